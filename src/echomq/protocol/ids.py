@@ -235,12 +235,14 @@ class Minter:
         node: A node id from 0 to 1023, which no other process may be using. For a leased node id, use `unleased` and
             `assign` instead.
         clock: The source of timestamps.
+        first_sequence: The sequence number of the first id in a millisecond, modulo 4096.
     """
 
-    __slots__ = ("_clock", "_counter", "_limit", "_lock", "_node_bits", "_pid", "_prefix", "_prefix_value")
+    __slots__ = ("_clock", "_counter", "_first", "_limit", "_lock", "_node_bits", "_pid", "_prefix", "_prefix_value")
 
-    def __init__(self, node: int, *, clock: Clock = SYSTEM_CLOCK) -> None:
+    def __init__(self, node: int, *, clock: Clock = SYSTEM_CLOCK, first_sequence: int = 0) -> None:
         self._clock = clock
+        self._first = first_sequence & _SEQUENCE_MASK
         # Reentrant so that a signal handler can mint during a mint. Python only runs handlers at calls and backward
         # jumps, and there are none between reading and updating `_counter` or `_prefix`.
         self._lock = threading.RLock()
@@ -252,9 +254,9 @@ class Minter:
         self._prefix_value, self._prefix = -1, ""
 
     @classmethod
-    def unleased(cls, *, clock: Clock = SYSTEM_CLOCK) -> "Minter":
+    def unleased(cls, *, clock: Clock = SYSTEM_CLOCK, first_sequence: int = 0) -> "Minter":
         """Create a minter that raises `NodeLeaseExpiredError` until `assign` gives it a node id."""
-        minter = cls(0, clock=clock)
+        minter = cls(0, clock=clock, first_sequence=first_sequence)
         minter._limit = 0
         return minter
 
@@ -295,7 +297,7 @@ class Minter:
             raise NodeLeaseExpiredError
         with self._lock:
             unix_ms = self._clock.unix_ms()
-            first = (unix_ms - EPOCH_MS) << _SEQUENCE_BITS
+            first = (unix_ms - EPOCH_MS) << _SEQUENCE_BITS | self._first
             if first <= self._counter:
                 first = self._counter + 1
             last = first + count - 1
@@ -330,7 +332,7 @@ class Minter:
         This is the fast path of `mint`. The caller must ensure that the process has not forked.
         """
         with self._lock:
-            counter = (self._clock.unix_ms() - EPOCH_MS) << _SEQUENCE_BITS
+            counter = (self._clock.unix_ms() - EPOCH_MS) << _SEQUENCE_BITS | self._first
             if counter <= self._counter:
                 counter = self._counter + 1
             if counter >= self._limit or (counter >> _SEQUENCE_BITS) + EPOCH_MS >= end_ms:

@@ -7,7 +7,7 @@ from msgspec import Struct
 
 from echomq._utils.validation import check_type
 from echomq.engine.producer.aio import AsyncJobWriter, AsyncPublisher
-from echomq.engine.producer.minter_aio import AsyncMinter
+from echomq.engine.producer.minter_aio import MAX_COLLISION_RETRIES, AsyncMinter
 from echomq.engine.session.node_id_lease import NodeIdLease
 from echomq.engine.session.runner_aio import AsyncCallRunner
 from echomq.errors import InvalidOptionError
@@ -177,6 +177,15 @@ class AsyncEnqueuer(AsyncQueueBase):
             InvalidOptionError: The flow has too many jobs, or an id appears twice.
             PayloadTooLargeError: A payload exceeds `max_payload_bytes`.
         """
+        verdicts = await self._add_flow(root)
+        for _ in range(MAX_COLLISION_RETRIES if root.job_id is None else 0):
+            if not isinstance(verdicts[0], Duplicate):
+                break
+            self._minter.report_collision(verdicts[0].job_id)
+            verdicts = await self._add_flow(root)
+        return verdicts
+
+    async def _add_flow(self, root: FlowJob) -> list[Enqueued | Duplicate]:
         placements = await self._place_flow(root)
         batches: dict[tuple[int, bytes], list[_Placement]] = {}
         for placement in sorted(placements, key=lambda placement: placement.hops):
@@ -203,6 +212,7 @@ class AsyncEnqueuer(AsyncQueueBase):
         """Give each job an id and a queue, level by level."""
         placements: dict[JobId, _Placement] = {}
         todo: list[tuple[FlowJob, _Placement | None]] = [(root, None)]
+        self._minter.require_renewal()  # Two flows with the same ids would be merged.
         for job, parent in todo:
             if len(todo) > MAX_BATCH_SIZE:
                 hint = "Use a workflow for larger graphs."

@@ -7,7 +7,7 @@ from typing import Unpack, cast
 from msgspec import Struct
 
 from echomq._utils.validation import check_type
-from echomq.engine.producer.minter_sync import SyncMinter
+from echomq.engine.producer.minter_sync import MAX_COLLISION_RETRIES, SyncMinter
 from echomq.engine.producer.sync import SyncJobWriter, SyncPublisher
 from echomq.engine.session.node_id_lease import NodeIdLease
 from echomq.engine.session.runner_sync import SyncCallRunner
@@ -178,6 +178,15 @@ class SyncEnqueuer(SyncQueueBase):
             InvalidOptionError: The flow has too many jobs, or an id appears twice.
             PayloadTooLargeError: A payload exceeds `max_payload_bytes`.
         """
+        verdicts = self._add_flow(root)
+        for _ in range(MAX_COLLISION_RETRIES if root.job_id is None else 0):
+            if not isinstance(verdicts[0], Duplicate):
+                break
+            self._minter.report_collision(verdicts[0].job_id)
+            verdicts = self._add_flow(root)
+        return verdicts
+
+    def _add_flow(self, root: FlowJob) -> list[Enqueued | Duplicate]:
         placements = self._place_flow(root)
         batches: dict[tuple[int, bytes], list[_Placement]] = {}
         for placement in sorted(placements, key=lambda placement: placement.hops):
@@ -204,6 +213,7 @@ class SyncEnqueuer(SyncQueueBase):
         """Give each job an id and a queue, level by level."""
         placements: dict[JobId, _Placement] = {}
         todo: list[tuple[FlowJob, _Placement | None]] = [(root, None)]
+        self._minter.require_renewal()  # Two flows with the same ids would be merged.
         for job, parent in todo:
             if len(todo) > MAX_BATCH_SIZE:
                 hint = "Use a workflow for larger graphs."

@@ -45,13 +45,13 @@ class ClientWorkflowBackend:
     def submit(self, request: WorkflowRequest) -> WorkflowHandle[Any]:
         """Submit a workflow."""
         self._guard.check("enqueue", "aenqueue")
-        return WorkflowHandle(self.sync.submit(request), request.queue, self)
+        return self.sync.submit(request, self)
 
     async def asubmit(self, request: WorkflowRequest) -> WorkflowHandle[Any]:
         """Asynchronous version of `submit`."""
         in_thread = self.middleware.in_thread
         submit = in_thread(self.sync.submit) if in_thread else self.aio.submit
-        return WorkflowHandle(await submit(request), request.queue, self)
+        return await submit(request, self)
 
     def handle(self, workflow_id: JobId, home: str | None) -> WorkflowHandle[Any]:
         """Return a handle for an existing workflow, whose queue is `home` if that is known."""

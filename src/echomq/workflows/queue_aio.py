@@ -67,6 +67,7 @@ class AsyncWorkflows(AsyncQueueBase):
         output: bytes = b"",
         shard: int | None = None,
         cancel_reason: str | None = None,
+        submission_id: bytes | None = None,
     ) -> bool:
         """Store a workflow and enqueue the nodes that have no dependencies. All or nothing, and idempotent.
 
@@ -78,6 +79,7 @@ class AsyncWorkflows(AsyncQueueBase):
             output: Opaque bytes that `get` returns.
             shard: The home shard. By default, it follows from the id.
             cancel_reason: If set, the workflow is cancelled before any node can start.
+            submission_id: Random bytes. A call that repeats those of the stored workflow returns True as well.
 
         Returns:
             False if a workflow or a job with this id exists.
@@ -85,7 +87,8 @@ class AsyncWorkflows(AsyncQueueBase):
         Raises:
             ValidationError: A node or an option is invalid. Nothing was written.
         """
-        keys, submission_id = await self._home(workflow_id, shard), SYSTEM_RANDOM.token_hex(8).encode()
+        keys = await self._home(workflow_id, shard)
+        submission_id = submission_id or SYSTEM_RANDOM.token_hex(8).encode()
         calls: list[Call[Any]] = [
             *await _draft_calls(self._router, keys, workflow_id, nodes, submission_id, name, retention_ms, output),
             commit_workflow(keys, workflow_id, submission_id, cancel_reason=cancel_reason),

@@ -3,12 +3,13 @@
 
 from collections.abc import Callable, Sequence
 from dataclasses import replace
-from typing import Any, Final
+from typing import Any, Final, TypeVar
 
 from msgspec import structs
 
-from echomq._utils.clock import SYSTEM_CLOCK, SYSTEM_RANDOM
+from echomq._utils.clock import SYSTEM_CLOCK
 from echomq._utils.errors import NoPermissionError, WrongTypeError, invalid_workflow_error
+from echomq.engine.producer.minter_sync import MAX_COLLISION_RETRIES
 from echomq.engine.producer.sync import SyncProducer
 from echomq.engine.session.encryption import encrypt_call
 from echomq.engine.session.session import SessionManager
@@ -19,6 +20,7 @@ from echomq.engine.tasks.options.on_commit import Deferral, OnCommit
 from echomq.engine.tasks.registry import TaskRegistry
 from echomq.errors import (
     DecodeError,
+    EchoMQError,
     OutcomeUnknownError,
     ResultTimeoutError,
     UnknownTaskError,
@@ -47,6 +49,7 @@ from echomq.workflows.graph import Graph
 from echomq.workflows.handle import (
     NO_LAST_NODE,
     WorkflowHandle,
+    WorkflowHandleBackend,
     WorkflowRequest,
     WorkflowStatus,
     unstarted_status,
@@ -61,6 +64,8 @@ from echomq.workflows.inputs import (
     result_nodes,
 )
 from echomq.workflows.queue_sync import Workflows, find_workflow, store_draft
+
+T = TypeVar("T")
 
 Draft = tuple[JobId, bytes]
 """The id of a workflow that is stored but not started, and the submission id that is needed to start it."""
@@ -104,7 +109,7 @@ class SyncGraphClient:
         known_queues: Callable[[], frozenset[str]],
         list_queues: Callable[[], list[str]],
         wait: Callable[[str, JobId, int | None], object],
-        send_deferred: Callable[[WorkflowRequest, JobId, Sequence[Message[Any]], str | None], None],
+        send_deferred: Callable[[WorkflowRequest, JobId, Sequence[Message[Any]], str | None], JobId],
         deferred: DeferredSends[WorkflowStatus],
         changes: SyncChangeDeferrer,
         get_outbox: Callable[[], Outbox | None],
@@ -127,25 +132,28 @@ class SyncGraphClient:
         self._get_outbox = get_outbox
         self._max_payload_bytes = max_payload_bytes
 
-    def submit(self, request: WorkflowRequest) -> JobId:
-        """Submit a workflow, or defer that if a hook asks for it, and return its id."""
+    def submit(self, request: WorkflowRequest, backend: WorkflowHandleBackend) -> WorkflowHandle[Any]:
+        """Submit a workflow, or defer that if a hook asks for it, and return its handle."""
         minted_id, messages, deferral = self._run_enqueue_hooks(request.graph)
         workflow_id = request.workflow_id or minted_id
         deferral = deferral or divert(messages, self._get_outbox())
         if deferral is None:
-            self.send(request, workflow_id, messages)
-        else:
-            with self._middleware.reporting_unsent(messages):
-                check_sizes("payload", [message.payload() for message in messages], self._max_payload_bytes)
-                check_routes(messages, self._get_outbox())
-            entry = Unsent(request.name, unstarted_status(workflow_id, request.name, request.queue, len(messages)))
-            send = self._deferred.add(
-                {workflow_id: entry},
-                lambda: self._send_deferred(request, workflow_id, messages, entry.cancel_reason),
-                lambda: [self._to_outbox(request, workflow_id, messages, entry.cancel_reason)],
-            )
-            deferral.apply(send)
-        return workflow_id
+            return WorkflowHandle(self.send(request, workflow_id, messages), request.queue, backend)
+        with self._middleware.reporting_unsent(messages):
+            check_sizes("payload", [message.payload() for message in messages], self._max_payload_bytes)
+            check_routes(messages, self._get_outbox())
+        handle: WorkflowHandle[Any] = WorkflowHandle(workflow_id, request.queue, backend)
+        entry = Unsent(request.name, unstarted_status(workflow_id, request.name, request.queue, len(messages)))
+
+        def send() -> None:
+            sent_id = self._send_deferred(request, workflow_id, messages, entry.cancel_reason)
+            object.__setattr__(handle, "workflow_id", sent_id)  # It differs after a collision.
+
+        def to_outbox() -> list[OutboxEntry]:
+            return [self._to_outbox(request, workflow_id, messages, entry.cancel_reason)]
+
+        deferral.apply(self._deferred.add({workflow_id: entry}, send, to_outbox))
+        return handle
 
     def send(
         self,
@@ -153,39 +161,60 @@ class SyncGraphClient:
         workflow_id: JobId,
         messages: Sequence[Message[Any]],
         cancel_reason: str | None = None,
-    ) -> None:
-        """Send a workflow whose messages have been through `on_enqueue`.
+    ) -> JobId:
+        """Send a workflow whose messages have been through `on_enqueue`, and return the id that it ends up with.
 
         One that has been cancelled is stored as such, so that its clean-up nodes run and it can be retried.
         """
+
+        def store(workflow_id: JobId, messages: Sequence[Message[Any]]) -> JobId | None:
+            with self._middleware.run_send_hooks(messages) as (final, sent_ids):
+                home = router_of(self._get_jobs(request.queue)).keys_for(workflow_id)
+                try:
+                    is_new = self._get_workflows(home.queue).submit(
+                        workflow_id,
+                        self._build_nodes(request.graph, workflow_id, home, final),
+                        name=request.name,
+                        retention_ms=request.retention_ms,
+                        output=request.graph.output,
+                        cancel_reason=cancel_reason,
+                        submission_id=request.submission_id,  # A repeated send must not look like a collision.
+                    )
+                except OutcomeUnknownError as error:
+                    error.job_id = str(workflow_id)
+                    raise
+                is_duplicate = not is_new and request.workflow_id is not None
+                sent_ids.extend(workflow_id if is_duplicate else id_of(message) for message in messages)
+            return workflow_id if is_new or is_duplicate else None
+
         if cancel_reason is not None:  # The submission itself discards the nodes.
             self._subscribe_to_discards(request, messages)
-        with self._middleware.run_send_hooks(messages) as (final, sent_ids):
-            home = router_of(self._get_jobs(request.queue)).keys_for(workflow_id)
-            try:
-                is_new = self._get_workflows(home.queue).submit(
-                    workflow_id,
-                    self._build_nodes(request.graph, workflow_id, home, final),
-                    name=request.name,
-                    retention_ms=request.retention_ms,
-                    output=request.graph.output,
-                    cancel_reason=cancel_reason,
-                )
-            except OutcomeUnknownError as error:
-                error.job_id = str(workflow_id)
-                raise
-            # A workflow with a minted id can only duplicate itself, when a deferred send is repeated.
-            is_duplicate = not is_new and request.workflow_id is not None
-            sent_ids.extend(workflow_id if is_duplicate else id_of(message) for message in messages)
+        sent_id = self._retry_collisions(store, request.graph, workflow_id, messages)
         self._subscribe_to_discards(request, messages)
         if hook := self._sessions.current.hook:
             hook.on_write(len(messages))
+        return sent_id
+
+    def _retry_collisions(
+        self,
+        store: Callable[[JobId, Sequence[Message[Any]]], T | None],
+        graph: Graph,
+        workflow_id: JobId,
+        messages: Sequence[Message[Any]],
+    ) -> T:
+        """Return the result of `store`. While that is None, the minted id is taken, so start over with new ids."""
+        for _ in range(MAX_COLLISION_RETRIES):
+            if (stored := store(workflow_id, messages)) is not None:
+                return stored
+            self._producer.minter.report_collision(workflow_id)
+            workflow_id, messages, _deferral = self._run_enqueue_hooks(graph, on_commit=False)
+        raise EchoMQError("The workflow was not submitted, because each id that was generated for it already exists")
 
     def _to_outbox(
         self, request: WorkflowRequest, workflow_id: JobId, messages: Sequence[Message[Any]], cancel_reason: str | None
     ) -> OutboxEntry:
         """Like `send`, but return the calls as a row."""
-        outbox, submission_id = self._get_outbox(), SYSTEM_RANDOM.token_hex(8).encode()
+        outbox, submission_id = self._get_outbox(), request.submission_id
         assert outbox is not None
         home = outbox.route(request.queue, NewJob(workflow_id, b""))
         with self._middleware.run_send_hooks(messages) as (final, sent_ids):
@@ -238,8 +267,8 @@ class SyncGraphClient:
         """Implement `WorkflowHandle.result`."""
         if hook := self._sessions.current.hook:
             timeout_ms = hook.on_wait(timeout_ms)
+        timeout_ms = self._deferred.wait(handle.workflow_id, timeout_ms)
         workflow_id = handle.workflow_id
-        timeout_ms = self._deferred.wait(workflow_id, timeout_ms)
         if (entry := self._deferred.find(workflow_id)) and entry.cancel_reason is not None:
             raise WorkflowFailedError(str(workflow_id))
         start, remaining_ms = SYSTEM_CLOCK.monotonic(), timeout_ms
@@ -314,19 +343,22 @@ class SyncGraphClient:
         workflows, graph = pin(self._get_workflows(keys.queue), [keys]), build_graph(workflow)
         _check_not_behind(pin(self._get_jobs(keys.queue), [keys]), job_id, graph)
         request, output = WorkflowRequest.create(graph, None, None, None), graph.output
-        workflow_id, messages, _ = self._run_enqueue_hooks(request.graph, on_commit=False)
-        with self._middleware.run_send_hooks(messages) as (final, sent_ids):
-            nodes = self._build_nodes(request.graph, workflow_id, workflows.keys, final)
-            submission = store_draft(
-                router_of(workflows),
-                workflow_id,
-                nodes,
-                name=request.name,
-                retention_ms=request.retention_ms,
-                output=_parent_prefix(job_id) + output[1:] if self._registry.keyring.encrypts else output,
-            )
-            sent_ids.extend(map(id_of, messages))
-        return workflow_id, submission or b""
+
+        def store(workflow_id: JobId, messages: Sequence[Message[Any]]) -> Draft | None:
+            with self._middleware.run_send_hooks(messages) as (final, sent_ids):
+                submission = store_draft(
+                    router_of(workflows),
+                    workflow_id,
+                    self._build_nodes(graph, workflow_id, workflows.keys, final),
+                    name=request.name,
+                    retention_ms=request.retention_ms,
+                    output=_parent_prefix(job_id) + output[1:] if self._registry.keyring.encrypts else output,
+                )
+                sent_ids.extend(map(id_of, messages))
+            return None if submission is None else (workflow_id, submission)
+
+        workflow_id, messages, _ = self._run_enqueue_hooks(graph, on_commit=False)
+        return self._retry_collisions(store, graph, workflow_id, messages)
 
     def _run_enqueue_hooks(self, graph: Graph, **options: object) -> tuple[JobId, list[Message[Any]], Deferral | None]:
         """Return a new workflow id, the messages with their ids and final headers, and any deferral."""

@@ -102,6 +102,15 @@ def test_requested_mark_is_raised_past_old_mark(case: Case) -> None:
     case.assert_step(call, verdict, leased(seed, 513, b"me", MARK + 513 + HOUR, expires=1))
 
 
+@pytest.mark.parametrize(("preferred", "node"), [(0, 7), (8, 513), (514, 7)])
+def test_preferred_id_decides_among_expired_leases(case: Case, preferred: int, node: int) -> None:
+    seed = leased(all_leased(case, 513), 7, b"oldest", MARK + 7, expires=-5)
+    case.given(seed)
+    call = lease_node(b"me", node=None, mark_ms=MARK + 10 * HOUR, lease_ms=HOUR, preferred=preferred)
+    verdict = NodeLeased(node, MARK + node, MARK + 10 * HOUR)
+    case.assert_step(call, verdict, leased(seed, node, b"me", MARK + 10 * HOUR, expires=1))
+
+
 def test_exhaustion_reports_time_until_first_expiry(case: Case) -> None:
     case.given(all_leased(case, None))
     case.assert_no_change(lease_node(b"me", node=None, mark_ms=MARK, lease_ms=HOUR), NoNodeAvailable(4))

@@ -343,6 +343,7 @@ class SyncBulkRunner:
         if self._directory.declared_count(queue) not in (None, 1):
             self._directory.get(queue)
         layout = self._directory.load_stored(queue)
+        self._writer.minter.require_renewal()  # The target would take another move's copy with the same id for ours.
         copies = {
             job_id: (layout.for_job(copy_id, lane if isinstance(lane, str) else None), copy_id)
             for (job_id, lane), copy_id in zip(batch.items(), self._writer.minter.mint_many(len(batch)), strict=True)

@@ -38,6 +38,7 @@ class AsyncConnector:
 
     Attributes:
         disconnects: How often a shared connection was lost. Its server may then have lost data.
+        on_reconnect: Called when a shared connection is opened after such a loss, perhaps to another primary.
     """
 
     def __init__(
@@ -49,6 +50,7 @@ class AsyncConnector:
     ) -> None:
         endpoint, options = apply_url(options)
         self.disconnects = 0
+        self.on_reconnect: Callable[[], None] = lambda: None
         self._options = options
         self._dispatcher_factory = dispatcher_factory
         self._rng = rng
@@ -269,10 +271,14 @@ class AsyncConnector:
         node = self._nodes.get(address)
         if node is None or node.is_retired:
             node = self._nodes[address] = self._new_connection(
-                address, router=self._router, on_disconnect=self._count_disconnect
+                address, router=self._router, on_connect=self._report_connect, on_disconnect=self._count_disconnect
             )
         self._recent = (address, node)
         return node
+
+    def _report_connect(self) -> None:
+        if self.disconnects:
+            self.on_reconnect()
 
     def _count_disconnect(self) -> None:
         self.disconnects += 1

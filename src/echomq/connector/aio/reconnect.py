@@ -59,6 +59,7 @@ class ReconnectingConnection:
         router: Is informed of handshakes, error replies and failures.
         locate: Returns the address for each attempt, if it can change.
         on_push: Receives pub/sub messages.
+        on_connect: Called when a connection has been opened in the background.
         on_disconnect: Called when a connection is lost.
     """
 
@@ -73,6 +74,7 @@ class ReconnectingConnection:
         router: Router | None = None,
         locate: Callable[[], Awaitable[Address]] | None = None,
         on_push: Callable[[list[Reply]], None] | None = None,
+        on_connect: Callable[[], None] | None = None,
         on_disconnect: Callable[[], None] | None = None,
     ) -> None:
         self.address = address
@@ -82,6 +84,7 @@ class ReconnectingConnection:
         self._router = router
         self._locate = locate
         self._on_push = on_push
+        self._on_connect = on_connect
         self._on_disconnect = on_disconnect
         self.loop = asyncio.get_running_loop()
         self._tls = tls
@@ -223,6 +226,9 @@ class ReconnectingConnection:
                 self._set_fatal_error(error)
             else:
                 self._report_failure()
+        else:
+            if self._on_connect is not None:
+                self._on_connect()
 
     def _set_fatal_error(self, error: EchoMQError | None, *, rejected_at: float = math.inf) -> None:
         self._fatal_error, self._rejected_at = error, rejected_at

@@ -70,6 +70,9 @@ class SyncConnector:
     redirects and waits for a failover for most of the reply timeout. A call raises `ConnectionFailedError` if it was
     not executed, `OutcomeUnknownError` if it was sent but no reply arrived, and `UsageError` if it interrupts
     another call to the same node on the same thread.
+
+    Attributes:
+        on_reconnect: Called when calls are about to use a new connection, which may lead to another primary.
     """
 
     def __init__(
@@ -81,6 +84,7 @@ class SyncConnector:
         sleep: Callable[[float], None] | None = None,
     ) -> None:
         endpoint, options = apply_url(options)
+        self.on_reconnect: Callable[[], None] = lambda: None
         self._options = options
         self._dispatcher_factory = dispatcher_factory
         self._rng = rng
@@ -385,6 +389,7 @@ class SyncConnector:
                     raise
                 self._back_off(node, deadline, error)
             else:
+                self.on_reconnect()
                 return connection
 
     def _back_off(self, node: _Node, deadline: float, error: ConnectionFailedError) -> None:

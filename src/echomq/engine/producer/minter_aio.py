@@ -49,9 +49,16 @@ class AsyncMinter:
 
     async def mint_after_collision(self, job_id: JobId) -> JobId:
         """Switch to another node id and return a new id, because another process has also minted `job_id`."""
-        parsed = JobId.parse(job_id)
-        self._node_id_lease().report_collision(parsed)
+        self.report_collision(job_id)
         return await self.mint()
+
+    def report_collision(self, job_id: JobId) -> None:
+        """Switch to another node id, because another process has also minted `job_id`."""
+        self._node_id_lease().report_collision(JobId.parse(job_id))
+
+    def require_renewal(self) -> None:
+        """Have the primary confirm the lease before the next mint. For callers that could not notice a collision."""
+        self._node_id_lease().require_renewal()
 
     async def _mint_with_lease(self, mint: Callable[[NodeIdLease], T]) -> T:
         lease = self._node_id_lease()

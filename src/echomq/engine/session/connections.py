@@ -3,7 +3,7 @@
 import asyncio
 import contextlib
 import logging
-from collections.abc import AsyncGenerator, Mapping, Sequence
+from collections.abc import AsyncGenerator, Callable, Mapping, Sequence
 from dataclasses import dataclass, field, replace
 from pathlib import Path
 from typing import TYPE_CHECKING, Final, TypedDict, TypeVar, Unpack
@@ -143,7 +143,15 @@ class AsyncConnectionManager:
     `asyncio.run` finalizes on exit. Frameworks that run one loop per request leak no connections this way.
     """
 
-    def __init__(self, address: ServerAddress, options: ConnectionOptions, fake: AsyncConnector | None = None) -> None:
+    def __init__(
+        self,
+        address: ServerAddress,
+        options: ConnectionOptions,
+        fake: AsyncConnector | None = None,
+        *,
+        on_reconnect: Callable[[], None] = lambda: None,
+    ) -> None:
+        self._on_reconnect = on_reconnect
         self._address = address
         self._options = options
         self._fake = fake
@@ -183,6 +191,7 @@ class AsyncConnectionManager:
             if state.connector is None:
                 options = replace(self._options, url=self._address.url or await run_in_thread(self._address.resolve))
                 state.connector = await AsyncConnector.connect(options) if connect else AsyncConnector(options)
+                state.connector.on_reconnect = self._on_reconnect
                 self._address.was_reached |= connect
                 state.finalizer = self._close_with_loop(loop, state.connector)
                 await anext(state.finalizer)
@@ -301,7 +310,15 @@ class AsyncConnectionManager:
 class SyncConnectionManager:
     """Keeps the `SyncConnector` that all threads share, or always uses `fake` if one is given."""
 
-    def __init__(self, address: ServerAddress, options: ConnectionOptions, fake: SyncConnector | None = None) -> None:
+    def __init__(
+        self,
+        address: ServerAddress,
+        options: ConnectionOptions,
+        fake: SyncConnector | None = None,
+        *,
+        on_reconnect: Callable[[], None] = lambda: None,
+    ) -> None:
+        self._on_reconnect = on_reconnect
         self._address = address
         self._options = options
         self._fake = fake
@@ -335,6 +352,7 @@ class SyncConnectionManager:
             if self._connector is None:
                 options = replace(self._options, url=self._address.resolve())
                 self._connector = SyncConnector.connect(options) if connect else SyncConnector(options)
+                self._connector.on_reconnect = self._on_reconnect
                 self._address.was_reached |= connect
             return self._connector
 

@@ -8,8 +8,14 @@ mark. Uniqueness therefore does not depend on synchronized clocks.
 There is no background renewal. The first mint acquires the lease, and a mint after half its duration renews it. An idle
 process lets it expire.
 
-The server can lose leases through FLUSHALL, a restart or a failover, and then hand out a node id twice. Processes pick
-random node ids to make this unlikely, and switch to another one if a newly minted job id turns out to exist.
+The server can lose leases through FLUSHALL, a restart or a failover, and then hand out a node id twice. A process
+cannot know that before it has reached the new primary, and the ids that it has minted may be stored in a database by
+then. Three measures therefore work together:
+
+- Each process picks its node id, and the value at which its counter starts in each millisecond, at random. Two
+  processes rarely share the first, and rarely mint the same id even if they do.
+- After a reconnection, the lease is renewed before the next mint. A process that has lost its node id gets another.
+- A process switches to another node id if a newly minted job id turns out to exist.
 
 In a cluster, one node grants all leases. While it is down, a process keeps its node id, or picks a random one, without
 a lease, and relies on the same collision check. It asks for a lease again whenever a renewal would be due. The
@@ -41,6 +47,9 @@ LEASE_WAIT_MS: Final = 30_000
 
 CLUSTER_LEASE_TIMEOUT_MS: Final = 500
 """How long a request in a cluster may take before the process goes on without a lease."""
+
+_FIRST_SEQUENCES: Final = 2048
+"""The range in which a process's counter starts. The other half is left for the further ids of a millisecond."""
 
 
 class LeaseUnreachableError(DisconnectedError):
@@ -146,6 +155,16 @@ class NodeIdLease:
         else:
             self._state.finish(request, error)
 
+    def require_renewal(self) -> None:
+        """Renew the lease before the next mint, because the server may have lost it."""
+        if (state := self._by_pid.get(os.getpid())) is not None:
+            state.require_renewal()
+
+    def owner_name_for(self, job_id: JobId) -> bytes | None:
+        """Return this process's name on the server if it has ever leased the node id of `job_id`."""
+        state = self._state
+        return state.owner if job_id.node in state.leased_ids else None
+
     def report_collision(self, job_id: JobId) -> None:
         """Drop the node id that minted `job_id`, because another process is using it too."""
         self._state.drop(job_id.node)
@@ -164,7 +183,7 @@ class NodeIdLease:
         pid = os.getpid()
         state = self._by_pid.get(pid)
         if state is None:
-            state = self._by_pid.setdefault(pid, _ProcessState(Minter.unleased(clock=self._clock)))
+            state = self._by_pid.setdefault(pid, _ProcessState(self._clock))
             for other in [other for other in self._by_pid if other != pid]:
                 self._by_pid.pop(other, None)  # A descendant could be assigned the same pid.
         return state
@@ -181,17 +200,19 @@ class _ProcessState:
         "_preferred_id",
         "_requested_at_ms",
         "is_leased",
+        "leased_ids",
         "minter",
         "node_id",
         "owner",
         "renew_at_ms",
     )
 
-    def __init__(self, minter: Minter) -> None:
-        self.minter = minter
+    def __init__(self, clock: Clock) -> None:
+        self.owner = SYSTEM_RANDOM.token_hex(16).encode()
+        self.minter = Minter.unleased(clock=clock, first_sequence=int(self.owner, 16) % _FIRST_SEQUENCES)
         self.node_id: int | None = None
         self.is_leased = False
-        self.owner = SYSTEM_RANDOM.token_hex(16).encode()
+        self.leased_ids: set[int] = set()
         self.renew_at_ms = 0
         self._preferred_id = SYSTEM_RANDOM.below(MAX_NODE_ID + 1)
         self._high_water_ms = 0
@@ -234,6 +255,8 @@ class _ProcessState:
                 was_leased, self.is_leased = self.is_leased, node_id is not None
                 if node_id is None:
                     node_id = SYSTEM_RANDOM.below(MAX_NODE_ID + 1) if self.node_id is None else self.node_id
+                else:
+                    self.leased_ids.add(node_id)
                 if node_id == self.node_id and was_leased:
                     self.minter.extend(mark_ms=mark_ms)
                 else:
@@ -242,6 +265,11 @@ class _ProcessState:
                 self.renew_at_ms, self._high_water_ms = renew_at_ms, mark_ms
         if request is not None:
             self.finish(request, None)
+
+    def require_renewal(self) -> None:
+        """Make all callers wait for a renewal. Takes no lock, because a signal handler can cause a reconnection."""
+        if self.is_leased:
+            self.renew_at_ms = self._high_water_ms = 0
 
     def finish(self, request: LeaseRequest, error: EchoMQError | None) -> None:
         """Wake the waiting callers. Idempotent."""

@@ -26,7 +26,8 @@ from echomq.errors import DisconnectedError, EchoMQError, OutcomeUnknownError, S
 from echomq.protocol import Duplicate, Failed, Finished, Gone
 from echomq.protocol.call import Call
 from echomq.protocol.enqueue.calls import ENQUEUE_UNIQUE, jobs_in, mark_resent, select_jobs, verdict_for
-from echomq.protocol.keys import QueueKeys
+from echomq.protocol.ids import JobId
+from echomq.protocol.keys import NODE_OWNERS_KEY, QueueKeys
 from echomq.protocol.monitoring.calls import register_queues
 from echomq.protocol.queries.calls import get_job
 from echomq.protocol.queries.records import StoredJob
@@ -214,6 +215,7 @@ class AsyncRetrier:
         jobs_by_call = [(QueueKeys.from_key(call.keys[0]), jobs_in(call)) for call in calls]
         jobs = [(keys, job_id, payload) for keys, sent in jobs_by_call for job_id, payload in sent]
         presences: list[Presence] = []
+        owners: dict[int, object] = {}
         for start in range(0, len(jobs), MAX_BATCH_SIZE):
             batch = jobs[start : start + MAX_BATCH_SIZE]
             # `aio_writer` waits for the durability level, so a job that is found is as durable as one just written.
@@ -222,18 +224,33 @@ class AsyncRetrier:
             )
             unfinished = [job for job, state in zip(batch, states, strict=True) if type(state) not in (Finished, Gone)]
             rows = iter(await _run_or_raise(self._connections, [get_job(keys, id_) for keys, id_, _ in unfinished]))
-            for (_, _, payload), state in zip(batch, states, strict=True):
+            for (_, job_id, payload), state in zip(batch, states, strict=True):
                 row = None if isinstance(state, Finished | Gone) else next(rows)
                 # A tombstone may be that of an earlier job with this id.
                 is_tombstone = isinstance(state, Failed) and state.is_cancelled and not isinstance(row, StoredJob)
                 if isinstance(state, Gone) or is_tombstone:
                     presences.append(Presence.MISSING)
+                elif await self._has_lost_node_id(job_id, owners):
+                    presences.append(Presence.OTHER_JOB)
                 else:
                     # A duplicate may have replaced the payload of a debounced job.
                     is_other = isinstance(row, StoredJob) and row.payload != payload and not row.duplicates
                     presences.append(Presence.OTHER_JOB if is_other else Presence.SAME_JOB)
         remaining = iter(presences)
         return [[next(remaining) for _ in sent] for _, sent in jobs_by_call]
+
+    async def _has_lost_node_id(self, job_id: JobId, owners: dict[int, object]) -> bool:
+        """Return whether another process holds the node id that this one had leased. `owners` caches the replies.
+
+        A job with that id may then be the other's, even if its payload is the same or it has finished.
+        """
+        if (name := self._session.node_id_lease.owner_name_for(job_id)) is None:
+            return False
+        if (node := job_id.node) not in owners:
+            owners[node] = None
+            with suppress(EchoMQError):  # In a cluster, another node has the leases.
+                owners[node] = await self._connections.command("HGET", NODE_OWNERS_KEY, node, key=NODE_OWNERS_KEY)
+        return isinstance(owner := owners[node], bytes) and not owner.startswith(name)
 
     async def _make_room(self, calls: Sequence[Call[Any]], results: Sequence[object]) -> bool:
         """Drop records of finished work if a full server has refused a call, and return whether that has freed any."""

@@ -117,13 +117,14 @@ class Session:
         self.address = address
         self.node_id_lease = node_id_lease
         self.options = options
-        self.aio = AsyncConnectionManager(address, options, async_fake)
-        self.sync = SyncConnectionManager(address, options, sync_fake)
+        on_reconnect = node_id_lease.require_renewal
+        self.aio = AsyncConnectionManager(address, options, async_fake, on_reconnect=on_reconnect)
+        self.sync = SyncConnectionManager(address, options, sync_fake, on_reconnect=on_reconnect)
         self.aio_writer, self.sync_writer = self.aio, self.sync
         if policy.durability is not None:  # Waiting for the disk or replicas blocks a connection, so use another.
             writer_options = durable_options(options, policy.durability, is_embedded=address.url is None)
-            self.aio_writer = AsyncConnectionManager(address, writer_options)
-            self.sync_writer = SyncConnectionManager(address, writer_options)
+            self.aio_writer = AsyncConnectionManager(address, writer_options, on_reconnect=on_reconnect)
+            self.sync_writer = SyncConnectionManager(address, writer_options, on_reconnect=on_reconnect)
         self.registrar = QueueRegistrar(self.sync)
         self.retry_timeout_s = policy.retry_timeout_s
         self.breaker = CircuitBreaker(self._probe)

@@ -34,7 +34,7 @@ def lease_node(
         node: The node id to renew, or None.
         mark_ms: The requested high-water mark: the latest Unix time the caller wants to mint ids for.
         lease_ms: Lease duration.
-        preferred: Where to start searching for an unused node id.
+        preferred: Where to start searching for a free node id.
     """
     args = (
         check_owner(owner),

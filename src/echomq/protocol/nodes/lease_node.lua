@@ -16,6 +16,9 @@
 -- A job id consists of a timestamp, a *node id* from 0 to 1023 and a counter, so each process that creates ids needs a
 -- node id of its own. Its *high-water mark* is the latest timestamp that it may use. The next holder starts after that,
 -- so ids are unique regardless of clock skew. Numbers in the reply are strings.
+--
+-- Callers choose `wish` at random. If the stored state alone decided, a replica that is promoted without the last lease
+-- would be certain to grant that node id again.
 --@use parse_int
 --@use now_ms
 
@@ -25,6 +28,8 @@ local lease = parse_int('lease_ms', lease_ms, 1)
 if node ~= '' then
   node = string.format('%d', parse_int('node', node, 0, 1023))
 end
+
+local now = now_ms()
 
 local function decimal(number)
   return string.format('%.0f', number)
@@ -39,17 +44,18 @@ local function read_owner(number)
   return name, tonumber(mark)
 end
 
--- Find the first node id that was never leased, starting at `wish` and wrapping around. Checks 128 at a time.
+-- Find the first node id that is not leased, starting at `wish` and wrapping around, and return it with the expiry of
+-- its last lease, if it had one. Checks 128 at a time.
 local from = wish and wish ~= '' and parse_int('wish', wish, 0, 1023) or 0
-local function never_leased()
+local function find_free()
   for offset = 0, 1023, 128 do
     local numbers = {}
     for i = offset, offset + 127 do
       numbers[#numbers + 1] = (from + i) % 1024
     end
     for i, score in ipairs(redis.call('ZMSCORE', nodes_key, unpack(numbers))) do
-      if not score then
-        return decimal(numbers[i])
+      if not score or tonumber(score) <= now then
+        return decimal(numbers[i]), tonumber(score)
       end
     end
   end
@@ -57,7 +63,7 @@ local function never_leased()
 end
 
 local function grant(number, after, mark)
-  redis.call('ZADD', nodes_key, now_ms() + lease, number)
+  redis.call('ZADD', nodes_key, now + lease, number)
   redis.call('HSET', owners_key, number, owner .. ' ' .. decimal(mark))
   return { 'leased', number, decimal(after), decimal(mark) }
 end
@@ -70,17 +76,14 @@ if node ~= '' and redis.call('ZSCORE', nodes_key, node) then
   end
 end
 
-local free = never_leased()
-if free then
+local free, expiry = find_free()
+if not free then
+  local first = redis.call('ZRANGE', nodes_key, 0, 0, 'WITHSCORES')
+  return { 'exhausted', decimal(tonumber(first[2]) - now) }
+elseif not expiry then
   return grant(free, 0, wanted)
 end
-
-local first = redis.call('ZRANGE', nodes_key, 0, 0, 'WITHSCORES')
-local expiry, now = tonumber(first[2]), now_ms()
-if expiry > now then
-  return { 'exhausted', decimal(expiry - now) }
-end
 -- If the mark is unreadable, use the lease expiry, which is later than any id minted under that lease.
-local _, mark = read_owner(first[1])
+local _, mark = read_owner(free)
 mark = mark or expiry
-return grant(first[1], mark, math.max(wanted, mark + lease))
+return grant(free, mark, math.max(wanted, mark + lease))

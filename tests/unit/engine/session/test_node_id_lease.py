@@ -6,11 +6,12 @@ from functools import cache
 
 import pytest
 
+from echomq._utils.clock import SYSTEM_RANDOM
 from echomq._utils.errors import NodeLeaseExpiredError
 from echomq.engine.session.node_id_lease import LEASE_WAIT_MS, LeaseRequest, NodeIdLease
 from echomq.errors import DisconnectedError, EchoMQError
 from echomq.protocol.ids import EPOCH_MS, MAX_ID_TIMESTAMP_MS, JobId
-from echomq.protocol.nodes.records import NoNodeAvailable
+from echomq.protocol.nodes.records import NodeLeased, NoNodeAvailable
 from echomq.protocol.sizes import MAX_PAYLOAD_BYTES
 from echomq.queues.jobs_sync import Jobs
 from tests.support.fakes import FakeClock
@@ -262,3 +263,26 @@ def test_unleased_node_id_is_replaced_after_a_collision_and_never_returned(clock
     assert len(nodes) > 1
     holder.proceed_unleased(expect_request(holder))
     assert holder.release() is None
+
+
+def test_holders_of_the_same_node_id_mint_different_ids(clock: FakeClock, monkeypatch: pytest.MonkeyPatch) -> None:
+    names = iter(["00", "10"])
+    monkeypatch.setattr(type(SYSTEM_RANDOM), "token_hex", lambda *_: next(names))
+    holders = NodeIdLease(clock=clock), NodeIdLease(clock=clock)
+    for holder in holders:
+        holder.accept(expect_request(holder), NodeLeased(7, 0, clock.now_ms + 60_000))
+    clock.now_ms += 1
+
+    first, second = ({holder.mint(), *holder.mint_many(9)} for holder in holders)
+
+    assert first.isdisjoint(second)
+
+
+def test_all_callers_wait_for_a_required_renewal(clock: FakeClock, database: MemoryDatabase) -> None:
+    holder = NodeIdLease(clock=clock)
+    acquire(holder, database)
+
+    holder.require_renewal()
+
+    assert holder.try_mint() is None
+    assert expect_request(holder).done is holder.prepare()
