@@ -1,8 +1,8 @@
 """Send and delete the rows of an outbox table. Any number of relays can work on one table, and any of them can die.
 
-Each worker runs a relay. Sending a row sets its *marker*, a key on the server that makes further sends do nothing. The
-relay then records the row as done, gives the marker an expiry, and deletes the row. In that order, a crash at any point
-neither repeats a job nor leaves a marker behind forever.
+Each worker runs a relay. Sending a row sets its *marker*, a key on the server that makes further sends do nothing. Once
+the replicas have that, the relay records the row as done, gives the marker an expiry, and deletes the row. In that
+order, a crash at any point neither repeats a job nor leaves a marker behind forever.
 """
 
 from collections import defaultdict
@@ -12,11 +12,13 @@ from typing import Final, TypeVar
 from echomq._utils.clock import SYSTEM_CLOCK
 from echomq._utils.errors import ShardCountError
 from echomq._utils.redaction import redact
+from echomq.engine.session.session import SessionManager
 from echomq.engine.tasks.middleware import DiscardedJob, MiddlewareStack
 from echomq.errors import DecodeError, EchoMQError, ServerError
 from echomq.protocol.notices.records import DiscardReason
 from echomq.protocol.outbox.records import NotRelayed, Relayed
 from echomq.transactions.database import Database
+from echomq.transactions.replication import ReplicaCheck
 from echomq.transactions.rows import OutboxRow
 from echomq.transactions.sender import LOG, Outcome, RowSender
 from echomq.transactions.table import ClaimedRow, ListedRow, OutboxStatus, OutboxTable, RowState
@@ -30,25 +32,28 @@ _BATCH_SIZE: Final = 200
 _MIN_RETRY_DELAY_MS: Final = 1_000
 _MAX_RETRY_DELAY_MS: Final = 60_000
 _MAX_ERROR_LENGTH: Final = 1_000
+_MAX_WAITING_AGE_MS: Final = 3_600_000
+"""Older rows do not stay for a replica. Relays that keep being restarted would never reach their own time limit."""
 
 
 class Relay:
     """Works on one database, from one thread. Its methods raise the errors of the database driver and of the server."""
 
     def __init__(
-        self, database: Database, sender: RowSender, middleware: MiddlewareStack, namespace: str | None
+        self, database: Database, sender: RowSender, middleware: MiddlewareStack, sessions: SessionManager
     ) -> None:
         self._database = database
         self._sender = sender
         self._middleware = middleware
-        self._namespace = namespace
+        self._namespace = sessions.namespace
+        self._replicas = ReplicaCheck(sessions)
 
     def step(self) -> bool:
         """Relay one batch of the rows that are due, and return whether there may be more."""
         read_at_ms = SYSTEM_CLOCK.unix_ms()
         rows = self._run(lambda table: table.claim(_BATCH_SIZE, LEASE_MS))
         sent = self._send([claimed for claimed in rows if claimed.state is RowState.PENDING], read_at_ms)
-        self._delete([*sent, *(claimed for claimed in rows if claimed.state is RowState.DONE)])
+        self._delete([*self._confirm(sent), *(claimed for claimed in rows if claimed.state is RowState.DONE)])
         return len(rows) == _BATCH_SIZE
 
     def status(self) -> OutboxStatus:
@@ -67,7 +72,7 @@ class Relay:
         """Send the rows that `count_failed` counts now, and return how many have been sent."""
         count = 0
         for rows, read_at_ms in self._failed(job_ids):
-            self._delete(sent := self._send(rows, read_at_ms))
+            self._delete(self._confirm(sent := self._send(rows, read_at_ms)))
             count += len(sent)
         return count
 
@@ -84,7 +89,8 @@ class Relay:
         return count
 
     def close(self) -> None:
-        """Close the connection to the database. Another call opens a new one."""
+        """Close the relay's own connections. Another call opens new ones."""
+        self._replicas.close()
         self._database.close()
 
     def _failed(self, job_ids: Collection[str]) -> Iterator[tuple[list[ClaimedRow], int]]:
@@ -94,24 +100,20 @@ class Relay:
             yield rows, read_at_ms
             after, read_at_ms = rows[-1].id, SYSTEM_CLOCK.unix_ms()
 
-    def _send(self, rows: Sequence[ClaimedRow], read_at_ms: int) -> list[ClaimedRow]:
-        """Return the rows that are now done. After an outage, the others return when their lease ends."""
+    def _send(self, rows: Sequence[ClaimedRow], read_at_ms: int) -> dict[ClaimedRow, Relayed]:
+        """Return the rows that the primary has. After an outage, the others return when their lease ends."""
         outcomes = self._sender.send([claimed.row for claimed in rows], read_at_ms, is_durable=True) if rows else []
-        sent: list[ClaimedRow] = []
+        sent: dict[ClaimedRow, Relayed] = {}
         blocked: list[ClaimedRow] = []
         rejected: defaultdict[tuple[str, int], list[ClaimedRow]] = defaultdict(list)
         for claimed, outcome in zip(rows, outcomes, strict=True):
             if isinstance(outcome, Relayed):
-                sent.append(claimed)
-                if outcome.duplicate_of not in (None, claimed.row.job_id):
-                    discarded = DiscardedJob(claimed.row.job_id, DiscardReason.DUPLICATE, str(outcome.duplicate_of))
-                    self._middleware.run_discard_hooks(discarded)
+                sent[claimed] = outcome
             elif outcome is NotRelayed.BLOCKED:
                 blocked.append(claimed)
             elif (reason := _describe_rejection(outcome, claimed.row)) is not None:
                 delay_ms = min(_MIN_RETRY_DELAY_MS << min(claimed.failures, 16), _MAX_RETRY_DELAY_MS)
                 rejected[reason, delay_ms].append(claimed)
-        self._mark_done(sent)
         if blocked:
             self._run(lambda table: table.postpone(blocked, LEASE_MS))
         for (reason, delay_ms), group in rejected.items():
@@ -119,6 +121,24 @@ class Relay:
         if not sent and not rejected and (errors := [error for error in outcomes if isinstance(error, Exception)]):
             raise errors[0]
         return sent
+
+    def _confirm(self, sent: dict[ClaimedRow, Relayed]) -> list[ClaimedRow]:
+        """Mark the rows that need not stay for a replica as done, and return them. The others are sent again later."""
+        # A cancelled row has no job to lose, and holds back the next row of its order key until it is done.
+        rows = [claimed.row for claimed, outcome in sent.items() if not outcome.is_cancelled]
+        unreplicated = self._replicas.find_waiting([(self._sender.keys_of(row), row) for row in rows])
+        oldest_ms = SYSTEM_CLOCK.unix_ms() - _MAX_WAITING_AGE_MS
+        waiting = {claimed for claimed in sent if claimed.row in unreplicated and claimed.created_at_ms > oldest_ms}
+        if recovered := [claimed for claimed in waiting if claimed.failures]:
+            self._run(lambda table: table.clear_failures(recovered))
+        done = [claimed for claimed in sent if claimed not in waiting]
+        for claimed in done:
+            if (other := sent[claimed].duplicate_of) not in (None, claimed.row.job_id):
+                self._middleware.run_discard_hooks(
+                    DiscardedJob(claimed.row.job_id, DiscardReason.DUPLICATE, str(other))
+                )
+        self._mark_done(done)
+        return done
 
     def _mark_done(self, rows: Sequence[ClaimedRow]) -> None:
         if rows:

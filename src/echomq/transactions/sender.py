@@ -149,12 +149,16 @@ class RowSender:
             self._announce([(row, *rest) for row, rest in decoded.items() if outcomes[row] == Relayed(is_first=True)])
         return [outcomes[row] for row in rows]
 
+    def keys_of(self, row: OutboxRow) -> QueueKeys:
+        """Return the queue that has the marker of a row, or raise `DecodeError`."""
+        return self._decode(row)[0]
+
     def finish(self, rows: Sequence[OutboxRow]) -> set[OutboxRow]:
         """Let the markers of up to 1,000 rows that are done expire, and return the rows that can be deleted."""
         by_queue: dict[QueueKeys, list[OutboxRow]] = {}
         for row in rows:
             with suppress(DecodeError):  # Such a row has been dropped.
-                by_queue.setdefault(self._decode(row)[0], []).append(row)
+                by_queue.setdefault(self.keys_of(row), []).append(row)
         # The wall clock jumps with the server's if they share a machine.
         now_ms = min(SYSTEM_CLOCK.unix_ms(), self._monotonic_epoch_ms + SYSTEM_CLOCK.monotonic_ms())
         calls = [

@@ -38,6 +38,7 @@ class ClaimedRow(NamedTuple):
     id: int
     state: RowState
     failures: int
+    created_at_ms: int
     row: OutboxRow
 
 
@@ -56,7 +57,7 @@ class OutboxStatus(Struct, frozen=True):
     """The transactional outbox, as a worker has last read it.
 
     Attributes:
-        pending: The rows that no worker has relayed yet, up to 100,000 per table.
+        pending: The rows that no worker has relayed yet, or that wait for a replica, up to 100,000 per table.
         failed: How many of those the server has rejected.
         lag: The age in seconds of the oldest of the others.
         error: Why a table could not be read, if it could not.
@@ -145,7 +146,8 @@ class OutboxTable:
             f" AND earlier.id < own.id AND earlier.state = '{RowState.PENDING}' ORDER BY earlier.id DESC LIMIT 1"
         )
         found = self._execute(
-            f"SELECT id, state, failures, {_COLUMNS}, CASE WHEN order_key IS NOT NULL THEN ({previous}) END"
+            f"SELECT id, state, failures, created_at_ms, {_COLUMNS},"
+            f" CASE WHEN order_key IS NOT NULL THEN ({previous}) END"
             f" FROM {TABLE_NAME} own WHERE namespace = %s AND {condition}",
             [self._namespace, *values],
         )
@@ -154,9 +156,10 @@ class OutboxTable:
                 id_,
                 RowState(state),
                 failures,
+                created_at_ms,
                 OutboxRow(marker_id, JobId.from_server(job_id.encode()), queue, name, order_key, bytes(data), earlier),
             )
-            for id_, state, failures, marker_id, job_id, queue, name, order_key, data, earlier in found
+            for id_, state, failures, created_at_ms, marker_id, job_id, queue, name, order_key, data, earlier in found
         )
 
     def mark_done(self, rows: Sequence[ClaimedRow]) -> None:
@@ -167,6 +170,10 @@ class OutboxTable:
         """Record why rows could not be sent, and when to try again."""
         statement = f"UPDATE {TABLE_NAME} SET failures = failures + 1, error = %s, due_at_ms = %s"
         self._change(statement, [error, SYSTEM_CLOCK.unix_ms() + delay_ms], rows)
+
+    def clear_failures(self, rows: Sequence[ClaimedRow]) -> None:
+        """Stop listing rows as failed."""
+        self._change(f"UPDATE {TABLE_NAME} SET failures = 0, error = NULL", [], rows)
 
     def postpone(self, rows: Sequence[ClaimedRow], period_ms: int) -> None:
         """Make rows due at the next multiple of a period, so that rows which wait for each other return together.

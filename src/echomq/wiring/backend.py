@@ -130,8 +130,7 @@ class ClientBackend:
         """Return a relay for each database with an outbox table."""
         databases = self.middleware.outbox_databases if self.get_outbox() else ()
         return [
-            Relay(GuardedDatabase(create), self._row_sender, self.middleware, self.sessions.namespace)
-            for create in databases
+            Relay(GuardedDatabase(create), self._row_sender, self.middleware, self.sessions) for create in databases
         ]
 
     def wait_finished(self, handle: JobHandle[Any], timeout_ms: int | None) -> TerminalState | str:

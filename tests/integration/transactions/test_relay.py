@@ -20,14 +20,14 @@ from alembic.config import Config
 from alembic.migration import MigrationContext
 from prometheus_client import CollectorRegistry
 
-from echomq import EchoMQ, Limit, Unique, Worker, WorkerOptions
+from echomq import Durability, EchoMQ, Limit, Unique, Worker, WorkerOptions
 from echomq._utils.clock import SYSTEM_CLOCK
 from echomq._utils.errors import ShardCountError
 from echomq.admin.inspection.queues import sum_scheduled
 from echomq.app import state_of
 from echomq.connector.options import ConnectionOptions
 from echomq.contrib.sqlalchemy import install
-from echomq.errors import ConnectionFailedError, InvalidOptionError, UsageError
+from echomq.errors import ConnectionFailedError, DurabilityError, InvalidOptionError, UsageError
 from echomq.observability.prometheus import QueueCollector
 from echomq.protocol.catalog import TRANSITIONS
 from echomq.protocol.enqueue.calls import ENQUEUE
@@ -109,6 +109,33 @@ def test_sender_that_stalls_until_the_marker_has_expired_is_refused(shop: Shop, 
 
     assert sender.send(rows, read_at_ms - SEND_WINDOW_MS - 60_000, is_durable=False) == [NotRelayed.LATE]
     assert shop.complete_jobs() == []
+
+
+@sqlite_only
+@pytest.mark.slow
+def test_row_stays_until_its_durability_level_is_confirmed(open_shop: OpenShop) -> None:
+    with valkey_server() as server:
+        shop = open_shop(server.url, durability=Durability("replicated", timeout=0.05), enqueue_retry_timeout=0)
+        with shop.transaction():
+            shop.ship.enqueue(1)
+
+        with pytest.raises(DurabilityError):  # The server has no replica.
+            shop.relay()
+
+        assert [row.state for row in shop.rows()] == ["pending"]
+        assert marker_expiries(server) == [-1]
+
+
+@sqlite_only
+def test_server_without_replicas_is_not_asked_to_wait(shop: Shop, server: RealServer) -> None:
+    with shop.transaction():
+        shop.ship.enqueue(1)
+    server.execute("CONFIG", "RESETSTAT")
+
+    shop.relay()
+
+    with RawConnection(server.unix_path) as connection:
+        assert (shop.rows(), "cmdstat_wait" in str(connection.execute("INFO", "commandstats"))) == ([], False)
 
 
 def test_claimed_rows_are_hidden_from_other_relays(shop: Shop) -> None:

@@ -117,6 +117,7 @@ class Session:
         self.address = address
         self.node_id_lease = node_id_lease
         self.options = options
+        self.durability = policy.durability
         on_reconnect = node_id_lease.require_renewal
         self.aio = AsyncConnectionManager(address, options, async_fake, on_reconnect=on_reconnect)
         self.sync = SyncConnectionManager(address, options, sync_fake, on_reconnect=on_reconnect)

@@ -74,17 +74,22 @@ def relay(
     return Call(RELAY, call_keys, args, partial(_decode_relay, keys.queue, job_id), job_id)
 
 
+def read_marker(keys: QueueKeys, job_id: JobId, marker_id: str) -> Call[Relayed | NotRelayed]:
+    """Ask whether a row has been sent. Changes nothing."""
+    return relay(keys, job_id, StoredCall("none", [], []), marker_id=marker_id, deadline_ms=0, mark=MarkRule.NEVER)
+
+
 def find_duplicated(keys: QueueKeys, job_id: JobId) -> Call[Relayed | NotRelayed]:
     """Ask whether `relay` has recently dropped a job as a duplicate, and of which one. Changes nothing."""
-    return relay(keys, job_id, StoredCall("none", [], []), marker_id=str(job_id), deadline_ms=0, mark=MarkRule.NEVER)
+    return read_marker(keys, job_id, str(job_id))
 
 
 def _decode_relay(queue: str, job_id: JobId, reply: Reply) -> Relayed | NotRelayed:
     match reply:
         case 1:
             return Relayed(is_first=True)
-        case [b"relayed", b"" | b"cancelled"]:
-            return Relayed(is_first=False)
+        case [b"relayed", b"" | b"cancelled" as marker]:
+            return Relayed(is_first=False, is_cancelled=bool(marker))
         case [b"relayed", bytes(other)]:
             return Relayed(is_first=False, duplicate_of=decode_job_id(other))
         case [b"late" | b"blocked" as reason]:

@@ -34,10 +34,12 @@ class Relayed(Struct, frozen=True):
     Attributes:
         is_first: Whether this call has created the job, or has cancelled the row.
         duplicate_of: The job that held the unique key, or had the id, when the row was first sent.
+        is_cancelled: Whether an earlier call has cancelled the row.
     """
 
     is_first: bool
     duplicate_of: JobId | None = None
+    is_cancelled: bool = False
 
 
 class NotRelayed(StrEnum):

@@ -16,7 +16,7 @@ CASES: tuple[CallCase, ...] = (
         (
             (1, Relayed(is_first=True)),
             ([b"relayed", b""], Relayed(is_first=False)),
-            ([b"relayed", b"cancelled"], Relayed(is_first=False)),
+            ([b"relayed", b"cancelled"], Relayed(is_first=False, is_cancelled=True)),
             ([b"relayed", OTHER_JOB.encode()], Relayed(is_first=False, duplicate_of=OTHER_JOB)),
             ([b"late"], NotRelayed.LATE),
             ([b"blocked"], NotRelayed.BLOCKED),

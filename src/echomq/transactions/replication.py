@@ -1,0 +1,120 @@
+"""Find out whether the replicas have the jobs of rows that were sent, so that a relay can delete the rows.
+
+A row that is still pending repairs a failover: its marker is lost together with its job, so the next send creates the
+job again. Only relays wait, on connections of their own, so that no request is slowed down.
+"""
+
+import math
+from collections.abc import Sequence
+from dataclasses import dataclass
+from typing import Final
+
+from echomq._utils.clock import SYSTEM_CLOCK
+from echomq.connector.address import Address
+from echomq.connector.durability import durable_options
+from echomq.connector.options import Durability
+from echomq.connector.replicas import RecentReplicas
+from echomq.connector.sync.connector import SyncConnector
+from echomq.engine.session.session import SessionManager
+from echomq.errors import DurabilityError, EchoMQError, ServerError
+from echomq.protocol.keys import QueueKeys
+from echomq.protocol.outbox.calls import read_marker
+from echomq.protocol.outbox.records import Relayed
+from echomq.transactions.rows import OutboxRow
+
+MAX_REPLICA_WAIT_S = 45.0
+"""How long rows are kept for a replica that is missing or behind. Most failovers take less, and no alert is raised."""
+
+RECHECK_INTERVAL_S = 2.0
+"""How long a primary is left alone after a failed check, each of which can hold up the relay."""
+
+_REFUSED_INTERVAL_S: Final = 3600.0
+_WAIT_TIMEOUT_S: Final = 0.5
+
+
+@dataclass(slots=True)
+class _Failure:
+    """Since when the replicas of a primary have not confirmed anything, and when to ask again. Both are monotonic."""
+
+    since: float
+    recheck_at: float
+
+
+class ReplicaCheck:
+    """Asks the primaries about their replicas, from one thread."""
+
+    def __init__(self, sessions: SessionManager) -> None:
+        self._sessions = sessions
+        self._connector: SyncConnector | None = None
+        self._failures: dict[Address, _Failure] = {}
+
+    def find_waiting(self, rows: Sequence[tuple[QueueKeys, OutboxRow]]) -> set[OutboxRow]:
+        """Return those of the rows, which have been sent to these queues, that have to stay for a replica."""
+        session = self._sessions.current
+        is_confirmed = session.durability is not None and session.durability.level == "replicated"
+        if not rows or is_confirmed or session.address.url is None:  # The embedded server has no replicas.
+            return set()
+        if self._connector is None:
+            durability = Durability("replicated", timeout=_WAIT_TIMEOUT_S)
+            options = durable_options(session.sync.resolve_options(), durability, needs_replica=False)
+            self._connector = SyncConnector(options)
+        by_primary: dict[Address, list[tuple[QueueKeys, OutboxRow]]] = {}
+        for keys, row in rows:
+            by_primary.setdefault(self._connector.node_for(keys.base), []).append((keys, row))
+        return {
+            row
+            for primary, group in by_primary.items()
+            if self._must_wait(self._connector, primary, group)
+            for _, row in group
+        }
+
+    def close(self) -> None:
+        """Disconnect. Another check connects again."""
+        connector, self._connector = self._connector, None
+        if connector is not None:
+            connector.close()
+
+    def _must_wait(
+        self, connector: SyncConnector, primary: Address, rows: Sequence[tuple[QueueKeys, OutboxRow]]
+    ) -> bool:
+        now = SYSTEM_CLOCK.monotonic()
+        # Without rows, a relay does not see a replica return. An old failure therefore says nothing about this one.
+        self._failures = {
+            node: failure for node, failure in self._failures.items() if now < failure.recheck_at + MAX_REPLICA_WAIT_S
+        }
+        failure = self._failures.get(primary)
+        if failure is None or now >= failure.recheck_at:
+            try:
+                if _is_replicated(connector, primary, rows):
+                    self._failures.pop(primary, None)
+                    return False
+            except EchoMQError as error:
+                if _is_refusal(error):
+                    self._failures[primary] = _Failure(-math.inf, now + _REFUSED_INTERVAL_S)
+                    return False
+            since = now if failure is None else failure.since
+            failure = self._failures[primary] = _Failure(since, SYSTEM_CLOCK.monotonic() + RECHECK_INTERVAL_S)
+        return now < failure.since + MAX_REPLICA_WAIT_S
+
+
+def _is_replicated(connector: SyncConnector, primary: Address, rows: Sequence[tuple[QueueKeys, OutboxRow]]) -> bool:
+    """Return whether all replicas of a primary have the markers of rows, or it is not known to have had any."""
+    info = connector.command("INFO", "replication", node=primary)
+    # A primary keeps a backlog from its first replica until long after the last has left. That reveals a replica which
+    # has just disconnected, even to a relay that has never seen it.
+    if not isinstance(info, bytes) or b"repl_backlog_active:1" not in info:
+        return True
+    replicas = RecentReplicas(SYSTEM_CLOCK.monotonic)
+    replicas.update(info)
+    if not replicas.count():
+        return False
+    # A wait alone would also succeed on a new primary that lacks the rows.
+    outcomes = connector.run_all([read_marker(keys, row.job_id, row.marker_id) for keys, row in rows])
+    if errors := [outcome for outcome in outcomes if isinstance(outcome, EchoMQError)]:
+        raise errors[0]
+    return all(isinstance(outcome, Relayed) for outcome in outcomes)
+
+
+def _is_refusal(error: EchoMQError) -> bool:
+    """Return whether the provider or the ACL rules block `INFO` or `WAIT`."""
+    return isinstance(error, DurabilityError | ServerError) and not error.is_transient
