@@ -272,7 +272,22 @@ def test_ids_of_existing_jobs_are_not_taken_over(driver: Driver) -> None:
     driver.run(*draft(driver.keys, [node(3)], J2))
     assert driver.run(commit_workflow(driver.keys, J2, b"t")) is Submission.DUPLICATE
     driver.submit([node(1)])
-    assert (driver.states(), driver.claim()) == ("failed", {J1, J2})
+    assert (driver.states(), driver.claim()) == ("enqueued", {J1, J2})
+
+
+@pytest.mark.parametrize(("error", "state", "ready"), [(None, "enqueued", {J1}), ("dead", "failed", set())])
+def test_node_waits_for_the_job_that_has_its_id(
+    driver: Driver, queue: str, error: str | None, state: str, ready: set[JobId]
+) -> None:
+    driver.run(enqueue_many(OTHER if queue == "other" else driver.keys, [NewJob(J1, b"mine")]))
+    driver.submit([node(1, queue=queue)])
+    driver.sweep()
+    driver.finish(J1, error=error)
+    assert (driver.states(), driver.claim()) == ("enqueued", set())
+
+    driver.sweep()
+
+    assert (driver.states(), driver.claim()) == (state, ready)
 
 
 # However a job ends

@@ -175,6 +175,22 @@ def test_child_workflow_whose_id_is_taken_runs(twins: tuple[Producer, Producer])
 
 
 @pytest.mark.extended
+def test_node_whose_id_is_taken_runs_after_the_other_job(pair: FailoverPair, twins: tuple[Producer, Producer]) -> None:
+    stale, fresh = twins
+    fresh.mint()  # The id of the workflow stays free.
+    fresh.work.enqueue("fresh")
+    pair.proxy.cut()
+    handle = submit(stale, "stale")
+    fresh.run_jobs("fresh")
+
+    due_key = fresh.app.jobs("default").keys.base.decode() + "workflows:due"
+    pair.primary.execute("ZADD", due_key, "0", handle.workflow_id)  # Skip the wait for its next check.
+    fresh.run_jobs("stale")
+
+    assert handle.result(WAIT_TIMEOUT_S) == "stale"
+
+
+@pytest.mark.extended
 def test_job_whose_reply_was_lost_is_not_mistaken_for_a_finished_one(
     pair: FailoverPair, request: pytest.FixtureRequest
 ) -> None:
@@ -182,6 +198,7 @@ def test_job_whose_reply_was_lost_is_not_mistaken_for_a_finished_one(
     stale, fresh = request.getfixturevalue("twins")
     fresh.work.enqueue("fresh")
     fresh.run_jobs("fresh")
+    stale.work.options(job_id="JOB00000000001").enqueue("first")  # The next enqueue is then a single request.
     with RawConnection(old_primary.unix_path) as old, ThreadPoolExecutor() as pool:
         old.execute("CLIENT", "PAUSE", "60000", "WRITE")
         enqueue = pool.submit(stale.work.enqueue, "stale")

@@ -112,6 +112,10 @@ local function record_outcome(workflow, id, is_success, value, is_job_cancelled)
   if not node or node.job ~= id then
     return
   end
+  if not is_success and value == WAITS_FOR_ID and node.state == 'enqueued' and not is_cancelled(workflow, node) then
+    set_field(workflow, 'r' .. index, value) -- For check_node.
+    return
+  end
   local result = not is_success and take_foreign_outcome(workflow, ':processed', id)
   if result then
     is_success, value = true, result
@@ -232,7 +236,12 @@ local function check_node(workflow, node, now)
   if result or reason then
     record_outcome(workflow, node.job, result and true or false, result or reason)
   elseif node.state == 'enqueued' then
-    send_for_node(workflow, node, 'check', '', now)
+    if get_field(workflow, 'r' .. node.index) == WAITS_FOR_ID and not is_cancelled(workflow, node) then
+      set_field(workflow, 'r' .. node.index, false)
+      send_for_node(workflow, node, 'enqueue', redis.call('HGET', workflow.key, 'p' .. node.index) or '', now)
+    else
+      send_for_node(workflow, node, 'check', '', now)
+    end
   end
 end
 

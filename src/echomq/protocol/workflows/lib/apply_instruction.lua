@@ -17,6 +17,9 @@
 --@use add_to_ready
 local has_scheduled = false
 
+-- Two producers have minted the same id. The workflow takes this failure as a request to try again later.
+local WAITS_FOR_ID = 'waiting for another job that has the id of this node'
+
 local function check_instruction_keys(base)
   for _, name in ipairs({ 'pending', 'active', 'schedule', 'dead' }) do
     redis.call('ZCARD', base .. name) -- type check
@@ -25,7 +28,8 @@ local function check_instruction_keys(base)
   or_raise(load_wake_length(base))
 end
 
--- Return the row of a node's job, or nil if there is none, and an error message if the id cannot be used.
+-- Return the row of a node's job, or nil if there is none, and an error message if the id cannot be used. The third
+-- value is whether a job that has yet to end is the reason.
 local function read_node_row(job_key, workflow_id)
   local row, corruption =
     read_fields(job_key, 'attempts', 'state', 'group', 'parent', 'last_error', 'cancel', 'steps', 'stage',
@@ -34,7 +38,7 @@ local function read_node_row(job_key, workflow_id)
     return nil, corruption
   end
   if row.parent ~= workflow_id then
-    return nil, 'another job has the id of this node'
+    return nil, 'another job has the id of this node', row.state ~= 'dead'
   end
   return row
 end
@@ -70,7 +74,9 @@ local function enqueue_job(base, source, workflow_id, id, spec, now)
   if exists then
     --@use delete_tombstone
     delete_tombstone(base, id)
-    row, problem = read_node_row(job_key, workflow_id)
+    local is_temporary
+    row, problem, is_temporary = read_node_row(job_key, workflow_id)
+    problem = is_temporary and WAITS_FOR_ID or problem
   end
   if problem or (row and row.state ~= 'dead') then
     if row and row.cancel then -- The workflow was retried before the job had stopped.
