@@ -205,7 +205,11 @@ EXTENSION_KEYS = [
     ("backlog", "hash", "[Backlog limits](backlog.md) of the queue, and its count"),
     ("gbacklog", "hash", "Backlog limit per lane"),
     ("lua_only", "hash", "Features in use that make [module commands](connections.md#module-commands) decline"),
-    ("barrier", "string", "Written so that a following `WAIT` covers the writes of other connections; has a TTL"),
+    (
+        "barrier",
+        "string",
+        "Written and deleted at once, so that a following `WAIT` covers the writes of other connections",
+    ),
     ("cancels", "channel", "Cancellation requests"),
     ("controls", "channel", "The control id of a worker whose desired state has changed"),
     ("done:<listener>", "channel", "Result notifications"),

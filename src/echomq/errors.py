@@ -273,10 +273,11 @@ class OutcomeUnknownError(EchoMQError):
 
     is_transient = is_outcome_unknown = True
     job_id: str | None = None
+    _situation = "was sent and may or may not have taken effect"
 
     def __init__(self, operation: str, *, idempotent: bool, reason: str) -> None:
         advice = "It is safe to retry." if idempotent else "Check the job's state before retrying."
-        super().__init__(f"{operation} was sent and may or may not have taken effect: {reason}. {advice}")
+        super().__init__(f"{operation} {self._situation}: {reason}. {advice}")
         self.operation = operation
         self.idempotent = idempotent
         self.reason = reason

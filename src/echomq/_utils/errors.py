@@ -10,6 +10,7 @@ from echomq.errors import (
     EchoMQError,
     HandshakeError,
     InvalidOptionError,
+    OutcomeUnknownError,
     ProtocolError,
     ServerError,
     UsageError,
@@ -304,3 +305,20 @@ class MissingKeyError(DecodeError):
         reason = f"it is encrypted with key {key_id}, which this process lacks. Add it to ECHOMQ_ENCRYPTION_KEYS."
         super().__init__(task, reason, kind=kind)
         self.key_id = key_id
+
+
+# Durability
+
+
+class UnconfirmedError(OutcomeUnknownError):
+    """The server has run the call, but has not confirmed it as the durability level requires.
+
+    Attributes:
+        reply: The server's reply to the call.
+    """
+
+    _situation = "ran but is not confirmed, so a server failure can undo it"
+
+    def __init__(self, operation: str, *, idempotent: bool, reason: str, reply: object) -> None:
+        super().__init__(operation, idempotent=idempotent, reason=reason)
+        self.reply = reply

@@ -8,11 +8,11 @@ wait here, has confirmed it:
    "fsync", the `appendfsync` policy is checked too, because with `everysec` many servers reply to `WAITAOF` too early.
 2. The calls run. A wait is only sent once they have their final replies, so it also covers a call that was resent after
    `NOSCRIPT`.
-3. A call can find that its job already exists and write nothing. That job may have been written by another connection,
-   which a wait does not cover since Redis 7.2. The connection then writes a small key, the barrier, before the wait.
-   Writes are persisted and replicated in order, so confirming the barrier also confirms the job.
+3. A call can find that its work is already done and write nothing. Another connection may have done that work,
+   which a wait does not cover since Redis 7.2. Unless the reply proves a write, the connection therefore writes a key,
+   the barrier, before the wait. Writes are persisted and replicated in order, so that confirms all earlier ones.
 
-`replicas.py` explains how many replicas a wait asks for.
+`Call.is_confirmed_at` decides which calls use such a connection. `replicas.py` explains how many replicas it waits for.
 """
 
 import re
@@ -21,14 +21,15 @@ from dataclasses import dataclass, fields
 from typing import Final, NamedTuple, TypeAlias, TypeVar
 
 from echomq._utils.clock import SYSTEM_CLOCK
+from echomq._utils.errors import UnconfirmedError
 from echomq.connector.address import Address
 from echomq.connector.commands import command_call
 from echomq.connector.options import ConnectionOptions, Durability
 from echomq.connector.replicas import INFO_REPLICATION, RecentReplicas
 from echomq.connector.topology.router import Router
-from echomq.errors import DurabilityError, OutcomeUnknownError
+from echomq.errors import DurabilityError, EchoMQError, OutcomeUnknownError
 from echomq.protocol.call import Call, ErrorReply, Reply
-from echomq.protocol.keys import QueueKeys
+from echomq.protocol.keys import BARRIER_KEY, QueueKeys
 
 T = TypeVar("T")
 
@@ -37,7 +38,10 @@ Steps: TypeAlias = Generator[list[Call[object]], list[Reply], T]
 
 # Replies 1 if the policy may be read. Unlike trying it, this leaves no denial in the ACL log.
 _MAY_READ_POLICY: Final = command_call((b"EVAL", b"return redis.acl_check_cmd('CONFIG', 'GET', 'appendfsync')", 0))
-_BARRIER_TTL_MS: Final = 60_000
+# A full server lets a script write once it has deleted, so jobs can still be completed and removed there.
+_WRITE_BARRIER: Final = (
+    b"redis.call('DEL', KEYS[1]) local reply = redis.call('SET', KEYS[1], 1) redis.call('DEL', KEYS[1]) return reply"
+)
 # Replies of a node that is not a working primary. The write itself then gets an error that the connector can act on.
 _NOT_PRIMARY: Final = re.compile(
     r"(UNBLOCKED|LOADING|BUSY|MASTERDOWN|CLUSTERDOWN|READONLY)\b|ERR .* with replica instances"
@@ -89,9 +93,9 @@ class Confirmation(NamedTuple):
     def error_for(self, call: Call[object], reply: Reply) -> OutcomeUnknownError | None:
         """Return the error for a call that ran before the wait, or None if it is confirmed."""
         if self.problem is not None:
-            return unconfirmed_error(call, self.problem)
+            return unconfirmed_error(call, reply, self.problem)
         if self.barrier_reply != b"OK" and _needs_barrier(call, reply):
-            return unconfirmed_error(call, f"it could not be confirmed ({self.barrier_reply})")
+            return unconfirmed_error(call, reply, f"the server rejected a write ({self.barrier_reply})")
         return None
 
 
@@ -207,18 +211,25 @@ def _check_policy(reply: Reply, server: str) -> DurabilityError | None:
             return None
 
 
+def needs_wait(call: Call[object], reply: Reply | EchoMQError) -> bool:
+    """Return whether a reply has to be held back. An error does not, and neither does a claim that found no job."""
+    is_empty = call.transition.is_empty
+    return not (isinstance(reply, ErrorReply | EchoMQError) or (is_empty is not None and is_empty(reply)))
+
+
 def _needs_barrier(call: Call[object], reply: Reply) -> bool:
-    """Return whether an enqueue may have written nothing. It replies 1 for each job that it creates."""
-    if call.transition.registry == "changes":  # It only updates the list of queues, which need not be durable.
+    """Return whether a call may have written nothing, and may depend on an earlier write."""
+    transition = call.transition
+    if transition.effect in ("claim", "report"):  # A claim has written, and a report only shares a write's pipeline.
         return False
-    if call.transition.confirm in ("always", "instructions"):
-        return True
-    return not (reply == 1 or (isinstance(reply, list) and 1 in reply))
+    return transition.has_written is None or not transition.has_written(reply)
 
 
 def _barrier_call(call: Call[object]) -> Call[object]:
     """Return a raw command that writes to the slot of `call`."""
-    return command_call((b"SET", QueueKeys.from_key(call.keys[0]).barrier, 1, b"PX", _BARRIER_TTL_MS))
+    key = call.keys[0]
+    barrier = BARRIER_KEY if key.startswith(b"{emq}") else QueueKeys.from_key(key).barrier
+    return command_call((b"EVAL", _WRITE_BARRIER, 1, barrier))
 
 
 def _check_available(durability: Durability, reply: Reply, replicas: int, server: str) -> DurabilityError | None:
@@ -259,6 +270,6 @@ def _check_confirmed(durability: Durability, reply: Reply, replicas: int) -> str
             return f"the wait for the confirmation failed ({reply})"
 
 
-def unconfirmed_error(call: Call[object], reason: str) -> OutcomeUnknownError:
+def unconfirmed_error(call: Call[object], reply: Reply, reason: str) -> UnconfirmedError:
     """Return the error for a call that ran, but that a failure could still undo."""
-    return OutcomeUnknownError(call.description, idempotent=call.transition.idempotent, reason=reason)
+    return UnconfirmedError(call.description, idempotent=call.transition.idempotent, reason=reason, reply=reply)

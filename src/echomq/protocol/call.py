@@ -9,6 +9,7 @@ from collections.abc import Callable, Iterable, Sequence
 from typing import Final, Generic, Literal, TypeAlias, TypeVar
 
 from msgspec import Struct
+from msgspec.structs import replace
 
 from echomq._utils.errors import (
     CorruptCounterError,
@@ -53,6 +54,20 @@ Verdict_co = TypeVar("Verdict_co", covariant=True)
 
 # A command argument. Integers are sent in decimal.
 Arg = bytes | int | JobId
+
+Effect: TypeAlias = Literal["write", "claim", "read", "renewal", "report", "maintenance"]
+"""What a transition changes, which decides whether the durability levels above "memory" confirm it.
+
+Confirmed:
+    write: Anything that is not listed below.
+    claim: Leases jobs. Only "replicated" confirms it, since a server at "fsync" syncs it before it replies.
+
+Exempt:
+    read: Changes nothing.
+    renewal: Keeps a lease or a registration alive. It has to work while replicas are missing.
+    report: Describes work, but does not affect it.
+    maintenance: Follows from what is stored, so a worker does it again if a failure undoes it.
+"""
 
 _ERRORS_BY_CODE: dict[str, type[ServerError]] = {
     "WRONGTYPE": WrongTypeError,
@@ -101,9 +116,10 @@ class Transition(Struct, frozen=True, kw_only=True):
         retry: What the client does after a transient error. `resend` sends the call again. `resend_missing` first looks
             up the jobs of a call that may have run, because the server accepts an id again once its job has completed.
             `outside_cluster` resends on a single primary, but gives up quickly in a cluster, where other nodes work.
-        confirm: Whether a call waits for the application's durability level. `created` is for a reply of 1 per item
-            that was written, and `always` for one that does not show that. `instructions` only confirms a call that
-            returns instructions for other queues.
+        effect: What it changes. By default, a call waits for the application's durability level.
+        has_written: Returns whether a reply proves that the call wrote something. That saves the write of a barrier
+            (see `connector/durability.py`).
+        is_empty: Returns whether a reply gives the caller nothing to act on, so that it needs no confirmation.
         registry: How a call relates to the queue registry. `adds` can create its queue, which the client then
             registers. `reads` and `changes` access the registry itself.
     """
@@ -119,7 +135,9 @@ class Transition(Struct, frozen=True, kw_only=True):
     idempotent: bool
     fails_fast: bool = False
     retry: Literal["never", "resend", "resend_missing", "outside_cluster"] = "never"
-    confirm: Literal["never", "created", "always", "instructions"] = "never"
+    effect: Effect = "write"
+    has_written: Callable[[Reply], bool] | None = None
+    is_empty: Callable[[Reply], bool] | None = None
     registry: Literal["adds", "reads", "changes"] | None = None
 
     @property
@@ -172,6 +190,7 @@ class Call(Struct, Generic[Verdict_co], frozen=True, gc=False):
         decoder: Converts the server's reply to a verdict, or raises `MalformedReplyError` or an `EchoMQError`.
         subject: The job or queue to name in error messages.
         needs_script: Whether the transition's native command would get this call wrong without declining it.
+        is_exempt: Whether it is never confirmed, unlike other calls of its transition. For example, it only reads.
     """
 
     transition: Transition
@@ -180,11 +199,22 @@ class Call(Struct, Generic[Verdict_co], frozen=True, gc=False):
     decoder: Callable[[Reply], Verdict_co]
     subject: object
     needs_script: bool = False
+    is_exempt: bool = False
 
     @property
     def description(self) -> str:
         """The call as named in error messages, such as "claim of mail"."""
         return f"{self.transition.name} of {self.subject}"
+
+    def exempt(self) -> "Call[Verdict_co]":
+        """Return a copy that is never confirmed."""
+        return replace(self, is_exempt=True)
+
+    def is_confirmed_at(self, level: str) -> bool:
+        """Return whether the call waits for the disk or the replicas at a durability level."""
+        if self.is_exempt or level == "memory":
+            return False
+        return self.transition.effect == "write" or (self.transition.effect == "claim" and level == "replicated")
 
     def decode(self, reply: Reply) -> Verdict_co:
         """Return the verdict for the server's reply. An error reply or a malformed one raises an `EchoMQError`."""
@@ -192,6 +222,11 @@ class Call(Struct, Generic[Verdict_co], frozen=True, gc=False):
             return self.decoder(reply)
         except MalformedReplyError:
             raise reply_error(self.transition, self.subject, reply) from None
+
+
+def has_created(reply: Reply) -> bool:
+    """Implement `Transition.has_written` for a script that replies 1 for each item that it creates."""
+    return reply == 1 or (isinstance(reply, list) and 1 in reply)
 
 
 def encode_args(args: Iterable[Arg | str]) -> list[bytes]:

@@ -50,6 +50,9 @@ NODE_OWNERS_KEY: Final = b"{emq}:node_owners"
 QUEUES_KEY: Final = b"{emq}:queues"
 """Sorted set of the wire names of all registered queues, scored by their last use."""
 
+BARRIER_KEY: Final = b"{emq}:barrier"
+"""Like a queue's `barrier`, for writes to the keys that all queues share."""
+
 SLOT_COUNT: Final = 16_384
 """The number of hash slots in a cluster."""
 

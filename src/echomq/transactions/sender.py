@@ -142,7 +142,8 @@ class RowSender:
         run_all: Callable[[Sequence[Call[Relayed | NotRelayed]]], Sequence[Outcome]]
         run_all = self._runner.run_all if is_durable else self._sessions.current.sync.run_all
         for batch in split_batches(calls, lambda item: sum(len(arg) for arg in item[1].args if isinstance(arg, bytes))):
-            for (row, _), outcome in zip(batch, run_all([call for _, call in batch]), strict=True):
+            results = run_all([call if is_durable else call.exempt() for _, call in batch])
+            for (row, _), outcome in zip(batch, results, strict=True):
                 if not isinstance(outcomes.get(row), EchoMQError):  # The later calls of a workflow hide the cause.
                     outcomes[row] = outcome
         if not cancels:

@@ -11,11 +11,11 @@ from echomq.connector.aio.connection import (
     PendingCall,
     PendingInternal,
 )
-from echomq.connector.durability import Confirmation, Confirmer, Steps, unconfirmed_error
+from echomq.connector.durability import Confirmation, Confirmer, Steps, needs_wait, unconfirmed_error
 from echomq.connector.resp import pack
 from echomq.connector.topology.router import NotSentError
 from echomq.errors import EchoMQError
-from echomq.protocol.call import ErrorReply, Reply
+from echomq.protocol.call import Reply
 
 T = TypeVar("T")
 _Write = PendingCall | PendingBatchItem
@@ -52,10 +52,10 @@ class AsyncDurableConnection(AsyncConnection):
 
     def _deliver(self, replies: list[tuple[Pending | None, Reply]]) -> None:
         for pending, reply in replies:
-            if pending is None or pending.call is None or pending.is_raw or type(reply) is ErrorReply:
+            if pending is None or pending.call is None or pending.is_raw or not needs_wait(pending.call, reply):
                 super()._deliver([(pending, reply)])
             elif self.protocol.is_dead:
-                pending.fail(unconfirmed_error(pending.call, str(self.protocol.error)))
+                pending.fail(unconfirmed_error(pending.call, reply, str(self.protocol.error)))
             else:
                 self._held.append((pending, reply))
         if self._is_waiting or self.protocol.is_dead:
@@ -119,8 +119,8 @@ class AsyncDurableConnection(AsyncConnection):
 
     def _fail_pending(self, error: EchoMQError) -> None:
         held, unsent, self._held, self._unsent = self._held, self._unsent, [], []
-        for write, _ in held:
-            write.fail(unconfirmed_error(write.call, str(error)))
+        for write, reply in held:
+            write.fail(unconfirmed_error(write.call, reply, str(error)))
         for writes, _ in unsent:
             for write in writes:
                 write.fail(NotSentError(f"{write.call.description} was not sent: {error}"))

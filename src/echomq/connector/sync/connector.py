@@ -35,7 +35,7 @@ from echomq.protocol.call import Call, Reply
 
 T = TypeVar("T")
 
-_GROUPED: Final = ("created", "always")
+_GROUPED: Final = ("write", "claim")  # The effects that can be confirmed. Threads share a round trip, and so a wait.
 
 
 class _Node:
@@ -114,7 +114,7 @@ class SyncConnector:
 
     def run(self, call: Call[T], *, reply_timeout_ms: int | None = None) -> T:
         """Run a call and return its verdict. `reply_timeout_ms` overrides the configured reply timeout."""
-        if reply_timeout_ms is not None or call.transition.confirm not in _GROUPED:
+        if reply_timeout_ms is not None or call.transition.effect not in _GROUPED:
             return call.decode(self._send_one(call, reply_timeout_ms, is_raw=False))
         (result,) = self._group_for(call).run_all((call,))
         if isinstance(result, EchoMQError):
@@ -129,7 +129,7 @@ class SyncConnector:
         """
         # A batch for several nodes would make the others in its group wait for each of them.
         is_for_one_node = len(calls) == 1 or (calls and self._router.is_single_node)
-        if is_for_one_node and reply_timeout_ms is None and calls[0].transition.confirm in _GROUPED:
+        if is_for_one_node and reply_timeout_ms is None and calls[0].transition.effect in _GROUPED:
             return self._group_for(calls[0]).run_all(calls)
         return self._pipeline(calls, reply_timeout_ms)
 

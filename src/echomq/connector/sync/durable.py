@@ -10,10 +10,10 @@ from typing import Any, TypeVar
 from echomq._utils.clock import SYSTEM_CLOCK
 from echomq._utils.locks import NonReentrantLock
 from echomq.connector.dispatch import AnyCall
-from echomq.connector.durability import Confirmer, Steps, unconfirmed_error
+from echomq.connector.durability import Confirmer, Steps, needs_wait
 from echomq.connector.sync.connection import StaleConnectionError, SyncConnection
 from echomq.errors import ConnectionFailedError, DisconnectedError, EchoMQError, OutcomeUnknownError
-from echomq.protocol.call import Call, ErrorReply, Reply
+from echomq.protocol.call import Call, Reply
 
 T = TypeVar("T")
 
@@ -39,7 +39,7 @@ class SyncDurableConnection(SyncConnection):
             if unavailable_error is not None:
                 return [unavailable_error] * len(calls)
         results = super().exchange(calls, deadline, timeout_s, is_raw=False, asking=asking)
-        if ran := [index for index, result in enumerate(results) if not isinstance(result, ErrorReply | EchoMQError)]:
+        if ran := [index for index, result in enumerate(results) if needs_wait(calls[index], result)]:
             error_replies = list(self.error_replies)
             confirmation, _ = self._run_steps(self._confirmer.confirm((calls[i], results[i]) for i in ran), timeout_s)
             self.error_replies = error_replies + [reply for reply in self.error_replies if reply not in error_replies]
@@ -115,7 +115,11 @@ class GroupCommit:
                 if group is self._open:
                     self._send(group)
         if group.results is None:
-            return [unconfirmed_error(call, "the thread that sent it was interrupted") for call in calls]
+            reason = "the thread that sent it was interrupted"
+            return [
+                OutcomeUnknownError(call.description, idempotent=call.transition.idempotent, reason=reason)
+                for call in calls
+            ]
         if isinstance(group.results, EchoMQError):
             raise group.results
         return group.results[start : start + len(calls)]

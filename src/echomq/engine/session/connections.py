@@ -1,4 +1,8 @@
-"""Lazily created connectors, so that an application can be defined at import time without connecting."""
+"""Lazily created connectors, so that an application can be defined at import time without connecting.
+
+Waiting for the disk or the replicas blocks a connection. Above the durability level "memory", a manager therefore has a
+second one, its `writer`, to which it passes every call that `Call.is_confirmed_at` that level.
+"""
 
 import asyncio
 import contextlib
@@ -15,6 +19,7 @@ from echomq.connector.address import Address, parse_endpoint, select_url
 from echomq.connector.aio.connector import AsyncConnector
 from echomq.connector.commands import CommandArg
 from echomq.connector.credentials import CredentialsCallback
+from echomq.connector.durability import DurableOptions
 from echomq.connector.isolation import ACTIVE_OVERRIDES, TEST_DETECTORS, check_server_allowed, is_test_detected
 from echomq.connector.options import ConnectionOptions
 from echomq.connector.sync.connector import SyncConnector
@@ -149,8 +154,11 @@ class AsyncConnectionManager:
         options: ConnectionOptions,
         fake: AsyncConnector | None = None,
         *,
+        durable: DurableOptions | None = None,
         on_reconnect: Callable[[], None] = lambda: None,
     ) -> None:
+        self.writer = self if durable is None else AsyncConnectionManager(address, durable, on_reconnect=on_reconnect)
+        self._level = None if durable is None else durable.durability.level
         self._on_reconnect = on_reconnect
         self._address = address
         self._options = options
@@ -212,6 +220,8 @@ class AsyncConnectionManager:
 
     async def run(self, call: Call[T]) -> T:
         """Run a call. If it could not be sent to the embedded server, restart the server and retry once."""
+        if self._level and call.is_confirmed_at(self._level):
+            return await self.writer.run(call)
         state = self._by_loop.get(asyncio.get_running_loop())
         is_under_test = ACTIVE_OVERRIDES or (TEST_DETECTORS and is_test_detected())
         cached = None if state is None or self._is_closed or is_under_test else state.connector
@@ -225,6 +235,8 @@ class AsyncConnectionManager:
 
     async def run_all(self, calls: Sequence[Call[T]]) -> list[T | EchoMQError]:
         """Pipeline calls and return a verdict or an exception for each. Retries like `run`."""
+        if self._level and any(call.is_confirmed_at(self._level) for call in calls):
+            return await self.writer.run_all(calls)
         connector = await self.connector()
         try:
             return await connector.run_all(calls)
@@ -316,8 +328,11 @@ class SyncConnectionManager:
         options: ConnectionOptions,
         fake: SyncConnector | None = None,
         *,
+        durable: DurableOptions | None = None,
         on_reconnect: Callable[[], None] = lambda: None,
     ) -> None:
+        self.writer = self if durable is None else SyncConnectionManager(address, durable, on_reconnect=on_reconnect)
+        self._level = None if durable is None else durable.durability.level
         self._on_reconnect = on_reconnect
         self._address = address
         self._options = options
@@ -369,6 +384,8 @@ class SyncConnectionManager:
 
     def run(self, call: Call[T]) -> T:
         """Run a call. If it could not be sent to the embedded server, restart the server and retry once."""
+        if self._level and call.is_confirmed_at(self._level):
+            return self.writer.run(call)
         is_under_test = ACTIVE_OVERRIDES or (TEST_DETECTORS and is_test_detected())
         connector = (None if is_under_test else self._connector) or self.connector()
         try:
@@ -380,6 +397,8 @@ class SyncConnectionManager:
 
     def run_all(self, calls: Sequence[Call[T]]) -> list[T | EchoMQError]:
         """Pipeline calls and return a verdict or an exception for each. Retries like `run`."""
+        if self._level and any(call.is_confirmed_at(self._level) for call in calls):
+            return self.writer.run_all(calls)
         connector = self.connector()
         try:
             return connector.run_all(calls)
@@ -390,7 +409,8 @@ class SyncConnectionManager:
 
     def run_within(self, call: Call[T], timeout_ms: int) -> T:
         """Run an idempotent call with a timeout of its own, which does not affect other calls."""
-        return self.connector().run(call, reply_timeout_ms=timeout_ms)
+        manager = self.writer if self._level and call.is_confirmed_at(self._level) else self
+        return manager.connector().run(call, reply_timeout_ms=timeout_ms)
 
     def command(self, *parts: CommandArg, **options: Unpack[CommandOptions]) -> Reply:
         """Run a raw command. Retries like `run`."""

@@ -135,25 +135,22 @@ class AsyncRetrier:
         """Pipeline calls once, and register their queues if that is due. The registration never affects the results."""
         if not calls:
             return []
-        session, registrar, transition = self._session, self._session.registrar, calls[0].transition
-        connections = session.aio if transition.confirm == "never" else session.aio_writer
-        if transition.registry != "adds" or not (queues := registrar.take_due(calls)):
-            return await _run_all(connections, calls)
+        registrar = self._session.registrar
+        if calls[0].transition.registry != "adds" or not (queues := registrar.take_due(calls)):
+            return await _run_all(self._connections, calls)
         if not (registrar.is_single_node or self._connections.is_single_node):
-            results = await self._send_with_checks(connections, calls, queues)
+            results = await self._send_with_checks(calls, queues)
             registrar.register_in_background(queues)  # The registry's cluster node may be down.
             return results
         registrar.is_single_node = True  # Other event loops need not find that out again.
         pipeline: list[Call[Any]] = [*calls, register_queues(queues)]
-        results = await self._send_with_checks(connections, pipeline, queues)
+        results = await self._send_with_checks(pipeline, queues)
         registrar.record_result(queues, results.pop())
         return results
 
-    async def _send_with_checks(
-        self, connections: AsyncConnectionManager, calls: Sequence[Call[T]], queues: Sequence[QueueKeys]
-    ) -> list[T | EchoMQError]:
+    async def _send_with_checks(self, calls: Sequence[Call[T]], queues: Sequence[QueueKeys]) -> list[T | EchoMQError]:
         checks = self._hooks.list_checks(self._session, queues)
-        results = await _run_all(connections, [*(check.call for check in checks), *calls])
+        results = await _run_all(self._connections, [*(check.call for check in checks), *calls])
         for check, result in zip(checks, results, strict=False):
             check.receive(result)
         return results[len(checks) :]

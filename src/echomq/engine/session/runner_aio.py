@@ -1,25 +1,29 @@
-"""Send an application's calls to the server. Three fields of a call's `Transition` decide how.
+"""Send an application's calls to the server. Two fields of a call's `Transition` decide how.
 
-`retry` says whether it is sent again after a transient error (`retry_aio.py`). `confirm` says whether it waits for the
-disk or replicas, on the `aio_writer` connection. `registry` says whether it can create a queue, which then has to be
-added to the server's list of queues (`registrar.py`), or whether it reads or changes that list.
+`retry` says whether it is sent again after a transient error (`retry_aio.py`). `registry` says whether it can create a
+queue, which then has to be added to the server's list of queues (`registrar.py`), or whether it reads or changes that
+list. Whether it waits for the disk or replicas is decided below this module, in `connections.py`.
 """
 
 from collections.abc import Awaitable, Callable, Sequence
 from concurrent.futures import Future
+from contextlib import suppress
 from typing import Any, Protocol, TypeVar, Unpack
 
 from echomq._utils.clock import SYSTEM_CLOCK
+from echomq._utils.errors import UnconfirmedError
 from echomq.engine.session.connections import CommandOptions
 from echomq.engine.session.encryption import with_encryption
+from echomq.engine.session.registrar import QueueRegistrar
 from echomq.engine.session.retry_aio import AsyncRetrier, AsyncWriteHooks
 from echomq.engine.session.session import SessionManager
 from echomq.engine.session.waits import AsyncWaits
 from echomq.errors import EchoMQError
+from echomq.protocol.ack.calls import release
 from echomq.protocol.call import Call, Reply
+from echomq.protocol.claim.calls import TAKE
 from echomq.protocol.keys import QueueKeys
 from echomq.protocol.sizes import MAX_BATCH_SIZE, verdicts_or_raise
-from echomq.protocol.workflows.records import FlowsAdvanced
 
 T = TypeVar("T")
 
@@ -52,6 +56,13 @@ async def run_or_raise(
     return verdicts
 
 
+async def _prepare_registry(registrar: QueueRegistrar, call: Call[object]) -> None:
+    """Let this process's own registrations reach the registry before a call that accesses it."""
+    await AsyncWaits.for_registrations(registrar)
+    if call.transition.registry == "changes":
+        registrar.reset()
+
+
 class AsyncSessionRunner:
     """The runner of an application, which also encrypts its data.
 
@@ -82,19 +93,20 @@ class AsyncSessionRunner:
                 return verdict
             retrier = AsyncRetrier(session, self._hooks, started)
             return verdicts_or_raise(await retrier.resend_missing([call], [first_error]))[0]
-        if transition.confirm == "always" and transition.retry == "never" and transition.registry is None:
-            verdict = await session.aio_writer.run(call)  # It needs neither a retrier nor a pipeline.
-            session.address.was_reached = True
-            return verdict
-        if transition.registry == "adds" or transition.confirm != "never":
+        if transition.registry == "adds" or transition.retry == "resend":
             return verdicts_or_raise(await self._run_all([call]))[0]
         if transition.retry == "outside_cluster":
             return await AsyncRetrier(session, self._hooks, SYSTEM_CLOCK.monotonic()).lease_node_id(call)
-        if transition.registry is not None:  # Let this process's own registrations reach the registry first.
-            await AsyncWaits.for_registrations(session.registrar)
-            if transition.registry == "changes":
-                session.registrar.reset()
-        return await session.aio.run(call)
+        if transition.registry is not None:
+            await _prepare_registry(session.registrar, call)
+        try:
+            verdict = await session.aio.run(call)
+        except UnconfirmedError as error:
+            if transition is TAKE:
+                await self._release(call, error.reply)
+            raise
+        session.address.was_reached = True
+        return verdict
 
     async def run_all(self, calls: Sequence[Call[T]]) -> list[T | EchoMQError]:
         """Pipeline calls with the policy of the first, and return a verdict or an exception for each, in order."""
@@ -103,11 +115,28 @@ class AsyncSessionRunner:
 
     async def _run_all(self, calls: Sequence[Call[T]]) -> list[T | EchoMQError]:
         session = self._sessions.current
-        if calls and (calls[0].transition.registry == "adds" or calls[0].transition.confirm == "always"):
+        if calls and (calls[0].transition.registry == "adds" or calls[0].transition.retry == "resend"):
             return await AsyncRetrier(session, self._hooks, SYSTEM_CLOCK.monotonic()).write(calls)
-        if calls and calls[0].transition.confirm == "instructions" and session.aio_writer is not session.aio:
-            return await self._run_advances(calls)
         return await session.aio.run_all(calls)
+
+    async def _release(self, call: Call[Any], reply: Reply) -> None:
+        """Return the jobs of a claim that was not confirmed, without counting the attempt. Or else their leases expire.
+
+        The claim's id protects a later claim, if a failover has already undone this one.
+        """
+        keys, jobs = QueueKeys.from_key(call.keys[0]), call.decode(reply).jobs
+        releases = [release(keys, job.job_id, job.token, unstarted=True).exempt() for job in jobs]
+        with suppress(EchoMQError):
+            await self._sessions.current.aio.run_all(releases)
+
+    @property
+    def is_durable(self) -> bool:
+        """Whether writes wait for the disk or replicas."""
+        return self._sessions.current.durability is not None
+
+    async def confirm(self, reads: Sequence[Call[Any]]) -> None:
+        """Wait until all that the servers of these calls have done so far is as durable as a write, or raise."""
+        verdicts_or_raise(await self._sessions.current.aio_writer.run_all(reads))
 
     async def command(self, *parts: bytes | str | int, **options: Unpack[CommandOptions]) -> Reply:
         """Run a raw command."""
@@ -133,22 +162,3 @@ class AsyncSessionRunner:
     async def wait(self, future: "Future[None]") -> None:
         """Wait a limited time for another caller's node id lease request, and raise its error if it fails."""
         await AsyncWaits.for_lease(future)
-
-    async def _run_advances(self, calls: Sequence[Call[Any]]) -> list[Any]:
-        """Advance workflows, and make their *instructions* durable: the numbered requests to pass on to other queues.
-
-        A call that returns any is repeated on the durable connection before they are delivered. Otherwise a failover
-        could undo a delivered one. Its job would then be enqueued again, or its number be reused and ignored.
-        """
-        session = self._sessions.current
-        results = await session.aio.run_all(calls)
-        sending = {
-            i: result for i, result in enumerate(results) if isinstance(result, FlowsAdvanced) and result.batches
-        }
-        retrier = AsyncRetrier(session, self._hooks, SYSTEM_CLOCK.monotonic())
-        confirmed = await retrier.send([calls[index] for index in sending])
-        for (index, first), second in zip(sending.items(), confirmed, strict=True):
-            results[index] = second
-            if isinstance(second, FlowsAdvanced):
-                results[index] = FlowsAdvanced(first.count + second.count, second.more, second.batches)
-        return results

@@ -74,7 +74,7 @@ def _tolerate_outage() -> Iterator[None]:
 
 
 class EnqueuePolicy(Struct, frozen=True):
-    """How long an enqueue is retried, and whether it waits for the disk or replicas. With None, it does not."""
+    """How long an enqueue is retried, and whether writes wait for the disk or replicas. With None, they do not."""
 
     retry_timeout_s: float
     durability: Durability | None = None
@@ -117,15 +117,12 @@ class Session:
         self.address = address
         self.node_id_lease = node_id_lease
         self.options = options
-        self.durability = policy.durability
+        self.durability = durability = policy.durability
+        durable = None if durability is None else durable_options(options, durability, is_embedded=address.url is None)
         on_reconnect = node_id_lease.require_renewal
-        self.aio = AsyncConnectionManager(address, options, async_fake, on_reconnect=on_reconnect)
-        self.sync = SyncConnectionManager(address, options, sync_fake, on_reconnect=on_reconnect)
-        self.aio_writer, self.sync_writer = self.aio, self.sync
-        if policy.durability is not None:  # Waiting for the disk or replicas blocks a connection, so use another.
-            writer_options = durable_options(options, policy.durability, is_embedded=address.url is None)
-            self.aio_writer = AsyncConnectionManager(address, writer_options, on_reconnect=on_reconnect)
-            self.sync_writer = SyncConnectionManager(address, writer_options, on_reconnect=on_reconnect)
+        self.aio = AsyncConnectionManager(address, options, async_fake, durable=durable, on_reconnect=on_reconnect)
+        self.sync = SyncConnectionManager(address, options, sync_fake, durable=durable, on_reconnect=on_reconnect)
+        self.aio_writer, self.sync_writer = self.aio.writer, self.sync.writer  # These confirm every call, even a read.
         self.registrar = QueueRegistrar(self.sync)
         self.retry_timeout_s = policy.retry_timeout_s
         self.breaker = CircuitBreaker(self._probe)

@@ -74,12 +74,17 @@ def _encode_result(result: bytes | None, result_ttl_ms: int | None) -> tuple[Arg
     )
 
 
+def _has_completed(reply: Reply) -> bool:
+    return isinstance(reply, list) and b"completed" in reply
+
+
 COMPLETE_MANY = Transition(
     name="complete_many",
     keys=("active", "base"),
     args=(),
     more_args=("id", "token", "result_ttl_ms", "result"),
     idempotent=True,
+    has_written=_has_completed,
 )
 
 _CompleteVerdict = Completed | Gone | Stale | Corrupt
@@ -110,6 +115,7 @@ COMPLETE_RECORDED = Transition(
     args=("receipt_ttl_ms", "max_jobs", "max_bytes", "max_age_ms", "records"),
     more_args=COMPLETE_MANY.more_args,
     idempotent=True,
+    has_written=_has_completed,
 )
 
 

@@ -35,6 +35,7 @@ EXTEND = Transition(
     keys=("active", "job"),
     args=("id", "token", "lease_ms"),
     idempotent=True,
+    effect="renewal",
 )
 
 
@@ -50,6 +51,7 @@ EXTEND_MANY = Transition(
     args=("base", "lease_ms"),
     more_args=("id", "token"),
     idempotent=True,
+    effect="renewal",
 )
 
 
@@ -89,7 +91,9 @@ def mark_started(keys: QueueKeys, jobs: Sequence[tuple[JobId, Token]]) -> Call[t
     return Call(MARK_STARTED, (keys.active,), args, decode_job_ids, keys.queue)
 
 
-HAS_DEPENDENTS = Transition(name="has_dependents", keys=("base",), args=(), more_args=("id",), idempotent=True)
+HAS_DEPENDENTS = Transition(
+    name="has_dependents", keys=("base",), args=(), more_args=("id",), idempotent=True, effect="read"
+)
 
 
 def has_dependents(keys: QueueKeys, job_ids: Sequence[JobId]) -> Call[bool]:
@@ -99,7 +103,9 @@ def has_dependents(keys: QueueKeys, job_ids: Sequence[JobId]) -> Call[bool]:
     return HAS_DEPENDENTS.for_queue(keys, parsed_ids, fixed_decoder((0, False), (1, True)))
 
 
-GET_ATTEMPT_INFO = Transition(name="get_attempt_info", keys=("base",), args=(), more_args=("id",), idempotent=True)
+GET_ATTEMPT_INFO = Transition(
+    name="get_attempt_info", keys=("base",), args=(), more_args=("id",), idempotent=True, effect="read"
+)
 
 _AttemptInfoVerdict = AttemptInfo | Gone | Corrupt
 
@@ -156,6 +162,7 @@ UPDATE_PROGRESS = Transition(
     args=("progress", "id", "base", "token"),
     optional_args=1,
     idempotent=True,
+    effect="report",
 )
 
 
@@ -178,6 +185,7 @@ ADD_LOG = Transition(
     args=("line", "keep", "token"),
     optional_args=1,
     idempotent=False,
+    effect="report",
 )
 
 

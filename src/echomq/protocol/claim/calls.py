@@ -30,11 +30,26 @@ from echomq.protocol.records import Paused, Token
 from echomq.protocol.sizes import MAX_BATCH_SIZE
 from echomq.protocol.validation import check_lease, check_timekeeper
 
+
+def _has_no_claims(reply: Reply) -> bool:
+    return reply in ([], [b"paused"])
+
+
+def _has_no_jobs(reply: Reply) -> bool:
+    match reply:
+        case [b"paused"] | [_, _, _, _, _, [], *_]:
+            return True
+        case _:
+            return False
+
+
 CLAIM = Transition(
     name="claim",
     keys=("pending", "active", "base"),
     args=("lease_ms",),
     idempotent=False,
+    effect="claim",
+    is_empty=_has_no_claims,
 )
 
 
@@ -63,6 +78,8 @@ GCLAIM = Transition(
     args=("base", "lease_ms"),
     optional_keys=1,
     idempotent=False,
+    effect="claim",
+    is_empty=_has_no_claims,
 )
 
 
@@ -87,6 +104,8 @@ GWCLAIM = Transition(
     args=("base", "lease_ms"),
     optional_keys=1,
     idempotent=False,
+    effect="claim",
+    is_empty=_has_no_claims,
 )
 
 
@@ -102,6 +121,8 @@ GBCLAIM = Transition(
     optional_args=1,
     optional_keys=1,
     idempotent=False,
+    effect="claim",
+    is_empty=_has_no_claims,
 )
 
 
@@ -120,6 +141,8 @@ TAKE = Transition(
     args=("lease_ms", "size", "wakeups", "timekeeper", "park_ms", "prefetch", "reports"),
     optional_args=5,
     idempotent=False,
+    effect="claim",
+    is_empty=_has_no_jobs,
 )
 
 
@@ -209,6 +232,7 @@ WAKE = Transition(
     args=("wakeups", "timekeeper"),
     optional_args=1,
     idempotent=True,
+    effect="maintenance",
 )
 
 

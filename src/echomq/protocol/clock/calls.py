@@ -22,7 +22,12 @@ class ClockState(NamedTuple):
 
 
 CHECK_CLOCK = Transition(
-    name="check_clock", keys=("base",), args=("total", "jump_ms", "lease_ms"), optional_args=3, idempotent=True
+    name="check_clock",
+    keys=("base",),
+    args=("total", "jump_ms", "lease_ms"),
+    optional_args=3,
+    idempotent=True,
+    effect="maintenance",
 )
 
 
@@ -43,7 +48,9 @@ def _decode_state(reply: Reply) -> ClockState:
     raise MalformedReplyError
 
 
-REWIND_TIMES = Transition(name="rewind_times", keys=("base",), args=("cursor", "limit"), idempotent=True)
+REWIND_TIMES = Transition(
+    name="rewind_times", keys=("base",), args=("cursor", "limit"), idempotent=True, effect="maintenance"
+)
 
 
 def rewind_times(keys: QueueKeys, *, cursor: bytes | None = None, limit: int = 100) -> Call[tuple[int, bytes | None]]:

@@ -24,6 +24,7 @@ DECLARE = Transition(
     args=("release", "worker", "ttl_ms"),
     more_args=("subject", "version", "location"),
     idempotent=True,
+    effect="renewal",
     fails_fast=True,
 )
 

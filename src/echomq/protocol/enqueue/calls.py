@@ -13,7 +13,7 @@ from msgspec.structs import replace
 
 from echomq._utils.validation import check_number
 from echomq.errors import InvalidOptionError, QueueFullError
-from echomq.protocol.call import Arg, Call, Reply, Transition, encode_args
+from echomq.protocol.call import Arg, Call, Reply, Transition, encode_args, has_created
 from echomq.protocol.decoding import MalformedReplyError, decode_count_reply, decode_job_id
 from echomq.protocol.enqueue.records import (
     Children,
@@ -57,7 +57,7 @@ def queue_full_error(transition: Transition, queue: str, subject: object, reply:
 
 
 # The transitions that create jobs are retried, confirmed and registered alike.
-_creating = partial(Transition, idempotent=True, retry="resend_missing", confirm="created", registry="adds")
+_creating = partial(Transition, idempotent=True, retry="resend_missing", has_written=has_created, registry="adds")
 
 
 ENQUEUE = _creating(
@@ -335,6 +335,7 @@ SWEEP_UNIQUE = Transition(
     args=("recheck_ms", "limit", "checked_ms"),
     optional_args=1,
     idempotent=True,
+    effect="maintenance",
 )
 
 
@@ -370,7 +371,7 @@ def enqueue_flow(keys: QueueKeys, jobs: Sequence[FlowNode]) -> Call[tuple[Enqueu
     return ENQUEUE_FLOW.for_queue(keys, args, partial(decode_enqueue_many, keys.queue, ids, transition=ENQUEUE_FLOW))
 
 
-GET_CHILDREN = Transition(name="get_children", keys=("job",), args=(), idempotent=True)
+GET_CHILDREN = Transition(name="get_children", keys=("job",), args=(), idempotent=True, effect="read")
 
 
 def get_children(keys: QueueKeys, job_id: JobId) -> Call[Children | Gone]:

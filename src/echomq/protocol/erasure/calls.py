@@ -67,7 +67,7 @@ def erase_usage(keys: QueueKeys, lane: str) -> Call[int]:
     return ERASE_USAGE.for_queue(keys, (check_lane(lane),), decode_count_reply)
 
 
-READ_STORED = Transition(name="read_stored", keys=("base",), args=("name", "start"), idempotent=True)
+READ_STORED = Transition(name="read_stored", keys=("base",), args=("name", "start"), idempotent=True, effect="read")
 
 
 def read_stored(keys: QueueKeys, name: str, start: int = 0) -> Call[tuple[int, list[list[bytes]]]]:
@@ -82,7 +82,7 @@ def _decode_page(reply: Reply) -> tuple[int, list[list[bytes]]]:
     raise MalformedReplyError
 
 
-FIND_UNLISTED = Transition(name="find_unlisted", keys=("base",), args=("cursor",), idempotent=True)
+FIND_UNLISTED = Transition(name="find_unlisted", keys=("base",), args=("cursor",), idempotent=True, effect="read")
 
 
 def find_unlisted(keys: QueueKeys, cursor: int = 0) -> Call[tuple[int, list[list[bytes]]]]:
@@ -97,7 +97,7 @@ def _decode_scan(reply: Reply) -> tuple[int, list[list[bytes]]]:
     raise MalformedReplyError
 
 
-FIND_ROWS = Transition(name="find_rows", keys=("base",), args=("cursor", "group"), idempotent=True)
+FIND_ROWS = Transition(name="find_rows", keys=("base",), args=("cursor", "group"), idempotent=True, effect="read")
 
 
 def find_rows(keys: QueueKeys, cursor: int = 0, *, lane: str = "") -> Call[tuple[int, list[JobId]]]:

@@ -142,7 +142,12 @@ def block(
 
 
 ADVANCE_GATES = Transition(
-    name="advance_gates", keys=("base",), args=(), more_args=("gate", "id", "group", "used_ms"), idempotent=True
+    name="advance_gates",
+    keys=("base",),
+    args=(),
+    more_args=("gate", "id", "group", "used_ms"),
+    idempotent=True,
+    effect="maintenance",
 )
 
 
@@ -173,7 +178,12 @@ def _decode_advanced(reply: Reply) -> LimitersAdvanced:
 
 
 SWEEP_GATES = Transition(
-    name="sweep_gates", keys=("gates", "gate_rules", "base"), args=(), more_args=("name", "rule"), idempotent=True
+    name="sweep_gates",
+    keys=("gates", "gate_rules", "base"),
+    args=(),
+    more_args=("name", "rule"),
+    idempotent=True,
+    effect="maintenance",
 )
 
 
@@ -214,7 +224,7 @@ def set_task_rule(
     return SET_TASK_RULE.for_queue(keys, args, fixed_decoder((0, False), (1, True)))
 
 
-GET_TASK_RULES = Transition(name="get_task_rules", keys=("gate_rules",), args=(), idempotent=True)
+GET_TASK_RULES = Transition(name="get_task_rules", keys=("gate_rules",), args=(), idempotent=True, effect="read")
 
 
 def get_task_rules(keys: QueueKeys) -> Call[list[StoredRule]]:
@@ -236,7 +246,7 @@ def _decode_rule(reply: Reply) -> StoredRule:
     raise MalformedReplyError
 
 
-GET_BLOCKER = Transition(name="get_blocker", keys=("job", "base"), args=("id",), idempotent=True)
+GET_BLOCKER = Transition(name="get_blocker", keys=("job", "base"), args=("id",), idempotent=True, effect="read")
 
 
 def get_blocker(keys: QueueKeys, job_id: JobId) -> Call[Blocker | None]:
@@ -262,7 +272,9 @@ def _decode_blocker(reply: Reply) -> Blocker | None:
     raise MalformedReplyError
 
 
-COUNT_BLOCKED = Transition(name="count_blocked", keys=("gate_lanes", "base"), args=("group",), idempotent=True)
+COUNT_BLOCKED = Transition(
+    name="count_blocked", keys=("gate_lanes", "base"), args=("group",), idempotent=True, effect="read"
+)
 
 
 def count_blocked(keys: QueueKeys, lane: LaneName) -> Call[BlockedJobs]:

@@ -40,6 +40,7 @@ LANES = Transition(
     args=("cursor", "limit", "group"),
     optional_args=1,
     idempotent=True,
+    effect="read",
 )
 
 IDLE_LANES: Final = "paused "
@@ -112,7 +113,7 @@ def _decode_lane_info(reply: Reply) -> LaneInfo:
             raise MalformedReplyError
 
 
-DEPTH = Transition(name="depth", keys=("lane",), args=(), idempotent=True)
+DEPTH = Transition(name="depth", keys=("lane",), args=(), idempotent=True, effect="read")
 
 
 def depth(keys: QueueKeys, lane: LaneName) -> Call[int]:
@@ -120,7 +121,9 @@ def depth(keys: QueueKeys, lane: LaneName) -> Call[int]:
     return Call(DEPTH, (keys.lane(lane),), (), decode_count_reply, keys.queue)
 
 
-WAITING = Transition(name="waiting", keys=("base",), args=("after", "limit", "top"), optional_args=1, idempotent=True)
+WAITING = Transition(
+    name="waiting", keys=("base",), args=("after", "limit", "top"), optional_args=1, idempotent=True, effect="read"
+)
 
 
 def waiting(

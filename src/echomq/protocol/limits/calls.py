@@ -182,7 +182,9 @@ def _decode_reserve_start(reply: Reply) -> int | None:
     return None if reply is None else decode_count_reply(reply)
 
 
-GET_LIMITS = Transition(name="get_limits", keys=("meta", "base"), args=(), more_args=("group",), idempotent=True)
+GET_LIMITS = Transition(
+    name="get_limits", keys=("meta", "base"), args=(), more_args=("group",), idempotent=True, effect="read"
+)
 
 
 def get_limits(keys: QueueKeys, lanes: Sequence[LaneName] = ()) -> Call[QueueLimits]:
@@ -285,7 +287,7 @@ def set_max_backlog(
 
 
 GET_MAX_BACKLOG = Transition(
-    name="get_max_backlog", keys=("backlog", "gbacklog"), args=(), more_args=("group",), idempotent=True
+    name="get_max_backlog", keys=("backlog", "gbacklog"), args=(), more_args=("group",), idempotent=True, effect="read"
 )
 
 

@@ -26,6 +26,7 @@ PROMOTE = Transition(
     args=("base", "limit"),
     optional_args=1,
     idempotent=True,
+    effect="maintenance",
 )
 
 
@@ -46,6 +47,7 @@ REAP = Transition(
     args=("base", "limit", "max_attempts", "naming", "unused", "max_crashes"),
     optional_args=5,
     idempotent=True,
+    effect="maintenance",
     fails_fast=True,  # If it ran just as an outage ends, it would reap leases that workers had no chance to renew.
 )
 
@@ -89,6 +91,7 @@ GREAP_GROUP = Transition(
     args=("group", "limit", "max_attempts"),
     optional_args=2,
     idempotent=True,
+    effect="maintenance",
 )
 
 
@@ -109,6 +112,7 @@ PURGE = Transition(
     args=("age_ms", "limit", "after", "checked_ms"),
     optional_args=1,
     idempotent=True,
+    effect="maintenance",
 )
 
 
@@ -137,6 +141,7 @@ REPAIR = Transition(
     keys=("base",),
     args=("cursor", "budget"),
     idempotent=True,
+    effect="maintenance",
 )
 
 
@@ -158,7 +163,9 @@ def _decode_repair(reply: Reply) -> Repaired:
             raise MalformedReplyError
 
 
-INDEX_LANES = Transition(name="index_lanes", keys=("base",), args=("cursor", "limit"), idempotent=True)
+INDEX_LANES = Transition(
+    name="index_lanes", keys=("base",), args=("cursor", "limit"), idempotent=True, effect="maintenance"
+)
 
 
 def index_lanes(keys: QueueKeys, *, cursor: bytes | None = None, limit: int = 500) -> Call[LanesIndexed]:
@@ -180,7 +187,12 @@ def _decode_index_lanes(reply: Reply) -> LanesIndexed:
 
 
 RECOUNT_LANES = Transition(
-    name="recount_lanes", keys=("base",), args=("max_active", "dry_run"), optional_args=1, idempotent=True
+    name="recount_lanes",
+    keys=("base",),
+    args=("max_active", "dry_run"),
+    optional_args=1,
+    idempotent=True,
+    effect="maintenance",
 )
 
 
@@ -216,7 +228,7 @@ def _decode_miscounted_lane(reply: Reply) -> MiscountedLane:
             raise MalformedReplyError
 
 
-LIST_FEATURES = Transition(name="list_features", keys=("base",), args=(), idempotent=True)
+LIST_FEATURES = Transition(name="list_features", keys=("base",), args=(), idempotent=True, effect="read")
 
 
 def list_features(keys: QueueKeys) -> Call[tuple[str, ...]]:
@@ -234,7 +246,12 @@ def _decode_features(reply: Reply) -> tuple[str, ...]:
 
 
 SWEEP_EXPIRED = Transition(
-    name="sweep_expired", keys=("base",), args=("limit", "checked_ms"), optional_args=1, idempotent=True
+    name="sweep_expired",
+    keys=("base",),
+    args=("limit", "checked_ms"),
+    optional_args=1,
+    idempotent=True,
+    effect="maintenance",
 )
 
 
@@ -243,7 +260,7 @@ def sweep_expired(keys: QueueKeys, *, limit: int = 100, checked_ms: int | None =
     return SWEEP_EXPIRED.for_queue(keys, with_checked_time((check_limit(limit),), checked_ms), decode_count_reply)
 
 
-FIND_DUE = Transition(name="find_due", keys=("base",), args=(), idempotent=True)
+FIND_DUE = Transition(name="find_due", keys=("base",), args=(), idempotent=True, effect="read")
 
 
 def find_due(keys: QueueKeys) -> Call[dict[str, int]]:
@@ -258,7 +275,7 @@ def _decode_due(reply: Reply) -> dict[str, int]:
     return dict(zip(map(decode_text, reply[::2]), map(decode_count_reply, reply[1::2]), strict=True))
 
 
-LEAD_SWEEPS = Transition(name="lead_sweeps", keys=("leader",), args=("id", "ttl_ms"), idempotent=True)
+LEAD_SWEEPS = Transition(name="lead_sweeps", keys=("leader",), args=("id", "ttl_ms"), idempotent=True, effect="renewal")
 
 
 def lead_sweeps(namespace: str | None, group: str, worker_id: str, *, ttl_ms: int) -> Call[int]:

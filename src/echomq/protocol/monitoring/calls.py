@@ -41,6 +41,7 @@ REGISTER_QUEUES = Transition(
     args=(),
     more_args=("name",),
     idempotent=True,
+    effect="report",
     registry="changes",
     fails_fast=True,
 )
@@ -55,7 +56,7 @@ def register_queues(queues: Sequence[QueueKeys]) -> Call[int]:
 
 
 UNREGISTER_QUEUE = Transition(
-    name="unregister_queue", keys=("queues",), args=("name",), idempotent=True, registry="changes"
+    name="unregister_queue", keys=("queues",), args=("name",), idempotent=True, effect="report", registry="changes"
 )
 
 
@@ -68,7 +69,9 @@ def _registered_name(keys: QueueKeys) -> bytes:
     return QueueKeys(keys.queue, keys.namespace).wire_name.encode()
 
 
-LIST_QUEUES = Transition(name="list_queues", keys=("queues",), args=(), idempotent=True, registry="reads")
+LIST_QUEUES = Transition(
+    name="list_queues", keys=("queues",), args=(), idempotent=True, effect="read", registry="reads"
+)
 
 
 def list_queues() -> Call[list[bytes]]:
@@ -90,6 +93,7 @@ REPORT_WORKER = Transition(
     args=("id", "report", "ttl_ms", "task_list"),
     optional_args=1,
     idempotent=True,
+    effect="report",
     fails_fast=True,
 )
 
@@ -114,7 +118,7 @@ def report_worker(
 
 
 REMOVE_WORKER = Transition(
-    name="remove_worker", keys=("workers", "worker"), args=("id",), idempotent=True, fails_fast=True
+    name="remove_worker", keys=("workers", "worker"), args=("id",), idempotent=True, effect="report", fails_fast=True
 )
 
 
@@ -124,7 +128,7 @@ def remove_worker(namespace: str | None, worker_id: str) -> Call[int]:
     return Call(REMOVE_WORKER, keys, (worker_id.encode(),), decode_count_reply, _WORKERS)
 
 
-LIST_WORKERS = Transition(name="list_workers", keys=("workers",), args=(), idempotent=True)
+LIST_WORKERS = Transition(name="list_workers", keys=("workers",), args=(), idempotent=True, effect="read")
 
 
 def list_workers(namespace: str | None) -> Call[dict[str, int]]:
@@ -140,7 +144,9 @@ def _decode_list_workers(reply: Reply) -> dict[str, int]:
             raise MalformedReplyError
 
 
-READ_REPORTS = Transition(name="read_reports", keys=("report",), more_keys="other", args=(), idempotent=True)
+READ_REPORTS = Transition(
+    name="read_reports", keys=("report",), more_keys="other", args=(), idempotent=True, effect="read"
+)
 
 
 def read_reports(keys: Sequence[bytes]) -> Call[list[bytes | None]]:
@@ -168,7 +174,9 @@ def set_control(keys: QueueKeys, control_id: str, field: ControlField, value: in
     return SET_CONTROL.for_queue(keys, args, decode_count_reply, control=keys.control(control_id))
 
 
-READ_CONTROL = Transition(name="read_control", keys=("control",), args=(), idempotent=True, fails_fast=True)
+READ_CONTROL = Transition(
+    name="read_control", keys=("control",), args=(), idempotent=True, effect="read", fails_fast=True
+)
 
 
 def read_control(keys: QueueKeys, control_id: str) -> Call[dict[str, bytes]]:
@@ -184,7 +192,9 @@ def _decode_read_control(reply: Reply) -> dict[str, bytes]:
             raise MalformedReplyError
 
 
-STORE_STACKS = Transition(name="store_stacks", keys=("stacks",), args=("dump",), idempotent=True, fails_fast=True)
+STORE_STACKS = Transition(
+    name="store_stacks", keys=("stacks",), args=("dump",), idempotent=True, effect="report", fails_fast=True
+)
 
 
 def store_stacks(keys: QueueKeys, worker_id: str, dump: bytes) -> Call[int]:
@@ -199,6 +209,7 @@ RECORD_SERIES = Transition(
     args=(),
     more_args=("task", "record"),
     idempotent=False,
+    effect="report",
     fails_fast=True,
 )
 
@@ -221,6 +232,7 @@ RECORD_USAGE = Transition(
     args=("since",),
     more_args=("lane", "record"),
     idempotent=False,
+    effect="report",
     fails_fast=True,
 )
 
@@ -238,7 +250,7 @@ def record_usage(keys: QueueKeys, records: Mapping[str, bytes], *, since_ms: int
 
 
 READ_SERIES = Transition(
-    name="read_series", keys=("base",), args=("scope", "task"), more_args=("period",), idempotent=True
+    name="read_series", keys=("base",), args=("scope", "task"), more_args=("period",), idempotent=True, effect="read"
 )
 
 
@@ -265,7 +277,7 @@ def _decode_pairs(flat: Reply) -> dict[str, bytes]:
 _SUBJECT: Final = "the audit log"
 
 APPEND_AUDIT = Transition(
-    name="append_audit", keys=("audit",), args=("entry", "keep"), idempotent=False, fails_fast=True
+    name="append_audit", keys=("audit",), args=("entry", "keep"), idempotent=False, effect="report", fails_fast=True
 )
 
 
@@ -275,7 +287,7 @@ def append_audit(namespace: str | None, entry: bytes, *, keep: int) -> Call[int]
     return Call(APPEND_AUDIT, (audit_key(namespace),), args, decode_count_reply, _SUBJECT)
 
 
-READ_AUDIT = Transition(name="read_audit", keys=("audit",), args=("start", "count"), idempotent=True)
+READ_AUDIT = Transition(name="read_audit", keys=("audit",), args=("start", "count"), idempotent=True, effect="read")
 
 
 def read_audit(namespace: str | None, *, start: int, count: int) -> Call[tuple[int, list[bytes]]]:
@@ -293,7 +305,13 @@ def _decode_read_audit(reply: Reply) -> tuple[int, list[bytes]]:
 
 
 PUBLISH_EVENTS = Transition(
-    name="publish_events", keys=("base",), args=(), more_args=("message",), idempotent=True, fails_fast=True
+    name="publish_events",
+    keys=("base",),
+    args=(),
+    more_args=("message",),
+    idempotent=True,
+    effect="report",
+    fails_fast=True,
 )
 
 
@@ -319,7 +337,7 @@ class Mark(NamedTuple):
     jump_ms: int | None = None
 
 
-LIST_MARKS = Transition(name="list_marks", keys=("marks",), args=(), idempotent=True, fails_fast=True)
+LIST_MARKS = Transition(name="list_marks", keys=("marks",), args=(), idempotent=True, effect="read", fails_fast=True)
 
 
 def list_marks(namespace: str | None) -> Call[list[Mark]]:
@@ -356,7 +374,12 @@ def describe_jump(jump_ms: int) -> str:
 
 
 CHECK_CONTINUITY = Transition(
-    name="check_continuity", keys=("continuity", "marks"), args=("seen",), idempotent=True, fails_fast=True
+    name="check_continuity",
+    keys=("continuity", "marks"),
+    args=("seen",),
+    idempotent=True,
+    effect="report",
+    fails_fast=True,
 )
 
 

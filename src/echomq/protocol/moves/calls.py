@@ -36,13 +36,12 @@ class JobCopy(Struct, frozen=True):
     output: Sequence[bytes] = ()
 
 
-# Each step must be as durable as the application's jobs before the next one runs, or a failover could undo only one.
+# Each step must be confirmed before the next one runs, or a failover could undo only one.
 BEGIN_MOVE = Transition(
     name="begin_move",
     keys=("job", "base"),
     args=("id", "state", "copy_id", "target"),
     idempotent=True,
-    confirm="always",
     registry="adds",
 )
 
@@ -89,7 +88,6 @@ ACCEPT_MOVE = Transition(
     more_args=("value",),
     idempotent=True,
     retry="resend",
-    confirm="always",
     registry="adds",
 )
 
@@ -102,9 +100,7 @@ def accept_move(copy: JobCopy) -> Call[int]:
     return ACCEPT_MOVE.for_job(keys, job_id, (*args, *values), decode_count_reply, receipt=keys.move_receipt(job_id))
 
 
-FINISH_MOVE = Transition(
-    name="finish_move", keys=("job", "dead", "base"), args=("id", "copy_id"), idempotent=True, confirm="always"
-)
+FINISH_MOVE = Transition(name="finish_move", keys=("job", "dead", "base"), args=("id", "copy_id"), idempotent=True)
 
 
 def finish_move(keys: QueueKeys, job_id: JobId, copy_id: JobId) -> Call[int]:
@@ -112,7 +108,7 @@ def finish_move(keys: QueueKeys, job_id: JobId, copy_id: JobId) -> Call[int]:
     return FINISH_MOVE.for_job(keys, job_id, (job_id, copy_id), decode_count_reply)
 
 
-LIST_MOVES = Transition(name="list_moves", keys=("base",), args=("after",), idempotent=True)
+LIST_MOVES = Transition(name="list_moves", keys=("base",), args=("after",), idempotent=True, effect="maintenance")
 
 
 def list_moves(keys: QueueKeys, *, after: JobId | None = None) -> Call[list[JobId]]:
@@ -120,7 +116,7 @@ def list_moves(keys: QueueKeys, *, after: JobId | None = None) -> Call[list[JobI
     return LIST_MOVES.for_queue(keys, (after or b"",), lambda reply: decode_list(decode_job_id, reply))
 
 
-GET_MOVE = Transition(name="get_move", keys=("base",), args=("id",), idempotent=True)
+GET_MOVE = Transition(name="get_move", keys=("base",), args=("id",), idempotent=True, effect="read")
 
 
 def get_move(keys: QueueKeys, job_id: JobId) -> Call[JobCopy | None]:

@@ -15,6 +15,7 @@ LEASE_NODE = Transition(
     args=("owner", "node", "mark_ms", "lease_ms", "wish"),
     optional_args=1,
     idempotent=False,
+    effect="renewal",
     retry="outside_cluster",
 )
 
@@ -68,6 +69,7 @@ RETURN_NODE = Transition(
     keys=("nodes", "owners"),
     args=("owner", "node", "last_ms"),
     idempotent=True,
+    effect="renewal",
 )
 
 

@@ -11,7 +11,9 @@ from echomq.protocol.keys import QueueKeys
 from echomq.protocol.notices.records import DiscardNotice, DiscardReason, Notices, Subscription
 from echomq.protocol.sizes import MAX_BATCH_SIZE
 
-TAKE_NOTICES = Transition(name="take_notices", keys=("base",), args=("limit", "ticks", "discards"), idempotent=False)
+TAKE_NOTICES = Transition(
+    name="take_notices", keys=("base",), args=("limit", "ticks", "discards"), idempotent=False, effect="maintenance"
+)
 
 
 def take_notices(keys: QueueKeys, subscription: Subscription, *, limit: int) -> Call[Notices]:

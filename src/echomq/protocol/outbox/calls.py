@@ -9,7 +9,7 @@ from functools import partial
 from typing import Final
 
 from echomq._utils.validation import check_number
-from echomq.protocol.call import Arg, Call, Reply, Transition, encode_args
+from echomq.protocol.call import Arg, Call, Reply, Transition, encode_args, has_created
 from echomq.protocol.decoding import decode_count_reply, decode_job_id
 from echomq.protocol.enqueue.calls import ENQUEUE, ENQUEUE_UNIQUE, GENQUEUE, SCHEDULE, queue_full_error
 from echomq.protocol.ids import JobId
@@ -32,7 +32,7 @@ RELAY = Transition(
     more_args=("argument",),
     wraps=(ENQUEUE, GENQUEUE, SCHEDULE, ENQUEUE_UNIQUE, DRAFT_WORKFLOW, COMMIT_WORKFLOW),
     idempotent=True,
-    confirm="created",
+    has_written=has_created,
     registry="adds",
 )
 
@@ -81,7 +81,7 @@ def read_marker(keys: QueueKeys, job_id: JobId, marker_id: str) -> Call[Relayed 
 
 def find_duplicated(keys: QueueKeys, job_id: JobId) -> Call[Relayed | NotRelayed]:
     """Ask whether `relay` has recently dropped a job as a duplicate, and of which one. Changes nothing."""
-    return read_marker(keys, job_id, str(job_id))
+    return read_marker(keys, job_id, str(job_id)).exempt()
 
 
 def _decode_relay(queue: str, job_id: JobId, reply: Reply) -> Relayed | NotRelayed:
@@ -101,7 +101,12 @@ def _decode_relay(queue: str, job_id: JobId, reply: Reply) -> Relayed | NotRelay
 
 
 FINISH_RELAY = Transition(
-    name="finish_relay", keys=("base",), args=("ttl_ms", "caller_ms"), more_args=("marker_id",), idempotent=True
+    name="finish_relay",
+    keys=("base",),
+    args=("ttl_ms", "caller_ms"),
+    more_args=("marker_id",),
+    idempotent=True,
+    effect="maintenance",
 )
 
 

@@ -35,6 +35,7 @@ APPEND_OUTPUT = Transition(
     args=("id", "token", "writer", "first", "keep_ms", "limit", "budget", "parts", "force", "hook"),
     more_args=("chunk",),
     idempotent=True,
+    effect="report",
 )
 
 
@@ -72,7 +73,9 @@ def _decode_append(job_id: JobId, reply: Reply) -> Updated | Gone | Stale:
     raise MalformedReplyError
 
 
-READ_OUTPUT = Transition(name="read_output", keys=("job", "output", "base"), args=("id", "after"), idempotent=True)
+READ_OUTPUT = Transition(
+    name="read_output", keys=("job", "output", "base"), args=("id", "after"), idempotent=True, effect="read"
+)
 
 
 def check_cursor(cursor: str | None) -> str:
@@ -107,7 +110,12 @@ def _decode_chunk(cursor: Reply, packed: Reply) -> StoredChunk:
 
 
 SWEEP_OUTPUT = Transition(
-    name="sweep_output", keys=("base",), args=("limit", "checked_ms"), optional_args=1, idempotent=True
+    name="sweep_output",
+    keys=("base",),
+    args=("limit", "checked_ms"),
+    optional_args=1,
+    idempotent=True,
+    effect="maintenance",
 )
 
 

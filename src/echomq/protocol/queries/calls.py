@@ -45,6 +45,7 @@ BROWSE = Transition(
     keys=("set",),
     args=("limit", "newest_first", "after_score", "after_id"),
     idempotent=True,
+    effect="read",
 )
 
 _UNTIMED_SETS: Final = (SetName.PENDING, SetName.DEAD)
@@ -118,7 +119,7 @@ def _decode_member(name: SetName, member: Reply) -> BrowsedJob:
             raise MalformedReplyError
 
 
-GET_POSITION = Transition(name="get_position", keys=("set",), args=("id",), idempotent=True)
+GET_POSITION = Transition(name="get_position", keys=("set",), args=("id",), idempotent=True, effect="read")
 
 
 def get_position(
@@ -152,7 +153,7 @@ def _decode_lanes_ahead(reply: Reply) -> int:
     raise MalformedReplyError
 
 
-OVERVIEW = Transition(name="overview", keys=("base",), args=("exact",), optional_args=1, idempotent=True)
+OVERVIEW = Transition(name="overview", keys=("base",), args=("exact",), optional_args=1, idempotent=True, effect="read")
 
 _OVERVIEW_COUNTS: Final = 13
 
@@ -184,6 +185,7 @@ COUNTS = Transition(
     more_keys="set",
     more_args=("metric",),
     idempotent=True,
+    effect="read",
 )
 
 _METRICS: Final = (CountName.COMPLETED, CountName.FAILED)
@@ -220,7 +222,7 @@ def _decode_counts(names: tuple[CountName, ...], reply: Reply) -> Counts:
     raise MalformedReplyError
 
 
-GET_JOB = Transition(name="get_job", keys=("job",), args=(), idempotent=True)
+GET_JOB = Transition(name="get_job", keys=("job",), args=(), idempotent=True, effect="read")
 
 
 def get_job(keys: QueueKeys, job_id: JobId) -> Call[StoredJob | Absent]:
@@ -293,6 +295,7 @@ GET_STATE = Transition(
     keys=("pending", "active", "schedule", "dead", "job"),
     args=("id",),
     idempotent=True,
+    effect="read",
 )
 
 
@@ -313,6 +316,7 @@ LOGS = Transition(
     keys=("job", "logs"),
     args=("start", "count"),
     idempotent=True,
+    effect="read",
 )
 
 
@@ -332,7 +336,7 @@ def _decode_logs(job_id: JobId, reply: Reply) -> Logs | Gone:
             raise MalformedReplyError
 
 
-METRICS = Transition(name="metrics", keys=("metrics", "data"), args=(), idempotent=True)
+METRICS = Transition(name="metrics", keys=("metrics", "data"), args=(), idempotent=True, effect="read")
 
 
 def metrics(keys: QueueKeys, name: CountName) -> Call[Metrics]:

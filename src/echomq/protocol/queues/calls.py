@@ -35,7 +35,7 @@ def resume(keys: QueueKeys) -> Call[Resumed]:
     return RESUME.for_queue(keys, (), fixed_decoder((1, Resumed())))
 
 
-IS_PAUSED = Transition(name="is_paused", keys=("meta",), args=(), idempotent=True)
+IS_PAUSED = Transition(name="is_paused", keys=("meta",), args=(), idempotent=True, effect="read")
 
 
 def is_paused(keys: QueueKeys) -> Call[bool]:
@@ -76,7 +76,8 @@ DECLARED_LIMITS = Transition(name="declared_limits", keys=("meta",), args=("decl
 def declared_limits(keys: QueueKeys, declaration: bytes = b"") -> Call[bytes]:
     """Return the declaration of limits last applied to a queue, after storing `declaration` if given. Safe to retry."""
     args = (check_bytes("declaration", declaration),)
-    return DECLARED_LIMITS.for_queue(keys, args, decode_bytes)
+    call = DECLARED_LIMITS.for_queue(keys, args, decode_bytes)
+    return call if declaration else call.exempt()
 
 
 SHARD_COUNT = Transition(name="shard_count", keys=("meta", "base"), args=("count",), idempotent=True)
@@ -85,7 +86,8 @@ SHARD_COUNT = Transition(name="shard_count", keys=("meta", "base"), args=("count
 def shard_count(keys: QueueKeys, *, count: int | None = None) -> Call[ShardCount]:
     """Return the shard count stored in one shard. If there is none, store `count` first. Safe to retry."""
     encoded = b"" if count is None else b"%d" % check_number("shards", count, minimum=1, maximum=MAX_SHARDS)
-    return SHARD_COUNT.for_queue(keys, (encoded,), _decode_shard_count)
+    call = SHARD_COUNT.for_queue(keys, (encoded,), _decode_shard_count)
+    return call.exempt() if count is None else call
 
 
 def _decode_shard_count(reply: Reply) -> ShardCount:

@@ -26,7 +26,7 @@ from echomq.protocol.results.records import Failed, Finished, HistoryBatch, Hist
 from echomq.protocol.sizes import check_size
 from echomq.protocol.validation import check_batch, check_limit, check_token
 
-GET_RESULT = Transition(name="get_result", keys=("job", "result"), args=(), idempotent=True)
+GET_RESULT = Transition(name="get_result", keys=("job", "result"), args=(), idempotent=True, effect="read")
 
 
 def get_result(keys: QueueKeys, job_id: JobId) -> Call[Finished | Failed | Waiting | Gone]:
@@ -38,7 +38,9 @@ def get_result(keys: QueueKeys, job_id: JobId) -> Call[Finished | Failed | Waiti
     return Call(GET_RESULT, (keys.job(job_id), keys.job_result(job_id)), (), partial(_decode_result, job_id), job_id)
 
 
-WATCH_MANY = Transition(name="watch_many", keys=("base",), args=("listener",), more_args=("id",), idempotent=True)
+WATCH_MANY = Transition(
+    name="watch_many", keys=("base",), args=("listener",), more_args=("id",), idempotent=True, effect="renewal"
+)
 
 _WatchVerdict = Finished | Failed | Waiting | Gone | Corrupt
 _LISTENER_PATTERN: Final = re.compile(r"[!-~]{1,64}")
@@ -120,7 +122,12 @@ MAX_FAILURES_BYTES: Final = 16 * 1024
 """The size limit of a job's record of failed attempts."""
 
 READ_HISTORY = Transition(
-    name="read_history", keys=("history",), args=("limit", "before", "ids"), optional_args=1, idempotent=True
+    name="read_history",
+    keys=("history",),
+    args=("limit", "before", "ids"),
+    optional_args=1,
+    idempotent=True,
+    effect="read",
 )
 
 

@@ -28,7 +28,7 @@ from echomq.protocol.retention.records import (
 )
 
 INDEX_RESULTS = Transition(
-    name="index_results", keys=("base",), args=("task", "ttl_ms", "bytes", "names"), idempotent=False
+    name="index_results", keys=("base",), args=("task", "ttl_ms", "bytes", "names"), idempotent=False, effect="report"
 )
 
 
@@ -41,7 +41,9 @@ def index_results(keys: QueueKeys, task: str, names: Iterable[str], *, size: int
     return INDEX_RESULTS.for_queue(keys, (task.encode(), *numbers, " ".join(names).encode()), decode_count_reply)
 
 
-MEASURE_RECORDS = Transition(name="measure_records", keys=("base",), args=("budget",), optional_args=1, idempotent=True)
+MEASURE_RECORDS = Transition(
+    name="measure_records", keys=("base",), args=("budget",), optional_args=1, idempotent=True, effect="maintenance"
+)
 
 
 def measure_records(keys: QueueKeys, *, budget: int | None = None) -> Call[QueueMemory]:
@@ -80,7 +82,7 @@ def _decode_dropped(reply: Reply) -> Dropped:
     raise MalformedReplyError
 
 
-LIST_FAILURES = Transition(name="list_failures", keys=("base",), args=("set", "after"), idempotent=True)
+LIST_FAILURES = Transition(name="list_failures", keys=("base",), args=("set", "after"), idempotent=True, effect="read")
 
 
 def list_failures(keys: QueueKeys, source: FailureSource, after: bytes = b"") -> Call[FailurePage]:
@@ -138,7 +140,9 @@ RETENTION_POLICY = Transition(
 
 def retention_policy(keys: QueueKeys, policy: RetentionPolicy | None = None) -> Call[RetentionPolicy | None]:
     """Return the queue's stored policy, after replacing it if one is given. Safe to retry."""
-    return RETENTION_POLICY.for_queue(keys, () if policy is None else policy.encode(), _decode_policy)
+    if policy is None:
+        return RETENTION_POLICY.for_queue(keys, (), _decode_policy).exempt()
+    return RETENTION_POLICY.for_queue(keys, policy.encode(), _decode_policy)
 
 
 def _decode_period(failed: bytes | None) -> int | Literal["forever"] | None:

@@ -190,7 +190,12 @@ def _decode_register_schedule(name: str, reply: Reply) -> ScheduleRegistered | S
 
 
 CONFIRM_SCHEDULES = Transition(
-    name="confirm_schedules", keys=("schedules",), args=(), more_args=("name", "version"), idempotent=True
+    name="confirm_schedules",
+    keys=("schedules",),
+    args=(),
+    more_args=("name", "version"),
+    idempotent=True,
+    effect="renewal",
 )
 
 
@@ -250,7 +255,11 @@ def pause_schedule(keys: QueueKeys, name: str) -> Call[SchedulePaused | Schedule
 
 
 REWIND_SCHEDULE = Transition(
-    name="rewind_schedule", keys=("record", "schedules"), args=("name", "due_ms", "next_ms"), idempotent=True
+    name="rewind_schedule",
+    keys=("record", "schedules"),
+    args=("name", "due_ms", "next_ms"),
+    idempotent=True,
+    effect="maintenance",
 )
 
 
@@ -294,6 +303,7 @@ LIST_SCHEDULES = Transition(
     args=("limit", "after_score", "after_name", "name"),
     optional_args=1,
     idempotent=True,
+    effect="read",
 )
 
 
@@ -350,6 +360,7 @@ DUE_SCHEDULES = Transition(
     args=("limit", "after_score", "after_name"),
     optional_args=2,
     idempotent=True,
+    effect="maintenance",
 )
 
 
@@ -410,6 +421,7 @@ FIRE_SCHEDULE = Transition(
     args=("name", "due_ms", "next_ms", "dropped"),
     more_args=("id", "tick"),
     idempotent=True,
+    effect="maintenance",
 )
 
 
@@ -513,6 +525,7 @@ FIRE_REPEATS = Transition(
     args=(),
     more_args=("id",),
     idempotent=True,
+    effect="maintenance",
 )
 
 

@@ -38,6 +38,7 @@ SCAN_JOBS = Transition(
     args=("source", "tag", "group", "limit", "backwards", "after_group", "after_score", "after_id"),
     more_args=("text", "binary"),
     idempotent=True,
+    effect="read",
 )
 
 
@@ -94,7 +95,7 @@ def _decode_position(reply: Reply) -> ScanPosition:
     raise MalformedReplyError
 
 
-ESTIMATE_JOBS = Transition(name="estimate_jobs", keys=("base",), args=("group",), idempotent=True)
+ESTIMATE_JOBS = Transition(name="estimate_jobs", keys=("base",), args=("group",), idempotent=True, effect="read")
 
 
 def estimate_jobs(keys: QueueKeys, *, lane: str = "") -> Call[JobEstimate]:
@@ -108,7 +109,9 @@ def _decode_estimate_jobs(reply: Reply) -> JobEstimate:
     return JobEstimate(*sizes)
 
 
-COUNT_SCHEDULED = Transition(name="count_scheduled", keys=("base",), args=("start", "count"), idempotent=True)
+COUNT_SCHEDULED = Transition(
+    name="count_scheduled", keys=("base",), args=("start", "count"), idempotent=True, effect="read"
+)
 
 
 def count_scheduled(keys: QueueKeys, *, start: int = 0, count: int = 1000) -> Call[ScheduledCounts]:
@@ -125,7 +128,9 @@ def _decode_scheduled_counts(reply: Reply) -> ScheduledCounts:
             raise MalformedReplyError
 
 
-SWEEP_TAGS = Transition(name="sweep_tags", keys=("base",), args=("recheck_ms", "limit"), idempotent=True)
+SWEEP_TAGS = Transition(
+    name="sweep_tags", keys=("base",), args=("recheck_ms", "limit"), idempotent=True, effect="maintenance"
+)
 
 
 def sweep_tags(keys: QueueKeys, *, recheck_ms: int, limit: int = 100) -> Call[int]:

@@ -27,7 +27,6 @@ ADD_MARKERS = Transition(
     more_args=("marker",),
     idempotent=True,
     retry="resend",
-    confirm="always",
 )
 
 
@@ -37,7 +36,9 @@ def add_markers(namespace: str | None, name: str, markers: Sequence[str], *, kee
     return Call(ADD_MARKERS, (shared_key("markers", namespace, name),), args, decode_count_reply, name)
 
 
-GET_MARKERS = Transition(name="get_markers", keys=("markers",), args=(), more_args=("marker",), idempotent=True)
+GET_MARKERS = Transition(
+    name="get_markers", keys=("markers",), args=(), more_args=("marker",), idempotent=True, effect="read"
+)
 
 
 def get_markers(namespace: str | None, name: str, markers: Sequence[str]) -> Call[dict[str, int]]:
@@ -110,7 +111,7 @@ def _decode_campaign(candidate: str, reply: Reply) -> Election:
             raise MalformedReplyError
 
 
-GET_ELECTION = Transition(name="get_election", keys=("election",), args=(), idempotent=True)
+GET_ELECTION = Transition(name="get_election", keys=("election",), args=(), idempotent=True, effect="read")
 
 
 def get_election(namespace: str | None, name: str) -> Call[Election]:

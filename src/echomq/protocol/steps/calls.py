@@ -56,7 +56,6 @@ SAVE_STEP = Transition(
     args=("id", "token", "name", "kind", "mode", "value", "data", "duration", "progress", "max_bytes", "undo"),
     optional_args=1,
     idempotent=True,
-    confirm="always",
 )
 
 
@@ -101,7 +100,7 @@ def decode_save_step(
             raise MalformedReplyError
 
 
-LOAD_JOURNAL = Transition(name="load_journal", keys=("job",), args=(), idempotent=True)
+LOAD_JOURNAL = Transition(name="load_journal", keys=("job",), args=(), idempotent=True, effect="read")
 
 
 def load_journal(keys: QueueKeys, job_id: JobId) -> Call[Journal]:
@@ -167,7 +166,6 @@ SEND_SIGNAL = Transition(
     optional_args=1,
     idempotent=True,
     retry="resend",
-    confirm="always",
 )
 
 

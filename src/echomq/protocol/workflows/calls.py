@@ -13,7 +13,7 @@ from typing import Final
 
 from echomq._utils.validation import check_number
 from echomq.errors import InvalidNameError, InvalidOptionError
-from echomq.protocol.call import Arg, Call, Reply, Transition
+from echomq.protocol.call import Arg, Call, Reply, Transition, has_created
 from echomq.protocol.decoding import (
     MalformedReplyError,
     decode_bytes,
@@ -78,7 +78,7 @@ DRAFT_WORKFLOW = Transition(
     more_args=("definition", "job", "dependencies", "dependents"),
     idempotent=True,
     retry="resend",
-    confirm="created",
+    has_written=has_created,
     registry="adds",
 )
 
@@ -191,7 +191,7 @@ COMMIT_WORKFLOW = Transition(
     optional_args=1,
     idempotent=True,
     retry="resend",
-    confirm="created",
+    has_written=has_created,
     registry="adds",
 )
 
@@ -212,7 +212,6 @@ START_CHILD = Transition(
     keys=("job", "active", "base"),
     args=("id", "token", "step", "workflow", "submission"),
     idempotent=True,
-    confirm="always",
 )
 
 
@@ -265,7 +264,12 @@ def _change(transition: Transition, keys: QueueKeys, workflow_id: JobId, *args: 
 
 
 SWEEP_WORKFLOWS = Transition(
-    name="sweep_workflows", keys=("base",), args=("limit", "checked_ms"), optional_args=1, idempotent=True
+    name="sweep_workflows",
+    keys=("base",),
+    args=("limit", "checked_ms"),
+    optional_args=1,
+    idempotent=True,
+    effect="maintenance",
 )
 
 
@@ -274,13 +278,21 @@ def sweep_workflows(keys: QueueKeys, *, limit: int = 100, checked_ms: int | None
     return SWEEP_WORKFLOWS.for_queue(keys, with_checked_time((check_limit(limit),), checked_ms), decode_count_reply)
 
 
+def _has_no_instructions(reply: Reply) -> bool:
+    """Instructions for other queues must be confirmed before they are delivered.
+
+    Otherwise a failover could undo a delivered one. Its job would be enqueued again, or its number reused and ignored.
+    """
+    return isinstance(reply, list) and reply[-1:] == [[]]
+
+
 PUMP = Transition(
     name="pump",
     keys=("base",),
     args=("limit",),
     more_args=("target", "sequence"),
     idempotent=True,
-    confirm="instructions",
+    is_empty=_has_no_instructions,
 )
 
 
@@ -319,7 +331,6 @@ DELIVER = Transition(
     args=("source", "sequence"),
     more_args=("instruction",),
     idempotent=True,
-    confirm="always",
     registry="adds",
 )
 
@@ -330,7 +341,7 @@ def deliver(keys: QueueKeys, source: QueueKeys, batch: InstructionBatch) -> Call
     return DELIVER.for_queue(keys, args, decode_count_reply)
 
 
-GET_WORKFLOW = Transition(name="get_workflow", keys=("base",), args=("id",), idempotent=True)
+GET_WORKFLOW = Transition(name="get_workflow", keys=("base",), args=("id",), idempotent=True, effect="read")
 
 
 def get_workflow(keys: QueueKeys, workflow_id: JobId) -> Call[WorkflowInfo | None]:
@@ -361,7 +372,7 @@ def _decode_workflow(keys: QueueKeys, workflow_id: JobId, reply: Reply) -> Workf
 
 
 GET_WORKFLOW_NODES = Transition(
-    name="get_workflow_nodes", keys=("base",), args=("id",), more_args=("index",), idempotent=True
+    name="get_workflow_nodes", keys=("base",), args=("id",), more_args=("index",), idempotent=True, effect="read"
 )
 
 
@@ -437,7 +448,7 @@ def _decode_task(fields: bytes) -> tuple[str | None, str]:
 
 
 LIST_WORKFLOWS = Transition(
-    name="list_workflows", keys=("workflows",), args=("state", "cursor", "limit"), idempotent=True
+    name="list_workflows", keys=("workflows",), args=("state", "cursor", "limit"), idempotent=True, effect="read"
 )
 
 

@@ -116,7 +116,7 @@ async def test_enqueue_waits_for_the_replica_without_delaying_other_calls(
             enqueue = asyncio.ensure_future(call(task, "enqueue", 1, is_sync=is_sync))
             await asyncio.to_thread(wait_until, pair.is_waiting, "the wait")
             assert (await app.ajobs(queue).counts())["pending"] == 2
-            await asyncio.to_thread(claim_one, app, queue)
+            await app.ajobs(queue).reap()
             assert not enqueue.done()
         handle = await enqueue
         assert execute(pair.replica, "EXISTS", app.ajobs(queue).keys.job(handle.job_id).decode()) == 1

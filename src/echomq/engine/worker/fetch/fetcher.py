@@ -9,6 +9,7 @@ the jobs that remain. A worker that is full or stopping pushes it back. After a 
 The loop normally *long polls*: it pipelines a fetch behind the `BLPOP`. It *parks*, sending only the `BLPOP`, if it has
 no slot to spare, if the worker has several queues (`wakeups.py`), or if the wait must end at an exact time. That is the
 case for the *timekeeper*, the one idle worker that the server has told when the next delayed job is due (`idle.py`).
+It also parks at the durability level "replicated", where only the connection that confirms writes may claim jobs.
 """
 
 import asyncio
@@ -23,6 +24,7 @@ from msgspec import Struct
 
 from echomq._utils.backoff import ExponentialBackoff
 from echomq._utils.clock import SYSTEM_CLOCK, Clock
+from echomq._utils.errors import UnconfirmedError
 from echomq._utils.log_throttle import LogThrottle
 from echomq.connector.aio.long_poll import SERVER_TIMER_RESOLUTION_MS
 from echomq.engine.session.session import Session
@@ -115,6 +117,7 @@ class Fetcher(Service):
         self._capacity = run_queue.capacity
         self._options = options
         self._grace_ms = failover_grace_ms(options, session)
+        self._may_long_poll = session.durability is None or session.durability.level != "replicated"
         self.status = queue.fetch
         self._outage = context.outage
         self._conditions = conditions
@@ -261,7 +264,8 @@ class Fetcher(Service):
         deadline_ms = self._clock.monotonic_ms() + wait.timeout_ms
         self._enter(_State.PARKED)
         if (
-            not (wait.park_only or self._slots.is_shared)
+            self._may_long_poll
+            and not (wait.park_only or self._slots.is_shared)
             and await self._waiter.prepare_long_poll(wait.timeout_ms)
             # No wake-up marks the time when a rate limit admits a job, and a BLPOP would end too late.
             and not self._due_timer.fires_within(self._poll_interval_ms + SERVER_TIMER_RESOLUTION_MS)
@@ -487,7 +491,9 @@ class Fetcher(Service):
             condition.invalidate()
         self._stats.errors += 1
         if not self._outage.report(self._name, "fetch", error):
-            if isinstance(error, OutcomeUnknownError):
+            if isinstance(error, UnconfirmedError):
+                problem = "not starting jobs whose claim is not confirmed"
+            elif isinstance(error, OutcomeUnknownError):
                 problem = "fetch reply lost, any jobs it claimed will run after their lease expires"
             else:
                 problem = "fetch failed, retrying"
