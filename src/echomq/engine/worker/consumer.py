@@ -161,6 +161,7 @@ class QueueConsumer:
             clock=clock,
             rng=rng,
             delay=delay,
+            is_durable=shared.session.durability is not None,
         )
         self.run_queue = RunQueue(
             resources,
@@ -359,6 +360,7 @@ class QueueConsumer:
         # 5. Send the last acknowledgements, and run their hooks.
         await self.recovery.close(timeout_ms=timeout_ms)
         await stop_services(self._acker, *self._maintenance.services, timeout_ms=timeout_ms)
+        await self._acker.finish_without_confirmation()
         closing = [feature.close(timeout_ms=SERVICE_STOP_TIMEOUT_MS) for feature in self._features]
         await asyncio.gather(*closing, self.run_queue.share.close(timeout_ms=SERVICE_STOP_TIMEOUT_MS))
         await self.fetcher.wait_for_handovers()

@@ -24,7 +24,7 @@ class WorkerStats:
             occupies a slot until it exits.
         stale: Acknowledgements rejected because the job was removed or claimed again.
         unconfirmed: Acknowledgements whose reply was lost and whose retry was rejected. The first one probably
-            succeeded.
+            succeeded. Also those that were applied, but did not reach the durability level.
         lost: Attempts whose result was discarded because the lease was lost.
         recovered: Jobs requeued after their lease expired.
         reaped_dead: Jobs dead-lettered because the lease of their last attempt expired.

@@ -10,12 +10,18 @@ is counted as unconfirmed.
 
 Any other error may be caused by one corrupt job. The batch is bisected to isolate that job's ack, which is then retried
 separately.
+
+Above the durability level "memory", an ack that was applied but not confirmed is also sent again, so that it reaches a
+promoted replica before the job is repeated there. Its verdict is recorded once it is confirmed, or with a warning when
+the lease ends or the worker stops.
 """
 
 import asyncio
 import logging
 from collections import deque
 from collections.abc import Awaitable, Sequence
+from contextlib import suppress
+from dataclasses import replace
 from math import inf
 from typing import Final, Protocol, assert_never
 
@@ -23,10 +29,11 @@ from msgspec import Struct
 
 from echomq._utils.backoff import ExponentialBackoff, backoff_delay_ms
 from echomq._utils.clock import Clock, RandomSource
-from echomq._utils.errors import UnexpectedReplyError, WrongTypeError
+from echomq._utils.errors import UnconfirmedError, UnexpectedReplyError, WrongTypeError
 from echomq._utils.event_loop import wait_event
 from echomq._utils.log_throttle import LogThrottle
 from echomq._utils.text import pluralize
+from echomq.engine.worker.ack.confirmation import AckRunner
 from echomq.engine.worker.ack.delay import MAX_ACK_DELAY_S, AckDelay
 from echomq.engine.worker.ack.history import HistoryWriter
 from echomq.engine.worker.attempt.outcome import (
@@ -48,6 +55,7 @@ from echomq.engine.worker.shutdown import ShutdownReportBuilder
 from echomq.engine.worker.stats import WorkerStats
 from echomq.errors import (
     ConnectionFailedError,
+    DurabilityError,
     EchoMQError,
     PayloadTooLargeError,
     ServerError,
@@ -72,6 +80,7 @@ MAX_ACK_BATCH_BYTES: Final = 4 * 1024 * 1024
 _MAX_BATCH_SIZE: Final = max_batch_size(len(COMPLETE_RECORDED.more_args))
 _INITIAL_BACKOFF_MS: Final = 50
 _MAX_BACKOFF_MS: Final = 5_000
+_LAST_FLUSH_TIMEOUT_S: Final = 1.0
 
 AckVerdict = Completed | Gone | Stale | Corrupt | Scheduled | Dead | Released | Delayed
 
@@ -86,6 +95,7 @@ class PendingAck(Struct, eq=False):
         maybe_delivered: Whether an earlier try may have reached the server.
         rejections: How many error replies the ack has received when sent on its own.
         log_throttle: Throttles the logging of those errors.
+        unconfirmed_verdict: The verdict of an earlier try that was applied, but that a server failure can undo.
     """
 
     job: ActiveJob
@@ -94,6 +104,7 @@ class PendingAck(Struct, eq=False):
     maybe_delivered: bool = False
     rejections: int = 0
     log_throttle: LogThrottle | None = None
+    unconfirmed_verdict: AckVerdict | None = None
 
     @property
     def is_final(self) -> bool:
@@ -131,6 +142,7 @@ class Acker(Service):
         clock: Source of monotonic time.
         rng: Source of jitter.
         delay: Selects the completions that may wait longer than `batch_window`. By default, none may.
+        is_durable: Whether writes wait for the disk or replicas.
 
     Attributes:
         unsent_pauses: The acks of jobs that raised `RateLimited`, until the first try to pause their lane has finished.
@@ -147,9 +159,11 @@ class Acker(Service):
         clock: Clock,
         rng: RandomSource,
         delay: AckDelay | None = None,
+        is_durable: bool = False,
     ) -> None:
         super().__init__("acker")
-        self._queue = queue
+        self._runner = AckRunner(queue.runner) if is_durable else None
+        self._queue = queue if self._runner is None else replace(queue, runner=self._runner)
         self.recorder = recorder
         self._history = history
         self._batch_window_s = options.batch_window_ms / 1000
@@ -212,6 +226,18 @@ class Acker(Service):
         super().stop()
         self._flush_due.set()
 
+    async def finish_without_confirmation(self) -> None:
+        """After the service has exited, apply the acks that were still waiting for the disk or replicas."""
+        if self._runner is None:
+            return
+        self._runner.waits = False
+        for ack in self._queued:
+            ack.maybe_delivered = True
+        with suppress(TimeoutError):
+            async with asyncio.timeout(_LAST_FLUSH_TIMEOUT_S):
+                while self._queued:
+                    await self._flush()
+
     def _flush_within(self, window_s: float) -> None:
         """Shorten the window of the current batch."""
         if window_s < self._window_s:
@@ -243,6 +269,8 @@ class Acker(Service):
             self._flush_due.set()
         self._in_flight = len(batch)
         self._flush_started.set()
+        if self._runner is not None:
+            self._runner.failure = None
         try:
             attached = [ack for ack in batch if ack.job.attachments]
             failed = await self._run_before_ack(attached) if attached else []
@@ -286,7 +314,10 @@ class Acker(Service):
                 if len(action.result) > self._queue.max_payload_bytes:
                     ack.job.error = PayloadTooLargeError("result", len(action.result), self._queue.max_payload_bytes)
                     ack.action = BuryAction(f"The job ran, but its result cannot be stored: {ack.job.error}")
-            if ack.job.lease.is_valid(now_ms):
+            is_leased = ack.job.lease.is_valid(now_ms)
+            if ack.unconfirmed_verdict is not None and not (is_leased and self._runner and self._runner.waits):
+                self.recorder.record_unconfirmed(ack, ack.unconfirmed_verdict)
+            elif is_leased:
                 batch.append(ack)
             else:
                 self.recorder.record_abandoned(ack)
@@ -320,12 +351,10 @@ class Acker(Service):
             verdicts = await self._queue.run(complete_recorded, completions, records, self._history.retention)
         except EchoMQError as error:
             return await self._handle_error(batch, error)
-        if set(map(type, verdicts)) == {Completed}:
+        if set(map(type, verdicts)) == {Completed} and (self._runner is None or self._runner.is_confirmed):
             self.recorder.record_completed(batch)
-        else:
-            for ack, verdict in zip(batch, verdicts, strict=True):
-                self.recorder.record(ack, verdict)
-        return []
+            return []
+        return self._record(batch, verdicts)
 
     async def _send_one(self, ack: PendingAck) -> list[PendingAck]:
         try:
@@ -334,8 +363,22 @@ class Acker(Service):
                 verdict = _verdict_before_undos(ack)
         except EchoMQError as error:
             return await self._handle_error([ack], error)
-        self.recorder.record(ack, verdict)
-        return []
+        return self._record([ack], [verdict])
+
+    def _record(self, batch: list[PendingAck], verdicts: Sequence[AckVerdict]) -> list[PendingAck]:
+        runner, resent = self._runner, []
+        for ack, latest in zip(batch, verdicts, strict=True):
+            verdict = latest if ack.unconfirmed_verdict is None else _merge_verdicts(ack.unconfirmed_verdict, latest)
+            if runner is None or runner.is_confirmed or isinstance(verdict, Stale | Gone | Corrupt):
+                self.recorder.record(ack, verdict)
+            elif runner.failure is not None and runner.failure.is_transient:
+                ack.unconfirmed_verdict = verdict
+                resent.append(ack)
+            else:
+                self.recorder.record_unconfirmed(ack, verdict)
+        if runner is not None and runner.failure is not None:
+            self.recorder.record_confirmation_failure(runner.failure)
+        return resent
 
     async def _bisect(self, batch: list[PendingAck]) -> list[PendingAck]:
         middle = len(batch) // 2
@@ -477,6 +520,12 @@ async def _send_retry(queue: QueueResources, job: ActiveJob, action: RetryAction
     return Scheduled(job.job_id) if isinstance(verdict, Completed | Delayed) else verdict
 
 
+def _merge_verdicts(first: AckVerdict, second: AckVerdict) -> AckVerdict:
+    """Return the verdict of an ack that was applied and then sent again, which is rejected unless it was undone."""
+    is_repeat = isinstance(second, Gone) or (isinstance(second, Stale) and not isinstance(first, Completed))
+    return first if is_repeat else second
+
+
 def _may_be_caused_by_job(error: EchoMQError) -> bool:
     if isinstance(error, ServerError):
         return not error.is_server_wide
@@ -547,6 +596,19 @@ class AckRecorder:
         else:
             self._record_applied(ack, verdict)
         self._finish(ack, verdict)
+
+    def record_unconfirmed(self, ack: PendingAck, verdict: AckVerdict) -> None:
+        """Record the verdict on an ack that was applied, but never reached the durability level."""
+        self._stats.unconfirmed += 1
+        message = "Acknowledgement unconfirmed: it was applied, but the job runs again if a server failure undoes it"
+        log_job_event(logging.WARNING, "unconfirmed", ack.job, message)
+        self.record(ack, verdict)
+
+    def record_confirmation_failure(self, error: UnconfirmedError | DurabilityError) -> None:
+        """Record that the durability level was not reached for a batch."""
+        self._stats.errors += 1
+        level = self._log_throttle.level(error.reason)
+        LOG.log(level, "Queue %s: cannot confirm acknowledgements: %s", self._queue, error.reason)
 
     def record_abandoned(self, ack: PendingAck) -> None:
         """Record that the lease expired before the ack could be delivered."""

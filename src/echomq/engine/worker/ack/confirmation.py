@@ -1,0 +1,63 @@
+"""Lets acknowledgements take effect even if the durability level cannot confirm them.
+
+Other writes are refused while replicas are missing. Holding back an acknowledgement would protect nothing, and its job
+would run again if the worker had to stop.
+"""
+
+import asyncio
+from collections.abc import Sequence
+from concurrent.futures import Future
+from typing import TypeVar
+
+from echomq._utils.errors import UnconfirmedError
+from echomq.engine.session.runner_aio import AsyncCallRunner
+from echomq.errors import DurabilityError, EchoMQError
+from echomq.protocol.call import Call
+
+T = TypeVar("T")
+
+
+class AckRunner:
+    """An `AsyncCallRunner` that returns the verdict of a call whether or not it is confirmed.
+
+    Attributes:
+        failure: Why a call was not confirmed, if any has not been since the caller last cleared this.
+        waits: Whether to ask for confirmations at all.
+    """
+
+    def __init__(self, runner: AsyncCallRunner) -> None:
+        self._runner = runner
+        self.failure: UnconfirmedError | DurabilityError | None = None
+        self.waits = True
+
+    @property
+    def is_confirmed(self) -> bool:
+        """Whether every call was confirmed since `failure` was cleared."""
+        return self.waits and self.failure is None
+
+    async def run(self, call: Call[T]) -> T:
+        """Run a call and return its verdict."""
+        if self.waits:
+            try:
+                return await self._runner.run(call)
+            except UnconfirmedError as error:
+                self.failure = error
+                return call.decode(error.reply)
+            except DurabilityError as error:
+                self.failure = error
+        return await self._runner.run(call.exempt())
+
+    async def run_all(self, calls: Sequence[Call[T]]) -> list[T | EchoMQError]:
+        """Pipeline calls and return a verdict or an exception for each, in order."""
+
+        async def run_one(call: Call[T]) -> T | EchoMQError:
+            try:
+                return await self.run(call)
+            except EchoMQError as error:
+                return error
+
+        return await asyncio.gather(*map(run_one, calls))
+
+    async def wait(self, future: "Future[None]") -> None:
+        """See `AsyncCallRunner.wait`."""
+        await self._runner.wait(future)
