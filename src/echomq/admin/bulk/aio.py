@@ -5,7 +5,7 @@ if the jobs that it has changed fail again and match once more, and a confirmati
 """
 
 from collections import defaultdict
-from collections.abc import AsyncIterator, Awaitable, Callable
+from collections.abc import AsyncIterator, Awaitable, Callable, Iterable
 from dataclasses import replace
 from functools import cache
 from itertools import product
@@ -35,7 +35,7 @@ from echomq.admin.search.filters import JobFilter
 from echomq.admin.search.results import JobScan, ListedJob
 from echomq.audit.aio import AsyncAuditLog
 from echomq.engine.producer.aio import AsyncJobWriter
-from echomq.engine.session.runner_aio import AsyncCallRunner
+from echomq.engine.session.runner_aio import AsyncSessionRunner
 from echomq.engine.tasks.registry import TaskRegistry
 from echomq.engine.tasks.states import LISTED_STATES
 from echomq.errors import COMPENSATED, EchoMQError
@@ -50,7 +50,9 @@ from echomq.protocol.ids import JobId
 from echomq.protocol.jobs.calls import cancel_in_state, promote_now, remove_in_state, reprocess
 from echomq.protocol.jobs.records import StateChanged
 from echomq.protocol.keys import QueueKeys, is_lane_name
+from echomq.protocol.monitoring.calls import read_audit
 from echomq.protocol.moves.calls import Movable, begin_move
+from echomq.protocol.queues.calls import is_paused
 from echomq.protocol.states import StoredState
 from echomq.queues.advance_aio import apply_change
 from echomq.queues.base_aio import router_of
@@ -167,7 +169,7 @@ class AsyncBulkRunner:
 
     def __init__(
         self,
-        runner: AsyncCallRunner,
+        runner: AsyncSessionRunner,
         directory: AsyncShardDirectory,
         get_jobs: Callable[[str], Awaitable[AsyncJobs]],
         inspector: AsyncInspector,
@@ -233,8 +235,19 @@ class AsyncBulkRunner:
                     report(progress)
                 if deletes:  # Workflows may have lost nodes.
                     await apply_change(self._runner, route.source, len(job_ids))
+            await self.confirm_queues(request.filter.queues if request.filter else ())
             action.message, action.outcome = f"{progress.summary}.", "done" if progress.changed else "no effect"
         return replace(progress, phase=BulkPhase.DONE)
+
+    async def confirm_queues(self, queues: Iterable[str]) -> None:
+        """Confirm the present state of these queues, or else of all, and that of the keys that they share.
+
+        An action that is repeated after it was not confirmed finds nothing to change, and must not succeed for that.
+        """
+        if self._runner.is_durable:
+            names = [*queues] or await self._inspector.queues()
+            shards = [keys for name in names for keys in await self._directory.list_keys(name)]
+            await self._runner.confirm([*map(is_paused, shards), read_audit(self._sources.namespace, start=0, count=1)])
 
     def _new_rerun(self, request: BulkRequest) -> AsyncRerun | None:
         if request.action is not BulkAction.RERUN:
@@ -320,7 +333,9 @@ class AsyncBulkRunner:
         if request.to is not None:
             indexes = [index for index, reason in enumerate(reasons) if reason is None]
             # Without a target, `begin_move` changes nothing.
-            checks = [begin_move(routes[at].source, jobs[at].record.job_id, routes[at].state) for at in indexes]
+            checks = [
+                begin_move(routes[at].source, jobs[at].record.job_id, routes[at].state).exempt() for at in indexes
+            ]
             for index, verdict in zip(indexes, await self._runner.run_all(checks), strict=True):
                 if isinstance(verdict, Movable):
                     has_keys = verdict.key_ids.issubset(self._registry.keyring.key_ids)

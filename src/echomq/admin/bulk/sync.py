@@ -6,7 +6,7 @@ if the jobs that it has changed fail again and match once more, and a confirmati
 """
 
 from collections import defaultdict
-from collections.abc import Callable, Iterator
+from collections.abc import Callable, Iterable, Iterator
 from dataclasses import replace
 from functools import cache
 from itertools import product
@@ -36,7 +36,7 @@ from echomq.admin.search.filters import JobFilter
 from echomq.admin.search.results import JobScan, ListedJob
 from echomq.audit.sync import AuditLog
 from echomq.engine.producer.sync import SyncJobWriter
-from echomq.engine.session.runner_sync import SyncCallRunner
+from echomq.engine.session.runner_sync import SyncSessionRunner
 from echomq.engine.tasks.registry import TaskRegistry
 from echomq.engine.tasks.states import LISTED_STATES
 from echomq.errors import COMPENSATED, EchoMQError
@@ -51,7 +51,9 @@ from echomq.protocol.ids import JobId
 from echomq.protocol.jobs.calls import cancel_in_state, promote_now, remove_in_state, reprocess
 from echomq.protocol.jobs.records import StateChanged
 from echomq.protocol.keys import QueueKeys, is_lane_name
+from echomq.protocol.monitoring.calls import read_audit
 from echomq.protocol.moves.calls import Movable, begin_move
+from echomq.protocol.queues.calls import is_paused
 from echomq.protocol.states import StoredState
 from echomq.queues.advance_sync import apply_change
 from echomq.queues.base_sync import router_of
@@ -166,7 +168,7 @@ class SyncBulkRunner:
 
     def __init__(
         self,
-        runner: SyncCallRunner,
+        runner: SyncSessionRunner,
         directory: SyncShardDirectory,
         get_jobs: Callable[[str], Jobs],
         inspector: Inspector,
@@ -232,8 +234,19 @@ class SyncBulkRunner:
                     report(progress)
                 if deletes:  # Workflows may have lost nodes.
                     apply_change(self._runner, route.source, len(job_ids))
+            self.confirm_queues(request.filter.queues if request.filter else ())
             action.message, action.outcome = f"{progress.summary}.", "done" if progress.changed else "no effect"
         return replace(progress, phase=BulkPhase.DONE)
+
+    def confirm_queues(self, queues: Iterable[str]) -> None:
+        """Confirm the present state of these queues, or else of all, and that of the keys that they share.
+
+        An action that is repeated after it was not confirmed finds nothing to change, and must not succeed for that.
+        """
+        if self._runner.is_durable:
+            names = [*queues] or self._inspector.queues()
+            shards = [keys for name in names for keys in self._directory.list_keys(name)]
+            self._runner.confirm([*map(is_paused, shards), read_audit(self._sources.namespace, start=0, count=1)])
 
     def _new_rerun(self, request: BulkRequest) -> SyncRerun | None:
         if request.action is not BulkAction.RERUN:
@@ -316,7 +329,9 @@ class SyncBulkRunner:
         if request.to is not None:
             indexes = [index for index, reason in enumerate(reasons) if reason is None]
             # Without a target, `begin_move` changes nothing.
-            checks = [begin_move(routes[at].source, jobs[at].record.job_id, routes[at].state) for at in indexes]
+            checks = [
+                begin_move(routes[at].source, jobs[at].record.job_id, routes[at].state).exempt() for at in indexes
+            ]
             for index, verdict in zip(indexes, self._runner.run_all(checks), strict=True):
                 if isinstance(verdict, Movable):
                     has_keys = verdict.key_ids.issubset(self._registry.keyring.key_ids)

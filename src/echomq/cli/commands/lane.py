@@ -219,6 +219,7 @@ def purge(app: EchoMQ, queue: str, lane: str, *, yes: bool, json: bool) -> None:
         warn_if_lane_unknown(app, queue, lanes.get(lane))
     with app.audit_log().action("purge_lane", queue=queue, lane=lane) as action:
         purged = lanes.purge(lane) if count else 0  # Nothing was confirmed otherwise.
+        state_of(app).backend.sync.bulk_runner().confirm_queues([queue])
         action.message = f"Deleted {pluralize(purged, 'job')}."
     print_record({"queue": queue, "lane": lane, "purged": purged}, json=json)
 
