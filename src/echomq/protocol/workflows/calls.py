@@ -13,7 +13,7 @@ from typing import Final
 
 from echomq._utils.validation import check_number
 from echomq.errors import InvalidNameError, InvalidOptionError
-from echomq.protocol.call import Arg, Call, Reply, Transition, has_created
+from echomq.protocol.call import Arg, Call, Reply, Transition
 from echomq.protocol.decoding import (
     MalformedReplyError,
     decode_bytes,
@@ -78,7 +78,6 @@ DRAFT_WORKFLOW = Transition(
     more_args=("definition", "job", "dependencies", "dependents"),
     idempotent=True,
     retry="resend",
-    has_written=has_created,
     registry="adds",
 )
 
@@ -191,7 +190,6 @@ COMMIT_WORKFLOW = Transition(
     optional_args=1,
     idempotent=True,
     retry="resend",
-    has_written=has_created,
     registry="adds",
 )
 
