@@ -6,7 +6,7 @@ order, a crash at any point neither repeats a job nor leaves a marker behind for
 """
 
 from collections import defaultdict
-from collections.abc import Callable, Collection, Iterator, Sequence
+from collections.abc import Callable, Collection, Iterable, Iterator, Sequence
 from typing import Final, TypeVar
 
 from echomq._utils.clock import SYSTEM_CLOCK
@@ -16,9 +16,10 @@ from echomq.engine.session.session import SessionManager
 from echomq.engine.tasks.middleware import DiscardedJob, MiddlewareStack
 from echomq.errors import DecodeError, EchoMQError, ServerError
 from echomq.protocol.notices.records import DiscardReason
+from echomq.protocol.outbox.calls import read_marker
 from echomq.protocol.outbox.records import NotRelayed, Relayed
 from echomq.transactions.database import Database
-from echomq.transactions.replication import ReplicaCheck
+from echomq.transactions.replication import Check, ReplicaCheck
 from echomq.transactions.rows import OutboxRow
 from echomq.transactions.sender import LOG, Outcome, RowSender
 from echomq.transactions.table import ClaimedRow, ListedRow, OutboxStatus, OutboxTable, RowState
@@ -126,9 +127,8 @@ class Relay:
         """Mark the rows that need not stay for a replica as done, and return them. The others are sent again later."""
         # A cancelled row has no job to lose, and holds back the next row of its order key until it is done.
         rows = [claimed.row for claimed, outcome in sent.items() if not outcome.is_cancelled]
-        unreplicated = self._replicas.find_waiting([(self._sender.keys_of(row), row) for row in rows])
-        oldest_ms = SYSTEM_CLOCK.unix_ms() - _MAX_WAITING_AGE_MS
-        waiting = {claimed for claimed in sent if claimed.row in unreplicated and claimed.created_at_ms > oldest_ms}
+        checks = [(read_marker(self._sender.keys_of(row), row.job_id, row.marker_id), [row]) for row in rows]
+        waiting = self._find_waiting(sent, checks)
         if recovered := [claimed for claimed in waiting if claimed.failures]:
             self._run(lambda table: table.clear_failures(recovered))
         done = [claimed for claimed in sent if claimed not in waiting]
@@ -151,8 +151,17 @@ class Relay:
             LOG.warning("Job %s (%s)%s cannot leave the outbox yet: %s", new[0].job_id, new[0].name, others, reason)
 
     def _delete(self, rows: Sequence[ClaimedRow]) -> None:
-        if finished := self._sender.finish([claimed.row for claimed in rows]):
-            self._run(lambda table: table.delete([claimed for claimed in rows if claimed.row in finished]))
+        """Delete rows that are done, unless a failover could still undo the expiry of their markers."""
+        finished = self._sender.finish([claimed.row for claimed in rows])
+        rows = [claimed for claimed in rows if claimed.row in finished]
+        waiting = self._find_waiting(rows, self._sender.finish_calls([claimed.row for claimed in rows]))
+        if deletable := [claimed for claimed in rows if claimed not in waiting]:
+            self._run(lambda table: table.delete(deletable))
+
+    def _find_waiting(self, rows: Iterable[ClaimedRow], checks: Sequence[Check]) -> set[ClaimedRow]:
+        unreplicated = self._replicas.find_waiting(checks)
+        oldest_ms = SYSTEM_CLOCK.unix_ms() - _MAX_WAITING_AGE_MS
+        return {claimed for claimed in rows if claimed.row in unreplicated and claimed.created_at_ms > oldest_ms}
 
     def _run(self, work: Callable[[OutboxTable], T]) -> T:
         return self._database.run(lambda execute, lock: work(OutboxTable(execute, self._namespace, lock)))

@@ -1,13 +1,14 @@
 """Find out whether the replicas have the jobs of rows that were sent, so that a relay can delete the rows.
 
 A row that is still pending repairs a failover: its marker is lost together with its job, so the next send creates the
-job again. Only relays wait, on connections of their own, so that no request is slowed down.
+job again. Likewise, a row that is done gives its marker an expiry again. Only relays wait, on connections of their own,
+so that no request is slowed down.
 """
 
 import math
 from collections.abc import Sequence
 from dataclasses import dataclass
-from typing import Final
+from typing import Final, TypeAlias
 
 from echomq._utils.clock import SYSTEM_CLOCK
 from echomq.connector.address import Address
@@ -17,10 +18,12 @@ from echomq.connector.replicas import RecentReplicas
 from echomq.connector.sync.connector import SyncConnector
 from echomq.engine.session.session import SessionManager
 from echomq.errors import DurabilityError, EchoMQError, ServerError
-from echomq.protocol.keys import QueueKeys
-from echomq.protocol.outbox.calls import read_marker
-from echomq.protocol.outbox.records import Relayed
+from echomq.protocol.call import Call
+from echomq.protocol.outbox.records import NotRelayed
 from echomq.transactions.rows import OutboxRow
+
+Check: TypeAlias = tuple[Call[object], Sequence[OutboxRow]]
+"""An idempotent call that reads or finishes the markers of rows, and those rows."""
 
 MAX_REPLICA_WAIT_S = 45.0
 """How long rows are kept for a replica that is missing or behind. Most failovers take less, and no alert is raised."""
@@ -48,24 +51,25 @@ class ReplicaCheck:
         self._connector: SyncConnector | None = None
         self._failures: dict[Address, _Failure] = {}
 
-    def find_waiting(self, rows: Sequence[tuple[QueueKeys, OutboxRow]]) -> set[OutboxRow]:
-        """Return those of the rows, which have been sent to these queues, that have to stay for a replica."""
+    def find_waiting(self, checks: Sequence[Check]) -> set[OutboxRow]:
+        """Repeat calls for rows with a confirmation, and return the rows that have to stay for a replica."""
         session = self._sessions.current
         is_confirmed = session.durability is not None and session.durability.level == "replicated"
-        if not rows or is_confirmed or session.address.url is None:  # The embedded server has no replicas.
+        if not checks or is_confirmed or session.address.url is None:  # The embedded server has no replicas.
             return set()
         if self._connector is None:
             durability = Durability("replicated", timeout=_WAIT_TIMEOUT_S)
             options = durable_options(session.sync.resolve_options(), durability, needs_replica=False)
             self._connector = SyncConnector(options)
-        by_primary: dict[Address, list[tuple[QueueKeys, OutboxRow]]] = {}
-        for keys, row in rows:
-            by_primary.setdefault(self._connector.node_for(keys.base), []).append((keys, row))
+        by_primary: dict[Address, list[Check]] = {}
+        for call, rows in checks:
+            by_primary.setdefault(self._connector.node_for(call.keys[0]), []).append((call, rows))
         return {
             row
             for primary, group in by_primary.items()
-            if self._must_wait(self._connector, primary, group)
-            for _, row in group
+            if self._must_wait(self._connector, primary, [call for call, _ in group])
+            for _, rows in group
+            for row in rows
         }
 
     def close(self) -> None:
@@ -74,9 +78,7 @@ class ReplicaCheck:
         if connector is not None:
             connector.close()
 
-    def _must_wait(
-        self, connector: SyncConnector, primary: Address, rows: Sequence[tuple[QueueKeys, OutboxRow]]
-    ) -> bool:
+    def _must_wait(self, connector: SyncConnector, primary: Address, calls: Sequence[Call[object]]) -> bool:
         now = SYSTEM_CLOCK.monotonic()
         # Without rows, a relay does not see a replica return. An old failure therefore says nothing about this one.
         self._failures = {
@@ -85,7 +87,7 @@ class ReplicaCheck:
         failure = self._failures.get(primary)
         if failure is None or now >= failure.recheck_at:
             try:
-                if _is_replicated(connector, primary, rows):
+                if _is_replicated(connector, primary, calls):
                     self._failures.pop(primary, None)
                     return False
             except EchoMQError as error:
@@ -97,8 +99,8 @@ class ReplicaCheck:
         return now < failure.since + MAX_REPLICA_WAIT_S
 
 
-def _is_replicated(connector: SyncConnector, primary: Address, rows: Sequence[tuple[QueueKeys, OutboxRow]]) -> bool:
-    """Return whether all replicas of a primary have the markers of rows, or it is not known to have had any."""
+def _is_replicated(connector: SyncConnector, primary: Address, calls: Sequence[Call[object]]) -> bool:
+    """Return whether all replicas of a primary have confirmed the calls, or it is not known to have had any."""
     info = connector.command("INFO", "replication", node=primary)
     # A primary keeps a backlog from its first replica until long after the last has left. That reveals a replica which
     # has just disconnected, even to a relay that has never seen it.
@@ -109,10 +111,10 @@ def _is_replicated(connector: SyncConnector, primary: Address, rows: Sequence[tu
     if not replicas.count():
         return False
     # A wait alone would also succeed on a new primary that lacks the rows.
-    outcomes = connector.run_all([read_marker(keys, row.job_id, row.marker_id) for keys, row in rows])
+    outcomes = connector.run_all(calls)
     if errors := [outcome for outcome in outcomes if isinstance(outcome, EchoMQError)]:
         raise errors[0]
-    return all(isinstance(outcome, Relayed) for outcome in outcomes)
+    return not any(isinstance(outcome, NotRelayed) for outcome in outcomes)
 
 
 def _is_refusal(error: EchoMQError) -> bool:

@@ -156,17 +156,22 @@ class RowSender:
 
     def finish(self, rows: Sequence[OutboxRow]) -> set[OutboxRow]:
         """Let the markers of up to 1,000 rows that are done expire, and return the rows that can be deleted."""
+        groups = self.finish_calls(rows)
+        results = zip(groups, self._runner.run_all([call for call, _ in groups]) if groups else [], strict=True)
+        return {*rows}.difference(*(group for (_, group), result in results if isinstance(result, EchoMQError)))
+
+    def finish_calls(self, rows: Sequence[OutboxRow]) -> list[tuple[Call[int], list[OutboxRow]]]:
+        """Return the calls that `finish` makes, each with its rows."""
         by_queue: dict[QueueKeys, list[OutboxRow]] = {}
         for row in rows:
             with suppress(DecodeError):  # Such a row has been dropped.
                 by_queue.setdefault(self.keys_of(row), []).append(row)
         # The wall clock jumps with the server's if they share a machine.
         now_ms = min(SYSTEM_CLOCK.unix_ms(), self._monotonic_epoch_ms + SYSTEM_CLOCK.monotonic_ms())
-        calls = [
-            finish_relay(keys, [row.marker_id for row in group], caller_ms=now_ms) for keys, group in by_queue.items()
+        return [
+            (finish_relay(keys, [row.marker_id for row in group], caller_ms=now_ms), group)
+            for keys, group in by_queue.items()
         ]
-        results = zip(by_queue.values(), self._runner.run_all(calls) if calls else [], strict=True)
-        return {*rows}.difference(*(group for group, result in results if isinstance(result, EchoMQError)))
 
     def _decode(self, row: OutboxRow) -> tuple[QueueKeys, RowData]:
         try:

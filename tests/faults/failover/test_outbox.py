@@ -11,6 +11,7 @@ from echomq import Limit, Unique
 from echomq.app import state_of
 from echomq.errors import EchoMQError
 from echomq.transactions import producer
+from echomq.transactions.sender import RowSender
 from tests.integration.transactions.shop import Recorder, Shop, create_engine
 from tests.support.connection import RawConnection
 from tests.support.failover import FailoverPair
@@ -80,6 +81,27 @@ def test_rows_stay_for_a_replica_that_is_behind(pair: FailoverPair, shop: Relaye
 
 
 @pytest.mark.extended
+def test_failover_leaves_no_marker_without_an_expiry(
+    pair: FailoverPair, shop: RelayedShop, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    def is_done() -> bool:
+        shop.relay()
+        return shop.rows()[0].state == "done"
+
+    shop.order(1)
+    with monkeypatch.context() as patch:
+        patch.setattr(RowSender, "finish", lambda *_: set())
+        wait_until(is_done, "the row to be done")
+    pair.detach()
+    shop.relay()
+
+    pair.promote()
+    shop.relay_all()
+
+    assert pair.primary.execute("ZCARD", "emq:{default}:expiries") == b":1\r\n"
+
+
+@pytest.mark.extended
 def test_new_primary_does_not_confirm_rows_that_it_lacks(pair: FailoverPair, shop: RelayedShop) -> None:
     pair.detach()
     shop.order(1)
@@ -138,7 +160,8 @@ def test_waiting_rows_do_not_hold_up_their_ordered_key(pair: FailoverPair, shop:
 
     jobs = shop.app.jobs("default")
     assert [hasattr(jobs.get_job(job.job_id), "payload") for job in (first, in_transaction, outside)] == [True] * 3
-    assert [row.job_id for row in shop.rows()] == [first.job_id, in_transaction.job_id, outside.job_id]
+    pending = [row.job_id for row in shop.rows() if row.state == "pending"]
+    assert pending == [first.job_id, in_transaction.job_id, outside.job_id]
 
 
 @pytest.mark.extended

@@ -106,7 +106,6 @@ FINISH_RELAY = Transition(
     args=("ttl_ms", "caller_ms"),
     more_args=("marker_id",),
     idempotent=True,
-    effect="maintenance",
 )
 
 
