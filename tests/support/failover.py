@@ -44,7 +44,7 @@ class FailoverPair:
         self.replica = self._add_replica()
         self.proxy.unix_path = self.primary.unix_path
         if not keeps_connections:
-            self.proxy.cut()
+            self.proxy.disconnect()
         return old
 
     def close(self) -> None:

@@ -30,6 +30,14 @@ class FaultProxy:
         """Reset every connection that has been idle this long, dropping the data in transit. Return their number."""
         return sum(link.reset() for link in list(self._links) if link.used_at <= time.monotonic() - idle_s)
 
+    def disconnect(self) -> None:
+        """Like `cut`, and wait until the clients have been sent their resets. Not for a black hole."""
+        links = list(self._links)
+        for link in links:
+            link.reset()
+        for link in links:
+            link.thread.join()
+
     def create_filter(self) -> Callable[[bytes], bytes]:
         """Return a function that converts what a new client sends."""
         return bytes
