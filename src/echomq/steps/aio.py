@@ -37,6 +37,8 @@ from echomq.protocol.steps.records import (
     NewRecord,
     Record,
     RecordKind,
+    StepFinished,
+    StepMissing,
     Suspension,
     UndoChange,
     undo_name,
@@ -59,7 +61,7 @@ _RECHECK_MS: Final = 2_000
 """How often a parked branch looks for its signal or workflow while other branches keep the job running."""
 MAX_WORKFLOW_WAIT_MS: Final = 86_400_000
 """The end of a workflow wakes the job. In case that is lost, it also checks this often."""
-_REPLIES: Final[dict[type, JournalReply]] = {Updated: Journal(), JournalFull: "full"}
+_REPLIES: Final[dict[type, JournalReply]] = {Updated: Journal(), JournalFull: "full", StepMissing: "missing"}
 
 _log: Final = logging.getLogger("echomq.worker")
 
@@ -77,6 +79,10 @@ async def request_journal(
             else:
                 call = save_step(keys, attempt.job_id, attempt.token, record, max_bytes)
             verdict = await runner.run(call)
+            if isinstance(verdict, StepFinished):  # Usually by this very request, whose reply was lost.
+                journal = await runner.run(load_journal(keys, attempt.job_id))
+                stored = tuple(step for step in journal.steps if step.name == record.name)
+                return Journal(journal.now_ms, stored) if stored else "missing"
         except EchoMQError as error:
             await _wait_to_repeat(attempt, error, outlasts_cancellation=record is not None)
         else:

@@ -9,6 +9,7 @@ from abc import ABC, abstractmethod
 from functools import partial
 from typing import Final
 
+import msgspec
 from msgspec.structs import replace
 
 from echomq.engine.tasks.retry import Backoff, RetryPolicy
@@ -24,7 +25,7 @@ from echomq.protocol.ids import JobId
 from echomq.protocol.keys import QueueKeys
 from echomq.protocol.output.records import LOG
 from echomq.protocol.steps.calls import load_journal, save_step
-from echomq.protocol.steps.records import Journal, NewRecord, RecordKind, Suspension
+from echomq.protocol.steps.records import Journal, NewRecord, Record, RecordKind, Suspension
 from echomq.protocol.workflows.records import WorkflowState
 from echomq.serialization.tags import TypeRegistry
 from echomq.steps import aio as async_steps
@@ -41,6 +42,8 @@ class _StepState(RecordedSteps):
     """The steps of one attempt. Only the process that runs the handler has the `replay`."""
 
     replay: Replay | None = None
+    last_outcome: Record | None = None
+    """The latest outcome that this attempt has stored."""
 
     def resists_cancellation(self) -> bool:
         """Return whether a cancellation has to wait for a step. A task process that uses steps may always be in one."""
@@ -137,6 +140,8 @@ class StepBackend(ABC):
                 state.records = {}
             for record in (*reply.steps, *reply.signals):
                 state.records[record.kind is RecordKind.SIGNAL, record.name] = record
+                if written is not None and record.kind.is_outcome:
+                    state.last_outcome = record
 
     def _replay(self, job: ActiveJob) -> Replay:
         state = self._state(job)
@@ -214,8 +219,9 @@ class LocalStepBackend(StepBackend):
         for member in job.members:  # The checkpoint of a batch is that of each of its jobs.
             if record is not None and (output := member.find(OutputWriter)):
                 output.flush(partial(_is_stopped, member))  # A stored step never emits its output again.
+            request = _after_last_outcome(member, record)
             reply = sync_steps.request_journal(
-                queue.sync_runner, queue.keys, member, record, max_bytes=queue.max_payload_bytes
+                queue.sync_runner, queue.keys, member, request, max_bytes=queue.max_payload_bytes
             )
             if reply == "lost":
                 member.lease.reject_update()
@@ -229,8 +235,9 @@ class LocalStepBackend(StepBackend):
         for member in job.members:
             if record is not None and (output := member.find(OutputWriter)):
                 await output.aflush(partial(_is_stopped, member))
+            request = _after_last_outcome(member, record)
             reply = await async_steps.request_journal(
-                queue.runner, queue.keys, member, record, max_bytes=queue.max_payload_bytes
+                queue.runner, queue.keys, member, request, max_bytes=queue.max_payload_bytes
             )
             if reply == "lost":
                 member.lease.reject_update()
@@ -258,6 +265,13 @@ async def end_steps(queue: QueueResources, workflows: AsyncWorkflows, job: Activ
             wait = Suspension(step.name, due_ms, workflows=(str(workflow_id),), is_cleanup=True)
             raise EndAttempt(DeferAction(MAX_WORKFLOW_WAIT_MS, wait=wait))
     return bool(journal.outstanding or journal.unsettled)
+
+
+def _after_last_outcome(job: ActiveJob, record: NewRecord | None) -> NewRecord | None:
+    """Make a write depend on the attempt's earlier ones. The last is enough, because replicas apply them in order."""
+    if record is None or (state := job.find(_StepState)) is None:
+        return record
+    return msgspec.structs.replace(record, after=state.last_outcome)
 
 
 def _find_replay(job: ActiveJob) -> Replay | None:

@@ -61,7 +61,7 @@ from echomq.steps.output import OutputOwners
 from echomq.steps.undo import StepCall, Undos
 from echomq.transactions.selection import Transaction, Transactions
 
-JournalReply = Journal | Literal["full", "lost"]
+JournalReply = Journal | Literal["full", "lost", "missing"]
 """The result of reading or writing the journal, in a form that can be sent to a task process."""
 
 _MAX_CHECKPOINT_RESETS: Final = 1_000
@@ -180,6 +180,9 @@ class Replay:
         """Take in a reply to a request of this step, or raise if the attempt cannot continue."""
         if reply == "lost":
             raise self.interrupt(asyncio.CancelledError("the job was removed or claimed again"))
+        if reply == "missing":
+            _log.warning("Job %s: a failover has lost some of its steps, which will run again", self.attempt.job_id)
+            raise self.interrupt(Snooze(0))
         if reply == "full":
             raise self.fail(name, _TOO_MANY if len(self.steps) >= MAX_RECORDS else _TOO_LARGE)
         try:

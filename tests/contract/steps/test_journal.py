@@ -15,10 +15,20 @@ from echomq.protocol.jobs.calls import cancel, promote_now, remove
 from echomq.protocol.keys import QueueKeys
 from echomq.protocol.queries.calls import get_job, get_state
 from echomq.protocol.queries.records import StoredJob
-from echomq.protocol.records import Token
+from echomq.protocol.records import Token, Updated
 from echomq.protocol.states import StoredState
 from echomq.protocol.steps.calls import load_journal, save_step, send_signal, suspend
-from echomq.protocol.steps.records import MAX_RECORDS, Journal, NewRecord, RecordKind, SignalSent, Suspension
+from echomq.protocol.steps.records import (
+    MAX_RECORDS,
+    Journal,
+    NewRecord,
+    Record,
+    RecordKind,
+    SignalSent,
+    StepFinished,
+    StepMissing,
+    Suspension,
+)
 from tests.support.case import Case
 from tests.support.jobs import J1, J2, RED
 from tests.support.state import HOUR
@@ -33,6 +43,11 @@ def start(case: Case) -> None:
 
 def result(keys: QueueKeys, name: str, value: bytes, token: Token = ONE) -> Call[object]:
     return save_step(keys, J1, token, NewRecord(name, RecordKind.RESULT, value))
+
+
+def cursor(keys: QueueKeys, name: str, value: bytes) -> Call[object]:
+    """Return the write of a record that may be replaced."""
+    return save_step(keys, J1, ONE, NewRecord(name, RecordKind.CURSOR, value))
 
 
 def wait(case: Case, *signals: str, seen: int = 0, hours: int = 1) -> Call[object]:
@@ -55,22 +70,49 @@ def test_signal_is_dated_back_to_a_timeout_that_has_passed(case: Case, due_ms: i
 def test_replaced_step_keeps_its_number(case: Case) -> None:
     start(case)
     for name, value in (("b", b"1"), ("a", b"2"), ("b", b"3 \n")):
-        case.body.run(result(case.keys, name, value))
+        case.body.run(cursor(case.keys, name, value))
     steps = case.body.run(load_journal(case.keys, J1)).steps
     assert [(step.number, step.name, step.value) for step in steps] == [(1, "b", b"3 \n"), (2, "a", b"2")]
     case.assert_no_change(result(case.keys, "a", b"late", TWO), Stale(J1))
 
 
+@pytest.mark.parametrize(
+    ("final", "late"),
+    [
+        (RecordKind.RESULT, RecordKind.RESULT),
+        (RecordKind.RESULT, RecordKind.RETRYING),
+        (RecordKind.SLEPT, RecordKind.SLEEP),
+        (RecordKind.RECEIVED, RecordKind.WAIT),
+    ],
+)
+def test_finished_step_never_changes(case: Case, final: RecordKind, late: RecordKind) -> None:
+    start(case)
+    case.body.run(save_step(case.keys, J1, ONE, NewRecord("a", final, b"1")))
+    case.assert_no_change(save_step(case.keys, J1, ONE, NewRecord("a", late, b"2")), StepFinished(J1))
+
+
+@pytest.mark.parametrize("kind", [RecordKind.RESULT, RecordKind.CHECKPOINT])
+def test_step_is_not_stored_after_one_that_was_lost(case: Case, kind: RecordKind) -> None:
+    start(case)
+    draft = Record("a draft", 1, RecordKind.RESULT, 0, 0, b"1")
+    review = save_step(case.keys, J1, ONE, NewRecord("review", kind, b"2", after=draft))
+    case.assert_no_change(review, StepMissing(J1))
+    case.body.run(save_step(case.keys, J1, ONE, NewRecord(draft.name, RecordKind.RETRYING)))
+    case.assert_no_change(review, StepMissing(J1))
+    case.body.run(result(case.keys, draft.name, draft.value))
+    assert isinstance(case.body.run(review), Journal | Updated)
+
+
 def test_duration_of_a_step_runs_from_its_first_write_to_its_last(case: Case) -> None:
     start(case)
     for value in (b"1", b"2", b"3"):
-        case.body.run(result(case.keys, "a", value))
+        case.body.run(cursor(case.keys, "a", value))
         case.body.advance(1)
     [step] = case.body.run(load_journal(case.keys, J1)).steps
     assert step.duration_ms == 2  # `run` reports times in hours.
     fields = case.body.dump()[case.keys.job(J1)].value
     assert isinstance(fields, Mapping)
-    assert fields[b"step:a"] == b"1 result 2 0+%d 3" % (2 * HOUR)
+    assert fields[b"step:a"] == b"1 cursor 2 0+%d 3" % (2 * HOUR)
 
 
 @pytest.mark.parametrize(
@@ -88,7 +130,7 @@ def test_step_resets_the_crash_count(case: Case, kind: RecordKind, crashes: int)
 def test_size_limit_counts_replaced_values_once_and_admits_small_ones(case: Case) -> None:
     start(case)
     for _ in range(2):
-        assert isinstance(case.body.run(result(case.keys, "a", b"x" * 2**20)), Journal)
+        assert isinstance(case.body.run(cursor(case.keys, "a", b"x" * 2**20)), Journal)
     case.assert_no_change(result(case.keys, "b", b"x" * 257), JournalFull(J1))
     assert isinstance(case.body.run(result(case.keys, "b", b"x" * 256)), Journal)
 
@@ -97,7 +139,7 @@ def test_number_of_records_is_limited(case: Case) -> None:
     almost_full = b"%d 0" % (MAX_RECORDS - 1)
     case.given(case.seed().active(J1, 1, expires=1, steps=almost_full, signals=almost_full))
     for _ in range(2):
-        assert isinstance(case.body.run(result(case.keys, "last", b"")), Journal)
+        assert isinstance(case.body.run(cursor(case.keys, "last", b"")), Journal)
     case.assert_no_change(result(case.keys, "more", b""), JournalFull(J1))
     assert case.body.run(send_signal(case.keys, J1, "go", b"1")) == SignalSent(J1)
     case.assert_no_change(send_signal(case.keys, J1, "go", b"2"), JournalFull(J1))

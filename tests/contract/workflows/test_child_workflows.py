@@ -14,12 +14,12 @@ from echomq.protocol.queries.calls import get_state
 from echomq.protocol.records import Token
 from echomq.protocol.states import StoredState
 from echomq.protocol.steps.calls import load_journal, suspend
-from echomq.protocol.steps.records import Journal, RecordKind, Suspension
+from echomq.protocol.steps.records import RecordKind, Suspension
 from echomq.protocol.workflows.calls import get_workflow, pump, retry_workflow, start_child, sweep_workflows
 from echomq.protocol.workflows.records import WorkflowState
 from tests.support.case import Case
-from tests.support.jobs import J1, J2, PARENT, RED
-from tests.support.state import HOUR, make_job_id
+from tests.support.jobs import J1, PARENT, RED
+from tests.support.state import HOUR
 from tests.support.workflows import WORKFLOW, child_step, draft, node
 
 ONE, TWO = Token(1), Token(2)
@@ -77,17 +77,6 @@ def test_stale_worker_starts_nothing(case: Case) -> None:
 
 def test_job_does_not_start_a_draft_that_is_not_its_own(case: Case) -> None:
     case.assert_no_change(start_child(case.keys, PARENT, ONE, child_step(submission=b"other")), Stale(PARENT))
-
-
-def test_second_holder_of_a_token_gets_the_workflow_of_the_first(case: Case) -> None:
-    run, keys, other = case.body.run, case.keys, make_job_id(9_000_001)
-    run(draft(keys, [node(2)], other)[0])
-    for workflow_id in (WORKFLOW, other):
-        journal = run(start_child(keys, PARENT, ONE, child_step(workflow_id)))
-        assert isinstance(journal, Journal)
-        assert [step.value for step in journal.steps] == [WORKFLOW.encode()]
-    assert settle(case) == (StoredState.ACTIVE, WorkflowState.RUNNING)
-    assert [run(get_state(keys, job_id)) for job_id in (J1, J2)] == [StoredState.PENDING, StoredState.ABSENT]
 
 
 def test_cancelled_job_is_woken_and_kept(case: Case) -> None:

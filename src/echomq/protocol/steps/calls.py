@@ -27,6 +27,8 @@ from echomq.protocol.steps.records import (
     NewRecord,
     RecordKind,
     SignalSent,
+    StepFinished,
+    StepMissing,
     Suspension,
     parse_journal,
     parse_record,
@@ -46,6 +48,9 @@ MAX_SIGNAL_BYTES: Final = 64 * 1024
 
 _MAX_SENDER_LENGTH: Final = 150
 
+SaveResult = Journal | Updated | StepFinished | StepMissing | JournalFull | Gone | Stale
+"""The verdicts of `save_step`."""
+
 SignalResult = SignalSent | Duplicate | JournalFull | Locked | Gone
 """The verdicts of `send_signal`."""
 
@@ -53,16 +58,19 @@ SignalResult = SignalSent | Duplicate | JournalFull | Locked | Gone
 SAVE_STEP = Transition(
     name="save_step",
     keys=("active", "job", "base"),
-    args=("id", "token", "name", "kind", "mode", "value", "data", "duration", "progress", "max_bytes", "undo"),
-    optional_args=1,
+    args=(
+        *("id", "token", "name", "kind", "mode", "value", "data", "duration", "progress", "max_bytes"),
+        *("undo", "after"),
+    ),
+    optional_args=2,
     idempotent=True,
 )
 
 
 def save_step(
     keys: QueueKeys, job_id: JobId, token: Token, record: NewRecord, max_bytes: int = MIN_STEP_BYTES
-) -> Call[Journal | Updated | JournalFull | Gone | Stale]:
-    """Add a step to the job's journal or replace it, and return a journal with only that step.
+) -> Call[SaveResult]:
+    """Add a step to the job's journal or replace an unfinished one, and return a journal with only that step.
 
     A checkpoint or a stage returns `Updated`. `max_bytes` is raised to at least `MIN_STEP_BYTES`. Safe to retry.
     """
@@ -76,20 +84,28 @@ def save_step(
         check_number("duration_ms", record.duration_ms),
         int(record.is_progress),
         max(check_number("max_bytes", max_bytes), MIN_STEP_BYTES),
-        *((record.undo.encode(),) if record.undo else ()),
+        record.undo.encode(),
+        encode_after(record),
     )
-    return SAVE_STEP.for_job(keys, job_id, (*args, *options), partial(decode_save_step, job_id, record.name, value))
+    return SAVE_STEP.for_job(keys, job_id, (*args, *options), partial(decode_save_step, job_id, record))
 
 
-def decode_save_step(
-    job_id: JobId, name: str, omitted: bytes, reply: Reply
-) -> Journal | Updated | JournalFull | Gone | Stale:
-    """Decode the reply to the write of a step. `omitted` is the record's value, if the reply leaves that out."""
+def encode_after(record: NewRecord) -> bytes:
+    """Return the argument that names the outcome on which a record depends."""
+    return b"" if record.after is None else f"{record.after.kind} {record.after.name}".encode()
+
+
+def decode_save_step(job_id: JobId, sent: NewRecord, reply: Reply) -> SaveResult:
+    """Decode the reply to the write of a step."""
     match reply:
-        case [b"saved", bytes(stored)] if record := parse_record(name, stored + omitted):
+        case [b"saved", bytes(header)] if record := parse_record(sent.name, header + sent.value):
             return Journal(record.saved_at_ms, (record,))
         case [b"saved"]:
             return Updated(job_id)
+        case [b"finished"]:
+            return StepFinished(job_id)
+        case [b"missing"]:
+            return StepMissing(job_id)
         case [b"full"]:
             return JournalFull(job_id)
         case [b"gone"]:

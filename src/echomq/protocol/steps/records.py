@@ -74,6 +74,11 @@ class RecordKind(StrEnum):
         """The kind that stands for every state of the same call, such as `SLEEP` for `SLEPT`."""
         return _CALLS.get(self, self)
 
+    @property
+    def is_outcome(self) -> bool:
+        """Whether the code after the call can depend on such a record, which keeps its kind during the attempt."""
+        return self in _OUTCOMES
+
 
 _CALLS: Final = {
     RecordKind.RETRYING: RecordKind.RESULT,
@@ -81,6 +86,7 @@ _CALLS: Final = {
     RecordKind.SLEPT: RecordKind.SLEEP,
     RecordKind.RECEIVED: RecordKind.WAIT,
 }
+_OUTCOMES: Final = (RecordKind.RESULT, RecordKind.FAILED, RecordKind.SLEPT, RecordKind.RECEIVED, RecordKind.WORKFLOW)
 _TIMED: Final = (RecordKind.RETRYING, RecordKind.SLEEP, RecordKind.WAIT)
 _KINDS: Final = {kind.encode(): kind for kind in RecordKind}
 _HEADER: Final = re.compile(rb"(\d{1,15}) (%b) (\d{1,16}) (\d{1,17})(?:\+(\d{1,17}))? " % b"|".join(_KINDS))
@@ -126,6 +132,7 @@ class NewRecord(Struct, frozen=True):
         is_progress: Whether the job has advanced, so that its earlier attempts stop counting against its limit.
         submission: The submission id that starts the draft workflow whose id is the value.
         undo: What changes along with the record.
+        after: The last outcome that this attempt has stored. If a failover has lost it, this record is rejected.
     """
 
     name: str
@@ -138,6 +145,7 @@ class NewRecord(Struct, frozen=True):
     is_progress: bool = True
     submission: bytes | None = None
     undo: UndoChange = UndoChange.NONE
+    after: "Record | None" = None
 
     @property
     def subject(self) -> str:
@@ -287,6 +295,18 @@ class SignalSent(Struct, frozen=True):
 
 class JournalFull(Struct, frozen=True):
     """Nothing was stored, because the job has 2,000 steps or signals, or their values would be too large."""
+
+    job_id: JobId
+
+
+class StepFinished(Struct, frozen=True):
+    """Nothing was stored, because the step has finished before, and its record never changes."""
+
+    job_id: JobId
+
+
+class StepMissing(Struct, frozen=True):
+    """Nothing was stored, because a failover has lost an earlier step of this attempt."""
 
     job_id: JobId
 

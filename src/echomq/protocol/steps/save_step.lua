@@ -1,4 +1,4 @@
--- save_step: Add a step to the job's journal, or replace it.
+-- save_step: Add a step to the job's journal, or replace one that has not finished.
 --
 -- Keys:
 --   active     active jobs by lease deadline (zset)
@@ -16,9 +16,12 @@
 --   progress   1 if the job has advanced, so that its earlier attempts stop counting against its limit
 --   max_bytes  the limit for the values of all steps
 --   [undo]     a change to the [outstanding undos](steps.md#undos), or empty
+--   [after]    `<kind> <name>` of the last step whose outcome this attempt has stored, or empty
 -- Reply:
 --   `["saved", record]`: the stored record, without its value
 --   `["saved"]`: a checkpoint or a stage was stored
+--   `["finished"]`: the step has a result, or its sleep or wait has ended, and such a record never changes
+--   `["missing"]`: a failover has lost the record that `after` names
 --   `["full"]`: the journal or the checkpoint would exceed its limit
 --   `["stale"]`: the caller does not hold the job
 --   `["gone"]`: the job does not exist
@@ -31,9 +34,12 @@
 --@use due_time
 --@use parse_int
 --@use plan_record
+--@use read_step_kind
+
+local FINISHED = { result = true, slept = true, received = true }
 
 -- Each helper validates and returns a function that writes, so nothing changes until every check has passed.
-local begin_write, rejection = load_step_writer(base_key, active_key, id, token)
+local begin_write, rejection = load_step_writer(base_key, active_key, id, token, after)
 if not begin_write then
   return rejection
 end
@@ -43,6 +49,9 @@ local step = {
 }
 local write, record
 if kind ~= 'checkpoint' and kind ~= 'stage' then
+  if FINISHED[read_step_kind(job_key, name)] then
+    return { 'finished' }
+  end
   write, record = plan_record(job_key, 'step', name, step)
 elseif #data <= 98304 then -- Leaves room to encrypt the 64 KiB that clients allow.
   write = function()

@@ -25,10 +25,10 @@ from echomq.protocol.decoding import (
 from echomq.protocol.enqueue.calls import encode_options
 from echomq.protocol.ids import JobId
 from echomq.protocol.keys import QueueKeys, check_lane
-from echomq.protocol.records import Gone, Stale, Token, Updated
+from echomq.protocol.records import Token
 from echomq.protocol.sizes import split_batches
-from echomq.protocol.steps.calls import decode_save_step
-from echomq.protocol.steps.records import Journal, JournalFull, NewRecord
+from echomq.protocol.steps.calls import SaveResult, decode_save_step, encode_after
+from echomq.protocol.steps.records import NewRecord
 from echomq.protocol.validation import (
     MAX_TIMESTAMP_MS,
     check_batch,
@@ -208,21 +208,17 @@ def commit_workflow(
 START_CHILD = Transition(
     name="start_child",
     keys=("job", "active", "base"),
-    args=("id", "token", "step", "workflow", "submission"),
+    args=("id", "token", "step", "workflow", "submission", "after"),
+    optional_args=1,
     idempotent=True,
 )
 
 
-def start_child(
-    keys: QueueKeys, job_id: JobId, token: Token, record: NewRecord
-) -> Call[Journal | Updated | JournalFull | Gone | Stale]:
-    """Like `save_step`, and also start the draft workflow that the record names. Safe to retry.
-
-    If the step has a workflow already, the draft is not started, and the returned record names that workflow.
-    """
+def start_child(keys: QueueKeys, job_id: JobId, token: Token, record: NewRecord) -> Call[SaveResult]:
+    """Like `save_step`, and also start the draft workflow that the record names. Safe to retry."""
     name, submission = check_step_name(record.name).encode(), check_bytes("submission", record.submission or b"")
-    args = (job_id, check_token(token), name, check_bytes("value", record.value), submission)
-    return START_CHILD.for_job(keys, job_id, args, partial(decode_save_step, job_id, record.name, b""))
+    args = (job_id, check_token(token), name, check_bytes("value", record.value), submission, encode_after(record))
+    return START_CHILD.for_job(keys, job_id, args, partial(decode_save_step, job_id, record))
 
 
 CANCEL_WORKFLOW = Transition(name="cancel_workflow", keys=("base",), args=("id", "reason"), idempotent=True)

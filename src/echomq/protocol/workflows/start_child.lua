@@ -10,8 +10,10 @@
 --   step        step name
 --   workflow    workflow id
 --   submission  the submission id that the workflow was drafted with
+--   [after]     as for `save_step`
 -- Reply:
---   `["saved", record]`: this call or an earlier one has started the step's workflow, whose id is the record's value
+--   `["saved", record]`: the workflow was started, by this call or an earlier one; the record lacks its value
+--   `["missing"]`: a failover has lost the record that `after` names
 --   `["full"]`: the journal would exceed its limit
 --   `["stale"]`: the caller does not hold the job, or the draft is not its own
 --   `["gone"]`: the job does not exist
@@ -19,9 +21,6 @@
 --
 -- A running task uses this to start a workflow that it has uploaded with `draft_workflow`. The start and the record in
 -- the job's journal of durable steps are atomic, so a later attempt finds the workflow instead of starting another.
---
--- If a failover has undone a claim, two attempts hold the same token, and each may have a draft. The first one is
--- started, and both attempts wait for it. The other draft expires.
 --@use load_step_writer
 --@use or_raise
 --@use load_workflow
@@ -30,19 +29,17 @@
 --@use start_workflow
 --@use plan_record
 
-local begin_write, rejection = load_step_writer(base_key, active_key, id, token)
+local begin_write, rejection = load_step_writer(base_key, active_key, id, token, after)
 if not begin_write then
   return rejection
 end
 check_workflow_keys(base_key)
-local stored = redis.call('HGET', job_key, 'step:' .. step) or ''
-local child_id = string.match(stored, '^%d+ workflow %d+ %S+ (.+)$') or workflow
-local child = or_raise(load_workflow(base_key, child_id))
+local child = or_raise(load_workflow(base_key, workflow))
 local is_new = child and is_complete_draft(child, submission) and not is_row_taken(child)
 if not (is_new or (child and get_field(child, 'parent') == id)) then
   return { 'stale' }
 end
-local write, header = plan_record(job_key, 'step', step, { kind = 'workflow', value = child_id })
+local write, record = plan_record(job_key, 'step', step, { kind = 'workflow', value = workflow })
 if not write then
   return { 'full' }
 end
@@ -53,7 +50,7 @@ if is_new then
   set_field(child, 'parent', id)
   set_field(child, 'awaits_stop', '1') -- The job must not clean up while its children still run.
   save_workflows()
-  redis.call('HSET', job_key, 'awaited', child_id)
+  redis.call('HSET', job_key, 'awaited', workflow)
 end
 write()
-return { 'saved', header .. child_id }
+return { 'saved', record }

@@ -4,7 +4,16 @@ from echomq.protocol import Duplicate, Gone, JournalFull, Locked, Stale
 from echomq.protocol.ack.records import Delayed
 from echomq.protocol.records import Updated
 from echomq.protocol.steps.calls import load_journal, save_step, send_signal, suspend
-from echomq.protocol.steps.records import Journal, NewRecord, Record, RecordKind, SignalSent, Suspension
+from echomq.protocol.steps.records import (
+    Journal,
+    NewRecord,
+    Record,
+    RecordKind,
+    SignalSent,
+    StepFinished,
+    StepMissing,
+    Suspension,
+)
 from tests.unit.protocol.cases.base import JOB, JOB_GONE, KEYS, STALE, TOKEN, CallCase, call_case
 
 __all__ = ["CASES"]
@@ -26,9 +35,11 @@ CASES: tuple[CallCase, ...] = (
     call_case(
         save_step(KEYS, JOB, TOKEN, NewRecord("nap", RecordKind.SLEEP, b"\x00", delay_ms=5)),
         "active $ .",
-        (JOB, 3, b"nap", b"sleep", b"in", 5, b"\x00", 0, 1, 2**20),
+        (JOB, 3, b"nap", b"sleep", b"in", 5, b"\x00", 0, 1, 2**20, b"", b""),
         ([b"saved", b"2 sleep 10 15 "], Journal(10, (_SLEEP,))),
         ([b"saved"], Updated(JOB)),
+        ([b"finished"], StepFinished(JOB)),
+        ([b"missing"], StepMissing(JOB)),
         ([b"full"], JournalFull(JOB)),
         ([b"gone"], Gone(JOB)),
         ([b"stale"], Stale(JOB)),

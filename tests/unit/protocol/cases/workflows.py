@@ -74,11 +74,8 @@ CASES: tuple[CallCase, ...] = (
     call_case(
         workflows.start_child(KEYS, JOB, TOKEN, child_step(OTHER_JOB)),
         "$ active .",
-        (JOB, TOKEN, b"a", OTHER_JOB.encode(), b"t"),
-        (
-            [b"saved", b"1 workflow 9 0 " + OTHER_JOB.encode()],
-            Journal(9, (Record("a", 1, RecordKind.WORKFLOW, 9, 0, OTHER_JOB.encode()),)),
-        ),
+        (JOB, 3, b"a", OTHER_JOB.encode(), b"t", b""),
+        ([b"saved", b"1 workflow 9 0 "], Journal(9, (Record("a", 1, RecordKind.WORKFLOW, 9, 0, OTHER_JOB.encode()),))),
         ([b"stale"], Stale(JOB)),
         ([b"gone"], Gone(JOB)),
     ),
