@@ -185,6 +185,12 @@ class AsyncConnectionManager:
             (connector := self.existing_connector) is not None and connector.is_single_node
         )
 
+    @property
+    def disconnects(self) -> int:
+        """How often the connectors have lost a connection. Any thread may ask."""
+        connectors = [state.connector for state in tuple(self._by_loop.values())]
+        return sum(connector.disconnects for connector in connectors if connector is not None)
+
     async def connector(self, *, connect: bool = False) -> AsyncConnector:
         """Return the connector of the running loop. With `connect`, a new connector connects now or raises."""
         if self._fake is not None:

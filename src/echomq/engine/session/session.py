@@ -202,6 +202,11 @@ class Session:
             return False
         return True
 
+    @property
+    def disconnects(self) -> int:
+        """A number that changes when an asynchronous connection is lost. Any thread may ask."""
+        return self.aio.disconnects + self.aio_writer.disconnects
+
     def create_sync_connector(self) -> SyncConnector:
         """Return a synchronous connector with its own connection. The caller must close it."""
         return self.sync.create_connector()

@@ -206,7 +206,7 @@ class ActiveJob(AttemptState):
     """One attempt of a job, from its claim to its acknowledgement.
 
     Compared by identity, because a worker can claim the next attempt of a job while the handler of one that has lost
-    its lease is still running.
+    its lease is still running. The next attempt then waits for that handler.
     """
 
     job_id: JobId
@@ -603,7 +603,7 @@ def has_expired(job: ActiveJob, action: AckAction) -> bool:
 
 
 class ActiveJobSet:
-    """The jobs whose leases must be renewed. Shared by the event loop and the heartbeat thread.
+    """The jobs whose leases must be renewed, each with its latest claim. Shared with the heartbeat thread.
 
     Args:
         table: A supervisor's table in which to mirror the set.
@@ -613,7 +613,7 @@ class ActiveJobSet:
     __slots__ = ("_jobs", "_lock", "_queue_number", "_table")
 
     def __init__(self, table: JobTable | None = None, queue_number: int = 0) -> None:
-        self._jobs: dict[ActiveJob, None] = {}
+        self._jobs: dict[JobId, ActiveJob] = {}
         self._lock = threading.Lock()
         self._table = table
         self._queue_number = queue_number
@@ -626,20 +626,27 @@ class ActiveJobSet:
     def __len__(self) -> int:
         return len(self._jobs)
 
-    def add(self, jobs: Sequence[ActiveJob]) -> None:
-        """Add jobs to the set."""
+    def add(self, jobs: Sequence[ActiveJob]) -> list[ActiveJob]:
+        """Add jobs to the set. Remove and return any earlier claims of the same jobs, which are no longer valid."""
+        replaced, table = [], self._table
         with self._lock:
-            self._jobs.update(dict.fromkeys(jobs))
-            if (table := self._table) is not None:
-                for job in jobs:
+            for job in jobs:
+                if (earlier := self._jobs.pop(job.job_id, None)) is not None:
+                    replaced.append(earlier)
+                self._jobs[job.job_id] = job
+                if table is not None:
                     job.lease.position = table.add(job.job_id, self._queue_number, job.token, job.lease.deadline_ms)
                     job.lease.table = table
+        if replaced:
+            self.discard(replaced)
+        return replaced
 
     def discard(self, jobs: Iterable[ActiveJob]) -> None:
         """Remove jobs from the set if they are present."""
         with self._lock:
             for job in jobs:
-                self._jobs.pop(job, None)
+                if self._jobs.get(job.job_id) is job:
+                    del self._jobs[job.job_id]
                 if (table := job.lease.table) is not None:
                     job.lease.table = None
                     table.remove(job.lease.position)
@@ -647,7 +654,7 @@ class ActiveJobSet:
     def snapshot(self) -> list[ActiveJob]:
         """Return the current jobs in insertion order."""
         with self._lock:
-            return list(self._jobs)
+            return list(self._jobs.values())
 
 
 @dataclass(slots=True)
@@ -664,6 +671,8 @@ class QueueResources:
     also_paused: Sequence[QueueKeys] = ()
     """The other queues to pause when a job without a lane raises `RateLimited`."""
     is_stopping: bool = False
+    lost_handlers: dict[JobId, asyncio.Event] = field(default_factory=dict)
+    """The jobs whose handler is still running without a lease, each with an event that is set when it has exited."""
     recently_scheduled: deque[JobId] = field(default_factory=lambda: deque(maxlen=_MAX_RECENTLY_SCHEDULED))
     """Jobs that this worker just retried or deferred, kept for cancellations that race with the acknowledgement."""
 

@@ -41,6 +41,7 @@ class FakeConnector:
         self.pipeline_sizes: list[int] = []
         self.threads: set[str] = set()
         self.is_closed = False
+        self.disconnects = 0
         self._unflushed = 0
 
     async def run(self, call: Call[object], *, reply_timeout_ms: int) -> NotExtended | None:
@@ -75,11 +76,12 @@ class HeartbeatHarness:
         self.stats = WorkerStats()
         self.active = {"a": ActiveJobSet(), "b": ActiveJobSet()}
         self.lost: set[ActiveJob] = set()
+        self.session = Mock(create_async_connector=lambda: self.connector, disconnects=0)
         self.heartbeat = Heartbeat(
             WorkerOptions(lease=LEASE_MS / 1000),
             self.stats,
             clock=self.clock,
-            session=Mock(create_async_connector=lambda: self.connector),
+            session=self.session,
         )
         for queue, active in self.active.items():
             self.heartbeat.add_queue(QueueKeys(queue), active, self.lost.add)
@@ -119,6 +121,20 @@ async def test_renews_leases_from_dedicated_thread() -> None:
     assert not harness.lost
     assert harness.connector.threads == {"echomq-heartbeat"}
     assert harness.connector.is_closed
+
+
+@pytest.mark.parametrize("owner", ["connector", "session"])
+async def test_leases_are_checked_after_a_disconnect(owner: str) -> None:
+    harness = HeartbeatHarness()
+    held, undone = harness.add_job(1), harness.add_job(2)
+    harness.connector.rejected = (undone.job_id,)
+    harness.clock.now_ms += 1  # No renewal is due.
+    getattr(harness, owner).disconnects += 1
+    harness.heartbeat.start()
+    await wait_until(lambda: harness.lost == {undone})
+    await harness.stop()
+    assert held.lease.deadline_ms == harness.clock.now_ms + LEASE_MS
+    assert len(harness.connector.renewals) == 1
 
 
 async def test_renewals_of_all_queues_share_one_round_trip() -> None:

@@ -571,6 +571,8 @@ class Executor:
         if job.stop_reason is not None:
             self._cancel_timeouts.discard(job, self._resources.options.cancel_timeout_ms)
             self.stuck.discard(job)
+            if job.has_started and (exited := self._queue.lost_handlers.pop(job.job_id, None)) is not None:
+                exited.set()
         if job in self._preparing:
             self._end_preparation(job)
         if job.token > 1:
@@ -579,6 +581,8 @@ class Executor:
             self._may_be_idle.set()
 
     def _acknowledge(self, job: ActiveJob) -> None:
+        if job.stop_reason is not None and job.phase is Phase.ABANDONED:
+            self._queue.lost_handlers[job.job_id] = asyncio.Event()
         if job.recorded_retry is not None:
             self.actions.apply_recorded_retry(job)
         # A job has no action yet if it was stopped before its handler was called.

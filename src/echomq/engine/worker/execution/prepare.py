@@ -85,13 +85,13 @@ class JobPreparer:
         self._unlimited_until = 0.0
 
     def try_prepare(self, job: ActiveJob) -> Invoker | None:
-        """Like `prepare`, but return None if the job needs a request to the server. Most first attempts need none."""
+        """Like `prepare`, but return None if the job has to wait, as for a request. Most first attempts do not."""
         if self._keyring.key_ids and job.ciphertext is None and (stored := job.payload):
             job.payload = decrypt_payload(self._keyring, stored, job.job_id.encode())
             job.ciphertext = job.payload, stored
         if not job.attachments and (link := peek_node_link(job.payload)) is not None:
             self._features.attach_workflow_node(job, link)
-        if job.token != 1 or (job.attachments and _delays_start(job)):
+        if job.token != 1 or job.job_id in self._queue.lost_handlers or (job.attachments and _delays_start(job)):
             return None
         invoker = self._decode(job, None)
         if job.request is None:
@@ -115,6 +115,7 @@ class JobPreparer:
         """
         if (invoker := self.try_prepare(job)) is not None:
             return invoker
+        await self._wait_for_lost_handler(job)
         info = None if job.token == 1 else await self._load_attempt_info(job)
         if info is not None and self._may_crash_while_decoding(job, info):
             await self._isolate(job, info)
@@ -141,6 +142,12 @@ class JobPreparer:
         if info is not None and invoker.kind is not TaskKind.PROCESS and self._is_suspect(job, info):
             await self._isolate(job, info)
         return invoker
+
+    async def _wait_for_lost_handler(self, job: ActiveJob) -> None:
+        """Wait if this worker is still running an attempt of the job that has lost its lease."""
+        if (exited := self._queue.lost_handlers.get(job.job_id)) is not None:
+            LOG.info("Queue %s: %r waits for the job's earlier run in this worker to stop", job.queue, job)
+            await exited.wait()
 
     def must_report_start(self, job: ActiveJob) -> bool:
         """Return whether the server has to know of the start before the handler of a prepared job is called."""

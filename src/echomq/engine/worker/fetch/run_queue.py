@@ -121,7 +121,10 @@ class RunQueue:
             for job in jobs:
                 # The acker drops acks that are past the deadline. The fencing token makes a late release safe.
                 job.lease.deadline_ms = now_ms + self._options.lease_ms
-        self._queue.active.add(jobs)
+        for earlier in self._queue.active.add(jobs):
+            if not earlier.is_resolved:
+                earlier.lease.lost_reason = "the job was claimed again"
+                self.executor.stop(earlier, Event.LOSE_LEASE, earlier.lease.lost_reason)
         allowed = () if is_expired or not may_start or self._is_paused or self._queue.is_stopping else jobs
         if self._acker.unsent_pauses:  # The fetch was under way when a job raised `RateLimited`.
             allowed = [job for job in allowed if not self._acker.pauses(job.lane)]

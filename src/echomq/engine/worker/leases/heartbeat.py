@@ -1,7 +1,8 @@
 """Lease renewal and event loop monitoring.
 
 Each worker has one heartbeat thread with its own event loop and connections, so jobs keep their leases even if a
-handler blocks the worker's event loop. A lease is renewed before a third of it has elapsed.
+handler blocks the worker's event loop. A lease is renewed before a third of it has elapsed, and at the first tick after
+a connection was lost, because a failover may have undone its claim.
 
 The local deadline of a lease is measured from just before the claim or renewal was sent, so it is never later than the
 server's deadline. If it passes by more than the failover grace, or the server rejects a renewal, the lease is lost: the
@@ -84,6 +85,8 @@ class Heartbeat(Service):
         self._loop = asyncio.get_running_loop()
         self._queues: list[_QueueLeases] = []
         self._is_thread_stopping = False
+        self._disconnects = 0
+        self._disconnected_at_ms = -options.lease_ms
         self._wake_thread: Callable[[], object] = lambda: None
         lag_threshold_ms = options.loop_lag_threshold_ms or min(1_000, options.lease_ms // 3)
         self._lag_monitor = LoopLagMonitor(threshold_ms=lag_threshold_ms, clock=clock)
@@ -151,6 +154,7 @@ class Heartbeat(Service):
         try:
             while not self._is_thread_stopping and not await wait_event(woken, self._tick_ms / 1000):
                 self._lag_monitor.check(job for queue in self._queues for job in queue.active.snapshot())
+                self._check_connections(connector)
                 for queue in self._queues:
                     if queue in renewals:
                         if not renewals[queue].done():
@@ -178,9 +182,16 @@ class Heartbeat(Service):
             if self._lag_monitor.is_blocked:
                 await self.while_blocked(connector)
 
+    def _check_connections(self, connector: AsyncConnector) -> None:
+        """Note the time if any connection was lost. The worker's own may reach a new primary later than this one."""
+        if (disconnects := connector.disconnects + self._session.disconnects) != self._disconnects:
+            self._disconnects, self._disconnected_at_ms = disconnects, self._clock.monotonic_ms()
+
     def _due_jobs(self, queue: _QueueLeases) -> list[ActiveJob]:
         # Include the leases that would pass the one-third mark before the next tick.
         cutoff_ms = self._clock.monotonic_ms() + self._lease_ms * 2 // 3 + self._tick_ms
+        # Also include those that were claimed or renewed before the latest disconnect.
+        cutoff_ms = max(cutoff_ms, self._disconnected_at_ms + self._lease_ms - 1)
         return [
             job
             for job in queue.active.snapshot()
@@ -232,8 +243,9 @@ class Heartbeat(Service):
 
     def _mark_lost(self, queue: _QueueLeases, job: ActiveJob, reason: str) -> None:
         job.lease.lost_reason = reason
-        queue.active.discard([job])
+        # In this order, the event loop knows of the loss before it starts another claim of the job.
         self._loop.call_soon_threadsafe(queue.on_lost, job)
+        queue.active.discard([job])
 
 
 class LoopLagMonitor:
