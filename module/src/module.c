@@ -17,7 +17,7 @@
 #include "core/types.h"
 
 /* Clients only use a module of their own version. tools/module_version.py increments both. */
-#define MODULE_VERSION 33
+#define MODULE_VERSION 34
 
 #define RO (REDISMODULE_CMD_KEY_RO | REDISMODULE_CMD_KEY_ACCESS)
 #define RW (REDISMODULE_CMD_KEY_RW | REDISMODULE_CMD_KEY_ACCESS | REDISMODULE_CMD_KEY_UPDATE)
@@ -34,11 +34,11 @@
       "Enqueues a job in a lane.")                                                                                     \
     X("EMQ.CLAIM", claim, "write fast", 1, 1, 0, KEYS({"pending", RW}, {"active", RW}, {"base", NOT_KEY}),             \
       "pending active base", "lease_ms", "Leases the first ready job of the flat set.")                                \
-    X("EMQ.TAKE", take, "write", 2, 6, 0,                                                                              \
+    X("EMQ.TAKE", take, "write", 2, 7, 0,                                                                              \
       KEYS({"ring", RW}, {"pending", RW}, {"active", RW}, {"meta", RO}, {"wake", RW}, {"dead", RW},                    \
            {"base", NOT_KEY}),                                                                                         \
       "ring pending active meta wake dead base",                                                                       \
-      "lease_ms size [wakeups] [timekeeper] [park_ms] [prefetch] [reports]",                                           \
+      "lease_ms size [wakeups] [timekeeper] [park_ms] [prefetch] [claim_id] [reports]",                                \
       "Leases jobs from the flat set. Declines reports, and queues that use lanes.")                                   \
     X("EMQ.ENQUEUE_MANY", enqueue_many, "write deny-oom", 0, 0, 5, KEYS({"pending", RW}, {"base", NOT_KEY}),           \
       "pending base", "{id payload max_attempts group options}", "Enqueues a batch of jobs.")                          \
@@ -162,8 +162,8 @@ static bool has_command(RedisModuleCtx *ctx, const char *name) {
 /* Return the first unavailable command that the module calls or replicates as. If one were renamed, the server would
  * skip replication or crash. PUBLISH and CLIENT are optional. */
 static const char *missing_command(RedisModuleCtx *ctx) {
-    static const char *const required[] = {"COMMAND", "ZADD",      "ZREM",   "HSET",   "HDEL",   "LPUSH",     "RPUSH",
-                                           "LREM",    "LTRIM",     "DEL",    "SET",    "SADD",   "PEXPIREAT", "SREM",
+    static const char *const required[] = {"COMMAND", "ZADD",      "ZREM",   "HSET",   "HDEL",  "LPUSH",     "RPUSH",
+                                           "LREM",    "LTRIM",     "DEL",    "SET",    "SADD",  "PEXPIREAT", "SREM",
                                            "ZRANGE",  "SISMEMBER", "APPEND", "LINDEX", "ZCOUNT"};
     for (size_t i = 0; i < sizeof required / sizeof *required; i++) {
         if (!has_command(ctx, required[i])) return required[i];

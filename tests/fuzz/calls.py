@@ -34,6 +34,7 @@ _TYPICAL_VALUES: dict[str, list[bytes]] = {
     "max_age_ms": [b"1000000"],
     "records": [b"", b"r", b"\x00" * 300],
     "prefetch": [b"", b"0", b"1"],
+    "claim_id": [b"", b"c", b"c" * 16, b"c" * 17],
     "park_ms": [b"", b"1", b"1000", b"3600000"],
     "reports": [b"5 10 \n", b"-5 0 a\n", b"x"],
 }
@@ -75,7 +76,8 @@ class _CallGenerator:
             case "base":
                 return BASE
             case "token":
-                return self.tokens.get(self.job, b"1") if self.rng.random() < 0.9 else self.rng.choice(NUMBERS)
+                number = self.tokens.get(self.job, b"1") if self.rng.random() < 0.9 else self.rng.choice(NUMBERS)
+                return number + self.rng.choice([b"", b"", b"", b":c", b":c", b":d", b":"])
         return self.rng.choice(_TYPICAL_VALUES[name])
 
     def next_job(self) -> None:

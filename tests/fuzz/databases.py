@@ -73,6 +73,7 @@ def _row(rng: Random, job: bytes) -> list[bytes]:
         (0.2, b"crashes", lambda: rng.choice([b"0", b"1", b"2", *NUMBERS])),
         (0.2, b"started", lambda: rng.choice([b"0", b"1", b"2", *NUMBERS])),
         (0.2, b"prefetched", lambda: rng.choice([b"0", b"1", b"2", *NUMBERS])),
+        (0.5, b"claim", lambda: rng.choice([b"c", b"c", b"d", b""])),
         (0.2, b"priority", lambda: rng.choice([b"1", b"-100", *NUMBERS])),
         (0.2, b"max_attempts", lambda: rng.choice([b"1", b"3", *NUMBERS])),
         (0.3, b"parent", lambda: rng.choice([*IDS, job])),

@@ -87,10 +87,12 @@ def test_a_job_that_a_resend_repeats_is_found(monkeypatch: pytest.MonkeyPatch) -
         await self._resend(enqueues)
 
     calls = [Event(0.5 + number / 5, "enqueue", [Call(number, "a")]) for number in range(1, 13)]
-    plan = Plan(1, {"a": {}}, [Event(0.5, "lose_replies", seconds=3), *calls])
+    # The seed decides which replies are lost.
+    plans = [Plan(seed, {"a": {}}, [Event(0.5, "lose_replies", seconds=3), *calls]) for seed in range(1, 10)]
+    with monkeypatch.context() as patch:
+        patch.setattr(AsyncRetrier, "_resend_unconfirmed", resend_blindly)
+        plan = next(plan for plan in plans if "finished_jobs_do_not_repeat" in check(simulate(plan)))
     assert check(simulate(plan)) == {}
-    monkeypatch.setattr(AsyncRetrier, "_resend_unconfirmed", resend_blindly)
-    assert "finished_jobs_do_not_repeat" in check(simulate(plan))
 
 
 def test_each_life_of_a_job_that_is_created_again_is_checked() -> None:

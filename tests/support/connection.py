@@ -8,6 +8,7 @@ from typing import Any, Self, cast
 import hiredis
 
 from echomq.protocol.call import ErrorReply, Reply
+from echomq.protocol.records import Token
 from tests.support.servers import RealServer
 
 __all__ = ["CommandPart", "RawConnection", "execute"]
@@ -58,7 +59,9 @@ class RawConnection:
         return [self.receive() for _ in commands]
 
     def send(self, commands: Sequence[Sequence[CommandPart]]) -> None:
-        encoded = [tuple(part.encode() if isinstance(part, str) else part for part in parts) for parts in commands]
+        encoded = [
+            tuple(part.encode() if isinstance(part, str | Token) else part for part in parts) for parts in commands
+        ]
         packed = [hiredis.pack_command(command) for command in encoded]  # type: ignore[arg-type]  # stub: one part
         self._socket.sendall(b"".join(packed))
 

@@ -80,7 +80,7 @@ static enum verdict check_completion(struct emq_cmd *cmd, struct batch *batch, u
     completion->has_parent = values[2] != NULL;
     completion->watchers = values[3];
     if (completion->attempts == NULL || was_completed(batch, pos)) return GONE;
-    if (!emq_token_matches(completion->attempts, completion->args[TOKEN])) return STALE;
+    if (!emq_token_matches(cmd, row, completion->attempts, completion->args[TOKEN])) return STALE;
     completion->lane = group != NULL ? emq_load_lane(cmd, group) : NULL;
     if (completion->lane != NULL && completion->lane->state.corrupt) return CORRUPT;
     completion->leased = emq_zscore(batch->active, *completion->args, &score);
@@ -217,7 +217,7 @@ int emq_complete_recorded(struct emq_cmd *cmd) {
         const struct completion *job = &batch.jobs[i];
         if (job->verdict != COMPLETED) continue;
         jobs[count++] =
-            (struct emq_completed_job){emq_span_of(job->args[ID]), emq_span_of(job->args[TOKEN]), job->ttl_ms > 0};
+            (struct emq_completed_job){emq_span_of(job->args[ID]), emq_span_of(job->attempts), job->ttl_ms > 0};
     }
     if (count > 0 && receipt_ttl_ms > 0) emq_add_receipts(cmd, jobs, count, receipt_ttl_ms);
     if (count > 0 && emq_has_arg(cmd, RECORDS)) emq_append_history(cmd, jobs, count, cmd->argv[RECORDS], limits);

@@ -236,12 +236,20 @@ static bool parse_numbers(struct take *take) {
            (!emq_has_arg(cmd, TAKE_PARK) || emq_int_arg(cmd, TAKE_PARK, "park_ms", 1, HOUR_MS, &take->max_wait_ms));
 }
 
+static bool parse_claim_id(struct take *take) {
+    enum { MAX_LEN = 16 };
+    take->claim_id = emq_has_arg(take->cmd, TAKE_CLAIM_ID) ? take->cmd->argv[TAKE_CLAIM_ID] : NULL;
+    if (take->claim_id == NULL || emq_span_of(take->claim_id).len <= MAX_LEN) return true;
+    emq_reply_error_text(take->cmd, "ERR claim_id must have at most 16 bytes");
+    return false;
+}
+
 bool take_parse_args(struct take *take) {
     if (!parse_numbers(take)) return false;
     take->size = emq_min(take->size, EMQ_MAX_CLAIM);
     if (emq_has_arg(take->cmd, TAKE_WAKEUPS)) take->wakeups = emq_arg(take->cmd, TAKE_WAKEUPS);
     take->is_prefetch = take->cmd->argc > TAKE_PREFETCH && emq_equal_cstr(take->cmd->argv[TAKE_PREFETCH], "1");
-    return parse_timekeeper(take);
+    return parse_timekeeper(take) && parse_claim_id(take);
 }
 
 static struct emq_error load_and_plan(struct take *take, bool *paused) {

@@ -28,7 +28,8 @@ enum {
     TAKE_WAKEUPS,
     TAKE_TIMEKEEPER,
     TAKE_PARK,
-    TAKE_PREFETCH
+    TAKE_PREFETCH,
+    TAKE_CLAIM_ID
 };
 
 enum take_status { TAKE_FAILED, TAKE_PAUSED, TAKE_PLANNED };
@@ -37,6 +38,7 @@ struct take {
     struct emq_cmd *cmd;
     long long lease_ms, size, max_wait_ms;
     bool is_prefetch;
+    RedisModuleString *claim_id; /* NULL if there is none */
     struct emq_span wakeups, timekeeper;
     struct emq_key *active, *wake, *watch;
     struct emq_key *pending, *fresh_next_key; /* open only if capacity > 0 */

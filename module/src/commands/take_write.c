@@ -31,7 +31,7 @@ static void write_jobs(struct take *take) {
     save_fresh_next(take);
     for (uint32_t i = 0; i < take->removal_count; i += EMQ_MAX_BATCH)
         emq_zrem_all(cmd, take->pending, take->removals + i, (uint32_t)emq_min(take->removal_count - i, EMQ_MAX_BATCH));
-    emq_lease_all(cmd, take->active, take->jobs, take->served, take->lease_ms, take->is_prefetch);
+    emq_lease_all(cmd, take->active, take->jobs, take->served, take->lease_ms, take->is_prefetch, take->claim_id);
     emq_start_jobs(cmd, &take->throttle, take->served);
 }
 

@@ -18,6 +18,7 @@ void emq_intern_strings(void) {
         [EMQ_PRIORITY] = "priority",
         [EMQ_UNSPENT] = "unspent",
         [EMQ_PARENT] = "parent",
+        [EMQ_CLAIM_ID] = "claim",
         [EMQ_CLAIMED_AT] = "claimed_at",
         [EMQ_COMPLETED_AT] = "completed_at",
         [EMQ_RESULT] = "result",

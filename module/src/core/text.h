@@ -17,6 +17,7 @@ enum emq_interned_id {
     EMQ_PRIORITY,
     EMQ_UNSPENT,
     EMQ_PARENT,
+    EMQ_CLAIM_ID,
     EMQ_CLAIMED_AT,
     EMQ_COMPLETED_AT,
     EMQ_RESULT,

@@ -35,19 +35,28 @@ enum emq_head emq_classify_head(struct emq_cmd *cmd, RedisModuleString *id, stru
 
 /* Only the module writes claimed_at; other clients may ignore it. */
 static void lease_row(struct emq_cmd *cmd, struct emq_key *row, RedisModuleString *token, RedisModuleString *claimed,
-                      bool is_prefetch) {
+                      bool is_prefetch, RedisModuleString *claim_id) {
     /* A NULL field ends the arguments of RedisModule_HashSet. */
-    RedisModuleString *prefetched = is_prefetch ? emq_interned[EMQ_PREFETCHED] : NULL;
-    RedisModuleString *p[] = {emq_interned[EMQ_ATTEMPTS],   token,   emq_interned[EMQ_STATE], emq_interned[EMQ_ACTIVE],
-                              emq_interned[EMQ_CLAIMED_AT], claimed, prefetched,              token};
-    RedisModule_HashSet(row->handle, REDISMODULE_HASH_NONE, p[0], p[1], p[2], p[3], p[4], p[5], p[6], p[7], NULL);
-    RedisModule_Replicate(cmd->ctx, "HSET", "sv", row->name, p, (size_t)(is_prefetch ? 8 : 6));
+    RedisModuleString *p[10] = {emq_interned[EMQ_ATTEMPTS],   token,  emq_interned[EMQ_STATE], emq_interned[EMQ_ACTIVE],
+                                emq_interned[EMQ_CLAIMED_AT], claimed};
+    size_t count = 6;
+    if (is_prefetch) {
+        p[count++] = emq_interned[EMQ_PREFETCHED];
+        p[count++] = token;
+    }
+    if (claim_id != NULL) {
+        p[count++] = emq_interned[EMQ_CLAIM_ID];
+        p[count++] = claim_id;
+    }
+    RedisModule_HashSet(row->handle, REDISMODULE_HASH_NONE, p[0], p[1], p[2], p[3], p[4], p[5], p[6], p[7], p[8], p[9],
+                        NULL);
+    RedisModule_Replicate(cmd->ctx, "HSET", "sv", row->name, p, count);
     RedisModule_SignalModifiedKey(cmd->ctx, row->name);
     RedisModule_NotifyKeyspaceEvent(cmd->ctx, REDISMODULE_NOTIFY_HASH, "hset", row->name);
 }
 
 void emq_lease_all(struct emq_cmd *cmd, struct emq_key *active, struct emq_ready_job *jobs, uint32_t count,
-                   long long lease_ms, bool is_prefetch) {
+                   long long lease_ms, bool is_prefetch, RedisModuleString *claim_id) {
     if (count == 0) return;
     RedisModuleString *ids[EMQ_MAX_CLAIM], *claimed = emq_timestamp_string(cmd, emq_now(cmd)),
                                            *token = emq_interned[EMQ_ONE];
@@ -57,7 +66,7 @@ void emq_lease_all(struct emq_cmd *cmd, struct emq_key *active, struct emq_ready
             last_token = jobs[i].attempt_count + 1;
             token = emq_int_string(cmd, last_token);
         }
-        lease_row(cmd, jobs[i].row, token, claimed, is_prefetch);
+        lease_row(cmd, jobs[i].row, token, claimed, is_prefetch, claim_id);
         ids[i] = jobs[i].id;
     }
     emq_zadd_all(cmd, active, emq_now(cmd) + lease_ms, ids, count);

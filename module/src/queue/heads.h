@@ -18,9 +18,9 @@ struct emq_ready_job {
 enum emq_head emq_classify_head(struct emq_cmd *cmd, RedisModuleString *id, struct emq_ready_job *job,
                                 bool *needs_repair);
 
-/* With `is_prefetch`, also copy each token to the field `prefetched`. */
+/* With `is_prefetch`, also copy each token to the field `prefetched`. `claim_id` may be NULL. */
 void emq_lease_all(struct emq_cmd *cmd, struct emq_key *active, struct emq_ready_job *jobs, uint32_t count,
-                   long long lease_ms, bool is_prefetch);
+                   long long lease_ms, bool is_prefetch, RedisModuleString *claim_id);
 
 /* Return the queue concurrency limit, or 0 if there is none. */
 long long emq_queue_limit(struct emq_cmd *cmd, struct emq_key *meta);

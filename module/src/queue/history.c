@@ -71,7 +71,7 @@ void emq_add_receipts(struct emq_cmd *cmd, const struct emq_completed_job *jobs,
              pos++) {
             append(receipts, jobs[pos].id.ptr + PREFIX_LEN, ID_LEN - PREFIX_LEN);
             append(receipts, ":", 1);
-            append(receipts, jobs[pos].token.ptr, jobs[pos].token.len);
+            append(receipts, jobs[pos].attempts.ptr, jobs[pos].attempts.len);
             append(receipts, ",", 1);
         }
         RedisModuleString *key = key_name(cmd, "receipts:", prefix);

@@ -8,7 +8,7 @@
 #include "core/types.h"
 
 struct emq_completed_job {
-    struct emq_span id, token;
+    struct emq_span id, attempts;
     bool has_result;
 };
 

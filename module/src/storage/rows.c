@@ -1,6 +1,8 @@
 /* Job rows: the hash that stores the state of each job. See rows.h. */
 #include "storage/rows.h"
 
+#include <string.h>
+
 #include "core/context.h"
 #include "core/string_cache.h"
 #include "storage/keys.h"
@@ -19,8 +21,14 @@ struct emq_error emq_field_error(const struct emq_key *key, enum emq_interned_id
     return (struct emq_error){EMQ_FIELD_NOT_INTEGER, key->entry.name, emq_span_of(emq_interned[field])};
 }
 
-bool emq_token_matches(const RedisModuleString *attempts, const RedisModuleString *token) {
-    return emq_equal(attempts, token) && !emq_equal_cstr(token, "0");
+bool emq_token_matches(struct emq_cmd *cmd, struct emq_key *row, const RedisModuleString *attempts,
+                       const RedisModuleString *token) {
+    if (emq_equal(attempts, token)) return !emq_equal_cstr(token, "0");
+    RedisModuleString *claim_id = emq_hget(cmd, row, emq_interned[EMQ_CLAIM_ID]);
+    if (claim_id == NULL) return false;
+    struct emq_span text = emq_span_of(token), number = emq_span_of(attempts), id = emq_span_of(claim_id);
+    return text.len == number.len + 1 + id.len && memcmp(text.ptr, number.ptr, number.len) == 0 &&
+           text.ptr[number.len] == ':' && memcmp(text.ptr + number.len + 1, id.ptr, id.len) == 0;
 }
 
 bool emq_parse_priority(struct emq_span text, int *priority) {

@@ -9,8 +9,10 @@ struct emq_key *emq_open_row(struct emq_cmd *cmd, struct emq_span id);
 struct emq_error emq_corrupt_row_error(RedisModuleString *id);
 struct emq_error emq_field_error(const struct emq_key *key, enum emq_interned_id field);
 
-/* Return whether `token` is the job's current fencing token. Tokens are compared as bytes. */
-bool emq_token_matches(const RedisModuleString *attempts, const RedisModuleString *token);
+/* Return whether `token` is the job's current fencing token. Tokens are compared as bytes. One is either
+ * `<attempts>` or `<attempts>:<claim id>`, where the id is the row's field `claim`. */
+bool emq_token_matches(struct emq_cmd *cmd, struct emq_key *row, const RedisModuleString *attempts,
+                       const RedisModuleString *token);
 
 /* Parse a priority. Returns false and leaves `priority` unchanged if it is malformed or out of range. */
 bool emq_parse_priority(struct emq_span text, int *priority);

@@ -39,7 +39,7 @@ class PoolRunner:
             queue=job.queue,
             job_id=str(job.job_id),
             lane=job.lane,
-            token=job.token,
+            token=int(job.token),  # The task process sends its writes through this one, so it needs no claim id.
             payload=job.payload,
             checkpoint=job.checkpoint_data,
             earlier=job.earlier,

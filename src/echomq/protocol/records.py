@@ -9,14 +9,41 @@ Records are msgspec structs, which are far cheaper to define and to construct th
 created once per job opt out of garbage collection, since they cannot form cycles.
 """
 
-from typing import NewType
+from typing import Self
 
 from msgspec import Struct
 
 from echomq.protocol.ids import JobId
 
-Token = NewType("Token", int)
-"""A fencing token: the attempt number, starting at 1. The server rejects writes that carry an outdated one."""
+
+class Token(int):
+    """A fencing token: the number of a job's claim, starting at 1. The server rejects writes with an outdated one.
+
+    A failover can undo a claim, and the next one then has the same number. The token from `take` therefore also carries
+    the claim's random id, which the server checks too. It still compares equal to its number.
+
+    Args:
+        number: The number of claims so far.
+        claim_id: The id of the claim, or empty to have only the number checked.
+    """
+
+    claim_id: str
+
+    def __new__(cls, number: int, claim_id: str = "") -> Self:
+        """Create a token."""
+        token = super().__new__(cls, number)
+        token.claim_id = claim_id
+        return token
+
+    @classmethod
+    def parse(cls, encoded: bytes) -> Self:
+        """Reverse `encode`. Internal."""
+        number, _, claim_id = encoded.partition(b":")
+        return cls(int(number), claim_id.decode())
+
+    def encode(self) -> bytes:
+        """Return the token as the server and other processes receive it. Internal."""
+        return b"%d:%b" % (self, self.claim_id.encode()) if self.claim_id else b"%d" % self
 
 
 class Stale(Struct, frozen=True, gc=False):

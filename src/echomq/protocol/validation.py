@@ -117,11 +117,11 @@ def check_weight(weight: int | None) -> bytes | int:
     return b"" if weight is None else check_number("weight", weight, minimum=1, maximum=MAX_LANE_WEIGHT)
 
 
-def check_token(token: int) -> Token:
-    """Validate a fencing token."""
+def check_token(token: int) -> bytes | int:
+    """Validate a fencing token, and return it as an argument."""
     if not isinstance(token, int) or isinstance(token, bool) or not 1 <= token <= MAX_SAFE_INTEGER:
         raise InvalidOptionError("token", token, "the positive integer returned by the claim")
-    return Token(token)
+    return token.encode() if isinstance(token, Token) and token.claim_id else int(token)
 
 
 def check_due(*, delay_ms: int | None, at_ms: int | None) -> tuple[bytes, int]:

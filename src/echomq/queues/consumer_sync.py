@@ -9,7 +9,7 @@ from echomq.protocol.ack.calls import COMPLETE_MANY, bury, complete, complete_ma
 from echomq.protocol.ack.records import Delayed, Released
 from echomq.protocol.attempt.calls import add_log, extend, extend_many, update_progress
 from echomq.protocol.attempt.records import Extended, Logged, NotExtended
-from echomq.protocol.claim.calls import claim, take
+from echomq.protocol.claim.calls import claim, new_claim_id, take
 from echomq.protocol.ids import JobId
 from echomq.protocol.queues.calls import is_paused
 from echomq.protocol.records import Token, Updated
@@ -69,7 +69,7 @@ class ConsumerClient(SyncQueueBase):
             `Taken` or `Paused`. If `more` is set, call again. If `due` is set, call `promote` and `reap` on the jobs
             client.
         """
-        return self._router.run_on_only_shard(take, lease_ms=lease_ms, size=size)
+        return self._router.run_on_only_shard(take, lease_ms=lease_ms, size=size, claim_id=new_claim_id())
 
     # Acknowledging
 

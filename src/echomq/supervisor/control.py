@@ -51,7 +51,8 @@ class TimedOutJob(msgspec.Struct, frozen=True):
 
     key_prefix: bytes
     job_id: str
-    token: int
+    token: bytes
+    """From `Token.encode`."""
     reason: str | None
 
 

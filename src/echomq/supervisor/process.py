@@ -301,7 +301,7 @@ class _WorkerProcess:
         else:
             for job in message.jobs:
                 self._worker.fail_timed_out(
-                    job.key_prefix, JobId.parse(job.job_id), Token(job.token), reason=job.reason
+                    job.key_prefix, JobId.parse(job.job_id), Token.parse(job.token), reason=job.reason
                 )
             self._handed_over.set()
 

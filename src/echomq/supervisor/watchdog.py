@@ -23,7 +23,6 @@ from echomq.protocol.ack.records import Released
 from echomq.protocol.attempt.calls import extend_many, mark_started
 from echomq.protocol.call import Call
 from echomq.protocol.keys import QueueKeys
-from echomq.protocol.records import Token
 from echomq.protocol.sizes import MAX_BATCH_SIZE
 from echomq.supervisor.control import TimedOutJob, WorkerReady
 from echomq.supervisor.log_config import LOG
@@ -113,7 +112,7 @@ class Watchdog:
             TimedOutJob(
                 self._keys[record.queue_number].base,
                 str(record.job_id),
-                record.token,
+                record.token.encode(),
                 None if record.is_overdue(now_ms) else self._blame,
             )
             for record in timed_out
@@ -131,11 +130,12 @@ class Watchdog:
             LOG.warning("%d jobs were running when the process crashed, including %s", len(running), job_ids)
         await self._release(records, has_crashed=True)
 
-    async def renew_remaining(self) -> set[tuple[str, Token]]:
+    async def renew_remaining(self) -> set[tuple[str, bytes]]:
         """After `recover_jobs`, renew the remaining leases and return the attempts that have yet to be failed."""
         remaining = _by_queue([record for record in self._table.records() if record.lease_deadline_ms])
         await asyncio.gather(*starmap(self._renew, remaining.items()))
-        return {(str(record.job_id), record.token) for record in self._table.records() if record.lease_deadline_ms}
+        records = self._table.records()
+        return {(str(record.job_id), record.token.encode()) for record in records if record.lease_deadline_ms}
 
     def _find_timed_out(self) -> list[TableRecord]:
         blocking = self._table[TableField.BLOCKING_POSITION]

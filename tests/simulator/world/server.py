@@ -169,9 +169,11 @@ class Server:
         end = 3 + int(command[2])
         keys, arguments = command[3:end], command[end:]
         match arguments:
-            case [job_id, token, *_] if client.name.startswith("worker") and token.isdigit():
+            case [job_id, token, *_] if (
+                client.name.startswith("worker") and (number := token.partition(b":")[0]).isdigit()
+            ):
                 if any(key.endswith(b":job:" + job_id) for key in keys):
-                    self._fenced[job_id].append((int(token), command))
+                    self._fenced[job_id].append((int(number), command))
         if self._trace is not None:
             words = b" ".join(word[:40] for word in keys[:1] + arguments)
             self._trace(f"{client.name} {_script_names().get(command[1])} {words!r:.250} -> {reply!r:.250}")

@@ -40,7 +40,6 @@ from echomq.protocol.nodes.calls import lease_node, return_node
 from echomq.protocol.queries.calls import browse, counts, logs, metrics
 from echomq.protocol.queries.records import BrowsedJob
 from echomq.protocol.queues.calls import drain, obliterate, set_concurrency
-from echomq.protocol.records import Token
 from echomq.protocol.results.calls import watch_many
 from echomq.protocol.schedules.calls import (
     due_schedules,
@@ -72,19 +71,19 @@ CallBuilder = Callable[[int], Call[object]]
 
 # Call builders that take a fencing token.
 TOKENS: dict[str, CallBuilder] = {
-    "add_log": lambda token: add_log(KEYS, JOB, b"", token=Token(token)),
-    "complete": lambda token: complete(KEYS, JOB, Token(token)),
-    "complete_many": lambda token: complete_many(KEYS, [Completion(JOB, Token(token))]),
-    "delay": lambda token: delay(KEYS, JOB, Token(token), delay_ms=0),
-    "extend": lambda token: extend(KEYS, JOB, Token(token), lease_ms=1),
-    "extend_many": lambda token: extend_many(KEYS, [(JOB, Token(token))], lease_ms=1),
-    "release": lambda token: release(KEYS, JOB, Token(token)),
-    "retry": lambda token: retry(KEYS, JOB, Token(token), delay_ms=0, max_attempts=0, error=""),
-    "update_data": lambda token: update_data(KEYS, JOB, b"", token=Token(token)),
-    "bury": lambda token: bury(KEYS, JOB, Token(token), error=""),
-    "save_step": lambda token: save_step(KEYS, JOB, Token(token), NewRecord("checkpoint", RecordKind.CHECKPOINT, b"")),
-    "mark_started": lambda token: mark_started(KEYS, [(JOB, Token(token))]),
-    "update_progress": lambda token: update_progress(KEYS, JOB, b"", token=Token(token)),
+    "add_log": lambda token: add_log(KEYS, JOB, b"", token=token),
+    "complete": lambda token: complete(KEYS, JOB, token),
+    "complete_many": lambda token: complete_many(KEYS, [Completion(JOB, token)]),
+    "delay": lambda token: delay(KEYS, JOB, token, delay_ms=0),
+    "extend": lambda token: extend(KEYS, JOB, token, lease_ms=1),
+    "extend_many": lambda token: extend_many(KEYS, [(JOB, token)], lease_ms=1),
+    "release": lambda token: release(KEYS, JOB, token),
+    "retry": lambda token: retry(KEYS, JOB, token, delay_ms=0, max_attempts=0, error=""),
+    "update_data": lambda token: update_data(KEYS, JOB, b"", token=token),
+    "bury": lambda token: bury(KEYS, JOB, token, error=""),
+    "save_step": lambda token: save_step(KEYS, JOB, token, NewRecord("checkpoint", RecordKind.CHECKPOINT, b"")),
+    "mark_started": lambda token: mark_started(KEYS, [(JOB, token)]),
+    "update_progress": lambda token: update_progress(KEYS, JOB, b"", token=token),
 }
 
 MAX_INT = 2**53 - 1

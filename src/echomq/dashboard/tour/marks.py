@@ -19,13 +19,16 @@ READ_OLDEST: Final = Mark("claim.lua", "'ZRANGE', pending_key", "Read the smalle
 NEXT_TOKEN: Final = Mark("claim.lua", "attempt_count + 1", "The reply: id, payload and the next attempt number.")
 DEADLINE: Final = Mark("claim.lua", "now_ms() + lease", "The deadline comes from the server's clock.")
 WRITE_LEASE: Final = Mark(
-    "lib/lease_jobs.lua", "'state', 'active')", "Store the token, and score the id with its deadline.", last="'ZADD'"
+    "lib/lease_jobs.lua",
+    "'state', 'active', unpack",
+    "Store the token, and score the id with its deadline.",
+    last="'ZADD'",
 )
 LEAVE_PENDING: Final = Mark("claim.lua", "'ZREM', pending_key", "Remove the ids that were read from `pending`.")
 READ_ROW: Final = Mark("claim.lua", "'HMGET', job_key", "For a ghost, every field comes back empty.")
 CONSUME_ID: Final = Mark("claim.lua", "consumed[#consumed + 1]", "The id will be removed whether or not it has a row.")
 FENCE: Final = Mark(
-    "lib/check_token.lua", "attempts ~= token", "The fence: one comparison, before any write.", last="end"
+    "lib/check_token.lua", "local is_current", "The fence: compare the token, before any write.", last="end"
 )
 ATTEMPTS_LEFT: Final = Mark("retry.lua", "= attempts_exhausted(", "Compare the attempts so far with the limit.")
 CLAIM: Final = (READ_OLDEST, NEXT_TOKEN, LEAVE_PENDING, DEADLINE, WRITE_LEASE)

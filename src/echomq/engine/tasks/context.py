@@ -292,12 +292,13 @@ class Context:
 
     @property
     def token(self) -> int:
-        """The fencing token of this attempt's lease, for low-level calls.
+        """The number of this attempt's fencing token.
 
         It counts every claim, so it exceeds `attempt` if a worker has released the job without starting it. A server
-        failover can undo a claim, so that two runs get the same token and attempt number.
+        failover can undo a claim, so that two runs get the same number. The server tells them apart, but your database
+        cannot.
         """
-        return self._job.token
+        return int(self._job.token)
 
     @property
     def retries(self) -> int:

@@ -20,9 +20,9 @@ from echomq.protocol.records import Token
 
 NO_POSITION: Final = -1
 
-# A record is: job id, state, needs_loop, queue number, token (0 if unused), lease deadline, hard deadline.
-# The last three fields are aligned 64-bit words, which are updated individually.
-_RECORD: Final = struct.Struct("14sB?qqqq")
+# A record is: job id, state, needs_loop, queue number, token (0 if unused), lease deadline, hard deadline, and the
+# token's claim id. The token and the deadlines are aligned 64-bit words, which are updated individually.
+_RECORD: Final = struct.Struct("14sB?qqqq16s")
 _WORD_BYTES: Final = 8
 _RECORD_WORDS: Final = _RECORD.size // _WORD_BYTES
 _TOKEN, _LEASE_DEADLINE, _HARD_DEADLINE = 3, 4, 5
@@ -139,8 +139,8 @@ class JobTable:
         else:
             position = self._words[TableField.SIZE]
             self._words[TableField.SIZE] = position + 1
-        offset = _HEADER_BYTES + position * _RECORD.size
-        _RECORD.pack_into(self._memory, offset, job_id.encode(), 0, 0, queue_number, token, lease_deadline_ms, 0)
+        record = job_id.encode(), 0, 0, queue_number, token, lease_deadline_ms, 0, token.claim_id.encode()
+        _RECORD.pack_into(self._memory, _HEADER_BYTES + position * _RECORD.size, *record)
         return position
 
     def remove(self, position: int) -> None:
@@ -164,10 +164,10 @@ class JobTable:
     def records(self) -> list[TableRecord]:
         """Return a snapshot of the recorded jobs."""
         data = self._memory[_HEADER_BYTES : _HEADER_BYTES + self[TableField.SIZE] * _RECORD.size]
-        return [
-            TableRecord(position, JobId.from_server(job_id), number, needs_loop, token, lease, hard, RecordState(state))
-            for position, (job_id, state, needs_loop, number, token, lease, hard) in enumerate(
-                _RECORD.iter_unpack(data)
-            )
-            if token
-        ]
+        records = []
+        for position, fields in enumerate(_RECORD.iter_unpack(data)):
+            raw_id, state, needs_loop, queue, token_number, lease, hard, claim_id = fields
+            if token_number:
+                job_id, token = JobId.from_server(raw_id), Token(token_number, claim_id.rstrip(b"\0").decode())
+                records.append(TableRecord(position, job_id, queue, needs_loop, token, lease, hard, RecordState(state)))
+        return records

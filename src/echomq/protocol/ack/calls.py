@@ -106,7 +106,7 @@ def complete_many(keys: QueueKeys, items: Sequence[Completion]) -> Call[tuple[Co
 
 def _check_completion(item: Completion) -> Completion:
     _encode_result(item.result, item.result_ttl_ms)
-    return Completion(JobId.parse(item.job_id), check_token(item.token), item.result, item.result_ttl_ms)
+    return Completion(JobId.parse(item.job_id), item.token, item.result, item.result_ttl_ms)
 
 
 COMPLETE_RECORDED = Transition(
@@ -126,7 +126,7 @@ def complete_recorded(
 
     Args:
         keys: The queue's keys.
-        items: The jobs to complete. Only the server validates them, since a worker builds them from its claims.
+        items: The jobs to complete. Only their tokens are validated, since a worker builds them from its claims.
         records: The details of all the jobs, which the server does not interpret. If empty, only receipts are written.
         retention: The limits of the history.
     """
@@ -145,7 +145,8 @@ def _complete_batch(
 ) -> Call[tuple[_CompleteVerdict, ...]]:
     check_batch("completions", items)
     for item in items:
-        args += (item.job_id, item.token, b"" if item.result_ttl_ms is None else item.result_ttl_ms, item.result or b"")
+        token = check_token(item.token)
+        args += (item.job_id, token, b"" if item.result_ttl_ms is None else item.result_ttl_ms, item.result or b"")
     decode = partial(_decode_complete_batch, tuple([item.job_id for item in items]))
     return Call(transition, (keys.active, keys.base), args, decode, keys.queue)
 

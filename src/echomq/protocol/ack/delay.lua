@@ -73,7 +73,7 @@ end
 if unbatched == '1' then
   redis.call('HSET', job_key, 'unbatched', 1)
 end
-defer_job(base, id, due, token, deferrals and 'unknown' or 'delay', deferrals and format_int(deferrals) or nil,
+defer_job(base, id, due, job.attempts, deferrals and 'unknown' or 'delay', deferrals and format_int(deferrals) or nil,
   mode == 'in' and value)
 flush_lanes(base)
 return 1

@@ -113,7 +113,7 @@ else
     redis.call('HSET', job_key, 'crashes', (parse_counter(crashes or '0') or 0) + 1,
       'known_crashes', (parse_counter(known_crashes or '0') or 0) + 1)
   end
-  defer_job(base, id, now + delay, token, 'retry', nil, delay, 'last_error', reason)
+  defer_job(base, id, now + delay, job.attempts, 'retry', nil, delay, 'last_error', reason)
 end
 flush_lanes(base)
 return (undoes and 'undoing') or (is_dead and 'dead') or 'scheduled'

@@ -10,7 +10,7 @@
 --   `[id, ...]`: jobs that were not marked because they are stale, missing, not active or corrupt
 --
 -- A job that was claimed with `prefetch` may wait inside the worker, and loses no attempt if the worker dies meanwhile.
--- This ends that exemption: it removes the row's field `prefetched` and copies the token to `started`.
+-- This ends that exemption: it removes the row's field `prefetched` and copies `attempts` to `started`.
 --@use load_attempt
 
 if (#ARGV - more_args_at + 1) / more_args_width > 1000 then
@@ -20,8 +20,9 @@ local rejected, accepted = {}, {}
 for pos = more_args_at, #ARGV, 2 do
   local id, token = ARGV[pos], ARGV[pos + 1]
   local job_key = base .. 'job:' .. id
-  if load_attempt(job_key, token) and redis.call('ZSCORE', active_key, id) then
-    accepted[#accepted + 1] = { key = job_key, token = token }
+  local job = load_attempt(job_key, token)
+  if job and redis.call('ZSCORE', active_key, id) then
+    accepted[#accepted + 1] = { key = job_key, attempts = job.attempts }
   else
     rejected[#rejected + 1] = id
   end
@@ -29,6 +30,6 @@ end
 for i = 1, #accepted do
   -- HDEL first: it is allowed at maxmemory, and so is every write after the first.
   redis.call('HDEL', accepted[i].key, 'prefetched')
-  redis.call('HSET', accepted[i].key, 'started', accepted[i].token)
+  redis.call('HSET', accepted[i].key, 'started', accepted[i].attempts)
 end
 return rejected

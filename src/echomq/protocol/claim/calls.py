@@ -9,10 +9,12 @@ ends its wait at the next due time.
 """
 
 from collections.abc import Sequence
+from functools import partial
 from typing import Final
 
 from msgspec.structs import replace
 
+from echomq._utils.clock import SYSTEM_RANDOM
 from echomq._utils.validation import check_number
 from echomq.errors import InvalidOptionError
 from echomq.protocol.call import Arg, Call, Reply, Transition
@@ -138,8 +140,8 @@ def gbclaim(keys: QueueKeys, *, lease_ms: int, size: int = 100) -> Call[tuple[Cl
 TAKE = Transition(
     name="take",
     keys=("ring", "pending", "active", "meta", "wake", "dead", "base"),
-    args=("lease_ms", "size", "wakeups", "timekeeper", "park_ms", "prefetch", "reports"),
-    optional_args=5,
+    args=("lease_ms", "size", "wakeups", "timekeeper", "park_ms", "prefetch", "claim_id", "reports"),
+    optional_args=6,
     idempotent=False,
     effect="claim",
     is_empty=_has_no_jobs,
@@ -159,6 +161,7 @@ def take(
     timekeeper: str | None = None,
     park_ms: int = 1000,
     prefetch: bool = False,
+    claim_id: str = "",
     reports: Sequence[TimeReport] = (),
 ) -> Call[Taken | Paused]:
     """Lease jobs from the lanes and the flat set, which share worker time by their weights.
@@ -176,6 +179,8 @@ def take(
         park_ms: The longest the caller is willing to wait when there are no jobs.
         prefetch: Whether the jobs may wait in the caller before they start. An expired lease then counts neither as an
             attempt nor as a crash, unless the caller has called `mark_started`.
+        claim_id: An id from `new_claim_id`, which the tokens carry. Without one, a token that a failover has undone
+            becomes valid again with the next claim.
         reports: Corrections to the `charges_ms` of earlier calls, for up to 1000 lanes. A paused queue ignores them.
     """
     args: tuple[Arg, ...] = (
@@ -185,12 +190,17 @@ def take(
         check_timekeeper(timekeeper),
         check_number("park_ms", park_ms, minimum=1, maximum=MAX_PARK_MS),
     )
+    if prefetch or claim_id or reports:
+        args += (b"1" if prefetch else b"", claim_id.encode())
     if reports:
-        args += (b"1" if prefetch else b"", _encode_reports(reports))
-    elif prefetch:
-        args += (b"1",)
+        args += (_encode_reports(reports),)
     key_names = (keys.ring, keys.pending, keys.active, keys.meta, keys.wake, keys.dead, keys.base)
-    return Call(TAKE, key_names, args, _decode_take, keys.queue)
+    return Call(TAKE, key_names, args, partial(_decode_take, claim_id), keys.queue)
+
+
+def new_claim_id() -> str:
+    """Return a random id for one call of `take`."""
+    return SYSTEM_RANDOM.token_hex(6)
 
 
 def _encode_reports(reports: Sequence[TimeReport]) -> bytes:
@@ -205,11 +215,11 @@ def _check_wakeups(wakeups: bytes) -> bytes:
     return wakeups
 
 
-def _decode_take(reply: Reply) -> Taken | Paused:
+def _decode_take(claim_id: str, reply: Reply) -> Taken | Paused:
     match reply:
         case [b"taken" | b"empty" | b"full" as status, 0 | 1 as more, 0 | 1 as due, wait, corrupt, list(jobs)]:
             return Taken(
-                tuple(map(_decode_claimed, jobs)),
+                tuple([_decode_claimed(job, claim_id) for job in jobs]),
                 more=more == 1,
                 full=status == b"full",
                 due=due == 1,
@@ -218,9 +228,9 @@ def _decode_take(reply: Reply) -> Taken | Paused:
             )
         case [b"paused"]:
             return Paused()
-        case [*fields, list(jobs), bytes(names)] if isinstance(taken := _decode_take([*fields, jobs]), Taken):
+        case [*rest, list(jobs), bytes(names)] if isinstance(taken := _decode_take(claim_id, [*rest, jobs]), Taken):
             return replace(taken, ruled_tasks=frozenset(decode_text(names).split()))
-        case [*fields, bytes(names), list(charges)] if isinstance(taken := _decode_take([*fields, names]), Taken):
+        case [*rest, bytes(names), list(charges)] if isinstance(taken := _decode_take(claim_id, [*rest, names]), Taken):
             return replace(taken, charges_ms=tuple(map(decode_int, charges)))
         case _:
             raise MalformedReplyError
@@ -248,13 +258,13 @@ def wake(keys: QueueKeys, *, wakeups: int, timekeeper: str | None = None) -> Cal
     )
 
 
-def _decode_claimed(reply: Reply) -> Claimed:
+def _decode_claimed(reply: Reply, claim_id: str = "") -> Claimed:
     """Decode `[id, payload, token, group]`. An empty group means the flat set."""
     match reply:
         case [job_id, payload, token, group] if type(job_id) is bytes and (type(payload) is bytes or payload is None):
             lane = None if group == b"" else decode_text(group)
             number = token if type(token) is int else decode_int(token)
-            return Claimed(JobId.from_server(job_id), payload, Token(number), lane)
+            return Claimed(JobId.from_server(job_id), payload, Token(number, claim_id), lane)
         case _:
             raise MalformedReplyError
 

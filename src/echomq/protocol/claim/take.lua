@@ -15,6 +15,7 @@
 --   [timekeeper]  unique name of the calling worker, or empty
 --   [park_ms]     longest the caller is willing to park, 1 to 3600000 (default 1000)
 --   [prefetch]    1 if the jobs may wait in the worker. Until `mark_started`, a lease expiry is then not counted.
+--   [claim_id]    a new random [name for this claim](jobs.md#claim-ids) of up to 16 bytes, or empty
 --   [reports]     [worker time](claiming.md#reports) of up to 1000 lanes, each as a line `correction_ms run_ms group`
 -- Reply:
 --   `[status, more, due, wait_ms, [corrupt ids], [[id, payload, token, group], ...]]`: group is empty for the flat set
@@ -45,6 +46,8 @@ local max_park_ms = park_ms and park_ms ~= '' and parse_int('park_ms', park_ms, 
 local timekeeper_name = timekeeper and timekeeper ~= '' and timekeeper or nil
 if timekeeper_name and (#timekeeper_name > 64 or not string.find(timekeeper_name, '^[!-~]*$')) then
   return redis.error_reply('ERR timekeeper must be 1 to 64 printable ASCII characters without spaces')
+elseif claim_id and #claim_id > 16 then
+  return redis.error_reply('ERR claim_id must have at most 16 bytes')
 end
 
 -- Work out how many jobs may be claimed. docs/protocol/claiming.md describes the full algorithm.
@@ -134,7 +137,7 @@ if max_count == 0 then
   return { 'full', 0, 0, 0, {}, {} }
 elseif jobs[1] then
   --@use lease_jobs
-  lease_jobs(base, active_key, jobs, now + lease, prefetch == '1')
+  lease_jobs(base, active_key, jobs, now + lease, prefetch == '1', claim_id ~= '' and claim_id)
 end
 if throttle then
   throttle.spend(#jobs)

@@ -75,9 +75,9 @@ call('HSET', job_key, 'unspent', format_int(uncounted + 1),
   'unstarted_claims', format_int((parse_counter(job.unstarted_claims or '0') or 0) + 1))
 local is_due = job.cancel and not job.steps
 if is_due then
-  defer_job(base_key, id, 0, token, 'delay')
+  defer_job(base_key, id, 0, job.attempts, 'delay')
 else
-  defer_job(base_key, id, nil, token, 'blocked', gate)
+  defer_job(base_key, id, nil, job.attempts, 'blocked', gate)
   local mode = select(3, split_rule(rule))
   count_waiting(base_key, gate, add_waiting(base_key, gate, id, job, mode == 'block' or mode == 'skip'))
   if job.group then

@@ -80,10 +80,10 @@ end
 -- `unspent` counts the attempts that the limit ignores. `reap` may have added this one already, hence the cap.
 call('HSET', job_key, 'unspent', math.min(uncounted + 1, tonumber(job.attempts)), 'steps', job.steps or '0 0')
 if has_news or due_ms <= now then
-  set_wait(job_key, token, reason, detail)
+  set_wait(job_key, job.attempts, reason, detail)
   make_ready(base, id, job_key, group, lane, now)
 else
-  defer_job(base, id, due_ms, token, reason, detail)
+  defer_job(base, id, due_ms, job.attempts, reason, detail)
 end
 flush_lanes(base)
 return 1

@@ -71,6 +71,8 @@ class FakeApp:
     namespace = None
     server_clock = Mock(local=FakeClock(), anow_ms=AsyncMock(return_value=0))
     can_fail_over = False
+    disconnects = 0
+    durability = None
     aio = ConsistentLanes()
 
     def __init__(self, clock: FakeClock) -> None:
@@ -167,6 +169,7 @@ class FakeApp:
         timekeeper: str,
         park_ms: int,
         prefetch: bool,
+        claim_id: str,
         reports: object,
     ) -> Taken:
         self.fetches += 1

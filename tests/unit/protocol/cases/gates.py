@@ -38,7 +38,7 @@ CASES: tuple[CallCase, ...] = (
     call_case(
         calls.admit(KEYS, JOB, TOKEN, declared=("t:k", _RULE), task="t", cost=3),
         "$ active gates gate_rules .",
-        (JOB, TOKEN, b"t:k", b"1|30 60000 5,j2/10,c9/10|skip", b"t", 3),
+        (JOB, 3, b"t:k", b"1|30 60000 5,j2/10,c9/10|skip", b"t", 3),
         ([b"admitted", 1, 0], Admitted(needs_advance=True)),
         ([b"admitted", 0, 1], Admitted(needs_advance=False, joined_late=True)),
         ([b"refused", b"t"], Refused("t")),
@@ -47,7 +47,7 @@ CASES: tuple[CallCase, ...] = (
     call_case(
         calls.block(KEYS, JOB, TOKEN, "t:k", held_ms=4),
         "$ active schedule gate:waiting:t:k gates .",
-        (JOB, TOKEN, b"t:k", 4),
+        (JOB, 3, b"t:k", 4),
         ([b"blocked"], Delayed(JOB)),
         ([b"gone"], Gone(JOB)),
         ([b"stale"], Stale(JOB)),

@@ -30,7 +30,7 @@ CASES: tuple[CallCase, ...] = (
     call_case(
         pause_for(KEYS, duration_ms=5, lane="red"), "meta .", (5, b"red"), (9, PausedUntil(9)), (0, PausedUntil(None))
     ),
-    call_case(reserve_start(KEYS, JOB, TOKEN, held_ms=70), "$ meta .", (TOKEN, 70), (9, 9), (None, None)),
+    call_case(reserve_start(KEYS, JOB, TOKEN, held_ms=70), "$ meta .", (3, 70), (9, 9), (None, None)),
     call_case(
         get_limits(KEYS, ["red"]),
         "meta .",

@@ -136,7 +136,7 @@ class HistoryWriter:
             rows.append(
                 (
                     job_id,
-                    job.token,
+                    int(job.token),
                     job.task_name,
                     job.lane,
                     payload,

@@ -17,7 +17,7 @@ import logging
 from collections.abc import Sequence
 from contextlib import suppress
 from enum import Enum, auto
-from functools import lru_cache, partial
+from functools import partial
 from typing import Final
 
 from msgspec import Struct
@@ -45,7 +45,7 @@ from echomq.engine.worker.service import (
 from echomq.errors import EchoMQError, OutcomeUnknownError
 from echomq.protocol import Paused, Taken
 from echomq.protocol.attempt.calls import extend_many
-from echomq.protocol.claim.calls import MAX_PARK_MS, take
+from echomq.protocol.claim.calls import MAX_PARK_MS, new_claim_id, take
 from echomq.protocol.claim.records import TimeReport
 from echomq.protocol.sizes import MAX_BATCH_SIZE
 
@@ -124,9 +124,8 @@ class Fetcher(Service):
         self._poll_interval_ms = min(options.poll_interval_ms, MAX_PARK_MS)
 
         self._wakeups = HeldWakeups(queue, clock)
-        # A worker that keeps up sends the same few calls over and over.
-        self._build_long_poll = lru_cache(maxsize=32)(
-            partial(take, queue.keys, lease_ms=options.lease_ms, timekeeper=self._wakeups.timekeeper_id, prefetch=True)
+        self._build_long_poll = partial(
+            take, queue.keys, lease_ms=options.lease_ms, timekeeper=self._wakeups.timekeeper_id, prefetch=True
         )
         self._waiter = IdleWaiter(queue.keys, wakeups or session, context.stats, self._capacity)
         self._due_timer = DueTimer(self._on_due)
@@ -323,6 +322,7 @@ class Fetcher(Service):
                 timekeeper=self._wakeups.timekeeper_id,
                 park_ms=request.park_ms,
                 prefetch=True,  # Any job may have to wait, or fail to arrive.
+                claim_id=new_claim_id(),
                 reports=request.reports,
             )
         finally:
@@ -344,7 +344,9 @@ class Fetcher(Service):
         park_ms = min(self._poll_interval_ms + SERVER_TIMER_RESOLUTION_MS, MAX_PARK_MS)
         block_ms = park_ms - SERVER_TIMER_RESOLUTION_MS
         request = self._new_request(size, park_ms)
-        call = self._build_long_poll(size=size, wakeups=request.wakeups, park_ms=park_ms, reports=request.reports)
+        call = self._build_long_poll(
+            size=size, wakeups=request.wakeups, park_ms=park_ms, claim_id=new_claim_id(), reports=request.reports
+        )
         verdict = await self._waiter.long_poll(call, block_ms)
         if verdict is None:
             self._share.restore(request.reports)

@@ -1,8 +1,15 @@
--- Compare a fencing token with a row's `attempts`. Returns 'gone' or 'stale', or nil if it is that of the last claim.
-local function check_token(attempts, token)
+-- Compare a fencing token with a row's `attempts` and `claim`. Returns 'gone' or 'stale', or nil if the token is that of
+-- the last claim.
+--
+-- A token is `<attempts>`, or `<attempts>:<claim id>` if the caller gave `take` a claim id. The number alone can repeat,
+-- after a failover has undone a claim or when a job is created again under its id.
+local function check_token(job, token)
+  local attempts = job.attempts
   if not attempts then
     return 'gone'
-  elseif attempts ~= token or token == '0' then
+  end
+  local is_current = token == attempts or (job.claim and token == attempts .. ':' .. job.claim)
+  if not is_current or token == '0' then
     return 'stale'
   end
 end

@@ -1,6 +1,7 @@
 -- Mark 1 to 1000 jobs active with a shared deadline. They come from load_candidate and have left their ready sets.
 -- `is_prefetch` marks them as not yet started, so that an expired lease does not cost them an attempt.
-local function lease_jobs(base, active_key, jobs, deadline, is_prefetch)
+-- `claim_id` is optional; see check_token.
+local function lease_jobs(base, active_key, jobs, deadline, is_prefetch, claim_id)
   local call, leases = redis.call, {}
   -- A small sorted set is searched from its start for each member. For a large batch that costs more than a skip list,
   -- which the server only uses above 128 members or once it sees a member longer than 64 bytes. This saves 5% (32 jobs)
@@ -9,12 +10,13 @@ local function lease_jobs(base, active_key, jobs, deadline, is_prefetch)
   if filler then
     leases[1], leases[2] = deadline, filler
   end
+  local claim_field = claim_id and { 'claim', claim_id } or {}
   for i = 1, #jobs do
     local id, token = jobs[i][1], jobs[i][3]
     if is_prefetch then
-      call('HSET', base .. 'job:' .. id, 'attempts', token, 'state', 'active', 'prefetched', token)
+      call('HSET', base .. 'job:' .. id, 'attempts', token, 'state', 'active', 'prefetched', token, unpack(claim_field))
     else
-      call('HSET', base .. 'job:' .. id, 'attempts', token, 'state', 'active')
+      call('HSET', base .. 'job:' .. id, 'attempts', token, 'state', 'active', unpack(claim_field))
     end
     leases[#leases + 1], leases[#leases + 2] = deadline, id
   end

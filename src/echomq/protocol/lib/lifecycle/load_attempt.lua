@@ -4,11 +4,11 @@
 --@use read_row
 --@use check_token
 local function load_attempt(job_key, token, ...)
-  local job, rejection = read_row(job_key, 'attempts', ...)
+  local job, rejection = read_row(job_key, 'attempts', 'claim', ...)
   if not job then
     return nil, 'broken', rejection
   end
-  local status = check_token(job.attempts, token)
+  local status = check_token(job, token)
   if status then
     --@use stale_error
     return nil, status, status == 'gone' and redis.error_reply('EMQSTALE job gone') or stale_error()

@@ -6,7 +6,7 @@
 --@use stale_error
 local function load_open_attempt(job_key, token, ...)
   local job, status, rejection = load_attempt(job_key, token, 'revived_after', ...)
-  if job and job.revived_after == token then
+  if job and job.revived_after == job.attempts then
     return nil, 'stale', stale_error()
   end
   return job, status, rejection

@@ -56,6 +56,7 @@ class FakeQueue(FakeResources):
         timekeeper: str,
         park_ms: int,
         prefetch: bool,
+        claim_id: str,
         reports: object,
     ) -> Taken | Paused:
         self.sizes.append(size)
@@ -140,7 +141,7 @@ class FetchHarness:
                 add=self._on_claimed,
                 send_acks=AsyncMock(),
             ),
-            session=Mock(create_long_poll=self._new_long_poll, can_fail_over=False),
+            session=Mock(create_long_poll=self._new_long_poll, can_fail_over=False, durability=None),
             clock=self.clock,
         )
 

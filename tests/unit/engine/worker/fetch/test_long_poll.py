@@ -25,7 +25,7 @@ async def test_idle_worker_long_polls_for_all_free_slots() -> None:
     call = await harness.wait_for_long_poll()
     assert harness.queue.sizes == [4]
     assert harness.fetcher.status.is_idle
-    lease_ms, size, wakeups, timekeeper, park_ms, _ = call.args
+    lease_ms, size, wakeups, timekeeper, park_ms, *_ = call.args
     assert (lease_ms, size, wakeups) == (5_000, 3, b"")
     assert park_ms == POLL_INTERVAL_MS + 100, "includes a margin in case the server times out late"
     assert {timekeeper} == {name.encode() for name in harness.queue.timekeepers}
