@@ -1,0 +1,182 @@
+"""A failover undoes a claim or a step while the attempt is running, and one worker then claims the job again."""
+
+import asyncio
+import itertools
+import threading
+from collections.abc import AsyncIterator
+
+import pytest
+
+from echomq import Context, Durability, EchoMQ, JobState, Worker
+from echomq.protocol import Claimed, Completed, Stale, Taken
+from tests.support.failover import FailoverPair
+from tests.support.workers import WAIT_TIMEOUT_S, eventually, fast_options, running_worker, wait_for_counts
+
+pytestmark = pytest.mark.slow
+
+NO_RENEWALS = 3600  # Only a reconnection makes the worker check its leases.
+
+
+@pytest.fixture
+async def app(pair: FailoverPair) -> AsyncIterator[EchoMQ]:
+    async with EchoMQ(pair.url) as opened:
+        yield opened
+
+
+class Blocker:
+    """Holds up the calls of a sync function until the test lets them pass."""
+
+    def __init__(self) -> None:
+        self.calls = 0
+        self.most_at_once = 0
+        self._inside = 0
+        self._is_open = threading.Event()
+
+    def __call__(self) -> None:
+        self._inside += 1
+        self.calls, self.most_at_once = self.calls + 1, max(self.most_at_once, self._inside)
+        assert self._is_open.wait(WAIT_TIMEOUT_S)
+        self._inside -= 1
+
+    async def reached(self) -> None:
+        async def is_reached() -> bool:
+            return self.calls > 0
+
+        await eventually(is_reached)
+
+    def open(self) -> None:
+        self._is_open.set()
+
+
+async def promote_until_claimed_again(app: EchoMQ, pair: FailoverPair) -> None:
+    await asyncio.to_thread(pair.promote)
+    await wait_for_counts(app.ajobs("default"), pending=0, active=1)
+
+
+async def test_only_the_interrupted_step_repeats(app: EchoMQ, pair: FailoverPair) -> None:
+    slow, mails = Blocker(), list[int]()
+
+    @app.task(name="newsletter")
+    def newsletter(ctx: Context) -> None:
+        ctx.step("slow", slow)
+        for number in range(20):
+            ctx.step(f"mail-{number}", lambda number=number: mails.append(number))  # type: ignore[misc]
+
+    job = await newsletter.aenqueue()
+    await asyncio.to_thread(pair.detach)
+    async with running_worker(Worker(app, options=fast_options(lease=NO_RENEWALS))):
+        await slow.reached()
+        await promote_until_claimed_again(app, pair)
+        slow.open()
+        await job.aresult(WAIT_TIMEOUT_S)
+    assert mails == list(range(20))
+    assert (slow.calls, slow.most_at_once) == (2, 1)
+
+
+async def test_replicated_job_does_not_start_on_a_claim_that_can_be_undone(pair: FailoverPair) -> None:
+    calls = list[str]()
+    async with EchoMQ(pair.url, durability=Durability("replicated", timeout=0.2)) as app:
+
+        @app.task(name="newsletter", max_attempts=1)
+        def newsletter(ctx: Context) -> None:
+            ctx.step("draft", lambda: calls.append("draft"))
+            ctx.step("publish", lambda: calls.append("publish"))
+
+        job = await newsletter.options(delay=NO_RENEWALS).aenqueue()
+        worker = Worker(app, options=fast_options())
+        async with running_worker(worker), EchoMQ(pair.url) as unconfirmed:
+            await asyncio.to_thread(pair.detach)
+            await unconfirmed.ajobs("default").promote_now(job.job_id)
+
+            async def has_failed_to_claim() -> bool:
+                return worker.stats.errors > 0
+
+            await eventually(has_failed_to_claim)
+            assert calls == []
+            await asyncio.to_thread(pair.promote)
+            await unconfirmed.ajobs("default").promote_now(job.job_id)
+            await job.aresult(WAIT_TIMEOUT_S)
+    assert calls == ["draft", "publish"]
+
+
+@pytest.mark.parametrize("undone", ["claim", "draft"])
+async def test_reviewed_draft_is_the_one_that_is_published(app: EchoMQ, pair: FailoverPair, undone: str) -> None:
+    drafts, reviewed = itertools.count(1), list[int]()
+    before_draft, before_review = Blocker(), Blocker()
+
+    def draft() -> int:
+        before_draft()
+        return next(drafts)
+
+    def review(text: int) -> None:
+        before_review()
+        reviewed.append(text)
+
+    @app.task(name="article", max_attempts=1)
+    def article(ctx: Context) -> int:
+        text = ctx.step("draft", draft)
+        ctx.step("review", lambda: review(text))
+        ctx.wait_for_signal("approval", "approved", timeout=WAIT_TIMEOUT_S)
+        return ctx.step("publish", lambda: text)
+
+    job = await article.aenqueue()
+    if undone == "claim":
+        await asyncio.to_thread(pair.detach)
+    async with running_worker(Worker(app, options=fast_options(lease=NO_RENEWALS))):
+        await before_draft.reached()
+        if undone == "claim":
+            await promote_until_claimed_again(app, pair)
+            before_draft.open()
+        else:
+            await asyncio.to_thread(pair.detach)
+            before_draft.open()
+            await before_review.reached()
+            await asyncio.to_thread(pair.promote)
+        before_review.open()
+
+        async def awaits_approval() -> bool:
+            return len(reviewed) > 0 and (await job.astatus()).state is not JobState.ACTIVE
+
+        await eventually(awaits_approval)
+        await job.asignal("approved")
+        assert await job.aresult(WAIT_TIMEOUT_S) == reviewed[-1] == 2
+
+
+async def test_running_job_learns_of_the_loss_when_the_worker_reconnects(app: EchoMQ, pair: FailoverPair) -> None:
+    started, stopped = asyncio.Event(), asyncio.Event()
+
+    @app.task(name="endless")
+    async def endless() -> None:
+        started.set()
+        try:
+            await asyncio.Event().wait()
+        finally:
+            stopped.set()
+
+    await endless.aenqueue()
+    await asyncio.to_thread(pair.detach)
+    # With its only slot in use, the worker cannot find out by claiming the job again.
+    options = fast_options(lease=NO_RENEWALS, concurrency=1, max_prefetch=0, shutdown_timeout=0)
+    async with running_worker(Worker(app, options=options)), asyncio.timeout(WAIT_TIMEOUT_S):
+        await started.wait()
+        await asyncio.to_thread(pair.promote)
+        await stopped.wait()
+
+
+async def test_low_level_consumer_is_fenced(app: EchoMQ, pair: FailoverPair) -> None:
+    jobs = app.ajobs("raw")
+
+    async def take() -> Claimed:
+        taken = await jobs.consumer.take(lease_ms=60_000, size=1)
+        assert isinstance(taken, Taken)
+        return taken.jobs[0]
+
+    await jobs.enqueue(b"x")
+    await asyncio.to_thread(pair.detach)
+    undone = await take()
+    await asyncio.to_thread(pair.promote)
+    await wait_for_counts(jobs, pending=1)
+    current = await take()
+    assert undone.token == current.token == 1
+    assert await jobs.consumer.complete(undone.job_id, undone.token) == Stale(undone.job_id)
+    assert await jobs.consumer.complete(current.job_id, current.token) == Completed(current.job_id)
