@@ -2,7 +2,7 @@
 
 from collections.abc import Callable
 from functools import partial
-from typing import Any, TypeVar
+from typing import Any, Final, TypeVar
 
 from echomq.connector.aio.connection import (
     AsyncConnection,
@@ -14,11 +14,13 @@ from echomq.connector.aio.connection import (
 from echomq.connector.durability import Confirmation, Confirmer, Steps, needs_wait, unconfirmed_error
 from echomq.connector.resp import pack
 from echomq.connector.topology.router import NotSentError
-from echomq.errors import EchoMQError
+from echomq.errors import ClosedError, EchoMQError
 from echomq.protocol.call import Reply
 
 T = TypeVar("T")
 _Write = PendingCall | PendingBatchItem
+
+_MAX_CLOSE_WAIT_S: Final = 2.0
 
 
 class AsyncDurableConnection(AsyncConnection):
@@ -44,6 +46,13 @@ class AsyncDurableConnection(AsyncConnection):
             super().submit_all(batch)
         else:
             self._submit_later([*batch], partial(super().submit_all, batch))
+
+    def close(self) -> None:
+        """Close after the outstanding replies have arrived, but do not let missing replicas hold up a shutdown."""
+        super().close()
+        if self._is_waiting:
+            error = ClosedError(f"The connection to {self._name} was closed")
+            self._loop.call_later(_MAX_CLOSE_WAIT_S, self.abort, error)
 
     def _submit_later(self, writes: list[_Write], submit: Callable[[], None]) -> None:
         if not self._is_waiting:

@@ -315,7 +315,7 @@ class Acker(Service):
                     ack.job.error = PayloadTooLargeError("result", len(action.result), self._queue.max_payload_bytes)
                     ack.action = BuryAction(f"The job ran, but its result cannot be stored: {ack.job.error}")
             is_leased = ack.job.lease.is_valid(now_ms)
-            if ack.unconfirmed_verdict is not None and not (is_leased and self._runner and self._runner.waits):
+            if ack.unconfirmed_verdict is not None and (self.is_stopping or not is_leased):
                 self.recorder.record_unconfirmed(ack, ack.unconfirmed_verdict)
             elif is_leased:
                 batch.append(ack)
@@ -371,7 +371,7 @@ class Acker(Service):
             verdict = latest if ack.unconfirmed_verdict is None else _merge_verdicts(ack.unconfirmed_verdict, latest)
             if runner is None or runner.is_confirmed or isinstance(verdict, Stale | Gone | Corrupt):
                 self.recorder.record(ack, verdict)
-            elif runner.failure is not None and runner.failure.is_transient:
+            elif runner.failure is not None and runner.failure.is_transient and not self.is_stopping:
                 ack.unconfirmed_verdict = verdict
                 resent.append(ack)
             else:
