@@ -25,6 +25,9 @@ HEADER = """\
 An option that shows an environment variable can be set through it; the option takes precedence. For common tasks,
 see [Find and manage jobs](../how-to/inspection.md) and [Run workers](../how-to/workers.md).
 
+A command that does not load your application waits for the disk or the replicas only if you set `ECHOMQ_DURABILITY`.
+See [Which writes are confirmed](high-availability.md#which-writes-are-confirmed).
+
 ## Output and exit codes
 
 Data goes to stdout, and diagnostics to stderr. Without a terminal, a command that asks for confirmation needs `--yes`.

@@ -24,7 +24,7 @@ from echomq._utils.text import AttributeHint
 from echomq._utils.validation import Duration, check_number, check_type, read_flag, to_ms
 from echomq.connector.address import select_url
 from echomq.connector.credentials import CredentialsCallback, select_callback
-from echomq.connector.options import ConnectionOptions, Durability, DurabilityLevel, select_version
+from echomq.connector.options import ConnectionOptions, Durability, DurabilityLevel, select_durability, select_version
 from echomq.engine.tasks.context import Lifespan
 from echomq.engine.tasks.definition import TaskDefaults
 from echomq.engine.tasks.message import Message
@@ -215,8 +215,10 @@ class EchoMQ:
         events: Whether producers and workers publish life-cycle events, which `events()` and `echomq events` receive.
             Defaults to `ECHOMQ_EVENTS` (1 or 0), and then to False.
         connection: Timeouts and other connection settings.
-        durability: When an enqueue returns: once the job is in the server's "memory", on its disk ("fsync") or
-            "replicated". Pass a `Durability` to set the number of replicas or the timeout.
+        durability: When an enqueue, a cancellation or another write succeeds: once it is in the server's "memory", on
+            its disk ("fsync") or "replicated". At the last, a job also starts only after its claim is replicated. Pass
+            a `Durability` to set the number of replicas or the timeout. Defaults to `ECHOMQ_DURABILITY`, such as
+            `fsync` or `replicated:2`, and then to "memory".
         encryption_keys: Encrypts job data on the server. Lists random keys of at least 32 characters, of which the
             first encrypts and all decrypt, and a secret that starts with `hash:` and never changes. One string with
             commas also works, and "none" turns it off. Defaults to `ECHOMQ_ENCRYPTION_KEYS`.
@@ -259,7 +261,7 @@ class EchoMQ:
         retention: Mapping[str, RetentionOptions] | None = None,
         events: bool | None = None,
         connection: ConnectionOptions | None = None,
-        durability: DurabilityLevel | Durability = "memory",
+        durability: DurabilityLevel | Durability | None = None,
         encryption_keys: Sequence[str] | None = None,
         enqueue_retry_timeout: Duration = 20,
         max_payload_bytes: int = MAX_PAYLOAD_BYTES,
@@ -280,6 +282,7 @@ class EchoMQ:
         callback = select_callback(options.credentials if credentials is None else credentials, environ)
         options = replace(options, credentials=None if url is None else callback)
         self._namespace = check_namespace(environ.get("ECHOMQ_NAMESPACE") if namespace is None else namespace)
+        durability = select_durability(environ) if durability is None else durability
         durability = durability if isinstance(durability, Durability) else Durability(durability)
         retry_timeout_s = to_ms("enqueue_retry_timeout", enqueue_retry_timeout) / 1000
         self._shards = _check_shards(shards, self._namespace)

@@ -22,6 +22,7 @@ VERSION_VARIABLE: Final = "ECHOMQ_PROTOCOL_VERSION"
 DEFAULT_URL: Final = "valkey://127.0.0.1:6379"
 """The URL a connector uses if none is given."""
 
+DURABILITY_VARIABLE: Final = "ECHOMQ_DURABILITY"
 _MAX_DURABILITY_TIMEOUT_MS: Final = 3_600_000
 _DURATIONS: Final = (
     "connect_timeout",
@@ -32,6 +33,18 @@ _DURATIONS: Final = (
     "max_reconnect_delay",
 )
 MAX_DURATION_S: Final = timedelta(weeks=1).total_seconds()
+
+
+def select_durability(environ: Mapping[str, str]) -> "Durability":
+    """Return the level that the environment asks for, such as `fsync` or `replicated:2`, or the default."""
+    value = environ.get(DURABILITY_VARIABLE) or "memory"
+    match value.split(":"):
+        case ["memory" | "fsync" | "replicated" as level]:
+            return Durability(level)
+        case ["replicated", replicas] if replicas.isdecimal():
+            return Durability("replicated", replicas=int(replicas))
+        case _:
+            raise InvalidOptionError(DURABILITY_VARIABLE, value, "memory, fsync, replicated or replicated:<replicas>")
 
 
 def select_version(environ: Mapping[str, str]) -> str:
@@ -127,16 +140,17 @@ def _matches(pattern: str, version: bytes) -> bool:
 
 @dataclass(frozen=True, slots=True)
 class Durability:
-    """When an enqueue returns. `EchoMQ(durability="fsync")` is short for `Durability("fsync")`.
+    """When a write succeeds. `EchoMQ(durability="fsync")` is short for `Durability("fsync")`.
 
     Attributes:
-        level: "memory" returns once the primary has the job, "fsync" once the job is on the primary's disk, and
-            "replicated" once the replicas have it.
+        level: With "memory", once the primary has it. With "fsync", once it is on the primary's disk. With
+            "replicated", once the replicas have it, and a job only starts when they have its claim. Lease renewals,
+            reports and the workers' maintenance do not wait.
         replicas: Exactly how many replicas to wait for at the "replicated" level. By default, it is every replica that
             is not known to be down, and at least one. Leave it out with Sentinel or Cluster. Behind a single address,
             a promoted replica looks like a dead one, so set it to the number of replicas if there are several.
-        timeout: Limit for one wait for the confirmation, in seconds or as a timedelta. After that the enqueue is
-            retried, until `enqueue_retry_timeout`.
+        timeout: Limit for one wait for the confirmation, in seconds or as a timedelta. After that an enqueue is
+            retried, until `enqueue_retry_timeout`, and another write raises `OutcomeUnknownError`.
 
     Raises:
         InvalidOptionError: A value is invalid.

@@ -20,7 +20,7 @@ from starlette.routing import BaseRoute, Mount, Route
 from starlette.staticfiles import StaticFiles
 
 from echomq._utils.clock import SYSTEM_CLOCK
-from echomq._utils.errors import UnexpectedReplyError
+from echomq._utils.errors import UnconfirmedError, UnexpectedReplyError
 from echomq._utils.platforms import IS_WINDOWS
 from echomq.admin.bulk.selection import BulkAction, suitable_actions
 from echomq.admin.inspection.queues import Backlog
@@ -31,7 +31,7 @@ from echomq.dashboard import audit
 from echomq.dashboard.formatting import FILTERS, clip
 from echomq.dashboard.scans import Scans
 from echomq.engine.tasks.states import SUSPENDED_STATES
-from echomq.errors import ConnectionFailedError, EchoMQError, OutcomeUnknownError, ValidationError
+from echomq.errors import ConnectionFailedError, DurabilityError, EchoMQError, OutcomeUnknownError, ValidationError
 from echomq.wiring.clients_aio import AsyncClients
 
 T = TypeVar("T")
@@ -277,6 +277,8 @@ async def _error_page(request: Request, error: Exception) -> Response:
             status, message = HTTPStatus(error.status_code), error.detail
         case ValidationError():
             status = HTTPStatus.BAD_REQUEST
+        case DurabilityError() | UnconfirmedError():
+            status, title = HTTPStatus.SERVICE_UNAVAILABLE, "The change is not confirmed"
         case ConnectionFailedError() | OutcomeUnknownError():
             status, title = HTTPStatus.SERVICE_UNAVAILABLE, "Cannot reach the server"
         case UnexpectedReplyError():  # Its message quotes the reply, which can contain a job's arguments.

@@ -23,8 +23,8 @@ _OPTIONAL_COMMANDS: Final = {
     "subscribe": "progress, completion and cancellation events are not received",
     "unsubscribe": "subscriptions cannot be ended",
     "pubsub|numsub": "a job's status does not report that its queue has no workers",
-    "wait": "an enqueue cannot wait for replication",
-    "waitaof": "an enqueue cannot wait for fsync",
+    "wait": "a write cannot wait for replication",
+    "waitaof": "a write cannot wait for fsync",
     "hpttl": "a job that another client implementation has locked can be removed once its lease has expired",
     "ping": "idle connections cannot be health-checked",
 }

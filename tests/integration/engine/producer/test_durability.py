@@ -316,7 +316,11 @@ def test_test_helpers_ignore_the_level(server: RealServer, queue: str) -> None:
 
 
 def test_invalid_settings_are_rejected() -> None:
-    for arguments in ({"durability": "disk"}, {"durability": None}, {"enqueue_retry_timeout": -1}):
+    for arguments in (
+        {"durability": "disk"},
+        {"environ": {"ECHOMQ_DURABILITY": "fsync:2"}},
+        {"enqueue_retry_timeout": -1},
+    ):
         with pytest.raises(InvalidOptionError):
             EchoMQ("valkey://localhost", **arguments)
     for level, options in (("fsync", {"replicas": 2}), ("replicated", {"replicas": 0}), ("fsync", {"timeout": 0})):
