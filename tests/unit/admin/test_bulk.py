@@ -8,7 +8,7 @@ import pytest
 from echomq import EchoMQ, JobId, Task
 from echomq.admin.bulk.selection import BulkPhase, BulkProgress
 from echomq.app import state_of
-from echomq.errors import OutcomeUnknownError, ResultNotFoundError, ValidationError
+from echomq.errors import OutcomeUnknownError, ResultNotFoundError, ServerError, ValidationError
 from echomq.protocol import StoredState, Taken
 from echomq.protocol.call import Call
 from echomq.protocol.moves.calls import begin_move
@@ -265,6 +265,22 @@ def test_interrupted_move_of_a_failed_job_outlasts_cleanup(memory: MemoryApp, ap
     assert app.bulk().retry("queue:mail").skipped == app.bulk().remove("queue:mail").skipped == {"locked": 1}
     app.bulk().move("queue:mail state:pending", to="wide")
     assert [job.record.queue for job in app.inspector().jobs("state:dead error:ValueError").jobs] == ["slow"]
+
+
+def test_job_whose_copy_is_refused_stays_until_the_target_accepts_it(
+    memory: MemoryApp, app: EchoMQ, send: Task[[int], int]
+) -> None:
+    job_id = send.enqueue(1).job_id
+    connections, target = state_of(app).session.sync, app.jobs("slow").keys
+    connections.command("SET", target.pending, "not a sorted set")
+    with pytest.raises(ServerError):
+        app.bulk().move("queue:mail", to="slow")
+    assert states(app, [job_id]) == ["dead"]
+
+    connections.command("DEL", target.pending)
+    app.bulk().move("queue:mail state:pending", to="slow")
+    memory.drain("mail", "slow")
+    assert [app.jobs(queue).counts()["completed"] for queue in ("mail", "slow")] == [0, 1]
 
 
 @pytest.mark.parametrize("lost_reply", ["begin_move", "accept_move", "finish_move"])
