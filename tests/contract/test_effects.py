@@ -1,5 +1,7 @@
 """The declared `effect` of each transition, which decides whether it is confirmed, agrees with its script."""
 
+from pathlib import Path
+
 import pytest
 
 from echomq.protocol.call import ErrorReply
@@ -12,6 +14,7 @@ from tests.support.connection import RawConnection, execute
 from tests.support.lua_body import LuaBody
 from tests.support.servers import RealServer
 
+REFERENCE = Path(__file__).parents[2] / "docs/reference/high-availability.md"
 # They include a fragment that can write, but only call the functions in it that read.
 INCLUDE_WRITES = {"count_blocked", "get_blocker", "get_limits", "list_failures", "overview", "waiting"}
 
@@ -20,6 +23,15 @@ def count_changes(connection: RawConnection) -> bytes:
     info = connection.execute("INFO", "persistence")
     assert isinstance(info, bytes)
     return info.partition(b"rdb_changes_since_last_save:")[2].split()[0]
+
+
+@pytest.mark.parametrize(
+    ("effect", "row"), [("renewal", "Renewals"), ("report", "Reports"), ("maintenance", "Maintenance")]
+)
+def test_reference_lists_the_exempt_transitions(effect: str, row: str) -> None:
+    (line,) = [line for line in REFERENCE.read_text(encoding="utf-8").splitlines() if line.startswith(f"| {row} |")]
+    names = ", ".join(f"`{transition.name}`" for transition in TRANSITIONS if transition.effect == effect)
+    assert line.endswith(f"| {names} |")
 
 
 def test_only_transitions_without_a_write_command_are_reads(real_server: RealServer) -> None:
