@@ -15,7 +15,7 @@ from echomq._utils.log_throttle import LogThrottle
 from echomq._utils.text import pluralize
 from echomq.engine.worker.log import LOG
 from echomq.engine.worker.stats import WorkerStats
-from echomq.errors import EchoMQError
+from echomq.errors import DurabilityError, EchoMQError
 
 MAX_OUTAGE_BACKOFF_MS: Final = 500
 """The longest delay, before jitter, between retries during an outage. It adds to the duration of a failover."""
@@ -133,8 +133,8 @@ class OutageLogger:
         self._log_throttle = LogThrottle(initial=10_000, maximum=600_000)
 
     def report(self, queue: str, operation: str, error: EchoMQError) -> bool:
-        """Log `error` if it means that the server is unreachable. Return False if the caller should log it instead."""
-        if not error.is_unreachable:
+        """Log `error` if it means that the server or its replicas are unreachable, and return whether it does."""
+        if not (error.is_unreachable or (isinstance(error, DurabilityError) and error.is_transient)):
             return False
         now_ms = self._clock.monotonic_ms()
         if not self.failing:
@@ -143,7 +143,8 @@ class OutageLogger:
         elapsed_s = (now_ms - self._started_ms) // 1000
         LOG.log(
             logging.WARNING if self._log_throttle.should_log(now=now_ms) else logging.DEBUG,
-            "Server unreachable%s, retrying; %s on queue %s failed: %s",
+            "%s unreachable%s, retrying; %s on queue %s failed: %s",
+            "Server" if error.is_unreachable else "Replicas",
             f" for {elapsed_s}s" if elapsed_s else "",
             operation,
             queue,
