@@ -1,7 +1,7 @@
 -- Complete a batch of jobs. From index `jobs_at`, ARGV has four values for each: id, token, result TTL and result.
 --
 -- Returns the reply ('completed', 'gone', 'stale' or 'broken' for each job), the ids of the completed jobs, and the
--- rows of those that store no result. The last value is the `history` field of the retention policy.
+-- id and attempts of each that stores no result. The last value is the `history` field of the retention policy.
 --@use check_token
 --@use parse_int
 --@use format_int
@@ -11,7 +11,7 @@ local function complete_jobs(name, base, active_key, jobs_at)
   if count > 1000 then
     return redis.error_reply('ERR ' .. name .. ' takes at most 1000 jobs'), {}
   end
-  local ids, rows, flow_counters, row_prefix = {}, {}, {}, base .. 'job:'
+  local ids, rows, claims, flow_counters, row_prefix = {}, {}, {}, {}, base .. 'job:'
   local has_lanes, has_parents = false, false
   for i = 1, count do
     ids[i] = args[jobs_at + (i - 1) * 4]
@@ -19,8 +19,8 @@ local function complete_jobs(name, base, active_key, jobs_at)
     flow_counters[i] = key .. ':dependencies'
     local row = redis.pcall('HMGET', key, 'attempts', 'claim', 'group', 'parent', 'watchers')
     local attempts, claim, group, parent, watchers = unpack(row)
-    rows[i] = row.err and row
-      or { id = ids[i], attempts = attempts, claim = claim, group = group, parent = parent, watchers = watchers }
+    rows[i] = row.err and row or { attempts = attempts, group = group, parent = parent, watchers = watchers }
+    claims[i] = claim or false
     has_lanes, has_parents = has_lanes or group, has_parents or parent
   end
   local leases = count > 0 and call('ZMSCORE', active_key, unpack(ids))
@@ -60,7 +60,7 @@ local function complete_jobs(name, base, active_key, jobs_at)
     elseif ttls[id] ~= nil then
       replies[i] = 'gone'
     else
-      replies[i] = check_token(row, token) or is_simple and 'completed'
+      replies[i] = check_token(row.attempts, claims[i], token) or is_simple and 'completed'
         or check_follow_ups(id, key, row, leases[i], args[pos + 3])
     end
     if replies[i] == 'completed' then
@@ -95,7 +95,7 @@ local function complete_jobs(name, base, active_key, jobs_at)
         call('HSET', result_key, 'result', args[pos + 3], 'attempts', row.attempts, 'completed_at', now)
         call('PEXPIRE', result_key, ttls[id])
       else
-        without_result[#without_result + 1] = row
+        without_result[#without_result + 1], without_result[#without_result + 2] = id, row.attempts
       end
       if row.watchers then
         --@use notify_watchers

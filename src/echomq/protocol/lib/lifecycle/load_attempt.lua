@@ -8,7 +8,7 @@ local function load_attempt(job_key, token, ...)
   if not job then
     return nil, 'broken', rejection
   end
-  local status = check_token(job, token)
+  local status = check_token(job.attempts, job.claim, token)
   if status then
     --@use stale_error
     return nil, status, status == 'gone' and redis.error_reply('EMQSTALE job gone') or stale_error()
