@@ -4,6 +4,7 @@ from typing import Final
 
 from echomq._utils.text import pluralize
 from echomq.cli.doctor.snapshot import DeploymentSnapshot, Facts, Finding, join_words, note, ok, problem
+from echomq.connector.options import DURABILITY_VARIABLE
 from echomq.protocol.keys import SLOT_COUNT
 
 _MIN_VOTERS: Final = 3  # The smallest group that keeps a majority after losing one member.
@@ -79,8 +80,9 @@ def check_durability(deployment: DeploymentSnapshot) -> Finding | None:
         f"The primary has {replicas} replicas. Behind a single address, a promoted replica looks like a dead one,"
         ' so with durability="replicated" the others can confirm writes that a failover discards.'
     )
+    setting = f'durability=Durability("replicated", replicas={replicas}) or {DURABILITY_VARIABLE}=replicated:{replicas}'
     actions = (
-        f'Set durability=Durability("replicated", replicas={replicas}). Writes then stop while a replica is down',
+        f"Set {setting}. Writes then stop while a replica is down",
         "If sentinels monitor this server, use a valkey+sentinel:// URL instead",
     )
     return note("durability", message, *actions, replicas=replicas)
