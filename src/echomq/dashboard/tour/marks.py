@@ -20,7 +20,7 @@ NEXT_TOKEN: Final = Mark("claim.lua", "attempt_count + 1", "The reply: id, paylo
 DEADLINE: Final = Mark("claim.lua", "now_ms() + lease", "The deadline comes from the server's clock.")
 WRITE_LEASE: Final = Mark(
     "lib/lease_jobs.lua",
-    "'state', 'active', unpack",
+    "'state', 'active')",
     "Store the token, and score the id with its deadline.",
     last="'ZADD'",
 )

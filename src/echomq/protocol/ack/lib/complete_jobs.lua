@@ -11,12 +11,12 @@ local function complete_jobs(name, base, active_key, jobs_at)
   if count > 1000 then
     return redis.error_reply('ERR ' .. name .. ' takes at most 1000 jobs'), {}
   end
-  local ids, rows, claims, flow_counters, row_prefix = {}, {}, {}, {}, base .. 'job:'
+  local ids, keys, rows, claims, flow_counters, row_prefix = {}, {}, {}, {}, {}, base .. 'job:'
   local has_lanes, has_parents = false, false
   for i = 1, count do
     ids[i] = args[jobs_at + (i - 1) * 4]
     local key = row_prefix .. ids[i]
-    flow_counters[i] = key .. ':dependencies'
+    keys[i], flow_counters[i] = key, key .. ':dependencies'
     local row = redis.pcall('HMGET', key, 'attempts', 'claim', 'group', 'parent', 'watchers')
     local attempts, claim, group, parent, watchers = unpack(row)
     rows[i] = row.err and row or { attempts = attempts, group = group, parent = parent, watchers = watchers }
@@ -48,7 +48,7 @@ local function complete_jobs(name, base, active_key, jobs_at)
   local replies, ttls, completed, to_delete, ttl_text, ttl = {}, {}, {}, {}, '', false
   for i = 1, count do
     local pos = jobs_at + (i - 1) * 4
-    local id, token, row, key = ids[i], args[pos + 1], rows[i], row_prefix .. ids[i]
+    local id, token, row, key = ids[i], args[pos + 1], rows[i], keys[i]
     if args[pos + 2] ~= ttl_text then -- Most batches have a single TTL.
       ttl_text = args[pos + 2]
       local ttl_ms = ttl_text == '' and 0 or parse_int('result_ttl_ms', ttl_text, 0)
@@ -84,14 +84,14 @@ local function complete_jobs(name, base, active_key, jobs_at)
       local id, row, pos = ids[i], rows[i], jobs_at + (i - 1) * 4
       if has_flows then
         --@use delete_flow_keys
-        delete_flow_keys(row_prefix .. id)
+        delete_flow_keys(keys[i])
       end
       if not now and (ttls[id] or row.watchers) then
         --@use now_ms
         now = format_int(now_ms())
       end
       if ttls[id] then
-        local result_key = row_prefix .. id .. ':result'
+        local result_key = keys[i] .. ':result'
         call('HSET', result_key, 'result', args[pos + 3], 'attempts', row.attempts, 'completed_at', now)
         call('PEXPIRE', result_key, ttls[id])
       else

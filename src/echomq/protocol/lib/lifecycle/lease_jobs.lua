@@ -10,13 +10,17 @@ local function lease_jobs(base, active_key, jobs, deadline, is_prefetch, claim_i
   if filler then
     leases[1], leases[2] = deadline, filler
   end
-  local claim_field = claim_id and { 'claim', claim_id } or {}
   for i = 1, #jobs do
     local id, token = jobs[i][1], jobs[i][3]
-    if is_prefetch then
-      call('HSET', base .. 'job:' .. id, 'attempts', token, 'state', 'active', 'prefetched', token, unpack(claim_field))
+    local job_key = base .. 'job:' .. id
+    if is_prefetch and claim_id then
+      call('HSET', job_key, 'attempts', token, 'state', 'active', 'prefetched', token, 'claim', claim_id)
+    elseif is_prefetch then
+      call('HSET', job_key, 'attempts', token, 'state', 'active', 'prefetched', token)
+    elseif claim_id then
+      call('HSET', job_key, 'attempts', token, 'state', 'active', 'claim', claim_id)
     else
-      call('HSET', base .. 'job:' .. id, 'attempts', token, 'state', 'active', unpack(claim_field))
+      call('HSET', job_key, 'attempts', token, 'state', 'active')
     end
     leases[#leases + 1], leases[#leases + 2] = deadline, id
   end
