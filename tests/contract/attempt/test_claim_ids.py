@@ -1,5 +1,7 @@
 """The id of a claim, which tells two claims apart when a failover has given them the same number."""
 
+import json
+
 import pytest
 
 from echomq.errors import ServerError
@@ -10,6 +12,7 @@ from echomq.protocol.call import Call, encode_args
 from echomq.protocol.catalog import TRANSITIONS
 from echomq.protocol.claim.calls import claim, take
 from echomq.protocol.enqueue.calls import enqueue, genqueue
+from echomq.protocol.jobs.calls import cancel
 from echomq.protocol.records import Token
 from tests.contract.samples import SAMPLES, Sample
 from tests.support.case import Case, with_args
@@ -59,6 +62,15 @@ def test_token_without_an_id_is_checked_by_its_number(case: Case) -> None:
     take_one(case, "current")
     case.assert_no_change(complete(case.keys, J1, Token(2)), Stale(J1))
     assert case.body.run(complete(case.keys, J1, Token(1))) == Completed(J1)
+
+
+def test_cancellation_names_the_claim(case: Case) -> None:
+    case.body.run(enqueue(case.keys, J1, b"x"))
+    take_one(case, "current")
+    case.body.subscribe()
+    case.body.run(cancel(case.keys, J1, reason="r"))
+    [(_, message)] = case.body.published()
+    assert json.loads(message)["claim"] == "current"
 
 
 def test_long_id_is_rejected(case: Case) -> None:

@@ -8,7 +8,7 @@ permission for the channel), it polls periodically. Notifications for a `Channel
 import asyncio
 from collections.abc import Awaitable, Callable, Iterable, Sequence
 from contextlib import suppress
-from typing import Final, Protocol
+from typing import Final, NamedTuple, Protocol
 
 from echomq._utils.errors import RequiresResp3Error
 from echomq._utils.event_loop import wait_event
@@ -50,26 +50,29 @@ class ChannelListener(Protocol):
         """React to messages that may have been missed."""
 
 
+class _Request(NamedTuple):
+    reason: str
+    claim_id: str | None
+
+
 class CancellationTracker:
     """Matches cancellation requests to the jobs of one queue.
 
     It handles two races. A request can arrive before the fetch reply that delivers its job, so unmatched requests
     are checked again a few times. A request can also arrive just after its job was retried or deferred. Such a job
     is found in `recently_scheduled` and promoted, so that its next claim dead-letters it without the delay.
-    In both cases the server has to confirm the request, because an operator may have retried the job since.
 
-    Attributes:
-        on_missed: Called when `apply_missed` has a running job to check.
+    A request names the claim that it was made for. A later attempt reads the request from the server, where an
+    operator's retry removes it.
     """
 
     def __init__(self, queue: QueueResources, executor: Executor) -> None:
         self._queue = queue
         self._executor = executor
         self._loop = asyncio.get_running_loop()
-        self._new_requests: dict[JobId, str] = {}
+        self._new_requests: dict[JobId, _Request] = {}
         self._missed: set[JobId] = set()
         self._pending_count = 0
-        self.on_missed: Callable[[], None] = lambda: None
 
     @property
     def channel(self) -> bytes:
@@ -78,7 +81,7 @@ class CancellationTracker:
 
     @property
     def has_missed(self) -> bool:
-        """Whether `apply_missed` has work to do."""
+        """Whether `promote_missed` has work to do."""
         return bool(self._missed)
 
     def handle_message(self, payload: bytes) -> None:
@@ -87,17 +90,18 @@ class CancellationTracker:
             LOG.debug("Queue %s: ignoring a malformed cancellation message: %.200r", self._queue.keys.queue, payload)
             return
         job_id = event.job_id
-        if event.type != "cancel" or job_id in self._new_requests:
+        if event.type != "cancel":
             return
         if self._pending_count >= _MAX_PENDING:
             LOG.warning(
                 "Queue %s: too many pending cancellations, ignoring the one for %s", self._queue.keys.queue, job_id
             )
             return
-        self._pending_count += 1
-        self._new_requests[job_id] = decrypt_verdict(self._queue.keyring, event).fields.get("reason", "")
-        if len(self._new_requests) == 1:
+        if not self._new_requests:
             self._loop.call_soon(self._apply_new_requests)
+        self._pending_count += job_id not in self._new_requests
+        fields = decrypt_verdict(self._queue.keyring, event).fields
+        self._new_requests[job_id] = _Request(fields.get("reason", ""), fields.get("claim"))
 
     async def poll(self) -> None:
         """Query the server for cancellation requests for all running and waiting jobs."""
@@ -109,41 +113,30 @@ class CancellationTracker:
             if isinstance(verdict, AttemptInfo) and verdict.cancel_reason is not None:
                 self._cancel(job, verdict.cancel_reason)
 
-    async def apply_missed(self) -> None:
-        """Stop or promote the jobs that a request has missed, if it still applies to them."""
+    async def promote_missed(self) -> None:
+        """Promote jobs that were retried or deferred just before their cancellation request arrived."""
         if not self._missed:
             return
         missed, self._missed = self._missed, set()
-        held = {job.job_id: job for job in self._unresolved_jobs()}
         try:
             verdicts = await self._queue.get_attempt_info(list(missed))
         except EchoMQError:
             self._missed |= missed
             raise
         for verdict in verdicts:
-            if not isinstance(verdict, AttemptInfo) or verdict.cancel_reason is None:
-                continue
-            if (job := held.get(verdict.job_id)) is not None and not job.is_resolved:
-                self._cancel(job, verdict.cancel_reason)
-            elif verdict.ending is None:
+            if isinstance(verdict, AttemptInfo) and verdict.cancel_reason is not None and verdict.ending is None:
                 await self._queue.run(promote_now, verdict.job_id)
 
     def _apply_new_requests(self) -> None:
         requests, self._new_requests = self._new_requests, {}
         self._apply(requests, 0)
 
-    def _apply(self, requests: dict[JobId, str], rechecks: int) -> None:
+    def _apply(self, requests: dict[JobId, _Request], rechecks: int) -> None:
         self._pending_count -= len(requests)
         unmatched = dict(requests)
         for job in self._unresolved_jobs():
-            if job.job_id not in requests:
-                continue
-            unmatched.pop(job.job_id, None)
-            if rechecks == 0:
-                self._cancel(job, requests[job.job_id])
-            else:
-                self._missed.add(job.job_id)
-                self.on_missed()
+            if (request := requests.get(job.job_id)) is not None and request.claim_id in (None, job.token.claim_id):
+                self._cancel(job, unmatched.pop(job.job_id).reason)
         self._missed |= unmatched.keys() & self._queue.recently_scheduled
         if unmatched and rechecks < len(_RECHECK_DELAYS_S):
             self._pending_count += len(unmatched)
@@ -254,22 +247,21 @@ class _Subscriber(Service):
 
     async def _listen(self, pubsub: AsyncPubSub) -> None:
         """Stay subscribed, and poll after each reconnect for requests that were published in between."""
-        has_work = asyncio.Event()
         for tracker in self._trackers:
-            tracker.on_missed = has_work.set
             pubsub.add_handler(tracker.channel, tracker.handle_message)
         if self._control is not None:
             pubsub.add_handler(self._control.channel, self._control.handle_message)
-        pubsub.add_disconnect_handler(has_work.set)
+        disconnected = asyncio.Event()
+        pubsub.add_disconnect_handler(disconnected.set)
         polled_generation = 0
         while True:
-            has_work.clear()
+            disconnected.clear()
             generation = await pubsub.subscribe()
             if generation != polled_generation and await self._poll():
                 polled_generation = generation
             if any(tracker.has_missed for tracker in self._trackers):
-                await self._for_each_tracker(CancellationTracker.apply_missed)
-            await wait_event(has_work, _CHECK_INTERVAL_MS / 1000)
+                await self._for_each_tracker(CancellationTracker.promote_missed)
+            await wait_event(disconnected, _CHECK_INTERVAL_MS / 1000)
 
     async def _poll_temporarily(self) -> None:
         """Poll until it is time to try pub/sub again, in case the server or its ACL has changed."""

@@ -1,6 +1,7 @@
 """Tests for cancellation requests that race with a claim, a timeout or an acknowledgement."""
 
 import asyncio
+import json
 import threading
 import time
 from contextlib import suppress
@@ -18,7 +19,6 @@ from echomq.engine.worker.job import ActiveJob
 from echomq.errors import JobTimeoutError
 from echomq.observability.opentelemetry import OpenTelemetryMiddleware
 from echomq.protocol import CancelRequested, Claimed, Failed
-from echomq.protocol.claim.calls import take
 from echomq.protocol.ids import JobId
 from echomq.protocol.records import Token
 from echomq.worker import Worker
@@ -36,24 +36,20 @@ class FakeExecutor:
         self.cancelled.append((job.job_id, reason))
 
 
-async def test_request_that_arrives_before_its_job_applies_only_if_confirmed(app: EchoMQ, queue: str) -> None:
+async def test_request_that_arrives_before_its_job_applies_only_to_its_claim(app: EchoMQ, queue: str) -> None:
     executor: Any = FakeExecutor()
     resources = make_resources(app, app.ajobs(queue).keys)
     tracker = CancellationTracker(resources, executor)
-    jobs = app.ajobs(queue)
-    for job_id in (J1, J2):
-        await jobs.enqueue(b"", job_id=job_id)
-        await resources.run(take, lease_ms=3_600_000, size=1)
-    await jobs.cancel(J1, reason="obsolete")  # The request for J2 was meant for an earlier job with that id.
-    for job_id in (J1, J2):
-        tracker.handle_message(b'{"event":"cancel","job":"%s","reason":"obsolete"}' % str(job_id).encode())
+    # The request for J2 was meant for an earlier job with that id, such as a node that was created again.
+    for job_id, claim_id in ((J2, "earlier"), (J1, "current")):
+        event = {"event": "cancel", "job": job_id, "reason": "obsolete", "claim": claim_id}
+        tracker.handle_message(json.dumps(event).encode())
     tracker.handle_message(b"not JSON")
     tracker.handle_message(b'{"event":"cancel","job":"not an id"}')
     await asyncio.sleep(0)
     for job_id in (J1, J2):
-        resources.active.add([ActiveJob.from_claim(Claimed(job_id, b"", Token(1)), deadline_ms=0)])
-    await poll_until(lambda: tracker.has_missed)
-    await tracker.apply_missed()
+        resources.active.add([ActiveJob.from_claim(Claimed(job_id, b"", Token(1, "current")), deadline_ms=0)])
+    await poll_until(lambda: bool(executor.cancelled))
     assert executor.cancelled == [(J1, "cancelled: obsolete")]
 
 
