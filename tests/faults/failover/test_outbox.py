@@ -144,6 +144,19 @@ def test_old_rows_do_not_wait_for_each_new_relay(pair: FailoverPair, shop: Relay
 
 
 @pytest.mark.extended
+def test_waiting_row_no_longer_counts_as_failed(pair: FailoverPair, shop: RelayedShop) -> None:
+    pair.detach()
+    with shop.crashing_transaction():
+        shop.ship.enqueue(1)
+    shop.update_rows(failures=1, error="The queue was full")
+
+    assert shop.running_relay.retry() == 1
+
+    status = shop.running_relay.status()
+    assert (status.pending, status.failed, shop.complete_jobs()) == (1, 0, [1])
+
+
+@pytest.mark.extended
 def test_waiting_rows_do_not_hold_up_their_ordered_key(pair: FailoverPair, shop: RelayedShop) -> None:
     @shop.app.task(limit=Limit(ordered=True))
     def pack(order_id: int) -> None: ...
