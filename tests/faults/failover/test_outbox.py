@@ -86,7 +86,7 @@ def test_failover_leaves_no_marker_without_an_expiry(
 ) -> None:
     def is_done() -> bool:
         shop.relay()
-        return shop.rows()[0].state == "done"
+        return bool(shop.rows()[0].state == "done")
 
     shop.order(1)
     with monkeypatch.context() as patch:
