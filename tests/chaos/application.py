@@ -4,7 +4,9 @@ import asyncio
 import os
 import random
 import re
+import secrets
 import time
+from contextlib import suppress
 from functools import partial
 from pathlib import Path
 from typing import Any
@@ -15,13 +17,21 @@ from echomq import ConnectionOptions, Context, EchoMQ, Fail, Retry
 from echomq.engine.worker.job import CURRENT_JOB
 from echomq.workflows import NodeFailure, Workflow
 from tests.chaos.graphs import DOOMED, SHAPES, build_children, node_number, workflow_of
-from tests.chaos.history import Attempt, History, Received, Started
+from tests.chaos.history import Attempt, History, Received, Started, StepCalled, StepReturned
 
 SETTINGS_VARIABLE = "CHAOS_SETTINGS"
 RETRIES = "retries"
 """In place of a worker's name, holds the jobs that any worker runs again."""
+STEPS = "steps"
+"""In place of a worker's name, holds the jobs with steps that were enqueued earlier, whichever worker runs them."""
+
+PAUSED_LANE = "paused"
+FIRST_WITH_STEPS = 500_000
+"""The jobs with steps are numbered from here, and the nodes of workflows have higher numbers still."""
 
 FAILS_EVERY = 23
+_STEP_COUNT = 5
+_HELD_STEP = 2
 _RUN_TIME_S = 0.02
 
 
@@ -35,6 +45,7 @@ class Settings(msgspec.Struct, frozen=True, kw_only=True):
     shards: dict[str, int] = {}
     reply_timeout_s: float = 5
     workflow_queues: tuple[str, ...] = ()
+    outbox: bool = False
     sabotage: str | None = None
 
 
@@ -44,7 +55,7 @@ def hold_marker(directory: Path, name: str) -> Path:
 
 
 class Application:
-    """An `EchoMQ` with an async task that stores a result, a sync task that stores none, and the tasks of nodes."""
+    """An `EchoMQ` with an async task that stores a result, a sync one that does not, tasks with steps, and nodes."""
 
     def __init__(self, settings: Settings) -> None:
         self.settings = settings
@@ -63,10 +74,7 @@ class Application:
 
         @self.app.task(name="notify", backoff=0.05)
         def notify(ctx: Context, number: int) -> None:
-            marker = self._start(ctx, number)
-            time.sleep(_RUN_TIME_S)
-            while marker and marker.exists():
-                time.sleep(_RUN_TIME_S)
+            _pause(self._start(ctx, number)[1])
 
         @self.app.task(name="node", backoff=0.05)
         async def node(ctx: Context, inputs: int | list[int | None], number: int) -> int:
@@ -91,6 +99,7 @@ class Application:
             return await self._work(ctx, number)
 
         self.tasks = (compute, notify)
+        self.tasks_with_steps = self._define_tasks_with_steps()
         self._node_tasks: dict[str, Any] = {"node": node, "doomed": doomed, "alert": alert, "parent": parent}
 
     def workflow(self, number: int) -> tuple[str, Workflow[Any]]:
@@ -106,27 +115,78 @@ class Application:
         return node
 
     async def _work(self, ctx: Context, number: int) -> int:
-        marker = self._start(ctx, number)
-        await asyncio.sleep(_RUN_TIME_S)
-        while marker and marker.exists():  # noqa: ASYNC110 - another process removes the file
-            await asyncio.sleep(_RUN_TIME_S)
+        await _apause(self._start(ctx, number)[1])
         return number
 
-    def _start(self, ctx: Context, number: int) -> Path | None:
-        """Record the attempt, fail it if it is meant to, and return the marker that holds it."""
+    def _define_tasks_with_steps(self) -> tuple[Any, Any]:
+        @self.app.task(name="draft", backoff=0.05)
+        def draft(ctx: Context, number: int, submitted_at: float) -> None:
+            start, marker = self._start(ctx, number)
+
+            def write(step: int) -> str:
+                value = self._call_step(start, step)
+                _pause(marker or self._steps_marker(submitted_at) if step == _HELD_STEP else None)
+                return value
+
+            for step in range(_STEP_COUNT):
+                began_at, value = time.time(), ctx.step(f"step-{step}", write, step)
+                self.history.append(StepReturned(start, step, value, began_at, at=time.time()))
+
+        @self.app.task(name="adraft", backoff=0.05)
+        async def adraft(ctx: Context, number: int, submitted_at: float) -> None:
+            start, marker = self._start(ctx, number)
+
+            async def write(step: int) -> str:
+                value = self._call_step(start, step)
+                await _apause(marker or self._steps_marker(submitted_at) if step == _HELD_STEP else None)
+                return value
+
+            for step in range(_STEP_COUNT):
+                began_at, value = time.time(), await ctx.astep(f"step-{step}", write, step)
+                self.history.append(StepReturned(start, step, value, began_at, at=time.time()))
+
+        return draft, adraft
+
+    def _call_step(self, start: Started, step: int) -> str:
+        value = secrets.token_hex(8)
+        self.history.append(StepCalled(start, step, value, at=time.time()))
+        return value
+
+    def _steps_marker(self, submitted_at: float) -> Path | None:
+        """Later jobs are not held, because they would fill the workers."""
+        marker = hold_marker(Path(self.settings.directory), STEPS)
+        with suppress(FileNotFoundError):
+            return marker if submitted_at < marker.stat().st_mtime else None
+        return None
+
+    def _start(self, ctx: Context, number: int) -> tuple[Started, Path | None]:
+        """Record the attempt, fail it if it is meant to, and return its event and the marker that holds it."""
         can_fail = number % FAILS_EVERY == 0
         is_repeated = ctx.attempt > 1 + can_fail
         marker = hold_marker(Path(self.settings.directory), RETRIES if is_repeated else self.settings.name)
         is_held = marker.exists()
         # The acknowledgement of a failure could stall, and those of the held jobs would never be sent behind it.
         fails = can_fail and ctx.attempt == 1 and not is_held
-        self.history.append(Started(number, _attempt(ctx), self.settings.name, fails, is_held, at=time.time()))
+        start = Started(number, _attempt(ctx), self.settings.name, fails, is_held, at=time.time())
+        self.history.append(start)
         if fails:
             raise Retry(reason="the first attempt is meant to fail")
-        return marker if is_held else None
+        return start, marker if is_held else None
+
+
+def _pause(marker: Path | None) -> None:
+    time.sleep(_RUN_TIME_S)
+    while marker and marker.exists():
+        time.sleep(_RUN_TIME_S)
+
+
+async def _apause(marker: Path | None) -> None:
+    await asyncio.sleep(_RUN_TIME_S)
+    while marker and marker.exists():  # noqa: ASYNC110, ASYNC240 - another process removes the file
+        await asyncio.sleep(_RUN_TIME_S)
 
 
 def _attempt(ctx: Context) -> Attempt:
     job = CURRENT_JOB.get()
     assert job is not None
-    return Attempt(str(ctx.job_id), job.token, os.getpid())
+    return Attempt(str(ctx.job_id), int(job.token), os.getpid())

@@ -2,6 +2,9 @@
 
 The server's own history of completed jobs is written atomically with each completion, so it shows which completions
 survived. One that a worker had confirmed but that is missing from it was rolled back.
+
+Only a fault with `can_roll_back` excuses a write that was confirmed and then undone. The table of levels and faults in
+docs/concepts/guarantees.md says which faults those are.
 """
 
 from collections import Counter, defaultdict
@@ -19,6 +22,8 @@ from tests.chaos.history import (
     Fault,
     Rejected,
     Started,
+    StepCalled,
+    StepReturned,
     Stored,
     Submitted,
     Submitting,
@@ -38,12 +43,15 @@ class Report:
         accepted: The enqueue call returned.
         rejected: The enqueue call raised an error.
         workflows: The number of workflows whose submission returned.
+        steps: The number of durable steps that returned.
+        outbox: Accepted through the outbox.
         lost: Accepted, but never completed, although the durability level promised it.
-        lost_from_memory: Accepted at the memory level, and then rolled back by the server.
+        lost_from_memory: Accepted, and then rolled back by a fault that the level does not protect against.
         completed_twice: Completed more than once without a rollback to explain it.
         completed_after_rollback: Completed again because the server rolled back the first completion.
         executed_twice: The task ran more than once, not counting the attempts that were meant to fail.
-        unfenced: Completed by an attempt that had already been replaced by a later one.
+        unfenced: Written to by an attempt whose claim had been replaced or undone.
+        steps_repeated: Ran a step again, or got another value for it, after it was confirmed.
         failover_s: How long the servers or the network were unusable.
         recovery_s: The failover time plus the longest that a job or a client was kept waiting outside of it.
         bound_s: The limit for `recovery_s`: failover time + lease + 2 seconds.
@@ -53,12 +61,15 @@ class Report:
     accepted: int = 0
     rejected: int = 0
     workflows: int = 0
+    steps: int = 0
+    outbox: int = 0
     lost: int = 0
     lost_from_memory: int = 0
     completed_twice: int = 0
     completed_after_rollback: int = 0
     executed_twice: int = 0
     unfenced: int = 0
+    steps_repeated: int = 0
     failover_s: float = 0.0
     recovery_s: float = 0.0
     bound_s: float = 0.0
@@ -70,6 +81,8 @@ class _Job:
     starts: list[Started] = field(default_factory=list)
     confirmed: list[Confirmed] = field(default_factory=list)
     stored: list[Stored] = field(default_factory=list)
+    calls: list[StepCalled] = field(default_factory=list)
+    returns: list[StepReturned] = field(default_factory=list)
 
     @property
     def rolled_back(self) -> list[Confirmed]:
@@ -87,12 +100,12 @@ class _Job:
         return max(event.at for event in (*self.confirmed, *self.stored))
 
 
-def check(events: Sequence[Event], *, durability: str, lease_s: float) -> Report:
+def check(events: Sequence[Event], *, lease_s: float) -> Report:
     """Check a history that contains exactly one fault."""
     [fault] = _select(events, Fault)
     rollback_end = fault.repaired_at if fault.can_roll_back else -inf
     accepted = {event.job: event for event in _select(events, Accepted)}
-    at_risk = _workflows_at_risk(events, fault) if durability == "memory" and fault.can_roll_back else set()
+    at_risk = _workflows_at_risk(events, fault) if fault.can_roll_back else set()
     jobs = _group_by_job(events)
     for number in [number for number in jobs if workflow_of(number) in at_risk]:
         del jobs[number]
@@ -100,24 +113,32 @@ def check(events: Sequence[Event], *, durability: str, lease_s: float) -> Report
     unfinished = [e for e in _select(events, Unfinished) if e.state != "dead" or e.workflow not in at_risk]
 
     missing = {number for number in accepted if not jobs[number].stored}
-    # At the memory level, a job may vanish with the failed server. It is not lost if it had completed there.
-    excused = {n for n in missing if durability == "memory" and accepted[n].submitted_at < rollback_end}
+    # A job may vanish with the failed server, unless the outbox has it. It is not lost if it had completed there.
+    in_outbox = {number for number, event in accepted.items() if event.uses_outbox}
+    excused = {number for number in missing - in_outbox if accepted[number].submitted_at < rollback_end}
     vanished = {n for n, job in jobs.items() if any(event.sent_at >= rollback_end for event in job.rolled_back)}
     repeated = {n for n, job in jobs.items() if len(job.stored) + len(job.rolled_back) > 1}
     completed_twice = {n for n in repeated if len(jobs[n].stored) > 1 or n in vanished}
     executed_twice = {n for n, job in jobs.items() if sum(not start.fails for start in job.starts) > 1}
     unfenced = {n for n, job in jobs.items() if _is_unfenced(job, rollback_end)}
+    shared = {n for n, job in jobs.items() if _shares_token(job, rollback_end)}
+    steps_repeated = {n for n, job in jobs.items() if _repeats_step(job, rollback_end)}
+    steps_changed = {n for n, job in jobs.items() if _changes_step(job, rollback_end)}
 
     waits = _job_waits(accepted, jobs, fault) | _client_waits(events, fault)
     failover_s = fault.repaired_at - fault.at
     limit_s = lease_s + RECOVERY_MARGIN_S
     violations: dict[str, Iterable[object]] = {
         "no load": [] if accepted else ["no job was accepted"],
-        "lost": missing - excused,
+        "lost": missing - excused - in_outbox,
+        "lost from the outbox": missing & in_outbox,
         "unfinished": [f"{event.job_id} ({event.state})" for event in unfinished],
         "completed twice": completed_twice,
         "completion vanished": vanished,
         "unfenced": unfenced,
+        "undone claim used": shared,
+        "step repeated": steps_repeated,
+        "step changed": steps_changed,
         "lease lost": executed_twice if fault.keeps_leases else [],
         "worker crashed": _restarted_workers(events),
         "slow recovery": [f"{name} waited {wait:.2f}s" for name, wait in waits.items() if wait > limit_s],
@@ -127,12 +148,15 @@ def check(events: Sequence[Event], *, durability: str, lease_s: float) -> Report
         accepted=len(accepted),
         rejected=len(_select(events, Rejected)),
         workflows=len(_select(events, Submitted)),
+        steps=sum(len({event.step for event in job.returns}) for job in jobs.values()),
+        outbox=len(in_outbox),
         lost=len(missing - excused),
         lost_from_memory=sum(not jobs[number].confirmed for number in excused),
         completed_twice=len(completed_twice),
         completed_after_rollback=len(repeated - completed_twice),
         executed_twice=len(executed_twice),
-        unfenced=len(unfenced),
+        unfenced=len(unfenced | shared),
+        steps_repeated=len(steps_repeated | steps_changed),
         failover_s=failover_s,
         recovery_s=failover_s + max([0.0, *waits.values()]),
         bound_s=failover_s + limit_s,
@@ -170,6 +194,10 @@ def _group_by_job(events: Sequence[Event]) -> dict[int, _Job]:
         by_attempt[confirmed.attempt].confirmed.append(confirmed)
     for stored in _select(events, Stored):
         by_attempt[stored.attempt].stored.append(stored)
+    for call in _select(events, StepCalled):
+        jobs[call.start.job].calls.append(call)
+    for returned in _select(events, StepReturned):
+        jobs[returned.start.job].returns.append(returned)
     return jobs
 
 
@@ -179,12 +207,40 @@ def _is_unfenced(job: _Job, rollback_end: float) -> bool:
     return len(job.stored) == 1 and any(token > job.stored[0].attempt.token for token in tokens)
 
 
+def _shares_token(job: _Job, rollback_end: float) -> bool:
+    """Two claims only get one token if the first was undone. Just one may then start, store a step or complete."""
+    written = {(call.start, call.value) for call in job.calls}
+    holders = {start for start in job.starts if start.at >= rollback_end}
+    holders |= {e.start for e in job.returns if e.began_at >= rollback_end and (e.start, e.value) in written}
+    latest = {start.attempt: start for start in job.starts}
+    holders |= {latest[event.attempt] for event in job.confirmed if event.sent_at >= rollback_end}
+    return len({(start.attempt.job_id, start.attempt.token) for start in holders}) < len(holders)
+
+
+def _repeats_step(job: _Job, rollback_end: float) -> bool:
+    """An earlier attempt that has not noticed the loss of its lease may still call a step. A later one may not."""
+    return any(
+        call.step == returned.step
+        and call.value != returned.value
+        and (call.start.attempt.token, call.start.at) >= (returned.start.attempt.token, returned.start.at)
+        and call.at >= rollback_end
+        for returned in job.returns
+        if returned.began_at >= rollback_end
+        for call in job.calls
+    )
+
+
+def _changes_step(job: _Job, rollback_end: float) -> bool:
+    values = {(event.step, event.value) for event in job.returns if event.began_at >= rollback_end}
+    return len({step for step, _ in values}) < len(values)
+
+
 def _job_waits(accepted: dict[int, Accepted], jobs: dict[int, _Job], fault: Fault) -> dict[str, float]:
     """Return how long each job took from the moment that it was due and the fault was repaired."""
     return {
         f"job {number}": jobs[number].completed_at - max(event.submitted_at + event.delay_s, fault.repaired_at)
         for number, event in accepted.items()
-        if jobs[number].stored
+        if jobs[number].stored and not event.is_paused
     }
 
 

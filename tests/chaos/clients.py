@@ -2,6 +2,7 @@
 
 import asyncio
 import contextlib
+import itertools
 import logging
 import multiprocessing
 import os
@@ -9,9 +10,10 @@ import signal
 import sys
 import threading
 import time
-from collections.abc import Iterator, Sequence
+from collections.abc import Callable, Iterator, Sequence
+from functools import partial
 from pathlib import Path
-from typing import Any
+from typing import Any, Literal
 
 import psutil
 
@@ -21,8 +23,9 @@ from echomq.protocol import sizes
 from echomq.sharding.router_sync import SyncQueueRouter
 from echomq.supervisor import main as runtime
 from echomq.workflows import Workflow
-from tests.chaos.application import Application, Settings
+from tests.chaos.application import FIRST_WITH_STEPS, PAUSED_LANE, Application, Settings
 from tests.chaos.history import Accepted, Rejected, Submitted, Submitting
+from tests.chaos.outbox import Outbox
 
 _FORK_SERVER = multiprocessing.get_context("forkserver")
 _FORK_SERVER.set_forkserver_preload([__name__, "echomq.cli.app"])
@@ -31,6 +34,9 @@ _SYNC_CALLERS = 2
 _PAUSE_S = 0.05
 _DELAY_S = 0.3
 _WORKFLOW_PAUSE_S = 0.15
+_STEPS_PAUSE_S = 0.1
+_STEPS_DELAY_S = 0.7
+"""A job with steps reaches the replicas well before it starts, so a failover can undo its claim and keep the job."""
 _CUTS = (1, -2, -1, None)
 """Ends a submission after its first chunk of nodes, before its commit, before its pump, or before any delivery."""
 
@@ -145,7 +151,11 @@ def _submit_and_die(settings: Settings, numbers: Sequence[int]) -> None:
 
 
 class Producer:
-    """Enqueues single, batched, delayed and laned jobs, and workflows, from several callers until it is stopped."""
+    """Enqueues from several callers until it is stopped.
+
+    The sync and the async one enqueue single, batched, delayed and laned jobs, and workflows. The former adds jobs with
+    steps. The third kind commits jobs to the outbox.
+    """
 
     def __init__(
         self,
@@ -154,7 +164,7 @@ class Producer:
         numbers: Iterator[int],
         workflow_numbers: Iterator[int],
         *,
-        is_async: bool,
+        kind: Literal["sync", "async", "outbox"],
     ) -> None:
         self.name = settings.name
         self._application = Application(settings)
@@ -164,14 +174,18 @@ class Producer:
         self._stopping = threading.Event()
         self._stopping_workflows = threading.Event()
         self._crashes: list[BaseException] = []
-        self._threads = [
-            threading.Thread(target=self._run, args=(is_async, caller), daemon=True)
-            for caller in range(1 if is_async else _SYNC_CALLERS + 1)
-        ]
+        plain = [partial(self._produce_sync, caller) for caller in range(_SYNC_CALLERS)]
+        callers: dict[str, list[Callable[[], None]]] = {
+            "sync": [*plain, self._submit_sync, self._produce_steps],
+            "async": [lambda: asyncio.run(self._produce_concurrently())],
+            "outbox": [self._commit],
+        }
+        self._threads = [threading.Thread(target=self._run, args=(caller,), daemon=True) for caller in callers[kind]]
         for thread in self._threads:
             thread.start()
 
     def stop_workflows(self) -> None:
+        """Stop the work that takes longest to drain: workflows, steps and the outbox."""
         self._stopping_workflows.set()
 
     def stop(self) -> None:
@@ -187,13 +201,10 @@ class Producer:
         if self._crashes:
             raise self._crashes.pop()
 
-    def _run(self, is_async: bool, caller: int) -> None:
+    def _run(self, caller: Callable[[], None]) -> None:
         try:
-            if is_async:
-                asyncio.run(self._produce_concurrently())
-            else:
-                with self._application.app:
-                    self._produce_sync(caller) if caller < _SYNC_CALLERS else self._submit_sync()
+            with self._application.app:
+                caller()
         except BaseException as error:
             self._crashes.append(error)
 
@@ -202,16 +213,35 @@ class Producer:
             await asyncio.gather(self._submit(), *map(self._produce, range(_ASYNC_CALLERS)))
 
     async def _produce(self, caller: int) -> None:
-        for task, numbers, delay_s in self._calls(caller):
-            with self._recording(numbers, delay_s):
+        for task, numbers, details in self._calls(caller):
+            with self._recording(numbers, **details):
                 await (task.aenqueue(*numbers) if len(numbers) == 1 else task.aenqueue_many(zip(numbers)))
             await asyncio.sleep(_PAUSE_S)
 
     def _produce_sync(self, caller: int) -> None:
-        for task, numbers, delay_s in self._calls(caller):
-            with self._recording(numbers, delay_s):
+        for task, numbers, details in self._calls(caller):
+            with self._recording(numbers, **details):
                 task.enqueue(*numbers) if len(numbers) == 1 else task.enqueue_many(zip(numbers))
             time.sleep(_PAUSE_S)
+
+    def _produce_steps(self) -> None:
+        queues = self._application.settings.workflow_queues
+        for number in itertools.count(FIRST_WITH_STEPS):
+            task = self._application.tasks_with_steps[number % 2]
+            with self._recording([number], delay_s=_STEPS_DELAY_S):
+                task.options(queue=queues[number // 2 % len(queues)], delay=_STEPS_DELAY_S).enqueue(number, time.time())
+            if self._stopping_workflows.wait(_STEPS_PAUSE_S):
+                return
+
+    def _commit(self) -> None:
+        outbox = Outbox(Path(self._application.settings.directory))
+        outbox.install(self._application.app)
+        for queue in itertools.cycle(self._queues):
+            number, task = next(self._numbers), self._application.tasks[1].options(queue=queue, lane=PAUSED_LANE)
+            with self._recording([number], is_paused=True, uses_outbox=True), outbox.engine.begin():
+                task.enqueue(number)
+            if self._stopping_workflows.wait(_PAUSE_S):
+                return
 
     async def _submit(self) -> None:
         while not self._stopping_workflows.is_set():
@@ -234,27 +264,29 @@ class Producer:
             yield str(number), workflow
             history.append(Submitted(number, at=time.time()))
 
-    def _calls(self, step: int) -> Iterator[tuple[Any, list[int], float]]:
-        """Yield a task, its arguments and the delay. The periods are coprime, so every combination occurs."""
+    def _calls(self, step: int) -> Iterator[tuple[Any, list[int], dict[str, Any]]]:
+        """Yield a task, its arguments and fields of `Accepted`. The periods are coprime, so all combinations occur."""
         while not self._stopping.is_set():
             step += 1
             delay_s = _DELAY_S if step % 11 == 0 else 0.0
+            is_paused = step % 17 % 4 == 0
             task = self._application.tasks[step % 2].options(
                 queue=self._queues[step % len(self._queues)],
-                lane=f"tenant-{step % 13}" if step % 7 < 3 else None,
+                lane=PAUSED_LANE if is_paused else f"tenant-{step % 13}" if step % 7 < 3 else None,
                 delay=delay_s or None,
             )
-            yield task, [next(self._numbers) for _ in range(4 if step % 5 == 0 else 1)], delay_s
+            numbers = [next(self._numbers) for _ in range(4 if step % 5 == 0 else 1)]
+            yield task, numbers, {"delay_s": delay_s, "is_paused": is_paused}
 
     @contextlib.contextmanager
-    def _recording(self, numbers: list[int], delay_s: float) -> Iterator[None]:
+    def _recording(self, numbers: list[int], **details: Any) -> Iterator[None]:
         history, submitted_at = self._application.history, time.time()
         try:
             yield
         except EchoMQError as error:
             history.append(*(Rejected(number, self.name, repr(error), at=time.time()) for number in numbers))
         else:
-            history.append(*(Accepted(n, self.name, submitted_at, delay_s, at=time.time()) for n in numbers))
+            history.append(*(Accepted(n, self.name, submitted_at, **details, at=time.time()) for n in numbers))
 
 
 @contextlib.contextmanager

@@ -1,10 +1,10 @@
-"""One chaos run: servers, two workers and two producers, one fault, and the evidence for the checker."""
+"""One chaos run: servers, workers and producers, one fault, and the evidence for the checker."""
 
 import itertools
 import re
 import shutil
 import time
-from collections.abc import Callable, Iterator, Sequence
+from collections.abc import Callable, Iterator, Mapping, Sequence
 from contextlib import ExitStack, contextmanager, suppress
 from dataclasses import dataclass, field
 from pathlib import Path
@@ -14,7 +14,15 @@ import msgspec
 
 from echomq import JobFilter
 from echomq.queues.advance_sync import SyncFlowAdvancer
-from tests.chaos.application import FAILS_EVERY, SETTINGS_VARIABLE, Application, Settings, hold_marker
+from tests.chaos.application import (
+    FAILS_EVERY,
+    FIRST_WITH_STEPS,
+    PAUSED_LANE,
+    SETTINGS_VARIABLE,
+    Application,
+    Settings,
+    hold_marker,
+)
 from tests.chaos.checker import RECOVERY_MARGIN_S, resumed_at
 from tests.chaos.clients import KilledProducer, Producer, Worker
 from tests.chaos.graphs import DOOMED, workflow_of
@@ -31,6 +39,7 @@ from tests.chaos.history import (
     Submitted,
     Unfinished,
 )
+from tests.chaos.outbox import Outbox
 from tests.support.connection import RawConnection
 from tests.support.servers import RealServer, valkey_server
 from tests.support.topologies import (
@@ -67,6 +76,8 @@ class Run:
         self.history = History(self.directory)
         self._killed_producers: list[KilledProducer] = []
         self._cleanup_settings: Settings | None = None
+        self._queues: Sequence[str] = ()
+        self._outbox: Outbox | None = None
 
     def standalone(self, *, persistent: bool = False) -> RealServer:
         arguments = ["--loadmodule", self.module] if self.module else []
@@ -75,9 +86,9 @@ class Run:
         self._adopt([server])
         return server
 
-    def sentinel(self, *, replicas: int = 1) -> SentinelDeployment:
+    def sentinel(self, *, replicas: int = 1, failure_timeout_ms: int = 1000) -> SentinelDeployment:
         deployment = self.stack.enter_context(
-            sentinel_deployment(replicas=replicas, failure_timeout_ms=1000, module=self.module)
+            sentinel_deployment(replicas=replicas, failure_timeout_ms=failure_timeout_ms, module=self.module)
         )
         self._adopt(deployment.servers, deployment.sentinels)
         return deployment
@@ -89,31 +100,39 @@ class Run:
         return cluster
 
     def start_load(
-        self, url: str, queues: Sequence[str] = ("jobs",), *, second_worker_url: str | None = None, **options: Any
+        self, url: str, queues: Sequence[str] = ("jobs",), *, urls: Mapping[str, str] = {}, **options: Any
     ) -> None:
-        """Start the workers and then the producers, and wait until jobs flow through all of them."""
+        """Start the workers and then the producers, and wait until jobs flow through all of them.
+
+        `urls` has the workers and producers that reach the server in another way, and `options` are their `Settings`.
+        """
         shards = options.setdefault("shards", {"workflows": 2})
         all_queues = tuple(dict.fromkeys([*queues, *shards]))
         options.setdefault("workflow_queues", all_queues)
 
-        def settings(name: str, url: str) -> Settings:
+        def settings(name: str) -> Settings:
             options.update(durability=self.durability, sabotage=self.sabotage)
-            return Settings(name=name, url=url, directory=str(self.directory), **options)
+            return Settings(name=name, url=urls.get(name, url), directory=str(self.directory), **options)
 
-        self._cleanup_settings = msgspec.structs.replace(settings("cleanup", url), durability="memory")
+        self._cleanup_settings = msgspec.structs.replace(settings("cleanup"), durability="memory")
+        self._queues = queues
+        self._outbox = Outbox(self.directory) if options.get("outbox") else None
+        with Application(settings("operator")).app as app:
+            for queue in queues:
+                app.lanes(queue).pause(PAUSED_LANE)
         arguments = ["tests.chaos.worker_app:app", "--queues", ",".join(all_queues), "--lease", str(LEASE_S)]
         arguments += ["--concurrency", "40", "--no-log-completed"]
-        for name, worker_url in (("worker-1", url), ("worker-2", second_worker_url or url)):
-            environment = {SETTINGS_VARIABLE: msgspec.json.encode(settings(name, worker_url)).decode()}
+        for name in ("worker-1", "worker-2"):
+            environment = {SETTINGS_VARIABLE: msgspec.json.encode(settings(name)).decode()}
             self.workers.append(Worker(name, self.directory, arguments, environment))
             self.stack.callback(self.workers[-1].kill)
         for worker in self.workers:
             self._wait_for_log(worker, "Worker started")
         numbers, workflows = itertools.count(1), itertools.count(1)
-        for name in ("sync", "async"):
-            self.producers.append(Producer(settings(name, url), queues, numbers, workflows, is_async=name == "async"))
+        for kind in ("sync", "async", "outbox") if self._outbox else ("sync", "async"):
+            self.producers.append(Producer(settings(kind), queues, numbers, workflows, kind=kind))
             self.stack.callback(self.producers[-1].close)
-        self._killed_producers.append(KilledProducer(settings("killed", url), workflows))
+        self._killed_producers.append(KilledProducer(settings("killed"), workflows))
         self.stack.callback(self._killed_producers[-1].kill)
         wait_until(lambda: resumed_at(self.history.read(), 0).keys() >= set(self._clients), "the load to start")
         wait_until(lambda: self.events(Submitted), "a workflow to be submitted")
@@ -137,7 +156,7 @@ class Run:
             starts = [start for start in self.events(Started) if start.worker == worker.name and not start.fails]
             # An attempt that is older than a lease has lost its reply and will never be confirmed.
             running = [s for s in starts if s.attempt not in confirmed and s.at > time.time() - LEASE_S]
-            has_ordinary_job = any(workflow_of(start.job) is None and start.job % FAILS_EVERY for start in running)
+            has_ordinary_job = any(start.job < FIRST_WITH_STEPS and start.job % FAILS_EVERY for start in running)
             return has_ordinary_job and all(start.is_held for start in running)
 
         wait_until(has_settled, f"{worker.name} to hold a job")
@@ -176,7 +195,31 @@ class Run:
         """Stop the load, let the workers drain the queues, and add the final state of the servers to the history."""
         [fault] = self.events(Fault)
         time.sleep(max(0.2, fault.at + LEASE_S - 0.3 - time.time()))  # Keep the workers busy until leases expire.
-        for producer in self.producers:  # Workflows take longer to drain than jobs.
+        self._stop_load()
+        with ExitStack() as stack:
+            running = [server for server in self.servers if server.is_running and not server.is_frozen]
+            connections = [stack.enter_context(RawConnection(server.unix_path)) for server in running]
+            primaries = [connection for connection in connections if _call(connection, "ROLE")[0] == b"master"]
+
+            def is_drained() -> bool:
+                if fault.can_roll_back:  # Only the check notices a lost workflow node.
+                    for primary in primaries:
+                        _make_workflows_due(primary, b"running")
+                return not self._outbox_rows() and not any(_job_rows(primary) for primary in primaries)
+
+            _wait_patiently(is_drained)
+            for worker in self.workers:
+                worker.kill()
+            self.history.append(*(Unfinished(job_id, "outbox", at=time.time()) for job_id in self._outbox_rows()))
+            for primary in primaries:
+                self.history.append(*_stored_completions(primary), *_unfinished_jobs(primary))
+                self.history.append(*_stored_workflows(primary))
+            self._expire_workflows(primaries)
+        return self.history.read()
+
+    def _stop_load(self) -> None:
+        """Stop the producers, and release the jobs that have been waiting in the paused lane."""
+        for producer in self.producers:
             producer.stop_workflows()
         time.sleep(0.3)
         for producer in self.producers:
@@ -185,25 +228,10 @@ class Run:
             producer.close()
         for killed in self._killed_producers:
             killed.wait()
-        with ExitStack() as stack:
-            running = [server for server in self.servers if server.is_running and not server.is_frozen]
-            connections = [stack.enter_context(RawConnection(server.unix_path)) for server in running]
-            primaries = [connection for connection in connections if _call(connection, "ROLE")[0] == b"master"]
-
-            def is_drained() -> bool:
-                if fault.can_roll_back and self.durability == "memory":  # Only the check notices a lost workflow node.
-                    for primary in primaries:
-                        _make_workflows_due(primary, b"running")
-                return not any(_job_rows(primary) for primary in primaries)
-
-            _wait_patiently(is_drained)
-            for worker in self.workers:
-                worker.kill()
-            for primary in primaries:
-                self.history.append(*_stored_completions(primary), *_unfinished_jobs(primary))
-                self.history.append(*_stored_workflows(primary))
-            self._expire_workflows(primaries)
-        return self.history.read()
+        assert self._cleanup_settings is not None
+        with Application(self._cleanup_settings).app as app:
+            for queue in self._queues:
+                app.lanes(queue).resume(PAUSED_LANE)
 
     def _expire_workflows(self, primaries: Sequence[RawConnection]) -> None:
         """Skip the retention of all workflows, sweep them as a worker would, and record what they leave behind."""
@@ -222,6 +250,9 @@ class Run:
             for key in _call(primary, "KEYS", "*"):
                 if _WORKFLOW_KEY.search(key) or ids & set(key.split(b":")):
                     self.history.append(Leftover(key.decode(), at=time.time()))
+
+    def _outbox_rows(self) -> list[str]:
+        return self._outbox.job_ids() if self._outbox else []
 
     @property
     def _clients(self) -> list[str]:

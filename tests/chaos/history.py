@@ -16,12 +16,20 @@ class _Event(msgspec.Struct, frozen=True, tag=True, kw_only=True):
 
 
 class Accepted(_Event, frozen=True):
-    """An enqueue call returned. It began at `submitted_at`, and the job is due `delay_s` later."""
+    """An enqueue call returned, or its transaction committed.
+
+    Attributes:
+        submitted_at: When the call began. The job is due `delay_s` later.
+        is_paused: The job is in a lane that is paused until the load has stopped, so it is waiting during the fault.
+        uses_outbox: The job was stored as a row of the outbox.
+    """
 
     job: int
     producer: str
     submitted_at: float
     delay_s: float = 0.0
+    is_paused: bool = False
+    uses_outbox: bool = False
 
 
 class Rejected(_Event, frozen=True):
@@ -48,6 +56,23 @@ class Started(_Event, frozen=True):
     worker: str
     fails: bool = False
     is_held: bool = False
+
+
+class StepCalled(_Event, frozen=True):
+    """The function of a durable step was called, and returns `value`, which is different each time."""
+
+    start: Started
+    step: int
+    value: str
+
+
+class StepReturned(_Event, frozen=True):
+    """`ctx.step` returned a value that the server had stored or replayed. The task called it at `began_at`."""
+
+    start: Started
+    step: int
+    value: str
+    began_at: float
 
 
 class Confirmed(_Event, frozen=True):
@@ -110,7 +135,7 @@ class Fault(_Event, frozen=True):
 
     Attributes:
         repaired_at: When the servers and the network were usable again. The difference is the failover time.
-        can_roll_back: Whether the server may have lost the writes that preceded `repaired_at`.
+        can_roll_back: Whether the durability level allows the fault to undo confirmed writes from before `repaired_at`.
         keeps_leases: Whether running jobs must be unaffected.
         survivors: The producers and workers that must resume afterwards.
     """
@@ -122,7 +147,8 @@ class Fault(_Event, frozen=True):
 
 
 _JobEvent = Accepted | Rejected | Started | Confirmed | Stored | Unfinished
-Event = _JobEvent | Submitting | Submitted | Received | StoredWorkflow | Leftover | Fault
+_WorkflowEvent = Submitting | Submitted | Received | StoredWorkflow | Leftover
+Event = _JobEvent | StepCalled | StepReturned | _WorkflowEvent | Fault
 _E = TypeVar("_E")
 
 

@@ -36,12 +36,15 @@ _COUNTS = {
     "accepted": "accepted",
     "rejected": "errors",
     "workflows": "workflows",
+    "steps": "steps",
+    "outbox": "outbox",
     "lost": "lost",
     "lost_from_memory": "lost (memory)",
     "completed_twice": "completed 2x",
     "completed_after_rollback": "2x (rollback)",
     "executed_twice": "executed 2x",
     "unfenced": "unfenced",
+    "steps_repeated": "steps 2x",
 }
 _HEADINGS = {
     **{name: name for name in ("scenario", "mode", "durability", "runs", "failed")},

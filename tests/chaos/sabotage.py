@@ -14,7 +14,13 @@ from echomq.queues import advance_aio
 
 def remove_lua_fencing() -> None:
     """Make this process send completion scripts that accept any token."""
-    _edit_script("lib/complete_jobs.lua", "check_token(row.attempts, token)", "check_token(row.attempts, row.attempts)")
+    _edit_script("lib/complete_jobs.lua", "check_token(row, token)", "check_token(row, row.attempts)")
+
+
+def remove_claim_ids() -> None:
+    """Make this process send scripts that only compare the number of a token."""
+    check = "(job.claim and token == attempts .. ':' .. job.claim)"
+    _edit_script("lib/check_token.lua", check, "string.match(token, '^%d+') == attempts")
 
 
 def remove_deduplication() -> None:
@@ -43,6 +49,7 @@ def remove_fan_in() -> None:
 
 SABOTAGES: dict[str, Callable[[], None]] = {
     "fencing": remove_lua_fencing,
+    "claim ids": remove_claim_ids,
     "deduplication": remove_deduplication,
     "fan-in": remove_fan_in,
 }

@@ -8,7 +8,7 @@ from dataclasses import dataclass
 from pathlib import Path
 
 from echomq.protocol.keys import QueueKeys
-from tests.chaos.application import RETRIES
+from tests.chaos.application import RETRIES, STEPS
 from tests.chaos.checker import Report, check
 from tests.chaos.clients import producer_log
 from tests.chaos.harness import LEASE_S, Run
@@ -32,7 +32,7 @@ def run_scenario(name: str, directory: Path, *, module: str | None, sabotage: st
         run = Run(stack, directory, module, scenario.durability, sabotage)
         scenario.inject(run)
         events = run.finish()
-    return check(events, durability=scenario.durability, lease_s=LEASE_S)
+    return check(events, lease_s=LEASE_S)
 
 
 def kill_worker(run: Run) -> None:
@@ -77,7 +77,7 @@ def black_hole(run: Run) -> None:
     server = run.standalone()
     proxy = run.stack.enter_context(fault_proxy(server.unix_path))
     # The module declines to complete a node, after which the other jobs of its queue would be completed in Lua too.
-    run.start_load(proxy.url, second_worker_url=server.tcp_url, reply_timeout_s=1, workflow_queues=("workflows",))
+    run.start_load(proxy.url, urls={"worker-2": server.tcp_url}, reply_timeout_s=1, workflow_queues=("workflows",))
     victim = run.workers[0]
     with run.holding(RETRIES):
         with run.holding(victim.name):
@@ -91,33 +91,80 @@ def black_hole(run: Run) -> None:
 
 def restart_server(run: Run) -> None:
     server = run.standalone(persistent=True)
-    run.start_load(server.tcp_url)
+    run.start_load(server.tcp_url, outbox=True)
     began_at = time.time()
     server.kill()
     time.sleep(0.3)
     server.start()
-    run.repaired(began_at, can_roll_back=True)
+    run.repaired(began_at)
 
 
 def kill_sentinel_primary(run: Run) -> None:
     deployment = run.sentinel()
-    run.start_load(deployment.url)
+    run.start_load(deployment.url, outbox=True)
     old = deployment.primary
-    began_at, new = fail_with_lag(deployment, old)
-    if run.durability == "replicated":
-        old.start()
-        old.call("REPLICAOF", new.host, new.port)
-        _wait_for_replica(new)
-    run.repaired(began_at, can_roll_back=True)
+    with _failover(run):
+        new = fail_with_lag(deployment, old)
+        if run.durability == "replicated":
+            _restart_as_replica(old, new)
+    if not old.is_running:  # The outbox keeps its rows while it waits for a replica.
+        _restart_as_replica(old, new)
 
 
 def freeze_sentinel_primary(run: Run) -> None:
     """The connections to the old primary stay open. The second replica confirms writes while it is gone."""
     deployment = run.sentinel(replicas=2)
-    run.start_load(deployment.url)
-    began_at, new = fail_with_lag(deployment, deployment.primary, freeze=True)
-    _wait_for_replica(new)
-    run.repaired(began_at, can_roll_back=True)
+    run.start_load(deployment.url, outbox=True)
+    with _failover(run):
+        _wait_for_replica(fail_with_lag(deployment, deployment.primary, freeze=True))
+
+
+def switch_sentinel_primary(run: Run) -> None:
+    """Send a plain SENTINEL FAILOVER. The old primary accepts writes until its second replica is taken away too."""
+    deployment = _recommended_deployment(run, failure_timeout_ms=5000)
+    run.start_load(deployment.url, outbox=True)
+    old = deployment.primary
+    with _failover(run):
+        _wait_for_replica(deployment.switch_over())
+    deployment.rejoin(old)
+
+
+def promote_lagging_replica(run: Run) -> None:
+    """Kill the primary while one replica keeps up. The other, which the sentinels prefer, is connected but lags."""
+    deployment = _recommended_deployment(run, failure_timeout_ms=1000)
+    old, lagging = deployment.primary, deployment.replicas[0]
+    lagging.call("CONFIG", "SET", "replica-priority", 1)
+    deployment.configure("failover-timeout", 600_000)  # After this time, they would undo the detour.
+    link = run.stack.enter_context(fault_proxy(old.unix_path))
+    lagging.call("REPLICAOF", lagging.host, link.url.rpartition(":")[2])
+    wait_until(lambda: lagging.info("replication")["master_link_status"] == "up", "the replica to reconnect")
+    run.start_load(deployment.url, outbox=True)
+    with _failover(run):
+        link.black_hole()
+        time.sleep(2 * _REPLICATION_LAG_S)
+        old.kill()
+        link.cut()
+        link.restore()
+        deployment.configure("failover-timeout", 2000)
+        assert _wait_for_promotion(deployment, old) is lagging
+        _wait_for_replica(lagging)
+
+
+def isolate_sentinel_primary(run: Run) -> None:
+    """Cut off the primary together with a worker and a producer. It accepts their writes until the partition ends."""
+    deployment = run.sentinel(replicas=2)
+    old = deployment.primary
+    address = run.stack.enter_context(fault_proxy(old.unix_path))
+    run.start_load(deployment.url, urls={"worker-1": address.url, "async": address.url}, outbox=True)
+    with _failover(run):
+        old.call("CONFIG", "SET", "port", 0)  # This leaves the Unix socket, which only the proxy uses.
+        old.call("CLIENT", "KILL", "LADDR", old.address)
+        new = _wait_for_promotion(deployment, old)
+        _wait_for_replica(new)
+        old.call("CONFIG", "SET", "port", old.port)  # Both are primaries until the sentinels demote this one.
+        deployment.rejoin(old)
+        address.unix_path = new.unix_path
+        address.cut()
 
 
 def kill_cluster_primary(run: Run) -> None:
@@ -125,11 +172,11 @@ def kill_cluster_primary(run: Run) -> None:
     cluster = run.cluster(failure_timeout_ms=1000)
     old = cluster.owner(b"{emq}")
     queues = [cluster.queue_on(old), cluster.queue_on(cluster.other_primary(b"{emq}")), *_SHARDS]
-    run.start_load(cluster.url, queues, shards=_SHARDS)
-    began_at, new = fail_with_lag(cluster, old)
-    old.start()
-    _wait_for_replica(new)
-    run.repaired(began_at, can_roll_back=True)
+    run.start_load(cluster.url, queues, shards=_SHARDS, outbox=True)
+    with _failover(run):
+        new = fail_with_lag(cluster, old)
+        old.start()
+        _wait_for_replica(new)
 
 
 def reshard_in_steps(run: Run) -> None:
@@ -167,13 +214,28 @@ def _resharding(run: Run) -> Iterator[tuple[ClusterDeployment, list[bytes]]]:
     run.repaired(began_at, keeps_leases=True)
 
 
-def fail_with_lag(deployment: Deployment, primary: Node, *, freeze: bool = False) -> tuple[float, Node]:
-    """Fail a primary whose replicas lack its latest writes. Return when the fault began and the new primary.
+@contextmanager
+def _failover(run: Run) -> Iterator[None]:
+    """Record the block as a failover. Some jobs stay inside a step, so that their attempts outlast it."""
+    with run.holding(STEPS):
+        began_at = time.time()
+        yield
+        run.repaired(began_at, can_roll_back=run.durability != "replicated")
+
+
+def _recommended_deployment(run: Run, *, failure_timeout_ms: int) -> SentinelDeployment:
+    """Start the servers that docs/how-to/high-availability.md recommends."""
+    deployment = run.sentinel(replicas=2, failure_timeout_ms=failure_timeout_ms)
+    deployment.call_all("CONFIG", "SET", "min-replicas-to-write", 1)
+    return deployment
+
+
+def fail_with_lag(deployment: Deployment, primary: Node, *, freeze: bool = False) -> Node:
+    """Fail a primary whose replicas lack its latest writes, and return the new primary.
 
     Replication over loopback is so fast that a failover would otherwise never roll anything back.
     """
     replicas = deployment.replicas_of(primary)
-    began_at = time.time()
     for replica in replicas:
         replica.call("CONFIG", "SET", "masterauth", "wrong", "masteruser", "nobody")
     primary.call("CLIENT", "KILL", "TYPE", "replica")
@@ -181,11 +243,20 @@ def fail_with_lag(deployment: Deployment, primary: Node, *, freeze: bool = False
     primary.freeze() if freeze else primary.kill()
     for replica in replicas:
         replica.call("CONFIG", "SET", "masterauth", "", "masteruser", "")
-    new = deployment.wait_for_promotion(primary)
+    return _wait_for_promotion(deployment, primary)
+
+
+def _wait_for_promotion(deployment: Deployment, old: Node) -> Node:
+    new = deployment.wait_for_promotion(old)
     if isinstance(deployment, SentinelDeployment):  # A stall on a busy machine must not add a second failover.
-        for sentinel in deployment.sentinels:
-            sentinel.call("SENTINEL", "SET", deployment.service, "down-after-milliseconds", 60_000)
-    return began_at, new
+        deployment.configure("down-after-milliseconds", 60_000)
+    return new
+
+
+def _restart_as_replica(old: Node, new: Node) -> None:
+    old.start()
+    old.call("REPLICAOF", new.host, new.port)
+    _wait_for_replica(new)
 
 
 def _wait_for_replica(primary: Node) -> None:
@@ -202,6 +273,12 @@ SCENARIOS = {
     "sentinel-kill": Scenario(kill_sentinel_primary, "replicated"),
     "sentinel-kill-memory": Scenario(kill_sentinel_primary),
     "sentinel-freeze": Scenario(freeze_sentinel_primary, "replicated"),
+    "sentinel-failover": Scenario(switch_sentinel_primary, "replicated"),
+    "sentinel-failover-memory": Scenario(switch_sentinel_primary),
+    "sentinel-lag": Scenario(promote_lagging_replica, "replicated"),
+    "sentinel-lag-memory": Scenario(promote_lagging_replica),
+    "sentinel-partition": Scenario(isolate_sentinel_primary, "replicated"),
+    "sentinel-partition-memory": Scenario(isolate_sentinel_primary),
     "cluster-kill": Scenario(kill_cluster_primary, "replicated"),
     "cluster-kill-memory": Scenario(kill_cluster_primary),
     "reshard-legacy": Scenario(reshard_in_steps),

@@ -5,11 +5,24 @@ from math import inf
 import pytest
 
 from tests.chaos.checker import Report, check
-from tests.chaos.history import Accepted, Attempt, Confirmed, Event, Fault, Rejected, Started, Stored, Unfinished
+from tests.chaos.history import (
+    Accepted,
+    Attempt,
+    Confirmed,
+    Event,
+    Fault,
+    Rejected,
+    Started,
+    StepCalled,
+    StepReturned,
+    Stored,
+    Unfinished,
+)
 
 LEASE_S = 3
 PARTITION = Fault(repaired_at=12, at=10)
 FAILOVER = Fault(repaired_at=12, can_roll_back=True, at=10)
+"""At the memory level. At the replicated level a failover excuses nothing, like `PARTITION`."""
 BEFORE, AFTER = 9.0, 13.0
 
 
@@ -33,8 +46,23 @@ def interrupted(at: float, token: int = 1) -> list[Event]:
     return attempt(at, token, confirmed=False, stored=False)
 
 
-def report_for(*events: Event, durability: str = "replicated") -> Report:
-    return check(events, durability=durability, lease_s=LEASE_S)
+def step(start: Started, value: str, at: float, *, is_called: bool = True, returns: bool = True) -> list[Event]:
+    """Return the events of step 0 in an attempt, which is replayed unless it is called."""
+    return [
+        *([StepCalled(start, 0, value, at=at)] if is_called else []),
+        *([StepReturned(start, 0, value, began_at=at, at=at)] if returns else []),
+    ]
+
+
+def two_attempts(first_at: float, second_token: int) -> tuple[Started, Started, list[Event]]:
+    """Return the starts of two attempts in one process, and a history in which the second completes."""
+    first = Started(1, Attempt("A", 1, 1), "worker", at=first_at)
+    second = Started(1, Attempt("A", second_token, 1), "worker", at=AFTER + 1)
+    return first, second, [accepted(), first, *attempt(second.at, second_token)]
+
+
+def report_for(*events: Event) -> Report:
+    return check(events, lease_s=LEASE_S)
 
 
 @pytest.mark.parametrize("confirmed", [True, False])
@@ -47,27 +75,19 @@ def test_history_without_jobs_fails() -> None:
     assert report_for(PARTITION).violations.keys() == {"no load"}
 
 
-@pytest.mark.parametrize(
-    ("fault", "durability", "at"),
-    [
-        (FAILOVER, "replicated", BEFORE),
-        (FAILOVER, "fsync", BEFORE),
-        (FAILOVER, "memory", AFTER),
-        (PARTITION, "memory", BEFORE),
-    ],
-)
-def test_accepted_job_without_completion_is_lost(fault: Fault, durability: str, at: float) -> None:
-    report = report_for(fault, accepted(at), *interrupted(at), durability=durability)
+@pytest.mark.parametrize(("fault", "at"), [(FAILOVER, AFTER), (PARTITION, BEFORE)])
+def test_accepted_job_without_completion_is_lost(fault: Fault, at: float) -> None:
+    report = report_for(fault, accepted(at), *interrupted(at))
     assert (report.lost, report.lost_from_memory, set(report.violations)) == (1, 0, {"lost"})
 
 
 def test_rollback_at_the_memory_level_is_reported_separately() -> None:
-    report = report_for(FAILOVER, accepted(), durability="memory")
+    report = report_for(FAILOVER, accepted())
     assert (report.lost, report.lost_from_memory, report.violations) == (0, 1, {})
 
 
 def test_job_that_completed_before_it_was_rolled_back_is_not_lost_from_memory() -> None:
-    report = report_for(FAILOVER, accepted(), *attempt(BEFORE, stored=False), durability="memory")
+    report = report_for(FAILOVER, accepted(), *attempt(BEFORE, stored=False))
     assert (report.lost, report.lost_from_memory, report.violations) == (0, 0, {})
 
 
@@ -77,14 +97,14 @@ def test_rejected_job_may_be_missing() -> None:
 
 
 def test_job_left_on_the_server_fails_at_any_level() -> None:
-    report = report_for(FAILOVER, accepted(), Unfinished("A", "dead", at=20), durability="memory")
+    report = report_for(FAILOVER, accepted(), Unfinished("A", "dead", at=20))
     assert report.violations.keys() == {"unfinished"}
 
 
 @pytest.mark.parametrize("fault", [PARTITION, FAILOVER])
 @pytest.mark.parametrize("second_id", ["A", "B"])
 def test_two_surviving_completions_fail(fault: Fault, second_id: str) -> None:
-    report = report_for(fault, accepted(), *attempt(BEFORE), *attempt(AFTER, job_id=second_id, confirmed=False))
+    report = report_for(fault, accepted(), *attempt(BEFORE), *attempt(AFTER, 2, job_id=second_id, confirmed=False))
     assert (report.completed_twice, report.completed_after_rollback) == (1, 0)
     assert report.violations.keys() == {"completed twice"}
 
@@ -125,6 +145,63 @@ def test_redelivery_fails_if_leases_must_be_kept() -> None:
 def test_completion_by_a_replaced_attempt_is_unfenced(fault: Fault, claimed_at: float, unfenced: int) -> None:
     report = report_for(fault, accepted(), *attempt(BEFORE, confirmed=False), *interrupted(claimed_at, 2))
     assert (report.unfenced, len(report.violations)) == (unfenced, unfenced)
+
+
+def test_job_from_the_outbox_may_never_be_lost() -> None:
+    report = report_for(FAILOVER, Accepted(1, "outbox", BEFORE, uses_outbox=True, at=BEFORE))
+    assert (report.lost, report.lost_from_memory, set(report.violations)) == (1, 0, {"lost from the outbox"})
+
+
+def test_paused_job_may_wait_but_not_be_lost() -> None:
+    paused = Accepted(1, "producer", BEFORE, is_paused=True, at=BEFORE)
+    assert not report_for(PARTITION, paused, *attempt(100)).violations
+    assert report_for(PARTITION, paused).violations.keys() == {"lost"}
+
+
+@pytest.mark.parametrize(
+    ("fault", "at", "expected"),
+    [
+        (PARTITION, BEFORE, {"step repeated", "step changed"}),
+        (FAILOVER, AFTER, {"step repeated", "step changed"}),
+        (FAILOVER, BEFORE, set()),
+    ],
+)
+def test_only_a_rollback_may_repeat_a_confirmed_step(fault: Fault, at: float, expected: set[str]) -> None:
+    first, second, events = two_attempts(at, 2)
+    report = report_for(fault, *events, *step(first, "a", at), *step(second, "b", second.at))
+    assert (set(report.violations), report.steps_repeated) == (expected, bool(expected))
+
+
+@pytest.mark.parametrize(("replayed", "expected"), [("a", set()), ("b", {"step changed"})])
+def test_replayed_step_must_have_its_confirmed_value(replayed: str, expected: set[str]) -> None:
+    first, second, events = two_attempts(BEFORE, 2)
+    events += [*step(first, "a", BEFORE), *step(second, replayed, second.at, is_called=False)]
+    assert report_for(PARTITION, *events).violations.keys() == expected
+
+
+@pytest.mark.parametrize("at", [BEFORE, AFTER + 2])
+def test_replaced_attempt_may_call_a_step_that_it_does_not_store(at: float) -> None:
+    first, second, events = two_attempts(BEFORE, 2)
+    events += [*step(first, "a", at, returns=False), *step(second, "b", second.at)]
+    assert not report_for(PARTITION, *events).violations
+
+
+@pytest.mark.parametrize(("fault", "expected"), [(PARTITION, {"undone claim used"}), (FAILOVER, set())])
+def test_only_a_rollback_may_undo_the_claim_of_a_started_job(fault: Fault, expected: set[str]) -> None:
+    assert report_for(fault, *two_attempts(BEFORE, 1)[2]).violations.keys() == expected
+
+
+def test_undone_claim_may_not_store_a_step() -> None:
+    first, _, events = two_attempts(BEFORE, 1)
+    report = report_for(FAILOVER, *events, *step(first, "a", AFTER + 2))
+    assert (report.unfenced, set(report.violations)) == (1, {"undone claim used"})
+
+
+def test_undone_claim_may_not_complete_the_job() -> None:
+    first = Started(1, Attempt("A", 1, 1), "worker-1", at=BEFORE)
+    second = Started(1, Attempt("A", 1, 2), "worker-2", at=AFTER)
+    completion = Confirmed(first.attempt, AFTER + 1, at=AFTER + 1), Stored(first.attempt, at=AFTER + 1)
+    assert report_for(FAILOVER, accepted(), first, second, *completion).violations.keys() == {"undone claim used"}
 
 
 def test_replaced_worker_process_fails() -> None:

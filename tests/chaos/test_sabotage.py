@@ -16,6 +16,12 @@ def test_catches_lua_without_fencing(tmp_path: Path) -> None:
 
 
 @pytest.mark.extended
+def test_catches_writes_of_an_undone_claim(tmp_path: Path) -> None:
+    report = run_scenario("sentinel-partition-memory", tmp_path, module=None, sabotage="claim ids")
+    assert "undone claim used" in report.violations
+
+
+@pytest.mark.extended
 def test_catches_instructions_that_are_applied_twice(tmp_path: Path) -> None:
     report = run_scenario("worker-kill", tmp_path, module=None, sabotage="deduplication")
     assert "enqueued twice" in report.violations

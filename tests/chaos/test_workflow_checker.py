@@ -41,8 +41,8 @@ def finished(shape: str = "chord", *, state: str | None = None, without: int | N
     return events
 
 
-def violations(*events: Event, fault: Fault = PARTITION, durability: str = "replicated") -> set[str]:
-    return set(report_for(fault, accepted(), *attempt(BEFORE), *events, durability=durability).violations)
+def violations(*events: Event, fault: Fault = PARTITION) -> set[str]:
+    return set(report_for(fault, accepted(), *attempt(BEFORE), *events).violations)
 
 
 @pytest.mark.parametrize("shape", SHAPES)
@@ -61,17 +61,19 @@ def test_correct_workflow_passes(shape: str) -> None:
         ([*finished(), Received(node_number(1, 6), [], at=AFTER)], {"node not skipped"}),
         (
             [*finished(without=5), *run_node(5, AFTER), *run_node(5, AFTER, pid=2)],
-            {"enqueued twice", "completed twice"},
+            {"enqueued twice", "completed twice", "undone claim used"},
         ),
-        ([*finished(without=5), *run_node(5, AFTER), *run_node(5, AFTER, pid=2, stored=False)], {"enqueued twice"}),
+        (
+            [*finished(without=5), *run_node(5, AFTER), *run_node(5, AFTER, pid=2, stored=False)],
+            {"enqueued twice", "undone claim used"},
+        ),
         ([*finished(), Unfinished("S9", "dead", workflow=1, at=AFTER)], {"unfinished"}),
     ],
 )
 def test_only_a_rollback_at_the_memory_level_may_damage_a_workflow(events: list[Event], expected: set[str]) -> None:
-    assert violations(*submitted(), *events, durability="memory") == expected
-    assert violations(*submitted(), *events, fault=FAILOVER) == expected
-    assert violations(*submitted(at=AFTER + 1), *events, fault=FAILOVER, durability="memory") == expected
-    assert not violations(*submitted(), *events, fault=FAILOVER, durability="memory")
+    assert violations(*submitted(), *events) == expected
+    assert violations(*submitted(at=AFTER + 1), *events, fault=FAILOVER) == expected
+    assert not violations(*submitted(), *events, fault=FAILOVER)
 
 
 @pytest.mark.parametrize(
@@ -83,7 +85,7 @@ def test_only_a_rollback_at_the_memory_level_may_damage_a_workflow(events: list[
     ],
 )
 def test_nothing_may_be_left_even_after_a_rollback_at_the_memory_level(event: Event, expected: str) -> None:
-    assert violations(*submitted(), event, fault=FAILOVER, durability="memory") == {expected}
+    assert violations(*submitted(), event, fault=FAILOVER) == {expected}
 
 
 def test_node_may_be_attempted_again() -> None:
@@ -106,4 +108,4 @@ def test_interrupted_submission_is_all_or_nothing() -> None:
 @pytest.mark.parametrize("events", [finished(), run_node(0, stored=False)])
 def test_workflow_must_not_start_without_a_commit(events: list[Event]) -> None:
     drafted = Submitting(1, "chord", commits=False, at=BEFORE)
-    assert violations(drafted, *events, fault=FAILOVER, durability="memory") == {"partial submission"}
+    assert violations(drafted, *events, fault=FAILOVER) == {"partial submission"}

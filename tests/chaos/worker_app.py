@@ -2,6 +2,7 @@
 
 import os
 import time
+from pathlib import Path
 from typing import Any
 
 import msgspec
@@ -21,11 +22,12 @@ app = _application.app
 async def _run(self: QueueResources, build: Any, /, *args: Any, **kwargs: Any) -> Any:
     sent_at = time.time()
     verdicts = await _original(self, build, *args, **kwargs)
-    if build is not complete_recorded:
+    # Above the memory level, the runner of acknowledgements also returns the verdicts that it could not confirm.
+    if build is not complete_recorded or not getattr(self.runner, "is_confirmed", True):
         return verdicts
     _application.history.append(
         *(
-            Confirmed(Attempt(str(item.job_id), item.token, os.getpid()), sent_at, at=time.time())
+            Confirmed(Attempt(str(item.job_id), int(item.token), os.getpid()), sent_at, at=time.time())
             for item, verdict in zip(args[0], verdicts, strict=True)
             if isinstance(verdict, Completed)
         )
@@ -34,5 +36,9 @@ async def _run(self: QueueResources, build: Any, /, *args: Any, **kwargs: Any) -
 
 
 QueueResources.run = _run  # type: ignore[method-assign]
+if _application.settings.outbox:
+    from tests.chaos.outbox import Outbox
+
+    Outbox(Path(_application.settings.directory)).install(app)
 if _application.settings.sabotage:
     SABOTAGES[_application.settings.sabotage]()

@@ -50,7 +50,7 @@ class Soak:
         self._servers = stack.enter_context(
             sentinel_deployment("--repl-backlog-size", "1mb", replicas=2, port_range=_PORTS)
         )
-        self._configure_sentinels("failover-timeout", 15_000)
+        self._servers.configure("failover-timeout", 15_000)
         for sentinel in self._servers.sentinels:  # The periods for short tests cost too much CPU time.
             sentinel.call("SENTINEL", "DEBUG", "info-period", 5000, "publish-period", 2000, "ping-period", 1000)
         for node in (*self._servers.servers, *self._servers.sentinels):
@@ -113,9 +113,9 @@ class Soak:
     def _fail_over(self) -> list[int]:
         with self._failover_lock:  # An outcome that has been sampled must not be rolled back.
             self._servers.wait_until_ready()
-            self._configure_sentinels("down-after-milliseconds", 5000)
+            self._servers.configure("down-after-milliseconds", 5000)
             old = self._servers.primary
-            _, new = fail_with_lag(self._servers, old)
+            new = fail_with_lag(self._servers, old)
         old.start(_TIMEOUT_S)
         old.call("REPLICAOF", new.host, new.port)
         self._servers.rejoin(old)
@@ -187,10 +187,6 @@ class Soak:
         self._stack.callback(process.wait)
         self._stack.callback(process.kill)
         return process
-
-    def _configure_sentinels(self, name: str, value: int) -> None:
-        for sentinel in self._servers.sentinels:
-            sentinel.call("SENTINEL", "SET", self._servers.service, name, value)
 
     def _describe(self) -> str:
         info = self._servers.primary.info("server")

@@ -233,6 +233,11 @@ class SentinelDeployment(Deployment):
 
         return wait_until(promoted, f"a replica to replace {old}")
 
+    def configure(self, name: str, value: int) -> None:
+        """Change a setting of the service, such as `down-after-milliseconds`, on every sentinel."""
+        for sentinel in self.sentinels:
+            sentinel.call("SENTINEL", "SET", self.service, name, value)
+
     def switch_over(self, *, coordinated: bool = False) -> Node:
         """Promote a replica with SENTINEL FAILOVER, and return it.
 
