@@ -26,7 +26,7 @@ class FailoverPair:
     def __init__(self, start_server: Callable[[], RealServer]) -> None:
         self._start_server = start_server
         self.primary = start_server()
-        self.replica = self._add_replica()
+        self.replica = self.add_replica()
         self.proxy = FaultProxy(self.primary.unix_path)
         self.url = self.proxy.url
 
@@ -41,7 +41,7 @@ class FailoverPair:
         The old primary keeps running. With `keeps_connections`, its clients are not disconnected, and stay with it.
         """
         old, self.primary = self.primary, self.replica
-        self.replica = self._add_replica()
+        self.replica = self.add_replica()
         self.proxy.unix_path = self.primary.unix_path
         if not keeps_connections:
             self.proxy.disconnect()
@@ -50,7 +50,7 @@ class FailoverPair:
     def close(self) -> None:
         self.proxy.close()
 
-    def _add_replica(self) -> RealServer:
+    def add_replica(self) -> RealServer:
         replica = self._start_server()
         replica.execute("REPLICAOF", "127.0.0.1", str(self.primary.port))
         wait_until(lambda: _replication(self.primary).get("slave0", "").count("state=online"), "the replica to connect")
