@@ -1,4 +1,8 @@
-"""Derives the result of a soak from its events. No I/O."""
+"""Derives the result of a soak from its events. No I/O.
+
+The soak runs at the replicated level, so a failover undoes nothing that was confirmed, and starts no job on a claim
+that it undoes. See the table of levels and faults in docs/concepts/guarantees.md.
+"""
 
 from collections import Counter, defaultdict
 from collections.abc import Iterator, Sequence
@@ -18,6 +22,7 @@ from tests.soak.events import (
     Sample,
     Started,
     Stepped,
+    StepReturned,
     Stored,
     Ticked,
     select,
@@ -32,6 +37,7 @@ MIN_DURATION_S = WARM_UP_S + 900
 STATISTICS_KINDS = ("series:*", "series:lanes:*")
 """The statistics of each minute and hour. No setting shortens their 25 hours, so they must grow with time alone."""
 _ACKNOWLEDGE_S = 5  # How long after the end of a task a fault can still lose its outcome.
+_LEASE_LEFT_S = 20  # The least that is left of a lease of 30 seconds, which is renewed every 10.
 _MIN_SAMPLES = 10
 _KIB = 1024
 # This key holds the times of the last 1,000 checks for lost data, which takes two workers over an hour to reach.
@@ -74,9 +80,6 @@ def check(events: Sequence[Event]) -> Report:
         report.violations["error"] = [error.text for error in errors]
     report.require(select(events, Finished), "incomplete", "the run has not finished")
     for finished in select(events, Finished):
-        if undone := _undone_ticks(events):
-            report.counts["Ticks fired again after a failover"] = len(undone)
-            events = [event for event in events if getattr(event, "job_id", None) not in undone]
         _check_jobs(report, events, finished)
         _check_steps(report, events, finished)
         _check_ticks(report, events, began)
@@ -88,15 +91,6 @@ def check(events: Sequence[Event]) -> Report:
     if began.duration_s >= MIN_DURATION_S:
         _check_growth(report, samples, began)
     return report
-
-
-def _undone_ticks(events: Sequence[Event]) -> set[str]:
-    """Return the jobs that ran and vanished in a failover, and whose tick then completed under another id."""
-    completed = {job_id for stored in select(events, Stored) for job_id in stored.completed}
-    keys = {tick.idempotency_key for tick in select(events, Ticked) if tick.job_id in completed}
-    replaced = {tick.job_id for tick in select(events, Ticked) if tick.idempotency_key in keys} - completed
-    failovers = [fault for fault in select(events, Fault) if fault.kind == "failover"]
-    return replaced & {s.job_id for s in select(events, Started) if any(f.at <= s.at <= f.until for f in failovers)}
 
 
 def _check_jobs(report: Report, events: Sequence[Event], finished: Finished) -> None:
@@ -146,6 +140,7 @@ def _check_attempts(report: Report, events: Sequence[Event]) -> None:
     for starts in attempts.values():
         planned = _planned_outcomes(starts[0])
         for start, following in pairwise(starts):
+            report.require(following.token > start.token, "undone claim", (start, following))
             end = ends.get((start.job_id, start.token, start.pid))
             if end and end.outcome in planned:
                 planned.remove(end.outcome)
@@ -171,7 +166,12 @@ def _has_hit(fault: Fault, start: Started, end: Ended | None) -> bool:
     if start.at > fault.until or fault.at > (end.at + _ACKNOWLEDGE_S if end else inf):
         return False
     # A failover ends no process, so it does not explain an attempt that has vanished.
-    return end is not None if fault.kind == "failover" else start.pid in fault.pids
+    return start.pid in fault.pids or (end is not None and _outlasts_leases(fault))
+
+
+def _outlasts_leases(fault: Fault) -> bool:
+    """A shorter failover leaves every attempt the time to send its steps and its outcome to the new primary."""
+    return fault.kind == "failover" and fault.until - fault.at > _LEASE_LEFT_S
 
 
 def _check_steps(report: Report, events: Sequence[Event], finished: Finished) -> None:
@@ -180,11 +180,13 @@ def _check_steps(report: Report, events: Sequence[Event], finished: Finished) ->
     calls = defaultdict(list)
     for call in select(events, Stepped):
         calls[call.order].append(call)
+    returned_at = {(event.order, event.step): event.at for event in reversed(select(events, StepReturned))}
     for order in filter(workload.is_fulfilled, finished.orders):
         steps = [call.step for call in calls[order][:1]]
         for previous, call in pairwise(calls[order]):
             between = (fault for fault in faults if previous.at <= fault.until and fault.at <= call.at)
-            if call.step == previous.step and any(f.kind == "failover" or previous.pid in f.pids for f in between):
+            is_unfinished = call.step == previous.step and call.at < returned_at.get((order, call.step), inf)
+            if is_unfinished and any(previous.pid in fault.pids or _outlasts_leases(fault) for fault in between):
                 report.counts["Steps repeated after a fault"] += 1
             else:
                 steps.append(call.step)

@@ -56,12 +56,18 @@ class Stepped(_Event, frozen=True):
     pid: int
 
 
+class StepReturned(_Event, frozen=True):
+    """`ctx.step` returned, so the server has confirmed the step."""
+
+    order: int
+    step: str
+
+
 class Ticked(_Event, frozen=True):
     """A job of the schedule ran for the tick at `tick_s`, which is None if the server no longer had the job."""
 
     job_id: str
     tick_s: int | None
-    idempotency_key: str
 
 
 class Stored(_Event, frozen=True):
@@ -115,7 +121,7 @@ class Finished(_Event, frozen=True):
     unfinished: list[str]
 
 
-Event = Began | Placing | Started | Ended | Stepped | Ticked | Stored | Fault | Sample | Error | Finished
+Event = Began | Placing | Started | Ended | Stepped | StepReturned | Ticked | Stored | Fault | Sample | Error | Finished
 
 
 def event_file(directory: Path) -> EventFile[Event]:

@@ -21,6 +21,7 @@ from tests.soak.events import (
     Sample,
     Started,
     Stepped,
+    StepReturned,
     Stored,
     Ticked,
     event_file,
@@ -42,7 +43,7 @@ def healthy() -> list[Event]:
         for task in workload.expected_jobs(order):
             events += [*run_of(f"{task}-{order}", task, order), Stored([f"{task}-{order}"], [], at=15)]
     events += [Stepped(1, step, PID, at=10) for step in workload.STEPS]
-    events += [Ticked(f"tick-{at}", at, f"key-{at}", at=at) for at in range(0, MIN_DURATION_S, workload.TICK_S)]
+    events += [Ticked(f"tick-{at}", at, at=at) for at in range(0, MIN_DURATION_S, workload.TICK_S)]
     for at in range(0, MIN_DURATION_S, 20):
         keys = {"receipts:*": min(at, WARM_UP_S), "series:*": at // 60}
         server = {"used_memory": 10**6, "connected_clients": 10}
@@ -82,7 +83,7 @@ def test_missing_event_fails(violation: str, is_missing: Callable[[Event], bool]
         ("wrong outcome", [Stored([], ["notify-3"], at=30)]),
         ("wrong steps", [Stepped(1, "ship", PID, at=30)]),
         ("wrong steps", [Fault("worker kill", 12, [PID], at=11), Stepped(1, "charge", 8, at=30)]),
-        ("wrong ticks", [Ticked("another", 50, "key-50", at=50)]),
+        ("wrong ticks", [Ticked("another", 50, at=50)]),
         ("error", [Error("an order failed", at=1)]),
     ],
 )
@@ -105,15 +106,40 @@ def test_wrong_final_state_fails(violation: str, fields: dict[str, Any]) -> None
     [
         (Fault("worker kill", 12, [PID], at=11), True),
         (Fault("worker kill", 12, [PID + 1], at=11), False),
-        (Fault("failover", 20, [], at=11), True),
-        (Fault("failover", 9, [], at=1), False),
-        (Fault("failover", 40, [], at=30), False),
+        (Fault("failover", 20, [], at=11), False),
+        (Fault("failover", 40, [], at=11), True),
+        (Fault("failover", 9, [], at=-20), False),
+        (Fault("failover", 60, [], at=30), False),
     ],
 )
 def test_repeat_needs_a_fault_that_hit_the_attempt(fault: Fault, is_explained: bool) -> None:
     report = check([*healthy(), fault, *run_of("notify-3", "notify", 3, token=2, at=50)])
 
     assert list(report.violations) == ([] if is_explained else ["unexplained repeat"])
+
+
+def test_no_fault_explains_a_token_that_is_used_twice() -> None:
+    report = check([*healthy(), Fault("failover", 40, [], at=11), *run_of("notify-3", "notify", 3, at=50)])
+
+    assert report.violations.keys() == {"undone claim"}
+
+
+@pytest.mark.parametrize(
+    ("fault", "returned_at", "is_explained"),
+    [
+        (Fault("worker kill", 12, [PID], at=11), 51, True),
+        (Fault("worker kill", 12, [PID], at=11), 10.5, False),
+        (Fault("failover", 40, [], at=11), 51, True),
+        (Fault("failover", 40, [], at=11), 10.5, False),
+        (Fault("failover", 20, [], at=11), 51, False),
+    ],
+)
+def test_only_an_unconfirmed_step_repeats_after_a_lost_lease(
+    fault: Fault, returned_at: float, is_explained: bool
+) -> None:
+    report = check([*healthy(), fault, Stepped(1, "ship", 8, at=50), StepReturned(1, "ship", at=returned_at)])
+
+    assert list(report.violations) == ([] if is_explained else ["wrong steps"])
 
 
 @pytest.mark.parametrize(
@@ -139,12 +165,11 @@ def test_leak_fails(violation: str, fields: list[str], entry: str, value: Callab
     assert check(events).violations.keys() == {violation}
 
 
-@pytest.mark.parametrize(("key", "violations"), [("key-50", set()), ("other", {"lost", "wrong ticks"})])
-def test_undone_tick_is_distinguished_from_a_lost_job(key: str, violations: set[str]) -> None:
-    undone = [Fault("failover", 60, [], at=49), *run_of("undone", "tick", 0, at=50), Ticked("undone", 50, key, at=50)]
+def test_failover_may_not_undo_a_tick_whose_job_has_run() -> None:
+    undone = [Fault("failover", 60, [], at=49), *run_of("undone", "tick", 0, at=50), Ticked("undone", 50, at=50)]
     again = [*run_of("tick-50", "tick", 0, at=60), Stored(["tick-50"], [], at=70)]
 
-    assert check([*healthy(), *undone, *again]).violations.keys() == violations
+    assert check([*healthy(), *undone, *again]).violations.keys() == {"lost", "wrong ticks"}
 
 
 @pytest.mark.parametrize(("bytes_per_s", "violations"), [(40, []), (60, ["growth"])])
@@ -163,7 +188,7 @@ def test_kind_omits_the_variable_parts_of_a_key() -> None:
 
 
 def test_page_names_the_failed_checks() -> None:
-    events = [*healthy(), Ticked("another", 50, "key-50", at=50)]
+    events = [*healthy(), Ticked("another", 50, at=50)]
 
     assert "wrong ticks" in page.describe(events, check(events), "soak.svg")
 

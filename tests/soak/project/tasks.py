@@ -10,7 +10,7 @@ from pathlib import Path
 from echomq import Context, EnqueueRequest, Fail, Middleware, MisfirePolicy
 from echomq.contrib.django import app, task
 from tests.soak import workload
-from tests.soak.events import DIRECTORY_VARIABLE, Ended, Started, Stepped, Ticked, event_file
+from tests.soak.events import DIRECTORY_VARIABLE, Ended, Started, Stepped, StepReturned, Ticked, event_file
 
 EVENTS = event_file(Path(os.environ[DIRECTORY_VARIABLE]))
 ORDER = ContextVar("order", default=0)
@@ -27,7 +27,7 @@ class Recorder(Middleware):
 
     @contextmanager
     def around(self, ctx: Context) -> Iterator[None]:
-        attempt = str(ctx.job_id), ctx.token, os.getpid()
+        attempt = str(ctx.job_id), int(ctx.token), os.getpid()
         order = int(ctx.headers.get("order", 0))
         EVENTS.append(Started(*attempt, ctx.task.rpartition(".")[2], order, at=time.time()))
         try:
@@ -65,11 +65,13 @@ def invoice(prices: list[int], order: int) -> int:
 @task
 def fulfil(ctx: Context, order: int) -> None:
     ctx.options(undo=_refund).step("charge", _perform, order, "charge")
+    EVENTS.append(StepReturned(order, "charge", at=time.time()))
     ctx.sleep("review", 10)
     if workload.is_declined(order):
         raise Fail("the order is meant to be declined")
-    ctx.step("pack", _perform, order, "pack")
-    ctx.step("ship", _perform, order, "ship")
+    for step in ("pack", "ship"):
+        ctx.step(step, _perform, order, step)
+        EVENTS.append(StepReturned(order, step, at=time.time()))
 
 
 @task
@@ -82,9 +84,8 @@ def export(order: int) -> None:
 @app.every(workload.TICK_S, name="tick", offset=0, misfire=MisfirePolicy.all())
 @task
 def tick(ctx: Context) -> None:
-    key = ctx.idempotency_key("tick")
     tick_ms = getattr(app.jobs(ctx.queue).get_job(ctx.job_id), "tick_ms", None)
-    EVENTS.append(Ticked(str(ctx.job_id), tick_ms and tick_ms // 1000, key, at=time.time()))
+    EVENTS.append(Ticked(str(ctx.job_id), tick_ms and tick_ms // 1000, at=time.time()))
 
 
 def _perform(order: int, step: str) -> int:
