@@ -69,7 +69,7 @@ class AsyncScheduleFirer:
     ) -> FireDueResult:
         """Enqueue the jobs of due schedules, up to about 1,000 per call.
 
-        Each tick fires once, however many callers run concurrently.
+        Concurrent callers do not fire a tick twice. A tick fires again if a failure of the server undoes it.
 
         Args:
             limit: The maximum number of schedules.

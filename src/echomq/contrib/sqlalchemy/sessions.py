@@ -51,8 +51,8 @@ def install(app: EchoMQ, engine: "Engine | AsyncEngine", *, outbox: bool = False
     Args:
         app: The application.
         engine: The engine that the sessions and connections use, sync or async.
-        outbox: Whether to store the jobs in the transaction, so that they survive a crash or an outage of the server.
-            The database needs the table from `outbox_table`.
+        outbox: Whether to store the jobs in the transaction, so that they survive a crash of this process or an
+            outage of the server. The database needs the table from `outbox_table`.
 
     Raises:
         InvalidOptionError: An argument has the wrong type.

@@ -517,8 +517,10 @@ class Context:
     def step(self, name: str, function: Callable[P, T], /, *args: P.args, **kwargs: P.kwargs) -> T:
         """Call a function and store its result with the job. Later attempts get that result without calling it.
 
-        The step that is in progress when a worker crashes runs again, so pass `idempotency_key(name)` to external
-        APIs. A function that raises is retried, with attempts of its own; see `options`. The task only gets the last
+        The step that is in progress when a worker crashes runs again. So does a finished one that a failure of the
+        server undoes, which the durability level can prevent. Pass `idempotency_key(name)` to external APIs.
+
+        A function that raises is retried, with attempts of its own; see `options`. The task only gets the last
         exception, as a copy that is the same in every attempt. If the task lets it out, the job is dead.
 
         Args:
