@@ -31,7 +31,6 @@ FIRST_WITH_STEPS = 500_000
 
 FAILS_EVERY = 23
 _STEP_COUNT = 5
-_HELD_STEP = 2
 _RUN_TIME_S = 0.02
 
 
@@ -125,7 +124,7 @@ class Application:
 
             def write(step: int) -> str:
                 value = self._call_step(start, step)
-                _pause(marker or self._steps_marker(submitted_at) if step == _HELD_STEP else None)
+                _pause(marker or self._steps_marker(submitted_at) if step == _held_step(number) else None)
                 return value
 
             for step in range(_STEP_COUNT):
@@ -138,7 +137,7 @@ class Application:
 
             async def write(step: int) -> str:
                 value = self._call_step(start, step)
-                await _apause(marker or self._steps_marker(submitted_at) if step == _HELD_STEP else None)
+                await _apause(marker or self._steps_marker(submitted_at) if step == _held_step(number) else None)
                 return value
 
             for step in range(_STEP_COUNT):
@@ -172,6 +171,11 @@ class Application:
         if fails:
             raise Retry(reason="the first attempt is meant to fail")
         return start, marker if is_held else None
+
+
+def _held_step(number: int) -> int:
+    """Hold some jobs after steps that a failover can undo, and the others where only their claim protects the job."""
+    return 2 if number % 3 == 0 else 0
 
 
 def _pause(marker: Path | None) -> None:

@@ -209,9 +209,9 @@ def _is_unfenced(job: _Job, rollback_end: float) -> bool:
 
 def _shares_token(job: _Job, rollback_end: float) -> bool:
     """Two claims only get one token if the first was undone. Just one may then start, store a step or complete."""
-    written = {(call.start, call.value) for call in job.calls}
+    called = {(call.start, call.step) for call in job.calls}
     holders = {start for start in job.starts if start.at >= rollback_end}
-    holders |= {e.start for e in job.returns if e.began_at >= rollback_end and (e.start, e.value) in written}
+    holders |= {e.start for e in job.returns if e.began_at >= rollback_end and (e.start, e.step) in called}
     latest = {start.attempt: start for start in job.starts}
     holders |= {latest[event.attempt] for event in job.confirmed if event.sent_at >= rollback_end}
     return len({(start.attempt.job_id, start.attempt.token) for start in holders}) < len(holders)
