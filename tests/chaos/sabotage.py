@@ -14,12 +14,12 @@ from echomq.queues import advance_aio
 
 def remove_lua_fencing() -> None:
     """Make this process send completion scripts that accept any token."""
-    _edit_script("lib/complete_jobs.lua", "check_token(row, token)", "check_token(row, row.attempts)")
+    _edit_script("lib/complete_jobs.lua", "claims[i], token)", "claims[i], row.attempts)")
 
 
 def remove_claim_ids() -> None:
     """Make this process send scripts that only compare the number of a token."""
-    check = "(job.claim and token == attempts .. ':' .. job.claim)"
+    check = "(claim and token == attempts .. ':' .. claim)"
     _edit_script("lib/check_token.lua", check, "string.match(token, '^%d+') == attempts")
 
 
