@@ -51,7 +51,9 @@ def test_declarations_hold_for_every_sample(case: Case) -> None:
     for sample in SAMPLES:
         call = sample.load(body, case.keys)
         transition = call.transition
-        if transition.effect == "read" or call.is_exempt:  # The server rejects any write in such a script.
+        if transition.effect == "read" or (
+            call.is_exempt and transition.effect == "write"
+        ):  # The server rejects any write in such a script.
             reply = connection.execute("EVAL_RO", load_script(transition).text, len(call.keys), *call.keys, *call.args)
             assert not isinstance(reply, ErrorReply), sample
         elif transition.effect == "claim":

@@ -54,6 +54,7 @@ class FakeApp:
     """Provides the real sync clients and executes their calls in memory."""
 
     server = SERVER_NAME
+    is_durable = False
 
     def __init__(self) -> None:
         self.body = MemoryBody(audit=False)  # It would copy the database for each call.

@@ -195,7 +195,7 @@ def take(
     if reports:
         args += (_encode_reports(reports),)
     key_names = (keys.ring, keys.pending, keys.active, keys.meta, keys.wake, keys.dead, keys.base)
-    return Call(TAKE, key_names, args, partial(_decode_take, claim_id), keys.queue)
+    return Call(TAKE, key_names, args, partial(_decode_take, claim_id), keys.queue, is_exempt=size == 0)
 
 
 def new_claim_id() -> str:

@@ -111,8 +111,7 @@ class ShareMeter:
     async def _send(self) -> None:
         if reports := self.collect():
             with suppress(EchoMQError):  # The fetcher reports an outage.
-                call = take(self._queue.keys, lease_ms=1, size=0, reports=reports).exempt()  # It only reports.
-                if isinstance(await self._queue.runner.run(call), Paused):
+                if isinstance(await self._queue.run(take, lease_ms=1, size=0, reports=reports), Paused):
                     self.restore(reports)
 
 
