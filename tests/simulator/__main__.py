@@ -7,17 +7,22 @@ import os
 import secrets
 import sys
 from collections.abc import Iterator
+from functools import partial
 from pathlib import Path
 
 import msgspec
 
-from tests.simulator.checker import check
+from tests.simulator.checker import LATE_START, check
+from tests.simulator.failovers import plan_failovers
 from tests.simulator.generator import generate
 from tests.simulator.history import describe
 from tests.simulator.plan import Plan
 from tests.simulator.runner import simulate
 from tests.simulator.shrinker import shrink
 from tests.simulator.world.runtime import import_product
+
+_MAX_LATE_SHARE = 0.01
+"""In how many of the seeds a job may start up to one poll late."""
 
 
 def _parse_arguments() -> argparse.Namespace:
@@ -26,6 +31,7 @@ def _parse_arguments() -> argparse.Namespace:
     parser.add_argument("--start", type=int, default=secrets.randbelow(10**9), help="the first seed (default: random)")
     parser.add_argument("--plan", type=Path, help="run the plan in this file instead of seeds")
     parser.add_argument("--programs", action="store_true", help="make every seed one of durable programs")
+    parser.add_argument("--failovers", action="store_true", help="make every seed one of failovers that undo writes")
     parser.add_argument("--jobs", type=int, default=os.cpu_count(), help="how many processes to use")
     parser.add_argument("-x", "--exitfirst", action="store_true", help="stop at the first failure")
     parser.add_argument("--shrink", type=int, default=1, metavar="N", help="shrink the first N failures (default: 1)")
@@ -65,21 +71,25 @@ def main() -> int:
         plans = [msgspec.json.decode(arguments.plan.read_bytes(), type=Plan)]
     else:
         seeds = range(arguments.start, arguments.start + (arguments.seeds or (1 if arguments.trace else 100)))
-        plans = [generate(seed, only_programs=arguments.programs) for seed in seeds]
+        create = plan_failovers if arguments.failovers else partial(generate, only_programs=arguments.programs)
+        plans = [create(seed) for seed in seeds]
         _write(f"Simulating seeds {seeds[0]} to {seeds[-1]}")
     import_product()
-    total = failed = 0
+    total = failed = late = 0
     for plan, violations in _judge_all(plans, jobs=arguments.jobs, trace=arguments.trace):
         total += 1
-        failed += bool(violations)
         for name, message in violations.items():
             _write(f"seed {plan.seed}: {name}: {message}")
+        late += bool(violations.pop(LATE_START, None))
+        failed += bool(violations)
         if violations and failed <= arguments.shrink and not arguments.trace:
             _write_shrunk(plan, next(iter(violations)))
         if violations and arguments.exitfirst:
             break
-    _write(json.dumps({"seeds": total, "failed": failed}))
-    return int(failed > 0)
+    if is_too_late := late > _MAX_LATE_SHARE * total:
+        _write(f"A job started late in more than {_MAX_LATE_SHARE:.0%} of the seeds")
+    _write(json.dumps({"seeds": total, "failed": failed, "late": late}))
+    return int(failed > 0 or is_too_late)
 
 
 if __name__ == "__main__":

@@ -123,6 +123,7 @@ class Release:
             shards={MAIN: plan.shards},
             history=plan.history,
             events=plan.hooks,
+            durability=plan.durability,
             encryption_keys=None if keys == "none" else _to_setting(keys),
             environ={},
         )

@@ -7,6 +7,7 @@ from tests.simulator.checks import (
     clock,
     details,
     erasure,
+    failovers,
     jobs,
     limits,
     output,
@@ -39,11 +40,19 @@ CHECKS: dict[str, Callable[[Facts], Iterator[str]]] = {
         output,
         share,
         clock,
+        failovers,
     )
     for name, function in vars(module).items()
     if inspect.isfunction(function) and function.__module__ == module.__name__ and not name.startswith("_")
 }
 """Each public function of those modules tests one promise, and yields a message for each violation."""
+
+LATE_START = progress.ready_jobs_need_no_poll.__name__
+"""The only promise that a few seeds may break."""
+
+_WITH_FAILOVERS = [name for name, function in CHECKS.items() if function.__module__ == failovers.__name__]
+_WITHOUT_FAILOVERS = [name for name in CHECKS if name not in _WITH_FAILOVERS]
+_WITH_FAILOVERS += ["workers_identify_their_claims", "counts_equal_listings", "nothing_outlives_its_retention"]
 
 
 def check(history: History) -> dict[str, str]:
@@ -51,4 +60,5 @@ def check(history: History) -> dict[str, str]:
     facts = Facts(history)
     if crash := next(jobs.nothing_crashes(facts), None):  # The history may be incomplete.
         return {jobs.nothing_crashes.__name__: crash}
-    return {name: message for name, function in CHECKS.items() if (message := next(function(facts), None))}
+    names = _WITH_FAILOVERS if history.plan.has_failover else _WITHOUT_FAILOVERS
+    return {name: message for name in names if (message := next(CHECKS[name](facts), None))}

@@ -12,6 +12,7 @@ from msgspec.structs import replace
 from tests.simulator import actions
 from tests.simulator.application import FINAL_LOOKUP_ERROR, OUTCOMES, STEPS
 from tests.simulator.contention import plan_contention
+from tests.simulator.failovers import plan_failovers
 from tests.simulator.jumps import plan_faults, plan_jump
 from tests.simulator.openings import OPENINGS, Opening
 from tests.simulator.plan import LEASE, MAIN, OTHER, SYNC, TAG, UNAWAITED_SIGNALS, Call, Event, Options, Plan
@@ -170,6 +171,8 @@ _ROUTE_OPTIONS = {
 
 
 def generate(seed: int, *, only_programs: bool = False) -> Plan:
+    if seed % 10 == 3 and not only_programs:
+        return plan_failovers(seed)
     if only_programs or seed % 8 == 0:
         plan = _plan_programs(seed)
     else:
@@ -185,6 +188,8 @@ def generate(seed: int, *, only_programs: bool = False) -> Plan:
     if seed % 25 == 24:
         plan.jump = plan_jump(Random(f"clock {seed}"))
         plan.jump.faults = plan_faults(Random(f"clock faults {seed}"), plan.jump, FAULTS)
+    if Random(f"durability {seed}").random() < 0.1:
+        plan.durability = "replicated"
     _add_caps(plan, Random(f"caps {seed}"))
     _repeat_rate_limits(plan, Random(f"rate limits {seed}"))
     _erase_completed_jobs(plan, Random(f"completed {seed}"))

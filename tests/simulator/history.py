@@ -104,6 +104,35 @@ class Stay(Record, kw_only=True):
         return MAIN if self.shard.startswith(MAIN) else self.shard
 
 
+class Write(Record, kw_only=True):
+    """A transition has changed a job, on a server with a replica. The fields show the job afterwards.
+
+    Attributes:
+        sent: The fencing token that the caller has sent for this job, if any.
+        state: That of its `Stay`, or "gone".
+        claim: The token of its latest claim, as a worker has to send it.
+        steps: The kind and the value of each finished step.
+        is_stopped: Whether it is cancelled, has been asked to stop, or is gone.
+        undone_at: When a failover returned the server to an earlier state.
+    """
+
+    job_id: str
+    process: str
+    transition: str
+    sent: str = ""
+    state: str
+    claim: str = ""
+    steps: dict[str, str] = {}
+    is_stopped: bool = False
+    undone_at: float = inf
+
+
+class BareToken(Record, kw_only=True):
+    """A worker has sent a fencing token without the id of its claim."""
+
+    transition: str
+
+
 class Deletion(Record, kw_only=True):
     """A transition has deleted the row of a job. If the same call has created it, the job has no `Stay`."""
 
@@ -408,6 +437,7 @@ class History:
         self.plan = plan
         self.records: list[Record] = []
         self.originals: dict[str, str] = {}
+        self.has_settled = False  # Whether all work was done in the end.
 
     def original(self, job_id: str) -> str:
         """Return the id that a job had before it was first moved."""

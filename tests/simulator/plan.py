@@ -1,6 +1,6 @@
 """What a simulation does, as plain data. Every field with a default can be left out, which is how plans shrink."""
 
-from typing import Any
+from typing import Any, Literal
 
 import msgspec
 from msgspec import Struct
@@ -27,6 +27,9 @@ MAX_PAUSES = 2
 SIGNAL_TIMEOUT = 4.0
 POLL = 0.04
 """How often a `def` task wakes while it works, unless its call `blocks`."""
+
+FAILOVER = "failover"
+"""The fault that undoes writes."""
 
 JUMP_PERIOD = 20
 """The period of the activities in `jumps.py`."""
@@ -131,14 +134,16 @@ class Event(Struct, omit_defaults=True, repr_omit_defaults=True):
     Attributes:
         at: When it starts. It does not wait for earlier events.
         do: A name from `producer.ROUTES`, `actions.ACTIONS` or `runner.FAULTS`, or "inspect", "consume",
-            "erase_completed" or "missing_key", which adds a worker that only has the key "old".
+            "erase_completed", `FAILOVER` or "missing_key", which adds a worker that only has the key "old".
         job: Selects the job, workflow or schedule of the call with this number.
         state: Selects the newest job in this state, or all of them for a bulk action.
         worker: Selects a worker. A fault without one affects the producer.
         options: The remaining arguments. Those of a deploy are the options of `task`, or else the limits of the queue.
             A schedule that is `declared` is deployed as a decorator. A freeze with `reap` ends just after the
             expired leases were reaped. A signal or a cancellation may be in a `transaction`, "commit" or "rollback".
-            A rerun `by_name` comes from an application that has no tasks.
+            A rerun `by_name` comes from an application that has no tasks. Before a failover, the replica lags for
+            `seconds`, in which it gets only what a `WAIT` asks for, or nothing if it is `detached`. It then takes
+            over after the `downtime`.
         races: Whether it waits up to a second for a run to end, and then comes before the acknowledgement. That
             postpones the later events too.
         remote: Whether an action is subject to latency and faults. Otherwise it takes no time.
@@ -198,6 +203,7 @@ class Plan(Struct, omit_defaults=True):
         keeps_results: Whether every worker that declares a policy, which includes the first, has `keep_results`.
         policies_conflict: With `keeps_failures`, whether the other workers declare a shorter period.
         latency: The longest time that data takes to or from the server.
+        durability: The level of the producer and the workers.
         keys: Up to three consecutive settings of the encryption keys, such as "new,old". Processes start with the
             first two, and a deploy moves on once all of them have the same.
     """
@@ -221,6 +227,7 @@ class Plan(Struct, omit_defaults=True):
     keeps_results: bool = False
     policies_conflict: bool = False
     latency: float = 0.001
+    durability: Literal["memory", "replicated"] = "memory"
     keys: list[str] = []
     jump: Jump | None = None
 
@@ -240,6 +247,10 @@ class Plan(Struct, omit_defaults=True):
         events = ",\n".join(f"  {_line(event)}" for event in fields.pop("events"))
         events = events.replace(', {"number"', ',\n      {"number"')
         return f'{_line(fields)[:-1]},\n "tasks": {{\n{tasks}}},\n "events": [\n{events}]}}'
+
+    @property
+    def has_failover(self) -> bool:
+        return any(event.do == FAILOVER for event in self.events)
 
     @property
     def has_outbox(self) -> bool:

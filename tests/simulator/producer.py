@@ -170,7 +170,7 @@ class Producer:
             record.outcome = "refused"
         elif isinstance(error, errors.QueueFullError):
             record.outcome = "full"
-        elif isinstance(error, errors.ConnectionFailedError | OutOfMemoryError):
+        elif isinstance(error, errors.ConnectionFailedError | errors.DurabilityError | OutOfMemoryError):
             record.outcome = "unsent"
         elif not isinstance(error, errors.OutcomeUnknownError):
             raise error

@@ -17,7 +17,7 @@ from echomq._utils.event_loop import run_in_thread, wait_event
 from echomq.app import state_of
 from echomq.contrib.sqlalchemy import install
 from echomq.engine.worker.shutdown import ShutdownPhase
-from echomq.errors import PartialEnqueueError, QueueFullError, ValidationError, WorkflowNotFoundError
+from echomq.errors import DurabilityError, PartialEnqueueError, QueueFullError, ValidationError, WorkflowNotFoundError
 from echomq.history.policy import check_policies
 from echomq.protocol import MoreToObliterate
 from echomq.protocol.keys import QueueKeys
@@ -31,6 +31,7 @@ from tests.simulator import actions
 from tests.simulator.application import Behavior, Release
 from tests.simulator.history import (
     Action,
+    BareToken,
     ChildEnqueue,
     ChildListing,
     Deploy,
@@ -60,6 +61,7 @@ from tests.simulator.output import follow
 from tests.simulator.plan import (
     BACKOFF,
     CANCEL_TIMEOUT,
+    FAILOVER,
     LEASE,
     MAIN,
     MARKER,
@@ -72,6 +74,7 @@ from tests.simulator.plan import (
 from tests.simulator.producer import ROUTES, Database, Producer
 from tests.simulator.world.kernel import Kernel, Process, current_thread
 from tests.simulator.world.network import REPLY_LOSS_RATE, Network
+from tests.simulator.world.replication import ReplicatedServer
 from tests.simulator.world.runtime import deferred_collection, virtual_runtime
 from tests.simulator.world.server import Server, name_command
 from tests.simulator.world.stays import RecordingStore
@@ -136,8 +139,10 @@ class _Simulation:
         self._kernel = Kernel()
         self._random = Random(plan.seed)
         store = RecordingStore(history)
-        self._server = Server(self._kernel, self._report, self._note if verbose else None, store)
+        server_class = ReplicatedServer if plan.has_failover or plan.durability == "replicated" else Server
+        self._server = server_class(self._kernel, self._report, self._note if verbose else None, store)
         self._server.after_script = store.record_changes
+        self._server.on_bare_token = lambda name: history.add(BareToken(start=self._kernel.now, transition=name))
         self._network = Network(self._kernel, self._server, self._random, plan.latency)
         self._behavior = Behavior(self._kernel, history, self._on_run, self._on_run_end)
         self._database = Database() if plan.has_outbox else None
@@ -186,7 +191,8 @@ class _Simulation:
                 lag = self._kernel.now - event.at
             await self._dispatch(event)
         await asyncio.sleep(0.5)
-        if await self._settle():
+        self._history.has_settled = await self._settle()
+        if self._history.has_settled:
             await self._read_all_output()
             await self._list_children()
             self._record_leftovers(is_after_retention=False)
@@ -209,6 +215,8 @@ class _Simulation:
             self._operations.append(self._in_producer(self._producer.enqueue(event)))
         elif event.do in FAULTS:
             self._inject(event)
+        elif event.do == FAILOVER:
+            self._operations.append(asyncio.create_task(self._fail_over(event)))
         elif event.do == "missing_key":
             self._add_worker_without_key(event.seconds)
         elif event.do == "inspect":
@@ -321,14 +329,28 @@ class _Simulation:
             case "lose_replies":
                 route.lose_reply = lambda: self._kernel.now < end and self._loses_reply(process)
             case "outage":
-                self._outage_ends = max(self._outage_ends, end)
-                self._server.flush_scripts()
-                for process in (self._producer_process, *self._workers):
-                    self._cut_off(process)
+                self._begin_outage(end)
             case "full" | "evict":
                 self._exhaust_memory(event.do, end)
             case "deploy":
                 self._deploy(event)
+
+    def _begin_outage(self, end: float) -> None:
+        self._outage_ends = max(self._outage_ends, end)
+        self._server.flush_scripts()
+        for process in (self._producer_process, *self._workers):
+            self._cut_off(process)
+
+    async def _fail_over(self, event: Event) -> None:
+        assert isinstance(self._server, ReplicatedServer)
+        for process in (self._producer_process, *self._workers):
+            self._record_fault(FAILOVER, process, self._kernel.now + event.seconds)
+        self._server.lag(is_detached=event.options.get("detached", False))
+        await asyncio.sleep(event.seconds)
+        async with self._reading:
+            self._server.promote()
+            self._begin_outage(self._kernel.now + event.options.get("downtime", 0))
+        self._faults_end = max(self._faults_end, self._outage_ends)
 
     def _add_worker_without_key(self, seconds: float) -> None:
         process = Process(f"worker{next(self._worker_numbers)}")
@@ -679,7 +701,7 @@ async def _perform(request: actions.Request, action: Action) -> str:
     """Return the name of the verdict, and record its details."""
     try:
         verdict = await actions.ACTIONS[request.event.do](request)
-    except (ValidationError, WorkflowNotFoundError, OutOfMemoryError):
+    except (ValidationError, WorkflowNotFoundError, OutOfMemoryError, DurabilityError):
         return "refused"
     except QueueFullError:
         return "full"

@@ -4,13 +4,15 @@ import re
 from collections.abc import Callable
 from copy import deepcopy
 from functools import cache
+from itertools import permutations
 from pathlib import Path
 
 import pytest
 
-from tests.simulator.checker import CHECKS, check
+from tests.simulator.checker import CHECKS, LATE_START, check
 from tests.simulator.checks.facts import Facts
 from tests.simulator.history import (
+    BareToken,
     ClockTrial,
     Details,
     Effect,
@@ -30,8 +32,9 @@ from tests.simulator.history import (
     TaskErasure,
     Usage,
     Wait,
+    Write,
 )
-from tests.simulator.plan import MAIN, OTHER, Call, Event, Jump, Options, Plan, Statement
+from tests.simulator.plan import FAILOVER, MAIN, OTHER, Call, Event, Jump, Options, Plan, Statement
 from tests.simulator.runner import simulate
 
 pytestmark = pytest.mark.usefixtures("refreeze_gc")
@@ -126,6 +129,28 @@ LANES_PLAN = Plan(
 )
 
 
+FAILOVER_PLAN = Plan(
+    1,
+    {"a": {}, "ordered": {"limit": {"ordered": True}}},
+    [
+        Event(0.5, "enqueue", [Call(1, "a", steps=["step", "step", "sleep"], waits=True)]),
+        Event(0.5, "enqueue_many", [Call(2, "ordered", work=0.1), Call(3, "ordered", work=0.1)]),
+        Event(0.5, "chain", [Call(4, "a", work=0.1), Call(5, "a")]),
+        Event(0.5, "outbox", [Call(6, "a", options={"delay": 9})]),
+        Event(1, "jobs.cancel", job=6, remote=True),
+        Event(3.8, "enqueue", [Call(7, "a", options={"delay": 0.4}, work=1)]),
+        Event(4, FAILOVER, seconds=0.5, options={"detached": True}),
+    ],
+)
+
+
+@cache
+def history_of_a_failover() -> History:
+    history = simulate(FAILOVER_PLAN)
+    assert check(history) == {}
+    return history
+
+
 @cache
 def history_of_lanes() -> History:
     history = simulate(LANES_PLAN)
@@ -172,6 +197,10 @@ def read(facts: Facts, kind: str) -> Read:
 
 def details(facts: Facts, number: int) -> Details:
     return next(details for _, _, listed, details in facts.inspections() if listed.number == number)
+
+
+def writes(facts: Facts, number: int) -> list[Write]:
+    return [write for write in facts.history.all(Write) if write.job_id == facts.enqueues[number].job_id]
 
 
 def change(record: object, **fields: object) -> object:
@@ -263,7 +292,9 @@ BREAKS: dict[str, Callable[[Facts], object]] = {
     "reruns_copy_completed_jobs": lambda f: change(f.actions[2].event, task=None),
     "reruns_copy_a_job_once": lambda f: change(f.enqueues[1002].call, options=f.enqueues[1001].call.options),
     "reruns_bypass_no_limit": lambda f: change(run(f, 1001), declared={"limit": {"ordered": True}}),
-    "ready_jobs_start_promptly": lambda f: change(run(f, 4), start=4, end=5),
+    "ready_jobs_start_promptly": lambda f: change(run(f, 4), start=5, end=6),
+    "ready_jobs_need_no_poll": lambda f: change(run(f, 4), start=3.5, end=4.5),
+    "workers_identify_their_claims": lambda f: f.history.add(BareToken(start=0, transition="extend")),
     "output_shows_the_work_that_counted": lambda f: change(
         read(f, "fresh"), chunks=[chunk for chunk in read(f, "fresh").chunks if chunk.type != "reset"]
     ),
@@ -275,12 +306,47 @@ BREAKS: dict[str, Callable[[Facts], object]] = {
     "encrypted_data_stays_hidden": lambda f: change(f.plan, keys=["old"]),
 }
 
+FAILOVER_BREAKS: list[tuple[str, Callable[[Facts], object]]] = [
+    ("only_the_current_claim_writes", lambda f: change(writes(f, 7)[-1], sent=undone_claim(f).claim)),
+    ("workers_never_run_a_job_twice_at_once", lambda f: change(run(f, 7), end=9)),
+    ("stored_steps_never_change", lambda f: writes(f, 1)[-2].steps.update(step0="another")),
+    ("stored_steps_have_no_gaps", lambda f: [write.steps.pop("step0", "") for write in writes(f, 1)]),
+    ("only_undone_steps_repeat", lambda f: change(last_step(f, "step"), is_executed=True)),
+    ("only_undone_jobs_repeat", lambda f: change(run(f, 1), outcome="success")),
+    ("confirmed_writes_survive", lambda f: change(f.plan, durability="replicated")),
+    ("confirmed_writes_survive", lambda f: [change(write, undone_at=4.5) for write in writes(f, 6)]),
+    ("order_survives_failovers", lambda f: change(run(f, 2), end=3)),
+    ("work_ends_after_failovers", lambda f: change(run(f, 3), outcome="interrupted")),
+    ("work_ends_after_failovers", lambda f: change(f.history, has_settled=False)),
+    ("answers_are_true_after_failovers", lambda f: change(wait(f, 1), answer="gone")),
+    ("answers_are_true_after_failovers", lambda f: change(wait(f, 4), answer="gone")),
+    ("nodes_keep_their_order_after_failovers", lambda f: change(run(f, 4), end=3)),
+]
+
+
+def undone_claim(facts: Facts) -> Write:
+    return next(write for write in writes(facts, 7) if write.state == "active")
+
+
+@pytest.mark.parametrize(("name", "damage"), FAILOVER_BREAKS)
+def test_a_failover_excuses_only_what_it_has_undone(name: str, damage: Callable[[Facts], object]) -> None:
+    history = deepcopy(history_of_a_failover())
+    damage(Facts(history))
+    assert name in check(history)
+
+
+def test_a_start_is_either_late_or_a_failure() -> None:
+    for name, other in permutations((LATE_START, "ready_jobs_start_promptly")):
+        history = deepcopy(real_history())
+        BREAKS[name](Facts(history))
+        assert other not in check(history)
+
 
 def test_the_real_history_passes() -> None:
     assert check(real_history()) == check(real_history(of_program=True)) == check(retried_history()) == {}
 
 
-@pytest.mark.parametrize("name", sorted({*CHECKS, *BREAKS}))
+@pytest.mark.parametrize("name", sorted({*CHECKS, *BREAKS} - dict(FAILOVER_BREAKS).keys()))
 def test_a_check_fails_when_its_promise_is_broken(name: str) -> None:
     history = real_history(of_program="programs" in name or "undos" in name)
     history = history_of_lanes() if "lanes" in name else history

@@ -116,7 +116,7 @@ def test_seeds_replay_exactly_in_another_process_after_other_seeds() -> None:
     longer = run_command("--start", "2", "--seeds", "12", "--trace", "--trace").splitlines()
     shorter = run_command("--start", "4", "--seeds", "10", "--trace", "--trace").splitlines()
     assert shorter[1:-1] == longer[-len(shorter) + 1 : -1]
-    assert json.loads(shorter[-1]) == {"seeds": 10, "failed": 0}
+    assert json.loads(shorter[-1]) == {"seeds": 10, "failed": 0, "late": 0}
 
 
 def test_shrinking_keeps_only_what_the_failure_needs() -> None:

@@ -26,6 +26,7 @@ from tests.simulator.checks.facts import (
 )
 from tests.simulator.history import (
     Action,
+    BareToken,
     ChildEnqueue,
     ChildListing,
     Effect,
@@ -42,6 +43,11 @@ def nothing_crashes(facts: Facts) -> Iterator[str]:
     """No worker, client call or script ends with an unexpected error."""
     yield from (problem.text for problem in facts.history.all(Problem))
     yield from (f"job #{run.number}: {run.outcome}" for run in facts.runs if run.outcome.startswith("unplanned"))
+
+
+def workers_identify_their_claims(facts: Facts) -> Iterator[str]:
+    """Every fenced write of a worker names its claim, because the number of an attempt can repeat."""
+    yield from (f"a worker sent {each.transition} with a bare token" for each in facts.history.all(BareToken))
 
 
 def accepted_jobs_end(facts: Facts) -> Iterator[str]:

@@ -2,6 +2,7 @@
 
 from collections import defaultdict
 from collections.abc import Iterator
+from functools import lru_cache
 from itertools import pairwise
 from math import inf
 
@@ -33,6 +34,8 @@ from tests.simulator.plan import MAX_ATTEMPTS, MAX_CRASHES, PAUSE, RAISED_CONCUR
 # Limit: periodic checks.
 _MAX_IDLE = 0.7
 """A busy worker looks for due jobs twice per second, with jitter."""
+_POLL = 2.1 + TRANSIT
+"""How long an idle worker that has missed a wake-up takes to fetch: `poll_interval`, and the server's timer."""
 _SWEEP = 1.0
 """How often workers look for gates that an operator has changed, and for jobs that await their hooks."""
 _RECHECK = 5
@@ -45,20 +48,34 @@ _FULL_SERVER = 5
 
 
 def ready_jobs_start_promptly(facts: Facts) -> Iterator[str]:
-    """A job that is due starts within a second, unless a pause, a limit, a fault or busy workers hold it up."""
+    """A job that is due starts within one poll, unless a pause, a limit, a fault or busy workers hold it up."""
+    for job in facts.jobs.values():
+        for stay in job.stays:
+            is_postponed = stay.wait == "hooks" or (stay.wait == "follow" and stay is not job.stays[0])
+            if not (stay.token or is_postponed) and stay.due > (due := _due(facts, job, stay)) + TICK:
+                yield f"{job} is scheduled for {stay.due} instead of {due:.3f}"
+    yield from (message for seconds, message in _needless_waits(facts) if seconds > _POLL)
+
+
+def ready_jobs_need_no_poll(facts: Facts) -> Iterator[str]:
+    """A worker is woken for a job that is due. Up to 1% of the seeds may break this. Limit: late starts."""
+    yield from (message for seconds, message in _needless_waits(facts) if _MAX_IDLE < seconds <= _POLL)
+
+
+@lru_cache(maxsize=1)
+def _needless_waits(facts: Facts) -> list[tuple[float, str]]:
+    """Return the length and a description of each period in which a job has waited without a reason."""
     faults, busy = list(_faults(facts)), {queue: list(_busy_workers(facts, queue)) for queue in facts.plan.queues}
+    waits = []
     for job in (job for job in facts.jobs.values() if job.stays):
         attempts = [(run.start, run.end + _wait_for_branches(facts, run)) for run in job.runs]
         reasons = [*faults, *attempts, *_absences(facts, job)]
         for stay in job.stays:
             reasons += within(stay.start, stay.end, _reasons(facts, job, stay, busy[stay.queue]))
-            is_postponed = stay.wait == "hooks" or (stay.wait == "follow" and stay is not job.stays[0])
-            if not (stay.token or is_postponed) and stay.due > (due := _due(facts, job, stay)) + TICK:
-                yield f"{job} is scheduled for {stay.due} instead of {due:.3f}"
         until = max([min(job.stays[-1].end, facts.snapshots[-1].start), *(run.start for run in job.runs)])
         for start, end in gaps(min(_node_due(facts, job), job.arrived_at), until, reasons):
-            if end - start > _MAX_IDLE:
-                yield f"{job} waited from {start:.3f} to {end:.3f} for no reason"
+            waits.append((end - start, f"{job} waited from {start:.3f} to {end:.3f} for no reason"))
+    return waits
 
 
 def _reasons(facts: Facts, job: Job, stay: Stay, busy: list[Period]) -> Iterator[Period]:

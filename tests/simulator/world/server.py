@@ -29,7 +29,7 @@ _OTHER_WRITES = set(b"DEL UNLINK PEXPIRE PEXPIREAT HDEL LPOP LREM LTRIM SREM ZRE
 
 @dataclass(eq=False)
 class Client:
-    """The server's side of a connection. `blocked_on` has the keys of its BLPOP."""
+    """The server's side of a connection. `blocked_on` has the keys of its BLPOP, and is empty during a WAIT."""
 
     name: str
     send: Callable[[bytes], None]
@@ -41,6 +41,8 @@ class Client:
 
 class Server:
     """Executes each command in no time. `on_error` receives the errors that no correct client or script causes."""
+
+    replica_count = 0
 
     def __init__(
         self,
@@ -63,6 +65,7 @@ class Server:
         self.full_until = 0.0
         self.clock_offset = 0
         self.on_command: Callable[[list[bytes]], None] = lambda _: None
+        self.on_bare_token: Callable[[str], object] = lambda _transition: None
         self.after_script: Callable[[float, str, str], None] = lambda _now, _process, _transition: None
 
     def connect(self, name: str, send: Callable[[bytes], None]) -> Client:
@@ -142,19 +145,16 @@ class Server:
         self.on_command(command)
         match command:
             case [b"BLPOP", *keys, timeout]:
-                if popped := self._pop(keys):
-                    return _encode(popped)
-                client.blocked_on = keys
-                self._blocked.append(client)
-                self._awaited.update(keys)
-                self._kernel.call_at(self._kernel.now + float(timeout), self._time_out, client, keys)
-                return b""
+                popped = self._pop(keys)
+                return encode(popped) if popped else self._block(client, keys, float(timeout), None)
+            case [b"WAIT", wanted, timeout_ms]:
+                return self._block(client, [], int(timeout_ms) / 1000, 0) if int(wanted) else encode(0)
             case [b"SUBSCRIBE" | b"UNSUBSCRIBE" as name, *channels]:
                 change = client.channels.update if name == b"SUBSCRIBE" else client.channels.difference_update
                 change(channels)
                 return b"".join(_push(name.lower(), channel, len(client.channels)) for channel in channels)
             case [b"HELLO", *_]:
-                return _encode(_HELLO)
+                return encode(_HELLO)
         is_full = self._kernel.now < self.full_until
         reply = self._execute_while_full(command) if is_full else self._execute(command)
         if command[0] == b"EVALSHA":
@@ -163,24 +163,23 @@ class Server:
             self.after_script(self._kernel.now, client.name, name_command(command))
         if isinstance(reply, ErrorReply) and reply.code in ("ERR", "WRONGTYPE"):
             self._on_error(f"the server replied {reply.text}")
-        return _encode(reply)
+        return encode(reply)
 
     def _record(self, client: Client, command: list[bytes], reply: Reply) -> None:
         end = 3 + int(command[2])
         keys, arguments = command[3:end], command[end:]
-        match arguments:
-            case [job_id, token, *_] if (
-                client.name.startswith("worker") and (number := token.partition(b":")[0]).isdigit()
-            ):
-                if any(key.endswith(b":job:" + job_id) for key in keys):
-                    self._fenced[job_id].append((int(number), command))
+        for job_id, token in sent_tokens(command).items() if client.name.startswith("worker") else ():
+            if b":" not in token:
+                self.on_bare_token(name_command(command))
+            if arguments[:2] == [job_id, token] and any(key.endswith(b":job:" + job_id) for key in keys):
+                self._fenced[job_id].append((int(token.partition(b":")[0]), command))
         if self._trace is not None:
             words = b" ".join(word[:40] for word in keys[:1] + arguments)
-            self._trace(f"{client.name} {_script_names().get(command[1])} {words!r:.250} -> {reply!r:.250}")
+            self._trace(f"{client.name} {name_command(command)} {words!r:.250} -> {reply!r:.250}")
 
     def _execute_while_full(self, command: list[bytes]) -> Reply:
         """Reject what needs memory, unless it is in a script that has already written."""
-        has_written = False
+        has_written, execute = False, vars(lua)["execute"]  # A subclass may have replaced it too.
 
         def execute_if_allowed(store: Store, name: bytes, *words: bytes) -> Reply:
             nonlocal has_written
@@ -206,8 +205,15 @@ class Server:
                 reply = None if self._store.find(key) else execute(self._store, b"SET", key, value)
             case [b"PUBSUB", b"NUMSUB", channel]:
                 reply = [channel, sum(channel in client.channels for client in self._clients)]
+            case [b"ROLE"]:
+                reply = [b"master", 0, [[b"replica", b"6379", b"0"]] * self.replica_count]
             case [b"INFO", *_]:
-                reply = b"maxmemory_policy:noeviction\r\n"
+                lines = ["maxmemory_policy:noeviction", "role:master", f"connected_slaves:{self.replica_count}"]
+                lines += [
+                    "slave0:ip=replica,port=6379,state=online,offset=0,lag=0",
+                    "repl_backlog_active:1",
+                ] * self.replica_count
+                reply = "".join(f"{line}\r\n" for line in lines).encode()
             case _:
                 reply = execute(self._store, *command)
         return reply
@@ -226,6 +232,13 @@ class Server:
                 return [key, execute(self._store, b"LPOP", key)]
         return None
 
+    def _block(self, client: Client, keys: list[bytes], timeout: float, reply_at_timeout: Reply) -> bytes:
+        client.blocked_on = keys
+        self._blocked.append(client)
+        self._awaited.update(keys)
+        self._kernel.call_at(self._kernel.now + timeout, self._time_out, client, keys, reply_at_timeout)
+        return b""
+
     def _end_wait(self, client: Client) -> None:
         self._awaited -= Counter(client.blocked_on)
         client.blocked_on = None
@@ -234,11 +247,11 @@ class Server:
     def _unblock(self, client: Client, reply: Reply) -> None:
         self._end_wait(client)
         self._runnable.append(client)
-        client.send(_encode(reply))
+        client.send(encode(reply))
 
-    def _time_out(self, client: Client, keys: list[bytes]) -> None:
+    def _time_out(self, client: Client, keys: list[bytes], reply: Reply) -> None:
         if client.blocked_on is keys:
-            self._unblock(client, None)
+            self._unblock(client, reply)
             self._run()
 
     def _publish(self, channel: bytes, payload: bytes) -> int:
@@ -250,9 +263,34 @@ class Server:
 
 def name_command(command: list[bytes]) -> str:
     """Return the name of the transition, or else of the command."""
+    if transition := _find_transition(command):
+        return transition.name
+    return "script" if command[0] in (b"EVAL", b"EVALSHA") else command[0].decode()
+
+
+def sent_tokens(command: list[bytes]) -> dict[bytes, bytes]:
+    """Return the fencing tokens in a command, by the id of their job."""
+    transition = _find_transition(command)
+    if transition is None or "token" not in (names := (*transition.args, *transition.more_args)):
+        return {}
+    keys, arguments = command[3 : 3 + int(command[2])], command[3 + int(command[2]) :]
+    tokens = [arguments[index] for index in transition.positions("token", len(arguments))]
+    if "id" in names:
+        job_ids = [arguments[index] for index in transition.positions("id", len(arguments))]
+    else:
+        job_ids = [keys[transition.keys.index("job")].rpartition(b":")[2]]
+    return {job_id: token for job_id, token in zip(job_ids, tokens, strict=False) if token}
+
+
+def has_effect(name: bytes, reply: Reply) -> bool:
+    """Return whether a command has changed the data, so that a real server would replicate it."""
+    return name in _ALLOCATING or (name in _OTHER_WRITES and bool(reply))
+
+
+def _find_transition(command: list[bytes]) -> Transition | None:
     if command[0] == b"EVAL":
-        command = [b"EVALSHA", _to_script(command[1]).sha1]
-    return _script_names().get(command[1], "script") if command[0] == b"EVALSHA" else command[0].decode()
+        return _transitions().get(_to_script(command[1]).sha1)
+    return _transitions().get(command[1]) if command[0] == b"EVALSHA" else None
 
 
 @cache
@@ -261,29 +299,30 @@ def _to_script(text: bytes) -> Script:
 
 
 @cache
-def _script_names() -> dict[bytes, str]:
+def _transitions() -> dict[bytes, Transition]:
+    """Return the transitions by the digest of their script."""
     modules = [module for name, module in sys.modules.items() if name.startswith("echomq.protocol.")]
     transitions = [value for module in modules for value in vars(module).values() if isinstance(value, Transition)]
-    names = {}
+    found = {}
     for transition in transitions:
         with suppress(OSError):  # A plain command has no script.
-            names[load_script(transition, standalone=True).sha1] = transition.name
-    return names
+            found[load_script(transition, standalone=True).sha1] = transition
+    return found
 
 
 def _push(*items: object) -> bytes:
-    return b">" + _encode(list(items))[1:]
+    return b">" + encode(list(items))[1:]
 
 
-def _encode(reply: object) -> bytes:
+def encode(reply: object) -> bytes:
     if isinstance(reply, bytes):
         return b"$%d\r\n%b\r\n" % (len(reply), reply)
     if isinstance(reply, int):
         return b":%d\r\n" % reply
     if isinstance(reply, list):
-        return b"*%d\r\n%b" % (len(reply), b"".join(map(_encode, reply)))
+        return b"*%d\r\n%b" % (len(reply), b"".join(map(encode, reply)))
     if isinstance(reply, dict):
-        return b"%%%d\r\n%b" % (len(reply), b"".join(_encode(key) + _encode(value) for key, value in reply.items()))
+        return b"%%%d\r\n%b" % (len(reply), b"".join(encode(key) + encode(value) for key, value in reply.items()))
     if isinstance(reply, ErrorReply):
         return b"-%b\r\n" % reply.text.encode()
     assert reply is None, reply

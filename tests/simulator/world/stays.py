@@ -1,14 +1,17 @@
 """Records when each job enters and leaves a state on the server, which listings only show at some instants."""
 
+import pickle
 import re
 from math import inf
 
 from echomq.testing.server.store import Entry, SortedSet, Store, Value
-from tests.simulator.history import Deletion, History, Stay
+from tests.simulator.history import Deletion, History, Stay, Write
 from tests.simulator.world.kernel import EPOCH
 
 _JOB_SET = re.compile(rb"(emq:\{(.+)\}:)(?:g:.+:)?(pending|active|schedule|dead)")
 _JOB_ROW = re.compile(rb"emq:\{.+\}:job:([^:]+)")
+_JOB_KEY = re.compile(rb"(emq:\{.+\}:)job:([^:]+)(?::logs|:output)?")
+_FINISHED_STEP = re.compile(rb"\d+ (result|received|slept|workflow) \S+ \S+ (.*)", re.DOTALL)
 
 
 class RecordingStore(Store):
@@ -52,6 +55,43 @@ class RecordingStore(Store):
                 b"emq:{%b}:job:%b" % (stay.shard.encode(), job_id), dict
             ):
                 stay.cancelled_at = now
+
+    def record_writes(
+        self, now: float, process: str, transition: str, commands: list[list[bytes]], tokens: dict[bytes, bytes]
+    ) -> list[Write]:
+        """Record the jobs that the commands of a transition have changed. It must follow `record_changes`."""
+        prefixes: dict[bytes, bytes] = {}
+        for name, key, *words in commands:
+            if match := _JOB_SET.fullmatch(key):
+                prefixes |= {word: match[1] for word in words if word.startswith(b"JOB")}
+            else:
+                matches = map(_JOB_KEY.fullmatch, [key, *words] if name == b"DEL" else [key])
+                prefixes |= {match[2]: match[1] for match in matches if match}
+        states = {job_id: stay.state for (_, job_id), stay in self._stays.items()}
+        writes = []
+        for job_id, prefix in prefixes.items():
+            row = self.get(b"%bjob:%b" % (prefix, job_id), dict)
+            steps = {name[5:]: _FINISHED_STEP.fullmatch(row[name]) for name in row if name.startswith(b"step:")}
+            write = Write(
+                start=now,
+                job_id=job_id.decode(),
+                process=process,
+                transition=transition,
+                sent=tokens.get(job_id, b"").decode(),
+                state=states.get(job_id, "gone"),
+                claim=b":".join(row[name] for name in (b"attempts", b"claim") if name in row).decode(),
+                steps={name.decode(): repr(match.groups()) for name, match in steps.items() if match},
+                is_stopped=not row or b"cancel" in row or b"cancelled" in row,
+            )
+            writes.append(self._history.add(write))
+        return writes
+
+    def dump(self) -> bytes:
+        return pickle.dumps(self._entries)
+
+    def restore(self, dump: bytes, now: float) -> None:
+        self._entries = pickle.loads(dump)
+        self.record_changes(now, "server", "failover")
 
     def _record_move(self, prefix: bytes, job_id: bytes) -> bool:
         """Return whether a dead job is being moved, and so continues as its copy."""
