@@ -25,7 +25,7 @@ from echomq.protocol.sizes import MAX_BATCH_SIZE
 from echomq.protocol.workflows.records import NodeInfo, NodeState
 from echomq.queues.base_aio import router_of
 from echomq.queues.jobs_aio import AsyncJobs
-from echomq.transactions.deferred import RowOutcome
+from echomq.transactions.deferred import MAX_SENDS, RowOutcome
 
 _NO_OUTPUT: Final = OutputPage("ended", is_watched=False, is_restarted=False, is_missing=False, chunks=())
 
@@ -70,7 +70,7 @@ class AsyncOutputReader:
         self._clients = clients
         self._find_missing = find_missing
         self._handle = handle
-        self._may_be_unsent = True
+        self._sends_left = MAX_SENDS
 
     @property
     def job_id(self) -> JobId:
@@ -109,13 +109,13 @@ class AsyncOutputReader:
             if page.state != "gone":
                 return page
             self.keys = None
-            if not self._may_be_unsent:
+            if not self._sends_left:
                 await clients.check_not_moved(self._handle)
                 return page
             found = await self._find_missing(self._handle)
             if not isinstance(found, JobHandle):
                 return page if found is None else None
-            self._handle, self._may_be_unsent = found, False
+            self._handle, self._sends_left = found, self._sends_left - 1
 
 
 class AsyncWorkflowOutputReader(AsyncOutputReader):

@@ -26,7 +26,7 @@ from echomq.protocol.sizes import MAX_BATCH_SIZE
 from echomq.protocol.workflows.records import NodeInfo, NodeState
 from echomq.queues.base_sync import router_of
 from echomq.queues.jobs_sync import Jobs
-from echomq.transactions.deferred import RowOutcome
+from echomq.transactions.deferred import MAX_SENDS, RowOutcome
 
 _NO_OUTPUT: Final = OutputPage("ended", is_watched=False, is_restarted=False, is_missing=False, chunks=())
 
@@ -71,7 +71,7 @@ class SyncOutputReader:
         self._clients = clients
         self._find_missing = find_missing
         self._handle = handle
-        self._may_be_unsent = True
+        self._sends_left = MAX_SENDS
 
     @property
     def job_id(self) -> JobId:
@@ -110,13 +110,13 @@ class SyncOutputReader:
             if page.state != "gone":
                 return page
             self.keys = None
-            if not self._may_be_unsent:
+            if not self._sends_left:
                 clients.check_not_moved(self._handle)
                 return page
             found = self._find_missing(self._handle)
             if not isinstance(found, JobHandle):
                 return page if found is None else None
-            self._handle, self._may_be_unsent = found, False
+            self._handle, self._sends_left = found, self._sends_left - 1
 
 
 class SyncWorkflowOutputReader(SyncOutputReader):

@@ -54,6 +54,10 @@ class Unsent(Generic[T]):
     sender: int | None = None
 
 
+MAX_SENDS: Final = 3
+"""How often a caller sends the row of a missing job before it gives up. A failover can undo a send, but not the row."""
+
+
 class RowOutcome(Enum):
     """Why the server does not have the job of a row in the outbox."""
 

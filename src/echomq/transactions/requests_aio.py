@@ -35,7 +35,7 @@ from echomq.protocol.steps.calls import SignalResult, check_signal
 from echomq.queues.jobs_aio import AsyncJobs
 from echomq.serialization.durable import encode_signal
 from echomq.transactions.aio import AsyncChangeDeferrer, follow_duplicate
-from echomq.transactions.deferred import DeferredSends, Outbox, RowOutcome
+from echomq.transactions.deferred import MAX_SENDS, DeferredSends, Outbox, RowOutcome
 from echomq.transactions.rows import Action, Change
 
 T = TypeVar("T")
@@ -104,13 +104,17 @@ class AsyncJobRequests:
         self, handle: JobHandle[Any], started: float, remaining_ms: int | None
     ) -> tuple[TerminalState | str, JobHandle[Any]]:
         """Wait for a job that its queue lacks, until `remaining_ms` after `started`. Return its outcome and handle."""
+        sends = 0
         while (found := await self.find_missing(handle)) is not None:
             left_ms = remaining_ms and max(remaining_ms - int((SYSTEM_CLOCK.monotonic() - started) * 1000), 0)
             if isinstance(found, JobHandle):
-                return await self._backend.await_finished(found, left_ms), found
-            if left_ms == 0:
+                outcome, sends = await self._backend.await_finished(found, left_ms), sends + 1
+                if not isinstance(outcome, Gone) or self._backend.get_outbox() is None or sends == MAX_SENDS:
+                    return outcome, found
+            elif left_ms == 0:
                 return "it is waiting in the outbox", handle
-            await AsyncWaits.sleep(min(left_ms or _OUTBOX_POLL_INTERVAL_MS, _OUTBOX_POLL_INTERVAL_MS) / 1000)
+            else:
+                await AsyncWaits.sleep(min(left_ms or _OUTBOX_POLL_INTERVAL_MS, _OUTBOX_POLL_INTERVAL_MS) / 1000)
         return Gone(handle.job_id), handle
 
     def unsent_status(self, handle: JobHandle[Any]) -> JobStatus | None:

@@ -24,7 +24,7 @@ from echomq.protocol.keys import QueueKeys
 from echomq.protocol.outbox.calls import find_duplicated
 from echomq.protocol.outbox.records import Relayed
 from echomq.serialization.encryption import Keyring
-from echomq.transactions.deferred import DeferredSend, DeferredSends, Outbox, OutboxEntry
+from echomq.transactions.deferred import MAX_SENDS, DeferredSend, DeferredSends, Outbox, OutboxEntry
 from echomq.transactions.rows import Change, change_row, order_keys_of
 from echomq.transactions.selection import TransactionalStack
 
@@ -113,10 +113,11 @@ class SyncChangeDeferrer:
 
 def find_or_send(job_id: JobId, find: Callable[[], T | None], outbox: Outbox | None) -> T | None:
     """Look up a job or a workflow. If the server does not know it, send its row and look again."""
-    if (found := find()) is not None or outbox is None:
-        return found
-    SyncWaits.for_call(partial(outbox.send_stored, job_id))
-    return find()
+    found, sends = find(), 0
+    while found is None and outbox is not None and sends < MAX_SENDS:
+        SyncWaits.for_call(partial(outbox.send_stored, job_id))
+        found, sends = find(), sends + 1
+    return found
 
 
 def follow_duplicate(runner: SyncCallRunner, queues: Sequence[QueueKeys], job_id: JobId) -> JobId:

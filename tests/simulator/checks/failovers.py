@@ -229,6 +229,6 @@ def nodes_keep_their_order_after_failovers(facts: Facts) -> Iterator[str]:
 def _may_be_undone(facts: Facts, enqueue: Enqueue, writes: list[Write]) -> bool:
     """Return whether a failover may have undone the creation of a job or a workflow. Limit: undone writes."""
     if enqueue.job_id:
-        return _excuses(facts, *writes[:1])
+        return enqueue.route != "outbox" and _excuses(facts, *writes[:1])
     lags = [fault for fault in facts.faults if fault.kind == FAILOVER]
     return facts.plan.durability == "memory" and any(overlaps(lag, enqueue.start, enqueue.end) for lag in lags)
