@@ -6,7 +6,7 @@ from functools import cache
 
 import pytest
 
-from tests.simulator.checker import check
+from tests.simulator.checker import LATE_START, check
 from tests.simulator.checks.facts import Facts
 from tests.simulator.history import History, Stay
 from tests.simulator.plan import Call, Event, Plan
@@ -53,9 +53,9 @@ def prolong(facts: Facts, number: int, state: str) -> None:
 
 
 BREAKS: dict[str, tuple[str, Callable[[Facts], object]]] = {
-    "idle under a rate": ("ready_jobs_start_promptly", lambda f: prolong(f, 6, "pending")),
-    "idle under a changed limit": ("ready_jobs_start_promptly", lambda f: prolong(f, 4, "blocked")),
-    "idle after a move": ("ready_jobs_start_promptly", lambda f: prolong(f, 7, "pending")),
+    "idle under a rate": (LATE_START, lambda f: prolong(f, 6, "pending")),
+    "idle under a changed limit": (LATE_START, lambda f: prolong(f, 4, "blocked")),
+    "idle after a move": (LATE_START, lambda f: prolong(f, 7, "pending")),
     "due too late": ("ready_jobs_start_promptly", lambda f: change(stay(f, 10, "scheduled"), due=17.6)),
     "unblocked out of turn": ("higher_priorities_go_first", lambda f: change(stay(f, 4, "blocked"), priority=1)),
     "claimed out of turn": (
