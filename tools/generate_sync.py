@@ -34,7 +34,6 @@ PUBLIC = (
 # Members of objects that serve both kinds of caller.
 MEMBERS = {
     "aio": "sync",
-    "aio_writer": "sync_writer",
     "aapply": "apply",
     "anow_ms": "now_ms",
     "aon_wait": "on_wait",

@@ -295,7 +295,7 @@ class EchoMQ:
 
         def create_backend() -> ClientBackend:
             from echomq.engine.session.connections import ServerAddress  # noqa: PLC0415
-            from echomq.engine.session.session import EnqueuePolicy, SessionManager  # noqa: PLC0415
+            from echomq.engine.session.session import SessionManager, WritePolicy  # noqa: PLC0415
             from echomq.sharding.counts import ShardCounts  # noqa: PLC0415
             from echomq.wiring.backend import ClientBackend  # noqa: PLC0415 - see the module docstring
             from echomq.wiring.settings import ClientSettings  # noqa: PLC0415
@@ -303,7 +303,7 @@ class EchoMQ:
             sessions = SessionManager(
                 partial(ServerAddress, url, home=home, environ=environ, is_fallback=is_fallback),
                 options,
-                policy=EnqueuePolicy(retry_timeout_s, None if durability.level == "memory" else durability),
+                policy=WritePolicy(retry_timeout_s, durability),
                 namespace=self._namespace,
                 keyring=self._registry.keyring,
             )

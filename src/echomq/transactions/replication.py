@@ -54,7 +54,7 @@ class ReplicaCheck:
     def find_waiting(self, checks: Sequence[Check]) -> set[OutboxRow]:
         """Repeat calls for rows with a confirmation, and return the rows that have to stay for a replica."""
         session = self._sessions.current
-        is_confirmed = session.durability is not None and session.durability.level == "replicated"
+        is_confirmed = session.durability.level == "replicated"
         if not checks or is_confirmed or session.address.url is None:  # The embedded server has no replicas.
             return set()
         if self._connector is None:

@@ -1,7 +1,8 @@
 """Lazily created connectors, so that an application can be defined at import time without connecting.
 
 Waiting for the disk or the replicas blocks a connection. Above the durability level "memory", a manager therefore has a
-second one, its `writer`, to which it passes every call that `Call.is_confirmed_at` that level.
+second manager, its `writer`, which confirms every call that it runs, even a read. `Call.is_confirmed_at` decides which
+calls are passed to the writer. At "memory", a manager is its own writer.
 """
 
 import asyncio

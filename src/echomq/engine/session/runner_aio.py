@@ -85,7 +85,7 @@ class AsyncSessionRunner:
             and not session.registrar.is_due(call, started := SYSTEM_CLOCK.monotonic())
         ):
             try:  # The fast path for a single enqueue. It only creates a retrier if the first try fails.
-                verdict = await session.aio_writer.run(call)
+                verdict = await session.aio.writer.run(call)
             except EchoMQError as error:
                 first_error = error
             else:
@@ -132,11 +132,11 @@ class AsyncSessionRunner:
     @property
     def is_durable(self) -> bool:
         """Whether writes wait for the disk or replicas."""
-        return self._sessions.current.durability is not None
+        return self._sessions.current.durability.level != "memory"
 
     async def confirm(self, reads: Sequence[Call[Any]]) -> None:
         """Wait until all that the servers of these calls have done so far is as durable as a write, or raise."""
-        verdicts_or_raise(await self._sessions.current.aio_writer.run_all(reads))
+        verdicts_or_raise(await self._sessions.current.aio.writer.run_all(reads))
 
     async def command(self, *parts: bytes | str | int, **options: Unpack[CommandOptions]) -> Reply:
         """Run a raw command."""

@@ -84,7 +84,7 @@ class SyncSessionRunner:
             and not session.registrar.is_due(call, started := SYSTEM_CLOCK.monotonic())
         ):
             try:  # The fast path for a single enqueue. It only creates a retrier if the first try fails.
-                verdict = session.sync_writer.run(call)
+                verdict = session.sync.writer.run(call)
             except EchoMQError as error:
                 first_error = error
             else:
@@ -131,11 +131,11 @@ class SyncSessionRunner:
     @property
     def is_durable(self) -> bool:
         """Whether writes wait for the disk or replicas."""
-        return self._sessions.current.durability is not None
+        return self._sessions.current.durability.level != "memory"
 
     def confirm(self, reads: Sequence[Call[Any]]) -> None:
         """Wait until all that the servers of these calls have done so far is as durable as a write, or raise."""
-        verdicts_or_raise(self._sessions.current.sync_writer.run_all(reads))
+        verdicts_or_raise(self._sessions.current.sync.writer.run_all(reads))
 
     def command(self, *parts: bytes | str | int, **options: Unpack[CommandOptions]) -> Reply:
         """Run a raw command."""

@@ -73,11 +73,11 @@ def _tolerate_outage() -> Iterator[None]:
         _log.warning("Starting without a server connection, will connect later: %s", error)
 
 
-class EnqueuePolicy(Struct, frozen=True):
-    """How long an enqueue is retried, and whether writes wait for the disk or replicas. With None, they do not."""
+class WritePolicy(Struct, frozen=True):
+    """How long an enqueue is retried, and whether writes wait for the disk or replicas."""
 
     retry_timeout_s: float
-    durability: Durability | None = None
+    durability: Durability
 
 
 class ClientHook(Protocol):
@@ -108,7 +108,7 @@ class Session:
         address: ServerAddress,
         options: ConnectionOptions,
         node_id_lease: NodeIdLease,
-        policy: EnqueuePolicy,
+        policy: WritePolicy,
         *,
         clock: Clock = SYSTEM_CLOCK,
         fakes: tuple[AsyncConnector, SyncConnector] | None = None,
@@ -117,12 +117,13 @@ class Session:
         self.address = address
         self.node_id_lease = node_id_lease
         self.options = options
-        self.durability = durability = policy.durability
-        durable = None if durability is None else durable_options(options, durability, is_embedded=address.url is None)
+        self.durability = policy.durability
+        durable = None
+        if self.durability.level != "memory":
+            durable = durable_options(options, self.durability, is_embedded=address.url is None)
         on_reconnect = node_id_lease.require_renewal
         self.aio = AsyncConnectionManager(address, options, async_fake, durable=durable, on_reconnect=on_reconnect)
         self.sync = SyncConnectionManager(address, options, sync_fake, durable=durable, on_reconnect=on_reconnect)
-        self.aio_writer, self.sync_writer = self.aio.writer, self.sync.writer  # These confirm every call, even a read.
         self.registrar = QueueRegistrar(self.sync)
         self.retry_timeout_s = policy.retry_timeout_s
         self.breaker = CircuitBreaker(self._probe)
@@ -162,8 +163,8 @@ class Session:
         if self.is_simulated:
             return True
         self.address.reattach()
-        writer = self.sync_writer
-        is_durable = writer is not self.sync
+        writer = self.sync.writer
+        is_durable = self.durability.level != "memory"
         # A new connector would have to discover a cluster first, and could wait for the very node that is silent.
         is_shared = writer.has_reached_server and not writer.is_single_node
         with (
@@ -205,7 +206,7 @@ class Session:
     @property
     def disconnects(self) -> int:
         """A number that changes when an asynchronous connection is lost. Any thread may ask."""
-        return self.aio.disconnects + self.aio_writer.disconnects
+        return self.aio.disconnects + self.aio.writer.disconnects
 
     def create_sync_connector(self) -> SyncConnector:
         """Return a synchronous connector with its own connection. The caller must close it."""
@@ -262,7 +263,7 @@ class Session:
                         await self.aio.run(release)
                     else:
                         await run_in_thread(partial(self.sync.run, release))
-            await self.aio_writer.close()
+            await self.aio.writer.close()
             await self.aio.close()
         finally:
             # Finish even if cancelled: a half-closed session rejects calls but would not be replaced.
@@ -279,8 +280,8 @@ class Session:
         """Close all connections without releasing the node id. May block."""
         self.registrar.close()
         self.aio.close_nowait()
-        self.aio_writer.close_nowait()
-        self.sync_writer.close()
+        self.aio.writer.close_nowait()
+        self.sync.writer.close()
         for _, waiter in self._waiters_by_pid.get(os.getpid(), ()):
             waiter.close()
         self.sync.close()
@@ -299,7 +300,7 @@ class SessionManager:
         address_factory: Callable[[], ServerAddress],
         options: ConnectionOptions,
         *,
-        policy: EnqueuePolicy,
+        policy: WritePolicy,
         namespace: str | None,
         keyring: Keyring = NO_KEYS,
     ) -> None:
@@ -422,7 +423,7 @@ class SessionManager:
         """
         address = ServerAddress(url, home=None, environ={})
         node_id_lease = NodeIdLease(clock=clock)
-        policy = replace(self._policy, durability=None)  # Test servers have no disk or replicas.
+        policy = replace(self._policy, durability=Durability("memory"))  # Test servers have no disk or replicas.
         session = Session(address, ConnectionOptions(), node_id_lease, policy, clock=clock, fakes=fakes)
         previous = self.current, self._is_overridden
         self.current, self._is_overridden = session, True

@@ -161,7 +161,7 @@ class QueueConsumer:
             clock=clock,
             rng=rng,
             delay=delay,
-            is_durable=shared.session.durability is not None,
+            is_durable=shared.session.durability.level != "memory",
         )
         self.run_queue = RunQueue(
             resources,

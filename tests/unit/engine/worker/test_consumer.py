@@ -12,6 +12,7 @@ import pytest
 
 from echomq import Context, Worker
 from echomq.app import EchoMQ
+from echomq.connector.options import Durability
 from echomq.engine.tasks.registry import TaskRegistry
 from echomq.engine.worker.execution.executor import Executor
 from echomq.engine.worker.fetch.run_queue import MAX_PENDING_ACKS
@@ -72,7 +73,7 @@ class FakeApp:
     server_clock = Mock(local=FakeClock(), anow_ms=AsyncMock(return_value=0))
     can_fail_over = False
     disconnects = 0
-    durability = None
+    durability = Durability("memory")
     aio = ConsistentLanes()
 
     def __init__(self, clock: FakeClock) -> None:

@@ -117,7 +117,7 @@ class Fetcher(Service):
         self._capacity = run_queue.capacity
         self._options = options
         self._grace_ms = failover_grace_ms(options, session)
-        self._may_long_poll = session.durability is None or session.durability.level != "replicated"
+        self._may_long_poll = session.durability.level != "replicated"
         self.status = queue.fetch
         self._outage = context.outage
         self._conditions = conditions

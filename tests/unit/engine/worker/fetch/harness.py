@@ -6,6 +6,7 @@ from typing import Final, cast
 from unittest.mock import AsyncMock, Mock
 
 from echomq.connector.aio.long_poll import LongPollConnection
+from echomq.connector.options import Durability
 from echomq.engine.worker.fetch.fetcher import Fetcher
 from echomq.engine.worker.fetch.share import ShareMeter
 from echomq.engine.worker.fetch.slots import Capacity, QueueSlots, SlotPool
@@ -141,7 +142,7 @@ class FetchHarness:
                 add=self._on_claimed,
                 send_acks=AsyncMock(),
             ),
-            session=Mock(create_long_poll=self._new_long_poll, can_fail_over=False, durability=None),
+            session=Mock(create_long_poll=self._new_long_poll, can_fail_over=False, durability=Durability("memory")),
             clock=self.clock,
         )
 
