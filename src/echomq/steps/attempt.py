@@ -9,7 +9,6 @@ from abc import ABC, abstractmethod
 from functools import partial
 from typing import Final
 
-import msgspec
 from msgspec.structs import replace
 
 from echomq.engine.tasks.retry import Backoff, RetryPolicy
@@ -271,7 +270,7 @@ def _after_last_outcome(job: ActiveJob, record: NewRecord | None) -> NewRecord |
     """Make a write depend on the attempt's earlier ones. The last is enough, because replicas apply them in order."""
     if record is None or (state := job.find(_StepState)) is None:
         return record
-    return msgspec.structs.replace(record, after=state.last_outcome)
+    return replace(record, after=state.last_outcome)
 
 
 def _find_replay(job: ActiveJob) -> Replay | None:

@@ -6,7 +6,7 @@ from datetime import UTC, datetime
 from typing import TYPE_CHECKING, Any, Final, Generic, Protocol, Self, TypeVar
 
 from echomq._utils.blocking import blocking, blocking_wait
-from echomq._utils.clock import SYSTEM_CLOCK, SYSTEM_RANDOM
+from echomq._utils.clock import SYSTEM_CLOCK
 from echomq._utils.interrupts import shielded_iterator
 from echomq._utils.text import AttributeHint, pluralize
 from echomq._utils.validation import Duration, to_ms, to_timeout_ms
@@ -17,6 +17,7 @@ from echomq.errors import InvalidOptionError
 from echomq.protocol.ids import JobId
 from echomq.protocol.keys import QueueKeys
 from echomq.protocol.output.calls import check_cursor
+from echomq.protocol.workflows.calls import new_submission_id
 from echomq.protocol.workflows.records import NodeState, WorkflowInfo, WorkflowState
 from echomq.serialization.tags import TypeRegistry
 from echomq.transactions.selection import TransactionalStack
@@ -58,7 +59,7 @@ class WorkflowRequest:
         parsed_id = None if workflow_id is None else JobId.parse(workflow_id)
         name = name or graph.default_name
         retention_ms = None if retention is None else to_ms("retention", retention, minimum=1000)
-        return cls(graph, name, retention_ms, parsed_id, SYSTEM_RANDOM.token_hex(8).encode())
+        return cls(graph, name, retention_ms, parsed_id, new_submission_id())
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)

@@ -10,7 +10,6 @@ from contextlib import suppress
 from types import NoneType
 from typing import Any, Final
 
-from echomq._utils.clock import SYSTEM_RANDOM
 from echomq._utils.errors import ShardCountError
 from echomq.audit.aio import audited
 from echomq.errors import EchoMQError, InvalidOptionError
@@ -26,6 +25,7 @@ from echomq.protocol.workflows.calls import (
     get_workflow,
     get_workflow_nodes,
     list_workflows,
+    new_submission_id,
     pump,
     retry_workflow,
 )
@@ -79,7 +79,7 @@ class AsyncWorkflows(AsyncQueueBase):
             output: Opaque bytes that `get` returns.
             shard: The home shard. By default, it follows from the id.
             cancel_reason: If set, the workflow is cancelled before any node can start.
-            submission_id: Random bytes. A call that repeats those of the stored workflow returns True as well.
+            submission_id: Identifies this submission, so that repeating it returns True again. By default, it is new.
 
         Returns:
             False if a workflow or a job with this id exists.
@@ -88,7 +88,7 @@ class AsyncWorkflows(AsyncQueueBase):
             ValidationError: A node or an option is invalid. Nothing was written.
         """
         keys = await self._home(workflow_id, shard)
-        submission_id = submission_id or SYSTEM_RANDOM.token_hex(8).encode()
+        submission_id = submission_id or new_submission_id()
         calls: list[Call[Any]] = [
             *await _draft_calls(self._router, keys, workflow_id, nodes, submission_id, name, retention_ms, output),
             commit_workflow(keys, workflow_id, submission_id, cancel_reason=cancel_reason),
@@ -209,7 +209,7 @@ async def store_draft(
     Returns:
         The submission id to commit it with, or None if a workflow with this id exists.
     """
-    keys, submission_id = router.keys, SYSTEM_RANDOM.token_hex(8).encode()
+    keys, submission_id = router.keys, new_submission_id()
     calls = await _draft_calls(router, keys, workflow_id, nodes, submission_id, name, retention_ms, output)
     verdict, _ = await _run_submission(router, keys, workflow_id, calls)
     return submission_id if verdict is Submission.ACCEPTED else None

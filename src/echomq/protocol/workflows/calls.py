@@ -11,6 +11,7 @@ from contextlib import suppress
 from functools import lru_cache, partial
 from typing import Final
 
+from echomq._utils.clock import SYSTEM_RANDOM
 from echomq._utils.validation import check_number
 from echomq.errors import InvalidNameError, InvalidOptionError
 from echomq.protocol.call import Arg, Call, Reply, Transition
@@ -70,6 +71,11 @@ _SUBMISSIONS: Final[dict[object, Submission]] = {
     0: Submission.DUPLICATE,
     -1: Submission.INTERRUPTED,
 }
+
+def new_submission_id() -> bytes:
+    """Return a random id that tells one submission of a workflow from another with the same workflow id."""
+    return SYSTEM_RANDOM.token_hex(8).encode()
+
 
 DRAFT_WORKFLOW = Transition(
     name="draft_workflow",
