@@ -9,7 +9,7 @@ struct emq_key *emq_open_row(struct emq_cmd *cmd, struct emq_span id);
 struct emq_error emq_corrupt_row_error(RedisModuleString *id);
 struct emq_error emq_field_error(const struct emq_key *key, enum emq_interned_id field);
 
-/* Return whether `token` is the job's current fencing token. Tokens are compared as bytes. One is either
+/* Return whether `token` is the job's current fencing token. Tokens are compared as bytes. A token is either
  * `<attempts>` or `<attempts>:<claim id>`, where the id is the row's field `claim`. */
 bool emq_token_matches(struct emq_cmd *cmd, struct emq_key *row, const RedisModuleString *attempts,
                        const RedisModuleString *token);

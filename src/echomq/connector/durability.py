@@ -144,7 +144,7 @@ class Confirmer:
         return Confirmation(problem, barrier[0] if barrier else None)
 
     def _wait(self, before: list[Call[object]]) -> Steps[tuple[list[Reply], Reply, int]]:
-        """Send commands and a wait. Return their replies, its reply, and how many replicas that must have counted.
+        """Send commands and a wait. Return the commands' replies, the wait's reply and the replicas required.
 
         The replicas are counted again afterwards, because one may have been declared down or have joined meanwhile.
 
@@ -155,17 +155,18 @@ class Confirmer:
             *replies, reply = yield [*before, command_call((b"WAITAOF", 1, 0, self._durability.timeout_ms))]
             return replies, reply, 0
         try:
-            asked = self._count_replicas()
+            requested = self._count_replicas()
         except DurabilityError:
-            asked = 0  # Steps send at least one command. The next count raises the error, if it remains.
+            requested = 0  # `Steps` must send a command. If the error persists, the count below raises it.
         while True:
-            *replies, reply = yield from self._wait_for_replicas(before, asked)
+            *replies, reply = yield from self._wait_for_replicas(before, requested)
             required = self._count_replicas()
-            if isinstance(reply, int) and asked <= reply < required:
-                asked = required
+            if isinstance(reply, int) and requested <= reply < required:
+                requested = required
                 continue
             if isinstance(reply, int) and reply < required:
-                self._router.report_failure(self._node)  # It may have been replaced, unknown to the current source.
+                # The primary may have been replaced, so have the router check another sentinel or node.
+                self._router.report_failure(self._node)
             elif required == 0 and _is_blocked(reply):
                 reply = 0  # Without replicas, it does not matter that WAIT is blocked.
             return replies, reply, required
@@ -212,7 +213,7 @@ def _check_policy(reply: Reply, server: str) -> DurabilityError | None:
 
 
 def needs_wait(call: Call[object], reply: Reply | EchoMQError) -> bool:
-    """Return whether a reply has to be held back. An error does not, and neither does a claim that found no job."""
+    """Return whether a reply has to be confirmed. Errors do not, and neither do replies that are `is_empty`."""
     is_empty = call.transition.is_empty
     return not (isinstance(reply, ErrorReply | EchoMQError) or (is_empty is not None and is_empty(reply)))
 

@@ -148,7 +148,7 @@ class OutputWriter(Attachment):
         # A copy, because a reference cycle would leave every job that logs to the garbage collector.
         self._job = ActiveJob(job.job_id, job.token, None, job.lane, job.queue, job.lease)
         self._job.task_name, self._job.earlier = job.task_name, job.earlier
-        self._name = SYSTEM_RANDOM.token_hex(6)
+        self._name = SYSTEM_RANDOM.token_hex(6)  # The hooks of a reaped job have no claim id to serve as a name.
         self._lock = threading.Lock()
         self._chunks: list[bytes] = []  # Unconfirmed chunks. An empty one only forces a request.
         self._first = 1  # The number of the first of them.

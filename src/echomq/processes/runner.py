@@ -39,7 +39,7 @@ class PoolRunner:
             queue=job.queue,
             job_id=str(job.job_id),
             lane=job.lane,
-            token=int(job.token),  # The task process sends its writes through this one, so it needs no claim id.
+            token=int(job.token),  # The worker sends the writes of a task process, and adds the claim id.
             payload=job.payload,
             checkpoint=job.checkpoint_data,
             earlier=job.earlier,

@@ -190,7 +190,7 @@ class Call(Struct, Generic[Verdict_co], frozen=True, gc=False):
         decoder: Converts the server's reply to a verdict, or raises `MalformedReplyError` or an `EchoMQError`.
         subject: The job or queue to name in error messages.
         needs_script: Whether the transition's native command would get this call wrong without declining it.
-        is_exempt: Whether it is never confirmed, unlike other calls of its transition. For example, it only reads.
+        is_exempt: Whether it skips the confirmation that its transition's effect requires, as when it only reads.
     """
 
     transition: Transition

@@ -79,7 +79,7 @@ async def request_journal(
             else:
                 call = save_step(keys, attempt.job_id, attempt.token, record, max_bytes)
             verdict = await runner.run(call)
-            if isinstance(verdict, StepFinished):  # Usually by this very request, whose reply was lost.
+            if isinstance(verdict, StepFinished):  # Usually an earlier try stored it, and its reply was lost.
                 journal = await runner.run(load_journal(keys, attempt.job_id))
                 stored = tuple(step for step in journal.steps if step.name == record.name)
                 return Journal(journal.now_ms, stored) if stored else "missing"

@@ -267,7 +267,7 @@ async def end_steps(queue: QueueResources, workflows: AsyncWorkflows, job: Activ
 
 
 def _after_last_outcome(job: ActiveJob, record: NewRecord | None) -> NewRecord | None:
-    """Make a write depend on the attempt's earlier ones. The last is enough, because replicas apply them in order."""
+    """Make a write depend on the last stored outcome. That covers the earlier ones, which replicate first."""
     if record is None or (state := job.find(_StepState)) is None:
         return record
     return replace(record, after=state.last_outcome)

@@ -34,7 +34,7 @@ _MIN_RETRY_DELAY_MS: Final = 1_000
 _MAX_RETRY_DELAY_MS: Final = 60_000
 _MAX_ERROR_LENGTH: Final = 1_000
 _MAX_WAITING_AGE_MS: Final = 3_600_000
-"""Older rows do not stay for a replica. Relays that keep being restarted would never reach their own time limit."""
+"""Older rows do not wait for a replica. A relay that keeps being restarted would never reach `MAX_REPLICA_WAIT_S`."""
 
 
 class Relay:

@@ -29,7 +29,7 @@ MAX_REPLICA_WAIT_S = 45.0
 """How long rows are kept for a replica that is missing or behind. Most failovers take less, and no alert is raised."""
 
 RECHECK_INTERVAL_S = 2.0
-"""How long a primary is left alone after a failed check, each of which can hold up the relay."""
+"""The minimum time between failed checks of one primary, because each check can block the relay."""
 
 _REFUSED_INTERVAL_S: Final = 3600.0
 _WAIT_TIMEOUT_S: Final = 0.5
@@ -52,7 +52,7 @@ class ReplicaCheck:
         self._failures: dict[Address, _Failure] = {}
 
     def find_waiting(self, checks: Sequence[Check]) -> set[OutboxRow]:
-        """Repeat calls for rows with a confirmation, and return the rows that have to stay for a replica."""
+        """Run the calls and wait for the replicas. Return the rows that have to stay because a replica lacks them."""
         session = self._sessions.current
         is_confirmed = session.durability.level == "replicated"
         if not checks or is_confirmed or session.address.url is None:  # The embedded server has no replicas.
@@ -80,7 +80,7 @@ class ReplicaCheck:
 
     def _must_wait(self, connector: SyncConnector, primary: Address, calls: Sequence[Call[object]]) -> bool:
         now = SYSTEM_CLOCK.monotonic()
-        # Without rows, a relay does not see a replica return. An old failure therefore says nothing about this one.
+        # Without rows, a relay does not see a replica return. Old failures therefore have to expire.
         self._failures = {
             node: failure for node, failure in self._failures.items() if now < failure.recheck_at + MAX_REPLICA_WAIT_S
         }

@@ -240,9 +240,10 @@ class AsyncBulkRunner:
         return replace(progress, phase=BulkPhase.DONE)
 
     async def confirm_queues(self, queues: Iterable[str]) -> None:
-        """Confirm the present state of these queues, or else of all, and that of the keys that they share.
+        """Confirm every earlier write to these queues and to the shared keys. No queues means all of them.
 
-        An action that is repeated after it was not confirmed finds nothing to change, and must not succeed for that.
+        If an action was applied but not confirmed, a second try finds nothing to change and writes nothing. Without
+        this wait, it would report success although a failover can still undo the first try.
         """
         if self._runner.is_durable:
             names = [*queues] or await self._inspector.queues()
@@ -364,7 +365,8 @@ class AsyncBulkRunner:
         if self._directory.declared_count(queue) not in (None, 1):
             await self._directory.get(queue)
         layout = await self._directory.load_stored(queue)
-        self._writer.minter.require_renewal()  # The target would take another move's copy with the same id for ours.
+        # If another move used the same ids, the target would treat our copies as already delivered.
+        self._writer.minter.require_renewal()
         copies = {
             job_id: (layout.for_job(copy_id, lane if isinstance(lane, str) else None), copy_id)
             for (job_id, lane), copy_id in zip(

@@ -218,7 +218,7 @@ def purge(app: EchoMQ, queue: str, lane: str, *, yes: bool, json: bool) -> None:
     else:
         warn_if_lane_unknown(app, queue, lanes.get(lane))
     with app.audit_log().action("purge_lane", queue=queue, lane=lane) as action:
-        purged = lanes.purge(lane) if count else 0  # Nothing was confirmed otherwise.
+        purged = lanes.purge(lane) if count else 0  # With no jobs, the user was not asked.
         state_of(app).backend.sync.bulk_runner().confirm_queues([queue])
         action.message = f"Deleted {pluralize(purged, 'job')}."
     print_record({"queue": queue, "lane": lane, "purged": purged}, json=json)

@@ -325,7 +325,7 @@ def purge(
         else:
             warn_if_queue_unknown(app, queue)
         with app.audit_log().action("purge_queue", queue=queue, scheduled=not_due) as action:
-            purged = jobs.purge(scheduled=not_due) if total else 0  # Nothing was confirmed otherwise.
+            purged = jobs.purge(scheduled=not_due) if total else 0  # With no jobs, the user was not asked.
             state_of(app).backend.sync.bulk_runner().confirm_queues([queue])
             action.message = f"Deleted {pluralize(purged, 'job')}."
         print_record({"queue": queue, "purged": purged}, json=json)

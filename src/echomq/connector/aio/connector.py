@@ -38,7 +38,7 @@ class AsyncConnector:
 
     Attributes:
         disconnects: How often a shared connection was lost. Its server may then have lost data.
-        on_reconnect: Called when a shared connection is opened after such a loss, perhaps to another primary.
+        on_reconnect: Called when a shared connection is opened after a disconnect. It may lead to another primary.
     """
 
     def __init__(

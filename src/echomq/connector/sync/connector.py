@@ -35,7 +35,8 @@ from echomq.protocol.call import Call, Reply
 
 T = TypeVar("T")
 
-_GROUPED: Final = ("write", "claim")  # The effects that can be confirmed. Threads share a round trip, and so a wait.
+# The effects that can be confirmed. Threads group such calls into one round trip, so that they share one wait.
+_GROUPED: Final = ("write", "claim")
 
 
 class _Node:

@@ -19,10 +19,7 @@ READ_OLDEST: Final = Mark("claim.lua", "'ZRANGE', pending_key", "Read the smalle
 NEXT_TOKEN: Final = Mark("claim.lua", "attempt_count + 1", "The reply: id, payload and the next attempt number.")
 DEADLINE: Final = Mark("claim.lua", "now_ms() + lease", "The deadline comes from the server's clock.")
 WRITE_LEASE: Final = Mark(
-    "lib/lease_jobs.lua",
-    "'state', 'active')",
-    "Store the token, and score the id with its deadline.",
-    last="'ZADD'",
+    "lib/lease_jobs.lua", "'state', 'active')", "Store the token, and score the id with its deadline.", last="'ZADD'"
 )
 LEAVE_PENDING: Final = Mark("claim.lua", "'ZREM', pending_key", "Remove the ids that were read from `pending`.")
 READ_ROW: Final = Mark("claim.lua", "'HMGET', job_key", "For a ghost, every field comes back empty.")

@@ -58,7 +58,7 @@ class SyncMinter:
         self._node_id_lease().report_collision(JobId.parse(job_id))
 
     def require_renewal(self) -> None:
-        """Have the primary confirm the lease before the next mint. For callers that could not notice a collision."""
+        """Renew the node id lease before the next mint. For callers that cannot detect a collision afterwards."""
         self._node_id_lease().require_renewal()
 
     def _mint_with_lease(self, mint: Callable[[NodeIdLease], T]) -> T:

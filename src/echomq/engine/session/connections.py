@@ -188,7 +188,7 @@ class AsyncConnectionManager:
 
     @property
     def disconnects(self) -> int:
-        """How often the connectors have lost a connection. Any thread may ask."""
+        """How often the connectors have lost a connection. Safe to read from any thread."""
         connectors = [state.connector for state in tuple(self._by_loop.values())]
         return sum(connector.disconnects for connector in connectors if connector is not None)
 

@@ -13,7 +13,7 @@ cannot know that before it has reached the new primary, and the ids that it has 
 then. Three measures therefore work together:
 
 - Each process picks its node id, and the value at which its counter starts in each millisecond, at random. Two
-  processes rarely share the first, and rarely mint the same id even if they do.
+  processes rarely share a node id, and rarely mint the same job id even if they do.
 - After a reconnection, the lease is renewed before the next mint. A process that has lost its node id gets another.
 - A process switches to another node id if a newly minted job id turns out to exist.
 
@@ -49,7 +49,7 @@ CLUSTER_LEASE_TIMEOUT_MS: Final = 500
 """How long a request in a cluster may take before the process goes on without a lease."""
 
 _FIRST_SEQUENCES: Final = 2048
-"""The range in which a process's counter starts. The other half is left for the further ids of a millisecond."""
+"""A process's counter starts below this in each millisecond, which leaves at least half of the 4,096 values."""
 
 
 class LeaseUnreachableError(DisconnectedError):

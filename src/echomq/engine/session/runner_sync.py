@@ -102,7 +102,7 @@ class SyncSessionRunner:
             verdict = session.sync.run(call)
         except UnconfirmedError as error:
             if transition is TAKE:
-                self._release(call, error.reply)
+                self._release_unconfirmed(call, error.reply)
             raise
         session.address.was_reached = True
         return verdict
@@ -118,10 +118,10 @@ class SyncSessionRunner:
             return SyncRetrier(session, self._hooks, SYSTEM_CLOCK.monotonic()).write(calls)
         return session.sync.run_all(calls)
 
-    def _release(self, call: Call[Any], reply: Reply) -> None:
-        """Return the jobs of a claim that was not confirmed, without counting the attempt. Or else their leases expire.
+    def _release_unconfirmed(self, call: Call[Any], reply: Reply) -> None:
+        """Release the jobs of a claim that was not confirmed, without counting the attempt.
 
-        The claim's id protects a later claim, if a failover has already undone this one.
+        If this fails, their leases expire. If a failover has already undone the claim, the server rejects its tokens.
         """
         keys, jobs = QueueKeys.from_key(call.keys[0]), call.decode(reply).jobs
         releases = [release(keys, job.job_id, job.token, unstarted=True).exempt() for job in jobs]
@@ -134,7 +134,7 @@ class SyncSessionRunner:
         return self._sessions.current.durability.level != "memory"
 
     def confirm(self, reads: Sequence[Call[Any]]) -> None:
-        """Wait until all that the servers of these calls have done so far is as durable as a write, or raise."""
+        """Confirm every earlier write on the servers that these reads go to, or raise. Their results are ignored."""
         verdicts_or_raise(self._sessions.current.sync.writer.run_all(reads))
 
     def command(self, *parts: bytes | str | int, **options: Unpack[CommandOptions]) -> Reply:

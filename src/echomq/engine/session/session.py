@@ -121,6 +121,7 @@ class Session:
         durable = None
         if self.durability.level != "memory":
             durable = durable_options(options, self.durability, is_embedded=address.url is None)
+        # Requiring the renewal at the disconnect would stop the process from minting ids during an outage.
         on_reconnect = node_id_lease.require_renewal
         self.aio = AsyncConnectionManager(address, options, async_fake, durable=durable, on_reconnect=on_reconnect)
         self.sync = SyncConnectionManager(address, options, sync_fake, durable=durable, on_reconnect=on_reconnect)
@@ -205,7 +206,7 @@ class Session:
 
     @property
     def disconnects(self) -> int:
-        """A number that changes when an asynchronous connection is lost. Any thread may ask."""
+        """A number that changes when an asynchronous connection is lost. Safe to read from any thread."""
         return self.aio.disconnects + self.aio.writer.disconnects
 
     def create_sync_connector(self) -> SyncConnector:

@@ -101,11 +101,7 @@ def _decode_relay(queue: str, job_id: JobId, reply: Reply) -> Relayed | NotRelay
 
 
 FINISH_RELAY = Transition(
-    name="finish_relay",
-    keys=("base",),
-    args=("ttl_ms", "caller_ms"),
-    more_args=("marker_id",),
-    idempotent=True,
+    name="finish_relay", keys=("base",), args=("ttl_ms", "caller_ms"), more_args=("marker_id",), idempotent=True
 )
 
 

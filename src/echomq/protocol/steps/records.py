@@ -76,7 +76,7 @@ class RecordKind(StrEnum):
 
     @property
     def is_outcome(self) -> bool:
-        """Whether the code after the call can depend on such a record, whose kind the attempt keeps. Internal."""
+        """Whether later steps can depend on such a record, which keeps its kind for the attempt. Internal."""
         return self in _OUTCOMES
 
 

@@ -72,6 +72,7 @@ _SUBMISSIONS: Final[dict[object, Submission]] = {
     -1: Submission.INTERRUPTED,
 }
 
+
 def new_submission_id() -> bytes:
     """Return a random id that tells one submission of a workflow from another with the same workflow id."""
     return SYSTEM_RANDOM.token_hex(8).encode()
@@ -279,9 +280,10 @@ def sweep_workflows(keys: QueueKeys, *, limit: int = 100, checked_ms: int | None
 
 
 def _has_no_instructions(reply: Reply) -> bool:
-    """Instructions for other queues must be confirmed before they are delivered.
+    """Return whether a reply of `pump` has no instructions for other queues, and so needs no confirmation.
 
-    Otherwise a failover could undo a delivered one. Its job would be enqueued again, or its number reused and ignored.
+    If a failover undid an instruction after its delivery, its job would be enqueued again, or its number would be
+    reused and ignored.
     """
     return isinstance(reply, list) and reply[-1:] == [[]]
 

@@ -366,6 +366,7 @@ class Acker(Service):
         return self._record([ack], [verdict])
 
     def _record(self, batch: list[PendingAck], verdicts: Sequence[AckVerdict]) -> list[PendingAck]:
+        """Record the verdicts that are final, and return the acks that have to be sent again to be confirmed."""
         runner, resent = self._runner, []
         for ack, latest in zip(batch, verdicts, strict=True):
             verdict = latest if ack.unconfirmed_verdict is None else _merge_verdicts(ack.unconfirmed_verdict, latest)
@@ -521,7 +522,7 @@ async def _send_retry(queue: QueueResources, job: ActiveJob, action: RetryAction
 
 
 def _merge_verdicts(first: AckVerdict, second: AckVerdict) -> AckVerdict:
-    """Return the verdict of an ack that was applied and then sent again, which is rejected unless it was undone."""
+    """Return the verdict of an ack that was sent twice. The server rejects a repeat unless it has lost the first."""
     is_repeat = isinstance(second, Gone) or (isinstance(second, Stale) and not isinstance(first, Completed))
     return first if is_repeat else second
 

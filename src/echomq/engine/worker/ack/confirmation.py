@@ -21,7 +21,7 @@ class AckRunner:
     """An `AsyncCallRunner` that returns the verdict of a call whether or not it is confirmed.
 
     Attributes:
-        failure: Why a call was not confirmed, if any has not been since the caller last cleared this.
+        failure: The error of the latest call that was not confirmed. The caller resets it to None before each batch.
         waits: Whether to ask for confirmations at all.
     """
 

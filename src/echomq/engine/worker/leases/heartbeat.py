@@ -183,7 +183,7 @@ class Heartbeat(Service):
                 await self.while_blocked(connector)
 
     def _check_connections(self, connector: AsyncConnector) -> None:
-        """Note the time if any connection was lost. The worker's own may reach a new primary later than this one."""
+        """Record the time of a disconnect. The worker's connections count too, since they may fail over later."""
         if (disconnects := connector.disconnects + self._session.disconnects) != self._disconnects:
             self._disconnects, self._disconnected_at_ms = disconnects, self._clock.monotonic_ms()
 

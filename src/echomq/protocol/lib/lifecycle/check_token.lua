@@ -1,5 +1,5 @@
--- Compare a fencing token with a row's `attempts` and `claim`. Returns 'gone' or 'stale', or nil if the token is that of
--- the last claim.
+-- Compare a fencing token with a row's `attempts` and `claim`. Returns 'gone' or 'stale', or nil if the token belongs
+-- to the last claim.
 --
 -- A token is `<attempts>`, or `<attempts>:<claim id>` if the caller gave `take` a claim id. The number alone can repeat,
 -- after a failover has undone a claim or when a job is created again under its id.

@@ -1,8 +1,8 @@
 -- Check that an attempt may store a step. Returns begin_write, or nil and the reply that rejects the call. It is fenced
 -- like `complete`, so a handler that outlives its attempt cannot write.
 --
--- `after` is empty, or `<kind> <name>` of the last step whose outcome the attempt has stored. If a failover has undone that
--- record, no later step may be stored: it may depend on a result that a replay would compute differently.
+-- `after` is empty, or `<kind> <name>` of the last step whose outcome the attempt has stored. If a failover has undone
+-- that record, no later step may be stored: it may depend on a result that a replay would compute differently.
 --
 -- Call begin_write(kind, is_progress) after validating and before any other write: it is allowed at maxmemory. If the
 -- step is progress, the earlier attempts no longer count against the job's limit (`unspent` holds their number). Its

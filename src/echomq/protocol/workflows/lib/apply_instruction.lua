@@ -29,7 +29,7 @@ local function check_instruction_keys(base)
 end
 
 -- Return the row of a node's job, or nil if there is none, and an error message if the id cannot be used. The third
--- value is whether a job that has yet to end is the reason.
+-- value is true if another job has the id and has not ended yet.
 local function read_node_row(job_key, workflow_id)
   local row, corruption =
     read_fields(job_key, 'attempts', 'state', 'group', 'parent', 'last_error', 'cancel', 'steps', 'stage',
