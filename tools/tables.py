@@ -236,6 +236,7 @@ GLOBAL_KEYS = [
     (keys.NODES_KEY.decode(), "zset", "[Node ids](ids.md#node-id-leases); score is the lease expiry (extension)"),
     (keys.NODE_OWNERS_KEY.decode(), "hash", "`<owner> <mark>` per node id (extension)"),
     (keys.QUEUES_KEY.decode(), "zset", "[Registered queues](monitoring.md#queues); score is the last use (extension)"),
+    (keys.BARRIER_KEY.decode(), "string", "Like a queue's `barrier`, for writes to the global keys (extension)"),
     ("{emq}:bulk[:<namespace>]:run", "string", "The dashboard's latest bulk action, as JSON; has a TTL (extension)"),
     ("{emq}:bulk[:<namespace>]:lock", "string", "Its id while it runs, or `stop`; has a TTL (extension)"),
     ("{emq}:workers[:<namespace>]", "zset", "[Worker ids](monitoring.md#workers); score is the expiry (extension)"),
