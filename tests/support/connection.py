@@ -11,7 +11,7 @@ from echomq.protocol.call import ErrorReply, Reply
 from echomq.protocol.records import Token
 from tests.support.servers import RealServer
 
-__all__ = ["CommandPart", "RawConnection", "execute"]
+__all__ = ["CommandPart", "RawConnection", "count_calls", "execute"]
 
 CommandPart = bytes | str | int
 
@@ -79,3 +79,9 @@ def execute(server: RealServer, *parts: CommandPart) -> Any:
     """Run one command on a new connection and return its parsed reply."""
     with RawConnection(server.unix_path) as connection:
         return connection.execute(*parts)
+
+
+def count_calls(server: RealServer, command: str) -> int:
+    """Return how often the server has run a command, given in lower case."""
+    stats = execute(server, "INFO", "commandstats").partition(f"cmdstat_{command}:calls=".encode())[2]
+    return int(stats.partition(b",")[0] or 0)

@@ -1,15 +1,14 @@
 """In-process workers that run different releases of one application."""
 
-from collections.abc import Callable
 from contextlib import AsyncExitStack
 from itertools import pairwise
 from typing import Any
 
 from echomq import Context, EchoMQ, MisfirePolicy, Worker
 from echomq.protocol.queries.records import StoredJob
-from tests.support.workers import eventually, fast_options, running_worker, wait_for_counts
+from tests.support.workers import fast_options, running_worker, until, wait_for_counts
 
-__all__ = ["PERIOD_MS", "Releases", "until"]
+__all__ = ["PERIOD_MS", "Releases"]
 
 PERIOD_MS = 40
 
@@ -66,10 +65,3 @@ class Releases:
 
     def assert_one_run_per_tick(self) -> None:
         assert {later - earlier for (earlier, _), (later, _) in pairwise(sorted(self.runs))} == {PERIOD_MS}
-
-
-async def until(condition: Callable[[], object]) -> None:
-    async def holds() -> bool:
-        return bool(condition())
-
-    await eventually(holds)

@@ -28,6 +28,7 @@ __all__ = [
     "reported_job",
     "running_worker",
     "task_worker_process",
+    "until",
     "wait_for_counts",
     "worker_process",
 ]
@@ -49,6 +50,15 @@ async def eventually(condition: Callable[[], Awaitable[bool]]) -> None:
     async with asyncio.timeout(WAIT_TIMEOUT_S):
         while not await condition():  # noqa: ASYNC110 - server state has no event to wait for
             await asyncio.sleep(0.01)
+
+
+async def until(condition: Callable[[], object]) -> None:
+    """Like `eventually`, for a synchronous condition."""
+
+    async def holds() -> bool:
+        return bool(condition())
+
+    await eventually(holds)
 
 
 async def wait_for_counts(jobs: AsyncJobs, **expected: int) -> None:

@@ -3,7 +3,7 @@
 import asyncio
 import logging
 from collections import Counter
-from collections.abc import AsyncIterator, Callable
+from collections.abc import AsyncIterator
 from contextlib import asynccontextmanager
 from typing import Any
 
@@ -12,27 +12,14 @@ import pytest
 from echomq import BatchItem, Context, Durability, EchoMQ, Limit, Middleware, Worker
 from echomq.engine.worker import consumer
 from echomq.protocol.queries.records import StoredJob
-from tests.support.connection import execute
+from tests.support.connection import count_calls, execute
 from tests.support.failover import FailoverPair
-from tests.support.servers import RealServer
-from tests.support.workers import eventually, fast_options, running_worker, wait_for_counts
+from tests.support.workers import fast_options, running_worker, until, wait_for_counts
 
 pytestmark = pytest.mark.slow
 
 QUEUE = "mail"
 IMPATIENT = Durability("replicated", timeout=0.2)
-
-
-async def until(condition: Callable[[], object]) -> None:
-    async def is_true() -> bool:
-        return bool(condition())
-
-    await eventually(is_true)
-
-
-def calls_of(server: RealServer, command: str) -> int:
-    stats = execute(server, "INFO", "commandstats").partition(f"cmdstat_{command}:calls=".encode())[2]
-    return int(stats.partition(b",")[0] or 0)
 
 
 async def resume(url: str) -> None:
@@ -143,13 +130,13 @@ async def test_idle_worker_neither_waits_nor_writes_barriers(pair: FailoverPair)
         async with running_worker(worker):
             await work.aenqueue()
             await until(lambda: worker.stats.completed)
-            waits, polls = calls_of(pair.primary, "wait"), calls_of(pair.primary, "blpop")
-            await until(lambda: calls_of(pair.primary, "blpop") >= polls + 10)
-            assert calls_of(pair.primary, "wait") - waits <= 2  # The worker may still have been starting.
+            waits, polls = count_calls(pair.primary, "wait"), count_calls(pair.primary, "blpop")
+            await until(lambda: count_calls(pair.primary, "blpop") >= polls + 10)
+            assert count_calls(pair.primary, "wait") - waits <= 2  # The worker may still have been starting.
 
 
 class HeldJob(Middleware):
-    """A job that runs until it is told to finish."""
+    """A job that runs until the test sets `finish`."""
 
     def __init__(self, app: EchoMQ) -> None:
         self.runs = self.successes = 0

@@ -24,7 +24,7 @@ from tests.support.connection import RawConnection
 from tests.support.failover import FailoverPair
 from tests.support.fakes import FakeClock
 from tests.support.topologies import wait_until
-from tests.support.workers import WAIT_TIMEOUT_S, eventually, fast_options, running_worker
+from tests.support.workers import WAIT_TIMEOUT_S, eventually, fast_options, running_worker, until
 
 pytestmark = pytest.mark.slow
 
@@ -52,12 +52,9 @@ class Producer:
     def run_jobs(self, *names: str) -> None:
         """Run a worker until the jobs with these names have run."""
 
-        async def have_run() -> bool:
-            return {*names} <= {*self.ran}
-
         async def run() -> None:
             async with running_worker(Worker(self.app, ["default", "other"], options=fast_options())):
-                await eventually(have_run)
+                await until(lambda: {*names} <= {*self.ran})
 
         asyncio.run(run())
 
@@ -88,7 +85,7 @@ def same_node_id(monkeypatch: pytest.MonkeyPatch) -> None:
 
 
 @pytest.fixture
-def twins(
+def colliding(
     pair: FailoverPair, open_producer: OpenProducer, monkeypatch: pytest.MonkeyPatch, same_node_id: None
 ) -> tuple[Producer, Producer]:
     """Two producers whose next ids are the same. The first has lost its lease, and is still with the old primary."""
@@ -148,9 +145,9 @@ def test_no_workflow_of_two_busy_producers_is_dropped(pair: FailoverPair, open_p
     "send", [name if "workflow" in name else pytest.param(name, marks=pytest.mark.extended) for name in SENDS]
 )
 def test_work_whose_id_is_taken_runs(
-    pair: FailoverPair, twins: tuple[Producer, Producer], send: str, has_completed: bool
+    pair: FailoverPair, colliding: tuple[Producer, Producer], send: str, has_completed: bool
 ) -> None:
-    stale, fresh = twins
+    stale, fresh = colliding
     SENDS[send](fresh, "fresh")
     if has_completed:
         fresh.run_jobs("fresh")
@@ -164,8 +161,8 @@ def test_work_whose_id_is_taken_runs(
 
 
 @pytest.mark.extended
-def test_child_workflow_whose_id_is_taken_runs(twins: tuple[Producer, Producer]) -> None:
-    stale, fresh = twins
+def test_child_workflow_whose_id_is_taken_runs(colliding: tuple[Producer, Producer]) -> None:
+    stale, fresh = colliding
     submit(fresh, "fresh")
     fresh.parent.enqueue("stale")
 
@@ -175,8 +172,10 @@ def test_child_workflow_whose_id_is_taken_runs(twins: tuple[Producer, Producer])
 
 
 @pytest.mark.extended
-def test_node_whose_id_is_taken_runs_after_the_other_job(pair: FailoverPair, twins: tuple[Producer, Producer]) -> None:
-    stale, fresh = twins
+def test_node_whose_id_is_taken_runs_after_the_other_job(
+    pair: FailoverPair, colliding: tuple[Producer, Producer]
+) -> None:
+    stale, fresh = colliding
     fresh.mint()  # The id of the workflow stays free.
     fresh.work.enqueue("fresh")
     pair.proxy.cut()
@@ -195,7 +194,7 @@ def test_job_whose_reply_was_lost_is_not_mistaken_for_a_finished_one(
     pair: FailoverPair, request: pytest.FixtureRequest
 ) -> None:
     old_primary = pair.primary
-    stale, fresh = request.getfixturevalue("twins")
+    stale, fresh = request.getfixturevalue("colliding")
     fresh.work.enqueue("fresh")
     fresh.run_jobs("fresh")
     stale.work.options(job_id="JOB00000000001").enqueue("first")  # The next enqueue is then a single request.
@@ -212,8 +211,8 @@ def test_job_whose_reply_was_lost_is_not_mistaken_for_a_finished_one(
 
 
 @pytest.mark.extended
-def test_flows_with_the_same_ids_stay_apart(pair: FailoverPair, twins: tuple[Producer, Producer]) -> None:
-    stale, fresh = twins
+def test_flows_with_the_same_ids_stay_apart(pair: FailoverPair, colliding: tuple[Producer, Producer]) -> None:
+    stale, fresh = colliding
     verdicts = fresh.app.jobs("default").enqueue_flow(FlowJob(b"root", [FlowJob(b"a")]))
     pair.proxy.cut()
 
@@ -224,9 +223,9 @@ def test_flows_with_the_same_ids_stay_apart(pair: FailoverPair, twins: tuple[Pro
 
 @pytest.mark.extended
 def test_flow_whose_id_a_stale_producer_has_taken_is_added(
-    pair: FailoverPair, twins: tuple[Producer, Producer]
+    pair: FailoverPair, colliding: tuple[Producer, Producer]
 ) -> None:
-    stale, fresh = twins
+    stale, fresh = colliding
     pair.proxy.cut()
     stale.work.enqueue("stale")
 
@@ -236,8 +235,8 @@ def test_flow_whose_id_a_stale_producer_has_taken_is_added(
 
 
 @pytest.mark.extended
-def test_moves_with_the_same_ids_keep_both_jobs(twins: tuple[Producer, Producer]) -> None:
-    stale, fresh = twins
+def test_moves_with_the_same_ids_keep_both_jobs(colliding: tuple[Producer, Producer]) -> None:
+    stale, fresh = colliding
     job_ids = [f"JOB0000000000{number}" for number in (1, 2)]
     for job_id in job_ids:
         fresh.work.options(job_id=job_id).enqueue(job_id)
@@ -250,9 +249,9 @@ def test_moves_with_the_same_ids_keep_both_jobs(twins: tuple[Producer, Producer]
 
 
 def test_producer_gives_up_a_lost_node_id_when_it_reconnects(
-    pair: FailoverPair, twins: tuple[Producer, Producer]
+    pair: FailoverPair, colliding: tuple[Producer, Producer]
 ) -> None:
-    stale, fresh = twins
+    stale, fresh = colliding
     pair.proxy.cut()
 
     stale.work.enqueue("stale")

@@ -28,7 +28,7 @@ from tests.support.topologies import (
     sentinel_deployment,
     wait_until,
 )
-from tests.support.workers import eventually, running_worker, wait_for_counts
+from tests.support.workers import eventually, running_worker, until, wait_for_counts
 
 pytestmark = pytest.mark.slow
 extended = pytest.mark.extended
@@ -72,11 +72,7 @@ class Producers:
 
     async def make_progress(self) -> None:
         targets = {is_sync: len(job_ids) + 10 for is_sync, job_ids in self.confirmed.items()}
-
-        async def has_progressed() -> bool:
-            return all(len(self.confirmed[is_sync]) >= target for is_sync, target in targets.items())
-
-        await eventually(has_progressed)
+        await until(lambda: all(len(self.confirmed[is_sync]) >= target for is_sync, target in targets.items()))
 
     async def lost(self) -> list[JobId]:
         """Return the confirmed jobs that the current primary does not have."""
@@ -174,8 +170,8 @@ class Orders:
 
         return process
 
-    async def place(self, task: Task[..., None], *, until: asyncio.Future[None]) -> None:
-        while not until.done():
+    async def place(self, task: Task[..., None], *, stop: asyncio.Future[None]) -> None:
+        while not stop.done():
             await task.aenqueue(self.placed)
             self.placed += 1
             await asyncio.sleep(0.04)
@@ -210,7 +206,7 @@ async def test_twenty_sentinel_failovers_lose_no_confirmed_job_and_repeat_no_con
             ):
                 async with producers.running():
                     failovers = asyncio.ensure_future(fail_over())
-                    await asyncio.gather(failovers, orders.place(task, until=failovers))
+                    await asyncio.gather(failovers, orders.place(task, stop=failovers))
                 await wait_for_counts(first.ajobs("orders"), pending=0, active=0, schedule=0, dead=0)
         assert await producers.lost() == []
     assert orders.confirmed == set(itertools.product(range(orders.placed), Orders.STEPS))
@@ -326,10 +322,10 @@ async def test_single_address_needs_the_number_of_replicas_that_the_doctor_gives
         for sentinel in deployment.sentinels:
             sentinel.kill()
 
-        async with probing(url) as connected, probing(url) as newcomer, probing(url, count=2) as told:
+        async with probing(url) as connected, probing(url) as newcomer, probing(url, count=2) as explicit:
             await connected.wait_until_confirmed()
             deployment.servers[1].call("REPLICAOF", "NO", "ONE")
-            assert await connected.confirmations() == await told.confirmations() == [False, False]
+            assert await connected.confirmations() == await explicit.confirmations() == [False, False]
             await newcomer.wait_until_confirmed()  # The limit that the guide states.
 
 
@@ -354,7 +350,7 @@ async def test_acl_rules_let_clients_count_the_replicas() -> None:
         for sentinel in deployment.sentinels:
             sentinel.call("ACL", "SETUSER", "finder", "-sentinel|replicas")
         assert run_doctor(url, code=None)["durability"].level == Level.NOTE
-        async with probing(url) as prober, probing(url, count=2) as told:
+        async with probing(url) as prober, probing(url, count=2) as explicit:
             with pytest.raises(DurabilityError):
                 await prober.wait_until_confirmed()
-            await told.wait_until_confirmed()
+            await explicit.wait_until_confirmed()

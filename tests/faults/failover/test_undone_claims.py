@@ -10,7 +10,7 @@ import pytest
 from echomq import Context, Durability, EchoMQ, JobState, Worker
 from echomq.protocol import Claimed, Completed, Stale, Taken
 from tests.support.failover import FailoverPair
-from tests.support.workers import WAIT_TIMEOUT_S, eventually, fast_options, running_worker, wait_for_counts
+from tests.support.workers import WAIT_TIMEOUT_S, eventually, fast_options, running_worker, until, wait_for_counts
 
 pytestmark = pytest.mark.slow
 
@@ -28,21 +28,18 @@ class Blocker:
 
     def __init__(self) -> None:
         self.calls = 0
-        self.most_at_once = 0
+        self.max_concurrent = 0
         self._inside = 0
         self._is_open = threading.Event()
 
     def __call__(self) -> None:
         self._inside += 1
-        self.calls, self.most_at_once = self.calls + 1, max(self.most_at_once, self._inside)
+        self.calls, self.max_concurrent = self.calls + 1, max(self.max_concurrent, self._inside)
         assert self._is_open.wait(WAIT_TIMEOUT_S)
         self._inside -= 1
 
     async def reached(self) -> None:
-        async def is_reached() -> bool:
-            return self.calls > 0
-
-        await eventually(is_reached)
+        await until(lambda: self.calls > 0)
 
     def open(self) -> None:
         self._is_open.set()
@@ -70,7 +67,7 @@ async def test_only_the_interrupted_step_repeats(app: EchoMQ, pair: FailoverPair
         slow.open()
         await job.aresult(WAIT_TIMEOUT_S)
     assert mails == list(range(20))
-    assert (slow.calls, slow.most_at_once) == (2, 1)
+    assert (slow.calls, slow.max_concurrent) == (2, 1)
 
 
 async def test_replicated_job_does_not_start_on_a_claim_that_can_be_undone(pair: FailoverPair) -> None:
@@ -82,16 +79,12 @@ async def test_replicated_job_does_not_start_on_a_claim_that_can_be_undone(pair:
             ctx.step("draft", lambda: calls.append("draft"))
             ctx.step("publish", lambda: calls.append("publish"))
 
-        job = await newsletter.options(delay=NO_RENEWALS).aenqueue()
+        job = await newsletter.options(delay=3600).aenqueue()
         worker = Worker(app, options=fast_options())
         async with running_worker(worker), EchoMQ(pair.url) as unconfirmed:
             await asyncio.to_thread(pair.detach)
             await unconfirmed.ajobs("default").promote_now(job.job_id)
-
-            async def has_failed_to_claim() -> bool:
-                return worker.stats.errors > 0
-
-            await eventually(has_failed_to_claim)
+            await until(lambda: worker.stats.errors > 0)
             assert calls == []
             await asyncio.to_thread(pair.promote)
             await unconfirmed.ajobs("default").promote_now(job.job_id)

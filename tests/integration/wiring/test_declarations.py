@@ -15,9 +15,9 @@ from echomq.protocol.keys import QueueKeys
 from echomq.protocol.schedules.records import StoredSchedule
 from echomq.wiring import declarations
 from tests.support.acl import role_rules
-from tests.support.releases import PERIOD_MS, Releases, until
+from tests.support.releases import PERIOD_MS, Releases
 from tests.support.servers import RealServer, valkey_server
-from tests.support.workers import eventually
+from tests.support.workers import eventually, until
 
 
 async def stored(app: EchoMQ, queue: str = "a") -> dict[str, StoredSchedule]:

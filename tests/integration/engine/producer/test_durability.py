@@ -20,7 +20,7 @@ from echomq.queues.advance_aio import AsyncFlowAdvancer
 from echomq.testing import memory_app, server_app
 from tests.integration.engine.helpers import LEASE_MS, claim_one, define_double
 from tests.integration.engine.producer.test_enqueue_retry import PATIENT, both, call
-from tests.support.connection import RawConnection, execute
+from tests.support.connection import RawConnection, count_calls, execute
 from tests.support.servers import RealServer, valkey_server
 from tests.support.topologies import wait_until
 from tests.support.workers import eventually, fast_options, running_worker, wait_for_counts
@@ -75,8 +75,7 @@ class Pair:
         return any(b"flags=b" in line and b"cmd=wait" in line for line in self._clients())
 
     def waits(self) -> int:
-        stats = execute(self.primary, "INFO", "commandstats").partition(b"cmdstat_wait:calls=")[2]
-        return int(stats.partition(b",")[0] or 0)
+        return count_calls(self.primary, "wait")
 
     def _clients(self) -> list[bytes]:
         return list(execute(self.primary, "CLIENT", "LIST").splitlines())
