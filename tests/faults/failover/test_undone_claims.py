@@ -7,10 +7,10 @@ from collections.abc import AsyncIterator
 
 import pytest
 
-from echomq import Context, Durability, EchoMQ, JobState, Worker
+from echomq import Context, Durability, EchoMQ, Worker
 from echomq.protocol import Claimed, Completed, Stale, Taken
 from tests.support.failover import FailoverPair
-from tests.support.workers import WAIT_TIMEOUT_S, eventually, fast_options, running_worker, until, wait_for_counts
+from tests.support.workers import WAIT_TIMEOUT_S, fast_options, running_worker, until, wait_for_counts
 
 pytestmark = pytest.mark.slow
 
@@ -94,45 +94,46 @@ async def test_replicated_job_does_not_start_on_a_claim_that_can_be_undone(pair:
 
 @pytest.mark.parametrize("undone", ["claim", "draft"])
 async def test_reviewed_draft_is_the_one_that_is_published(app: EchoMQ, pair: FailoverPair, undone: str) -> None:
-    drafts, reviewed = itertools.count(1), list[int]()
-    before_draft, before_review = Blocker(), Blocker()
+    drafts, drafting, reviews = itertools.count(1), Blocker(), {1: Blocker(), 2: Blocker()}
 
     def draft() -> int:
-        before_draft()
+        drafting()
         return next(drafts)
 
-    def review(text: int) -> None:
-        before_review()
-        reviewed.append(text)
+    def review(text: int) -> int:
+        reviews[text]()
+        return text
 
     @app.task(name="article", max_attempts=1)
-    def article(ctx: Context) -> int:
+    def article(ctx: Context) -> dict[str, int]:
         text = ctx.step("draft", draft)
-        ctx.step("review", lambda: review(text))
-        ctx.wait_for_signal("approval", "approved", timeout=WAIT_TIMEOUT_S)
-        return ctx.step("publish", lambda: text)
+        reviewed = ctx.step("review", lambda: review(text))
+        ctx.wait_for_signal("approval", "approved", timeout=NO_RENEWALS)
+        return {"reviewed": reviewed, "published": ctx.step("publish", lambda: text)}
 
     job = await article.aenqueue()
+    options = fast_options(lease=NO_RENEWALS, concurrency=1, max_prefetch=0)
+    first = Worker(app, options=options)
     if undone == "claim":
         await asyncio.to_thread(pair.detach)
-    async with running_worker(Worker(app, options=fast_options(lease=NO_RENEWALS))):
-        await before_draft.reached()
-        if undone == "claim":
-            await promote_until_claimed_again(app, pair)
-            before_draft.open()
-        else:
+    async with running_worker(first) as first_run:
+        await drafting.reached()
+        if undone == "draft":
             await asyncio.to_thread(pair.detach)
-            before_draft.open()
-            await before_review.reached()
-            await asyncio.to_thread(pair.promote)
-        before_review.open()
-
-        async def awaits_approval() -> bool:
-            return len(reviewed) > 0 and (await job.astatus()).state is not JobState.ACTIVE
-
-        await eventually(awaits_approval)
-        await job.asignal("approved")
-        assert await job.aresult(WAIT_TIMEOUT_S) == reviewed[-1] == 2
+        drafting.open()
+        await reviews[1].reached()
+        await asyncio.to_thread(pair.promote)
+        async with running_worker(Worker(app, options=options)):
+            if undone == "claim":
+                await reviews[2].reached()
+            reviews[1].open()  # The review of the lost draft ends first.
+            first.stop()
+            await first_run
+            reviews[2].open()
+            await wait_for_counts(app.ajobs("default"), schedule=1)
+    await job.asignal("approved")
+    async with running_worker(Worker(app, options=options)):
+        assert await job.aresult(WAIT_TIMEOUT_S) == {"reviewed": 2, "published": 2}
 
 
 async def test_running_job_learns_of_the_loss_when_the_worker_reconnects(app: EchoMQ, pair: FailoverPair) -> None:
