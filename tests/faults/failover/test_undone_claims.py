@@ -70,6 +70,29 @@ async def test_only_the_interrupted_step_repeats(app: EchoMQ, pair: FailoverPair
     assert (slow.calls, slow.max_concurrent) == (2, 1)
 
 
+async def test_stopping_worker_releases_a_job_that_waits_for_a_stuck_run(app: EchoMQ, pair: FailoverPair) -> None:
+    """A supervisor drains a process with a stuck job. Draining has no deadline, so this job would stay active."""
+    stuck = Blocker()
+
+    @app.task(name="export", max_attempts=1)
+    def export() -> None:
+        stuck()
+
+    await export.aenqueue()
+    await asyncio.to_thread(pair.detach)
+    worker = Worker(app, options=fast_options(lease=NO_RENEWALS, shutdown_timeout=3600))
+    async with running_worker(worker):
+        await stuck.reached()
+        await promote_until_claimed_again(app, pair)
+        await until(lambda: worker.stats.lost)
+        worker.stop()
+        try:
+            await wait_for_counts(app.ajobs("default"), pending=1, active=0)
+        finally:
+            stuck.open()
+    assert stuck.calls == 1
+
+
 async def test_replicated_job_does_not_start_on_a_claim_that_can_be_undone(pair: FailoverPair) -> None:
     calls = list[str]()
     async with EchoMQ(pair.url, durability=Durability("replicated", timeout=0.2)) as app:

@@ -375,6 +375,9 @@ class QueueConsumer:
     async def _empty_run_queue(self, timeout_ms: int) -> None:
         run_queue, batcher = self.run_queue, self.run_queue.batcher
         run_queue.release(run_queue.waiting)
+        # A job may also have a slot, and wait for an earlier run that never returns.
+        lost = self.queue.lost_handlers
+        run_queue.release(job for job in self.executor.running if job.job_id in lost and not job.has_started)
         if timeout_ms and not batcher.is_empty:
             await wait_for_any(batcher.wait_prepared(), self._immediate.wait(), timeout_s=timeout_ms / 1000)
             while not self._immediate.is_set() and batcher.flush_oldest():
