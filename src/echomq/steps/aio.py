@@ -24,7 +24,7 @@ from echomq.engine.session.waits import AsyncWaits
 from echomq.engine.tasks.context import CURRENT_STEP, RunningStep, Signal
 from echomq.engine.tasks.retry import ControlFlow, Snooze
 from echomq.engine.worker.job import ActiveJob
-from echomq.errors import EchoMQError, WorkflowFailedError
+from echomq.errors import DurabilityError, EchoMQError, WorkflowFailedError
 from echomq.protocol.ids import JobId
 from echomq.protocol.keys import QueueKeys
 from echomq.protocol.records import Updated
@@ -62,6 +62,11 @@ _RECHECK_MS: Final = 2_000
 MAX_WORKFLOW_WAIT_MS: Final = 86_400_000
 """The end of a workflow wakes the job. In case that is lost, it also checks this often."""
 _REPLIES: Final[dict[type, JournalReply]] = {Updated: Journal(), JournalFull: "full", StepMissing: "missing"}
+_FINISHED_WORK: Final = (RecordKind.RESULT, RecordKind.FAILED, RecordKind.RETRYING, RecordKind.CURSOR, RecordKind.KEYS)
+"""The records that are stored even while they cannot be confirmed, because the work would repeat if the attempt ended.
+
+A checkpoint is not among them, since it may announce work that has yet to start.
+"""
 
 _log: Final = logging.getLogger("echomq.worker")
 
@@ -84,6 +89,9 @@ async def request_journal(
                 stored = tuple(step for step in journal.steps if step.name == record.name)
                 return Journal(journal.now_ms, stored) if stored else "missing"
         except EchoMQError as error:
+            if isinstance(error, DurabilityError) and record is not None and record.kind in _FINISHED_WORK:
+                with suppress(EchoMQError):
+                    await runner.run(save_step(keys, attempt.job_id, attempt.token, record, max_bytes).exempt())
             await _wait_to_repeat(attempt, error, outlasts_cancellation=record is not None)
         else:
             return verdict if isinstance(verdict, Journal) else _REPLIES.get(type(verdict), "lost")

@@ -11,6 +11,7 @@ import pytest
 
 from echomq import BatchItem, Context, Durability, EchoMQ, Limit, Middleware, Worker
 from echomq.engine.worker import consumer
+from echomq.errors import OutcomeUnknownError
 from echomq.protocol.queries.records import StoredJob
 from tests.support.connection import count_calls, execute
 from tests.support.failover import FailoverPair
@@ -213,3 +214,37 @@ async def test_shutdown_does_not_wait_for_a_missing_replica(
             assert (await run).completed == (handle.job_id,)
             await wait_for_counts(producer.ajobs(QUEUE), completed=1)
     assert job.runs == 1
+
+
+@pytest.mark.parametrize("kind", ["step", "item"])
+async def test_shutdown_keeps_work_that_finished_while_the_replica_was_missing(pair: FailoverPair, kind: str) -> None:
+    charges, may_finish = list[str](), asyncio.Event()
+    async with EchoMQ(pair.url, durability=IMPATIENT) as app, EchoMQ(pair.url) as operator:
+
+        async def charge() -> None:
+            charges.append("card")
+            await may_finish.wait()
+
+        @app.task(queue=QUEUE, max_attempts=1)
+        async def order(ctx: Context) -> None:
+            if kind == "step":
+                await ctx.astep("charge", charge)
+            else:
+                async for _ in ctx.aiterate("cards", [1]):
+                    await charge()
+
+        handle = await order.aenqueue()
+        row = app.ajobs(QUEUE).keys.job(handle.job_id).decode()
+        async with running_worker(Worker(app, [QUEUE], options=fast_options(shutdown_timeout=0))):
+            await until(lambda: charges)
+            await asyncio.to_thread(pair.replica.freeze)
+            with pytest.raises(OutcomeUnknownError):  # From now on, the connection refuses writes.
+                await app.ajobs("other").pause()
+            before = execute(pair.primary, "HGET", row, "steps")
+            may_finish.set()
+            await until(lambda: execute(pair.primary, "HGET", row, "steps") != before)
+        await wait_for_counts(operator.ajobs(QUEUE), pending=1)
+        pair.replica.thaw()
+        async with running_worker(Worker(app, [QUEUE], options=fast_options())):
+            await handle.aresult(timeout=60)
+    assert charges == ["card"]
