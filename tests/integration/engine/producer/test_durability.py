@@ -5,6 +5,7 @@ import contextlib
 import threading
 from collections.abc import Iterator
 from concurrent.futures import ThreadPoolExecutor
+from functools import partial
 from pathlib import Path
 from typing import Any
 
@@ -23,7 +24,7 @@ from tests.integration.engine.producer.test_enqueue_retry import PATIENT, both, 
 from tests.support.connection import RawConnection, count_calls, execute
 from tests.support.servers import RealServer, valkey_server
 from tests.support.topologies import wait_until
-from tests.support.workers import eventually, fast_options, running_worker, wait_for_counts
+from tests.support.workers import fast_options, running_worker, until, wait_for_counts
 from tests.support.workflows import WORKFLOW, advance_all, node
 
 REPLICATED = Durability("replicated", timeout=PATIENT)
@@ -328,7 +329,7 @@ def test_invalid_settings_are_rejected() -> None:
 
 
 @pytest.mark.slow
-def test_rolled_back_claim_reissues_its_token_but_completes_once(pair: Pair, queue: str) -> None:
+def test_rolled_back_claim_cannot_complete_although_its_number_is_reissued(pair: Pair, queue: str) -> None:
     with EchoMQ(pair.primary.url) as app:
         jobs, lanes = app.jobs(queue), app.lanes(queue)
         lanes.set_limits("a", concurrency=1)
@@ -341,13 +342,13 @@ def test_rolled_back_claim_reissues_its_token_but_completes_once(pair: Pair, que
 
         second = claim_one(app, queue)
         assert (second.job_id, second.token) == (job_id, first.token)
-        assert isinstance(
-            jobs.consumer.complete(job_id, first.token, result=b"first", result_ttl_ms=LEASE_MS), Completed
-        )
-        assert isinstance(jobs.consumer.complete(job_id, second.token, result=b"second", result_ttl_ms=LEASE_MS), Gone)
+        complete = partial(jobs.consumer.complete, job_id, result_ttl_ms=LEASE_MS)
+        assert isinstance(complete(first.token, result=b"first"), Stale)
+        assert isinstance(complete(second.token, result=b"second"), Completed)
+        assert isinstance(complete(first.token, result=b"first"), Gone)
         result = jobs.get_result(job_id)
         assert isinstance(result, Finished)
-        assert result.result == b"first"
+        assert result.result == b"second"
         taken = jobs.consumer.take(lease_ms=LEASE_MS, size=10)
         assert len(taken.jobs) == 1, "the lane's slot must be freed exactly once"  # type: ignore[union-attr]
 
@@ -382,16 +383,16 @@ async def test_worker_that_claims_its_own_rolled_back_job_completes_it_once(pair
             finish.wait(PATIENT)
             return 1
 
-        async def has_started(count: int) -> bool:
-            return len(attempts) == count
-
         handle = await hold.aenqueue()
+        worker = Worker(app, [queue], options=fast_options(lease=600))
         async with contextlib.AsyncExitStack() as stack:
             with pair.rolled_back():
-                await stack.enter_async_context(running_worker(Worker(app, [queue], options=fast_options(lease=600))))
+                await stack.enter_async_context(running_worker(worker))
                 stack.callback(finish.set)
-                await eventually(lambda: has_started(1))
-            await eventually(lambda: has_started(2))
+                await until(lambda: attempts)
+            await until(lambda: worker.stats.lost)
+            await wait_for_counts(app.ajobs(queue), pending=0, active=1)
+            assert attempts == [1]  # The new claim waits for the first run.
             finish.set()
             assert await handle.aresult(timeout=PATIENT) == 1
         assert attempts == [1, 1]
