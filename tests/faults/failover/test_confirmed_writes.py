@@ -1,6 +1,7 @@
 """At "replicated", a write that a failover can undo does not succeed."""
 
 import asyncio
+import json
 from collections.abc import Callable, Iterator
 from dataclasses import dataclass
 from typing import Any
@@ -180,3 +181,12 @@ def test_full_server_confirms_the_writes_that_free_memory(pair: FailoverPair) ->
             WRITES[name](app, stored)
         assert execute(pair.replica, "EXISTS", app.jobs(QUEUE).keys.job(stored.pending).decode()) == 0
         assert execute(pair.primary, "KEYS", "*barrier") == []
+
+
+def test_doctor_reports_too_few_replicas_for_the_level(shared_pair: FailoverPair) -> None:
+    def list_problems(level: str) -> set[str]:
+        result = cli("doctor --json", code=None, ECHOMQ_URL=shared_pair.url, ECHOMQ_DURABILITY=level)
+        return {check["check"] for check in json.loads(result.stdout)["checks"] if check["level"] == "problem"}
+
+    assert "durability" in list_problems("replicated:2")
+    assert "durability" not in list_problems("replicated")

@@ -5,7 +5,7 @@ import os
 import textwrap
 from collections import Counter
 from collections.abc import Iterator, Sequence
-from dataclasses import asdict
+from dataclasses import asdict, replace
 from functools import partial
 from typing import Annotated, Final
 
@@ -32,7 +32,7 @@ from echomq.cli.output import notice, print_json, print_lines, terminal_width
 from echomq.cli.permissions import Role
 from echomq.connector.address import parse_endpoint
 from echomq.connector.credentials import select_callback
-from echomq.connector.options import ConnectionOptions
+from echomq.connector.options import ConnectionOptions, select_durability
 from echomq.connector.sync.connector import SyncConnector
 from echomq.engine.session.connections import ServerAddress
 from echomq.errors import EchoMQError, ValidationError
@@ -100,7 +100,8 @@ def _run_checks(
             endpoint = parse_endpoint(url)
             location = ServerLocation(name=server, address=endpoint.seeds[0], is_embedded=is_embedded)
             collect = partial(collect_snapshot, queue=queue, namespace=namespace, role=role)
-            return diagnose(collect_deployment(connector, endpoint, location, collect))
+            deployment = collect_deployment(connector, endpoint, location, collect)
+            return diagnose(replace(deployment, durability=select_durability(os.environ)))
     except ValidationError:
         raise
     except EchoMQError as error:

@@ -8,6 +8,7 @@ from typing import TypeAlias
 
 from echomq.cli.permissions import Role
 from echomq.connector.address import Address
+from echomq.connector.options import Durability
 from echomq.errors import EchoMQError
 
 
@@ -135,12 +136,14 @@ class DeploymentSnapshot:
         unreachable: The errors of the other primaries.
         version_owner: The primary that stores the protocol version.
         sentinels: The sentinels in the URL.
+        durability: The level that `ECHOMQ_DURABILITY` asks for.
     """
 
     primaries: Mapping[str, ServerSnapshot]
     unreachable: Mapping[str, EchoMQError] = field(default_factory=dict)
     version_owner: str = ""
     sentinels: tuple[SentinelSnapshot, ...] = ()
+    durability: Durability = field(default_factory=lambda: Durability("memory"))
 
     @property
     def is_cluster(self) -> bool:

@@ -68,13 +68,23 @@ def check_replicas(deployment: DeploymentSnapshot) -> Finding | None:
 
 
 def check_durability(deployment: DeploymentSnapshot) -> Finding | None:
-    """Check that clients at the "replicated" level can find out which replicas may be promoted."""
+    """Check that clients at the "replicated" level have enough replicas, and can find out which may be promoted."""
+    durability = deployment.durability
+    required = (durability.replicas or 1) if durability.level == "replicated" else 0
+    counts = {name: snapshot.info_int("connected_slaves") for name, snapshot in deployment.primaries.items()}
+    if nodes := [name for name, count in counts.items() if count is not None and count < required]:
+        message = (
+            f"{DURABILITY_VARIABLE} requires {pluralize(required, 'replica')}, but fewer are connected to"
+            f" {join_words(nodes)}, so jobs cannot be enqueued or run."
+        )
+        action = f"Add a replica or repair replication. For development, set {DURABILITY_VARIABLE}=memory"
+        return problem("durability", message, action, nodes=nodes)
     if names := [sentinel.name for sentinel in deployment.sentinels if sentinel.hides_replicas]:
         message = f'With durability="replicated", writes fail: SENTINEL REPLICAS is denied on {join_words(names)}.'
         action = "Grant +sentinel|replicas to the sentinels' user, as `echomq acl sentinel` does"
         return note("durability", message, action, sentinels=names)
-    replicas = max(snapshot.info_int("connected_slaves") or 0 for snapshot in deployment.primaries.values())
-    if deployment.is_cluster or deployment.sentinels or replicas < 2:
+    replicas = max(count or 0 for count in counts.values())
+    if deployment.is_cluster or deployment.sentinels or replicas < 2 or durability.replicas == replicas:
         return None
     message = (
         f"The primary has {replicas} replicas. Behind a single address, a promoted replica looks like a dead one,"
