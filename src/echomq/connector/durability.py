@@ -36,6 +36,10 @@ T = TypeVar("T")
 Steps: TypeAlias = Generator[list[Call[object]], list[Reply], T]
 """Yields raw commands to pipeline and receives their replies, until it returns a result."""
 
+# With the default timeout, this outlasts the five to seven seconds that it takes to declare a replica down.
+_MAX_WAITS: Final = 5
+_DEVELOPMENT_ADVICE: Final = 'For development without replicas, use durability="memory"'
+
 # Replies 1 if the policy may be read. Unlike trying it, this leaves no denial in the ACL log.
 _MAY_READ_POLICY: Final = command_call((b"EVAL", b"return redis.acl_check_cmd('CONFIG', 'GET', 'appendfsync')", 0))
 # A full server lets a script write once it has deleted, so jobs can still be completed and removed there.
@@ -113,6 +117,7 @@ class Confirmer:
         self._router = router
         self._durability = options.durability
         self._needs_replica = options.needs_replica
+        self._is_embedded = options.is_embedded
         self._recent_replicas = RecentReplicas(SYSTEM_CLOCK.monotonic)
         self._reads_info = counts_replicas(options)
         policy = (b"SET", b"appendfsync", b"always") if options.is_embedded else (b"GET", b"appendfsync")
@@ -120,6 +125,10 @@ class Confirmer:
 
     def check(self) -> Steps[DurabilityError | None]:
         """Return an error if the server cannot provide the level."""
+        if self._is_embedded and self._needs_replica and self._durability.level == "replicated":
+            yield [command_call((b"PING",))]  # `Steps` must send a command.
+            reason = f"the embedded server has no replicas. Set ECHOMQ_URL. {_DEVELOPMENT_ADVICE}"
+            return DurabilityError("replicated", self._server, reason)
         reads_policy = self._durability.level == "fsync" and (yield [_MAY_READ_POLICY]) == [1]
         try:
             policy, reply, replicas = yield from self._wait([self._policy] if reads_policy else [])
@@ -132,10 +141,19 @@ class Confirmer:
         return error
 
     def confirm(self, writes: Iterable[tuple[Call[object], Reply]]) -> Steps[Confirmation]:
-        """Wait for calls that have their final replies."""
+        """Wait for calls that have their final replies.
+
+        If only some replicas respond, the wait is repeated, because the others may soon be declared down. Sending the
+        calls again instead would change their replies: a second cancellation finds no job.
+        """
         no_ops = [call for call, reply in writes if _needs_barrier(call, reply)]
+        before = [*map(_barrier_call, no_ops[-1:])]
+        repeats = _MAX_WAITS - 1 if self._durability.replicas is None else 0
         try:
-            barrier, reply, replicas = yield from self._wait([*map(_barrier_call, no_ops[-1:])])
+            barrier, reply, replicas = yield from self._wait(before)
+            while repeats and isinstance(reply, int) and 0 < reply < replicas:
+                repeats -= 1
+                barrier, reply, replicas = yield from self._wait(before)
         except DurabilityError as uncounted:
             self.is_available = False
             return Confirmation(uncounted.reason, None)
@@ -238,6 +256,8 @@ def _check_available(durability: Durability, reply: Reply, replicas: int, server
     if not isinstance(reply, ErrorReply):
         if durability.level == "replicated" and (problem := _check_confirmed(durability, reply, replicas)):
             reason = f"{problem}. Add a replica or repair replication"
+            if reply == 0:
+                reason += f". {_DEVELOPMENT_ADVICE}"
             return DurabilityError(durability.level, server, reason, is_transient=True)
         return None
     if _NOT_PRIMARY.match(reply.text):

@@ -150,7 +150,8 @@ class Durability:
             is not known to be down, and at least one. Leave it out with Sentinel or Cluster. Behind a single address,
             a promoted replica looks like a dead one, so set it to the number of replicas if there are several.
         timeout: Limit for one wait for the confirmation, in seconds or as a timedelta. After that an enqueue is
-            retried, until `enqueue_retry_timeout`, and another write raises `OutcomeUnknownError`.
+            retried, until `enqueue_retry_timeout`, and another write raises `OutcomeUnknownError`. If `replicas` is not
+            set and only some replicas respond, a write first waits up to five times, for the rest to be declared down.
 
     Raises:
         InvalidOptionError: A value is invalid.

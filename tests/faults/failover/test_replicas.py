@@ -13,6 +13,7 @@ from echomq import ConnectionOptions, Context, Durability, EchoMQ, Task, Worker
 from echomq.cli.doctor.snapshot import Level
 from echomq.cli.permissions import SENTINEL_RULES, Role, acl_rules
 from echomq.errors import DisconnectedError, DurabilityError, OutcomeUnknownError
+from echomq.protocol import Cancelled
 from echomq.protocol.ids import JobId
 from echomq.protocol.keys import QueueKeys
 from echomq.protocol.queries.records import StoredJob
@@ -354,3 +355,16 @@ async def test_acl_rules_let_clients_count_the_replicas() -> None:
             with pytest.raises(DurabilityError):
                 await prober.wait_until_confirmed()
             await explicit.wait_until_confirmed()
+
+
+@pytest.mark.parametrize("is_sync", [True, pytest.param(False, marks=extended)])
+async def test_cancellation_waits_until_a_dead_replica_is_given_up(is_sync: bool) -> None:
+    with recommended_sentinels() as deployment:
+        async with replicated_app(deployment.url) as app:
+            handle = await call(define_double(app, QUEUE), "enqueue", 1, is_sync=is_sync)
+            deployment.replicas[0].kill()
+            if is_sync:
+                verdict = await asyncio.to_thread(app.jobs(QUEUE).cancel, handle.job_id)
+            else:
+                verdict = await app.ajobs(QUEUE).cancel(handle.job_id)
+    assert isinstance(verdict, Cancelled)

@@ -132,12 +132,20 @@ def confirm(confirmer: Confirmer, *round_trips: list[Reply]) -> tuple[list[objec
     raise AssertionError("the confirmer sent more commands")
 
 
-def test_wait_is_only_repeated_for_a_replica_that_has_joined() -> None:
+def test_wait_is_repeated_for_a_replica_that_has_joined() -> None:
     confirmer = new_confirmer()
     assert confirm(confirmer, [1, info(0)]) == ([1], True)
     assert confirm(confirmer, [1, info(0, 0)], [2, info(0, 0)]) == ([1, 2], True)
     assert confirm(confirmer, [2, info(0, 0)]) == ([2], True)
     assert confirm(confirmer, [2, UNREACHABLE]) == ([2], False)
+
+
+def test_wait_is_repeated_a_limited_number_of_times_while_only_some_replicas_respond() -> None:
+    confirmer = new_confirmer()
+    assert confirm(confirmer, [2, info(0, 0)]) == ([1], True)
+    assert confirm(confirmer, [1, info(0, 0)], [2, info(0, 0)]) == ([2, 2], True)
+    assert confirm(confirmer, *[[1, info(0, 0)]] * 5) == ([2] * 5, False)
+    assert confirm(confirmer, [0, info(0, 0)]) == ([2], False)
 
 
 def test_blocked_info_is_not_sent_again() -> None:

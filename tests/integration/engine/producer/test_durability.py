@@ -306,6 +306,15 @@ def test_embedded_server_supports_fsync(tmp_path: Path) -> None:
             assert connection.execute("CONFIG", "GET", "appendfsync") == [b"appendfsync", b"always"]
 
 
+@pytest.mark.slow
+@both
+async def test_embedded_server_refuses_replicated_without_retrying(tmp_path: Path, is_sync: bool) -> None:
+    async with EchoMQ(embedded=True, home=tmp_path, environ={}, durability="replicated") as app:
+        with pytest.raises(DurabilityError) as raised:
+            await call(define_double(app, "q"), "enqueue", 1, is_sync=is_sync)
+    assert not raised.value.is_transient
+
+
 def test_test_helpers_ignore_the_level(server: RealServer, queue: str) -> None:
     app = EchoMQ("valkey://example.invalid", durability="replicated")
     task = define_double(app, queue)
