@@ -125,7 +125,10 @@ def only_undone_steps_repeat(facts: Facts) -> Iterator[str]:
     for job in _jobs(facts).values():
         for run in job.runs:
             for step in (step for step in facts.steps[run.serial] if step.kind == "step"):
-                if step.is_executed and step.name in job.claim_of(run).steps:
+                known = job.claim_of(run).steps.get(step.name)
+                # The record can be undone between the claim and the moment at which the attempt loads its steps.
+                record = next((write for write in job.writes if known and write.steps.get(step.name) == known), None)
+                if step.is_executed and record and not (record.undone_at < step.start and _excuses(facts, record)):
                     yield f"{step.name} of {job.name} was executed again at {step.start:.3f}"
                 if _has_result(step):
                     stored = [write for write in job.writes if _stores(write, step)]
