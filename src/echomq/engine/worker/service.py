@@ -143,8 +143,8 @@ class OutageLogger:
         elapsed_s = (now_ms - self._started_ms) // 1000
         LOG.log(
             logging.WARNING if self._log_throttle.should_log(now=now_ms) else logging.DEBUG,
-            "%s unreachable%s, retrying; %s on queue %s failed: %s",
-            "Server" if error.is_unreachable else "Replicas",
+            "%s%s, retrying; %s on queue %s failed: %s",
+            "Server unreachable" if error.is_unreachable else "Replicas unreachable",
             f" for {elapsed_s}s" if elapsed_s else "",
             operation,
             queue,
