@@ -5,15 +5,17 @@ Queues and lanes are created implicitly, so a command on a mistyped name succeed
 
 import os
 from collections.abc import Iterable, Iterator
-from contextlib import contextmanager
+from contextlib import ExitStack, contextmanager, suppress
 from difflib import get_close_matches
+from functools import partial
 from itertools import islice
-from typing import Final
+from typing import Final, get_args
 
 from echomq.app import EchoMQ, state_of
 from echomq.audit.entries import Actor, acting_as
 from echomq.cli.exit_codes import CommandError
 from echomq.cli.output import notice
+from echomq.connector.options import DURABILITY_VARIABLE, Durability, DurabilityLevel, select_durability
 from echomq.engine.tasks.states import LISTED_STATES
 from echomq.errors import EchoMQError
 from echomq.protocol.ids import JobId
@@ -23,18 +25,34 @@ _MAX_COMPARED_LANES: Final = 5_000  # Reading and comparing this many takes abou
 
 
 @contextmanager
-def open_app(url: str | None, namespace: str | None, *, adds_jobs: bool = False) -> Iterator[EchoMQ]:
-    """Connect to the server as an operator. Commands have no application, so they adopt the stored shard counts.
+def open_app(
+    url: str | None, namespace: str | None, *, adds_jobs: bool = False, only_reads: bool = False
+) -> Iterator[EchoMQ]:
+    """Connect to the server as an operator.
+
+    Commands have no application, so they adopt the stored shard counts. Unless `ECHOMQ_DURABILITY` is set, those that
+    write also adopt the workers' durability level, so that a failover does not undo an operator's cancellation.
 
     Only a command that adds jobs warns about falling back to the embedded server, where no worker may see them. The
     others name the server when they do not find their target.
     """
     environ = os.environ if adds_jobs else {"ECHOMQ_EMBEDDED": "1", **os.environ}
-    with (
-        EchoMQ(url, namespace=namespace, shards="stored", environ=environ).open() as app,
-        acting_as(Actor.local("cli")),
-    ):
-        yield app
+    create_app = partial(EchoMQ, url, namespace=namespace, shards="stored", environ=environ)
+    with ExitStack() as stack:
+        app = stack.enter_context(create_app().open())
+        adopts_level = not (only_reads or environ.get(DURABILITY_VARIABLE))
+        if adopts_level and (durability := _find_workers_durability(app)).level != "memory":
+            app = stack.enter_context(create_app(durability=durability).open())
+        with acting_as(Actor.local("cli")):
+            yield app
+
+
+def _find_workers_durability(app: EchoMQ) -> Durability:
+    """Return the highest level that a running worker reports, or "memory" if that is not known."""
+    levels = [Durability("memory")]
+    with suppress(EchoMQError):  # The command may not need the reports, or the cluster node that has them.
+        levels += [select_durability({DURABILITY_VARIABLE: each.durability}) for each in app.inspector().workers()]
+    return max(levels, key=lambda each: (get_args(DurabilityLevel).index(each.level), each.replicas or 0))
 
 
 def suggestion(name: str, candidates: Iterable[str]) -> str:

@@ -47,6 +47,11 @@ def select_durability(environ: Mapping[str, str]) -> "Durability":
             raise InvalidOptionError(DURABILITY_VARIABLE, value, "memory, fsync, replicated or replicated:<replicas>")
 
 
+def format_durability(durability: "Durability") -> str:
+    """Return a level as `select_durability` reads it."""
+    return durability.level + (f":{durability.replicas}" if durability.replicas else "")
+
+
 def select_version(environ: Mapping[str, str]) -> str:
     """Return the protocol version that the environment asks for, or the default."""
     return environ.get(VERSION_VARIABLE) or PROTOCOL_VERSION

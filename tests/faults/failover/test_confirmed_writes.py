@@ -3,12 +3,13 @@
 import asyncio
 import json
 from collections.abc import Callable, Iterator
+from concurrent.futures import ThreadPoolExecutor
 from dataclasses import dataclass
 from typing import Any
 
 import pytest
 
-from echomq import Durability, EchoMQ, OutcomeUnknownError
+from echomq import Context, Durability, EchoMQ, OutcomeUnknownError, Worker
 from echomq.errors import DurabilityError
 from echomq.protocol import Every, Taken
 from echomq.protocol.ids import JobId
@@ -148,6 +149,24 @@ def test_command_waits_for_the_level_in_the_environment(pair: FailoverPair) -> N
         pair.detach()
         assert "replica" in cancel(second).stderr
         assert jobs.get_state(second) == "pending"
+
+
+def test_command_adopts_the_level_of_the_workers(pair: FailoverPair) -> None:
+    async def handler(_: Context) -> None: ...
+
+    with EchoMQ(pair.url, durability=PATIENT) as app:
+        job_id = app.jobs(QUEUE).enqueue(b"1").job_id
+        worker = Worker.raw(app, "other", handler)
+        with ThreadPoolExecutor(1) as pool:
+            pool.submit(asyncio.run, worker.arun())
+            try:
+                wait_until(app.inspector().workers)
+                pair.detach()
+                assert "replica" in cli(f"job cancel {job_id}", code=1, ECHOMQ_URL=pair.url).stderr
+                assert app.jobs(QUEUE).get_state(job_id) == "pending"
+                cli(f"job cancel {job_id}", ECHOMQ_URL=pair.url, ECHOMQ_DURABILITY="memory")
+            finally:
+                worker.stop()
 
 
 def test_reads_and_renewals_work_without_replicas(server_arguments: tuple[str, ...]) -> None:

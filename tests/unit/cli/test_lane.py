@@ -239,7 +239,7 @@ def test_lane_lookup_cost_is_bounded(app: FakeApp, jobs: Jobs) -> None:
 
     app.round_trips.clear()
     cli("queue limit mail --lane t6998 --concurrency 3")
-    assert app.round_trips == ["lanes", "set_lane_limits", "append_audit", "pipeline", "lanes"]
+    assert app.round_trips == ["list_workers", "lanes", "set_lane_limits", "append_audit", "pipeline", "lanes"]
 
     app.round_trips.clear()
     assert "did you mean t4999?" in cli("queue resume mail --lane t4999x").stderr

@@ -28,6 +28,7 @@ from echomq.admin.inspection.health import describe_loss
 from echomq.admin.inspection.inspector_aio import AsyncInspector
 from echomq.admin.workers.activity import ReportedJob, WorkerReport
 from echomq.admin.workers.control import DesiredState, ReportedControl
+from echomq.connector.options import format_durability
 from echomq.engine.session.session import Session
 from echomq.engine.worker.job import ActiveJob
 from echomq.engine.worker.log import LOG
@@ -284,6 +285,7 @@ class StatusReporter(Reporter):
             started_at=self._started_at_ms,
             ttl_ms=self._ttl_ms,
             unencrypted=self._keyring.plain_reads,
+            durability=format_durability(self._session.durability),
             rss_bytes=rss_bytes(),
             completed=self._stats.completed,
             failed=self._stats.retried + self._stats.dead,

@@ -69,6 +69,7 @@ class WorkerInfo(Struct, frozen=True, kw_only=True):
             busiest tasks. Empty if `record_metrics` is off.
         active: The number of running jobs.
         publishes_events: Whether it publishes the life-cycle events of its jobs.
+        durability: The level of its writes, as in `ECHOMQ_DURABILITY`.
         jobs: Up to 100 of the running jobs, oldest first.
         outbox: The state of the transactional outbox, if its application has one.
         control_id: Names its desired state. None if it runs a release without remote control.
@@ -98,6 +99,7 @@ class WorkerInfo(Struct, frozen=True, kw_only=True):
     recent: tuple[tuple[str, str, int, int], ...] = ()
     active: int
     publishes_events: bool
+    durability: str = "memory"
     jobs: tuple[RunningJob, ...]
     outbox: OutboxStatus | None = None
     control_id: str | None = None
@@ -204,6 +206,7 @@ class WorkerReport(msgspec.Struct, frozen=True, kw_only=True):
     failed: int
     active: int
     events: bool
+    durability: str = "memory"
     jobs: tuple[ReportedJob, ...]
     control: ReportedControl | None = None
     configured_concurrency: int | None = None
@@ -263,6 +266,7 @@ def worker_info(
         recent=report.recent,
         active=report.active,
         publishes_events=report.events,
+        durability=report.durability,
         outbox=report.outbox,
         jobs=tuple(
             RunningJob(

@@ -14,7 +14,7 @@ def audit(
     *, limit: LimitOption = 50, url: UrlOption = None, namespace: NamespaceOption = None, json: JsonOption = False
 ) -> None:
     """List the actions taken in the dashboard, with commands and from Python, newest first."""
-    with open_app(url, namespace) as app:
+    with open_app(url, namespace, only_reads=True) as app:
         page = app.audit_log().read(count=min(limit, MAX_ENTRIES))
         print_table("entries", [_row(entry, json=json) for entry in page.entries], {"total": page.total}, json=json)
         if not page.total:

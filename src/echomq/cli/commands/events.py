@@ -50,7 +50,7 @@ def events(
         notice(f"echomq never publishes {name!r} events. {did_you_mean(name, list(EventType))}".rstrip())
     count, was_connected, redactor = 0, True, Redactor()
     with (
-        open_app(url, namespace) as app,
+        open_app(url, namespace, only_reads=True) as app,
         app.events(*queues, types=selected, on_gap=lambda gap: notice(str(gap))) as subscription,
     ):
         _explain_silence(app, queues)

@@ -76,7 +76,7 @@ def list_lanes(
     """List the lanes that have jobs or settings, or those that have used the most worker time."""
     if usage is not None and (paused or limited or sort is not _SortOrder.NAME):
         raise ValidationError("--usage cannot be combined with --sort, --paused or --limited")
-    with open_app(url, namespace) as app:
+    with open_app(url, namespace, only_reads=True) as app:
         if usage is None:
             _print_lanes(app, queue, sort, limit, paused=paused, limited=limited, json=json)
         else:
@@ -144,7 +144,7 @@ def why(
     *queues, lane = target
     if len(queues) > 1:
         raise ValidationError(f"expected one lane, optionally after its queue, got {len(target)} arguments")
-    with open_app(url, namespace) as app:
+    with open_app(url, namespace, only_reads=True) as app:
         inspector = app.inspector()
         found = []
         for name in queues or inspector.queues():

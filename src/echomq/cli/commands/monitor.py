@@ -49,7 +49,7 @@ def top(
 
     With --json, or if the output is not a terminal, the current state is printed once.
     """
-    with open_app(url, namespace) as app:
+    with open_app(url, namespace, only_reads=True) as app:
         snapshot = _read(app, queues or ())
         for queue in queues or ():
             warn_if_queue_unknown(app, queue)

@@ -64,7 +64,7 @@ def list_queues(
 
     Jobs, schedules, settings and workers register a queue. The dashboard and the exporter show the same queues.
     """
-    with open_app(url, namespace) as app:
+    with open_app(url, namespace, only_reads=True) as app:
         if register is not None:
             with app.audit_log().action("register_queue", queue=register) as action:
                 added = state_of(app).backend.sync.runner.run(register_queues([app.jobs(register).keys]))
@@ -95,7 +95,7 @@ def memory(
     """Show or free the server's memory that finished work takes. The sizes are estimates."""
     if free is not None and free not in RETAINED_KINDS:
         raise InvalidOptionError("--free", free, f"one of {', '.join(RETAINED_KINDS)}")
-    with open_app(url, namespace) as app:
+    with open_app(url, namespace, only_reads=True) as app:
         inspector = app.inspector()
         names = inspector.queues() if queue is None else [queue]
         if queue is not None:
@@ -151,7 +151,7 @@ def show_counts(
 
     `completed` and `dead_lettered` are running totals. `dead` is the current number of dead jobs.
     """
-    with open_app(url, namespace) as app:
+    with open_app(url, namespace, only_reads=True) as app:
         info, backlog = _read_queue(app, queue)
         record = _queue_row(info, backlog)
         record["pending_in_paused_lanes"] = backlog.pending_in_paused_lanes

@@ -69,7 +69,7 @@ def list_schedules(
     rows: list[Record] = []
     warnings: list[str] = []
     is_complete = True
-    with open_app(url, namespace) as app:
+    with open_app(url, namespace, only_reads=True) as app:
         for name in app.inspector().queues() if queue is None else [queue]:
             client, room = app.schedules(name), limit - len(rows)
             now_ms = _server_time_ms(client)
@@ -118,7 +118,7 @@ def show(
 ) -> None:
     """Show a schedule's settings and statistics, or its next runs."""
     after_ms = None if after is None else parse_timestamp_ms("--after", after)
-    with open_app(url, namespace) as app:
+    with open_app(url, namespace, only_reads=True) as app:
         schedule = _get_schedule(app, queue, name)
         now_ms = _server_time_ms(app.schedules(queue))
     if count is not None or after is not None:

@@ -26,7 +26,7 @@ def list_tasks(
     json: JsonOption = False,
 ) -> None:
     """List the tasks that are paused or limited, by an operator or by a `Limit` that workers have used."""
-    with open_app(url, namespace) as app:
+    with open_app(url, namespace, only_reads=True) as app:
         queues = app.inspector().queues() if queue is None else [queue]
         rows = [_row(name, info, json=json) for name in queues for info in app.jobs(name).get_task_limits()]
     print_table("tasks", rows, {}, json=json)

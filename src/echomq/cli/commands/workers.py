@@ -61,7 +61,7 @@ def list_workers(
 
     A worker that was killed stays listed for about 20 seconds. --json adds each worker's tasks and running jobs.
     """
-    with open_app(url, namespace) as app:
+    with open_app(url, namespace, only_reads=True) as app:
         _print_workers(app, found := app.inspector().workers(queue), json=json)
         if not found:
             notice(f"no workers{'' if queue is None else f' of queue {queue}'} are running on {app.server}")

@@ -46,7 +46,7 @@ def list_workflows(
 ) -> None:
     """List workflows, newest first."""
     found: list[WorkflowInfo] = []
-    with open_app(url, namespace) as app:
+    with open_app(url, namespace, only_reads=True) as app:
         for name in app.inspector().queues() if queue is None else [queue]:
             found += _newest(app, name, state, limit + 1)
         found.sort(key=lambda info: info.workflow_id, reverse=True)
@@ -74,7 +74,7 @@ def show(
     In a large workflow, the nodes that run the same task at the same point share a row. Its job is one that has failed
     or is in progress, if there is any; pass it to `echomq job why`.
     """
-    with open_app(url, namespace) as app:
+    with open_app(url, namespace, only_reads=True) as app:
         info = _find(app, workflow_id, queue)
         *_, outline = scan_workflow(app.workflows(info.queue), info)
         failed = app.workflows(info.queue).nodes(info.workflow_id, info.reported_failures)

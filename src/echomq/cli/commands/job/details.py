@@ -50,7 +50,7 @@ def show(
     json: JsonOption = False,
 ) -> None:
     """Show a job in any state, with its attempts and durable steps."""
-    with open_app(url, namespace) as app:
+    with open_app(url, namespace, only_reads=True) as app:
         queue, job_id = resolve_target(app, target)
         if logs:
             _print_logs(app, queue, job_id, limit=limit, reveal=reveal, json=json)
@@ -176,7 +176,7 @@ def why(
     target: JobArgument, *, url: UrlOption = None, namespace: NamespaceOption = None, json: JsonOption = False
 ) -> None:
     """Explain why a job is not running, and what to do about it."""
-    with open_app(url, namespace) as app:
+    with open_app(url, namespace, only_reads=True) as app:
         queue, job_id = resolve_target(app, target)
         details = redact_errors(find_job(app, queue, job_id), Redactor())
     job = details.record

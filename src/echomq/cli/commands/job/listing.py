@@ -69,7 +69,7 @@ def list_jobs(
     come first, followed by those of each lane. Within each, --oldest-first is the order in which they run.
     """
     wanted, redactor = parse_filter(terms), Redactor()
-    with open_app(url, namespace) as app:
+    with open_app(url, namespace, only_reads=True) as app:
         if count:
             _print_count(app, wanted, json=json)
             return ExitCode.OK
@@ -120,7 +120,7 @@ def errors(
     add the condition group:KEY.
     """
     wanted = parse_filter(terms)
-    with open_app(url, namespace) as app:
+    with open_app(url, namespace, only_reads=True) as app:
         (summary,) = (found for found in _with_progress(app.inspector().scan_errors(wanted)) if found.is_complete)
         groups = summary.groups[:limit]
         rows = [_group_row(found, json=json) for found in groups]

@@ -17,7 +17,7 @@ from echomq._utils.platforms import IS_WINDOWS
 from echomq._utils.signals import block_signals
 from echomq.app import state_of
 from echomq.connector.credentials import CREDENTIALS_VARIABLE, ImportedCallback
-from echomq.connector.options import DURABILITY_VARIABLE, VERSION_VARIABLE
+from echomq.connector.options import DURABILITY_VARIABLE, VERSION_VARIABLE, format_durability
 from echomq.contrib.django.conf import get_app
 
 _TARGET: Final = "echomq.contrib.django.worker:app"
@@ -69,9 +69,8 @@ class Command(BaseCommand):
 def _server_environ() -> dict[str, str]:
     """Return the variables that select the application's server. Unlike arguments, `ps` does not show them."""
     app = get_app()
-    durability = state_of(app).session.durability
     values = {
-        DURABILITY_VARIABLE: durability.level + (f":{durability.replicas}" if durability.replicas else ""),
+        DURABILITY_VARIABLE: format_durability(state_of(app).session.durability),
         "ECHOMQ_URL": state_of(app).session.address.url,
         "ECHOMQ_NAMESPACE": app.namespace or "",
         VERSION_VARIABLE: state_of(app).session.options.version,
