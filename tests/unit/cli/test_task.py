@@ -19,7 +19,7 @@ def test(monkeypatch: pytest.MonkeyPatch) -> Iterator[MemoryApp]:
 
     tasks = [app.task(name="invoice")(work), app.task(name="greet", limit=Limit(concurrency=5))(work)]
     for module in ("task", "queue", "lane", "job.details", "job.listing"):
-        monkeypatch.setattr(f"echomq.cli.commands.{module}.open_app", lambda *_: nullcontext(app))
+        monkeypatch.setattr(f"echomq.cli.commands.{module}.open_app", lambda *_, **__: nullcontext(app))
     with memory_app(app) as test:
         for task in tasks:
             task.enqueue_many([task.options(lane="acme" if n else "globex").message(n) for n in range(3)])
