@@ -2,7 +2,9 @@
 --
 -- In that range HINCRBY and DECR cannot fail, and Lua numbers stay exact even after adding a batch.
 local function parse_counter(text)
-  if text == '0' or (#text <= 15 and string.find(text, '^%-?[1-9]%d*$')) then
+  if text == '0' then
+    return 0
+  elseif #text <= 15 and string.find(text, '^%-?[1-9]%d*$') then
     return tonumber(text)
   end
   return nil
