@@ -119,7 +119,7 @@ class FakeApp:
 
     def _bulk_runner(self) -> SyncBulkRunner:
         return SyncBulkRunner(
-            self,
+            cast("Any", self),
             self._directory,
             self.jobs,
             self.inspector(),

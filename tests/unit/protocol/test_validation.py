@@ -1,7 +1,7 @@
 """Handles reject invalid arguments before they build a `Call`."""
 
 from collections.abc import Callable
-from typing import cast
+from typing import Any, cast
 
 import pytest
 
@@ -70,7 +70,7 @@ from tests.unit.protocol.cases.catalog import JOB, KEYS, TOKEN
 CallBuilder = Callable[[int], Call[object]]
 
 # Call builders that take a fencing token.
-TOKENS: dict[str, CallBuilder] = {
+TOKENS: dict[str, Callable[[Any], Call[object]]] = {
     "add_log": lambda token: add_log(KEYS, JOB, b"", token=token),
     "complete": lambda token: complete(KEYS, JOB, token),
     "complete_many": lambda token: complete_many(KEYS, [Completion(JOB, token)]),
