@@ -6,7 +6,7 @@
 --@use parse_int
 --@use format_int
 local function complete_jobs(name, base, active_key, jobs_at)
-  local call, pcall, args, unpack = redis.call, redis.pcall, ARGV, unpack
+  local call, args = redis.call, ARGV
   local count = (#args - jobs_at + 1) / 4
   if count > 1000 then
     return redis.error_reply('ERR ' .. name .. ' takes at most 1000 jobs'), {}
@@ -17,7 +17,7 @@ local function complete_jobs(name, base, active_key, jobs_at)
     ids[i] = args[jobs_at + (i - 1) * 4]
     local key = row_prefix .. ids[i]
     keys[i], flow_counters[i] = key, key .. ':dependencies'
-    local row = pcall('HMGET', key, 'attempts', 'claim', 'group', 'parent', 'watchers')
+    local row = redis.pcall('HMGET', key, 'attempts', 'claim', 'group', 'parent', 'watchers')
     local attempts, claim, group, parent, watchers = unpack(row)
     rows[i] = row.err and row or { attempts = attempts, group = group, parent = parent, watchers = watchers }
     claims[i] = claim or false
