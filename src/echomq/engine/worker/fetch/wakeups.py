@@ -107,13 +107,14 @@ class _Dispatcher:
         self.is_rejected = False
         self._connection = connection
         self._block_ms = block_ms
-        self._queues: dict[bytes, QueueWakeups] = {}
+        self._queues: dict[bytes, QueueWakeups] = {}  # Those that the connection watches, in order.
+        self._receivers: dict[bytes, QueueWakeups] = {}  # Those that it has ever watched.
         connection.watch(())
         self._task = asyncio.create_task(self._serve(), name="echomq wake-ups")
 
     def watch(self, key: bytes, queue: QueueWakeups) -> None:
         if key not in self._queues:
-            self._queues[key] = queue
+            self._queues[key] = self._receivers[key] = queue
             self._connection.watch(self._queues)
 
     async def close(self) -> None:
@@ -150,7 +151,8 @@ class _Dispatcher:
     def _dispatch(self, wakeup: bytes | None) -> None:
         if wakeup is not None:
             key = self._connection.wakeup_key
-            if (queue := self._queues.pop(key)).deliver(wakeup):
+            self._queues.pop(key, None)  # After a failover, the old connection may deliver one for a queue as well.
+            if (queue := self._receivers[key]).deliver(wakeup):
                 self._queues[key] = queue  # It goes last, because the server prefers the first list that has a wake-up.
             self._connection.watch(self._queues)
 
