@@ -191,6 +191,7 @@ class Call(Struct, Generic[Verdict_co], frozen=True, gc=False):
         subject: The job or queue to name in error messages.
         needs_script: Whether the transition's native command would get this call wrong without declining it.
         is_exempt: Whether it skips the confirmation that its transition's effect requires, as when it only reads.
+        needs_primary: Whether it is a read that a replaced primary must not answer. See `from_primary`.
     """
 
     transition: Transition
@@ -200,6 +201,7 @@ class Call(Struct, Generic[Verdict_co], frozen=True, gc=False):
     subject: object
     needs_script: bool = False
     is_exempt: bool = False
+    needs_primary: bool = False
 
     @property
     def description(self) -> str:
@@ -210,11 +212,20 @@ class Call(Struct, Generic[Verdict_co], frozen=True, gc=False):
         """Return a copy that is never confirmed."""
         return replace(self, is_exempt=True)
 
+    def from_primary(self) -> "Call[Verdict_co]":
+        """Return a copy of a read that is confirmed at "replicated", like a claim.
+
+        Each connection follows a failover on its own. A job can therefore be claimed on the new primary while another
+        connection still reads the old one, which lacks the job's latest steps and inputs, and can confirm nothing.
+        """
+        return replace(self, needs_primary=True)
+
     def is_confirmed_at(self, level: str) -> bool:
         """Return whether the call waits for the disk or the replicas at a durability level."""
         if self.is_exempt or level == "memory":
             return False
-        return self.transition.effect == "write" or (self.transition.effect == "claim" and level == "replicated")
+        effect = self.transition.effect
+        return effect == "write" or (level == "replicated" and (effect == "claim" or self.needs_primary))
 
     def decode(self, reply: Reply) -> Verdict_co:
         """Return the verdict for the server's reply. An error reply or a malformed one raises an `EchoMQError`."""

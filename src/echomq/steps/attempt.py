@@ -250,7 +250,7 @@ async def end_steps(queue: QueueResources, workflows: AsyncWorkflows, job: Activ
     Raises:
         EndAttempt: The job has to wait until a workflow has stopped.
     """
-    journal = await queue.run(load_journal, job.job_id)
+    journal = await queue.runner.run(load_journal(queue.keys, job.job_id).from_primary())
     for step in journal.steps:
         if step.kind is not RecordKind.WORKFLOW:
             continue

@@ -79,14 +79,14 @@ def request_journal(
     while True:
         try:
             if record is None:
-                return runner.run(load_journal(keys, attempt.job_id))
+                return runner.run(load_journal(keys, attempt.job_id).from_primary())
             if record.submission is not None:
                 call = start_child(keys, attempt.job_id, attempt.token, record)
             else:
                 call = save_step(keys, attempt.job_id, attempt.token, record, max_bytes)
             verdict = runner.run(call)
             if isinstance(verdict, StepFinished):  # Usually an earlier try stored it, and its reply was lost.
-                journal = runner.run(load_journal(keys, attempt.job_id))
+                journal = runner.run(load_journal(keys, attempt.job_id).from_primary())
                 stored = tuple(step for step in journal.steps if step.name == record.name)
                 return Journal(journal.now_ms, stored) if stored else "missing"
         except EchoMQError as error:

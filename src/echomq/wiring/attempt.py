@@ -18,7 +18,6 @@ from echomq.output.writer import OutputChannel
 from echomq.processes.process_pool import ProcessPool
 from echomq.processes.runner import PoolRunner
 from echomq.protocol.keys import QueueKeys
-from echomq.queues.base_aio import pin
 from echomq.serialization.envelope import NodeLink
 from echomq.steps.attempt import LocalStepBackend, end_steps
 from echomq.workflows.attempt import NodeAttempt
@@ -65,7 +64,7 @@ class QueueFeatures:
         @lru_cache(maxsize=1024)
         def workflows(name: str, index: int) -> AsyncWorkflows:
             # Address the shard that stores the workflow directly, since this application may not know its queue.
-            return pin(AsyncWorkflows(name, queue.runner), [QueueKeys(name, queue.keys.namespace, index)])
+            return AsyncWorkflows(name, queue.runner).for_job(QueueKeys(name, queue.keys.namespace, index))
 
         def attach_workflow_node(job: ActiveJob, link: NodeLink) -> None:
             job.attachments.append(NodeAttempt(link, partial(workflows, link.queue, link.shard)))

@@ -8,7 +8,7 @@ import builtins
 from collections.abc import Awaitable, Callable, Iterable, Sequence
 from contextlib import suppress
 from types import NoneType
-from typing import Any, Final
+from typing import Any, Final, Self, TypeVar
 
 from echomq._utils.errors import ShardCountError
 from echomq.audit.aio import audited
@@ -39,9 +39,11 @@ from echomq.protocol.workflows.records import (
     WorkflowState,
 )
 from echomq.queues.advance_aio import advance_queues, apply_change
-from echomq.queues.base_aio import AsyncQueueBase
+from echomq.queues.base_aio import AsyncQueueBase, pin
 from echomq.sharding.layout import ShardLayout
 from echomq.sharding.router_aio import AsyncQueueRouter
+
+T = TypeVar("T")
 
 _MAX_SUBMISSIONS: Final = 5
 
@@ -54,6 +56,17 @@ class AsyncWorkflows(AsyncQueueBase):
 
     Every method can raise `ConnectionFailedError`, `OutcomeUnknownError` or `ServerError`.
     """
+
+    _is_for_job = False
+
+    def for_job(self, keys: QueueKeys) -> Self:
+        """Return the client with which a running job reads the workflows of one shard. Internal."""
+        client = pin(self, [keys])
+        client._is_for_job = True  # noqa: SLF001
+        return client
+
+    async def _read(self, call: Call[T]) -> T:
+        return await self._runner.run(call.from_primary() if self._is_for_job else call)
 
     # Submitting
 
@@ -108,7 +121,7 @@ class AsyncWorkflows(AsyncQueueBase):
     async def get(self, workflow_id: JobId | str) -> WorkflowInfo | None:
         """Return the summary of a workflow, or None if it does not exist or has expired. Takes constant time."""
         parsed = JobId.parse(workflow_id)
-        return await self._runner.run(get_workflow(await self._locate_workflow(parsed), parsed))
+        return await self._read(get_workflow(await self._locate_workflow(parsed), parsed))
 
     async def nodes(self, workflow_id: JobId | str, indexes: Iterable[int]) -> builtins.list[NodeInfo]:
         """Return nodes with their results, in the order of `indexes`.
@@ -119,7 +132,7 @@ class AsyncWorkflows(AsyncQueueBase):
         keys = await self._locate_workflow(parsed)
         found: builtins.list[NodeInfo | None] = []
         while batch := wanted[len(found) : len(found) + MAX_BATCH_SIZE]:
-            if not (page := await self._runner.run(get_workflow_nodes(keys, parsed, batch))):
+            if not (page := await self._read(get_workflow_nodes(keys, parsed, batch))):
                 return []
             found += page
         return [node for node in found if node is not None]

@@ -9,7 +9,7 @@ import builtins
 from collections.abc import Callable, Iterable, Sequence
 from contextlib import suppress
 from types import NoneType
-from typing import Any, Final
+from typing import Any, Final, Self, TypeVar
 
 from echomq._utils.errors import ShardCountError
 from echomq.audit.sync import audited
@@ -40,9 +40,11 @@ from echomq.protocol.workflows.records import (
     WorkflowState,
 )
 from echomq.queues.advance_sync import advance_queues, apply_change
-from echomq.queues.base_sync import SyncQueueBase
+from echomq.queues.base_sync import SyncQueueBase, pin
 from echomq.sharding.layout import ShardLayout
 from echomq.sharding.router_sync import SyncQueueRouter
+
+T = TypeVar("T")
 
 _MAX_SUBMISSIONS: Final = 5
 
@@ -55,6 +57,17 @@ class Workflows(SyncQueueBase):
 
     Every method can raise `ConnectionFailedError`, `OutcomeUnknownError` or `ServerError`.
     """
+
+    _is_for_job = False
+
+    def for_job(self, keys: QueueKeys) -> Self:
+        """Return the client with which a running job reads the workflows of one shard. Internal."""
+        client = pin(self, [keys])
+        client._is_for_job = True  # noqa: SLF001
+        return client
+
+    def _read(self, call: Call[T]) -> T:
+        return self._runner.run(call.from_primary() if self._is_for_job else call)
 
     # Submitting
 
@@ -109,7 +122,7 @@ class Workflows(SyncQueueBase):
     def get(self, workflow_id: JobId | str) -> WorkflowInfo | None:
         """Return the summary of a workflow, or None if it does not exist or has expired. Takes constant time."""
         parsed = JobId.parse(workflow_id)
-        return self._runner.run(get_workflow(self._locate_workflow(parsed), parsed))
+        return self._read(get_workflow(self._locate_workflow(parsed), parsed))
 
     def nodes(self, workflow_id: JobId | str, indexes: Iterable[int]) -> builtins.list[NodeInfo]:
         """Return nodes with their results, in the order of `indexes`.
@@ -120,7 +133,7 @@ class Workflows(SyncQueueBase):
         keys = self._locate_workflow(parsed)
         found: builtins.list[NodeInfo | None] = []
         while batch := wanted[len(found) : len(found) + MAX_BATCH_SIZE]:
-            if not (page := self._runner.run(get_workflow_nodes(keys, parsed, batch))):
+            if not (page := self._read(get_workflow_nodes(keys, parsed, batch))):
                 return []
             found += page
         return [node for node in found if node is not None]

@@ -341,7 +341,7 @@ class AsyncGraphClient:
         self, keys: QueueKeys, job_id: JobId, draft: Callable[[Workflow[Any]], Awaitable[Draft]]
     ) -> "AsyncChildWorkflows":
         """Return the client for the workflows that a job in this queue waits for."""
-        return AsyncChildWorkflows(pin(self._get_workflows(keys.queue), [keys]), self._registry, job_id, draft)
+        return AsyncChildWorkflows(self._get_workflows(keys.queue).for_job(keys), self._registry, job_id, draft)
 
     async def draft_child(self, keys: QueueKeys, job_id: JobId, workflow: Workflow[Any]) -> Draft:
         """Store the workflow of a `ctx.wait_for`. Saving the step starts it, so a stale worker starts nothing."""

@@ -118,7 +118,8 @@ def get_attempt_info(keys: QueueKeys, job_ids: Sequence[JobId]) -> Call[tuple[At
     """
     check_batch("jobs", job_ids)
     parsed_ids = tuple([JobId.parse(job_id) for job_id in job_ids])
-    return GET_ATTEMPT_INFO.for_queue(keys, parsed_ids, partial(decode_per_job, _decode_attempt_entry, parsed_ids))
+    decode = partial(decode_per_job, _decode_attempt_entry, parsed_ids)
+    return GET_ATTEMPT_INFO.for_queue(keys, parsed_ids, decode).from_primary()
 
 
 def _decode_attempt_entry(job_id: JobId, entry: Reply) -> _AttemptInfoVerdict:

@@ -301,7 +301,8 @@ class JobPreparer:
             return None
         envelope = job.request.envelope
         if envelope.scheduled or envelope.expires_in_ms is not None:
-            row = await retry_request(job, "load the tick", lambda: self._queue.run(get_job, job.job_id))
+            call = get_job(self._queue.keys, job.job_id).from_primary()
+            row = await retry_request(job, "load the tick", lambda: self._queue.runner.run(call))
             if isinstance(row, StoredJob) and row.tick_ms is not None:
                 if envelope.scheduled and not row.is_manual:
                     job.tick = f"{self._queue.keys.namespace or ''}\n{job.queue}\n{row.schedule}\n{row.tick_ms}"
