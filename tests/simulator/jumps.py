@@ -27,7 +27,12 @@ _RATE = f"1/{JUMP_PERIOD}s"
 _BACKLOG = 30
 _REPLACING = ("kill", "deploy")
 _OPTIONS = WorkerOptions(
-    cleanup_interval=10, report_interval=30, maintenance_interval=5, concurrency=20, shutdown_timeout=1
+    max_crashes=99,  # After two kills, the job that never ends would be a suspect, and have its worker to itself.
+    cleanup_interval=10,
+    report_interval=30,
+    maintenance_interval=5,
+    concurrency=20,
+    shutdown_timeout=1,
 )
 
 

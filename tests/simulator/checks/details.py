@@ -74,7 +74,10 @@ def _from_last_run(facts: Facts, job: Job, listed: Listed, time: float) -> Optio
         return {}
     expected: Options = {"attempts": run.attempt if run else 0}
     if run and run.outcome == "suspended" and listed.state == "delayed" and time < (facts.due_after(run) or 0) - TICK:
-        expected |= {"wait": _WAITS.get(facts.wait_of(run)), "error": None}
+        expected["error"] = None
+        # If it was promoted and claimed since, it may be waiting for its limit instead.
+        if not any(stay.state == "active" and run.end < stay.start <= time for stay in job.stays):
+            expected["wait"] = _WAITS.get(facts.wait_of(run))
     return expected
 
 
