@@ -283,6 +283,8 @@ class _Program:
         return len(self.calls("step", name, ever=True)) + sum(map(self.facts.has_outlasted_timeout, runs))
 
     def is_caused_by(self, names: list[str]) -> bool:
+        if not self.error and self.stays[-1].ended_by == "pump":  # Its workflow has revived it before anyone looked.
+            return self.ending == "failed"
         text = self.error if "ExceptionGroup" in self.cause else self.cause  # The traceback has the members.
         return not set(re.findall(r"\w+", text)).isdisjoint(names)
 
