@@ -21,7 +21,7 @@ from echomq.protocol.keys import QueueKeys
 from echomq.serialization.envelope import NodeLink
 from echomq.steps.attempt import LocalStepBackend, end_steps
 from echomq.workflows.attempt import NodeAttempt
-from echomq.workflows.queue_aio import AsyncWorkflows
+from echomq.workflows.queue_aio import AsyncWorkflows, pin_for_job
 
 
 def create_queue_resources(app: EchoMQ, keys: QueueKeys, active: ActiveJobSet) -> QueueResources:
@@ -64,7 +64,7 @@ class QueueFeatures:
         @lru_cache(maxsize=1024)
         def workflows(name: str, index: int) -> AsyncWorkflows:
             # Address the shard that stores the workflow directly, since this application may not know its queue.
-            return AsyncWorkflows(name, queue.runner).for_job(QueueKeys(name, queue.keys.namespace, index))
+            return pin_for_job(AsyncWorkflows(name, queue.runner), QueueKeys(name, queue.keys.namespace, index))
 
         def attach_workflow_node(job: ActiveJob, link: NodeLink) -> None:
             job.attachments.append(NodeAttempt(link, partial(workflows, link.queue, link.shard)))

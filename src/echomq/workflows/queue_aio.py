@@ -8,7 +8,7 @@ import builtins
 from collections.abc import Awaitable, Callable, Iterable, Sequence
 from contextlib import suppress
 from types import NoneType
-from typing import Any, Final, Self, TypeVar
+from typing import Any, Final, TypeVar
 
 from echomq._utils.errors import ShardCountError
 from echomq.audit.aio import audited
@@ -58,12 +58,6 @@ class AsyncWorkflows(AsyncQueueBase):
     """
 
     _is_for_job = False
-
-    def for_job(self, keys: QueueKeys) -> Self:
-        """Return the client with which a running job reads the workflows of one shard. Internal."""
-        client = pin(self, [keys])
-        client._is_for_job = True  # noqa: SLF001
-        return client
 
     async def _read(self, call: Call[T]) -> T:
         return await self._runner.run(call.from_primary() if self._is_for_job else call)
@@ -206,6 +200,13 @@ class AsyncWorkflows(AsyncQueueBase):
             return False
         await apply_change(self._runner, keys, info.size)
         return True
+
+
+def pin_for_job(workflows: AsyncWorkflows, keys: QueueKeys) -> AsyncWorkflows:
+    """Return the client with which a running job reads the workflows of one shard. See `Call.from_primary`."""
+    client = pin(workflows, [keys])
+    client._is_for_job = True  # noqa: SLF001
+    return client
 
 
 async def store_draft(

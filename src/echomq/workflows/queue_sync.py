@@ -9,7 +9,7 @@ import builtins
 from collections.abc import Callable, Iterable, Sequence
 from contextlib import suppress
 from types import NoneType
-from typing import Any, Final, Self, TypeVar
+from typing import Any, Final, TypeVar
 
 from echomq._utils.errors import ShardCountError
 from echomq.audit.sync import audited
@@ -59,12 +59,6 @@ class Workflows(SyncQueueBase):
     """
 
     _is_for_job = False
-
-    def for_job(self, keys: QueueKeys) -> Self:
-        """Return the client with which a running job reads the workflows of one shard. Internal."""
-        client = pin(self, [keys])
-        client._is_for_job = True  # noqa: SLF001
-        return client
 
     def _read(self, call: Call[T]) -> T:
         return self._runner.run(call.from_primary() if self._is_for_job else call)
@@ -207,6 +201,13 @@ class Workflows(SyncQueueBase):
             return False
         apply_change(self._runner, keys, info.size)
         return True
+
+
+def pin_for_job(workflows: Workflows, keys: QueueKeys) -> Workflows:
+    """Return the client with which a running job reads the workflows of one shard. See `Call.from_primary`."""
+    client = pin(workflows, [keys])
+    client._is_for_job = True  # noqa: SLF001
+    return client
 
 
 def store_draft(

@@ -62,7 +62,7 @@ from echomq.workflows.inputs import (
     failure_nodes,
     result_nodes,
 )
-from echomq.workflows.queue_aio import AsyncWorkflows, find_workflow, store_draft
+from echomq.workflows.queue_aio import AsyncWorkflows, find_workflow, pin_for_job, store_draft
 
 T = TypeVar("T")
 
@@ -341,7 +341,7 @@ class AsyncGraphClient:
         self, keys: QueueKeys, job_id: JobId, draft: Callable[[Workflow[Any]], Awaitable[Draft]]
     ) -> "AsyncChildWorkflows":
         """Return the client for the workflows that a job in this queue waits for."""
-        return AsyncChildWorkflows(self._get_workflows(keys.queue).for_job(keys), self._registry, job_id, draft)
+        return AsyncChildWorkflows(pin_for_job(self._get_workflows(keys.queue), keys), self._registry, job_id, draft)
 
     async def draft_child(self, keys: QueueKeys, job_id: JobId, workflow: Workflow[Any]) -> Draft:
         """Store the workflow of a `ctx.wait_for`. Saving the step starts it, so a stale worker starts nothing."""

@@ -63,7 +63,7 @@ from echomq.workflows.inputs import (
     failure_nodes,
     result_nodes,
 )
-from echomq.workflows.queue_sync import Workflows, find_workflow, store_draft
+from echomq.workflows.queue_sync import Workflows, find_workflow, pin_for_job, store_draft
 
 T = TypeVar("T")
 
@@ -336,7 +336,7 @@ class SyncGraphClient:
 
     def children(self, keys: QueueKeys, job_id: JobId, draft: Callable[[Workflow[Any]], Draft]) -> "SyncChildWorkflows":
         """Return the client for the workflows that a job in this queue waits for."""
-        return SyncChildWorkflows(self._get_workflows(keys.queue).for_job(keys), self._registry, job_id, draft)
+        return SyncChildWorkflows(pin_for_job(self._get_workflows(keys.queue), keys), self._registry, job_id, draft)
 
     def draft_child(self, keys: QueueKeys, job_id: JobId, workflow: Workflow[Any]) -> Draft:
         """Store the workflow of a `ctx.wait_for`. Saving the step starts it, so a stale worker starts nothing."""
