@@ -1,13 +1,14 @@
 """Dump and compare the fuzzer's databases."""
 
 import time
+from math import inf
 from typing import cast
 
 from echomq.protocol.call import ErrorReply, Reply
 from tests.fuzz.databases import BASE
 from tests.support.connection import RawConnection
 
-__all__ = ["FuzzError", "State", "comparable", "compare_replica", "difference", "dump", "tokens"]
+__all__ = ["FuzzError", "State", "comparable", "compare_replica", "difference", "dump", "tokens", "without_expiring"]
 
 _DUMP = b"""
 local out = {}
@@ -96,8 +97,19 @@ def comparable(state: State) -> State:
     return result
 
 
-def _without_expiring(state: State, until_ms: int) -> State:
-    return {key: entry for key, entry in state.items() if not 0 <= cast("int", entry[2]) <= until_ms}
+def without_expiring(state: State, until_ms: float = inf) -> State:
+    """Drop the keys and hash fields that expire by `until_ms`, because they can vanish between two dumps.
+
+    A hash whose fields have all expired is listed as empty until the server gets around to deleting it.
+    """
+    result: State = {}
+    for key, (kind, value, expires_at, fields) in state.items():
+        field_ttls = cast("list[tuple[bytes, int]]", fields)
+        expiring = {name for name, at_ms in field_ttls if at_ms <= until_ms}
+        kept = {n: v for n, v in value.items() if n not in expiring} if isinstance(value, dict) else value
+        if kept != {} and not 0 <= cast("int", expires_at) <= until_ms:
+            result[key] = (kind, kept, expires_at, [ttl for ttl in field_ttls if ttl[0] not in expiring])
+    return result
 
 
 def compare_replica(connection: RawConnection, replica: RawConnection) -> None:
@@ -107,8 +119,8 @@ def compare_replica(connection: RawConnection, replica: RawConnection) -> None:
     if connection.execute("WAIT", 1, 20000) != 1:
         raise FuzzError("the replica did not catch up")
     state, dumps = dump(connection), dump(replica)
-    soon = int(time.time() * 1000) + 5000  # such keys may expire between the two dumps
+    soon = int(time.time() * 1000) + 5000
     for number in (0, 1):
-        left, right = _without_expiring(state[number], soon), _without_expiring(dumps[number], soon)
+        left, right = without_expiring(state[number], soon), without_expiring(dumps[number], soon)
         if left != right:
             raise FuzzError(f"the replica differs in database {number}:{difference(left, right)}")

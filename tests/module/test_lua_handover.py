@@ -2,7 +2,6 @@
 
 from pathlib import Path
 from random import Random
-from typing import cast
 
 import pytest
 
@@ -11,7 +10,7 @@ from echomq.protocol.catalog import TRANSITIONS
 from echomq.protocol.scripts import load_script
 from tests.fuzz.calls import random_call
 from tests.fuzz.databases import random_database
-from tests.fuzz.state import State, dump, tokens
+from tests.fuzz.state import dump, tokens, without_expiring
 from tests.support.connection import RawConnection
 from tests.support.module_body import native_commands
 from tests.support.servers import RealServer
@@ -50,7 +49,7 @@ def test_lua_continues_from_aof_written_by_module(tmp_path: Path, seed: int, mod
         server.start()
         with RawConnection(server.unix_path) as connection:
             assert "unknown command" in str(connection.execute("EMQ.CLAIM"))
-            assert _without_ttl(dump(connection)[0]) == _without_ttl(before[0])
+            assert without_expiring(dump(connection)[0]) == without_expiring(before[0])
             _run_lua_calls(connection, rng)
     finally:
         server.kill()
@@ -67,17 +66,12 @@ def test_module_can_be_unloaded_and_reloaded_with_jobs(tmp_path: Path, module: s
                 before = dump(connection)
                 assert unload(connection) == b"OK"
                 assert_server_survives(connection)
-                assert _without_ttl(dump(connection)[0]) == _without_ttl(before[0])
+                assert without_expiring(dump(connection)[0]) == without_expiring(before[0])
                 assert "unknown command" in str(connection.execute("EMQ.CLAIM"))
                 _run_lua_calls(connection, rng)
                 assert connection.execute("MODULE", "LOAD", module) in (b"OK", "OK")
     finally:
         server.kill()
-
-
-def _without_ttl(state: State) -> State:
-    """Drop keys with a TTL, which may expire between two dumps."""
-    return {key: entry for key, entry in state.items() if cast("int", entry[2]) < 0}
 
 
 def _run_lua_calls(connection: RawConnection, rng: Random) -> None:
