@@ -51,12 +51,15 @@ class TaskDecorator:
         expires_in: Dead-letter a job that has not started this long after it was due. Defaults to never.
         history: Whether to record its jobs, True by default. "metadata" omits arguments, headers and results.
         executor: Where a sync function runs: "thread", the default, or "process". No other option changes that.
+        interruptible: Whether a task in a thread gets `asyncio.CancelledError` when its job is cancelled, outlasts a
+            shutdown or loses its lease, as async and process tasks always do. Defaults to False, because the exception
+            can arrive at any line, and may leave an object that other jobs share half changed.
         on_commit: Whether to wait for the current database transaction before sending a job. It is read by middleware,
             such as the Django integration, and has no effect otherwise. Defaults to the middleware's choice.
         on_type_mismatch: "error", the default, rejects an argument or result that does not match its annotation. "warn"
             logs one warning per parameter and passes the value on unchanged, which is meant for migrations.
-        outlive_lease: Whether a running attempt continues after its lease is lost, as one in a thread always does. Its
-            outcome is discarded, and another attempt may run beside it. Timeouts still apply.
+        outlive_lease: Whether a running attempt continues after its lease is lost, as one in a thread does by default.
+            Its outcome is discarded, and another attempt may run beside it. Timeouts still apply.
         tags: Up to 8 labels to find its jobs by. They can include arguments, as in `["order:{order_id}"]` or
             `["user:{order.user_id}"]`.
         unique: True or a `Unique` to drop a job while an equivalent one exists. Defaults to False.

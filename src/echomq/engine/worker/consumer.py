@@ -62,7 +62,7 @@ from echomq.protocol.ids import JobId
 SERVICE_STOP_TIMEOUT_MS: Final = 2_000
 """The minimum time that a service gets to finish its last server call during shutdown."""
 
-# How long an immediate shutdown waits for sync handlers, which it cannot interrupt.
+# How long an immediate shutdown waits for threads that it cannot interrupt.
 _THREAD_EXIT_TIMEOUT_S: Final = 0.1
 
 
@@ -410,13 +410,17 @@ class QueueConsumer:
             await wait_for_any(idle, self._immediate.wait(), timeout_s=timeout_ms / 1000)
 
     async def _wait_for_interrupted_jobs(self) -> None:
-        """Give the handlers `cancel_timeout` to exit. An immediate shutdown waits only briefly for threads."""
+        """Give the handlers `cancel_timeout` to exit, and then kill those that run in a task process."""
         executor, loop = self.executor, asyncio.get_running_loop()
         deadline_s = loop.time() + self._options.cancel_timeout_ms / 1000
         await self._wait_for_running_jobs(self._options.cancel_timeout_ms)
+        # An immediate shutdown has skipped that wait. Only the handlers that were interrupted get their time.
         running = executor.running.keys() - executor.stuck
         if tasks := {job.asyncio_task for job in running if job.asyncio_task is not None}:
             await asyncio.wait(tasks, timeout=max(0.0, deadline_s - loop.time()))
+        if any(job.is_interruptible for job in executor.running):
+            await wait_for_any(executor.wait_idle(ignore_stuck=True), timeout_s=max(0.0, deadline_s - loop.time()))
+        await executor.kill_processes()
         if executor.running:
             remaining_s = max(0.0, deadline_s - loop.time())
             await wait_for_any(executor.wait_idle(), timeout_s=min(remaining_s, _THREAD_EXIT_TIMEOUT_S))

@@ -154,7 +154,7 @@ class ActionChooser:
         if isinstance(job, ActiveBatch):  # The policy is applied to each of its jobs instead.
             job.error = error
             return ReleaseAction()
-        ending = _Ending.FAILED if job.has_seen_stop and not dictates_action(error) else _Ending.DECIDED
+        ending = _Ending.FAILED if job.has_obeyed_stop(error) else _Ending.DECIDED
         if (overruled := _overrule(job, ending)) is not None:
             return overruled
         if job.phase is not Phase.ABANDONED:
