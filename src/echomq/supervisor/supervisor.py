@@ -53,7 +53,7 @@ _INITIAL_RESTART_DELAY_MS: Final = 1_000
 _MAX_RESTART_DELAY_MS: Final = 30_000
 _MAX_REAPED_PER_SIGNAL: Final = 1_000
 _POLL_INTERVAL_S: Final = 0.1
-_HANDOVER_TIMEOUT_S: Final = 60.0  # If no process fails them in this time, timed-out jobs are left to lease expiry.
+_HANDOVER_TIMEOUT_S: Final = 60.0  # If no process fails them in this time, timed-out jobs are left to the reaper.
 
 
 class Supervisor:
@@ -259,6 +259,7 @@ class Supervisor:
             await wait_for_any(asyncio.wait([task]), self._stopping.wait(), timeout_s=_HANDOVER_TIMEOUT_S)
         for job in timed_out:
             self._timed_out.pop(job, None)
+        await watchdog.abandon_remaining()
 
     def handle_ready(self, child: ChildProcess) -> None:
         """Implement `ChildListener`."""

@@ -34,6 +34,8 @@ class TaskDecorator:
         priority: The default priority of its jobs, from -100 to 100. Higher runs first within a lane, or among the jobs
             without a lane. Defaults to 0.
         max_attempts: Total number of attempts, including the first. Defaults to the worker's setting, normally 20.
+            With 1, a job does not start twice: it is dead if a shutdown or a crash cuts it off. To run it again in
+            those cases but not after an exception, use `retry_on=()` instead.
         timeout: Time after which an attempt is interrupted. Defaults to no limit.
         hard_timeout: Time after which an attempt that has not stopped is terminated with its process. Defaults to
             `timeout` plus the worker's `cancel_timeout`, normally 2 seconds.

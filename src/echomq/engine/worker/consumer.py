@@ -343,8 +343,8 @@ class QueueConsumer:
         deadline_ms = self._clock.monotonic_ms() + options.shutdown_timeout_ms
         await self._wait_for_running_jobs(options.shutdown_timeout_ms)
 
-        # 3. Interrupt the rest. When its handler exits without a result, a job is released, or dead-lettered if a
-        # client has cancelled it before or since.
+        # 3. Interrupt the rest. When its handler exits without a result, a job is released. It ends instead if a
+        # client has cancelled it before or since, or if it must not start twice.
         for job in list(executor.running):
             executor.stop(job, Event.RELEASE, "the worker is shutting down")
         # A fetch in flight may still deliver jobs, so the acker has to outlive the fetcher to release them.
@@ -395,8 +395,9 @@ class QueueConsumer:
         active = self.queue.active
         for job in members:
             # The report calls a job abandoned if this process will not release it. A `LeaseKeeper` releases all jobs
-            # but those that timed out, whose attempt has to count.
-            if job.lease.lost_reason is None and (active.is_supervised or job.stopped_by is Event.TIME_OUT):
+            # but those whose attempt has to count.
+            must_count = job.stopped_by is Event.TIME_OUT or (job.starts_once and job.stopped_by is Event.RELEASE)
+            if job.lease.lost_reason is None and (active.is_supervised or must_count):
                 self._report.record("abandoned", job.job_id)
         if members and not active.is_supervised:
             active.discard(members)

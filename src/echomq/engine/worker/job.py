@@ -318,6 +318,11 @@ class ActiveJob(AttemptState):
         return self.max_attempts is not None and self.counted_attempts >= self.max_attempts
 
     @property
+    def starts_once(self) -> bool:
+        """Whether the job's task must not be called again if this attempt is cut off. A run of its undos may repeat."""
+        return self.max_attempts == 1 and self.request is not None and self.earlier.ending is None
+
+    @property
     def enqueued_at(self) -> datetime:
         """When the job's id was minted."""
         return datetime.fromtimestamp(self.job_id.minted_at_ms / 1000, UTC)

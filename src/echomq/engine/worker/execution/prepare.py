@@ -395,8 +395,9 @@ class _StartReporter(_CoalescedRequest[bool]):
 
     async def _send(self, jobs: Sequence[ActiveJob]) -> list[bool]:
         attempts, rejected = [(job.job_id, job.token) for job in jobs], set[JobId]()
+        once = {job.job_id for job in jobs if job.starts_once}
         for start in range(0, len(attempts), MAX_BATCH_SIZE):
-            rejected.update(await self._queue.run(mark_started, attempts[start : start + MAX_BATCH_SIZE]))
+            rejected.update(await self._queue.run(mark_started, attempts[start : start + MAX_BATCH_SIZE], once=once))
         for job in jobs:
             job.lease.is_provisional = False
         return [job.job_id not in rejected for job in jobs]
