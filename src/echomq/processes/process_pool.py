@@ -31,13 +31,14 @@ from echomq._utils.remote_errors import rebuild_exception
 from echomq.engine.session.results.diagnostics import DEADLOCK_CHECK
 from echomq.engine.tasks.definition import TaskKind
 from echomq.engine.tasks.registry import TaskRegistry
-from echomq.engine.worker.attempt.outcome import BuryAction, DeferAction, EndAttempt, ReleaseAction
+from echomq.engine.worker.attempt.expiry import StartDeadline
+from echomq.engine.worker.attempt.outcome import DeferAction, EndAttempt, ReleaseAction
 from echomq.engine.worker.attempt.state import StopReason
 from echomq.engine.worker.execution.programs import PROGRAMS
 from echomq.engine.worker.job_table import create_anonymous_file
 from echomq.engine.worker.log import LOG
 from echomq.engine.worker.stats import TASK_PROCESS_BYTES, private_bytes
-from echomq.errors import EXPIRED, EchoMQError, InvalidTaskError, TaskProcessExitedError, UsageError
+from echomq.errors import EchoMQError, InvalidTaskError, TaskProcessExitedError, UsageError
 from echomq.processes import process_main  # Its `INTERRUPT_SIGNAL` cannot be imported on Windows.
 from echomq.processes.fork_server import UNKNOWN_RETURNCODE, ForkedChild, ForkServer
 from echomq.processes.ipc import (
@@ -202,7 +203,7 @@ class ProcessPool:
         *,
         on_started: _StartHandler,
         on_update: _UpdateHandler,
-        start_deadline: float | None = None,
+        start_deadline: StartDeadline | None = None,
         on_acquired: Callable[[], None] | None = None,
     ) -> RunResult:
         """Run one attempt and return its result. Cancelling this call kills the process.
@@ -212,7 +213,7 @@ class ProcessPool:
             on_started: Awaited once a process has imported the task, just before the request to call it. Receives
                 the process.
             on_update: Handles the task's progress, output and checkpoints.
-            start_deadline: The event loop time at which the job expires if it is still waiting for a process.
+            start_deadline: When the job expires if it is still waiting for a process.
             on_acquired: Called when the job no longer has to wait for other jobs.
 
         Raises:
@@ -234,7 +235,13 @@ class ProcessPool:
                 idle = await self._load(request.load, idle)
             process = idle
             process.flags[SharedFlag.IS_STOPPING] = self._is_stopping
-            await on_started(process)
+            try:
+                await on_started(process)
+            except EndAttempt:  # Keep the unused process, or each job might expire while a new one starts.
+                process = None
+                self._idle.append(idle)
+                self._changed.set()
+                raise
             process.job_count += 1
             sent_at = SYSTEM_CLOCK.monotonic()
             result = await process.exchange(msgspec.structs.replace(request, load=None), on_update)
@@ -666,12 +673,12 @@ class TaskProcess(asyncio.Protocol):
         return f"it {describe_exit(returncode)}{hint}"
 
 
-async def _wait_or_expire(turn: asyncio.Future[None], expires_at: float) -> None:
+async def _wait_or_expire(turn: asyncio.Future[None], deadline: StartDeadline) -> None:
     try:
-        async with asyncio.timeout_at(expires_at):
+        async with asyncio.timeout(deadline.remaining_s()):
             await turn
     except TimeoutError:
-        raise EndAttempt(BuryAction(f"{EXPIRED}: no task process became available in time")) from None
+        raise EndAttempt(deadline.action("no task process became available in time")) from None
 
 
 async def _refuse_update(_request: UpdateRequest) -> UpdateReply:

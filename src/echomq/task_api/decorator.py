@@ -50,7 +50,8 @@ class TaskDecorator:
         supplied: The parameters that a decorator on the function supplies. Callers leave them out.
         result_ttl: How long to store results, or None to discard them. Defaults to 10 minutes, or to None for
             generators and functions annotated `-> None`.
-        expires_in: Dead-letter a job that has not started this long after it was due. Defaults to never.
+        expires_in: Start no attempt later than this after the job was first due, and dead-letter the job instead. One
+            that has finished a durable step continues. Defaults to never.
         history: Whether to record its jobs, True by default. "metadata" omits arguments, headers and results.
         executor: Where a sync function runs: "thread", the default, or "process". No other option changes that.
         interruptible: Whether a task in a thread gets `asyncio.CancelledError` when its job is cancelled, outlasts a

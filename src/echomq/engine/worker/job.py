@@ -22,7 +22,15 @@ from echomq.engine.tasks.batch import BatchItem
 from echomq.engine.tasks.definition import TaskKind
 from echomq.engine.tasks.registry import TaskRequest
 from echomq.engine.tasks.retry import DeadLetter, find_control_flow
-from echomq.engine.worker.attempt.outcome import AckAction, BuryAction, RetryAction, dictates_action
+from echomq.engine.worker.attempt.expiry import StartDeadline
+from echomq.engine.worker.attempt.outcome import (
+    AckAction,
+    BuryAction,
+    EndAttempt,
+    ReleaseAction,
+    RetryAction,
+    dictates_action,
+)
 from echomq.engine.worker.attempt.state import AttemptState, Effect, Event, Phase, StopReason
 from echomq.engine.worker.job_table import NO_POSITION, JobTable, RecordState
 from echomq.engine.worker.stats import FetchStatus
@@ -233,8 +241,7 @@ class ActiveJob(AttemptState):
     """Whether the task has set `interruptible`."""
     checkpoint_data: bytes | None = None
     has_saved_checkpoint: bool = False
-    start_deadline: float | None = None
-    """The event loop time at which the job expires unless it has started."""
+    start_deadline: StartDeadline | None = None
     attachments: list[Attachment] = field(default_factory=list)
     """The features that this attempt uses. It only grows, so any thread may append to it or iterate over it."""
     is_suspect: bool = False
@@ -453,7 +460,10 @@ class ActiveJob(AttemptState):
 
         Raises:
             asyncio.CancelledError: The job has been stopped, so the handler must not be called.
+            EndAttempt: The job has expired.
         """
+        if self.start_deadline is not None and self.batch is None:
+            self.start_deadline.check()
         self.apply(_START)
         if not self.has_started:
             raise asyncio.CancelledError
@@ -575,6 +585,8 @@ class ActiveBatch(ActiveJob):
 
     def start(self, state: RecordState = RecordState.RUNNING) -> None:
         """Start the batch, and those of its jobs that have not been stopped."""
+        if any(job.start_deadline is not None and job.start_deadline.has_passed() for job in self.members):
+            raise EndAttempt(ReleaseAction())  # The batch is sealed, so the other jobs have to form a new one.
         ActiveJob.start(self)
         for job in self.jobs:
             job._secrets = self.secrets  # noqa: SLF001 - it is logged after it has left the batch
@@ -616,6 +628,11 @@ class ActiveBatch(ActiveJob):
 def has_expired(job: ActiveJob, action: AckAction) -> bool:
     """Return whether an action ends a job as expired. The text of the task's own exception does not count."""
     return isinstance(action, BuryAction) and job.error is None and is_expiry(action.error)
+
+
+def has_expired_after_failure(job: ActiveJob, action: AckAction) -> bool:
+    """Return whether an expiry ends a job's retries. Hooks and logs report that like running out of attempts."""
+    return has_expired(job, action) and job.start_deadline is not None and job.start_deadline.last_error is not None
 
 
 class ActiveJobSet:

@@ -135,8 +135,9 @@ def _decode_attempt_entry(job_id: JobId, entry: Reply) -> _AttemptInfoVerdict:
         case b"broken":
             return Corrupt(job_id)
         case [uncounted, checkpoint, cancel, unknown, started, unstarted_claims, crashes, failures, *optional]:
-            padded = [*optional, *[None] * 9][:9]
-            limit, unbatched, steps, output, ending, known_crashes, rate_limits, lost, ending_cancelled = padded
+            padded = [*optional, *[None] * 11]
+            limit, unbatched, steps, output, ending, known_crashes, rate_limits, lost, ending_cancelled = padded[:9]
+            last_error, no_expiry = padded[9:11]
             reason = None if cancel is None else decode_bytes(cancel).decode("utf-8", "replace")
             checkpoint_data = None if checkpoint is None else decode_bytes(checkpoint)
             return AttemptInfo(
@@ -158,6 +159,8 @@ def _decode_attempt_entry(job_id: JobId, entry: Reply) -> _AttemptInfoVerdict:
                 0 if rate_limits is None else decode_int(rate_limits),
                 None if lost is None else decode_bytes(lost),
                 ending_cancelled is not None,
+                None if last_error is None else decode_bytes(last_error).decode("utf-8", "replace"),
+                no_expiry is None,
             )
         case _:
             raise MalformedReplyError

@@ -31,7 +31,7 @@ from echomq._utils.event_loop import create_lazy_task
 from echomq.engine.tasks.batch import ITEM_PARAMETER, BatchItem
 from echomq.engine.tasks.context import Context
 from echomq.engine.tasks.definition import TaskKind
-from echomq.engine.worker.attempt.outcome import AckAction, BuryAction, EndAttempt, ReleaseAction, describe_timeout
+from echomq.engine.worker.attempt.outcome import AckAction, EndAttempt, ReleaseAction, describe_timeout
 from echomq.engine.worker.attempt.state import Effect, Event, Phase, StopReason
 from echomq.engine.worker.execution.actions import ActionChooser
 from echomq.engine.worker.execution.features import AttemptFeatures, WorkerResources
@@ -45,7 +45,6 @@ from echomq.engine.worker.job import CURRENT_JOB, ActiveBatch, ActiveJob, JobPro
 from echomq.engine.worker.job_table import RecordState
 from echomq.engine.worker.log import log_job_event
 from echomq.engine.worker.tracebacks import format_thread_stack
-from echomq.errors import EXPIRED
 from echomq.protocol import Completion
 
 _ASSIGN_SLOT, _EXIT = Event.ASSIGN_SLOT, Event.EXIT  # Looking up an enum member is slow in Python 3.11.
@@ -332,10 +331,9 @@ class Executor:
         """Drop the jobs that expired while they waited, and create the items of the others."""
         if any(map(self.preparer.must_report_start, batch.jobs)):
             await self.preparer.report_start(batch)
-        now = self._loop.time()
         for job in batch.members:
-            if job.start_deadline is not None and job.start_deadline <= now:
-                self._exit(job, BuryAction(f"{EXPIRED}: its batch did not start in time"))
+            if job.start_deadline is not None and job.start_deadline.has_passed():
+                self._exit(job, job.start_deadline.action("its batch did not start in time"))
                 continue
             assert job.request is not None
             job.apply(_ASSIGN_SLOT)
