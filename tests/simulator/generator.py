@@ -131,6 +131,10 @@ _COMPANIONS = {
         *("failures jobs.reprocess", "jobs.promote_now", "hooks snoozes", "expiry", "jobs.pause_task"),
     ),
     "steps": ("jobs.cancel jobs.reprocess", "failures jobs.reprocess", "kill freeze deploy", "timeouts", "bulk.move"),
+    "expiry": (
+        *("failures hooks", "snoozes", "snoozes lanes", "failures steps", "signals", "deploy", "kill freeze"),
+        *("failures batch", "failures unique", "failures rate", "failures schedule", "failures bulk.retry"),
+    ),
     "signals": ("steps", "lanes priority", "jobs.cancel", "concurrency", "delays", "steps lose_replies"),
     "bulk.rerun": (
         *("priority tags lanes", "backlog enqueue_many", "queue_limits lanes", "shards payloads", "steps schedule"),

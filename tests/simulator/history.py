@@ -73,6 +73,8 @@ class Stay(Record, kw_only=True):
         ended_by: The transition that has taken it out.
         ended_for: Whose call that was.
         cancelled_at: Since when, within this period, the server has had a request to stop it.
+        is_expired: Whether it is dead because of its expiry.
+        has_work: Whether its journal had a step's result or a workflow at the start of this period.
         has_undos: Whether any were outstanding at the start of this period.
         is_undoing: Whether it had failed for good or been cancelled with some.
         revivals: How often it had been retried by then, since its first step.
@@ -94,6 +96,8 @@ class Stay(Record, kw_only=True):
     ended_for: str = ""
     cancelled_at: float = inf
     is_cancelled: bool = False
+    is_expired: bool = False
+    has_work: bool = False
     has_undos: bool = False
     is_undoing: bool = False
     revivals: int = 0

@@ -282,6 +282,12 @@ class Job:
         """Return the claims whose lease has expired in a period. Limit: worker faults."""
         return [stay for stay in self.stays if stay.ended_by == "reap" and start <= stay.end <= end]
 
+    def outlives_expiry(self, time: float) -> bool:
+        """Return whether the job had finished steps or undos, or was retried once expired. Limit: manual retries."""
+        past = [stay for stay in self.stays if stay.start <= time]
+        was_retried = any(stay.is_expired and stay.ended_by == "reprocess" and stay.end <= time for stay in past)
+        return was_retried or any(stay.has_work or stay.has_undos for stay in past[-1:])
+
     def last_run(self, before: float) -> Run | None:
         return next((run for run in reversed(self.runs) if run.start <= before), None)
 
@@ -909,7 +915,7 @@ class Facts:
                 is_debounced(job.origin)
                 or is_debounced(other)
                 or job.underwent(CANCELS)
-                or (not job.runs and self.may_expire(job, other.end))
+                or (self.may_expire(job, other.end) and not job.outlives_expiry(other.start))
             )
         ]
 

@@ -96,14 +96,13 @@ def dead_jobs_have_a_reason(facts: Facts) -> Iterator[str]:
             if listed.state != "dead":
                 continue
             run, revived_at = job.last_run(time), job.revived_at(time)
-            has_started = run is not None or any(
-                seen.error.startswith("expired") for at, seen in job.sightings if at <= revived_at
-            )
+            died_at = max((stay.start for stay in job.stays if stay.is_expired and stay.start <= time), default=time)
+            may_have_expired = facts.may_expire(job, died_at) and not job.outlives_expiry(died_at)
             is_explained = (
                 (run and run.end >= revived_at and "dead" in facts.allowed_verdicts(run))
                 or (listed.listed_as == "cancelled" and job.underwent(CANCELS, revived_at, time))
                 or (run and run.end >= revived_at and run.is_undoing and run.outcome == "fail")
-                or (listed.error.startswith("expired") and facts.may_expire(job, time) and not has_started)
+                or (listed.error.startswith("expired") and may_have_expired)
                 or ("lease" in listed.error and job.lost_claims(revived_at, time))
                 or facts.was_refused(job)
             )
@@ -262,17 +261,14 @@ def _earliest_start(facts: Facts, job: Job) -> float:
 
 
 def expired_jobs_do_not_start(facts: Facts) -> Iterator[str]:
-    """A job does not start for the first time after its `expires_in`."""
+    """No attempt starts after the job's `expires_in`, unless it has finished steps."""
     for job in facts.jobs.values():
-        for run in job.runs[:1]:
+        for run in job.runs:
             enqueue = facts.enqueues[run.number]
             # Limit: outbox. A tick's job is stored long after its call too.
             stored_at = max([enqueue.end, *(stay.start for stay in job.stays[:1])])
             expiry = stored_at + delay(enqueue) + option(enqueue, "expires_in", inf)
-            # Limit: manual retries. A lost worker may also have reported a start that it never made.
-            is_exempt = job.underwent(REVIVALS, 0, run.start) or job.lost_claims(0, run.start)
-            start = run.start if facts.is_undisturbed(run) else facts.claimed_at(run)  # Limit: claimed jobs.
-            if start > expiry + TRANSIT and not is_exempt:
+            if run.start > expiry + TRANSIT and not job.outlives_expiry(run.start):
                 yield f"{job} started at {run.start:.3f}, but had expired at {expiry:.3f}"
 
 
