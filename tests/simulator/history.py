@@ -78,6 +78,7 @@ class Stay(Record, kw_only=True):
         has_undos: Whether any were outstanding at the start of this period.
         is_undoing: Whether it had failed for good or been cancelled with some.
         revivals: How often it had been retried by then, since its first step.
+        crashes: How many crashes it had been charged with by then.
         tick: The schedule that has created it, and the time that it stands for.
     """
 
@@ -101,6 +102,7 @@ class Stay(Record, kw_only=True):
     has_undos: bool = False
     is_undoing: bool = False
     revivals: int = 0
+    crashes: int = 0
     tick: tuple[str, float] | None = None
 
     @property
@@ -148,6 +150,7 @@ class Interrupt(Record, kw_only=True):
     """An exception was raised asynchronously in a thread. `serials` has the runs that were in it."""
 
     serials: list[int]
+    error: str
     is_in_echomq: bool
 
 

@@ -125,5 +125,6 @@ class RecordingStore(Store):
             has_undos=b"undo" in row,
             is_undoing=b"ending" in row,
             revivals=int(row.get(b"revivals", 0)),
+            crashes=int(row.get(b"crashes", 0)),
             tick=(row[b"schedule"].decode(), round(int(row[b"tick"]) / 1000 - EPOCH, 3)) if b"tick" in row else None,
         )
