@@ -153,8 +153,17 @@ class Executor:
         """Stop a job, or each job of a batch, in whatever phase it is. `message` becomes `Context.cancelled`."""
         for member in job.members or (job,):
             self._apply(member, event, message)
-        if job.stopped_by is Event.CANCEL and event is not Event.CANCEL and job.resists_cancellation:
-            self._apply(job, Event.CANCEL_TIMEOUT)  # A timeout or a shutdown does not wait for a running step.
+        if (reason := job.stop_reason) is None or reason.event is not Event.CANCEL or event is Event.CANCEL:
+            return
+        # A cancellation waits for a running step, but a timeout or a shutdown does not.
+        if event is Event.RELEASE and job.is_spared:
+            # A shutdown does not wait for a stuck handler, so the time to clean up has to start now.
+            self._cancel_timeouts.discard(job, self._resources.options.cancel_timeout_ms)
+            self._cancel_timeouts.discard(job, _CANCEL_RECHECK_MS)
+            self._start_cancel_timer(job)
+            self._interrupt_handler(job, reason)
+        elif job.resists_cancellation:
+            self._apply(job, Event.CANCEL_TIMEOUT)
 
     def fail(self, job: ActiveJob, error: BaseException) -> None:
         """End a job whose preparation or handler has raised. Does nothing if it has already finished."""
