@@ -109,13 +109,13 @@ def dead_jobs_have_a_reason(facts: Facts) -> Iterator[str]:
 def _explains(facts: Facts, job: Job, lost: Stay, error: str) -> bool:
     """Return whether an error names the reason for which a claim was never acknowledged."""
     run = next((run for run in job.runs if facts.claim_of(run) is lost), None)
-    if run is None:
+    if run and "timed out" in error and facts.has_outlasted_timeout(run):
+        return True
+    if run is None or run.is_undoing:
         return "lease" in error
-    if "timed out" in error:
-        return facts.has_outlasted_timeout(run)
     if "shut down" in error:
         return facts.starts_once(run) and run.end > facts.given_up_at(run)
-    return "lease" in error and (run.is_undoing or error.startswith("interrupted:") == facts.starts_once(run))
+    return "lease" in error and ("interrupted:" in error) == facts.starts_once(run)
 
 
 def finished_jobs_do_not_repeat(facts: Facts) -> Iterator[str]:

@@ -273,7 +273,7 @@ class _Program:
             return (is_spent and timeouts > 0) or any(
                 self._count_calls(name) >= self.model.attempts.get(name, inf) for name in steps
             )
-        if self.cause.startswith("interrupted: its worker was shut down"):
+        if "interrupted: its worker was shut down" in self.cause:
             return any(
                 self.facts.starts_once(run) and run.end >= self.facts.shutdown_deadline(run) for run in self.runs
             )
