@@ -18,7 +18,6 @@ from tests.simulator.checks import (
     schedules,
     share,
     steps,
-    stops,
     unique,
 )
 from tests.simulator.checks.facts import Facts
@@ -28,7 +27,6 @@ CHECKS: dict[str, Callable[[Facts], Iterator[str]]] = {
     name: function
     for module in (
         jobs,
-        stops,
         erasure,
         limits,
         unique,

@@ -249,9 +249,7 @@ class Fleet:
                 if not isinstance(row, StoredJob):
                     self.history.append(Finished(job.number))
                 elif row.state is StoredState.DEAD:
-                    self.history.append(
-                        Finished(job.number, (row.last_error or "").partition("\n")[0], row.attempts - row.uncounted)
-                    )
+                    self.history.append(Finished(job.number, (row.last_error or "").partition("\n")[0]))
                     self._dead.add(job)
                 else:
                     continue

@@ -89,9 +89,8 @@ def busy_with_gil(ctx: Context, seconds: int) -> str:
     return "done"
 
 
-@app.task(retry_on=())
+@app.task(max_attempts=1)
 def neighbor(ctx: Context, gate: str) -> int:
-    assert ctx.retries == 0
     emit("waiting", ctx)
     wait_for_file(gate)
     return ctx.attempt
@@ -133,9 +132,8 @@ def crunch(ctx: Context, gate: str) -> int:
     return os.getppid()
 
 
-@app.task(queue="cpu", executor="process", hard_timeout=4, retry_on=())
+@app.task(queue="cpu", executor="process", hard_timeout=4, max_attempts=1)
 def timed_survivor(ctx: Context) -> int:
-    assert ctx.retries == 0
     emit("waiting", ctx)
     if ctx.attempt == 1:
         time.sleep(3600)

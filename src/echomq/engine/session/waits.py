@@ -27,15 +27,12 @@ class SyncWaits:
 
     @staticmethod
     def sleep(seconds: float) -> None:
-        """Wait for a number of seconds, unless the caller's job is interrupted."""
-        while (part := limit_wait(seconds)) < seconds:
-            SYSTEM_CLOCK.sleep(part)
-            seconds -= part
-        SYSTEM_CLOCK.sleep(seconds)
+        """Wait for a number of seconds, or until the timeout of the caller's job."""
+        SYSTEM_CLOCK.sleep(limit_wait(seconds))
 
     @staticmethod
     def call_step(function: Callable[[], Any]) -> Any:
-        """Call the function that a task has passed to `ctx.step`, and allow it to be interrupted."""
+        """Call the function that a task has passed to `ctx.step`, and allow the job's timeout to interrupt it."""
         return interruptible(function)()
 
     @staticmethod

@@ -128,9 +128,9 @@ CASES: tuple[CallCase, ...] = (
         (STALE, Stale(JOB)),
     ),
     call_case(
-        mark_started(KEYS, [(JOB, TOKEN)], once={JOB}),
+        mark_started(KEYS, [(JOB, TOKEN)]),
         "active",
-        (BASE, JOB, 3, b"1"),
+        (BASE, JOB, 3),
         ([], ()),
         ([JOB.encode()], (JOB,)),
     ),

@@ -91,12 +91,7 @@ def worker(
         ),
     ] = False,
     burst: Annotated[
-        bool,
-        typer.Option(
-            "--burst",
-            envvar="ECHOMQ_BURST",
-            help="Exit when no job is ready and no limit lets one start within 15 minutes. Report any jobs left.",
-        ),
+        bool, typer.Option("--burst", envvar="ECHOMQ_BURST", help="Exit when no jobs are ready to run.")
     ] = False,
     max_jobs: Annotated[
         int | None,
