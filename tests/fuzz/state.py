@@ -98,18 +98,11 @@ def comparable(state: State) -> State:
 
 
 def without_expiring(state: State, until_ms: float = inf) -> State:
-    """Drop the keys and hash fields that expire by `until_ms`, because they can vanish between two dumps.
+    """Drop empty hashes and the keys that expire by `until_ms`, because they can vanish between two dumps.
 
     A hash whose fields have all expired is listed as empty until the server gets around to deleting it.
     """
-    result: State = {}
-    for key, (kind, value, expires_at, fields) in state.items():
-        field_ttls = cast("list[tuple[bytes, int]]", fields)
-        expiring = {name for name, at_ms in field_ttls if at_ms <= until_ms}
-        kept = {n: v for n, v in value.items() if n not in expiring} if isinstance(value, dict) else value
-        if kept != {} and not 0 <= cast("int", expires_at) <= until_ms:
-            result[key] = (kind, kept, expires_at, [ttl for ttl in field_ttls if ttl[0] not in expiring])
-    return result
+    return {key: entry for key, entry in state.items() if entry[1] != {} and not 0 <= cast("int", entry[2]) <= until_ms}
 
 
 def compare_replica(connection: RawConnection, replica: RawConnection) -> None:
