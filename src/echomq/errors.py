@@ -441,7 +441,7 @@ class JobFailedError(EchoMQError):
 
     def __init__(self, job_id: str, task: str, error: str, attempts: int) -> None:
         if is_expiry(error):
-            summary, detail = "expired before it started", ending_detail(error) or "no reason given"
+            summary, detail = "expired", ending_detail(error) or "no reason given"
         else:
             summary = f"failed after {attempts} attempt{'' if attempts == 1 else 's'}"
             detail = error.strip() or "no error recorded"

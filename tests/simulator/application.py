@@ -317,7 +317,7 @@ class Behavior:
 
     async def _work(self, ctx: Context, runs: list[Run]) -> None:
         def obey_stop() -> None:
-            if ctx.cancelled:
+            if "interruptible" not in runs[0].declared and ctx.cancelled:
                 raise asyncio.CancelledError
 
         calls = [self._calls[run.number] for run in runs]
@@ -338,12 +338,16 @@ class Behavior:
             handle = task.enqueue(value) if is_in_thread() else await task.aenqueue(value)
             record.job_id, record.end = str(handle.job_id), self.kernel.now
 
-    def _record_interrupt(self) -> None:
+    def _record_interrupt(self, error: BaseException) -> None:
         """Called in a thread just before an asynchronous exception is raised in it."""
         modules = [frame.f_globals["__name__"] for frame, _ in traceback.walk_stack(inspect.currentframe())][1:]
         callers = [name for name in modules if name.startswith(("echomq.", "tests.")) and ".world." not in name]
         serials = [run.serial for run in self._in_threads.get(current_thread(), [])]
-        self.history.add(Interrupt(start=self.kernel.now, serials=serials, is_in_echomq="echomq." in callers[0]))
+        self.history.add(
+            Interrupt(
+                start=self.kernel.now, serials=serials, error=type(error).__name__, is_in_echomq="echomq." in callers[0]
+            )
+        )
 
     def _choose_outcome(self, run: Run) -> BaseException | None:
         if run.outcome == "interrupted":  # It ignores its timeout.

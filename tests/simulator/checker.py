@@ -18,6 +18,7 @@ from tests.simulator.checks import (
     schedules,
     share,
     steps,
+    stops,
     unique,
 )
 from tests.simulator.checks.facts import Facts
@@ -27,6 +28,7 @@ CHECKS: dict[str, Callable[[Facts], Iterator[str]]] = {
     name: function
     for module in (
         jobs,
+        stops,
         erasure,
         limits,
         unique,

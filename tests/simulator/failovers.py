@@ -8,10 +8,12 @@ from tests.simulator.programs import generate_program
 
 _TASKS: dict[str, Options] = {
     "plain": {},
+    "once": {"max_attempts": 1},
     "ordered": {"limit": {"ordered": True}},
     "limited": {"limit": {"concurrency": 2}},
     "batch": {"max_size": 2, "max_wait": 0.2},
 }
+_KINDS: tuple[Options, ...] = ({}, {}, {SYNC: True}, {SYNC: True, "interruptible": True})
 _STEPS = (
     ["step"] * 3,
     ["step"] * 8,
@@ -51,7 +53,7 @@ class _Generator:
             event.at = round(event.at, 4)
         return Plan(
             self._seed,
-            {name: _TASKS[name] | random.choice(({}, {SYNC: True})) for name in self._tasks},
+            {name: _TASKS[name] | random.choice(_KINDS) for name in self._tasks},
             sorted(events, key=lambda event: event.at),
             workers=random.choice((1, 1, 2, 3)),
             concurrency=random.choice((2, 4, 8)),
@@ -63,11 +65,11 @@ class _Generator:
 
     def _aim_at_a_claim(self, failover: Event) -> list[Event]:
         """Return a job that the replica has, which is claimed during the lag and runs beyond the failover."""
-        call = self._call("plain")
+        call = self._call("once" if "once" in self._tasks and self._random.random() < 0.6 else "plain")
         call.options = {"delay": round(0.3 + failover.seconds * self._random.uniform(0.1, 0.6), 3)}
         call.work = failover.seconds + self._random.choice((0.1, 1, 3))
         call.blocks = self._random.random() < 0.3
-        return [Event(failover.at - 0.3, "enqueue", [call])]
+        return [Event(failover.at - 0.3, self._random.choice(("enqueue", "enqueue", "task_by_name")), [call])]
 
     def _surround(self, failover: Event) -> list[Event]:
         """Return enqueues and actions from shortly before the lag until just after the failover."""

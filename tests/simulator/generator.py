@@ -19,6 +19,7 @@ from tests.simulator.plan import LEASE, MAIN, OTHER, SYNC, TAG, UNAWAITED_SIGNAL
 from tests.simulator.producer import SHAPES
 from tests.simulator.programs import generate_program
 from tests.simulator.runner import FAULTS
+from tests.simulator.stops import plan_stops
 
 T = TypeVar("T")
 
@@ -131,6 +132,10 @@ _COMPANIONS = {
         *("failures jobs.reprocess", "jobs.promote_now", "hooks snoozes", "expiry", "jobs.pause_task"),
     ),
     "steps": ("jobs.cancel jobs.reprocess", "failures jobs.reprocess", "kill freeze deploy", "timeouts", "bulk.move"),
+    "expiry": (
+        *("failures hooks", "snoozes", "snoozes lanes", "failures steps", "signals", "deploy", "kill freeze"),
+        *("failures batch", "failures unique", "failures rate", "failures schedule", "failures bulk.retry"),
+    ),
     "signals": ("steps", "lanes priority", "jobs.cancel", "concurrency", "delays", "steps lose_replies"),
     "bulk.rerun": (
         *("priority tags lanes", "backlog enqueue_many", "queue_limits lanes", "shards payloads", "steps schedule"),
@@ -175,6 +180,8 @@ def generate(seed: int, *, only_programs: bool = False) -> Plan:
         return plan_failovers(seed)
     if only_programs or seed % 8 == 0:
         plan = _plan_programs(seed)
+    elif seed % 20 == 7:
+        plan = plan_stops(seed)
     else:
         plan = plan_contention(seed) if seed % 10 == 5 else _Generator(seed).plan()
     random = Random(f"data {seed}")  # These two features combine with every other.
@@ -184,6 +191,7 @@ def generate(seed: int, *, only_programs: bool = False) -> Plan:
     _add_erasure(plan, Random(f"erasure {seed}"))
     _add_retention(plan, seed)
     _add_threads(plan, Random(f"threads {seed}"))
+    _add_interruptible(plan, Random(f"interruptible {seed}"))
     _add_late_signals(plan, Random(f"late {seed}"))
     if seed % 25 == 24:
         plan.jump = plan_jump(Random(f"clock {seed}"))
@@ -256,6 +264,13 @@ def _add_threads(plan: Plan, random: Random) -> None:
             if SYNC in plan.tasks[call.task] and "declared" not in event.options and random.random() < timed:
                 _aim_timeout(plan, call, random)
             call.ignores_timeout = is_single and "timeout" in f"{plan.tasks}{call.options}" and random.random() < 0.3
+
+
+def _add_interruptible(plan: Plan, random: Random) -> None:
+    """Make half of the `def` tasks interruptible, in each release anew."""
+    for options in (*plan.tasks.values(), *(event.options for event in plan.events)):
+        if SYNC in options and random.random() < 0.5:
+            options["interruptible"] = True
 
 
 def _aim_timeout(plan: Plan, call: Call, random: Random) -> None:

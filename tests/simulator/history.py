@@ -73,9 +73,12 @@ class Stay(Record, kw_only=True):
         ended_by: The transition that has taken it out.
         ended_for: Whose call that was.
         cancelled_at: Since when, within this period, the server has had a request to stop it.
+        is_expired: Whether it is dead because of its expiry.
+        has_work: Whether its journal had a step's result or a workflow at the start of this period.
         has_undos: Whether any were outstanding at the start of this period.
         is_undoing: Whether it had failed for good or been cancelled with some.
         revivals: How often it had been retried by then, since its first step.
+        crashes: How many crashes it had been charged with by then.
         tick: The schedule that has created it, and the time that it stands for.
     """
 
@@ -94,9 +97,12 @@ class Stay(Record, kw_only=True):
     ended_for: str = ""
     cancelled_at: float = inf
     is_cancelled: bool = False
+    is_expired: bool = False
+    has_work: bool = False
     has_undos: bool = False
     is_undoing: bool = False
     revivals: int = 0
+    crashes: int = 0
     tick: tuple[str, float] | None = None
 
     @property
@@ -144,6 +150,7 @@ class Interrupt(Record, kw_only=True):
     """An exception was raised asynchronously in a thread. `serials` has the runs that were in it."""
 
     serials: list[int]
+    error: str
     is_in_echomq: bool
 
 

@@ -92,6 +92,15 @@ OPENINGS = {
         [{}, _UNIQUE, _ORDERED],
         [_PAUSE, _enqueue(expires_in=0.3, priority=1), _act(1.5, "jobs.reprocess", "dead"), _INSPECT],
     ),
+    "jobs expire between their attempts": Opening(
+        "expiry failures snoozes hooks jobs.reprocess",
+        [{}, _LANE, _SINGLE],
+        [
+            *(_enqueue(steps=steps, expires_in=0.7) for steps in ("sleep", "step sleep", "checkpoint sleep")),
+            *(_enqueue(outcomes=outcome, expires_in=0.7) for outcome in ("retry", "snooze", "fail", "rate_limited")),
+            *(_act(2, "bulk.retry", "dead"), _INSPECT),
+        ],
+    ),
     "a cancelled job is retried": Opening(
         "hooks failures jobs.cancel jobs.reprocess",
         [{}, _LANE, _ORDERED],

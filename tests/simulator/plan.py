@@ -99,7 +99,7 @@ class Call(Struct, omit_defaults=True, repr_omit_defaults=True):
         work: How long the task then runs.
         outcomes: How its first runs end, from `application.OUTCOMES`. Later ones succeed.
         cleanup: How long it takes to stop when it is interrupted.
-        blocks: Whether a `def` task does that work in one blocking call, instead of polling `ctx.cancelled`.
+        blocks: Whether a `def` task does that work in one blocking call, instead of waking every `POLL` seconds.
         ignores_timeout: Whether it catches the error of a timeout during that work, and returns a result.
         enqueues: Whether it enqueues a job before that work.
         padding: The size of an additional argument.

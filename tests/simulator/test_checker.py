@@ -34,7 +34,7 @@ from tests.simulator.history import (
     Wait,
     Write,
 )
-from tests.simulator.plan import FAILOVER, MAIN, OTHER, Call, Event, Jump, Options, Plan, Statement
+from tests.simulator.plan import FAILOVER, MAIN, OTHER, SYNC, Call, Event, Jump, Options, Plan, Statement
 from tests.simulator.runner import simulate
 
 pytestmark = pytest.mark.usefixtures("refreeze_gc")
@@ -226,7 +226,7 @@ BREAKS: dict[str, Callable[[Facts], object]] = {
     "expired_jobs_do_not_start": lambda f: change(f.enqueues[4].call, options={"expires_in": 0.3}),
     "only_timeouts_and_requests_interrupt": lambda f: change(f.enqueues[3].call, options={"timeout": 0.3}),
     "timeouts_fail_only_their_own_attempt": lambda f: f.history.add(
-        Interrupt(start=0.55, serials=[run(f, 1).serial], is_in_echomq=False)
+        Interrupt(start=0.55, serials=[run(f, 1).serial], error="JobTimeoutError", is_in_echomq=False)
     ),
     "jobs_keep_their_options": lambda f: change(run(f, 1, 1), lane="red"),
     "concurrency_limits_hold": lambda f: change(run(f, 4), start=1.4),
@@ -313,6 +313,7 @@ FAILOVER_BREAKS: list[tuple[str, Callable[[Facts], object]]] = [
     ("stored_steps_have_no_gaps", lambda f: [write.steps.pop("step0", "") for write in writes(f, 1)]),
     ("only_undone_steps_repeat", lambda f: change(last_step(f, "step"), is_executed=True)),
     ("only_undone_jobs_repeat", lambda f: change(run(f, 1), outcome="success")),
+    ("only_undone_single_attempts_repeat", lambda f: change(run(f, 1), declared={"max_attempts": 1}, outcome="killed")),
     ("confirmed_writes_survive", lambda f: change(f.plan, durability="replicated")),
     ("confirmed_writes_survive", lambda f: [change(write, undone_at=4.5) for write in writes(f, 6)]),
     ("order_survives_failovers", lambda f: change(run(f, 2), end=3)),
@@ -335,6 +336,54 @@ def test_a_failover_excuses_only_what_it_has_undone(name: str, damage: Callable[
     assert name in check(history)
 
 
+STOP_PLAN = Plan(
+    1,
+    {"thread": {SYNC: True, "interruptible": True}, "once": {SYNC: True, "max_attempts": 1}},
+    [
+        Event(0.5, "enqueue_many", [Call(1, "thread", steps=["step"], work=4), Call(2, "thread", work=5)]),
+        Event(0.5, "enqueue", [Call(3, "thread", options={"timeout": 0.2, "max_attempts": 2}, work=7, blocks=True)]),
+        Event(0.5, "task_by_name", [Call(4, "once", work=5), Call(5, "once", work=7, blocks=True)]),
+        Event(0.7, "jobs.cancel", job=1),
+        Event(3, "deploy"),
+    ],
+    concurrency=8,
+)
+
+STOP_BREAKS: list[tuple[str, Callable[[Facts], object]]] = [
+    ("interruptible_threads_stop", lambda f: change(run(f, 1), interrupted_at=4.5, end=4.5)),
+    ("interruptible_threads_stop", lambda f: change(run(f, 2), interrupted_at=4.5, end=4.5)),
+    ("interruptible_threads_stop", lambda f: change(f.claim_of(run(f, 2)), end=1)),
+    ("interruptible_threads_stop", lambda f: change(run(f, 2), declared={SYNC: True})),
+    ("interruptible_threads_stop", lambda f: change(interrupt(f, 2), is_in_echomq=True)),
+    ("interruptible_threads_stop", lambda f: change(interrupt(f, 2), serials=[run(f, 2, 1).serial])),
+    ("interruptible_threads_stop", lambda f: f.history.add(interrupt(f, 2))),
+    ("interruptible_threads_stop", lambda f: change(last_step(f, "step"), interrupted_at=interrupt(f, 1).start)),
+    ("timeouts_are_not_crashes", lambda f: change(stays(f, 3)[2], crashes=1)),
+    ("only_failures_use_attempts", lambda f: change(run(f, 3, 1), retries=0)),
+    ("single_attempts_do_not_start_twice", lambda f: change(f.enqueues[2].call, options={"max_attempts": 1})),
+    ("dead_jobs_have_a_reason", lambda f: change(run(f, 4), declared={SYNC: True})),
+    ("dead_jobs_have_a_reason", lambda f: change(run(f, 5), declared={SYNC: True})),
+]
+
+
+@cache
+def history_of_stops() -> History:
+    history = simulate(STOP_PLAN)
+    assert check(history) == {}
+    return history
+
+
+def interrupt(facts: Facts, number: int) -> Interrupt:
+    return next(each for each in facts.history.all(Interrupt) if run(facts, number).serial in each.serials)
+
+
+@pytest.mark.parametrize(("name", "damage"), STOP_BREAKS)
+def test_a_stopped_job_is_judged_by_its_options(name: str, damage: Callable[[Facts], object]) -> None:
+    history = deepcopy(history_of_stops())
+    damage(Facts(history))
+    assert name in check(history)
+
+
 def test_a_start_is_either_late_or_a_failure() -> None:
     for name, other in permutations((LATE_START, "ready_jobs_start_promptly")):
         history = deepcopy(real_history())
@@ -346,7 +395,7 @@ def test_the_real_history_passes() -> None:
     assert check(real_history()) == check(real_history(of_program=True)) == check(retried_history()) == {}
 
 
-@pytest.mark.parametrize("name", sorted({*CHECKS, *BREAKS} - dict(FAILOVER_BREAKS).keys()))
+@pytest.mark.parametrize("name", sorted({*CHECKS, *BREAKS} - dict(FAILOVER_BREAKS + STOP_BREAKS).keys()))
 def test_a_check_fails_when_its_promise_is_broken(name: str) -> None:
     history = real_history(of_program="programs" in name or "undos" in name)
     history = history_of_lanes() if "lanes" in name else history

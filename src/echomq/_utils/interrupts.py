@@ -1,11 +1,11 @@
-"""Raises a job's timeout in the thread that runs it, but only while that thread is in the application's code.
+"""Stops a sync job by raising an exception in its thread, but only while that thread is in the application's code.
 
 The interpreter can deliver such an exception between any two instructions, which would leave a connection in the middle
 of a reply, or a step without its record. Every boundary is therefore marked:
 
 - An `interruptible` function belongs to the application: a task, or the function of a step.
-- A `shielded` function is echomq code that a task calls. A timeout during the call is raised when it returns.
-- A shielded function that can wait for long calls `limit_wait`, which raises the timeout at that safe point.
+- A `shielded` function is echomq code that a task calls. An exception that is due meanwhile is raised on its return.
+- A shielded function that can wait for long calls `limit_wait`, which raises the exception at that safe point.
 
 Outside an `Interrupt` block, none of these has any effect.
 """
@@ -14,6 +14,7 @@ import functools
 import logging
 import sys
 import threading
+import traceback
 from collections.abc import Callable, Generator, Iterator
 from contextlib import suppress
 from typing import Any, Final, Self, TypeVar, cast
@@ -25,21 +26,28 @@ T = TypeVar("T")
 
 _OVERDUE_WAIT_S: Final = 0.01
 """How long `limit_wait` allows between the deadline and the request, which comes from another thread or process."""
+_MAX_WAIT_S: Final = 0.25
+"""How long a shielded wait can take to notice a request that has no deadline, such as a cancellation."""
 
 _BY_THREAD: Final[dict[int, "Interrupt"]] = {}
+
+
+def _do_nothing() -> None: ...
 
 
 class Interrupt:
     """A context manager, within which one exception can be raised in the thread that has entered it.
 
     Args:
-        deadline: When `request` is expected, on the monotonic clock.
+        deadline: When the job times out, on the monotonic clock. Infinite if it has no timeout.
+        on_raise: Called just before the exception is raised, possibly in another thread.
     """
 
-    __slots__ = ("_due", "_error", "_is_allowed", "_lock", "_thread_id", "deadline", "has_raised")
+    __slots__ = ("_due", "_error", "_is_allowed", "_lock", "_on_raise", "_thread_id", "deadline", "has_raised")
 
-    def __init__(self, deadline: float) -> None:
+    def __init__(self, deadline: float, on_raise: Callable[[], object] = _do_nothing) -> None:
         self.deadline = deadline
+        self._on_raise = on_raise
         self.has_raised = False
         self._due: BaseException | None = None
         self._error: BaseException | None = None
@@ -55,7 +63,9 @@ class Interrupt:
     def __exit__(self, *_exc_info: object) -> None:
         _BY_THREAD.pop(self._thread_id, None)
         self._set_allowed(is_allowed=False)
-        if self.has_raised:
+        error, self._error, self._on_raise = self._error, None, _do_nothing  # Both can refer to the job.
+        if self.has_raised and error is not None:
+            _clear_frames(error)
             _release_logging_locks()
 
     def request(self, error: BaseException) -> None:
@@ -73,13 +83,14 @@ class Interrupt:
             if not isinstance(sys.unraisablehook, _UnraisableHook):
                 sys.unraisablehook = _UnraisableHook(sys.unraisablehook)
             self.has_raised = True
+            self._on_raise()
             if self._thread_id == threading.get_ident():
                 raise error
             # The interpreter only takes a class, which it calls in the thread. Under a debugger it does so twice.
             set_async_exception(self._thread_id, type("Interrupted", (BaseException,), {"__new__": lambda *_: error}))
 
     def repeat(self, error: BaseException | None) -> bool:
-        """Request the timeout again after Python has ignored it, as in `__del__`. Return False for any other error."""
+        """Request the exception again after Python has ignored it, as in `__del__`. Return False for any other."""
         if error is None or error is not self._error:
             return False
         with self._lock:  # Sent from this thread, it would land in the hook.
@@ -104,6 +115,7 @@ class Interrupt:
             error, self._due = self._due, None
             self.has_raised |= error is not None
         if error is not None:
+            self._on_raise()
             raise error
 
     def _set_allowed(self, *, is_allowed: bool) -> None:
@@ -115,7 +127,7 @@ class Interrupt:
 
 
 class _UnraisableHook:
-    """Recovers a timeout that has landed in a `__del__` method or a weak reference's callback, which cannot raise."""
+    """Recovers an exception that has landed in `__del__` or in a weak reference's callback, which cannot raise."""
 
     def __init__(self, previous: "Callable[[sys.UnraisableHookArgs], object]") -> None:
         self._previous = previous
@@ -127,7 +139,7 @@ class _UnraisableHook:
 
 
 def interruptible(function: F) -> F:
-    """Wrap a function of the application, so that its job's timeout can be raised anywhere in it."""
+    """Wrap a function of the application, so that its job can be interrupted anywhere in it."""
 
     def wrapper(*args: Any, **kwargs: Any) -> Any:
         __tracebackhide__ = True
@@ -139,14 +151,14 @@ def interruptible(function: F) -> F:
 
 
 def shield(function: F) -> F:
-    """Wrap a function so that the current thread's timeout cannot interrupt it. Without a timeout, return it as is."""
+    """Wrap a function so that it cannot be interrupted. Outside an `Interrupt` block, return it as is."""
     if (interrupt := _BY_THREAD.get(threading.get_ident())) is None:
         return function
     return cast("F", functools.partial(interrupt.call, False, function))  # noqa: FBT003 - positional-only
 
 
 def shielded(function: F) -> F:
-    """Mark a function that an application can call, and that must not be cut short by its job's timeout."""
+    """Mark a function that an application can call, and that must not be cut short when its job is stopped."""
 
     @functools.wraps(function)
     def wrapper(*args: Any, **kwargs: Any) -> Any:
@@ -169,16 +181,16 @@ def shielded_iterator(function: F) -> F:
 
 
 def limit_wait(seconds: float) -> float:
-    """Shorten a wait so that it ends at the job's deadline, or raise the timeout if it is due. Call this in a loop."""
+    """Raise the exception if it is due, or else shorten a wait so that it is noticed in time. Call this in a loop."""
     if (interrupt := _BY_THREAD.get(threading.get_ident())) is None or interrupt.has_raised:
         return seconds
     interrupt.raise_if_due()
-    return min(seconds, max(interrupt.deadline - SYSTEM_CLOCK.monotonic(), _OVERDUE_WAIT_S))
+    return min(seconds, _MAX_WAIT_S, max(interrupt.deadline - SYSTEM_CLOCK.monotonic(), _OVERDUE_WAIT_S))
 
 
 def set_async_exception(thread_id: int, exception_type: type[BaseException]) -> None:
     """Make the interpreter raise an exception in a thread, as soon as that executes Python code."""
-    import ctypes  # noqa: PLC0415 - only needed once a job has timed out
+    import ctypes  # noqa: PLC0415 - only needed once a job is interrupted
 
     ctypes.pythonapi.PyThreadState_SetAsyncExc(ctypes.c_ulong(thread_id), ctypes.py_object(exception_type))
 
@@ -193,7 +205,15 @@ def _iterate_shielded(items: Iterator[T]) -> Generator[T, None, None]:
             shield(items.close)()
 
 
-def _do_nothing() -> None: ...
+def _clear_frames(error: BaseException) -> None:
+    """Drop the local variables that an exception's traceback refers to. Its files and line numbers remain.
+
+    The exception may have landed between a `@contextmanager` generator and its `with` block. That generator then holds
+    its lock until it is freed, and the worker may need the same lock to log the error.
+    """
+    traceback.clear_frames(error.__traceback__)
+    for frame, _ in traceback.walk_tb(error.__traceback__):
+        frame.f_locals  # noqa: B018 - before Python 3.13, this refreshes the copy that an error tracker has made
 
 
 def _release_logging_locks() -> None:

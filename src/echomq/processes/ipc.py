@@ -14,6 +14,7 @@ Each message is one frame of `_utils/framing.py`. Nothing is pickled. Every mess
 `run_id` of its request, so a late message cannot be attributed to the next job.
 """
 
+import mmap
 from enum import IntEnum
 from typing import Final, Literal, Self
 
@@ -21,7 +22,7 @@ import msgspec
 
 from echomq._utils.remote_errors import ExceptionInfo
 from echomq.engine.tasks.definition import TaskDefinition
-from echomq.engine.worker.attempt.outcome import BuryAction, DeferAction, RetryAction, RetryDefaults
+from echomq.engine.worker.attempt.outcome import BuryAction, DeferAction, ReleaseAction, RetryAction, RetryDefaults
 from echomq.engine.worker.attempt.state import Event
 from echomq.engine.worker.job import EarlierAttempts
 from echomq.output.writer import OutputChange
@@ -107,8 +108,8 @@ class RunResult(msgspec.Struct, tag=True, omit_defaults=True):
     run_id: int
     value: bytes | None = None
     """The encoded return value, if the task stores results or the request needs it."""
-    failure: RetryAction | DeferAction | BuryAction | None = None
-    """The action for the task's exception, or None if the task returned."""
+    failure: RetryAction | DeferAction | BuryAction | ReleaseAction | None = None
+    """The action for the task's exception, or None if the task returned. A release means that it obeyed a stop."""
     error: ExceptionInfo | None = None
     """The task's exception."""
     recorded_retry: tuple[ExceptionInfo, int] | None = None
@@ -126,13 +127,27 @@ class SharedFlag(IntEnum):
 
     HAS_READ_REQUEST = 0
     """Cleared by the worker and set by the process. After a crash, it shows whether the job can be the cause."""
-    HAS_TIMED_OUT = 1
-    """Set by the worker, because its signal may arrive before the process can handle it."""
+    IS_INTERRUPTED = 1
+    """Set by the worker after `SHARED_STOP_REASON`, because its signal may arrive before the process can handle it."""
     WANTS_STACK = 2
     """Set by the worker before SIGUSR1, and cleared by the process when it has written to `SHARED_STACK`."""
     IS_STOPPING = 3
     """Set by the worker when it begins to shut down."""
 
 
-SHARED_STACK: Final = slice(len(SharedFlag), 8192)
-"""The rest of that memory: the running job's id, a newline and its stack, padded with zeros."""
+SHARED_STOP_REASON: Final = slice(len(SharedFlag), 2048)
+"""The next part of that memory: the event that stops the job, a space and its message."""
+
+SHARED_STACK: Final = slice(SHARED_STOP_REASON.stop, 10_240)
+"""The rest of that memory: the running job's id, a newline and its stack."""
+
+
+def write_shared(memory: mmap.mmap, part: slice, text: str) -> None:
+    """Store as much of a text as fits in a part of the shared memory."""
+    size = part.stop - part.start
+    memory[part] = text.encode(errors="replace")[:size].ljust(size, b"\0")
+
+
+def read_shared(memory: mmap.mmap, part: slice) -> str:
+    """Return the text that `write_shared` has stored."""
+    return memory[part].rstrip(b"\0").decode(errors="replace")

@@ -6,6 +6,7 @@ results and applies the retry policy, so arbitrary objects never cross the proce
 When the worker dies, the process kills its own process group, so programs started by a task do not outlive it.
 """
 
+import asyncio
 import contextlib
 import importlib
 import importlib.util
@@ -32,7 +33,8 @@ from echomq.engine.session.session import keep_sessions_open
 from echomq.engine.tasks.context import Context
 from echomq.engine.tasks.middleware import MiddlewareStack
 from echomq.engine.tasks.retry import Backoff, unwrap_step_error
-from echomq.engine.worker.attempt.outcome import BuryAction, RetryDefaults, action_for_error
+from echomq.engine.worker.attempt.outcome import BuryAction, ReleaseAction, RetryDefaults, action_for_error
+from echomq.engine.worker.attempt.state import Event, StopReason
 from echomq.engine.worker.execution.hooks import ProcessHooks
 from echomq.engine.worker.execution.invoke import MiddlewareChain, TaskResolver
 from echomq.engine.worker.execution.programs import has_zombie, reaped_usage
@@ -43,6 +45,7 @@ from echomq.errors import InvalidResultError, InvalidTaskError, JobTimeoutError,
 from echomq.processes.context import IpcContextBackend
 from echomq.processes.ipc import (
     SHARED_STACK,
+    SHARED_STOP_REASON,
     TASK_PROCESS_HOOKS,
     LoadRequest,
     RunRequest,
@@ -51,6 +54,8 @@ from echomq.processes.ipc import (
     UpdateReply,
     UpdateRequest,
     WaitReport,
+    read_shared,
+    write_shared,
 )
 from echomq.processes.subprocesses import default_signals_in_forks, exit_with_parent, kill_own_group
 from echomq.protocol.ids import JobId
@@ -69,11 +74,11 @@ MAIN_MODULE_NAME: Final = "__mp_main__"
 """The name under which the worker's main script is imported, so that its `__main__` block does not run."""
 
 if sys.platform != "win32":
-    TIMEOUT_SIGNAL: Final = signal.SIGURG
-    """Sent by the worker after it has set `SharedFlag.HAS_TIMED_OUT`. Operators have no reason to send it."""
+    INTERRUPT_SIGNAL: Final = signal.SIGURG
+    """Sent by the worker after it has set `SharedFlag.IS_INTERRUPTED`. Operators have no reason to send it."""
 
     _CPU_TIMERS: Final = {signal.SIGVTALRM: signal.ITIMER_VIRTUAL, signal.SIGPROF: signal.ITIMER_PROF}
-    _RESTORED_SIGNALS: Final = (*_CPU_TIMERS, TIMEOUT_SIGNAL, *CONTROL_SIGNALS, signal.SIGALRM, signal.SIGCHLD)
+    _RESTORED_SIGNALS: Final = (*_CPU_TIMERS, INTERRUPT_SIGNAL, *CONTROL_SIGNALS, signal.SIGALRM, signal.SIGCHLD)
 
 _HAS_ENTERED_MAIN: Final = threading.Event()
 
@@ -105,7 +110,7 @@ def main(
     os.set_inheritable(socket_fd, False)  # noqa: FBT003 - positional-only
     exit_with_parent(liveness_fd)
     # Shutdown signals may reach this process too, but the worker decides how long a job gets to finish.
-    handle_signals([*CONTROL_SIGNALS, TIMEOUT_SIGNAL], ignore_signal)
+    handle_signals([*CONTROL_SIGNALS, INTERRUPT_SIGNAL], ignore_signal)
     flags = mmap.mmap(flags_fd, 0)
     os.close(flags_fd)
     handle_signals(STACK_SIGNALS, lambda _: _report_stack(flags))
@@ -191,8 +196,7 @@ def _report_stack(flags: mmap.mmap) -> None:
     """Pass the running job's stack to the worker if that has asked for it, and otherwise log it."""
     job, stack = CURRENT_JOB.get(None), format_thread_stack(threading.get_ident())
     if flags[SharedFlag.WANTS_STACK]:
-        text, size = "" if job is None else f"{job.job_id}\n{stack}", SHARED_STACK.stop - SHARED_STACK.start
-        flags[SHARED_STACK] = text.encode(errors="replace")[:size].ljust(size, b"\0")
+        write_shared(flags, SHARED_STACK, "" if job is None else f"{job.job_id}\n{stack}")
         flags[SharedFlag.WANTS_STACK] = False
     elif job is not None:
         log_stack(job, stack)
@@ -213,7 +217,10 @@ def _run(request: RunRequest, channel: "_WorkerChannel", tasks: _TaskCache) -> R
     try:
         return variables.run(_call_task, loaded, request, channel, tasks.retry_defaults.backoff)
     except BaseException as error:
-        earlier = (variables.get(CURRENT_JOB) or request).earlier  # Steps can reset its counts.
+        job = variables.get(CURRENT_JOB)
+        if job is not None and job.stopped_by not in (None, Event.TIME_OUT) and job.has_obeyed_stop(error):
+            return RunResult(request.run_id, failure=ReleaseAction())
+        earlier = (job or request).earlier  # Steps can reset its counts.
         action = variables.run(
             action_for_error,
             error,
@@ -275,7 +282,7 @@ def _call_task(loaded: _LoadedTask, request: RunRequest, channel: "_WorkerChanne
 
     def encode_result(value: object) -> bytes | None:
         if not job.completes_with(value):
-            raise JobTimeoutError(job.stop_message)
+            raise (JobTimeoutError if job.has_timed_out else asyncio.CancelledError)(job.stop_message)
         job.result = value
         encoded = invoker.encode_result(job, value)
         if encoded is None and value is not None and request.needs_result:
@@ -283,10 +290,9 @@ def _call_task(loaded: _LoadedTask, request: RunRequest, channel: "_WorkerChanne
                 return task.definition.schema.results.encode(value)
         return encoded
 
-    with contextlib.nullcontext() if job.timeout_ms is None else job.allow_timeout(), _SignalStateGuard():
-        if job.timeout_ms is not None:
-            signal.signal(TIMEOUT_SIGNAL, lambda *_: _receive_timeout(job, flags))
-            _receive_timeout(job, flags)
+    with job.allow_interrupt(), _SignalStateGuard():
+        signal.signal(INTERRUPT_SIGNAL, lambda *_: _receive_interrupt(job, flags))
+        _receive_interrupt(job, flags)
         try:
             result.value = middleware.call_sync(invoker, job, Context(job, backend), encode_result)
         except BaseException as error:
@@ -297,9 +303,10 @@ def _call_task(loaded: _LoadedTask, request: RunRequest, channel: "_WorkerChanne
     return result
 
 
-def _receive_timeout(job: ActiveJob, flags: mmap.mmap) -> None:
-    if flags[SharedFlag.HAS_TIMED_OUT]:
-        job.raise_timeout()
+def _receive_interrupt(job: ActiveJob, flags: mmap.mmap) -> None:
+    if flags[SharedFlag.IS_INTERRUPTED]:
+        event, _, message = read_shared(flags, SHARED_STOP_REASON).partition(" ")
+        job.stop_without_executor(StopReason(Event(event), message))
 
 
 class ModuleLoader:

@@ -1,7 +1,7 @@
 """The pool of subprocesses that run process tasks. The subprocess side is in `process_main`.
 
 The standard library's pools cannot kill a single task, and break entirely when one process dies. Here each process
-has its own socket and its own session. A crash fails one attempt, and interrupting a job kills the session,
+has its own socket and its own session. A crash fails one attempt, and an interrupted job takes its session with it,
 including any programs that the task started.
 """
 
@@ -31,16 +31,19 @@ from echomq._utils.remote_errors import rebuild_exception
 from echomq.engine.session.results.diagnostics import DEADLOCK_CHECK
 from echomq.engine.tasks.definition import TaskKind
 from echomq.engine.tasks.registry import TaskRegistry
-from echomq.engine.worker.attempt.outcome import BuryAction, DeferAction, EndAttempt, ReleaseAction
+from echomq.engine.worker.attempt.expiry import StartDeadline
+from echomq.engine.worker.attempt.outcome import DeferAction, EndAttempt, ReleaseAction
+from echomq.engine.worker.attempt.state import StopReason
 from echomq.engine.worker.execution.programs import PROGRAMS
 from echomq.engine.worker.job_table import create_anonymous_file
 from echomq.engine.worker.log import LOG
 from echomq.engine.worker.stats import TASK_PROCESS_BYTES, private_bytes
-from echomq.errors import EXPIRED, EchoMQError, InvalidTaskError, TaskProcessExitedError, UsageError
-from echomq.processes import process_main  # Its `TIMEOUT_SIGNAL` cannot be imported on Windows.
+from echomq.errors import EchoMQError, InvalidTaskError, TaskProcessExitedError, UsageError
+from echomq.processes import process_main  # Its `INTERRUPT_SIGNAL` cannot be imported on Windows.
 from echomq.processes.fork_server import UNKNOWN_RETURNCODE, ForkedChild, ForkServer
 from echomq.processes.ipc import (
     SHARED_STACK,
+    SHARED_STOP_REASON,
     LoadRequest,
     ProcessMessage,
     RunRequest,
@@ -49,6 +52,8 @@ from echomq.processes.ipc import (
     UpdateReply,
     UpdateRequest,
     WaitReport,
+    read_shared,
+    write_shared,
 )
 from echomq.processes.process_main import PROCESS_MARKER, find_task, main
 from echomq.processes.subprocesses import ChildInterpreter, available_cpus, describe_exit, kill_session
@@ -107,7 +112,7 @@ def check_process_tasks(registry: TaskRegistry) -> None:
 class ProcessPool:
     """Runs jobs in up to `size` subprocesses, which are reused. Without `start`, they are started on demand.
 
-    A process is replaced after `max_jobs` jobs, and if a job times out or closes one of its standard streams. It is a
+    A process is replaced after `max_jobs` jobs, and if a job is interrupted or closes a standard stream. It is a
     fresh interpreter that imports `app_target`, a `module:attribute`, unless `fork_server` can fork it. `setup_s` is
     how long the import and the start hooks took in the worker.
 
@@ -198,7 +203,7 @@ class ProcessPool:
         *,
         on_started: _StartHandler,
         on_update: _UpdateHandler,
-        start_deadline: float | None = None,
+        start_deadline: StartDeadline | None = None,
         on_acquired: Callable[[], None] | None = None,
     ) -> RunResult:
         """Run one attempt and return its result. Cancelling this call kills the process.
@@ -208,7 +213,7 @@ class ProcessPool:
             on_started: Awaited once a process has imported the task, just before the request to call it. Receives
                 the process.
             on_update: Handles the task's progress, output and checkpoints.
-            start_deadline: The event loop time at which the job expires if it is still waiting for a process.
+            start_deadline: When the job expires if it is still waiting for a process.
             on_acquired: Called when the job no longer has to wait for other jobs.
 
         Raises:
@@ -230,7 +235,13 @@ class ProcessPool:
                 idle = await self._load(request.load, idle)
             process = idle
             process.flags[SharedFlag.IS_STOPPING] = self._is_stopping
-            await on_started(process)
+            try:
+                await on_started(process)
+            except EndAttempt:  # Keep the unused process, or each job might expire while a new one starts.
+                process = None
+                self._idle.append(idle)
+                self._changed.set()
+                raise
             process.job_count += 1
             sent_at = SYSTEM_CLOCK.monotonic()
             result = await process.exchange(msgspec.structs.replace(request, load=None), on_update)
@@ -361,7 +372,7 @@ class ProcessPool:
 
     def _put_back(self, process: "TaskProcess", request: RunRequest, result: RunResult) -> None:
         """Keep a process for the next job, or replace it. Then raise `EndAttempt` if the result is a failure."""
-        if process.flags[SharedFlag.HAS_TIMED_OUT]:  # The exception may have left anything half done.
+        if process.flags[SharedFlag.IS_INTERRUPTED]:  # The exception may have left anything half done.
             self._discard(process)
         elif process.job_count == self._max_jobs:
             self._retire(process)
@@ -582,10 +593,12 @@ class TaskProcess(asyncio.Protocol):
         while self._popen.poll() is None:  # noqa: ASYNC110 - there is no portable exit notification
             await asyncio.sleep(_EXIT_POLL_INTERVAL_S)
 
-    def raise_timeout(self) -> None:
-        """Raise `JobTimeoutError` in the task. The job must have a timeout."""
-        self.flags[SharedFlag.HAS_TIMED_OUT] = True
-        self._signal(process_main.TIMEOUT_SIGNAL)
+    def interrupt(self, reason: StopReason) -> None:
+        """Implement `JobProcess`."""
+        if not self.flags[SharedFlag.IS_INTERRUPTED]:
+            write_shared(self.flags, SHARED_STOP_REASON, f"{reason.event} {reason.message}")
+            self.flags[SharedFlag.IS_INTERRUPTED] = True
+            self._signal(process_main.INTERRUPT_SIGNAL)
 
     async def read_stack(self) -> str:
         """Return the contents of `SHARED_STACK`, or nothing if native code keeps the process from responding."""
@@ -596,7 +609,7 @@ class TaskProcess(asyncio.Protocol):
             if SYSTEM_CLOCK.monotonic() > deadline:
                 return ""
             await asyncio.sleep(_EXIT_POLL_INTERVAL_S)
-        return self.flags[SHARED_STACK].rstrip(b"\0").decode(errors="replace")
+        return read_shared(self.flags, SHARED_STACK)
 
     def _signal(self, signum: int) -> None:
         if self._popen.returncode is None:
@@ -660,12 +673,12 @@ class TaskProcess(asyncio.Protocol):
         return f"it {describe_exit(returncode)}{hint}"
 
 
-async def _wait_or_expire(turn: asyncio.Future[None], expires_at: float) -> None:
+async def _wait_or_expire(turn: asyncio.Future[None], deadline: StartDeadline) -> None:
     try:
-        async with asyncio.timeout_at(expires_at):
+        async with asyncio.timeout(deadline.remaining_s()):
             await turn
     except TimeoutError:
-        raise EndAttempt(BuryAction(f"{EXPIRED}: no task process became available in time")) from None
+        raise EndAttempt(deadline.action("no task process became available in time")) from None
 
 
 async def _refuse_update(_request: UpdateRequest) -> UpdateReply:

@@ -73,7 +73,7 @@ class _ByPosition(Iteration):
         self._has_ended = False
 
     def start(self) -> NewRecord:
-        return NewRecord(self._name, RecordKind.CURSOR, b"null")
+        return NewRecord(self._name, RecordKind.CURSOR, b"null", is_progress=False)
 
     def resume(self, cursor: Record) -> None:
         super().resume(cursor)
@@ -107,7 +107,7 @@ class _ByKey(Iteration):
         """The hashes of the unfinished rows by primary key, once those have been read."""
 
     def start(self) -> NewRecord:
-        return NewRecord(self._name, RecordKind.CURSOR, _KEYED)
+        return NewRecord(self._name, RecordKind.CURSOR, _KEYED, is_progress=False)
 
     def resume(self, cursor: Record) -> None:
         super().resume(cursor)

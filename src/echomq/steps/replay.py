@@ -269,13 +269,14 @@ class Replay:
     ) -> NewRecord:
         """Return the record for a call that has raised, or raise if the exception is not the step's failure.
 
-        Only a call that `is_first` in its attempt has had the whole timeout. Another is repeated in the next attempt.
+        Only a call that `is_first` in its attempt has had the whole timeout. Another is repeated in the next attempt,
+        unless the job must not start twice.
         """
         event, message = self.attempt.stop_event, self.attempt.stop_message
         if error is self.interruption:
             raise error
         if event is Event.TIME_OUT:
-            if not is_first:
+            if not (is_first or self.attempt.starts_once):
                 raise self.interrupt(Snooze(0))
             error = JobTimeoutError(message).with_traceback(error.__traceback__)
         elif event is not None and (step.has_seen_stop or event is not Event.CANCEL):

@@ -6,15 +6,16 @@ import os
 import sys
 import threading
 import traceback
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Mapping, Sequence
 from dataclasses import asdict, fields
-from enum import IntEnum
+from enum import Enum, IntEnum
 from queue import Empty, SimpleQueue
 from typing import Final, NoReturn, Self
 
 import msgspec
 
 from echomq._utils.clock import SYSTEM_CLOCK
+from echomq._utils.text import pluralize
 from echomq.engine.worker.shutdown import ShutdownPhase, ShutdownReport
 from echomq.engine.worker.stats import WorkerStats
 from echomq.errors import ValidationError
@@ -46,6 +47,23 @@ class WorkerExitCode(IntEnum):
     LIMIT_REACHED = 6  # Reached a job or memory limit, or has a stuck job, and is to be replaced.
 
 
+class LeftReason(Enum):
+    """Why `--burst` leaves a job. The exit line has the value, and its JSON form has the name in lower case."""
+
+    PAUSED = "paused"
+    LIMITED = "with a long wait for a limit"
+    BEHIND_DEAD_JOB = "behind a dead job"
+    BEHIND_JOB = "behind a waiting job"
+    SCHEDULED = "scheduled for later"
+    RETRYING = "waiting for a retry"
+    SLEEPING = "sleeping"
+    AWAITING_SIGNAL = "awaiting a signal"
+    AWAITING_CHILDREN = "awaiting other jobs"
+    UNKNOWN_TASK = "of an unknown task"
+    ACTIVE = "leased to a worker"
+    STALLED = "not starting for another reason"
+
+
 class ExitReason:
     """Records the first reason for stopping a worker, and the matching exit code."""
 
@@ -53,6 +71,8 @@ class ExitReason:
         self._worker = worker
         self.message = REASON_SIGNAL
         self.code = WorkerExitCode.OK
+        self._left: dict[str, int] | None = None
+        self._counted_at = 0.0
         worker.add_shutdown_callback(self._on_shutdown)
 
     def record(self, message: str, code: WorkerExitCode) -> None:
@@ -67,9 +87,19 @@ class ExitReason:
             is_recycled = code is WorkerExitCode.LIMIT_REACHED
             self._worker.shut_down(ShutdownPhase.DRAINING if is_recycled else ShutdownPhase.GRACEFUL)
 
+    def finish_burst(self, left: Mapping[LeftReason, int], *, counted_at: float) -> None:
+        """Start a shutdown whose reason lists the jobs that are left, unless one is already in progress."""
+        if self._worker.is_stopping:
+            return
+        counts = {why: left[why] for why in LeftReason if left.get(why)}
+        self._left, self._counted_at = {why.name.lower(): count for why, count in counts.items()}, counted_at
+        details = ", ".join(f"{count:,} {why.value}" for why, count in counts.items())
+        self.request_stop(f"{pluralize(sum(counts.values()), 'job')} left: {details}" if counts else REASON_IDLE)
+
     def build_report(self) -> "ExitReport":
         """Return the worker's report as it would be if the process exited now."""
-        return ExitReport.from_shutdown(self.message, self._worker.current_report(), self._worker.stats)
+        report = ExitReport.from_shutdown(self.message, self._worker.current_report(), self._worker.stats)
+        return msgspec.structs.replace(report, left=self._left, counted_at=self._counted_at)
 
     def _on_shutdown(self, phase: ShutdownPhase) -> None:
         if self._worker.is_stopped_by_operator:
@@ -86,12 +116,16 @@ class ExitReport(msgspec.Struct, frozen=True, kw_only=True, tag=True):
         jobs: The ids of the jobs that were active at shutdown, by `ShutdownReport` category.
         counts: The `WorkerStats` counters.
         killed: The pids of processes that exited without a report.
+        left: The numbers of jobs that a finished burst leaves, by `LeftReason`. None after any other stop.
+        counted_at: When they were counted, on the monotonic clock. Not printed.
     """
 
     reason: str = ""
     jobs: dict[str, list[str]] = {}
     counts: dict[str, int] = {}
     killed: list[int] = []
+    left: dict[str, int] | None = None
+    counted_at: float = 0.0
 
     @classmethod
     def from_shutdown(cls, reason: str, report: ShutdownReport, stats: WorkerStats) -> Self:
@@ -100,8 +134,11 @@ class ExitReport(msgspec.Struct, frozen=True, kw_only=True, tag=True):
         return cls(reason=reason, jobs=jobs, counts=asdict(stats))
 
     def __add__(self, other: "ExitReport") -> "ExitReport":
+        latest = other if other.counted_at > self.counted_at else self  # All processes count the same queues.
         return ExitReport(
-            reason=self.reason,
+            reason=latest.reason or other.reason,
+            left=latest.left,
+            counted_at=latest.counted_at,
             jobs={name: self.jobs.get(name, []) + other.jobs.get(name, []) for name in self.jobs | other.jobs},
             counts={name: self.counts.get(name, 0) + other.counts.get(name, 0) for name in self.counts | other.counts},
             killed=self.killed + other.killed,
@@ -123,7 +160,9 @@ class ExitReport(msgspec.Struct, frozen=True, kw_only=True, tag=True):
 def format_exit_report(report: ExitReport, *, json: bool) -> list[str]:
     """Format a report as one line of JSON, or as a summary line followed by job ids."""
     if json:
-        return [msgspec.json.encode({"event": "stopped", **msgspec.structs.asdict(report)}).decode()]
+        printed = msgspec.structs.asdict(report)
+        del printed["counted_at"]
+        return [msgspec.json.encode({"event": "stopped", **printed}).decode()]
     totals = ", ".join(f"{report.counts.get(name, 0):,} {name}" for name in ("completed", "retried", "dead"))
     if cancelled := report.counts.get("cancelled"):
         totals += f", {cancelled:,} cancelled"

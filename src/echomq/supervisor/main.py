@@ -24,12 +24,13 @@ from echomq.engine.worker.execution.programs import PROGRAMS
 from echomq.engine.worker.shutdown import ShutdownPhase
 from echomq.errors import EchoMQError
 from echomq.processes.subprocesses import exec_interpreter
+from echomq.supervisor.burst import stop_when_idle
 from echomq.supervisor.config import RuntimeConfig
 from echomq.supervisor.exit import ExitReason, ExitReport, WorkerExitCode, format_exit_report, report_fatal_error
 from echomq.supervisor.loader import load_app, select_queues
 from echomq.supervisor.log_config import LOG, LogFormat, configure_logging
 from echomq.supervisor.metrics import MetricsRenderer
-from echomq.supervisor.monitors import run_monitors, stop_when_idle
+from echomq.supervisor.monitors import run_monitors
 from echomq.supervisor.process import run_event_loop
 from echomq.supervisor.supervisor import Supervisor
 from echomq.supervisor.worker import CommandLineWorker

@@ -1,22 +1,17 @@
-"""Background tasks that stop the worker for `--max-memory` and `--burst`."""
+"""Run the background tasks that can stop a worker, such as the one for `--max-memory`."""
 
 import asyncio
 import contextlib
-from collections.abc import AsyncIterator, Coroutine, Iterable, Sequence
+from collections.abc import AsyncIterator, Coroutine, Sequence
 from typing import Any, Final, TypeAlias
 
-from echomq._utils.clock import SYSTEM_CLOCK
-from echomq.app import EchoMQ
 from echomq.engine.worker.stats import rss_bytes
-from echomq.errors import EchoMQError
-from echomq.supervisor.exit import REASON_IDLE, ExitReason, WorkerExitCode
+from echomq.supervisor.exit import ExitReason, WorkerExitCode
 from echomq.supervisor.log_config import LOG
-from echomq.wiring.worker import Worker
 
 Monitor: TypeAlias = Coroutine[Any, Any, None]
 
 _MEMORY_CHECK_INTERVAL_S: Final = 1.0
-_IDLE_CHECK_INTERVAL_S: Final = 0.02
 
 
 @contextlib.asynccontextmanager
@@ -48,36 +43,3 @@ async def enforce_memory_limit(max_bytes: int, reason: ExitReason, started: asyn
         await asyncio.sleep(_MEMORY_CHECK_INTERVAL_S)
     LOG.warning("Replacing this process: using %.0f MiB of memory, limit is %.0f MiB", used / 2**20, max_bytes / 2**20)
     reason.request_stop("memory limit reached", WorkerExitCode.LIMIT_REACHED)
-
-
-async def stop_when_idle(app: EchoMQ, worker: Worker, reason: ExitReason) -> None:
-    """Stop the worker when no job is running and a subsequent fetch on every queue has come back empty.
-
-    A fetch is also empty while a rate limit or timed pause holds jobs back, so the server is asked about those.
-    """
-    idle_since_ms: int | None = None
-    while True:
-        consumers = worker.health()
-        if not consumers or not all(consumer.is_idle for consumer in consumers):
-            idle_since_ms = None
-        elif idle_since_ms is None:
-            idle_since_ms = SYSTEM_CLOCK.monotonic_ms()
-        elif all(consumer.last_successful_fetch_ms > idle_since_ms for consumer in consumers):
-            if not await _has_limited_jobs(app, {consumer.queue for consumer in consumers}):
-                reason.request_stop(REASON_IDLE)
-                return
-            idle_since_ms = None
-        await asyncio.sleep(_IDLE_CHECK_INTERVAL_S)
-
-
-async def _has_limited_jobs(app: EchoMQ, queues: Iterable[str]) -> bool:
-    try:
-        for queue in queues:
-            limits = await app.ajobs(queue).get_limits()
-            if (limits.rate or limits.lane_rate or limits.next_start_ms) and (
-                await app.ainspector().backlog(queue)
-            ).runnable:
-                return True
-    except EchoMQError:  # The fetcher reports the error. Check again after its next success.
-        return True
-    return False

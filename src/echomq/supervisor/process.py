@@ -42,6 +42,7 @@ from echomq.processes.subprocesses import exit_with_parent, kill_on_hangup
 from echomq.protocol.declarations.calls import declare
 from echomq.protocol.ids import JobId
 from echomq.protocol.records import Token
+from echomq.supervisor.burst import stop_when_idle
 from echomq.supervisor.config import RuntimeConfig
 from echomq.supervisor.control import (
     ControlChannel,
@@ -58,7 +59,7 @@ from echomq.supervisor.health import HealthMonitor
 from echomq.supervisor.loader import load_app, select_queues
 from echomq.supervisor.log_config import LOG, configure_logging
 from echomq.supervisor.metrics_report import MetricsReport
-from echomq.supervisor.monitors import Monitor, enforce_memory_limit, run_monitors, stop_when_idle
+from echomq.supervisor.monitors import Monitor, enforce_memory_limit, run_monitors
 from echomq.supervisor.watchdog import is_suspended
 from echomq.supervisor.worker import CommandLineWorker
 from echomq.wiring.consumers import consumed_keys, poll_scale

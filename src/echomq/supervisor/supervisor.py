@@ -41,7 +41,7 @@ from echomq.processes.subprocesses import describe_exit
 from echomq.supervisor.child import ChildProcess, ProcessState
 from echomq.supervisor.config import RuntimeConfig
 from echomq.supervisor.control import Handover, TimedOutJob
-from echomq.supervisor.exit import REASON_IDLE, REASON_OPERATOR, REASON_SIGNAL, ExitReport, WorkerExitCode
+from echomq.supervisor.exit import REASON_OPERATOR, REASON_SIGNAL, ExitReport, WorkerExitCode
 from echomq.supervisor.health import HealthReport, serve_health
 from echomq.supervisor.log_config import LOG
 from echomq.supervisor.metrics import MetricsRenderer, serve_metrics
@@ -53,7 +53,7 @@ _INITIAL_RESTART_DELAY_MS: Final = 1_000
 _MAX_RESTART_DELAY_MS: Final = 30_000
 _MAX_REAPED_PER_SIGNAL: Final = 1_000
 _POLL_INTERVAL_S: Final = 0.1
-_HANDOVER_TIMEOUT_S: Final = 60.0  # If no process fails them in this time, timed-out jobs are left to lease expiry.
+_HANDOVER_TIMEOUT_S: Final = 60.0  # If no process fails them in this time, timed-out jobs are left to the reaper.
 
 
 class Supervisor:
@@ -88,7 +88,7 @@ class Supervisor:
         self._is_quiet = False  # Set by SIGTSTP: finish the running jobs, start no more, and wait to be stopped.
         self._interrupts = InterruptCounter()
         self._wakeup = asyncio.Event()  # Cuts restart delays short. Replaced whenever the processes are shut down.
-        self._reason = REASON_IDLE
+        self._reason: str | None = None  # Stays None if the processes end a burst by themselves.
         self._exit_code = WorkerExitCode.OK
         self._total = ExitReport()
         self._has_started = False
@@ -123,8 +123,13 @@ class Supervisor:
                     loop.remove_signal_handler(signum)
                     signal.signal(signum, signal.SIG_IGN)
         if self._has_started:
-            self._on_report(msgspec.structs.replace(self._total, reason=self._reason))
+            self._on_report(self._final_report())
         return self._exit_code or (WorkerExitCode.OK if self._total.is_clean else WorkerExitCode.FAILED)
+
+    def _final_report(self) -> ExitReport:
+        if self._reason is None and self._total.reason:
+            return self._total
+        return msgspec.structs.replace(self._total, reason=self._reason or "a worker process failed", left=None)
 
     async def _run_processes(self) -> None:
         with contextlib.ExitStack() as stack:
@@ -259,6 +264,7 @@ class Supervisor:
             await wait_for_any(asyncio.wait([task]), self._stopping.wait(), timeout_s=_HANDOVER_TIMEOUT_S)
         for job in timed_out:
             self._timed_out.pop(job, None)
+        await watchdog.abandon_remaining()
 
     def handle_ready(self, child: ChildProcess) -> None:
         """Implement `ChildListener`."""

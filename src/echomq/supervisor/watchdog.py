@@ -18,8 +18,8 @@ from echomq.connector.aio.connector import AsyncConnector
 from echomq.engine.worker.job_table import JobTable, RecordState, TableField, TableRecord
 from echomq.engine.worker.leases.heartbeat import renewal_timeout_ms
 from echomq.errors import EchoMQError
-from echomq.protocol.ack.calls import bury, release, retry
-from echomq.protocol.ack.records import Released
+from echomq.protocol.ack.calls import CutOff, bury, release, release_cut_off, retry
+from echomq.protocol.ack.records import Abandoned, Released
 from echomq.protocol.attempt.calls import extend_many, mark_started
 from echomq.protocol.call import Call
 from echomq.protocol.keys import QueueKeys
@@ -107,7 +107,7 @@ class Watchdog:
         others = [record for record in self._table.records() if record.position not in positions]
         for record in others:
             self._table.remove(record.position)
-        await self._release(others)
+        await self._release(others, "shutdown")
         return [
             TimedOutJob(
                 self._keys[record.queue_number].base,
@@ -128,7 +128,7 @@ class Watchdog:
         elif running:
             job_ids = ", ".join(str(record.job_id) for record in running[:_MAX_LOGGED_JOBS])
             LOG.warning("%d jobs were running when the process crashed, including %s", len(running), job_ids)
-        await self._release(records, has_crashed=True)
+        await self._release(records, "crash")
 
     async def renew_remaining(self) -> set[tuple[str, bytes]]:
         """After `recover_jobs`, renew the remaining leases and return the attempts that have yet to be failed."""
@@ -136,6 +136,10 @@ class Watchdog:
         await asyncio.gather(*starmap(self._renew, remaining.items()))
         records = self._table.records()
         return {(str(record.job_id), record.token.encode()) for record in records if record.lease_deadline_ms}
+
+    async def abandon_remaining(self) -> None:
+        """Leave the timed-out attempts that no process has failed to the next worker that reaps their queue."""
+        await self._release([record for record in self._table.records() if record.lease_deadline_ms], "timeout")
 
     def _find_timed_out(self) -> list[TableRecord]:
         blocking = self._table[TableField.BLOCKING_POSITION]
@@ -167,30 +171,35 @@ class Watchdog:
         except EchoMQError as error:
             LOG.error("Failed to record the crash of job %s; it runs after its lease expires: %s", record.job_id, error)
 
-    def _release_call(self, record: TableRecord, *, has_crashed: bool) -> Call[object]:
-        """Return the call that ends a lease. It uses no attempt, unless the attempt had already failed."""
+    def _release_call(self, record: TableRecord, cause: CutOff) -> Call[object]:
+        """Return the call that ends a lease. A failure that the worker had already seen stands."""
         keys, job_id, token, state = self._keys[record.queue_number], record.job_id, record.token, record.state
         if state is RecordState.DEAD:
             return bury(keys, job_id, token, error=_ERROR_LOST)
         if state is RecordState.FAILED:
             return retry(keys, job_id, token, delay_ms=0, max_attempts=self._max_attempts, error=_ERROR_LOST)
-        crashed = has_crashed and state is RecordState.RUNNING
-        return release(keys, job_id, token, unstarted=state is RecordState.WAITING, crashed=crashed)
+        if state is RecordState.WAITING:
+            return release(keys, job_id, token, unstarted=True)
+        return release_cut_off(keys, job_id, token, cause, crashed=cause == "crash" and state is RecordState.RUNNING)
 
-    async def _release(self, records: Sequence[TableRecord], *, has_crashed: bool = False) -> None:
+    async def _release(self, records: Sequence[TableRecord], cause: CutOff) -> None:
         if not records:
             return
-        calls = [self._release_call(record, has_crashed=has_crashed) for record in records]
+        calls = [self._release_call(record, cause) for record in records]
         try:
             verdicts = await self._connector.run_all(calls)
         except EchoMQError as error:
             LOG.error(
                 "Failed to release %s; they run after their leases expire: %s", pluralize(len(calls), "job"), error
             )
-        else:
-            outcomes = zip(records, verdicts, strict=True)
-            self.released += [str(record.job_id) for record, verdict in outcomes if isinstance(verdict, Released)]
-            LOG.info("Released %s of the exited process without using an attempt", pluralize(len(self.released), "job"))
+            return
+        if released := [str(verdict.job_id) for verdict in verdicts if isinstance(verdict, Released)]:
+            self.released += released
+            LOG.info("Released %s of the exited process without using an attempt", pluralize(len(released), "job"))
+        if abandoned := [str(verdict.job_id) for verdict in verdicts if isinstance(verdict, Abandoned)]:
+            reason = "had timed out" if cause == "timeout" else "must not start twice"
+            job_ids = ", ".join(abandoned[:_MAX_LOGGED_JOBS])
+            LOG.warning("The next worker fails %s that %s: %s", pluralize(len(abandoned), "job"), reason, job_ids)
 
 
 def find_timed_out(records: Sequence[TableRecord], blocking_position: int, *, now_ms: int) -> list[TableRecord]:

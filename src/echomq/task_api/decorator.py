@@ -34,6 +34,8 @@ class TaskDecorator:
         priority: The default priority of its jobs, from -100 to 100. Higher runs first within a lane, or among the jobs
             without a lane. Defaults to 0.
         max_attempts: Total number of attempts, including the first. Defaults to the worker's setting, normally 20.
+            With 1, a job does not start twice: it is dead if a shutdown or a crash cuts it off. To run it again in
+            those cases but not after an exception, use `retry_on=()` instead.
         timeout: Time after which an attempt is interrupted. Defaults to no limit.
         hard_timeout: Time after which an attempt that has not stopped is terminated with its process. Defaults to
             `timeout` plus the worker's `cancel_timeout`, normally 2 seconds.
@@ -48,15 +50,19 @@ class TaskDecorator:
         supplied: The parameters that a decorator on the function supplies. Callers leave them out.
         result_ttl: How long to store results, or None to discard them. Defaults to 10 minutes, or to None for
             generators and functions annotated `-> None`.
-        expires_in: Dead-letter a job that has not started this long after it was due. Defaults to never.
+        expires_in: Start no attempt later than this after the job was first due, and dead-letter the job instead. One
+            that has finished a durable step continues. Defaults to never.
         history: Whether to record its jobs, True by default. "metadata" omits arguments, headers and results.
         executor: Where a sync function runs: "thread", the default, or "process". No other option changes that.
+        interruptible: Whether a task in a thread gets `asyncio.CancelledError` when its job is cancelled, outlasts a
+            shutdown or loses its lease, as async and process tasks always do. Defaults to False, because the exception
+            can arrive at any line, and may leave an object that other jobs share half changed.
         on_commit: Whether to wait for the current database transaction before sending a job. It is read by middleware,
             such as the Django integration, and has no effect otherwise. Defaults to the middleware's choice.
         on_type_mismatch: "error", the default, rejects an argument or result that does not match its annotation. "warn"
             logs one warning per parameter and passes the value on unchanged, which is meant for migrations.
-        outlive_lease: Whether a running attempt continues after its lease is lost, as one in a thread always does. Its
-            outcome is discarded, and another attempt may run beside it. Timeouts still apply.
+        outlive_lease: Whether a running attempt continues after its lease is lost, as one in a thread does by default.
+            Its outcome is discarded, and another attempt may run beside it. Timeouts still apply.
         tags: Up to 8 labels to find its jobs by. They can include arguments, as in `["order:{order_id}"]` or
             `["user:{order.user_id}"]`.
         unique: True or a `Unique` to drop a job while an equivalent one exists. Defaults to False.

@@ -227,10 +227,10 @@ class Task(Generic[P, R]):
             delay: How long to wait before the job can run.
             at: When the job can run, as a timezone-aware datetime. Cannot be combined with `delay`.
             job_id: An id from `app.jobs(queue).mint()`. Enqueueing an id that is still in the queue has no effect.
-            max_attempts: Total number of attempts, including the first.
+            max_attempts: Total number of attempts, including the first. With 1, the job does not start twice.
             timeout: Time limit for each attempt.
             hard_timeout: When an attempt is terminated. Without `timeout` in the same call, that is the only limit.
-            expires_in: Dead-letter the job if it has not started this long after it was due. None disables expiry.
+            expires_in: Start no attempt later than this after the job was first due. None disables expiry.
             headers: String metadata, available to the task and to middleware as `ctx.headers`.
             tags: Labels to find the job by, such as `["order:12345"]`, in addition to the task's. At most 8 in total.
             last_error: For a delayed job that repeats a failed one, that job's error. It is then listed as retrying.

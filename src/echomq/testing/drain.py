@@ -29,9 +29,10 @@ from echomq.engine.worker.attempt.outcome import (
     BuryAction,
     DeferAction,
     RetryAction,
+    describe_timeout,
     is_cancellation,
 )
-from echomq.engine.worker.attempt.state import Event
+from echomq.engine.worker.attempt.state import Event, StopReason
 from echomq.engine.worker.cancellation import CancellationListener, CancellationTracker
 from echomq.engine.worker.execution.dependencies import enter_lifespans
 from echomq.engine.worker.execution.executor import Executor
@@ -115,7 +116,7 @@ def _enforce_timeout(job: object) -> Iterator[None]:
     def watch() -> None:
         while not has_returned.wait(job.timeout):
             if job.interrupt is not None:  # Otherwise the handler has yet to be called.
-                job.raise_timeout()
+                job.stop_without_executor(StopReason(Event.TIME_OUT, describe_timeout(job.timeout_ms)))
 
     timer = threading.Thread(target=watch, name="echomq-timeout")
     timer.start()

@@ -72,6 +72,7 @@ class _Life:
     finished_at: float = inf
     is_cancelled: bool = False
     is_lost: bool = False
+    overlaps_crash: bool = False
 
     @property
     def has_returned(self) -> bool:
@@ -81,10 +82,15 @@ class _Life:
     def breaks_process(self) -> bool:
         return self.job.behavior in ("crash", "hang")
 
+    @property
+    def may_be_cut_off(self) -> bool:
+        """Whether a fault may have ended the only attempt. A crash can come just before the task's first line."""
+        return self.job.max_attempts == 1 and (bool(self.attempts[-1].faults) if self.attempts else self.overlaps_crash)
+
     def count_used(self, attempts: Sequence[_Attempt]) -> int:
         """Return how many of these attempts may count toward `max_attempts`."""
         return sum(
-            self.breaks_process or attempt.outcome in ("raised", "failed") or bool(attempt.faults & {"kill", "crash"})
+            self.breaks_process or attempt.outcome in ("raised", "failed") or "kill" in attempt.faults
             for attempt in attempts
         )
 
@@ -162,6 +168,7 @@ def _add_faults(events: Sequence[Event], lives: Sequence[_Life]) -> None:
         ended = next((at for at in range(began, len(events)) if isinstance(events[at], FaultEnded)), inf)
         for life in lives:
             life.is_lost |= event.fault == "restart" and life.enqueued_at < began < life.finished_at
+            life.overlaps_crash |= event.fault == "crash" and life.enqueued_at < ended and began < life.finished_at
             ends = [*(attempt.first for attempt in life.attempts[1:]), life.finished_at]
             for attempt, end in zip(life.attempts, ends, strict=False):
                 if attempt.start.worker in event.workers and attempt.first < ended and began < end:
@@ -170,10 +177,15 @@ def _add_faults(events: Sequence[Event], lives: Sequence[_Life]) -> None:
 
 def _check_attempts(life: _Life) -> _Violations:
     job, attempts = life.job, life.attempts
+    if job.max_attempts == 1 and len(attempts) > 1:
+        yield "started twice", str(job)
+        return
+
     for count, attempt in enumerate(attempts):
         if attempt.start.retries > life.count_used(attempts[:count]):
-            was_stopped = any("stop" in earlier.faults for earlier in attempts[:count])
-            yield "a graceful stop used an attempt" if was_stopped else "waiting used an attempt", str(job)
+            faults = {fault for earlier in attempts[:count] for fault in earlier.faults}
+            cause = "a graceful stop" if "stop" in faults else "another job's crash" if "crash" in faults else "waiting"
+            yield f"{cause} used an attempt", str(job)
 
     failures = 0
     for attempt in attempts[:-1]:
@@ -204,6 +216,8 @@ def _check_end(life: _Life) -> _Violations:
             yield "lost", str(job)
     elif job.behavior == "hang" and "JobTimeoutError" not in error:
         yield "timeout not reported", f"{job}: {error}"
+    elif job.behavior == "hang" and life.finished.attempts < job.max_attempts:
+        yield "a timeout counted as a crash", f"{job}: {error}"
     elif not _may_be_dead(life, error):
         if not life.attempts:
             yield "dead without having run", f"{job}: {error}"
@@ -214,14 +228,16 @@ def _check_end(life: _Life) -> _Violations:
 
 
 def _may_be_dead(life: _Life, error: str) -> bool:
-    if life.is_cancelled and error.startswith("cancelled"):
+    if (life.is_cancelled and error.startswith("cancelled")) or (
+        life.may_be_cut_off and error.startswith("interrupted:")
+    ):
         return True
     if not life.attempts:
         return life.job.behavior == "hang"  # Its timeout is short enough to pass before its first line.
     last, used = life.attempts[-1], life.count_used(life.attempts)
     if life.breaks_process or last.outcome == "failed" or (life.job.kind, last.outcome) == ("parent", "raised"):
         return True
-    if "kill" in last.faults:
+    if "kill" in last.faults and life.job.max_attempts > 1:
         return used >= min(life.job.max_attempts, MAX_CRASHES)
     return last.outcome == "raised" and (used >= life.job.max_attempts or life.is_cancelled)
 
@@ -229,7 +245,8 @@ def _may_be_dead(life: _Life, error: str) -> bool:
 def _check_all_finished(lives: Sequence[_Life]) -> _Violations:
     for life in lives:
         is_done = life.finished or (
-            life.is_workflow_node and (life.has_returned or life.job.behavior in ("raise", "fail"))
+            life.is_workflow_node
+            and (life.has_returned or life.may_be_cut_off or life.job.behavior in ("raise", "fail"))
         )
         if not is_done and not life.is_lost:
             yield "unfinished", str(life.job)

@@ -97,10 +97,14 @@ class Enqueued(_Event, frozen=True):
 
 
 class Finished(_Event, frozen=True):
-    """The server has reported a job as dead with this error or, without one, as completed or removed."""
+    """The server has reported a job as dead with this error or, without one, as completed or removed.
+
+    `attempts` is how many a dead job has used.
+    """
 
     job: int
     error: str | None = None
+    attempts: int = 0
 
 
 class Cancelling(_Event, frozen=True):

@@ -249,7 +249,9 @@ class Fleet:
                 if not isinstance(row, StoredJob):
                     self.history.append(Finished(job.number))
                 elif row.state is StoredState.DEAD:
-                    self.history.append(Finished(job.number, (row.last_error or "").partition("\n")[0]))
+                    self.history.append(
+                        Finished(job.number, (row.last_error or "").partition("\n")[0], row.attempts - row.uncounted)
+                    )
                     self._dead.add(job)
                 else:
                     continue

@@ -11,7 +11,7 @@ from pathlib import Path
 
 from tests.chaos.clients import Worker, producer_log
 from tests.chaos.deploy.checker import check, find_missing_ticks
-from tests.chaos.deploy.events import LIMITED_QUEUE, Behavior, Deploying, Job, Kind, Step
+from tests.chaos.deploy.events import LIMITED_QUEUE, MAX_CRASHES, Behavior, Deploying, Job, Kind, Step
 from tests.chaos.deploy.fleet import CONCURRENCY, SHUTDOWN_TIMEOUT_S, AbortedError, Fleet
 
 _RANDOM_STEPS = 3
@@ -111,10 +111,10 @@ def recycle(fleet: Fleet, rng: random.Random) -> None:
 
 
 def hang(fleet: Fleet, rng: random.Random) -> None:
-    """Have a thread block beyond its hard timeout, so that its process must be replaced."""
+    """Have a thread block beyond its hard timeout, so that its process is replaced more often than it may crash."""
     jobs = _start_long_jobs(fleet, rng)
     with fleet.fault("stop", fleet.workers):
-        job = fleet.enqueue("thread", "hang", max_attempts=1)
+        job = fleet.enqueue("thread", "hang", max_attempts=MAX_CRASHES + 1)
         fleet.pause(1 + _CANCEL_TIMEOUT_S + SHUTDOWN_TIMEOUT_S)
         _finish(fleet, list(jobs))
         fleet.wait_for_jobs([job])
@@ -130,8 +130,8 @@ def time_out(fleet: Fleet, rng: random.Random) -> None:
 
 def crash(fleet: Fleet, rng: random.Random) -> None:
     """Enqueue a job that segfaults, among long and short healthy ones."""
-    # More than one worker can hold, so the crash is sure to hit a job that has no attempt to spare.
-    jobs = [fleet.enqueue(rng.choice(_IN_PROCESS), "hold", max_attempts=1) for _ in range(CONCURRENCY + 1)]
+    # More than one worker can hold, so the crash is sure to hit some.
+    jobs = [fleet.enqueue(rng.choice(_IN_PROCESS), "hold", max_attempts=2 - n % 2) for n in range(CONCURRENCY + 1)]
     fleet.expect_starts(jobs)
     with fleet.fault("crash", fleet.workers):
         for _ in range(5):
@@ -210,8 +210,9 @@ STEPS: dict[str, Callable[[Fleet, random.Random], None]] = {
 
 
 def _start_long_jobs(fleet: Fleet, rng: random.Random) -> dict[Job, Worker]:
-    choices = rng.sample(_LONG_JOBS, 3)
-    return fleet.expect_starts([fleet.enqueue(*choice, max_attempts=rng.choice([1, 1, 20])) for choice in choices])
+    """Start a job that must not start twice, and two whose next start shows whether a stop has used an attempt."""
+    choices = zip(rng.sample(_LONG_JOBS, 3), rng.sample([1, 2, 20], 3), strict=True)
+    return fleet.expect_starts([fleet.enqueue(*choice, max_attempts=attempts) for choice, attempts in choices])
 
 
 def _finish(fleet: Fleet, jobs: Sequence[Job]) -> None:

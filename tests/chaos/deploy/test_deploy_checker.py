@@ -31,7 +31,8 @@ from tests.chaos.deploy.events import (
 )
 
 COMPLETED, DEAD = Finished(1), Finished(1, "error")
-TIMED_OUT = Finished(1, "echomq.errors.JobTimeoutError: Job timed out after 0.2s")
+TIMED_OUT = Finished(1, "echomq.errors.JobTimeoutError: Job timed out after 0.2s", attempts=2)
+INTERRUPTED = Finished(1, "interrupted: its worker was shut down after the job had started")
 CANCELLED = Finished(1, "cancelled: no reason given")
 
 
@@ -72,9 +73,13 @@ ALLOWED: dict[str, list[Event]] = {
     "a retry": [job(), *run("a", "raised"), *run("b", retries=1), COMPLETED],
     "no attempts left": [job(max_attempts=2), *run("a", "raised"), *run("b", "raised", retries=1), DEAD],
     "an explicit retry": [job(), *run("a", "failed"), DEAD, Retrying(1), *run("b"), COMPLETED],
-    "a release": [job(max_attempts=1), start("a"), *fault("stop"), *run("b"), COMPLETED],
+    "a release": [job(max_attempts=2), start("a"), *fault("stop"), *run("b"), COMPLETED],
     "a killed attempt counts": [job(), start("a"), *fault("kill"), *run("b", retries=1), COMPLETED],
-    "a killed last attempt": [job(max_attempts=1), start("a"), *fault("kill"), DEAD],
+    "a killed last attempt": [job(max_attempts=2), *run("a", "raised"), start("b", retries=1), *fault("kill"), DEAD],
+    "a killed single attempt": [job(max_attempts=1), start("a"), *fault("kill"), INTERRUPTED],
+    "a stopped single attempt": [job(max_attempts=1), start("a"), *fault("stop"), INTERRUPTED],
+    "a single attempt beside a crash": [job(max_attempts=1), start("a"), *fault("crash"), INTERRUPTED],
+    "a crash just before a task's first line": [job(max_attempts=1), *fault("crash"), INTERRUPTED],
     "an unacknowledged failure": [job(), *run("a", "failed"), *fault("crash"), *run("b", "failed"), DEAD],
     "a crashing job": [job(behavior="crash"), start("a"), start("b", retries=1), DEAD],
     "a timeout": [job(behavior="hang", max_attempts=2), start("a"), start("b", retries=1), TIMED_OUT],
@@ -94,13 +99,18 @@ ALLOWED: dict[str, list[Event]] = {
 
 FORBIDDEN: list[tuple[str, list[Event]]] = [
     ("waiting used an attempt", [job(), *fault("kill"), *run("a", retries=1), COMPLETED]),
-    ("dead without having run", [job(max_attempts=1), *fault("kill"), DEAD]),
+    ("dead without having run", [job(max_attempts=1), *fault("kill"), INTERRUPTED]),
+    ("dead without having run", [job(max_attempts=1), *fault("stop"), INTERRUPTED]),
     ("dead without having run", [job(), Cancelling(1), DEAD]),
     ("dead with attempts left", [job(), start("a"), *fault("kill"), DEAD]),
-    ("dead with attempts left", [job(max_attempts=1), start("a"), *fault("stop"), DEAD]),
-    ("dead with attempts left", [job(max_attempts=1), start("a"), *fault("kill", "worker-2"), DEAD]),
+    ("dead with attempts left", [job(max_attempts=2), start("a"), *fault("stop"), INTERRUPTED]),
+    ("dead with attempts left", [job(max_attempts=1), start("a"), *fault("kill", "worker-2"), INTERRUPTED]),
     ("dead with attempts left", [job(max_attempts=2), *run("a", "raised"), DEAD]),
-    ("dead for another job's crash", [job(max_attempts=1), *run("a"), *fault("crash"), DEAD]),
+    ("dead for another job's crash", [job(max_attempts=2), *run("a"), *fault("crash"), DEAD]),
+    ("another job's crash used an attempt", [job(), start("a"), *fault("crash"), *run("b", retries=1), COMPLETED]),
+    ("started twice", [job(max_attempts=1), start("a"), *fault("stop"), *run("b"), COMPLETED]),
+    ("started twice", [job(max_attempts=1), *run("a"), *fault("crash"), *run("b"), COMPLETED]),
+    ("a timeout counted as a crash", [job(behavior="hang", max_attempts=3), start("a"), start("b", 1), TIMED_OUT]),
     ("a graceful stop used an attempt", [job(), start("a"), *fault("stop"), *run("b", retries=1), COMPLETED]),
     ("not started despite a free slot", [job(), StartsDue((1,)), *run("a"), COMPLETED]),
     (
@@ -112,11 +122,14 @@ FORBIDDEN: list[tuple[str, list[Event]]] = [
         [job(key=1), job(2, key=1), start("a"), *run("b", number=2), Ended("a", "returned"), COMPLETED, Finished(2)],
     ),
     ("reported as ended while running", [job(), start("a"), Cancelling(1), CANCELLED, Running("a")]),
-    ("ran after its final failure", [job(max_attempts=1), *run("a", "raised"), *run("b"), COMPLETED]),
+    (
+        "ran after its final failure",
+        [job(max_attempts=2), *run("a", "raised"), *run("b", "raised"), *run("c"), COMPLETED],
+    ),
     ("ran after its final failure", [*fault("stop"), job(), *run("a", "failed"), *run("b"), COMPLETED]),
     ("ran after it had completed", [job(), *run("a"), *run("b"), COMPLETED]),
     ("interrupted without a stop", [job(), *run("a", "interrupted"), *run("b"), COMPLETED]),
-    ("restarted without bound", [job(behavior="hang", max_attempts=1), start("a"), start("b"), TIMED_OUT]),
+    ("restarted without bound", [job(behavior="hang", max_attempts=2), start("a"), start("b"), start("c"), TIMED_OUT]),
     ("timeout not reported", [job(behavior="hang", max_attempts=1), start("a"), DEAD]),
     ("restarted without bound", [job(behavior="crash"), start("a"), start("b"), start("c"), DEAD]),
     ("lost", [job(), Finished(1)]),

@@ -35,3 +35,11 @@ def test_claim_without_the_mark_counts_as_started(case: Case) -> None:
     assert case.body.run(reap(case.keys, max_attempts=3)) == Reaped((), (J1,), (), more=False)
     error = b"lease lapsed on attempt 1, and no attempt is left"
     case.assert_state(seed.copy().dead(J1, last_error=error, died_at=0).failed(1))
+
+
+def test_once_sets_the_limit_of_a_job_that_has_none(case: Case) -> None:
+    seed = case.seed().active(J1, 1, expires=1).active(J2, 1, expires=1, max_attempts=5).active(J3, 1, expires=1)
+    case.given(seed)
+    call = mark_started(case.keys, [(job_id, Token(1)) for job_id in (J1, J2, J3)], once={J1, J2})
+    marked = case.seed().active(J1, 1, expires=1, started=1, max_attempts=1).active(J3, 1, expires=1, started=1)
+    case.assert_step(call, (), marked.active(J2, 1, expires=1, started=1, max_attempts=5))

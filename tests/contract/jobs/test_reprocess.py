@@ -73,10 +73,10 @@ def test_corrupt_row_raises_with_job_id(case: Case) -> None:
     assert not isinstance(case.body.dump(), ErrorReply)
 
 
-def test_expired_job_is_marked_as_started_so_that_it_does_not_expire_again(case: Case) -> None:
+def test_expired_job_does_not_expire_again(case: Case) -> None:
     case.given(case.seed().dead(J1, 2, last_error=b"expired: missed its start deadline"))
     case.body.run(reprocess(case.keys, J1))
-    case.assert_state(case.seed().pending(J1, 2, ready_at=0, started=2, revived_after=2).queued_wakeups(1))
+    case.assert_state(case.seed().pending(J1, 2, ready_at=0, no_expiry=1, revived_after=2).queued_wakeups(1))
 
 
 def test_late_attempt_does_not_postpone_a_reprocessed_job(case: Case) -> None:

@@ -74,7 +74,7 @@ def test_retry_counts_a_reported_crash_once(case: Case, crashed: bool, expected:
     for _ in range(2):
         case.body.run(retry(case.keys, J1, Token(4), delay_ms=0, max_attempts=20, error="boom", crashed=crashed))
     assert case.body.run(get_attempt_info(case.keys, [J1])) == (
-        AttemptInfo(J1, 0, crashes=expected, known_crashes=int(crashed)),
+        AttemptInfo(J1, 0, crashes=expected, known_crashes=int(crashed), last_error="boom"),
     )
 
 

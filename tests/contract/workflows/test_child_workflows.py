@@ -64,7 +64,7 @@ def test_job_returns_to_its_lane_when_the_workflow_ends(case: Case, state: Workf
     assert settle(case) == (StoredState.PENDING, state)
     case.assert_no_change(suspend(case.keys, PARENT, ONE, WAIT), Stale(PARENT))
     assert case.body.run(gclaim(case.keys, lease_ms=HOUR)) == Claimed(PARENT, b"x", TWO, RED)
-    info = AttemptInfo(PARENT, uncounted=1, has_steps=True)
+    info = AttemptInfo(PARENT, uncounted=1, has_steps=True, can_expire=False)
     assert case.body.run(get_attempt_info(case.keys, [PARENT])) == (info,)
     (recorded,) = case.body.run(load_journal(case.keys, PARENT)).steps
     assert (recorded.name, recorded.kind, recorded.value) == ("a", RecordKind.WORKFLOW, WORKFLOW.encode())

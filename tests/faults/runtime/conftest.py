@@ -37,6 +37,13 @@ async def signalled(server: RealServer, monkeypatch: pytest.MonkeyPatch) -> Asyn
 
 
 @pytest.fixture
+async def limited(server: RealServer, monkeypatch: pytest.MonkeyPatch) -> AsyncIterator[ModuleType]:
+    """The same for the `limited` module."""
+    async with _open_module("limited", server, monkeypatch) as module:
+        yield module
+
+
+@pytest.fixture
 def gate(tmp_path: Path) -> Path:
     """A file that lets waiting tasks finish once it is created."""
     return tmp_path / "gate"

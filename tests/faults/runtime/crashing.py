@@ -25,6 +25,11 @@ def start(ctx: Context) -> None:
     os.write(1, f"started {ctx.job_id}\n".encode())
 
 
+def start_healthy(ctx: Context) -> None:
+    assert ctx.retries == 0, "another job's crash has used an attempt"
+    start(ctx)
+
+
 def crash(how: str) -> None:
     resource.setrlimit(resource.RLIMIT_CORE, (0, 0))
     if how == "segfault":
@@ -54,34 +59,34 @@ async def crash_in_loop(ctx: Context, how: str) -> None:
     crash(how)
 
 
-@app.task(max_attempts=1)
+@app.task(retry_on=())
 def in_thread(ctx: Context) -> None:
-    start(ctx)
+    start_healthy(ctx)
     hold()
 
 
-@app.task(max_attempts=1)
+@app.task(retry_on=())
 async def in_loop(ctx: Context) -> None:
-    start(ctx)
+    start_healthy(ctx)
     await asyncio.sleep(3600 if IS_FIRST_PROCESS else 0)
 
 
-@app.task(max_attempts=1, executor="process")
+@app.task(retry_on=(), executor="process")
 def in_process(ctx: Context) -> None:
-    start(ctx)
+    start_healthy(ctx)
     hold()
 
 
-@app.batch_task(max_size=2, max_wait=3600 if IS_FIRST_PROCESS else 0.01, max_attempts=1)
+@app.batch_task(max_size=2, max_wait=3600 if IS_FIRST_PROCESS else 0.01, retry_on=())
 def in_batch(items: list[BatchItem[int]]) -> None:
     for item in items:
-        start(item.context)
+        start_healthy(item.context)
     hold()
 
 
-@app.task(max_attempts=1)
+@app.task(retry_on=())
 def succeed(ctx: Context) -> None:
-    start(ctx)
+    start_healthy(ctx)
 
 
 @app.task(max_attempts=1)

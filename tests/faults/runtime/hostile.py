@@ -89,8 +89,9 @@ def busy_with_gil(ctx: Context, seconds: int) -> str:
     return "done"
 
 
-@app.task(max_attempts=1)
+@app.task(retry_on=())
 def neighbor(ctx: Context, gate: str) -> int:
+    assert ctx.retries == 0
     emit("waiting", ctx)
     wait_for_file(gate)
     return ctx.attempt
@@ -132,8 +133,9 @@ def crunch(ctx: Context, gate: str) -> int:
     return os.getppid()
 
 
-@app.task(queue="cpu", executor="process", hard_timeout=4, max_attempts=1)
+@app.task(queue="cpu", executor="process", hard_timeout=4, retry_on=())
 def timed_survivor(ctx: Context) -> int:
+    assert ctx.retries == 0
     emit("waiting", ctx)
     if ctx.attempt == 1:
         time.sleep(3600)

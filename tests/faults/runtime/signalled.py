@@ -14,11 +14,12 @@ from echomq.engine.worker.execution import programs
 if "SIGNAL_WAIT" in os.environ:  # On a busy machine, signalling the whole tree can take any amount of time.
     vars(programs).update(dict.fromkeys(["_SHORT_WAIT_S", "_LONG_WAIT_S"], float(os.environ["SIGNAL_WAIT"])))
 
-app = EchoMQ(task_defaults={"max_attempts": 1})
+app = EchoMQ(task_defaults={"retry_on": ()})
 LEAKED: list[bytes] = []
 
 
 def announce(ctx: Context) -> None:
+    assert ctx.retries == 0, "a stop has used an attempt"
     print(f"started {ctx.job_id} {ctx.attempt} {os.getpid()}\n", end="")  # Not flushed, like most output of tasks.
 
 
@@ -114,7 +115,7 @@ async def program_on_loop(ctx: Context) -> None:
     raise RuntimeError(f"exit code {await program.wait()}")
 
 
-@app.batch_task(max_size=2, max_wait=3600, max_attempts=1)
+@app.batch_task(max_size=2, max_wait=3600)
 def program_in_batch(items: list[BatchItem[int]]) -> None:
     run_program(items[0].context, check=False)
 

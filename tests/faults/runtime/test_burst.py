@@ -44,7 +44,7 @@ async def test_ignores_paused_queues_and_future_jobs(server: RealServer, shop: M
     async with start_worker(server.url, *JSON_LOGS, "--burst") as worker:
         report = parse_report(await worker.wait_for_output("stopped"))
         assert await worker.exit_code() == 0
-    assert report["counts"]["completed"] == 1
+    assert (report["reason"], report["counts"]["completed"]) == ("2 jobs left: 1 paused, 1 scheduled for later", 1)
     assert (await shop.app.ajobs("bills").counts(("pending",)))["pending"] == 1
     assert (await shop.app.ajobs("mail").counts(("schedule",)))["schedule"] == 1
 
@@ -69,7 +69,7 @@ async def test_runs_jobs_enqueued_by_other_jobs(server: RealServer, shop: Module
     async with start_worker(server.url, *JSON_LOGS, "--burst") as worker:
         report = parse_report(await worker.wait_for_output("stopped"))
         assert await worker.exit_code() == 0
-    assert report["reason"] == "no jobs left"
+    assert report["left"] == {"scheduled": 63 - report["counts"]["completed"]}
     assert report["counts"]["completed"] in (61, 62)
     assert (await shop.app.ajobs("mail").counts(("schedule",)))["schedule"] == 1
 

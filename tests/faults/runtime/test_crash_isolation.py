@@ -75,8 +75,8 @@ async def test_crash_spares_jobs_in_every_state_and_keeps_failures_final(
     collected = await tasks.in_batch.aenqueue(3)
     succeeded = await tasks.succeed.aenqueue()
     failed = [await task.aenqueue() for task in (tasks.fail_once, tasks.fail_for_good)]
-    poison = await tasks.crash_in_thread.options(max_attempts=1).aenqueue("segfault")
-    async with run_worker(server, "--lease", "300", HOLD_FILE=str(hold)) as worker:
+    poison = await tasks.crash_in_thread.aenqueue("segfault")
+    async with run_worker(server, "--lease", "300", "--max-crashes", "2", HOLD_FILE=str(hold)) as worker:
         await worker.wait_for_output("started", times=len(running) + 4)
         await worker.wait_for_output("ended", times=3)
         await asyncio.to_thread(hold.unlink)
@@ -93,7 +93,7 @@ async def test_kill_of_the_whole_tree_charges_only_started_jobs(
     server: RealServer, tasks: ModuleType, hold: Path
 ) -> None:
     jobs = tasks.app.ajobs("default")
-    collected, started = await tasks.in_batch.aenqueue(1), await tasks.in_thread.aenqueue()
+    collected, started = await tasks.in_batch.aenqueue(1), await tasks.in_thread.options(max_attempts=1).aenqueue()
     async with run_worker(server, "--lease", "300", HOLD_FILE=str(hold)) as worker:
         await worker.wait_for_output(f"started {started.job_id}")
         await wait_for_counts(jobs, active=2)

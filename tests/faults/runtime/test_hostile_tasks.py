@@ -112,7 +112,7 @@ async def test_process_job_is_not_blamed_for_a_blocked_event_loop(server: RealSe
     async with run_worker(server) as worker:
         await worker.wait_for_output("waiting")
         await failure_of(await tasks.block_loop_without_timeout.aenqueue())
-        assert await job.aresult(timeout=WAIT_TIMEOUT_S) == 2  # Its only attempt was not used up.
+        assert await job.aresult(timeout=WAIT_TIMEOUT_S) == 2  # The task checks that no attempt was used.
 
 
 async def test_prompt_on_the_terminal_does_not_suspend_the_worker(server: RealServer, tasks: ModuleType) -> None:
@@ -135,7 +135,7 @@ async def test_unstoppable_job_times_out_and_its_neighbor_is_released(
         assert not is_running(pid)
         await worker.wait_for_output("waiting", times=2)
         gate.touch()
-        assert await neighbor.aresult(timeout=WAIT_TIMEOUT_S) == 2  # Its only attempt was not used up.
+        assert await neighbor.aresult(timeout=WAIT_TIMEOUT_S) == 2  # The task checks that no attempt was used.
 
 
 async def test_neighbor_of_a_stuck_coroutine_finishes_beyond_the_shutdown_timeout(

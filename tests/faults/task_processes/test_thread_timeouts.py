@@ -58,21 +58,21 @@ async def test_jobs_keep_starting_while_a_blocked_thread_gets_its_process_replac
     async with start_worker(server.url, app=APP, IMPORT_GATE=str(gate)) as worker:
         await worker.wait_for_log(") started")
         gate.touch()
-        job = await tasks.receive.aenqueue()
-        for attempt in (1, 2, 3):
+        job = await tasks.receive.options(max_attempts=2).aenqueue()
+        for attempt in (1, 2):
             stuck_pid = pid_in(await worker.wait_for_output("receiving", times=attempt))
             gate.touch()
             await worker.wait_for_output("importing", times=attempt + 1)
             assert await (await tasks.get_pid.aenqueue()).aresult(timeout=WAIT_TIMEOUT_S) == stuck_pid
             gate.unlink()
-        with pytest.raises(JobFailedError, match=r'JobTimeoutError.*executor="process".*max_crashes is 3'):
+        with pytest.raises(JobFailedError, match=r'JobTimeoutError.*executor="process"'):
             await job.aresult(timeout=WAIT_TIMEOUT_S)
-    assert sum("receiving" in line for line in worker.out) == 3
+    assert sum("receiving" in line for line in worker.out) == 2
     assert not any("has to run alone" in line for line in worker.log)
 
 
 async def test_blocked_thread_is_replaced_when_processes_cannot_overlap(server: RealServer, tasks: ModuleType) -> None:
-    job = await tasks.receive.aenqueue()
-    async with start_worker(server.url, "--max-draining", "0", "--max-crashes", "1", app=APP):
-        with pytest.raises(JobFailedError, match="max_crashes is 1"):
+    job = await tasks.receive.options(max_attempts=1).aenqueue()
+    async with start_worker(server.url, "--max-draining", "0", app=APP):
+        with pytest.raises(JobFailedError, match="was replaced"):
             await job.aresult(timeout=WAIT_TIMEOUT_S)

@@ -78,6 +78,11 @@ def cpu_task(ctx: Context, mode: str, seconds: str = "") -> str:
     return f"done by {os.getpid()}"
 
 
+@app.task(name="send_code", executor="process", backoff=3600)
+def send_code() -> None:
+    raise OSError("gateway is down")
+
+
 @app.task
 def poll_cancelled(ctx: Context, started_file: str) -> str:
     """Wait to be interrupted, and return the reason."""

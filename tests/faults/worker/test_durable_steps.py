@@ -83,17 +83,17 @@ async def rent(ctx: Context, directory: str, call: Callable[..., Any] = act) -> 
     await ctx.astep("second", call, directory, "b")
 
 
-@tasks.task(name="rent-coroutine", max_attempts=1)
+@tasks.task(name="rent-coroutine", retry_on=())
 async def rent_in_coroutine(ctx: Context, directory: str) -> None:
     await rent(ctx, directory, lambda *args: asyncio.to_thread(act, *args))
 
 
-@tasks.task(name="rent-thread", max_attempts=1)
+@tasks.task(name="rent-thread", retry_on=())
 def rent_in_thread(ctx: Context, directory: str) -> None:
     as_sync(partial(rent, directory=directory))(ctx)
 
 
-@tasks.task(name="rent-process", max_attempts=1, executor="process")
+@tasks.task(name="rent-process", retry_on=(), executor="process")
 def rent_in_process(ctx: Context, directory: str) -> None:
     as_sync(partial(rent, directory=directory))(ctx)
 

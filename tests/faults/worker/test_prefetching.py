@@ -130,7 +130,8 @@ async def test_shutdown_releases_prefetched_jobs(app: EchoMQ, queue: str) -> Non
     await workload.enqueue()
     async with workload.worker():
         await workload.wait_until_prefetched()
-    await wait_for_counts(workload.jobs, completed=SHORT, active=0, pending=LONG, dead=0)
+    # Each job has one attempt, so those that had started are dead.
+    await wait_for_counts(workload.jobs, completed=SHORT, active=0, pending=LONG - SLOTS, dead=SLOTS)
 
 
 @pytest.mark.slow

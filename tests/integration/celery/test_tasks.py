@@ -76,6 +76,11 @@ def test_expired_task_is_revoked(project: CeleryProject) -> None:
         project.call("shop.add", 2, 3, countdown=0.2, expires=0.1)
 
 
+def test_retry_of_an_expired_task_is_revoked(project: CeleryProject) -> None:
+    with pytest.raises(TaskRevokedError):
+        project.call("shop.retry_after", 0.5, expires=0.5)
+
+
 def test_ignored_task_completes_without_a_state(project: CeleryProject) -> None:
     result = send(project, "misbehave", "ignore")
     wait_until(lambda: result.id in [job.external_id for job in find_jobs(project.mq, "state:completed")])

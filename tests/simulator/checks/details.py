@@ -34,7 +34,7 @@ _WAITS = {"sleep": "sleep", "wait_for_signal": "signal"}
 def details_match_the_history(facts: Facts) -> Iterator[str]:
     """A job shows the options of its calls, and the attempts, error, wait and times that follow from its runs."""
     for time, job, listed, details in facts.inspections():
-        expected = _from_calls(facts, job, listed, time) | _from_last_run(facts, job, listed, time)
+        expected = _from_calls(facts, job, listed, details, time) | _from_last_run(facts, job, listed, time)
         # A retry at this instant has happened unless the job is still dead.
         revived_at = job.revived_at(time if listed.state == "dead" else nextafter(time, inf))
         if not job.underwent(CANCELS, revived_at, time) and not _has_lost_a_node(facts, job, time):
@@ -56,9 +56,14 @@ def _has_lost_a_node(facts: Facts, job: Job, time: float) -> bool:
     )
 
 
-def _from_calls(facts: Facts, job: Job, listed: Listed, time: float) -> Options:
+def _from_calls(facts: Facts, job: Job, listed: Listed, details: Details, time: float) -> Options:
     current = facts.enqueues[listed.number or 0]
     expected = {"max_attempts": option(current, "max_attempts")} if facts.is_certain(current) else {}
+    if expected == {"max_attempts": None} and details.max_attempts == 1:
+        # A worker stores this limit at the start, if the producer did not know it.
+        is_declared = any(each.tasks[current.call.task].get("max_attempts") == 1 for each in facts.deploys)
+        if is_declared and any(stay.state == "active" and stay.start <= time for stay in job.stays):
+            expected["max_attempts"] = 1
     if unique_key(job.origin) and (calls := facts.absorbed_calls(job, time)):
         until = (uniqueness(job.origin) or {}).get("until", "finished")
         expected["unique_rule"] = "debounce" if is_debounced(job.origin) else until

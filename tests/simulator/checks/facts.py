@@ -77,6 +77,8 @@ REVIVALS = ("jobs.reprocess", "bulk.retry", "workflows.retry")
 RESCHEDULES = ("jobs.promote_now", "jobs.reschedule", "bulk.run_now", *REVIVALS)
 MOVES = ("bulk.move", "lanes.reassign")
 
+POSTPONEMENTS = ("snooze", "rate_limited", "suspended")
+"""The outcomes with which a run asks to be called again."""
 UNRECORDED_STEPS = ("checkpoint", "progress", "log", "emit")
 
 _LEASE_FAULTS = {"freeze", "partition", "outage", "lost_reply"}
@@ -281,6 +283,12 @@ class Job:
     def lost_claims(self, start: float, end: float) -> list[Stay]:
         """Return the claims whose lease has expired in a period. Limit: worker faults."""
         return [stay for stay in self.stays if stay.ended_by == "reap" and start <= stay.end <= end]
+
+    def outlives_expiry(self, time: float) -> bool:
+        """Return whether the job had finished steps or undos, or was retried once expired. Limit: manual retries."""
+        past = [stay for stay in self.stays if stay.start <= time]
+        was_retried = any(stay.is_expired and stay.ended_by == "reprocess" and stay.end <= time for stay in past)
+        return was_retried or any(stay.has_work or stay.has_undos for stay in past[-1:])
 
     def last_run(self, before: float) -> Run | None:
         return next((run for run in reversed(self.runs) if run.start <= before), None)
@@ -559,6 +567,10 @@ class Facts:
     def max_attempts(self, run: Run) -> int:
         return int(option(self.enqueues[run.number], "max_attempts", run.declared.get("max_attempts", MAX_ATTEMPTS)))
 
+    def starts_once(self, run: Run) -> bool:
+        """Return whether a run must not be repeated if it is cut off."""
+        return self.max_attempts(run) == 1 and not run.is_undoing
+
     def cancelled_at(self, run: Run) -> float:
         """Return when the server got a request to stop a run, if that was before the acknowledgement.
 
@@ -604,9 +616,13 @@ class Facts:
         verdicts = self._apply_cancellation(run, self._apply_timeout(run, self._own_verdicts(run)))
         if "dead" in verdicts and self.stored_verdicts(run) == {"undo"}:  # `undos_run_exactly_when_due` knows if so.
             verdicts = verdicts - {"dead"} | {"undo"}
-        # Limit: worker faults. A worker that is shutting down may also have given up on it. Limit: threads.
-        if not self.is_acknowledged(run) or run.end > self.given_up_at(run):
-            verdicts |= {"lost", "wait"}
+        is_given_up = run.end > self.given_up_at(run)  # Limit: threads.
+        must_count = self.starts_once(run) or self.has_outlasted_timeout(run)
+        if not self.is_acknowledged(run) or (is_given_up and must_count):  # Limit: worker faults.
+            verdicts |= {"lost"}
+        may_be_released = not self.starts_once(run) or self.cancelled_at(run) < inf
+        if may_be_released and (is_given_up or not self.is_acknowledged(run)):
+            verdicts |= {"wait"}
         return verdicts
 
     def _own_verdicts(self, run: Run) -> set[Verdict]:
@@ -615,17 +631,23 @@ class Facts:
             return {"completed"}
         if run.is_undoing and run.outcome == "fail":  # The job ends for the reason that began its undos.
             return {"cancelled" if self._is_undone_on_request(run) else "dead"}
-        if run.outcome in ("snooze", "rate_limited", "suspended"):
+        if run.outcome in POSTPONEMENTS:
             return {"wait"}
         is_final = run.outcome == "lookup_error" and {"retry_on", "never_retry", "retry_strategy"} & run.declared.keys()
         if is_final or run.outcome in ("fail", "step_failed"):
             # A shutdown may come first while it waits for the steps of other branches. Limit: interrupted steps.
             calls = self.effects[run.serial]
             is_cut_off = any(self.shutdown_deadline(run) <= call.interrupted_at < inf for call in calls)
-            return {"dead", "wait"} if is_cut_off else {"dead"}
+            return {"dead", self._shutdown_verdict(run)} if is_cut_off else {"dead"}
         # A call to echomq that has lost its connection also counts as an interruption.
         has_failed = run.outcome != "interrupted" or not self.is_undisturbed(run)
-        return self._overrule(run, self._failure(run) if has_failed else set(), {"wait"}, self.shutdown_deadline(run))
+        return self._apply_shutdown(run, self._failure(run) if has_failed else set())
+
+    def _shutdown_verdict(self, run: Run) -> Verdict:
+        return "dead" if self.starts_once(run) else "wait"
+
+    def _apply_shutdown(self, run: Run, verdicts: set[Verdict]) -> set[Verdict]:
+        return self._overrule(run, verdicts, {self._shutdown_verdict(run)}, self.shutdown_deadline(run))
 
     def _is_undone_on_request(self, run: Run) -> bool:
         """Return whether a run has finished the undos of a cancellation. If any are left, the job has failed."""
@@ -642,17 +664,20 @@ class Facts:
 
     def _apply_timeout(self, run: Run, verdicts: set[Verdict]) -> set[Verdict]:
         failure = self._failure(run)
-        if any(step.end == inf for step in self.steps[run.serial]) or (len(run.batch) > 1 and "dead" in failure):
+        is_in_step = any(step.end == inf for step in self.steps[run.serial])
+        if not self.starts_once(run) and (is_in_step or (len(run.batch) > 1 and "dead" in failure)):
             failure.add("wait")  # Limit: shared attempts.
-        failure = self._overrule(run, failure, {"wait"}, self.shutdown_deadline(run))
+        failure = self._apply_shutdown(run, failure)
+        if is_in_step and run.outcome == "suspended":
+            failure.add("wait")
         return self._overrule(run, verdicts, failure, run.start + self.timeout(run) - TICK)
 
     def _apply_cancellation(self, run: Run, verdicts: set[Verdict]) -> set[Verdict]:
         time = self.cancelled_at(run)
         if verdicts != {"completed"}:
             return self._overrule(run, verdicts - {"completed"}, {"cancelled"}, time) | (verdicts & {"completed"})
-        if run.batch:  # Limit: shared attempts.
-            return verdicts
+        if run.batch:  # It is only asked to stop once all of its jobs are. Limit: shared attempts.
+            time = max(self.cancelled_at(self.runs[serial - 1]) for serial in run.batch)
         return self._overrule(run, verdicts, {"cancelled"}, time + CANCEL_TIMEOUT)  # Limit: threads.
 
     def _overrule(self, run: Run, before: set[Verdict], after: set[Verdict], time: float) -> set[Verdict]:
@@ -909,7 +934,7 @@ class Facts:
                 is_debounced(job.origin)
                 or is_debounced(other)
                 or job.underwent(CANCELS)
-                or (not job.runs and self.may_expire(job, other.end))
+                or (self.may_expire(job, other.end) and not job.outlives_expiry(other.start))
             )
         ]
 

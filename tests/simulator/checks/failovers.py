@@ -9,7 +9,7 @@ from dataclasses import dataclass, field
 from itertools import combinations, pairwise, permutations, product
 from math import inf
 
-from tests.simulator.checks.facts import CANCELS, NO_EFFECT, RECOVERY, WORKFLOWS, Facts, overlaps
+from tests.simulator.checks.facts import CANCELS, NO_EFFECT, POSTPONEMENTS, RECOVERY, WORKFLOWS, Facts, overlaps
 from tests.simulator.history import Enqueue, Run, Step, Wait, Write
 from tests.simulator.plan import FAILOVER, LEASE, mark
 
@@ -39,6 +39,11 @@ class _Job:
     def surviving(self) -> list[Write]:
         return [write for write in self.writes if write.undone_at == inf]
 
+    @property
+    def starts(self) -> list[Write]:
+        """The writes that have recorded a start. A worker may be lost between one and the call of the task."""
+        return [write for write in self.claims if write.transition == "mark_started"]
+
     def claim_of(self, run: Run) -> Write:
         claims = [claim for claim in self.claims.values() if claim.process == run.worker and claim.start <= run.start]
         return [claim for claim in claims if claim.claim.partition(":")[0] == str(run.token)][-1]
@@ -64,11 +69,14 @@ def _excuses(facts: Facts, *writes: Write) -> bool:
 
 
 def _has_lost_its_job(facts: Facts, job: _Job, run: Run) -> bool:
-    """Return whether a run's claim or its end was undone, or a fault has cost it its lease."""
-    claim = job.claim_of(run)
+    return _is_lost(facts, job, job.claim_of(run))
+
+
+def _is_lost(facts: Facts, job: _Job, claim: Write) -> bool:
+    """Return whether a claim or its end was undone, or a fault has cost it its lease."""
     ends = job.ends_of(claim)
     until = ends[-1].start if ends else inf
-    faults = [fault for fault in facts.faults if fault.process == run.worker and overlaps(fault, claim.start, until)]
+    faults = [each for each in facts.faults if each.process == claim.process and overlaps(each, claim.start, until)]
     # Limit: worker faults. A failover also cuts a worker off for as long as its renewals were not replicated.
     is_unhealthy = any(fault.kind in ("kill", "shutdown") for fault in faults)
     is_unhealthy |= sum(fault.end - fault.start for fault in faults) > LEASE / 3
@@ -146,6 +154,16 @@ def only_undone_jobs_repeat(facts: Facts) -> Iterator[str]:
                 yield f"{job.name} ran at {first.start:.3f}, and again at {second.start:.3f}"
 
 
+def only_undone_single_attempts_repeat(facts: Facts) -> Iterator[str]:
+    """A job with `max_attempts=1` starts again unasked only if a failover has undone the record of its start."""
+    for job in _jobs(facts).values():
+        for first, second in pairwise(job.runs):
+            if facts.starts_once(first) and first.outcome not in POSTPONEMENTS and not second.is_undoing:
+                starts = [write for write in job.starts if job.claims[write] is job.claim_of(first)]
+                if not _excuses(facts, *starts):
+                    yield f"{job.name} started at {first.start:.3f}, and again at {second.start:.3f}"
+
+
 def confirmed_writes_survive(facts: Facts) -> Iterator[str]:
     """An enqueue or a cancellation that has returned holds, and so does the claim of a job that has started."""
     jobs = _jobs(facts)
@@ -188,7 +206,12 @@ def work_ends_after_failovers(facts: Facts) -> Iterator[str]:
             continue
         outcomes = {run.outcome for run in job.runs}
         has_died = any(write.state == "dead" for write in writes)
-        may_die = outcomes & {"fail", "error", "step_failed"} or any(_has_lost_its_job(facts, job, r) for r in job.runs)
+        started = [*map(job.claim_of, job.runs), *(job.claims[write] for write in job.starts)]
+        may_die = (
+            outcomes & {"fail", "error", "step_failed"}
+            or any(run.outcome == "retry" and facts.starts_once(run) for run in job.runs)
+            or any(_is_lost(facts, job, claim) for claim in started)
+        )
         if job_id not in cancelled and not (may_die if has_died else "success" in outcomes):
             yield f"{job.name} is {writes[-1].state} after {writes[-1].transition}, and its runs ended in {outcomes}"
         for write, following in pairwise(writes):

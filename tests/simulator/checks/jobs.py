@@ -20,7 +20,6 @@ from tests.simulator.checks.facts import (
     is_debounced,
     may_act_at,
     option,
-    overlaps,
     unique_key,
     uniqueness,
 )
@@ -29,14 +28,11 @@ from tests.simulator.history import (
     BareToken,
     ChildEnqueue,
     ChildListing,
-    Effect,
-    Interrupt,
     Problem,
     Run,
     Stay,
-    Step,
 )
-from tests.simulator.plan import CANCEL_TIMEOUT, MAIN, MAX_PAUSES, PAUSE, SYNC
+from tests.simulator.plan import MAIN, MAX_PAUSES, PAUSE
 
 
 def nothing_crashes(facts: Facts) -> Iterator[str]:
@@ -90,25 +86,36 @@ def refused_jobs_never_run(facts: Facts) -> Iterator[str]:
 
 
 def dead_jobs_have_a_reason(facts: Facts) -> Iterator[str]:
-    """A job is only dead after a final failure, a crash, its expiry or a refusal, and cancelled on request."""
+    """A job is only dead after a final failure or interruption, its expiry or a refusal, and cancelled on request."""
     for job in facts.jobs.values():
         for time, listed in job.sightings:
             if listed.state != "dead":
                 continue
             run, revived_at = job.last_run(time), job.revived_at(time)
-            has_started = run is not None or any(
-                seen.error.startswith("expired") for at, seen in job.sightings if at <= revived_at
-            )
+            died_at = max((stay.start for stay in job.stays if stay.is_expired and stay.start <= time), default=time)
+            may_have_expired = facts.may_expire(job, died_at) and not job.outlives_expiry(died_at)
             is_explained = (
                 (run and run.end >= revived_at and "dead" in facts.allowed_verdicts(run))
                 or (listed.listed_as == "cancelled" and job.underwent(CANCELS, revived_at, time))
                 or (run and run.end >= revived_at and run.is_undoing and run.outcome == "fail")
-                or (listed.error.startswith("expired") and facts.may_expire(job, time) and not has_started)
-                or ("lease" in listed.error and job.lost_claims(revived_at, time))
+                or (listed.error.startswith("expired") and may_have_expired)
+                or any(_explains(facts, job, claim, listed.error) for claim in job.lost_claims(revived_at, time))
                 or facts.was_refused(job)
             )
             if not is_explained or not listed.error:
                 yield f"{job} is dead at {time:.3f} with the error {listed.error!r}"
+
+
+def _explains(facts: Facts, job: Job, lost: Stay, error: str) -> bool:
+    """Return whether an error names the reason for which a claim was never acknowledged."""
+    run = next((run for run in job.runs if facts.claim_of(run) is lost), None)
+    if run and "timed out" in error and facts.has_outlasted_timeout(run):
+        return True
+    if run is None or run.is_undoing:
+        return "lease" in error
+    if "shut down" in error:
+        return facts.starts_once(run) and run.end > facts.given_up_at(run)
+    return "lease" in error and ("interrupted:" in error) == facts.starts_once(run)
 
 
 def finished_jobs_do_not_repeat(facts: Facts) -> Iterator[str]:
@@ -186,7 +193,8 @@ def _counted_attempts(facts: Facts, previous: Run | None, revivals: list[Action]
     counts, verdicts = {0}, set[str]()
     if previous:
         retries, verdicts = facts.retries_after(previous), set(facts.stored_verdicts(previous))
-        costs = (0, 1) if "lost" in verdicts else ("wait" not in verdicts,)  # Limit: worker faults.
+        is_lost = "lost" in verdicts and not facts.is_acknowledged(previous)  # Limit: worker faults.
+        costs = (0, 1) if is_lost else ("wait" not in verdicts,)
         counts = {
             count + cost for count in ((0, previous.retries) if retries is None else (retries,)) for cost in costs
         }
@@ -262,87 +270,15 @@ def _earliest_start(facts: Facts, job: Job) -> float:
 
 
 def expired_jobs_do_not_start(facts: Facts) -> Iterator[str]:
-    """A job does not start for the first time after its `expires_in`."""
+    """No attempt starts after the job's `expires_in`, unless it has finished steps."""
     for job in facts.jobs.values():
-        for run in job.runs[:1]:
+        for run in job.runs:
             enqueue = facts.enqueues[run.number]
             # Limit: outbox. A tick's job is stored long after its call too.
             stored_at = max([enqueue.end, *(stay.start for stay in job.stays[:1])])
             expiry = stored_at + delay(enqueue) + option(enqueue, "expires_in", inf)
-            # Limit: manual retries. A lost worker may also have reported a start that it never made.
-            is_exempt = job.underwent(REVIVALS, 0, run.start) or job.lost_claims(0, run.start)
-            start = run.start if facts.is_undisturbed(run) else facts.claimed_at(run)  # Limit: claimed jobs.
-            if start > expiry + TRANSIT and not is_exempt:
+            if run.start > expiry + TRANSIT and not job.outlives_expiry(run.start):
                 yield f"{job} started at {run.start:.3f}, but had expired at {expiry:.3f}"
-
-
-def only_timeouts_and_requests_interrupt(facts: Facts) -> Iterator[str]:
-    """A run is interrupted at its timeout or cancellation, and otherwise only by a shutdown or a fault."""
-    for job in facts.jobs.values():
-        for run in job.runs:
-            deadline = _interruption_deadline(facts, run)
-            calls: list[Run | Effect | Step] = [run, *facts.effects[run.serial], *facts.steps[run.serial]]
-            if min(run.end, *(each.interrupted_at for each in calls)) > deadline + TRANSIT:
-                yield f"{job} was not interrupted at {deadline:.3f}"
-            if (
-                run.outcome == "interrupted"
-                and facts.kept_lease(run)
-                and run.interrupted_at < facts.shutdown_deadline(run)
-                and not facts.has_timed_out(run)
-                and facts.cancelled_at(run) > run.interrupted_at
-                and not job.was_deleted(run.interrupted_at)
-            ):
-                yield f"{job} was interrupted at {run.interrupted_at:.3f} for no reason"
-
-
-def _interruption_deadline(facts: Facts, run: Run) -> float:
-    if facts.is_blocking(run):
-        return inf
-    timeout = run.start + facts.timeout(run)
-    if SYNC in run.declared:  # It does not reach the threads that a task has started. Limit: threads.
-        calls = [each for each in facts.effects[run.serial] if each.branch and each.start <= timeout + TRANSIT]
-        timeout = max([timeout, *(each.end for each in calls)])
-        if max(facts.cancelled_at(run), facts.shutdown_deadline(run)) < timeout:
-            timeout = inf  # Its worker has given up on it.
-    # The other jobs of a batch keep it running. Limit: shared attempts.
-    cancel = max(run.start, *(facts.cancelled_at(facts.runs[serial - 1]) for serial in run.batch or [run.serial]))
-    # Limit: cancelled steps.
-    steps = [step for step in facts.steps[run.serial] if overlaps(step, cancel, cancel + TRANSIT)]
-    cancel = max([cancel, *(step.end + CANCEL_TIMEOUT + 1 for step in steps)])
-    if not facts.is_undisturbed(run):
-        cancel = facts.delayed_until(cancel + TRANSIT, run.worker)
-        if SYNC in run.declared or "freeze" in facts.fault_kinds(run):  # It may be in a call to echomq. Limit: threads.
-            timeout = facts.delayed_until(timeout + TRANSIT, run.worker)
-    deadline = min(timeout, cancel)
-    return facts.delayed_until(deadline, "server") if SYNC in run.declared else deadline
-
-
-def timeouts_fail_only_their_own_attempt(facts: Facts) -> Iterator[str]:
-    """A timeout is raised once, in the task's own code. That attempt fails, whatever it returns."""
-    interrupts = facts.history.all(Interrupt)
-    for interrupt in interrupts:
-        if interrupt.is_in_echomq or not interrupt.serials:
-            yield f"a timeout was raised outside the code of a task at {interrupt.start:.3f}"
-        for run in (facts.runs[serial - 1] for serial in interrupt.serials):
-            if interrupt.start < run.start + facts.timeout(run) - 0.001:
-                yield f"job #{run.number} got a timeout that was not its own at {interrupt.start:.3f}"
-            if sum(run.serial in other.serials for other in interrupts) > 1:
-                yield f"job #{run.number} got two timeouts in one attempt"
-    for job in facts.jobs.values():
-        for index, run in enumerate(job.runs):
-            # After a freeze, the timer and the end of the work are due together. Limit: races.
-            # A batch may have reported the job as complete. Limit: shared attempts.
-            is_late = run.end > run.start + facts.timeout(run) + TICK and "freeze" not in facts.fault_kinds(run)
-            if is_late and facts.stored_verdicts(run) == {"completed"} and not run.batch:
-                yield f"{job} completed with the result of an attempt that had timed out"
-            may_fail = "wait_for" in facts.enqueues[run.number].call.steps
-            may_fail = may_fail or any(step.value == "failed" for step in facts.steps[run.serial])
-            if (
-                run.outcome == "step_failed"
-                and not may_fail
-                and not any(map(facts.has_outlasted_timeout, job.runs[:index]))
-            ):
-                yield f"{job} got a timeout that was not its own at {run.end:.3f}"
 
 
 def jobs_keep_their_options(facts: Facts) -> Iterator[str]:

@@ -260,7 +260,7 @@ class _Program:
         return sum(stay.ended_by == "reap" for stay in self.stays)
 
     def has_run_out_of_attempts(self) -> bool:
-        """Return whether the job's error is a timeout, a crash or a passing error, and was allowed to be final."""
+        """Return whether the job's error is a timeout, a stop, a crash or a passing error, and may be final."""
         plain_errors = [each.name for each in self.calls("plain") if not each.succeeds]
         timeouts = sum(map(self.facts.has_outlasted_timeout, self.runs))
         used = self.runs[0].retries if self.runs and self.previous else self.max_attempts * bool(self.previous)
@@ -272,6 +272,10 @@ class _Program:
             }
             return (is_spent and timeouts > 0) or any(
                 self._count_calls(name) >= self.model.attempts.get(name, inf) for name in steps
+            )
+        if "interrupted: its worker was shut down" in self.cause:
+            return any(
+                self.facts.starts_once(run) and run.end >= self.facts.shutdown_deadline(run) for run in self.runs
             )
         if "lease" in self.cause:
             return self.crashes >= MAX_CRASHES or (self.crashes > 0 and is_spent)

@@ -207,8 +207,8 @@ def _faults(facts: Facts) -> Iterator[Period]:
         if fault.kind != "shutdown" and (needs_producer or fault.process != "producer"):
             yield fault.start, fault.end + RECOVERY
     for run in facts.runs:
-        if run.end > facts.given_up_at(run) and facts.has_timed_out(run):
-            yield run.end, run.end + RECOVERY  # Its lease is left to expire. Limit: threads.
+        if run.end > facts.given_up_at(run) and (claim := facts.claim_of(run)) and claim.ended_by == "reap":
+            yield run.end, min(claim.end, run.end + RECOVERY)  # Another worker ends its attempt. Limit: threads.
 
 
 def _busy_workers(facts: Facts, queue: str) -> Iterator[Period]:
@@ -253,10 +253,9 @@ def _full_periods(facts: Facts, worker: str, queue: str, used: list[tuple[str, P
 
 def _is_suspect(facts: Facts, job: Job, claim: Stay) -> bool:
     """Return whether a job has been through a crash, and another may dead-letter it."""
-    crashes = sum(stay.ended_by == "reap" and stay.end <= claim.start for stay in job.stays)
     declared = min(each.tasks[job.origin.call.task].get("max_attempts", MAX_ATTEMPTS) for each in facts.deploys)
     max_attempts = min(declared, *(option(call, "max_attempts", declared) for call in job.enqueues))
-    return crashes >= (1 if claim.token >= max_attempts else MAX_CRASHES - 1)
+    return claim.crashes >= (1 if claim.token >= max_attempts else MAX_CRASHES - 1)
 
 
 def _held_by_worker(facts: Facts, job: Job, claim: Stay) -> Iterator[Period]:

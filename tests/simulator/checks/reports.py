@@ -139,6 +139,11 @@ def hooks_report_each_end(facts: Facts) -> Iterator[str]:
         healthy = Counter(facts.verdict(run) for run in job.runs if facts.is_undisturbed(run))
         stored = Counter(verdict for run in job.runs for verdict in facts.stored_verdicts(run))
         stored["dead"] += len(job.lost_claims(0, inf)) + facts.was_refused(job) * len(job.ends)
+        for stay in job.stays:  # An expiry counts as a failure if an attempt has failed before.
+            if stay.is_expired:
+                stored["dead"] += bool(job.lost_claims(0, stay.start)) or any(
+                    run.start <= stay.start and run.outcome not in ("snooze", "rate_limited") for run in job.runs
+                )
         for name, verdict in _HOOKS.items():
             if not healthy[verdict] <= hooks[job.id, name] <= stored[verdict]:
                 yield f"on_{name} ran {hooks[job.id, name]} times for {job}"

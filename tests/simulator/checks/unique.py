@@ -35,7 +35,8 @@ def _must_block(facts: Facts, job: Job, time: float) -> bool:
         return False
     if stay is None:
         return is_in_period and past[-1].ended_by.startswith("complete")
-    if stay.state == "dead" or (facts.may_expire(job, time) and not job.last_run(time)):
+    is_running = stay.state == "active" and any(stay.start <= run.start <= time for run in job.runs)
+    if stay.state == "dead" or (facts.may_expire(job, time) and not (is_running or job.outlives_expiry(time))):
         return False
     # A claim counts as a start until the worker has blocked or released the job. Limit: claimed jobs.
     claims = [each for each in past if each.state == "active"]
@@ -92,11 +93,13 @@ def _may_block(facts: Facts, job: Job, call: Enqueue) -> bool:
     cancels = [action for action in job.underwent(["jobs.cancel"]) if action.verdict != "unknown"]
     if any(max(created_at, revived_at) < action.start and action.end < call.start for action in cancels):
         return False
-    if any(created_at <= run.start < call.start and facts.is_acknowledged(run) for run in job.runs):
-        return is_in_period or not _ends_at_start(call)
+    has_run = any(created_at <= run.start < call.start and facts.is_acknowledged(run) for run in job.runs)
+    if has_run and _ends_at_start(call) and not is_in_period:
+        return False
     expires_at = created_at + delay(job.origin) + option(job.origin, "expires_in", inf)
-    is_renewed = revived_at or any(map(is_debounced, job.enqueues))  # Limit: manual retries.
-    is_claimed = any(stay.state == "active" and stay.start <= expires_at and stay.ended_by != "block" for stay in past)
+    is_renewed = any(map(job.outlives_expiry, (call.start, call.end))) or any(map(is_debounced, job.enqueues))
+    claims = [stay for stay in past if stay.state == "active" and stay.ended_by != "block"]
+    is_claimed = any(stay.start <= expires_at and call.start <= stay.end for stay in claims)
     return bool(call.start <= expires_at + TICK or is_renewed or is_claimed)  # Limit: claimed jobs.
 
 

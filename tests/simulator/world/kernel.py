@@ -42,7 +42,7 @@ class Kernel:
         self.scheduler = getcurrent()
         self._events: list[tuple[float, int, Callable[..., object], tuple[object, ...]]] = []
         self._serials = count()
-        self.on_async_exception: Callable[[], None] = lambda: None
+        self.on_async_exception: Callable[[BaseException], None] = lambda _: None
 
     def call_at(self, time: float, callback: Callable[..., object], *args: object) -> None:
         heapq.heappush(self._events, (max(time, self.now), next(self._serials), callback, args))
@@ -107,10 +107,11 @@ class Thread(greenlet):  # type: ignore[misc]
             asyncio._set_running_loop(loop)
             if task:
                 asyncio._enter_task(task.get_loop(), task)
-        if (error := self.async_exception) is not None:
+        if self.async_exception is not None:
+            error = self.async_exception()  # The class may return an instance of another one
             self.async_exception = None
-            kernel.on_async_exception()
-            raise error()  # The class may return an instance of another one
+            kernel.on_async_exception(error)
+            raise error
 
     def wake(self) -> None:
         self.kernel.call_at(self.kernel.now, self._resume, self._turn)

@@ -11,6 +11,7 @@ from tests.simulator.world.kernel import EPOCH
 _JOB_SET = re.compile(rb"(emq:\{(.+)\}:)(?:g:.+:)?(pending|active|schedule|dead)")
 _JOB_ROW = re.compile(rb"emq:\{.+\}:job:([^:]+)")
 _JOB_KEY = re.compile(rb"(emq:\{.+\}:)job:([^:]+)(?::logs|:output)?")
+_WORK = re.compile(rb"\d+ (result|keys|workflow) ")
 _FINISHED_STEP = re.compile(rb"\d+ (result|received|slept|workflow) \S+ \S+ (.*)", re.DOTALL)
 
 
@@ -119,8 +120,11 @@ class RecordingStore(Store):
             gate=detail if wait in ("blocked", "unblocked") else "",
             process=process,
             is_cancelled=b"cancelled" in row,
+            is_expired=state == "dead" and row.get(b"last_error", b"").startswith(b"expired"),
+            has_work=any(name.startswith(b"step:") and _WORK.match(row[name]) for name in row),
             has_undos=b"undo" in row,
             is_undoing=b"ending" in row,
             revivals=int(row.get(b"revivals", 0)),
+            crashes=int(row.get(b"crashes", 0)),
             tick=(row[b"schedule"].decode(), round(int(row[b"tick"]) / 1000 - EPOCH, 3)) if b"tick" in row else None,
         )

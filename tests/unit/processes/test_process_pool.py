@@ -20,6 +20,7 @@ from echomq.engine.worker.attempt.outcome import (
     ReleaseAction,
     RetryAction,
 )
+from echomq.engine.worker.attempt.state import Event, StopReason
 from echomq.engine.worker.stats import TASK_PROCESS_BYTES
 from echomq.errors import EchoMQError, JobTimeoutError, ServerError, TaskProcessExitedError
 from echomq.output.writer import OutputChannel
@@ -296,7 +297,7 @@ class TestCrashes:
     @pytest.mark.slow
     async def test_timeout_that_precedes_the_request_is_not_lost(self) -> None:
         request = request_for(cpu_tasks.pid, payload=cpu_tasks.pid.options(timeout=3600).message().payload())
-        on_started = mock.AsyncMock(side_effect=TaskProcess.raise_timeout)
+        on_started = mock.AsyncMock(side_effect=lambda process: process.interrupt(StopReason(Event.TIME_OUT, "late")))
         async with open_pool() as pool:
             with pytest.raises(EndAttempt) as raised:
                 await pool.run(request, on_started=on_started, on_update=mock.AsyncMock())

@@ -8,8 +8,11 @@ import pytest
 from echomq._utils.clock import SYSTEM_CLOCK
 from echomq.engine.worker.shutdown import ShutdownPhase
 from echomq.engine.worker.stats import ConsumerHealth
-from echomq.supervisor.exit import REASON_IDLE, REASON_SIGNAL, ExitReason, WorkerExitCode
-from echomq.supervisor.monitors import enforce_memory_limit, run_monitors, stop_when_idle
+from echomq.errors import EchoMQError
+from echomq.supervisor import burst
+from echomq.supervisor.burst import stop_when_idle
+from echomq.supervisor.exit import REASON_IDLE, REASON_SIGNAL, ExitReason, ExitReport, WorkerExitCode
+from echomq.supervisor.monitors import enforce_memory_limit, run_monitors
 from echomq.testing import memory_app
 
 
@@ -26,7 +29,7 @@ async def test_burst_ends_only_after_empty_fetch_on_every_idle_queue() -> None:
     stale_fetch = [consumer(past_ms), consumer(future_ms)]
     still_busy = [consumer(future_ms), consumer(future_ms, is_idle=False)]
     drained = [consumer(future_ms), consumer(future_ms)]
-    samples = [not_started] * 3 + [stale_fetch] * 3 + [still_busy] * 3 + [drained] * 2
+    samples = [not_started] * 3 + [stale_fetch] * 3 + [still_busy] * 3 + [drained] * 4
     worker = mock.Mock(is_stopping=False)
     worker.health.side_effect = samples
     reason = ExitReason(worker)
@@ -37,6 +40,28 @@ async def test_burst_ends_only_after_empty_fetch_on_every_idle_queue() -> None:
     assert worker.health.call_count == len(samples)
     worker.shut_down.assert_called_once_with(ShutdownPhase.GRACEFUL)
     assert (reason.message, reason.code) == (REASON_IDLE, WorkerExitCode.OK)
+
+
+@pytest.mark.parametrize("can_count", [True, False])
+async def test_burst_gives_up_on_a_job_that_is_never_claimed(monkeypatch: pytest.MonkeyPatch, can_count: bool) -> None:
+    monkeypatch.setattr(burst, "_MAX_STALLED_CHECKS", 1)
+    if not can_count:
+        monkeypatch.setattr(burst, "run_or_raise", mock.AsyncMock(side_effect=EchoMQError("denied")))
+    worker = mock.Mock(is_stopping=False, health=lambda: [consumer(SYSTEM_CLOCK.monotonic_ms())])
+    reason = ExitReason(worker)
+
+    with memory_app() as test:
+        await test.app.ajobs("mail").enqueue(b"{}")
+        await stop_when_idle(test.app, worker, reason)
+
+    assert reason.message.startswith("1 job left") == can_count
+    assert reason.code is (WorkerExitCode.OK if can_count else WorkerExitCode.FAILED)
+
+
+def test_latest_count_of_a_burst_wins_in_any_order_of_exits() -> None:
+    early = ExitReport(reason="1 job left", left={"active": 1}, counted_at=1)
+    late = ExitReport(reason=REASON_IDLE, left={}, counted_at=2)
+    assert ExitReport() + early + late == ExitReport() + late + early == late
 
 
 async def test_memory_limit_does_not_escalate_ongoing_shutdown() -> None:

@@ -179,7 +179,7 @@ def run_numbers(test: MemoryApp, count: int, errors: dict[int, Exception], **opt
     return calls
 
 
-@pytest.mark.parametrize("options", [{"max_attempts": 1}, {"max_attempts": 2}, {"never_retry": KeyError}])
+@pytest.mark.parametrize("options", [{"retry_on": ()}, {"max_attempts": 2}, {"never_retry": KeyError}])
 def test_bad_item_is_dead_only_after_failing_alone(test: MemoryApp, options: dict[str, Any]) -> None:
     assert run_numbers(test, 3, {1: KeyError()}, **options) == [[0, 1, 2], [0], [1], [2]]
 
@@ -189,9 +189,19 @@ def test_retries_halve_a_batch_that_was_not_full(test: MemoryApp) -> None:
     assert [len(call) for call in calls if 5 in call] == [8, 4, 2, 1, 1]
 
 
-@pytest.mark.parametrize(("error", "runs"), [(OSError(), 2), (Fail("no"), 1), (Retry(), 1)])
-def test_outage_adds_one_run_unless_the_task_decides(test: MemoryApp, error: Exception, runs: int) -> None:
-    calls = run_numbers(test, 4, dict.fromkeys(range(4), error), max_attempts=1)
+@pytest.mark.parametrize(
+    ("error", "options", "runs"),
+    [
+        (OSError(), {"retry_on": ()}, 2),
+        (OSError(), {"max_attempts": 1}, 1),
+        (Fail("no"), {}, 1),
+        (Retry(), {"max_attempts": 2}, 2),
+    ],
+)
+def test_outage_adds_one_run_unless_the_task_decides(
+    test: MemoryApp, error: Exception, options: dict[str, Any], runs: int
+) -> None:
+    calls = run_numbers(test, 4, dict.fromkeys(range(4), error), **options)
     assert sorted(number for call in calls for number in call) == sorted([0, 1, 2, 3] * runs)
 
 

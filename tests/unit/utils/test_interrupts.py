@@ -130,7 +130,7 @@ def test_exception_that_a_finalizer_has_swallowed_is_raised_again() -> None:
 def test_wait_is_limited_until_the_exception_has_been_raised() -> None:
     assert limit_wait(3600) == 3600
     with Interrupt(time.monotonic() + 60) as interrupt:
-        assert (limit_wait(1), 0 < limit_wait(3600) <= 60) == (1, True)
+        assert (limit_wait(0.1), 0 < limit_wait(3600) < 1) == (0.1, True)
         request_from_another_thread(interrupt)
         with pytest.raises(Requested):
             limit_wait(3600)

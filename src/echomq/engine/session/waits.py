@@ -27,12 +27,15 @@ class SyncWaits:
 
     @staticmethod
     def sleep(seconds: float) -> None:
-        """Wait for a number of seconds, or until the timeout of the caller's job."""
-        SYSTEM_CLOCK.sleep(limit_wait(seconds))
+        """Wait for a number of seconds, unless the caller's job is interrupted."""
+        while (part := limit_wait(seconds)) < seconds:
+            SYSTEM_CLOCK.sleep(part)
+            seconds -= part
+        SYSTEM_CLOCK.sleep(seconds)
 
     @staticmethod
     def call_step(function: Callable[[], Any]) -> Any:
-        """Call the function that a task has passed to `ctx.step`, and allow the job's timeout to interrupt it."""
+        """Call the function that a task has passed to `ctx.step`, and allow it to be interrupted."""
         return interruptible(function)()
 
     @staticmethod

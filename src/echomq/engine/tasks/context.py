@@ -351,8 +351,8 @@ class Context:
         """The reason the task should stop now, or None if it can continue.
 
         Set when the job is cancelled, times out or loses its lease, and when the worker's shutdown timeout expires.
-        Async tasks also receive `asyncio.CancelledError`. A task in a thread is only interrupted by its timeout, and
-        has to check this to notice the other reasons. If it then returns None, it is treated as interrupted.
+        The task also receives an exception. However, unless a task in a thread is `interruptible`, it only gets one for
+        its timeout, and has to check this for the other reasons. If it then returns None, it is treated as interrupted.
         """
         if (reason := self._job.observe_abort()) is not None and (step := RunningStep.of(self._job)) is not None:
             step.has_seen_stop = True

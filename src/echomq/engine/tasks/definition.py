@@ -96,6 +96,7 @@ class TaskDefaults(TypedDict, total=False):
     expires_in: Duration | None
     history: HistoryMode
     executor: ExecutorName
+    interruptible: bool
     on_commit: OnCommit
     on_type_mismatch: Literal["error", "warn"]
 
@@ -300,6 +301,8 @@ class TaskDefinition:
     expires_in_ms: int | None
     history: HistoryMode = True
     outlives_lease: bool = False
+    is_interruptible: bool = False
+    """Whether every reason to stop raises an exception in the task's thread, and not only a timeout."""
     encoding: Encoding
     schema: TaskSchema
     writer: EnvelopeWriter
@@ -421,6 +424,9 @@ def define_task(
     kind = _task_kind(name, function, options.get("executor"))
     if batch is not None:
         _check_batch_kind(name, kind)
+    if own.get("interruptible") is False and kind is not TaskKind.THREAD:
+        problem = "an async task or a task process is always interrupted when its job has to stop"
+        raise InvalidTaskError(name, f"{problem}. Remove `interruptible=False`, or use a `def` task in a thread.")
     timeout_ms, grace_ms = timeouts_ms(options)
     lane = options.get("lane")
     supplied = _check_supplied(options.get("supplied", ()))
@@ -444,6 +450,7 @@ def define_task(
         result_ttl_ms=result_ttl_ms if has_result or "result_ttl" in own else None,
         expires_in_ms=_optional_ms("expires_in", options.get("expires_in")),
         outlives_lease=check_flag("outlive_lease", options.get("outlive_lease", False)),
+        is_interruptible=check_flag("interruptible", options.get("interruptible", False)),
         history=_history_mode(options.get("history", True)),
         encoding=encoding,
         schema=TaskSchema(

@@ -228,14 +228,14 @@ class Middleware:
         return None
 
     def on_failure(self, ctx: Context, error: BaseException) -> Awaitable[None] | None:
-        """Run after a job has been dead-lettered for any reason other than expiry. A cancellation does not count.
+        """Run after a job has been dead-lettered, unless it was cancelled or has expired without a failure.
 
         Runs in the worker process: in a thread, or on the event loop if it is `async def`. Exceptions are logged.
 
         Args:
             ctx: The context of the last attempt.
             error: The exception that ended the attempt. For a process task it is a copy. If there was none, because the
-                job's worker was killed, it is a `JobFailedError`.
+                job's worker was killed or its retry has expired, it is a `JobFailedError`.
         """
         return None
 
@@ -244,6 +244,8 @@ class Middleware:
 
         For a job that was not enqueued, it runs where `on_enqueue`, `around_send` or `cancel` ran. Otherwise it runs in
         a thread of one worker, whichever process discarded the job. Exceptions are logged.
+
+        A job that expires after a failed attempt gets `on_failure` instead.
         """
 
     def after_hooks(self) -> None:

@@ -62,7 +62,7 @@ from echomq.protocol.ids import JobId
 SERVICE_STOP_TIMEOUT_MS: Final = 2_000
 """The minimum time that a service gets to finish its last server call during shutdown."""
 
-# How long an immediate shutdown waits for sync handlers, which it cannot interrupt.
+# How long an immediate shutdown waits for threads that it cannot interrupt.
 _THREAD_EXIT_TIMEOUT_S: Final = 0.1
 
 
@@ -343,8 +343,8 @@ class QueueConsumer:
         deadline_ms = self._clock.monotonic_ms() + options.shutdown_timeout_ms
         await self._wait_for_running_jobs(options.shutdown_timeout_ms)
 
-        # 3. Interrupt the rest. When its handler exits without a result, a job is released, or dead-lettered if a
-        # client has cancelled it before or since.
+        # 3. Interrupt the rest. When its handler exits without a result, a job is released. It ends instead if a
+        # client has cancelled it before or since, or if it must not start twice.
         for job in list(executor.running):
             executor.stop(job, Event.RELEASE, "the worker is shutting down")
         # A fetch in flight may still deliver jobs, so the acker has to outlive the fetcher to release them.
@@ -395,8 +395,9 @@ class QueueConsumer:
         active = self.queue.active
         for job in members:
             # The report calls a job abandoned if this process will not release it. A `LeaseKeeper` releases all jobs
-            # but those that timed out, whose attempt has to count.
-            if job.lease.lost_reason is None and (active.is_supervised or job.stopped_by is Event.TIME_OUT):
+            # but those whose attempt has to count.
+            must_count = job.stopped_by is Event.TIME_OUT or (job.starts_once and job.stopped_by is Event.RELEASE)
+            if job.lease.lost_reason is None and (active.is_supervised or must_count):
                 self._report.record("abandoned", job.job_id)
         if members and not active.is_supervised:
             active.discard(members)
@@ -410,13 +411,17 @@ class QueueConsumer:
             await wait_for_any(idle, self._immediate.wait(), timeout_s=timeout_ms / 1000)
 
     async def _wait_for_interrupted_jobs(self) -> None:
-        """Give the handlers `cancel_timeout` to exit. An immediate shutdown waits only briefly for threads."""
+        """Give the handlers `cancel_timeout` to exit, and then kill those that run in a task process."""
         executor, loop = self.executor, asyncio.get_running_loop()
         deadline_s = loop.time() + self._options.cancel_timeout_ms / 1000
         await self._wait_for_running_jobs(self._options.cancel_timeout_ms)
+        # An immediate shutdown has skipped that wait. Only the handlers that were interrupted get their time.
         running = executor.running.keys() - executor.stuck
         if tasks := {job.asyncio_task for job in running if job.asyncio_task is not None}:
             await asyncio.wait(tasks, timeout=max(0.0, deadline_s - loop.time()))
+        if any(job.is_interruptible for job in executor.running):
+            await wait_for_any(executor.wait_idle(ignore_stuck=True), timeout_s=max(0.0, deadline_s - loop.time()))
+        await executor.kill_processes()
         if executor.running:
             remaining_s = max(0.0, deadline_s - loop.time())
             await wait_for_any(executor.wait_idle(), timeout_s=min(remaining_s, _THREAD_EXIT_TIMEOUT_S))

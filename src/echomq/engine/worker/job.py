@@ -22,8 +22,16 @@ from echomq.engine.tasks.batch import BatchItem
 from echomq.engine.tasks.definition import TaskKind
 from echomq.engine.tasks.registry import TaskRequest
 from echomq.engine.tasks.retry import DeadLetter, find_control_flow
-from echomq.engine.worker.attempt.outcome import AckAction, BuryAction, RetryAction, describe_timeout
-from echomq.engine.worker.attempt.state import AttemptState, Effect, Event, Phase
+from echomq.engine.worker.attempt.expiry import StartDeadline
+from echomq.engine.worker.attempt.outcome import (
+    AckAction,
+    BuryAction,
+    EndAttempt,
+    ReleaseAction,
+    RetryAction,
+    dictates_action,
+)
+from echomq.engine.worker.attempt.state import AttemptState, Effect, Event, Phase, StopReason
 from echomq.engine.worker.job_table import NO_POSITION, JobTable, RecordState
 from echomq.engine.worker.stats import FetchStatus
 from echomq.errors import DecodeError, JobTimeoutError, is_expiry
@@ -50,8 +58,8 @@ _START, _INACTIVE = Event.START, RecordState.INACTIVE  # Looking up an enum memb
 class JobProcess(Protocol):
     """The task process that runs a job."""
 
-    def raise_timeout(self) -> None:
-        """Raise `JobTimeoutError` in the task, which must have a timeout."""
+    def interrupt(self, reason: StopReason) -> None:
+        """Raise the exception for a reason to stop in the task. Only the first call has an effect."""
 
 
 class Lease(msgspec.Struct, eq=False, gc=False):
@@ -229,10 +237,11 @@ class ActiveJob(AttemptState):
     earlier: EarlierAttempts = _FIRST_ATTEMPT
     max_attempts: int | None = None
     timeout_ms: int | None = None
+    is_interruptible: bool = False
+    """Whether the task has set `interruptible`."""
     checkpoint_data: bytes | None = None
     has_saved_checkpoint: bool = False
-    start_deadline: float | None = None
-    """The event loop time at which the job expires unless it has started."""
+    start_deadline: StartDeadline | None = None
     attachments: list[Attachment] = field(default_factory=list)
     """The features that this attempt uses. It only grows, so any thread may append to it or iterate over it."""
     is_suspect: bool = False
@@ -247,11 +256,11 @@ class ActiveJob(AttemptState):
     thread_id: int = 0
     """The thread that is decoding the payload or running a sync handler, or 0."""
     interrupt: Interrupt | None = None
-    """Raises the timeout in that thread. Set if a sync handler has one."""
+    """Raises an exception in that thread. Set if a sync handler has a timeout or is interruptible."""
     process: JobProcess | None = None
     """Set once the handler is running in a subprocess."""
     is_spared: bool = False
-    """Whether a stop has let `asyncio_task` run on, because it resists cancellation or outlives its lease."""
+    """Whether a stop has let the handler run on, because it resists cancellation or outlives its lease."""
 
     # What its code has done.
     started_at: float | None = None
@@ -267,7 +276,7 @@ class ActiveJob(AttemptState):
     forced_replacement: bool = False
     """Whether the handler was stuck, and its worker process is replaced because of that."""
     has_seen_stop: bool = False
-    """Whether the handler knows that it should stop, through `CancelledError` or `Context.cancelled`."""
+    """Whether the handler knows that it should stop, through an exception or `Context.cancelled`."""
     result: object = None
     """The handler's return value, kept for the hooks."""
     error: BaseException | None = None
@@ -293,6 +302,7 @@ class ActiveJob(AttemptState):
         if request is not None:
             self.request, self.task_name, self.timeout_ms = request, request.definition.name, request.timeout_ms
             self.max_attempts = self.max_attempts or request.max_attempts
+            self.is_interruptible = request.definition.is_interruptible
 
     @property
     def attempt(self) -> int:
@@ -313,6 +323,11 @@ class ActiveJob(AttemptState):
     def is_last_attempt(self) -> bool:
         """Whether the job has no attempts left after this one."""
         return self.max_attempts is not None and self.counted_attempts >= self.max_attempts
+
+    @property
+    def starts_once(self) -> bool:
+        """Whether the job's task must not be called again if this attempt is cut off. A run of its undos may repeat."""
+        return self.max_attempts == 1 and self.request is not None and self.earlier.ending is None
 
     @property
     def enqueued_at(self) -> datetime:
@@ -445,7 +460,10 @@ class ActiveJob(AttemptState):
 
         Raises:
             asyncio.CancelledError: The job has been stopped, so the handler must not be called.
+            EndAttempt: The job has expired.
         """
+        if self.start_deadline is not None and self.batch is None:
+            self.start_deadline.check()
         self.apply(_START)
         if not self.has_started:
             raise asyncio.CancelledError
@@ -468,21 +486,24 @@ class ActiveJob(AttemptState):
         if (table := self.lease.table) is not None:
             table.set_hard_deadline(self.lease.position, deadline_ms, needs_loop=needs_loop)
 
-    def allow_timeout(self) -> Interrupt:
-        """Return the block in which the calling thread runs a sync handler that has a timeout. See `interrupt`."""
-        assert self.timeout is not None
+    def allow_interrupt(self) -> Interrupt:
+        """Return the block in which the calling thread runs a sync handler that can be interrupted."""
         assert self.started_at is not None
-        self.interrupt = Interrupt(self.started_at + self.timeout)
+        self.interrupt = Interrupt(self.started_at + (self.timeout or math.inf), self.observe_abort)
         return self.interrupt
 
-    def raise_timeout(self) -> None:
-        """Time out a sync handler within `allow_timeout`, where the executor cannot: in a task process or a test."""
+    def interrupt_thread(self, reason: StopReason) -> None:
+        """Raise the exception for a reason to stop in a sync handler, unless it has had one. See `allow_interrupt`."""
         assert self.interrupt is not None
-        message = describe_timeout(self.timeout_ms)
+        error_class = JobTimeoutError if reason.event is Event.TIME_OUT else asyncio.CancelledError
+        self.interrupt.request(error_class(reason.message))
+
+    def stop_without_executor(self, reason: StopReason) -> None:
+        """Record a reason to stop and interrupt the sync handler, in a task process or a test."""
         for job in (self, *self.members):
-            job.has_timed_out = True
-            job.record_stop(Event.TIME_OUT, message)
-        self.interrupt.request(JobTimeoutError(message))
+            job.has_timed_out |= reason.event is Event.TIME_OUT
+            job.record_stop(*reason)
+        self.interrupt_thread(reason)
 
     @property
     def stop_message(self) -> str | None:
@@ -505,6 +526,11 @@ class ActiveJob(AttemptState):
         if isinstance(error, asyncio.CancelledError):
             return event or (Event.CANCEL if self.earlier.is_cancelled else None)  # It may only run for its undos.
         return event if event is Event.CANCEL else None
+
+    def has_obeyed_stop(self, error: BaseException) -> bool:
+        """Return whether a reason to stop explains an exception of the handler, which then is not its own failure."""
+        is_aware = self.has_seen_stop or issubclass(type(error), asyncio.CancelledError)
+        return is_aware and not dictates_action(error)
 
     def observe_abort(self) -> str | None:
         """Return `stop_message`, and record that the handler has seen it."""
@@ -532,7 +558,7 @@ class ActiveBatch(ActiveJob):
     def of(cls, job: ActiveJob) -> Self:
         """Create a batch of one prepared job."""
         batch = cls(job.job_id, job.token, None, job.lane, job.queue, task_name=job.task_name, request=job.request)
-        batch.timeout_ms = job.timeout_ms
+        batch.timeout_ms, batch.is_interruptible = job.timeout_ms, job.is_interruptible
         batch.add(job)
         return batch
 
@@ -559,6 +585,8 @@ class ActiveBatch(ActiveJob):
 
     def start(self, state: RecordState = RecordState.RUNNING) -> None:
         """Start the batch, and those of its jobs that have not been stopped."""
+        if any(job.start_deadline is not None and job.start_deadline.has_passed() for job in self.members):
+            raise EndAttempt(ReleaseAction())  # The batch is sealed, so the other jobs have to form a new one.
         ActiveJob.start(self)
         for job in self.jobs:
             job._secrets = self.secrets  # noqa: SLF001 - it is logged after it has left the batch
@@ -600,6 +628,11 @@ class ActiveBatch(ActiveJob):
 def has_expired(job: ActiveJob, action: AckAction) -> bool:
     """Return whether an action ends a job as expired. The text of the task's own exception does not count."""
     return isinstance(action, BuryAction) and job.error is None and is_expiry(action.error)
+
+
+def has_expired_after_failure(job: ActiveJob, action: AckAction) -> bool:
+    """Return whether an expiry ends a job's retries. Hooks and logs report that like running out of attempts."""
+    return has_expired(job, action) and job.start_deadline is not None and job.start_deadline.last_error is not None
 
 
 class ActiveJobSet:

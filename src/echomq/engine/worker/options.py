@@ -62,8 +62,8 @@ class WorkerOptions:
         backoff: Retry delay for tasks that do not set their own.
         result_ttl: How long the results of raw handlers are stored. None stores no results.
         shutdown_timeout: How long running jobs may continue after `Worker.stop` before they are cancelled and released.
-        cancel_timeout: How long a handler may take to exit after a cancellation, or after a timeout if the task has no
-            `hard_timeout`.
+        cancel_timeout: How long a handler may take to exit after a cancellation or `shutdown_timeout`, or after a
+            timeout if the task has no `hard_timeout`. A task process is then killed.
         maintenance_interval: How often a busy worker checks for expired leases, due jobs and changed schedules.
         cleanup_interval: How often to check for dead jobs and unused unique keys to delete.
         maintenance_batch_size: Maximum number of jobs or schedules per maintenance call, from 1 to 1,000.

@@ -48,9 +48,8 @@ class ShutdownReport:
         abandoned: Jobs that could not be acknowledged in time. They are recovered when their lease expires, which
             may use an attempt.
         lost: Jobs whose lease the worker had lost.
-        still_running: Jobs whose handler did not stop when cancelled. A shutdown cannot stop a sync task, and its
-            thread keeps the process alive until it returns. The job stays active until then, and is released
-            afterwards.
+        still_running: Jobs whose handler did not stop in time, such as a task in a thread that is not `interruptible`.
+            Its thread keeps the process alive until it returns, and the job stays active until then.
     """
 
     completed: tuple[JobId, ...] = ()

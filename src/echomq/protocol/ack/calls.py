@@ -6,10 +6,10 @@ Each checks the fencing token. `Stale` means that the caller no longer holds the
 from collections.abc import Callable, Sequence
 from contextlib import suppress
 from functools import partial
-from typing import Final
+from typing import Final, Literal
 
 from echomq._utils.validation import check_number
-from echomq.protocol.ack.records import Completed, Completion, Dead, Delayed, Released, Retention
+from echomq.protocol.ack.records import Abandoned, Completed, Completion, Dead, Delayed, Released, Retention
 from echomq.protocol.call import Arg, Call, ErrorReply, Reply, Transition
 from echomq.protocol.decoding import MalformedReplyError, status_decoder
 from echomq.protocol.enqueue.records import Scheduled
@@ -239,8 +239,8 @@ def _decode_bury(job_id: JobId, reply: Reply) -> Dead | Scheduled | Gone | Stale
 RELEASE = Transition(
     name="release",
     keys=("active", "job", "base"),
-    args=("id", "token", "unstarted", "crashed", "held_ms", "limited"),
-    optional_args=4,
+    args=("id", "token", "unstarted", "crashed", "held_ms", "limited", "cut_off"),
+    optional_args=5,
     idempotent=True,
 )
 
@@ -268,6 +268,25 @@ def release(
         job_id,
         (job_id, check_token(token), *flags),
         status_decoder(job_id, {b"released": Released, b"stale": Stale, b"gone": Gone}),
+    )
+
+
+CutOff = Literal["shutdown", "crash", "timeout"]
+"""What kept a worker from acknowledging a handler that it had called."""
+
+
+def release_cut_off(
+    keys: QueueKeys, job_id: JobId, token: Token, cause: CutOff, *, crashed: bool = False
+) -> Call[Released | Abandoned | Stale | Gone]:
+    """Like `release`, for a handler that has ended without an acknowledgement, usually along with its process.
+
+    The attempt is `Abandoned` instead if it has timed out, or if the job must not start twice. Safe to retry.
+    """
+    return RELEASE.for_job(
+        keys,
+        job_id,
+        (job_id, check_token(token), *_optional_args(b"", crashed, b"", b"", cause.encode())),
+        status_decoder(job_id, {b"released": Released, b"abandoned": Abandoned, b"stale": Stale, b"gone": Gone}),
     )
 
 

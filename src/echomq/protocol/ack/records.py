@@ -49,6 +49,12 @@ class Released(Struct, frozen=True):
     job_id: JobId
 
 
+class Abandoned(Struct, frozen=True):
+    """The attempt counts, and its lease has expired, so that the next `reap` ends it. Internal."""
+
+    job_id: JobId
+
+
 class Delayed(Struct, frozen=True):
     """The attempt ended and the job is scheduled to run again."""
 

@@ -11,14 +11,19 @@
 --   [crashed]    1 if it was one of several jobs that were running when their process crashed; increments `crashes`
 --   [held_ms]    time since the claim, to return the rate limit permits of a job that never started
 --   [limited]    1 if a rate limit has refused the job's code; increments `rate_limits`
+--   [cut_off]    `shutdown`, `crash` or `timeout`, if that kept the worker from acknowledging a handler that it had called
 -- Reply:
 --   `["released"]`: the job is ready
+--   `["abandoned"]`: with `cut_off`, the attempt has to count, so its lease has been set to expire now
 --   `["stale"]`: wrong token, or the job is not active
 --   `["gone"]`: the job does not exist
 --   `WRONGTYPE`: a key has the wrong type
 --
 -- A worker calls this for a job that it will not finish, for example in a shutdown. The row's `attempts` is also the
 -- fencing token and cannot decrease, so this increments `unspent`: the number of attempts that the limit ignores.
+--
+-- An attempt that was cut off has to count if it has timed out, or if the job must not start twice. It is left to `reap`,
+-- whose caller can run the job's hooks. A cancelled job is released regardless, because its next claim ends it.
 --@use load_attempt
 --@use end_lease
 --@use or_raise
@@ -33,7 +38,8 @@
 --@use load_queue_throttle
 --@use return_permit
 
-local job, status, rejection = load_attempt(job_key, token, 'group', 'unspent', 'unstarted_claims', 'crashes', 'rate_limits')
+local job, status, rejection = load_attempt(job_key, token, 'group', 'unspent', 'unstarted_claims', 'crashes',
+  'rate_limits', 'cancel', 'max_attempts', 'started', 'ending')
 if not job then
   return status == 'broken' and rejection or { status }
 end
@@ -48,6 +54,21 @@ local throttle = held and load_queue_throttle(base_key, try_read('HGET', base_ke
 or_raise(nil, load_concurrency(base_key, active_key))
 if not redis.call('ZSCORE', active_key, id) then
   return { 'stale' }
+end
+
+if cut_off and cut_off ~= '' then
+  --@use has_used_only_start
+  --@use now_ms
+  if cut_off ~= 'shutdown' and cut_off ~= 'crash' and cut_off ~= 'timeout' then
+    return redis.error_reply('ERR cut_off must be shutdown, crash or timeout')
+  end
+  local is_cancelled = job.cancel and not job.ending -- A cancellation does not stop undos.
+  if not is_cancelled and (cut_off == 'timeout' or has_used_only_start(job)) then
+    redis.call('HDEL', job_key, 'prefetched') -- This comes first, because it is allowed at maxmemory.
+    redis.call('HSET', job_key, 'cut_off', job.attempts .. ' ' .. cut_off)
+    redis.call('ZADD', active_key, now_ms(), id)
+    return { 'abandoned' }
+  end
 end
 
 end_lease(active_key, base_key, id, group, lane)

@@ -3,7 +3,7 @@
 After `Stale` or `Gone`, the caller no longer holds the job and should stop it without acknowledging.
 """
 
-from collections.abc import Sequence
+from collections.abc import Container, Sequence
 from functools import partial
 
 from echomq._utils.validation import check_number
@@ -77,18 +77,24 @@ MARK_STARTED = Transition(
     name="mark_started",
     keys=("active",),
     args=("base",),
-    more_args=("id", "token"),
+    more_args=("id", "token", "once"),
     idempotent=True,
 )
 
 
-def mark_started(keys: QueueKeys, jobs: Sequence[tuple[JobId, Token]]) -> Call[tuple[JobId, ...]]:
+def mark_started(
+    keys: QueueKeys, jobs: Sequence[tuple[JobId, Token]], *, once: Container[JobId] = ()
+) -> Call[tuple[JobId, ...]]:
     """Record that attempts have started, and return the ids of the jobs that the caller no longer holds.
 
-    The lease expiry of a job that was claimed with `prefetch` only counts after this call. Safe to retry.
+    The lease expiry of a job that was claimed with `prefetch` only counts after this call. `once` names the jobs that
+    must not start twice, which get an attempt limit of 1 unless they have one. Safe to retry.
     """
-    args = (keys.base, *_attempt_args(jobs))
-    return Call(MARK_STARTED, (keys.active,), args, decode_job_ids, keys.queue)
+    check_batch("jobs", jobs)
+    args: list[Arg] = [keys.base]
+    for job_id, token in jobs:
+        args += (JobId.parse(job_id), check_token(token), b"1" if job_id in once else b"")
+    return Call(MARK_STARTED, (keys.active,), tuple(args), decode_job_ids, keys.queue)
 
 
 HAS_DEPENDENTS = Transition(
@@ -129,8 +135,9 @@ def _decode_attempt_entry(job_id: JobId, entry: Reply) -> _AttemptInfoVerdict:
         case b"broken":
             return Corrupt(job_id)
         case [uncounted, checkpoint, cancel, unknown, started, unstarted_claims, crashes, failures, *optional]:
-            padded = [*optional, *[None] * 9][:9]
-            limit, unbatched, steps, output, ending, known_crashes, rate_limits, lost, ending_cancelled = padded
+            padded = [*optional, *[None] * 11]
+            limit, unbatched, steps, output, ending, known_crashes, rate_limits, lost, ending_cancelled = padded[:9]
+            last_error, no_expiry = padded[9:11]
             reason = None if cancel is None else decode_bytes(cancel).decode("utf-8", "replace")
             checkpoint_data = None if checkpoint is None else decode_bytes(checkpoint)
             return AttemptInfo(
@@ -152,6 +159,8 @@ def _decode_attempt_entry(job_id: JobId, entry: Reply) -> _AttemptInfoVerdict:
                 0 if rate_limits is None else decode_int(rate_limits),
                 None if lost is None else decode_bytes(lost),
                 ending_cancelled is not None,
+                None if last_error is None else decode_bytes(last_error).decode("utf-8", "replace"),
+                no_expiry is None,
             )
         case _:
             raise MalformedReplyError

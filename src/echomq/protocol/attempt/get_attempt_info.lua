@@ -13,14 +13,16 @@
 -- The status is "gone" or "broken". `checkpoint`, `cancel` and `failures` may be null; missing counters are "0".
 -- `unknown` is also "0" unless the previous attempt was deferred for an unknown task.
 --
--- The fields `max_attempts`, `unbatched`, `steps`, `output`, `ending`, `known_crashes`, `rate_limits`, `lost` and
--- `ending_cancelled` follow, up to the last one that the job has.
+-- The fields `max_attempts`, `unbatched`, `steps`, `output`, `ending`, `known_crashes`, `rate_limits`, `lost`,
+-- `ending_cancelled`, `last_error` and `no_expiry` follow, up to the last one that the job has. `no_expiry` is also "1"
+-- while the job has outstanding undos.
 --
 -- The reply stops after 4 MiB of checkpoints and failures, with at least one entry; request the rest again.
 --@use parse_counter
 --@use map_rows
 --@use read_wait
 --@use format_int
+--@use can_expire
 
 local function count(text)
   return text and parse_counter(text) and text or '0'
@@ -34,6 +36,7 @@ end
 local fields = {
   'attempts', 'unspent', 'checkpoint', 'cancel', 'wait', 'started', 'unstarted_claims', 'crashes', 'failures',
   'max_attempts', 'unbatched', 'steps', 'output', 'ending', 'known_crashes', 'rate_limits', 'lost', 'ending_cancelled',
+  'last_error', 'no_expiry', 'undo',
 }
 
 return map_rows('get_attempt_info', base_key, more_args_at, fields, function(job)
@@ -45,9 +48,10 @@ return map_rows('get_attempt_info', base_key, more_args_at, fields, function(job
   entry[9], entry[10], entry[11] = job.max_attempts and count(job.max_attempts), job.unbatched, job.steps
   entry[12], entry[13], entry[14] = job.output, job.ending, job.known_crashes and count(job.known_crashes)
   entry[15], entry[16] = job.rate_limits and count(job.rate_limits), job.lost
-  entry[17] = job.ending_cancelled
+  entry[17], entry[18], entry[19] = job.ending_cancelled, job.last_error, not can_expire(job) and '1'
   while #entry > 8 and not entry[#entry] do
     entry[#entry] = nil
   end
-  return entry, #(job.checkpoint or '') + #(job.failures or '') + #(job.output or '') + #(job.ending or '')
+  local error_bytes = #(job.failures or '') + #(job.ending or '') + #(job.last_error or '')
+  return entry, #(job.checkpoint or '') + #(job.output or '') + error_bytes
 end)

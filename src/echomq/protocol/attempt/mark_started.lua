@@ -6,23 +6,26 @@
 --   base     the queue's key prefix
 --   {id}     job id
 --   {token}  fencing token from the claim
+--   {once}   1 if the job must not start twice, and otherwise empty
 -- Reply:
 --   `[id, ...]`: jobs that were not marked because they are stale, missing, not active or corrupt
 --
 -- A job that was claimed with `prefetch` may wait inside the worker, and loses no attempt if the worker dies meanwhile.
 -- This ends that exemption: it removes the row's field `prefetched` and copies `attempts` to `started`.
+--
+-- `once` sets `max_attempts` to 1 in a row that has no limit, as when the producer did not know the task's options.
 --@use load_attempt
 
 if (#ARGV - more_args_at + 1) / more_args_width > 1000 then
   return redis.error_reply('ERR mark_started takes at most 1000 jobs')
 end
 local rejected, accepted = {}, {}
-for pos = more_args_at, #ARGV, 2 do
+for pos = more_args_at, #ARGV, more_args_width do
   local id, token = ARGV[pos], ARGV[pos + 1]
   local job_key = base .. 'job:' .. id
   local job = load_attempt(job_key, token)
   if job and redis.call('ZSCORE', active_key, id) then
-    accepted[#accepted + 1] = { key = job_key, attempts = job.attempts }
+    accepted[#accepted + 1] = { key = job_key, attempts = job.attempts, is_once = ARGV[pos + 2] == '1' }
   else
     rejected[#rejected + 1] = id
   end
@@ -31,5 +34,8 @@ for i = 1, #accepted do
   -- HDEL first: it is allowed at maxmemory, and so is every write after the first.
   redis.call('HDEL', accepted[i].key, 'prefetched')
   redis.call('HSET', accepted[i].key, 'started', accepted[i].attempts)
+  if accepted[i].is_once then
+    redis.call('HSETNX', accepted[i].key, 'max_attempts', 1)
+  end
 end
 return rejected

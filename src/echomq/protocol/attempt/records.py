@@ -38,6 +38,8 @@ class AttemptInfo(Struct, frozen=True):
         rate_limits: How often it has raised `RateLimited` since its last durable step or manual retry.
         lost: The numbers of the latest attempts that a crash has cut off, separated by spaces.
         is_ending_cancelled: Whether `ending` is a cancellation.
+        last_error: The error of the last failed attempt.
+        can_expire: False if it has finished a step, has outstanding undos, or was retried by hand after it expired.
     """
 
     job_id: JobId
@@ -58,6 +60,8 @@ class AttemptInfo(Struct, frozen=True):
     rate_limits: int = 0
     lost: bytes | None = None
     is_ending_cancelled: bool = False
+    last_error: str | None = None
+    can_expire: bool = True
 
 
 class Logged(Struct, frozen=True):

@@ -30,9 +30,9 @@
 -- If a job holds the key, that *holder* is updated instead. It gets the higher of the two priorities and, until it has
 -- been claimed, the earlier due time. With `debounce`, it gets the new payload, attempt limit and due time.
 --
--- A holder that is being cancelled, or has expired without starting, does not count. If it may be running, the new job
--- *follows* it: it is created as scheduled, and `promote` does not make it ready while the other runs. With `debounce`,
--- a new job also follows one that has started and not finished.
+-- A holder that is being cancelled, or has expired before its next start, does not count. If it may be running, the new
+-- job *follows* it: it is created as scheduled, and `promote` does not make it ready while the other runs. With
+-- `debounce`, a new job also follows one that has started and not finished.
 --@use format_delay
 --@use now_ms
 --@use due_time
@@ -44,6 +44,7 @@
 --@use count_enqueue_keys
 --@use create_job
 --@use find_holder
+--@use can_expire
 --@use hasten_holder
 --@use raise_priority
 --@use set_wait
@@ -70,15 +71,15 @@ local wake_length = or_raise(load_wake_length(base))
 local holder, is_fresh = find_holder(base, did, rule)
 local holder_key, replaces = holder and base .. 'job:' .. holder, rule == 'debounce' and is_fresh
 local job = holder and read_fields(holder_key, 'attempts', 'state', 'wait', 'cancel', 'expires_at', 'started',
-  'unspent', 'duplicates', 'debounce_until', 'priority', 'group')
+  'no_expiry', 'undo', 'duplicates', 'debounce_until', 'priority', 'group')
 local predecessor
 if holder then
   local is_active, reason, detail = job.state == 'active', read_wait(job)
-  local counted = (parse_counter(job.attempts or '') or 0) - (parse_counter(job.unspent or '') or 0)
-  local has_run = job.started or counted > (is_active and 1 or 0)
+  local is_running = is_active and job.started == job.attempts
+  local has_expired = can_expire(job) and (parse_counter(job.expires_at or '') or math.huge) <= now
   if job.cancel or (replaces and reason == 'hooks' and job.state == 'scheduled') then -- Hooks rewrite the payload.
     holder, predecessor = nil, holder
-  elseif not (replaces or has_run) and (parse_counter(job.expires_at or '') or math.huge) <= now then
+  elseif has_expired and not (replaces or is_running) then
     holder, predecessor = nil, is_active and holder or reason == 'follow' and detail
   end
 end

@@ -27,7 +27,7 @@ class UniqueKey(Struct, frozen=True, gc=False):
         rule: How long a job holds the key.
         period_ms: The key is also held for this long after the enqueue, unless its job is dead or was deleted.
         max_delay_ms: How long debouncing may postpone the job in total.
-        expires_at_ms: The Unix time at which the job stops blocking duplicates unless it has started.
+        expires_at_ms: The Unix time at which the job stops blocking duplicates unless it is running.
         spans_limiters: Whether jobs with this key can have different limiters. It is not sent to the server.
         plain_id: The name that the key has without encryption. It only routes the job, and defaults to `dedup_id`.
     """

@@ -12,7 +12,7 @@ class DiscardReason(StrEnum):
 
     Attributes:
         CANCELLED: The job or its workflow was cancelled.
-        EXPIRED: The job did not start within `expires_in`.
+        EXPIRED: The job did not start, or resume, within `expires_in`.
         SKIPPED: The job is a workflow node whose trigger was not met, usually because an earlier node failed.
         REMOVED: An operator removed the job, or purged its queue or lane.
         DUPLICATE: The job was not enqueued, because another job holds its unique key or its workflow's id is in use.

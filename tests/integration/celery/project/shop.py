@@ -124,6 +124,12 @@ def flaky(self, failures):
     return failures
 
 
+@app.task(name="shop.retry_after", bind=True)
+def retry_after(self, seconds):
+    if not self.request.retries:
+        raise self.retry(countdown=seconds)
+
+
 class Guard(Middleware):
     def around(self, ctx):
         if ctx.task == "shop.forbidden":

@@ -364,7 +364,7 @@ async def test_forced_shutdown_releases_running_and_open_batches(app: EchoMQ, qu
         await asyncio.sleep(NEVER)
 
     function: Any = hang_async if is_async else hang
-    task = app.batch_task(queue=queue, max_size=3, max_wait=NEVER, max_attempts=1)(function)
+    task = app.batch_task(queue=queue, max_size=3, max_wait=NEVER, retry_on=())(function)
     jobs = await task.aenqueue_many([(0,)] * 5)
     worker = Worker(app, options=fast_options(shutdown_timeout=0, cancel_timeout=0.05))
     try:

@@ -361,15 +361,18 @@ def test_expired_job_does_not_absorb_a_duplicate(app: EchoMQ, test: MemoryApp, i
     assert [job.status().reasons[0].code for job in (first, second)] == ["expired", "completed"]
 
 
-def test_job_that_started_before_its_deadline_keeps_blocking(app: EchoMQ, test: MemoryApp) -> None:
+@pytest.mark.parametrize("has_step", [False, True])
+def test_retry_past_its_expiry_only_blocks_if_it_will_run(app: EchoMQ, test: MemoryApp, has_step: bool) -> None:
     @app.task(unique=True, expires_in=60, backoff=3600)
-    def refresh() -> None:
+    def refresh(ctx: Context) -> None:
+        if has_step:
+            ctx.step("first", lambda: 1)
         raise OSError
 
     first = refresh.enqueue()
     test.drain(raise_errors=False)
     test.clock.advance(61)
-    assert refresh.enqueue() == first
+    assert (refresh.enqueue() == first) == has_step
 
 
 @pytest.mark.parametrize("option", [{"unique": True}, {"expires_in": 60}], ids=str)

@@ -128,9 +128,9 @@ CASES: tuple[CallCase, ...] = (
         (STALE, Stale(JOB)),
     ),
     call_case(
-        mark_started(KEYS, [(JOB, TOKEN)]),
+        mark_started(KEYS, [(JOB, TOKEN)], once={JOB}),
         "active",
-        (BASE, JOB, 3),
+        (BASE, JOB, 3, b"1"),
         ([], ()),
         ([JOB.encode()], (JOB,)),
     ),

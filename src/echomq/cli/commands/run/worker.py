@@ -91,7 +91,12 @@ def worker(
         ),
     ] = False,
     burst: Annotated[
-        bool, typer.Option("--burst", envvar="ECHOMQ_BURST", help="Exit when no jobs are ready to run.")
+        bool,
+        typer.Option(
+            "--burst",
+            envvar="ECHOMQ_BURST",
+            help="Exit when no job is ready and no limit lets one start within 15 minutes. Report any jobs left.",
+        ),
     ] = False,
     max_jobs: Annotated[
         int | None,

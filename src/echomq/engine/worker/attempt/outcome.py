@@ -84,7 +84,7 @@ class BuryAction(Struct, frozen=True, tag=True):
     """Whether the job ends as cancelled instead, which is not a failure."""
 
 
-class ReleaseAction(Struct, frozen=True):
+class ReleaseAction(Struct, frozen=True, tag=True):
     """Return the job to the queue without counting the attempt."""
 
 

@@ -74,7 +74,7 @@ class Effect(StrEnum):
     DEQUEUE = auto()
     """Take the job out of the run queue."""
     INTERRUPT = auto()
-    """Cancel a coroutine, or signal or kill a task process. A thread can only notice `Context.cancelled`."""
+    """Raise an exception in the handler. A thread that is not `interruptible` only gets one for a timeout."""
     START_CANCEL_TIMER = auto()
     """Schedule `CANCEL_TIMEOUT`."""
     FORCE_CANCEL = auto()

@@ -2,6 +2,7 @@
 
 Normally, a result completes the job and an exception goes to its retry policy. If the worker has told the handler to
 stop, because of a timeout, a shutdown or a cancellation, `_OUTCOMES` says whether that reason overrules the handler.
+A job with `max_attempts=1` fails instead of being released, once it has started.
 """
 
 import asyncio
@@ -38,6 +39,9 @@ _DEFAULT_POLICY: Final = RetryPolicy()
 _REPLACED: Final = (
     " and did not stop, so its worker process was replaced. Give blocking calls their own timeouts, or run them in a"
     ' task with `executor="process"`, which can be killed'
+)
+_INTERRUPTED: Final = RetryAction(  # `reap_expired.lua` has the same message.
+    0, 1, "interrupted: its worker was shut down after the job had started, and max_attempts=1 allows no second start"
 )
 
 
@@ -122,7 +126,12 @@ class ActionChooser:
         return action if is_postponed and is_resumable else self.for_stop(job)
 
     def apply_stop(self, job: ActiveJob, action: AckAction) -> AckAction:
-        """Revise an action that a thread or task process chose without knowing of the job's stop reason."""
+        """Revise an action that a thread or task process chose without knowing of the job's stop reason.
+
+        Every action of a stopped handler passes through here, so this also keeps a job from starting twice.
+        """
+        if job.stopped_by is Event.RELEASE and job.has_started and job.starts_once:
+            return _INTERRUPTED if type(action) is ReleaseAction else action
         if (revised := _overrule(job, _ending_of(action))) is not None and job.stopped_by is Event.CANCEL:
             job.error = None
         return action if revised is None else revised
@@ -154,7 +163,7 @@ class ActionChooser:
         if isinstance(job, ActiveBatch):  # The policy is applied to each of its jobs instead.
             job.error = error
             return ReleaseAction()
-        ending = _Ending.FAILED if job.has_seen_stop and not dictates_action(error) else _Ending.DECIDED
+        ending = _Ending.FAILED if job.has_obeyed_stop(error) else _Ending.DECIDED
         if (overruled := _overrule(job, ending)) is not None:
             return overruled
         if job.phase is not Phase.ABANDONED:
@@ -171,7 +180,7 @@ class ActionChooser:
             rate_limits=job.earlier.rate_limits,
         )
         action = _hide_secrets(job, action)
-        if job.forced_replacement or issubclass(type(error), TaskProcessExitedError):
+        if issubclass(type(error), TaskProcessExitedError):
             return action_for_crash(action, crashes=job.earlier.crashes + 1, max_crashes=self._max_crashes)
         return action
 
@@ -180,10 +189,12 @@ class ActionChooser:
     ) -> AckAction:
         """Return the action for one job of a batch, given the action for the call as a whole.
 
-        A failure of the call may be the fault of another job, so it dead-letters only a job that was alone in it.
+        A failure of the call may be the fault of another job, so it dead-letters only a job that was alone in it, or
+        that must not start twice.
         """
         action = self._for_item(job, item, batch, invoker, action)
-        if item.error is not None or job.error is None or len(batch.jobs) == 1 or dictates_action(job.error):
+        is_shared_failure = item.error is None and job.error is not None and not dictates_action(job.error)
+        if not is_shared_failure or len(batch.jobs) == 1 or job.starts_once:
             return action
         is_fatal = type(action) is BuryAction or (type(action) is RetryAction and job.is_last_attempt)
         return DeferAction(0, unbatched=True) if is_fatal and job.stopped_by in (None, Event.TIME_OUT) else action

@@ -6,9 +6,9 @@ Each job has its own context variables. An async or process job also has its own
 only if its preparation has to wait, and the thread pool reports its end with a callback.
 
 A timeout, a cancellation, a lost lease, a shutdown and recycling all go through `Executor.stop`. It records the reason
-and interrupts the handler: a coroutine gets `CancelledError`, a task process is killed, and a thread runs on unless it
-checks `Context.cancelled`. Only a timeout differs, which raises `JobTimeoutError` in a thread or a task process
-(`_utils/interrupts.py`). When the handler exits, `ActionChooser` decides from how it ended and from the stop reason
+and interrupts the handler with `CancelledError`, or for the timeout of a sync handler with `JobTimeoutError`
+(`_utils/interrupts.py`). A thread only gets the former if its task is `interruptible`. A task process that does not
+exit in time is killed. When the handler exits, `ActionChooser` decides from how it ended and from the stop reason
 with the highest precedence, by the table in `actions.py`. A handler obeys a stop by raising `CancelledError`, or by
 returning None after it has seen the stop. An `Attachment` can make a cancellation wait, as for a running step.
 
@@ -31,8 +31,8 @@ from echomq._utils.event_loop import create_lazy_task
 from echomq.engine.tasks.batch import ITEM_PARAMETER, BatchItem
 from echomq.engine.tasks.context import Context
 from echomq.engine.tasks.definition import TaskKind
-from echomq.engine.worker.attempt.outcome import AckAction, BuryAction, EndAttempt, ReleaseAction, describe_timeout
-from echomq.engine.worker.attempt.state import Effect, Event, Phase
+from echomq.engine.worker.attempt.outcome import AckAction, EndAttempt, ReleaseAction, describe_timeout
+from echomq.engine.worker.attempt.state import Effect, Event, Phase, StopReason
 from echomq.engine.worker.execution.actions import ActionChooser
 from echomq.engine.worker.execution.features import AttemptFeatures, WorkerResources
 from echomq.engine.worker.execution.hooks import EncodedResult, OutcomeHooks
@@ -45,12 +45,11 @@ from echomq.engine.worker.job import CURRENT_JOB, ActiveBatch, ActiveJob, JobPro
 from echomq.engine.worker.job_table import RecordState
 from echomq.engine.worker.log import log_job_event
 from echomq.engine.worker.tracebacks import format_thread_stack
-from echomq.errors import EXPIRED, JobTimeoutError
 from echomq.protocol import Completion
 
 _ASSIGN_SLOT, _EXIT = Event.ASSIGN_SLOT, Event.EXIT  # Looking up an enum member is slow in Python 3.11.
 _THREAD = TaskKind.THREAD
-_NO_TIMEOUT: Final = nullcontext()
+_UNINTERRUPTED: Final = nullcontext()
 _TASK_NAME: Final = "echomq-job"  # Cheaper than the numbered default.
 _TIME_SLICE_S: Final = 0.05
 _JOBS_PER_EXTRA_CLAIM: Final = 10
@@ -126,6 +125,7 @@ class Executor:
         self._timeouts = TimeoutTracker(self._handle_timeout)
         self._cancel_timeouts = TimeoutTracker(self._handle_cancel_timeout)
         self._hard_timeouts = TimeoutTracker(lambda job, _: self._apply(job, Event.HARD_TIMEOUT))
+        self._kill_timeouts = TimeoutTracker(lambda job, _: self._kill_process(job))
         self._effects: dict[Effect, Callable[[ActiveJob], None]] = {
             Effect.DEQUEUE: owner.dequeue,
             Effect.INTERRUPT: self._interrupt,
@@ -153,8 +153,17 @@ class Executor:
         """Stop a job, or each job of a batch, in whatever phase it is. `message` becomes `Context.cancelled`."""
         for member in job.members or (job,):
             self._apply(member, event, message)
-        if job.stopped_by is Event.CANCEL and event is not Event.CANCEL and job.resists_cancellation:
-            self._apply(job, Event.CANCEL_TIMEOUT)  # A timeout or a shutdown does not wait for a running step.
+        if (reason := job.stop_reason) is None or reason.event is not Event.CANCEL or event is Event.CANCEL:
+            return
+        # A cancellation waits for a running step, but a timeout or a shutdown does not.
+        if event is Event.RELEASE and job.is_spared:
+            # A shutdown does not wait for a stuck handler, so the time to clean up has to start now.
+            self._cancel_timeouts.discard(job, self._resources.options.cancel_timeout_ms)
+            self._cancel_timeouts.discard(job, _CANCEL_RECHECK_MS)
+            self._start_cancel_timer(job)
+            self._interrupt_handler(job, reason)
+        elif job.resists_cancellation:
+            self._apply(job, Event.CANCEL_TIMEOUT)
 
     def fail(self, job: ActiveJob, error: BaseException) -> None:
         """End a job whose preparation or handler has raised. Does nothing if it has already finished."""
@@ -189,11 +198,20 @@ class Executor:
             self._may_be_idle.clear()
             await self._may_be_idle.wait()
 
+    async def kill_processes(self) -> None:
+        """Kill the task processes that are still running a job, and wait until those jobs have finished."""
+        tasks = {job.asyncio_task for job in self.running if job.asyncio_task is not None and job.process is not None}
+        for job in self.running:
+            self._kill_process(job)
+        if tasks:
+            await asyncio.wait(tasks)
+
     def close(self) -> None:
         """Cancel timers and requests, and forget the handlers that are still running."""
         self._timeouts.close()
         self._cancel_timeouts.close()
         self._hard_timeouts.close()
+        self._kill_timeouts.close()
         if self._late_report_timer is not None:
             self._late_report_timer.cancel()
         self.preparer.close()
@@ -322,10 +340,9 @@ class Executor:
         """Drop the jobs that expired while they waited, and create the items of the others."""
         if any(map(self.preparer.must_report_start, batch.jobs)):
             await self.preparer.report_start(batch)
-        now = self._loop.time()
         for job in batch.members:
-            if job.start_deadline is not None and job.start_deadline <= now:
-                self._exit(job, BuryAction(f"{EXPIRED}: its batch did not start in time"))
+            if job.start_deadline is not None and job.start_deadline.has_passed():
+                self._exit(job, job.start_deadline.action("its batch did not start in time"))
                 continue
             assert job.request is not None
             job.apply(_ASSIGN_SLOT)
@@ -367,7 +384,7 @@ class Executor:
         """Call a sync handler and encode its result or error."""
         job.thread_id = get_ident()
         try:
-            with _NO_TIMEOUT if job.timeout_ms is None else job.allow_timeout():
+            with job.allow_interrupt() if job.timeout_ms or job.is_interruptible else _UNINTERRUPTED:
                 with self._start_lock:
                     job.start()
                 context = Context(job, self._backend if invoker.kind is _THREAD else self.features.process_backend)
@@ -474,11 +491,11 @@ class Executor:
             for each in (job, *job.members):
                 each.has_timed_out = True
             self._hard_timeouts.add(job, self._grace_ms(job))
-            self.stop(job, Event.TIME_OUT, describe_timeout(timeout_ms))
-            if job.interrupt is not None:
-                job.interrupt.request(JobTimeoutError(describe_timeout(timeout_ms)))
-            elif job.is_spared:  # Its stop reason outranks the timeout, which has therefore had no effect.
-                self._interrupt_task(job, Event.TIME_OUT)
+            reason = StopReason(Event.TIME_OUT, describe_timeout(timeout_ms))
+            self.stop(job, *reason)
+            # That has no effect if another reason outranks the timeout, but the handler may not know of that reason.
+            if job.interrupt is not None or job.is_spared:
+                self._interrupt_handler(job, reason)
 
     def _handle_cancel_timeout(self, job: ActiveJob, _timeout_ms: int) -> None:
         if job in self.running and job.resists_cancellation:
@@ -505,45 +522,58 @@ class Executor:
             event = Event.RELEASE if event is Event.LOSE_LEASE else event
             if event is not batch.stopped_by and all(member.stop_reason for member in reversed(batch.jobs)):
                 self._apply(batch, event, message)
-        elif job.asyncio_task is None:
-            return  # A thread is only interrupted by its timeout.
+        elif job.asyncio_task is None and not (job.is_interruptible and job.has_started):
+            return  # Only `_handle_timeout` interrupts such a thread.
         elif outlives_loss or (event is Event.CANCEL and job.resists_cancellation):
             job.is_spared = True
         else:
-            self._interrupt_task(job, event)
+            self._interrupt_handler(job, job.stop_reason)
 
-    def _interrupt_task(self, job: ActiveJob, event: Event) -> None:
-        """Interrupt a coroutine or a process task, even if it has been spared so far."""
-        assert job.asyncio_task is not None
+    def _interrupt_handler(self, job: ActiveJob, reason: StopReason) -> None:
+        """Raise an exception in a thread, a coroutine or a task process, even if it has been spared so far."""
         job.is_spared = False
-        if event is not Event.TIME_OUT or job.process is None:
+        if job.asyncio_task is None:
+            job.interrupt_thread(reason)
+        elif job.process is None:
             job.has_seen_stop = True
-            job.asyncio_task.cancel(job.stop_message)  # This also kills a task process.
+            job.asyncio_task.cancel(job.stop_message)
+        elif reason.event is not Event.TIME_OUT:
+            job.has_seen_stop = True
+            job.process.interrupt(reason)
+            self._kill_timeouts.add(job, self._resources.options.cancel_timeout_ms)
         elif self._grace_ms(job):  # Otherwise the process is about to be killed, in the middle of its cleanup.
-            job.process.raise_timeout()
+            job.process.interrupt(reason)
+
+    @staticmethod
+    def _kill_process(job: ActiveJob) -> None:
+        """Kill the job's task process, if it still has one. The job then exits."""
+        if job.process is not None and job.asyncio_task is not None:
+            job.asyncio_task.cancel()
 
     def _start_cancel_timer(self, job: ActiveJob) -> None:
         if job in self.running:
             self._cancel_timeouts.add(job, self._resources.options.cancel_timeout_ms)
 
     def _force_cancel(self, job: ActiveJob) -> None:
+        assert job.stop_reason is not None
         if job.is_spared:
-            self._interrupt_task(job, Event.CANCEL)
+            self._interrupt_handler(job, job.stop_reason)
         else:
             self._force(job, may_replace_process=False)
 
     def _force(self, job: ActiveJob, *, may_replace_process: bool) -> None:
         """Deal with a handler that has not stopped in time. Only a task process can really be forced to."""
-        if job.process is not None and job.asyncio_task is not None:
-            job.asyncio_task.cancel()  # This kills the task process, so the job is about to exit.
+        if job.process is not None:
+            self._kill_process(job)
             return
         is_thread = job.asyncio_task is None
         is_counted = job in self.stuck and not is_thread
         self.stuck.add(job)
         self._may_be_idle.set()
         if is_thread and not may_replace_process:  # Most sync tasks never check, so this is no reason for alarm.
-            message = "Job was cancelled, and stays active until its function returns. To stop sooner, check %s"
-            log_job_event(logging.INFO, "cancelling", job, message, 'ctx.cancelled or use executor="process"')
+            message = "Job was cancelled, and stays active until its function returns. To stop sooner, %s"
+            advice = 'use executor="process"' if job.is_interruptible else "set interruptible=True on its task"
+            log_job_event(logging.INFO, "cancelling", job, message, advice)
             return
         self._resources.stats.stuck += not is_counted
         replace = self._resources.on_stuck if may_replace_process else None
@@ -570,6 +600,7 @@ class Executor:
                 job.set_hard_deadline(0)
         if job.stop_reason is not None:
             self._cancel_timeouts.discard(job, self._resources.options.cancel_timeout_ms)
+            self._kill_timeouts.discard(job, self._resources.options.cancel_timeout_ms)
             self.stuck.discard(job)
             if job.has_started and (exited := self._queue.lost_handlers.pop(job.job_id, None)) is not None:
                 exited.set()

@@ -21,6 +21,7 @@ from echomq._utils.clock import SYSTEM_CLOCK
 from echomq._utils.errors import MissingKeyError, SignatureMismatchError
 from echomq.engine.tasks.definition import TaskKind
 from echomq.engine.tasks.retry import Backoff
+from echomq.engine.worker.attempt.expiry import StartDeadline
 from echomq.engine.worker.attempt.outcome import (
     BuryAction,
     DeferAction,
@@ -34,7 +35,7 @@ from echomq.engine.worker.execution.invoke import Invoker
 from echomq.engine.worker.job import ActiveJob, EarlierAttempts, QueueResources
 from echomq.engine.worker.job_table import RecordState
 from echomq.engine.worker.log import LOG, log_job_event
-from echomq.errors import EXPIRED, DecodeError, EchoMQError, UnknownTaskError
+from echomq.errors import DecodeError, EchoMQError, UnknownTaskError
 from echomq.protocol.attempt.calls import mark_started
 from echomq.protocol.attempt.records import AttemptInfo
 from echomq.protocol.ids import JobId
@@ -102,7 +103,7 @@ class JobPreparer:
         if envelope.expires_at is not None:
             if (now_ms := self._server_clock.cached_ms()) is None:
                 return None
-            _check_expiry(job, envelope.expires_at - now_ms)
+            self._set_deadline(job, envelope.expires_at - now_ms, None)
         return invoker
 
     async def prepare(self, job: ActiveJob) -> Invoker:
@@ -130,11 +131,11 @@ class JobPreparer:
         for attachment in job.attachments:
             await attachment.after_decode(job)
         expires_at_ms = await self._load_tick(job)
-        if expires_at_ms is not None and not _may_have_run(job, info):
+        if expires_at_ms is not None and (info is None or info.can_expire):
             now_ms = self._server_clock.cached_ms() or await retry_request(
                 job, "read the server clock", self._server_clock.anow_ms
             )
-            _check_expiry(job, expires_at_ms - now_ms)
+            self._set_deadline(job, expires_at_ms - now_ms, info)
         for attachment in job.attachments:
             await attachment.before_start(job, may_have_run=_may_have_run(job, info))
         if job.take_from_limit is not None and not job.take_from_limit(1):
@@ -142,6 +143,12 @@ class JobPreparer:
         if info is not None and invoker.kind is not TaskKind.PROCESS and self._is_suspect(job, info):
             await self._isolate(job, info)
         return invoker
+
+    def _set_deadline(self, job: ActiveJob, remaining_ms: int, info: AttemptInfo | None) -> None:
+        """End a job that has expired. Any other may still have to wait, so `ActiveJob.start` checks again."""
+        clock, last_error = self._server_clock.local, None if info is None else _last_error(info)
+        job.start_deadline = StartDeadline(clock, clock.monotonic_ms() + remaining_ms, last_error)
+        job.start_deadline.check()
 
     async def _wait_for_lost_handler(self, job: ActiveJob) -> None:
         """Wait if this worker is still running an attempt of the job that has lost its lease."""
@@ -164,7 +171,7 @@ class JobPreparer:
         """Report the start of a job, or of all jobs of a batch, and wait for the rate limits. Call this last.
 
         Raises:
-            EndAttempt: The worker no longer holds one of the jobs.
+            EndAttempt: The worker no longer holds one of the jobs, or the job has expired.
         """
         if self._is_late(job):
             wait_ms = await retry_request(
@@ -176,6 +183,8 @@ class JobPreparer:
                 self._unlimited_until = SYSTEM_CLOCK.monotonic() + _UNLIMITED_TTL_S
             else:
                 await asyncio.sleep(wait_ms / 1000)
+        if job.start_deadline is not None:
+            job.start_deadline.check()
         if any(map(self._must_mark_started, job.members)):
             await self._mark_started(job)
 
@@ -184,6 +193,9 @@ class JobPreparer:
 
         That applies to a repeated claim, a job that can expire, and one that may only run or crash once. It also
         applies if the limit is unknown (`Worker.raw`), or if the lease has run out and another worker may have the job.
+
+        Past its expiry, a unique job only blocks duplicates if the server knows that it is running. The payload does
+        not show whether a job is unique.
         """
         if not job.lease.is_provisional:
             return False
@@ -395,8 +407,9 @@ class _StartReporter(_CoalescedRequest[bool]):
 
     async def _send(self, jobs: Sequence[ActiveJob]) -> list[bool]:
         attempts, rejected = [(job.job_id, job.token) for job in jobs], set[JobId]()
+        once = {job.job_id for job in jobs if job.starts_once}
         for start in range(0, len(attempts), MAX_BATCH_SIZE):
-            rejected.update(await self._queue.run(mark_started, attempts[start : start + MAX_BATCH_SIZE]))
+            rejected.update(await self._queue.run(mark_started, attempts[start : start + MAX_BATCH_SIZE], once=once))
         for job in jobs:
             job.lease.is_provisional = False
         return [job.job_id not in rejected for job in jobs]
@@ -418,11 +431,9 @@ def _delays_start(job: ActiveJob) -> bool:
     return any(attachment.delays_start for attachment in job.attachments)
 
 
-def _check_expiry(job: ActiveJob, remaining_ms: int) -> None:
-    remaining = remaining_ms / 1000
-    if remaining <= 0:
-        raise EndAttempt(BuryAction(f"{EXPIRED}: missed its start deadline by {abs(remaining):.3f}s"))
-    job.start_deadline = asyncio.get_running_loop().time() + remaining
+def _last_error(info: AttemptInfo) -> str | None:
+    """Return why the job last failed. A crash stores no error."""
+    return info.last_error or ("its worker crashed or lost the lease" if info.crashes else None)
 
 
 def _has_stalled(job: ActiveJob) -> bool:
@@ -430,5 +441,5 @@ def _has_stalled(job: ActiveJob) -> bool:
 
 
 def _may_have_run(job: ActiveJob, info: AttemptInfo | None) -> bool:
-    """Return whether an earlier attempt may have called the handler. Such a job no longer expires."""
+    """Return whether an earlier attempt may have called the handler."""
     return info is not None and (info.started_token > 0 or info.has_steps or job.retries > 0)

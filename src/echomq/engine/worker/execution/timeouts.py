@@ -27,13 +27,13 @@ class TimeoutTracker:
         self._timers: dict[int, asyncio.TimerHandle] = {}
 
     def add(self, job: ActiveJob, timeout_ms: int) -> None:
-        """Start a job's timeout."""
+        """Start a job's timeout, unless it is pending already."""
         deadline = self._loop.time() + timeout_ms / 1000
         deadlines = self._deadlines.get(timeout_ms)
         if deadlines is None:
             deadlines = self._deadlines[timeout_ms] = {}
             self._timers[timeout_ms] = self._loop.call_at(deadline, self._expire, timeout_ms)
-        deadlines[job] = deadline
+        deadlines.setdefault(job, deadline)
 
     def discard(self, job: ActiveJob, timeout_ms: int) -> bool:
         """Stop tracking a job, and return whether its timeout was still pending. Idempotent."""

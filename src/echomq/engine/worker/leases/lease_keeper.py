@@ -17,7 +17,7 @@ from echomq.engine.worker.attempt.state import Event
 from echomq.engine.worker.job import ActiveJob
 from echomq.engine.worker.leases.heartbeat import renewal_timeout_ms
 from echomq.errors import EchoMQError
-from echomq.protocol.ack.calls import release
+from echomq.protocol.ack.calls import CutOff, release_cut_off
 from echomq.protocol.attempt.calls import extend_many
 from echomq.protocol.keys import QueueKeys
 
@@ -28,7 +28,7 @@ class LeaseKeeper(threading.Thread):
     """Runs until all handlers have exited or lost their leases. Like their threads, it keeps the process alive.
 
     Args:
-        jobs: The abandoned jobs and batches. Those that timed out are not released, so that the attempt counts.
+        jobs: The abandoned jobs and batches. The attempt counts if it timed out, or if the job must not start twice.
         keys: The keys of their queue.
         connector: An unused connector, which this thread closes.
         lease_ms: The lease duration.
@@ -62,8 +62,8 @@ class LeaseKeeper(threading.Thread):
         while job.lease.is_valid(now_ms := self._clock.monotonic_ms()):
             with contextlib.suppress(EchoMQError):
                 if not _is_running(unit):
-                    if job.stopped_by is not Event.TIME_OUT:
-                        await run(release(self._keys, job.job_id, job.token), reply_timeout_ms=timeout_ms)
+                    cause: CutOff = "timeout" if job.stopped_by is Event.TIME_OUT else "shutdown"
+                    await run(release_cut_off(self._keys, job.job_id, job.token, cause), reply_timeout_ms=timeout_ms)
                     return
                 if now_ms >= renew_at_ms:
                     call = extend_many(self._keys, [(job.job_id, job.token)], lease_ms=self._lease_ms)

@@ -2,8 +2,8 @@
 --
 -- With `fresh`, the job gets all its attempts back. `attempts` is the fencing token and must never decrease, so
 -- `unspent` records how many do not count. `revived_after` keeps the last attempt's worker from failing the job again.
--- Setting `started` keeps a job that expired or was refused from ending that way again. A job that died with undos left
--- to run keeps `ending`, its original error, so that it continues with those.
+-- `no_expiry` keeps an expired job from ending that way again, and `started` does so for a refused one. A job that died
+-- with undos left to run keeps `ending`, its original error, so that it continues with those.
 --@use make_ready
 --@use now_ms
 --@use read_fields
@@ -25,7 +25,9 @@ local function revive(base, id, job_key, attempts, group, lane, fresh)
     redis.call('HDEL', job_key, 'stalled')
     redis.call('HSET', job_key, 'unspent', attempts)
   end
-  if cause == 'expired' or cause == 'refused' then
+  if cause == 'expired' then
+    redis.call('HSET', job_key, 'no_expiry', 1)
+  elseif cause == 'refused' then
     redis.call('HSET', job_key, 'started', attempts)
   end
   if job.steps then

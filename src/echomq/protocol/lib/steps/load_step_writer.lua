@@ -7,9 +7,13 @@
 -- Call begin_write(kind, is_progress) after validating and before any other write: it is allowed at maxmemory. If the
 -- step is progress, the earlier attempts no longer count against the job's limit (`unspent` holds their number). Its
 -- crashes are then forgotten too, unless the step is a checkpoint, which a job could change forever.
+--
+-- Progress that stands for work, unlike a sleep or a wait, also ends the job's expiry, so that it is not left half done.
 --@use load_attempt
 --@use set_wait
 --@use read_step_kind
+local WORK_KINDS = { result = true, cursor = true, keys = true, workflow = true }
+
 local function load_step_writer(base, active_key, id, token, after)
   local job_key = base .. 'job:' .. id
   local job, status, rejection = load_attempt(job_key, token, 'group', 'unspent')
@@ -39,6 +43,9 @@ local function load_step_writer(base, active_key, id, token, after)
     end
     if is_progress and kind ~= 'checkpoint' then
       redis.call('HDEL', job_key, 'crashes', 'known_crashes', 'rate_limits')
+    end
+    if is_progress and WORK_KINDS[kind] then
+      redis.call('HSET', job_key, 'no_expiry', 1)
     end
   end
 end

@@ -6,6 +6,7 @@
 -- With `crash_limit`, expiries are also counted in the field `crashes`, and a job that reaches the limit is dead.
 --
 -- A claim that is still marked as `prefetched` may never have started, and counts neither as an attempt nor as a crash.
+-- An attempt that `release` has marked as `cut_off` by its timeout counts as an attempt, but not as a crash.
 --
 -- A job with outstanding undos is made ready to run them instead of dying. Then only the crash limit applies.
 --@use begin_undo
@@ -23,12 +24,23 @@
 --@use mark_corrupt
 --@use flush_lanes
 --@use record_lost_attempt
+--@use has_used_only_start
+local TIMED_OUT = 'JobTimeoutError: Job timed out, and was still running when its worker stopped'
+local INTERRUPTIONS = { shutdown = 'its worker was shut down', crash = 'its worker crashed' }
+
+local function read_cut_off(row)
+  local token, cause = string.match(row.cut_off or '', '^(%d+) (%l+)$')
+  return token == row.attempts and cause
+end
+
 local function plan_recovery(base, id, row, default_limit, crash_limit, now)
   local job_key, group = base .. 'job:' .. id, row.group or nil
   local job = { id = id, key = job_key, group = group, row = row }
   local exhausted, corruption = attempts_exhausted(job_key, row.attempts, row.unspent, row.max_attempts, default_limit)
   if row.prefetched == row.attempts and not corruption then
     exhausted, job.uncounted = false, parse_counter(row.unspent or '0') + 1
+  elseif read_cut_off(row) == 'timeout' then
+    job.has_timed_out = true
   elseif crash_limit and not corruption then
     job.crashes = (parse_counter(row.crashes or '0') or 0) + 1
     exhausted = exhausted and not row.ending
@@ -51,6 +63,12 @@ local function plan_recovery(base, id, row, default_limit, crash_limit, now)
 end
 
 local function describe(job)
+  if job.has_timed_out then
+    return final_error(job.row, TIMED_OUT)
+  elseif has_used_only_start(job.row) then
+    local event = INTERRUPTIONS[read_cut_off(job.row)] or 'its worker crashed or lost its lease'
+    return 'interrupted: ' .. event .. ' after the job had started, and max_attempts=1 allows no second start'
+  end
   local cause = job.at_crash_limit and 'the crash limit is reached' or 'no attempt is left'
   return final_error(job.row, 'lease lapsed on attempt ' .. job.attempts .. ', and ' .. cause)
 end
@@ -63,7 +81,8 @@ local function reap_expired(base, active_key, max_count, default_limit, only_gro
   for i = 1, #expired do
     local id = expired[i]
     local row, corrupt = read_fields(row_prefix .. id, 'attempts', 'group', 'max_attempts', 'unspent', 'parent',
-      'parent_queue', 'parent_policy', 'crashes', 'prefetched', 'undo', 'ending', 'ending_cancelled', 'stage')
+      'parent_queue', 'parent_policy', 'crashes', 'prefetched', 'undo', 'ending', 'ending_cancelled', 'stage',
+      'started', 'cut_off')
     if not only_group or (row.attempts and row.group == only_group) then
       to_remove[#to_remove + 1] = { id = id, group = row.attempts and row.group }
       if corrupt then
@@ -98,7 +117,7 @@ local function reap_expired(base, active_key, max_count, default_limit, only_gro
   end
   for i = 1, #jobs do
     local job = jobs[i]
-    if job.crashes and not job.corruption then
+    if (job.crashes or job.has_timed_out) and not job.corruption then
       record_lost_attempt(job.key)
     end
     if job.corruption then
@@ -111,6 +130,8 @@ local function reap_expired(base, active_key, max_count, default_limit, only_gro
       make_ready(base, job.id, job.key, job.group, job.lane)
       if job.uncounted then
         redis.call('HSET', job.key, 'unspent', job.uncounted)
+      elseif job.has_timed_out then
+        redis.call('HSET', job.key, 'last_error', TIMED_OUT)
       elseif job.crashes then
         redis.call('HSET', job.key, 'crashes', job.crashes)
       end

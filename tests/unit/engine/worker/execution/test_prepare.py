@@ -135,23 +135,16 @@ async def test_expiry_check_retries_after_connection_errors(
     assert clock.requests == 3
 
 
-@pytest.mark.parametrize(
-    ("attempt", "uncounted", "started", "expired"),
-    [
-        pytest.param(1, 0, 0, True, id="first attempt"),
-        pytest.param(2, 0, 0, False, id="failed before"),
-        pytest.param(2, 1, 1, False, id="released or snoozed before"),
-        pytest.param(4, 3, 0, True, id="only deferred as unknown, or waiting in killed workers"),
-        pytest.param(5, 3, 0, False, id="failed, then deferred as unknown"),
-    ],
-)
-async def test_only_job_that_never_ran_expires(
-    harness: ExecutorHarness, monkeypatch: pytest.MonkeyPatch, attempt: int, uncounted: int, started: int, expired: bool
+@pytest.mark.parametrize("can_expire", [True, False])
+async def test_job_expires_after_a_crash(
+    harness: ExecutorHarness, monkeypatch: pytest.MonkeyPatch, can_expire: bool
 ) -> None:
-    stub_attempt_info(monkeypatch, uncounted, started_token=started)
+    stub_attempt_info(monkeypatch, started_token=1, crashes=1, can_expire=can_expire)
     monkeypatch.setattr(ServerClock, "cached_ms", lambda _: 1_000)
     harness.task("coroutine", lambda _: None)
-    assert_expired(await harness.run_payload(EXPIRING % 1, attempt=attempt), expired=expired)
+    action = await harness.run_payload(EXPIRING % 1, attempt=2)
+    assert_expired(action, expired=can_expire)
+    assert ("crashed" in str(action)) == can_expire
 
 
 async def test_shutdown_releases_job_waiting_for_server_clock(
