@@ -119,7 +119,7 @@ class Envelope(msgspec.Struct, frozen=True, kw_only=True, gc=False):
         expires_in_ms: For the job of a schedule, the deadline for starting it, counted from its tick.
         timeout_ms: Overrides the task's timeout.
         grace_ms: Overrides the time from the task's timeout to its hard timeout.
-        max_attempts: A copy of the job's attempt limit if it overrides the task's. The server enforces the original.
+        max_attempts: A copy of the job's attempt limit, which a claim does not return. The server enforces the row's.
         priority: A copy of the priority that the job was enqueued with, which a rerun takes from the history.
         delay_ms: A copy of the delay that the job was enqueued with, which does not count as wait time.
         due_at: Likewise, a copy of the time that the job was scheduled for, in Unix milliseconds.

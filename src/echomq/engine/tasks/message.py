@@ -131,8 +131,7 @@ class Message(msgspec.Struct, Generic[R], frozen=True, gc=False):
         """Return the job's payload, with an expiry time from `expires_at()`, or one relative to a schedule's tick."""
         options = self.options
         writer = self.definition.writer
-        max_attempts = None if options.max_attempts == self.definition.policy.max_attempts else options.max_attempts
-        has_limits = expires_at is not None or options.timeout_ms is not None or max_attempts is not None
+        has_limits = expires_at is not None or options.timeout_ms is not None or options.max_attempts is not None
         delay_ms = options.delay_ms if options.unique is None else options.effective_delay_ms
         tags = self._render_tags() if options.tag_templates else options.tags
         has_copies = options.priority or delay_ms or options.at_ms
@@ -145,7 +144,7 @@ class Message(msgspec.Struct, Generic[R], frozen=True, gc=False):
             expires_in_ms=expires_in_ms,
             timeout_ms=options.timeout_ms,
             grace_ms=options.grace_ms,
-            max_attempts=max_attempts,
+            max_attempts=options.max_attempts,
             priority=options.priority,
             delay_ms=delay_ms or None,
             due_at=options.at_ms or None,

@@ -57,16 +57,11 @@ EXTEND_MANY = Transition(
 
 def extend_many(keys: QueueKeys, jobs: Sequence[tuple[JobId, Token]], *, lease_ms: int) -> Call[NotExtended]:
     """Renew several leases and return the ids that could not be renewed. Safe to retry."""
-    args = (keys.base, check_lease(lease_ms), *_attempt_args(jobs))
-    return EXTEND_MANY.for_queue(keys, args, _decode_extend_many)
-
-
-def _attempt_args(jobs: Sequence[tuple[JobId, Token]]) -> list[Arg]:
     check_batch("jobs", jobs)
-    args: list[Arg] = []
+    args: list[Arg] = [keys.base, check_lease(lease_ms)]
     for job_id, token in jobs:
         args += (JobId.parse(job_id), check_token(token))
-    return args
+    return EXTEND_MANY.for_queue(keys, tuple(args), _decode_extend_many)
 
 
 def _decode_extend_many(reply: Reply) -> NotExtended:

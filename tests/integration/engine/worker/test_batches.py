@@ -275,7 +275,7 @@ async def test_timeout_fails_the_jobs_without_an_outcome(app: EchoMQ, queue: str
     async with running_worker(Worker(app, options=fast_options())):
         await first.aresult(timeout=WAIT_TIMEOUT_S)
         assert ["timed out" in (await error_of(job)).error for job in others] == [True, True]
-        assert [(await job.astatus()).attempts for job in others] == [2, 2]  # The shared call, and one of its own.
+        assert [(await job.astatus()).attempts for job in others] == [1, 1]
 
 
 async def test_job_that_is_cancelled_or_expires_while_it_waits_is_left_out(app: EchoMQ, queue: str) -> None:

@@ -237,11 +237,12 @@ async def test_job_cancelled_during_a_shutdown_ends_when_it_exits(app: EchoMQ, q
 async def test_thread_that_outlives_its_worker_keeps_its_lease_and_uses_no_attempt(app: EchoMQ, queue: str) -> None:
     proceed, events = threading.Event(), list[str]()
 
-    @app.task(queue=queue, max_attempts=1)
-    def write() -> None:
+    @app.task(queue=queue)
+    def write(ctx: Context) -> int:
         events.append("start")
         proceed.wait(WAIT_TIMEOUT_S)
         events.append("end")
+        return ctx.retries
 
     job = await write.aenqueue()
     try:
@@ -255,7 +256,7 @@ async def test_thread_that_outlives_its_worker_keeps_its_lease_and_uses_no_attem
 
             await eventually(is_renewed)
             proceed.set()
-            await job.aresult(timeout=WAIT_TIMEOUT_S)
+            assert await job.aresult(timeout=WAIT_TIMEOUT_S) == 0
     finally:
         proceed.set()
     assert events == ["start", "end", "start", "end"]

@@ -225,7 +225,7 @@ class TestIsolation:
     ) -> None:
         requested = asyncio.Event()
 
-        async def hang(*_args: object) -> None:
+        async def hang(*_args: object, **_kwargs: object) -> None:
             requested.set()
             await asyncio.Event().wait()
 
