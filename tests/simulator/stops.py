@@ -28,6 +28,9 @@ def plan_stops(seed: int) -> Plan:
         for kind in random.choices(_FAULTS, k=random.choice((1, 1, 2))):
             at = start + random.choice((0.02, 1, 2)) * random.random()
             events.append(Event(at, kind, worker=0, seconds=random.choice((0, 0.1) if kind == "deploy" else (1, 4))))
+        if random.random() < 0.3:  # The new workers disagree with the stored jobs about their attempts.
+            changed = tasks["a"] | {"max_attempts": 3 - tasks["a"]["max_attempts"]}
+            events.append(Event(start + 0.001, "deploy", task="a", options=changed))
         if random.random() < 0.3:
             events.append(Event(start + 6, "bulk.retry", state="dead"))
     for event in events:

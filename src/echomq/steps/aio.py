@@ -444,13 +444,12 @@ class AsyncStepRunner:
         await self._run_undos()
 
     async def _run_undos(self) -> NoReturn:
-        """Call interrupted steps again to learn their outcome, run the undos and end the job. Releases `Undos.lock`."""
+        """Settle the interrupted steps, run the undos and end the job. Releases `Undos.lock`."""
         replay, reached = self._replay, self._replay.undos.reached
         try:
             replay.check_stop()
             assert replay.journal is not None
-            for name in filter(reached.__contains__, replay.journal.unsettled):
-                await self._call_until_final(reached[name])
+            await self._settle([reached[name] for name in replay.journal.unsettled if name in reached])
             journal = await self._load("undo") if replay.journal.unsettled else replay.journal
             failed, missing = [], replay.missing_undos
             # A step without an outcome may be irreversible.
@@ -466,6 +465,21 @@ class AsyncStepRunner:
             raise replay.end_undos(failed, missing)
         finally:
             replay.undos.lock.release()
+
+    async def _settle(self, calls: Sequence[StepCall]) -> None:
+        """Call interrupted steps again to learn their outcome. With `max_attempts=1`, each call takes a manual retry."""
+        replay, refused = self._replay, []
+        for call in calls:
+            if replay.policy.max_attempts == call.policy.max_attempts == 1:
+                declared = replay.steps[undo_name(call.name)]
+                is_allowed = replay.is_reopened(declared)
+                await self._save(replay.mark(declared, ends_job=not is_allowed))
+                if not is_allowed:
+                    refused.append(call.name)
+                    continue
+            await self._call_until_final(call)
+        if refused:
+            raise replay.refuse_second_call(refused)
 
     async def _call_until_final(self, call: StepCall) -> Record:
         """Return the final outcome of an undo or an interrupted step, or suspend the job until its retry."""

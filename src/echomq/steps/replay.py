@@ -419,6 +419,14 @@ class Replay:
         reason = "; ".join(problems) or earlier.ending or ""
         return self.interrupt(DeadLetter(reason, error, is_cancelled=earlier.is_cancelled and not problems))
 
+    def refuse_second_call(self, names: Sequence[str]) -> BaseException:
+        """End the job before its undos, which depend on steps whose only call was interrupted."""
+        reason = (
+            f"the call of {', '.join(map(repr, names))} was interrupted, and max_attempts=1 allows no second one."
+            " Retry the job to repeat that call and then run the undos"
+        )
+        return self.interrupt(DeadLetter(reason, None))
+
     def _find_failed(self, error: BaseException, *, follows_context: bool) -> list[Record]:
         """Return the steps whose final errors have led to `error`."""
         names, seen, unvisited = {id(each): name for name, each in list(self._failures.items())}, set(), [error]

@@ -706,6 +706,9 @@ class Facts:
             steps = [] if run.is_undoing else [step for step in steps if step.kind != "step"]
         if run.outcome == "interrupted" and steps and steps[-1].end == inf:
             return None
+        was_full = any(each.kind == "full" and overlaps(each, job.origin.start, run.end) for each in self.faults)
+        if was_full and any(step.kind == "wait_for" and step.end == inf for step in steps):
+            return None  # A full server refuses the child workflow, so that only a later run stores the wait.
         earlier = [each for each in job.runs if each.start < run.start]
         visits = [(each, step) for each in earlier for step in self.steps[each.serial]]
         # Such a run may or may not have stored the step that it was in. Limit: interrupted steps.

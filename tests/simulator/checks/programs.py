@@ -259,6 +259,12 @@ class _Program:
     def crashes(self) -> int:
         return sum(stay.ended_by == "reap" for stay in self.stays)
 
+    @property
+    def steps_with_one_call(self) -> set[str]:
+        """The steps that the undos depend on, and that only a manual retry may call again."""
+        names = {*self.model.undos, *self.model.irreversible}
+        return {name for name in names if self.max_attempts == self.model.attempts[name] == 1}
+
     def has_run_out_of_attempts(self) -> bool:
         """Return whether the job's error is a timeout, a stop, a crash or a passing error, and may be final."""
         plain_errors = [each.name for each in self.calls("plain") if not each.succeeds]
@@ -402,7 +408,12 @@ def undos_run_exactly_when_due(facts: Facts) -> Iterator[str]:
         job, model = program.job, program.model
         # Limit: incomplete undos.
         has_crashed = "lease" in program.error.partition("\n")[0] and program.crashes >= MAX_CRASHES
-        gave_up = program.is_incomplete and has_crashed
+        single = program.steps_with_one_call
+        is_in_doubt = any(step.name in single - program.finished.keys() for step in program.visits)
+        gave_up = program.is_incomplete and (has_crashed or is_in_doubt)
+        for name in sorted(single):
+            if len(program.calls("step", name)) > 1:
+                yield f"{name} of {job} was called twice despite max_attempts=1"
         undone = {each.name for each in program.calls("undo")}
         for name in sorted({*model.undos, *undone}):
             for problem in _check_undo(program, name, may_give_up=gave_up):

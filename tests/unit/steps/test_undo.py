@@ -448,6 +448,33 @@ def test_interrupted_step_is_settled_before_the_undos(jobs: MemoryApp, option: s
     assert (service.done[1:], error_of(job).startswith("compensated")) == (done, option == "undo")
 
 
+@pytest.mark.parametrize(("option", "done"), [("undo", ["ship", "-ship", "-charge"]), ("irreversible", ["ship"])])
+def test_interrupted_step_with_one_attempt_waits_for_a_retry(jobs: MemoryApp, option: str, done: list[str]) -> None:
+    service = Service()
+
+    async def program(ctx: Context) -> None:
+        started = asyncio.Event()
+
+        async def ship() -> str:
+            if ctx.attempt == 1:
+                started.set()
+                await asyncio.Event().wait()
+            return service.call("ship")
+
+        await service.book(ctx, "charge")
+        declared = ctx.options(undo=service.undo) if option == "undo" else ctx.options(irreversible=True)
+        async with asyncio.TaskGroup() as group:
+            group.create_task(declared.astep("ship", ship))
+            await started.wait()
+            raise OSError
+
+    job = enqueue(jobs, program, max_attempts=1)
+    jobs.drain(raise_errors=False)
+    assert (service.done, error_of(job).startswith("undo incomplete")) == (["charge"], True)
+    retry(jobs, job)
+    assert service.done[1:] == done
+
+
 def test_error_in_another_branch_does_not_interrupt_an_undo(jobs: MemoryApp) -> None:
     calls = []
 
