@@ -71,3 +71,12 @@ def call_api(ctx: Context, has_recovered: str) -> int:
     if is_down:
         time.sleep(3600)
     return ctx.retries
+
+
+@app.task(name="brief", executor="process")
+def brief(ctx: Context, seconds: float) -> int:
+    emit(f"{ctx.job_id} runs")
+    deadline = time.monotonic() + seconds
+    while time.monotonic() < deadline:
+        ctx.checkpoint(seconds)
+    return ctx.attempt

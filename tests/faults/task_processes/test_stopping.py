@@ -1,8 +1,11 @@
 """How each kind of task stops under `echomq worker`, and what becomes of its job."""
 
+import asyncio
 import os
+import random
 import re
 import signal
+from contextlib import suppress
 from pathlib import Path
 from types import ModuleType
 from typing import Any
@@ -23,6 +26,7 @@ pytestmark = pytest.mark.slow
 APP = "tests.faults.task_processes.stoppable:app"
 KEYS = QueueKeys("default")
 COLUMNS = {"thread": 1, "interruptible": 2, "process": 2, "coroutine": 3}
+ONE_PROCESS = ("--process-pool-size", "1")
 REASONS = ("timeout", "cancel", "shutdown", "lease", "killed")
 
 
@@ -146,6 +150,41 @@ async def test_job_with_one_attempt_does_not_start_twice(
 
         await tasks.app.ajobs("default").reprocess(jobs[0].job_id)
         await jobs[0].aresult(timeout=WAIT_TIMEOUT_S)
+
+
+async def test_job_with_one_attempt_is_released_if_it_has_not_started(
+    server: RealServer, tasks: ModuleType, tmp_path: Path
+) -> None:
+    gate = tmp_path / "gate"
+    await tasks.process.aenqueue(str(gate))
+    async with start_worker(server.url, "--shutdown-timeout", "0", *ONE_PROCESS, app=APP) as old:
+        await old.wait_for_output("started")
+        waiting = await tasks.brief.options(max_attempts=1).aenqueue(0)
+        await until(lambda: execute(server, "ZCARD", KEYS.active) == 2)
+        old.signal(signal.SIGTERM)
+        await old.exit_code()
+    gate.touch()
+    async with start_worker(server.url, app=APP):
+        assert await waiting.aresult(timeout=WAIT_TIMEOUT_S) == 1
+
+
+@pytest.mark.parametrize(
+    ("seed", "count"), [(0, 6), *(pytest.param(seed, 100, marks=pytest.mark.extended) for seed in range(1, 6))]
+)
+async def test_cancellation_near_the_end_of_a_job_spares_the_next_in_its_process(
+    server: RealServer, tasks: ModuleType, seed: int, count: int
+) -> None:
+    rng = random.Random(seed)
+    async with start_worker(server.url, *ONE_PROCESS, app=APP) as worker:
+        for _ in range(count):
+            cancelled, following = await tasks.brief.aenqueue_many([(rng.random() / 30,), (0.02,)])
+            await worker.wait_for_output(f"{cancelled.job_id} runs")
+            await asyncio.sleep(rng.random() / 100)
+            await cancelled.acancel()
+            assert await following.aresult(timeout=WAIT_TIMEOUT_S) == 1
+            with suppress(JobCancelledError):
+                await cancelled.aresult(timeout=WAIT_TIMEOUT_S)
+    assert [line for line in worker.log if "Traceback" in line] == []
 
 
 async def test_jobs_outlast_an_api_that_blocks_them_all(server: RealServer, tasks: ModuleType, tmp_path: Path) -> None:

@@ -78,7 +78,7 @@ def test_expired_task_is_revoked(project: CeleryProject) -> None:
 
 def test_retry_of_an_expired_task_is_revoked(project: CeleryProject) -> None:
     with pytest.raises(TaskRevokedError):
-        project.call("shop.retry_after", 0.5, expires=0.5)
+        project.call("shop.retry_too_late", 0.5)
 
 
 def test_ignored_task_completes_without_a_state(project: CeleryProject) -> None:

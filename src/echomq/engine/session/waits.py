@@ -46,7 +46,7 @@ class SyncWaits:
 
     @staticmethod
     def ignore_cancellation(function: Callable[[], T], _is_ignored: Callable[[], bool]) -> T:
-        """Return the result of a function. Nothing cancels a thread."""
+        """Return the result of a function. No `TaskGroup` or `asyncio.timeout` cancels a thread."""
         return function()
 
     @staticmethod

@@ -46,7 +46,7 @@ _log: Final = logging.getLogger("echomq.tasks")
 
 _ENQUEUE_ONLY_OPTIONS: Final = ("delay", "at", "job_id", "headers", "wait_for_capacity", "unique_key")
 _CELERY_OPTION_HINTS: Final = {
-    "acks_late": "Jobs are always acknowledged after they run.",
+    "acks_late": "Jobs are always acknowledged after they run. Use `max_attempts=1` if one must not start twice.",
     "base": "Use `unique=True` instead of a lock, `@app.batch_task` for batches, and middleware for hooks.",
     "bind": "Remove it and replace `self` with `ctx: Context`.",
     "ignore_result": "Use `result_ttl=None` to discard results.",

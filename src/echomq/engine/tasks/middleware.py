@@ -235,7 +235,7 @@ class Middleware:
         Args:
             ctx: The context of the last attempt.
             error: The exception that ended the attempt. For a process task it is a copy. If there was none, because the
-                job's worker was killed or its retry has expired, it is a `JobFailedError`.
+                job was cut off or its retry has expired, it is a `JobFailedError`.
         """
         return None
 

@@ -630,9 +630,9 @@ def has_expired(job: ActiveJob, action: AckAction) -> bool:
     return isinstance(action, BuryAction) and job.error is None and is_expiry(action.error)
 
 
-def has_expired_after_failure(job: ActiveJob, action: AckAction) -> bool:
-    """Return whether an expiry ends a job's retries. Hooks and logs report that like running out of attempts."""
-    return has_expired(job, action) and job.start_deadline is not None and job.start_deadline.last_error is not None
+def has_only_expired(job: ActiveJob, action: AckAction) -> bool:
+    """Return whether a job has expired without an earlier failure, so that hooks and logs report it as discarded."""
+    return has_expired(job, action) and (job.start_deadline is None or job.start_deadline.last_error is None)
 
 
 class ActiveJobSet:

@@ -23,9 +23,9 @@ from echomq._utils.text import truncate
 from echomq.engine.tasks.retry import Retry
 from echomq.engine.worker.attempt.outcome import AckAction, BlockAction, BuryAction, DeferAction, RetryAction
 from echomq.engine.worker.attempt.state import Event
-from echomq.engine.worker.job import CURRENT_JOB, ActiveJob, has_expired_after_failure
+from echomq.engine.worker.job import CURRENT_JOB, ActiveJob, has_only_expired
 from echomq.engine.worker.tracebacks import format_exception, user_traceback
-from echomq.errors import CANCELLED, EXPIRED, ending_detail, is_expiry
+from echomq.errors import CANCELLED, EXPIRED, ending_detail
 from echomq.protocol import Completed, Dead, Scheduled
 from echomq.protocol.ack.records import Delayed, Released
 
@@ -353,8 +353,7 @@ def _log_rate_limit(job: ActiveJob, action: DeferAction) -> None:
 
 def _log_dead(job: ActiveJob, action: RetryAction | BuryAction) -> None:
     first_line = action.error.partition("\n")[0]
-    has_only_expired = is_expiry(first_line) and not has_expired_after_failure(job, action)
-    if isinstance(action, BuryAction) and (action.is_cancelled or has_only_expired):
+    if isinstance(action, BuryAction) and (action.is_cancelled or has_only_expired(job, action)):
         level, kind = (logging.INFO, CANCELLED) if action.is_cancelled else (logging.WARNING, EXPIRED)
         detail = _redact_error(job, ending_detail(first_line) or "no reason given")
         log_job_event(level, kind, job, "Job %s: %s", kind, detail)

@@ -56,7 +56,8 @@ class WorkerOptions:
         poll_interval: How long an idle worker blocks on the server before it fetches again. New jobs wake the worker
             immediately, so this only bounds the delay after a missed wake-up. It is multiplied by the number of queues.
         max_attempts: Attempt limit for jobs that do not set their own. Failures and crashes count as attempts. With
-            the default backoff, 20 attempts span between 76 and 152 minutes.
+            the default backoff, 20 attempts span between 76 and 152 minutes. With 1, such a job does not start twice,
+            and keeps that limit once it has started.
         max_crashes: Dead-letter a job after this many crashes, even if it has attempts left. A crash is a started
             attempt whose process died or whose lease expired.
         backoff: Retry delay for tasks that do not set their own.

@@ -67,7 +67,8 @@ def reap(
         keys: The queue's keys.
         limit: Maximum number of jobs.
         max_attempts: The attempt limit for jobs without their own. None is unlimited.
-        max_crashes: Dead-letter a job on this many crashes, even if it has attempts left. Each expiry is one crash.
+        max_crashes: Dead-letter a job on this many crashes, even if it has attempts left. Each expiry is one crash,
+            unless the attempt was abandoned after its timeout.
             None does not count them.
     """
     attempt_limit = b"" if max_attempts is None else check_number("max_attempts", max_attempts, minimum=1)

@@ -124,10 +124,10 @@ def flaky(self, failures):
     return failures
 
 
-@app.task(name="shop.retry_after", bind=True)
-def retry_after(self, seconds):
+@app.task(name="shop.retry_too_late", bind=True)
+def retry_too_late(self, seconds):
     if not self.request.retries:
-        raise self.retry(countdown=seconds)
+        raise self.retry(countdown=seconds, expires=seconds / 2)
 
 
 class Guard(Middleware):

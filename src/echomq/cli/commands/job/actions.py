@@ -364,8 +364,8 @@ def _remove_one(app: EchoMQ, jobs: Jobs, job_id: JobId, *, yes: bool, json: bool
     print_record({"queue": jobs.queue, "job_id": str(job_id), "removed": True}, json=json)
     if job_state == JobState.ACTIVE:
         notice(
-            "the job was active. An async task is cancelled at the next lease renewal; a sync task runs to completion"
-            " and its result is discarded"
+            "the job was active. Its task is interrupted at the next lease renewal; a thread that is not interruptible"
+            " runs to its end, and its result is discarded"
         )
 
 

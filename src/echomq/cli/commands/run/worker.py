@@ -206,7 +206,11 @@ def worker(
         ),
     ] = _DEFAULTS.report_interval_ms / 1000,
     max_attempts: Annotated[
-        int, typer.Option(envvar="ECHOMQ_MAX_ATTEMPTS", help="Maximum attempts for jobs that do not set their own.")
+        int,
+        typer.Option(
+            envvar="ECHOMQ_MAX_ATTEMPTS",
+            help="Maximum attempts for jobs that do not set their own. With 1, they never start twice.",
+        ),
     ] = _DEFAULTS.max_attempts,
     max_crashes: Annotated[
         int,

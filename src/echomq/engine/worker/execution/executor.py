@@ -493,7 +493,7 @@ class Executor:
             self._hard_timeouts.add(job, self._grace_ms(job))
             reason = StopReason(Event.TIME_OUT, describe_timeout(timeout_ms))
             self.stop(job, *reason)
-            # That has no effect if another reason outranks the timeout, but the handler may not know of that reason.
+            # `stop` interrupts neither a plain thread nor a handler that an earlier, higher-ranking reason has spared.
             if job.interrupt is not None or job.is_spared:
                 self._interrupt_handler(job, reason)
 

@@ -17,7 +17,7 @@ from echomq.engine.tasks.context import Context, ContextBackend
 from echomq.engine.tasks.middleware import DiscardedJob, MiddlewareStack
 from echomq.engine.worker.attempt.outcome import AckAction, BuryAction, RetryAction
 from echomq.engine.worker.execution.thread_pool import ThreadPool
-from echomq.engine.worker.job import CURRENT_JOB, ActiveJob, has_expired, has_expired_after_failure
+from echomq.engine.worker.job import CURRENT_JOB, ActiveJob, has_only_expired
 from echomq.engine.worker.log import LOG
 from echomq.engine.worker.tracebacks import user_traceback
 from echomq.errors import DecodeError, JobFailedError, ending_detail
@@ -65,8 +65,7 @@ class OutcomeHooks:
         if not isinstance(action, RetryAction | BuryAction):
             return None
         context = Context(job, self._backend)
-        has_only_expired = has_expired(job, action) and not has_expired_after_failure(job, action)
-        if isinstance(action, BuryAction) and (action.is_cancelled or has_only_expired):
+        if isinstance(action, BuryAction) and (action.is_cancelled or has_only_expired(job, action)):
             reason = DiscardReason.CANCELLED if action.is_cancelled else DiscardReason.EXPIRED
             discarded = DiscardedJob(job.job_id, reason, ending_detail(action.error), context)
             return self._start(self._run(self._on_discard, job, discarded)) if self._on_discard else None

@@ -2,7 +2,7 @@
 
 A thread cannot be killed, and releasing its job would let another worker run it at the same time. A supervisor
 releases such jobs once it has seen the process exit. Without one, a thread of this process renews their leases, and
-releases each job when its handler has exited.
+ends each attempt when its handler has exited.
 """
 
 import asyncio
