@@ -57,6 +57,8 @@ def test_defaults_match_the_code() -> None:
         "expires_in": task.expires_in_ms,
         "history": task.history,
         "executor": task.kind.value,
+        "cancel_timeout": task.cancel_timeout_ms,
+        "interruptible": task.is_interruptible,
         "on_commit": task.on_commit,
         "on_type_mismatch": "warn" if task.schema.is_lenient else "error",
         "outlive_lease": task.outlives_lease,

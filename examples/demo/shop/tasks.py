@@ -117,7 +117,7 @@ def import_catalog(ctx: Context, filename: str, rows: int) -> dict[str, int]:
     for done in range(100, rows + 1, 100):
         time.sleep(_duration(0.8))
         if ctx.cancelled:
-            return {"imported": done - 100}
+            break
         row = "Café crème,4.50".encode("latin-1" if "legacy" in filename and done > rows / 2 else "utf-8")
         ctx.log(f"Imported rows up to {done:,}, ending with {row.decode()!r}")
         ctx.progress(done / rows, f"{done:,} of {rows:,} products")

@@ -281,7 +281,7 @@ def _call_task(loaded: _LoadedTask, request: RunRequest, channel: "_WorkerChanne
     )
 
     def encode_result(value: object) -> bytes | None:
-        if not job.completes_with(value):
+        if not job.return_completes():
             raise (JobTimeoutError if job.has_timed_out else asyncio.CancelledError)(job.stop_message)
         job.result = value
         encoded = invoker.encode_result(job, value)

@@ -23,6 +23,7 @@ from echomq.engine.session.runner_aio import AsyncCallRunner
 from echomq.engine.session.waits import AsyncWaits
 from echomq.engine.tasks.context import CURRENT_STEP, RunningStep, Signal
 from echomq.engine.tasks.retry import ControlFlow, Snooze
+from echomq.engine.worker.attempt.state import Event
 from echomq.engine.worker.job import ActiveJob
 from echomq.errors import DurabilityError, EchoMQError, WorkflowFailedError
 from echomq.protocol.ids import JobId
@@ -106,13 +107,14 @@ async def _wait_to_repeat(attempt: ActiveJob, error: EchoMQError, *, outlasts_ca
     await AsyncWaits.sleep(_RETRY_DELAY_S)
 
 
-async def _call_function(step: RunningStep, function: Callable[[], Any]) -> Any:
+async def _call_function(job: ActiveJob, step: RunningStep, function: Callable[[], Any]) -> Any:
     previous = CURRENT_STEP.set(step)
     try:
         result = await AsyncWaits.call_step(function)
     finally:
         CURRENT_STEP.reset(previous)
-    if result is None and step.has_seen_stop:  # It returned early because it was asked to stop.
+    # It has returned early. After a cancellation, the job does not continue, and the undo needs any partial result.
+    if step.has_seen_stop and (result is None or job.stop_event is not Event.CANCEL):
         raise asyncio.CancelledError
     return result
 
@@ -177,7 +179,7 @@ class AsyncStepRunner:
             replay.check_room(name)
             started_at_ms, is_first = SYSTEM_CLOCK.monotonic_ms(), not replay.has_saved_call
             try:
-                result = await _call_function(step, call.function)
+                result = await _call_function(replay.attempt, step, call.function)
             except BaseException as error:
                 if enclosing:
                     raise
@@ -201,6 +203,9 @@ class AsyncStepRunner:
 
     async def _final_error(self, record: Record, error: BaseException | None = None) -> BaseException:
         replay = self._replay
+        if replay.attempt.starts_once and replay.attempt.stop_event in (Event.TIME_OUT, Event.RELEASE):
+            await self._save(replay.mark(record, ends_job=True))  # No later run may hand the error to the task.
+            replay.check_stop()
         replay.postpone_if_stopped()
         if replay.is_undoing:
             # A `TaskGroup` is about to cancel the other branches.
@@ -467,7 +472,7 @@ class AsyncStepRunner:
             replay.undos.lock.release()
 
     async def _settle(self, calls: Sequence[StepCall]) -> None:
-        """Call interrupted steps again to learn their outcome. With `max_attempts=1`, each call takes a manual retry."""
+        """Call interrupted steps again to learn their outcome. With `max_attempts=1`, that takes a manual retry."""
         replay, refused = self._replay, []
         for call in calls:
             if replay.policy.max_attempts == call.policy.max_attempts == 1:

@@ -24,6 +24,7 @@ from echomq.engine.session.runner_sync import SyncCallRunner
 from echomq.engine.session.waits import SyncWaits
 from echomq.engine.tasks.context import CURRENT_STEP, RunningStep, Signal
 from echomq.engine.tasks.retry import ControlFlow, Snooze
+from echomq.engine.worker.attempt.state import Event
 from echomq.engine.worker.job import ActiveJob
 from echomq.errors import DurabilityError, EchoMQError, WorkflowFailedError
 from echomq.protocol.ids import JobId
@@ -107,13 +108,14 @@ def _wait_to_repeat(attempt: ActiveJob, error: EchoMQError, *, outlasts_cancella
     SyncWaits.sleep(_RETRY_DELAY_S)
 
 
-def _call_function(step: RunningStep, function: Callable[[], Any]) -> Any:
+def _call_function(job: ActiveJob, step: RunningStep, function: Callable[[], Any]) -> Any:
     previous = CURRENT_STEP.set(step)
     try:
         result = SyncWaits.call_step(function)
     finally:
         CURRENT_STEP.reset(previous)
-    if result is None and step.has_seen_stop:  # It returned early because it was asked to stop.
+    # It has returned early. After a cancellation, the job does not continue, and the undo needs any partial result.
+    if step.has_seen_stop and (result is None or job.stop_event is not Event.CANCEL):
         raise asyncio.CancelledError
     return result
 
@@ -178,7 +180,7 @@ class SyncStepRunner:
             replay.check_room(name)
             started_at_ms, is_first = SYSTEM_CLOCK.monotonic_ms(), not replay.has_saved_call
             try:
-                result = _call_function(step, call.function)
+                result = _call_function(replay.attempt, step, call.function)
             except BaseException as error:
                 if enclosing:
                     raise
@@ -202,6 +204,9 @@ class SyncStepRunner:
 
     def _final_error(self, record: Record, error: BaseException | None = None) -> BaseException:
         replay = self._replay
+        if replay.attempt.starts_once and replay.attempt.stop_event in (Event.TIME_OUT, Event.RELEASE):
+            self._save(replay.mark(record, ends_job=True))  # No later run may hand the error to the task.
+            replay.check_stop()
         replay.postpone_if_stopped()
         if replay.is_undoing:
             # A `TaskGroup` is about to cancel the other branches.
@@ -468,7 +473,7 @@ class SyncStepRunner:
             replay.undos.lock.release()
 
     def _settle(self, calls: Sequence[StepCall]) -> None:
-        """Call interrupted steps again to learn their outcome. With `max_attempts=1`, each call takes a manual retry."""
+        """Call interrupted steps again to learn their outcome. With `max_attempts=1`, that takes a manual retry."""
         replay, refused = self._replay, []
         for call in calls:
             if replay.policy.max_attempts == call.policy.max_attempts == 1:

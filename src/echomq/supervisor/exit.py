@@ -6,6 +6,7 @@ import os
 import sys
 import threading
 import traceback
+from collections import Counter
 from collections.abc import Callable, Mapping, Sequence
 from dataclasses import asdict, fields
 from enum import Enum, IntEnum
@@ -163,8 +164,10 @@ def format_exit_report(report: ExitReport, *, json: bool) -> list[str]:
         printed = msgspec.structs.asdict(report)
         del printed["counted_at"]
         return [msgspec.json.encode({"event": "stopped", **printed}).decode()]
-    totals = ", ".join(f"{report.counts.get(name, 0):,} {name}" for name in ("completed", "retried", "dead"))
-    if cancelled := report.counts.get("cancelled"):
+    counts = Counter(report.counts)
+    counts["dead"] += counts["reaped_dead"]
+    totals = ", ".join(f"{counts[name]:,} {name}" for name in ("completed", "retried", "dead"))
+    if cancelled := counts["cancelled"]:
         totals += f", {cancelled:,} cancelled"
     lines = [f"Worker stopped ({report.reason}): {totals}"]
     lines += [f"  {name.replace('_', ' ')} at shutdown: {' '.join(ids)}" for name, ids in report.jobs.items() if ids]

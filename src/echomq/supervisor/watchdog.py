@@ -120,12 +120,14 @@ class Watchdog:
 
     async def recover_after_crash(self) -> None:
         """Requeue the jobs of a crashed process. If only one was running, it is to blame and loses an attempt."""
-        records = self._table.records()
+        records, timed_out = self._table.records(), self._find_timed_out()
         running = [record for record in records if record.state is RecordState.RUNNING]
-        if len(running) == 1:
+        records = [record for record in records if record not in timed_out]
+        await self._release(timed_out, "timeout")
+        if len(running) == 1 and running[0] in records:
             records.remove(running[0])
             await self._charge(running[0])
-        elif running:
+        elif len(running) > 1:
             job_ids = ", ".join(str(record.job_id) for record in running[:_MAX_LOGGED_JOBS])
             LOG.warning("%d jobs were running when the process crashed, including %s", len(running), job_ids)
         await self._release(records, "crash")
@@ -199,7 +201,8 @@ class Watchdog:
         if abandoned := [str(verdict.job_id) for verdict in verdicts if isinstance(verdict, Abandoned)]:
             reason = "had timed out" if cause == "timeout" else "must not start twice"
             job_ids = ", ".join(abandoned[:_MAX_LOGGED_JOBS])
-            LOG.warning("The next worker fails %s that %s: %s", pluralize(len(abandoned), "job"), reason, job_ids)
+            message = "The next worker records a failed attempt for %s that %s: %s"
+            LOG.warning(message, pluralize(len(abandoned), "job"), reason, job_ids)
 
 
 def find_timed_out(records: Sequence[TableRecord], blocking_position: int, *, now_ms: int) -> list[TableRecord]:

@@ -38,7 +38,9 @@ class TaskDecorator:
             those cases but not after an exception, use `retry_on=()` instead.
         timeout: Time after which an attempt is interrupted. Defaults to no limit.
         hard_timeout: Time after which an attempt that has not stopped is terminated with its process. Defaults to
-            `timeout` plus the worker's `cancel_timeout`, normally 2 seconds.
+            `timeout` plus `cancel_timeout`.
+        cancel_timeout: How long the task may take to clean up after it was asked to stop. Defaults to the worker's
+            setting, normally 2 seconds. A worker that is shutting down waits no longer than its own setting.
         backoff: A fixed delay between attempts, or a `Backoff`. Defaults to the worker's exponential backoff.
         retry_on: Retry only these exception types. Defaults to all.
         never_retry: Never retry these exception types.

@@ -80,3 +80,15 @@ def brief(ctx: Context, seconds: float) -> int:
     while time.monotonic() < deadline:
         ctx.checkpoint(seconds)
     return ctx.attempt
+
+
+@app.task(name="tidy", executor="process", cancel_timeout=3600)
+def tidy(gate: str) -> int:
+    """Clean up until a file exists, and then return a partial result."""
+    with suppress(asyncio.CancelledError):
+        emit("tidy is working")
+        time.sleep(3600)
+    while not Path(gate).exists():
+        time.sleep(0.01)
+    emit("tidy cleaned up")
+    return 1

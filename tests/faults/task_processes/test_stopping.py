@@ -103,20 +103,30 @@ async def test_every_cell_of_the_guides_table(
         assert (await read_row(tasks, job)).uncounted == ("used no attempt" in row[-1])
 
 
-async def test_process_that_ignores_the_exception_is_killed(server: RealServer, tasks: ModuleType) -> None:
-    async with start_worker(server.url, "--shutdown-timeout", "0", app=APP) as worker:
-        cancelled = await tasks.stubborn.aenqueue()
+async def test_process_is_killed_after_its_cancel_timeout(
+    server: RealServer, tasks: ModuleType, tmp_path: Path
+) -> None:
+    gate = tmp_path / "gate"
+    async with start_worker(server.url, "--shutdown-timeout", "0", "--process-pool-size", "2", app=APP) as worker:
+        tidy, stubborn = await tasks.tidy.aenqueue(str(gate)), await tasks.stubborn.aenqueue()
         pid = pid_in(await worker.wait_for_output("started"))
-        await cancelled.acancel()
-        with pytest.raises(JobCancelledError):
-            await cancelled.aresult(timeout=WAIT_TIMEOUT_S)
+        await worker.wait_for_output("tidy is working")
+        await tidy.acancel()
+        await stubborn.acancel()
+        await worker.wait_for_log("killing its subprocess")
         wait_for_exit(pid)
+        gate.touch()
+        await worker.wait_for_output("tidy cleaned up")
+        for job in (tidy, stubborn):
+            with pytest.raises(JobCancelledError):
+                await job.aresult(timeout=WAIT_TIMEOUT_S)
 
-        released = await tasks.stubborn.aenqueue()
+        released = [await tasks.tidy.aenqueue(str(gate)), await tasks.stubborn.aenqueue()]
         await worker.wait_for_output("started", times=3)
+        await worker.wait_for_output("tidy is working", times=2)
         worker.signal(signal.SIGTERM)
         assert await worker.exit_code() == 0
-    assert (await released.astatus()).state == "pending"
+    assert [(await job.astatus()).state for job in released] == ["pending"] * 2
 
 
 @pytest.mark.parametrize(
@@ -150,6 +160,16 @@ async def test_job_with_one_attempt_does_not_start_twice(
 
         await tasks.app.ajobs("default").reprocess(jobs[0].job_id)
         await jobs[0].aresult(timeout=WAIT_TIMEOUT_S)
+
+
+async def test_only_attempt_is_interrupted_if_its_subprocess_is_killed(
+    server: RealServer, tasks: ModuleType, tmp_path: Path
+) -> None:
+    job = await tasks.process.options(max_attempts=1).aenqueue(str(tmp_path / "gate"))
+    async with start_worker(server.url, app=APP) as worker:
+        os.kill(pid_in(await worker.wait_for_output("started")), signal.SIGKILL)
+        with pytest.raises(JobFailedError, match=r"interrupted: .*TaskProcessExitedError"):
+            await job.aresult(timeout=WAIT_TIMEOUT_S)
 
 
 async def test_job_with_one_attempt_is_released_if_it_has_not_started(
@@ -203,16 +223,22 @@ async def test_jobs_outlast_an_api_that_blocks_them_all(server: RealServer, task
     assert most_processes <= 3
 
 
-async def test_timeout_that_outlasts_a_shutdown_is_no_crash(
-    server: RealServer, tasks: ModuleType, tmp_path: Path
+@pytest.mark.parametrize("is_killed", [False, True])
+async def test_timeout_that_outlasts_its_process_is_no_crash(
+    server: RealServer, tasks: ModuleType, tmp_path: Path, is_killed: bool
 ) -> None:
     gate = tmp_path / "gate"
     await tasks.coroutine.aenqueue(str(gate))  # It keeps the old process alive.
     job = await tasks.call_api.aenqueue(str(gate))
     async with start_worker(server.url, "--shutdown-timeout", "0", app=APP) as worker:
         await worker.wait_for_log("Job is stuck")
+        await tasks.app.ajobs("default").pause()
+        if is_killed:
+            os.kill(pid_in(await worker.wait_for_output("coroutine started")), signal.SIGKILL)
+            await worker.wait_for_log("had timed out")
         worker.signal(signal.SIGTERM)
         await worker.exit_code()
     gate.touch()
+    await tasks.app.ajobs("default").resume()
     async with start_worker(server.url, "--max-crashes", "1", app=APP):
         assert await job.aresult(timeout=WAIT_TIMEOUT_S) == 1

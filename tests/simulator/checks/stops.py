@@ -146,6 +146,8 @@ def single_attempts_do_not_start_twice(facts: Facts) -> Iterator[str]:
             if first.outcome not in POSTPONEMENTS:
                 yield f"{job} started at {first.start:.3f}, and again at {second.start:.3f}"
             cut_off = {step.name for step in facts.steps[first.serial] if step.interrupted_at < inf}
+            if cut_off and not job.origin.call.program:  # Only a program has steps with attempts of their own.
+                yield f"{job} was cut off in a step, and started again at {second.start:.3f}"
             for step in facts.steps[second.serial]:
                 if step.is_executed and step.name in cut_off:
                     yield f"{step.name} of {job} was cut off, and started again at {step.start:.3f}"

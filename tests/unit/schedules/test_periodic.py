@@ -38,7 +38,12 @@ def test_cron_decorator_declares_a_schedule(app: EchoMQ) -> None:
         False,
     )
     assert schedule.source == __name__
-    assert msgspec.json.decode(schedule.payload) == {"task": "nightly", "args": {}, "scheduled": True}
+    assert msgspec.json.decode(schedule.payload) == {
+        "task": "nightly",
+        "args": {},
+        "max_attempts": 4,
+        "scheduled": True,
+    }
     assert state_of(app).periodic_registry.for_queue("default") == []
 
 

@@ -260,7 +260,7 @@ class BulkRequest:
 
     def _retry_skip_reason(self, job: ListedJob, wanted: JobFilter) -> str | None:
         error = job.record.error or ""
-        if is_expiry(error):
+        if is_expiry(error) and not (self.force and wanted.error):
             return EXPIRED
         if has_cancel_request(job.record) and JobState.CANCELLED not in wanted.states:
             return CANCELLED

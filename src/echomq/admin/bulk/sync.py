@@ -115,7 +115,8 @@ class Bulk:
         Args:
             jobs: The jobs to retry.
             reset_attempts: Give dead jobs their full number of attempts. Otherwise those that have none left get one.
-            force: Also retry jobs that have cleaned up, for example with the undo of a step.
+            force: Also retry jobs that have cleaned up, for example with the undo of a step, and expired ones if the
+                filter has an `error`.
             **options: See `BulkOptions`.
         """
         return self._start(BulkAction.RETRY, jobs, options, reset_attempts=reset_attempts, force=force)

@@ -352,7 +352,8 @@ class Context:
 
         Set when the job is cancelled, times out or loses its lease, and when the worker's shutdown timeout expires.
         The task also receives an exception. However, unless a task in a thread is `interruptible`, it only gets one for
-        its timeout, and has to check this for the other reasons. If it then returns None, it is treated as interrupted.
+        its timeout, and has to check this for the other reasons. Once a task has read a reason here, its attempt
+        counts as interrupted, whatever it returns.
         """
         if (reason := self._job.observe_abort()) is not None and (step := RunningStep.of(self._job)) is not None:
             step.has_seen_stop = True

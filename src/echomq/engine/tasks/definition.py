@@ -97,6 +97,7 @@ class TaskDefaults(TypedDict, total=False):
     history: HistoryMode
     executor: ExecutorName
     interruptible: bool
+    cancel_timeout: Duration | None
     on_commit: OnCommit
     on_type_mismatch: Literal["error", "warn"]
 
@@ -302,6 +303,7 @@ class TaskDefinition:
     history: HistoryMode = True
     outlives_lease: bool = False
     is_interruptible: bool = False
+    cancel_timeout_ms: int | None = None
     """Whether every reason to stop raises an exception in the task's thread, and not only a timeout."""
     encoding: Encoding
     schema: TaskSchema
@@ -450,6 +452,7 @@ def define_task(
         result_ttl_ms=result_ttl_ms if has_result or "result_ttl" in own else None,
         expires_in_ms=_optional_ms("expires_in", options.get("expires_in")),
         outlives_lease=check_flag("outlive_lease", options.get("outlive_lease", False)),
+        cancel_timeout_ms=_optional_ms("cancel_timeout", options.get("cancel_timeout")),
         is_interruptible=check_flag("interruptible", options.get("interruptible", False)),
         history=_history_mode(options.get("history", True)),
         encoding=encoding,

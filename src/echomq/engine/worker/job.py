@@ -438,17 +438,17 @@ class ActiveJob(AttemptState):
         """Let the attachments store what has to come first, and return whether the acknowledgement may follow."""
         return all([await attachment.before_ack() for attachment in self.attachments])
 
-    def completes_with(self, value: object) -> bool:
-        """Return whether the handler's return value completes the job.
+    def return_completes(self) -> bool:
+        """Return whether the job is complete, now that its handler has returned.
 
-        No value does after a timeout, and neither does `if ctx.cancelled: return`. Raises if an attachment has ended
-        the attempt, or if it was only meant to clean up.
+        It is not after a timeout, or if the handler has noticed a stop and may have returned early. Raises if an
+        attachment has ended the attempt, or if it was only meant to clean up.
         """
         for attachment in self.attachments:
             attachment.check_return(self)
         if self.earlier.ending is not None:
             raise asyncio.CancelledError(self.earlier.ending)
-        return not (self.has_timed_out or (value is None and self.has_seen_stop))
+        return not (self.has_timed_out or self.has_seen_stop)
 
     @property
     def members(self) -> "Collection[ActiveJob]":
@@ -520,7 +520,7 @@ class ActiveJob(AttemptState):
         event = self.stop_event
         if error is None:
             is_discarded = self.has_timed_out or self.phase in (Phase.STUCK, Phase.ABANDONED)
-            return event if is_discarded or (self.result is None and self.has_seen_stop) else None
+            return event if is_discarded or self.has_seen_stop else None
         if isinstance(ending := find_control_flow(error), DeadLetter) and ending.is_cancelled:
             return Event.CANCEL
         if isinstance(error, asyncio.CancelledError):

@@ -61,9 +61,9 @@ async def test_cancelled_task_stops_and_cleans_up(app: EchoMQ, queue: str) -> No
     assert (len(sent), cleanups) == (5, ["cancelled: wrong list"])
 
 
-@pytest.mark.parametrize(("ending", "state"), [(None, "pending"), (OSError(), "pending"), ("result", "completed")])
-async def test_task_that_catches_the_exception_only_completes_with_a_result(
-    app: EchoMQ, queue: str, ending: str | OSError | None, state: str
+@pytest.mark.parametrize("ending", [None, OSError(), "half of the work"])
+async def test_task_that_catches_the_exception_is_still_interrupted(
+    app: EchoMQ, queue: str, ending: str | OSError | None
 ) -> None:
     started = threading.Event()
 
@@ -78,7 +78,46 @@ async def test_task_that_catches_the_exception_only_completes_with_a_result(
     job = await work.aenqueue()
     async with running_worker(Worker(app, queue, options=PATIENT)):
         await until(started.is_set)
-    assert (await job.astatus()).state == state
+    assert (await job.astatus()).state == "pending"
+
+
+@pytest.mark.parametrize("in_step", [False, True])
+async def test_partial_result_at_a_shutdown_is_discarded(app: EchoMQ, queue: str, in_step: bool) -> None:
+    started = threading.Event()
+
+    def copy_rows(ctx: Context) -> str:
+        started.set()
+        while ctx.attempt == 1:
+            if ctx.cancelled:
+                return "some"
+            time.sleep(0.001)
+        return "all"
+
+    @app.task(queue=queue)
+    def work(ctx: Context) -> str:
+        return ctx.step("copy", copy_rows, ctx) if in_step else copy_rows(ctx)
+
+    job = await work.aenqueue()
+    async with running_worker(Worker(app, queue, options=PATIENT)):
+        await until(started.is_set)
+    async with running_worker(Worker(app, queue, options=PATIENT)):
+        assert await job.aresult(timeout=WAIT_TIMEOUT_S) == "all"
+
+
+async def test_timeout_of_a_step_ends_a_job_with_one_attempt(app: EchoMQ, queue: str) -> None:
+    attempts = []
+
+    @app.task(queue=queue, max_attempts=1, timeout=0.5, hard_timeout=3600)
+    async def work(ctx: Context) -> None:
+        attempts.append(ctx.attempt)
+        await ctx.astep("slow", asyncio.sleep, 3600 if ctx.attempt == 1 else 0)
+
+    job = await work.aenqueue()
+    async with running_worker(Worker(app, queue, options=PATIENT)):
+        await wait_for_counts(app.ajobs(queue), dead=1)
+        assert attempts == [1]
+        await app.ajobs(queue).reprocess(job.job_id)
+        await job.aresult(timeout=WAIT_TIMEOUT_S)
 
 
 @pytest.mark.slow

@@ -124,3 +124,36 @@ def test_manual_retry_only_lifts_the_expiry_of_an_expired_job(test: MemoryApp) -
     test.app.jobs("default").reprocess(job.job_id)
     run_for(test, 2)
     assert job.result() == "sent"
+
+
+@pytest.mark.parametrize("error", [OSError("down"), Snooze(600)])
+def test_expiry_is_reported_without_waiting_for_a_long_delay(test: MemoryApp, error: BaseException) -> None:
+    @test.app.task(expires_in=5, backoff=600)
+    def send_code() -> None:
+        raise error
+
+    job = send_code.enqueue()
+    run_for(test, 7)
+    assert (job.status().error or "").startswith("expired: missed the deadline for starting again")
+
+
+def test_job_with_a_finished_step_keeps_its_backoff(test: MemoryApp) -> None:
+    @test.app.task(expires_in=5, backoff=600)
+    def order(ctx: Context) -> None:
+        ctx.step("charge", int)
+        fail()
+
+    job = order.enqueue()
+    run_for(test, 7)
+    assert (job.status().state, job.status().attempts) == ("retrying", 1)
+
+
+@pytest.mark.parametrize(
+    ("wanted", "force", "state"),
+    [("error:expired", False, "dead"), ("", True, "dead"), ("error:expired", True, "pending")],
+)
+def test_filter_retries_expired_jobs_only_by_force(test: MemoryApp, wanted: str, force: bool, state: str) -> None:
+    job = test.app.task(expires_in=1, backoff=2)(fail).enqueue()
+    run_for(test, 3)
+    test.app.bulk().retry(f"state:dead {wanted}", force=force)
+    assert job.status().state == state

@@ -78,7 +78,11 @@ def retry(
     jobs: _Selection,
     *,
     force: Annotated[
-        bool, typer.Option("--force", help="Also retry jobs that have cleaned up after themselves.")
+        bool,
+        typer.Option(
+            "--force",
+            help="Also retry jobs that have cleaned up after themselves, and expired ones if the filter has an error.",
+        ),
     ] = False,
     reset_attempts: Annotated[
         bool, typer.Option("--reset-attempts", help="Restore the full number of attempts of dead jobs.")

@@ -1,10 +1,15 @@
 """The deadline after which no attempt of a job may start, from its `expires_in`."""
 
-from typing import NamedTuple
+from typing import Final, NamedTuple
+
+from msgspec.structs import replace
 
 from echomq._utils.clock import Clock
-from echomq.engine.worker.attempt.outcome import BuryAction, EndAttempt
+from echomq.engine.worker.attempt.outcome import AckAction, BuryAction, DeferAction, EndAttempt, RetryAction
 from echomq.errors import EXPIRED
+
+_CLOCK_MARGIN_MS: Final = 100
+"""How far the next worker's estimate of the server's clock may be behind this worker's."""
 
 
 class StartDeadline(NamedTuple):
@@ -14,11 +19,13 @@ class StartDeadline(NamedTuple):
         clock: The application's clock, which `echomq.testing` replaces.
         at_ms: The deadline in that clock's monotonic time.
         last_error: Why an earlier attempt has failed, if one has. The expiry is then reported as a failure.
+        has_run: Whether an earlier attempt may have done some of the work.
     """
 
     clock: Clock
     at_ms: int
     last_error: str | None = None
+    has_run: bool = False
 
     def remaining_s(self) -> float:
         """Return the time until the deadline, which is negative afterwards."""
@@ -31,7 +38,18 @@ class StartDeadline(NamedTuple):
     def check(self) -> None:
         """Raise `EndAttempt` if it is too late to start."""
         if self.has_passed():
-            raise EndAttempt(self.action(f"missed its start deadline by {abs(self.remaining_s()):.3f}s"))
+            deadline = "the deadline for starting again" if self.has_run else "its start deadline"
+            raise EndAttempt(self.action(f"missed {deadline} by {abs(self.remaining_s()):.3f}s"))
+
+    def limit_delay(self, action: AckAction) -> AckAction:
+        """End a backoff or a snooze just after the deadline, where the next claim reports the expiry.
+
+        Until that claim, the job would keep its caller waiting, and hold up its schedule or its ordered key.
+        """
+        if type(action) is RetryAction or (type(action) is DeferAction and not action.pauses_lane):
+            longest_ms = max(0, self.at_ms - self.clock.monotonic_ms()) + _CLOCK_MARGIN_MS
+            return replace(action, delay_ms=min(action.delay_ms, longest_ms))
+        return action
 
     def action(self, reason: str) -> BuryAction:
         """Return the action that ends the job as expired. Its error replaces the stored one, so it quotes that."""

@@ -105,7 +105,7 @@ class ActionChooser:
         """Return the action for a return value, or raise `InvalidResultError`. `is_final` ignores any stop reason."""
         if type(job) is ActiveBatch:  # Only marks the call as successful. Its jobs get their own actions.
             return Completion(job.job_id, job.token, None, None)
-        if not (is_final or job.completes_with(value)):
+        if not (is_final or job.return_completes()):
             return self.for_stop(job)
         job.result = value
         return Completion(job.job_id, job.token, invoker.encode_result(job, value), invoker.result_ttl_ms)
@@ -181,6 +181,8 @@ class ActionChooser:
         )
         action = _hide_secrets(job, action)
         if issubclass(type(error), TaskProcessExitedError):
+            if job.starts_once and isinstance(action, RetryAction | BuryAction):
+                action = replace(action, error=f"interrupted: {action.error}")
             return action_for_crash(action, crashes=job.earlier.crashes + 1, max_crashes=self._max_crashes)
         return action
 

@@ -158,7 +158,7 @@ class Executor:
         # A cancellation waits for a running step, but a timeout or a shutdown does not.
         if event is Event.RELEASE and job.is_spared:
             # A shutdown does not wait for a stuck handler, so the time to clean up has to start now.
-            self._cancel_timeouts.discard(job, self._resources.options.cancel_timeout_ms)
+            self._cancel_timeouts.discard(job, self._cancel_timeout_ms(job))
             self._cancel_timeouts.discard(job, _CANCEL_RECHECK_MS)
             self._start_cancel_timer(job)
             self._interrupt_handler(job, reason)
@@ -472,6 +472,8 @@ class Executor:
             self._exit_members(job, action)
         elif job.stop_reason is not None:
             action = self.actions.apply_stop(job, action)
+        if job.start_deadline is not None and not job.may_need_cleanup:  # A finished step lifts the deadline.
+            action = job.start_deadline.limit_delay(action)
         if job.has_started:
             job.record_exit(action)
         job.action = action
@@ -503,12 +505,17 @@ class Executor:
         else:
             self._apply(job, Event.CANCEL_TIMEOUT)
 
+    def _cancel_timeout_ms(self, job: ActiveJob) -> int:
+        """Return how long a job's handler may take to exit after it was asked to stop."""
+        own_ms = None if job.request is None else job.request.definition.cancel_timeout_ms
+        return self._resources.options.cancel_timeout_ms if own_ms is None else own_ms
+
     def _grace_ms(self, job: ActiveJob) -> int:
         """Return the time between a job's timeout and its hard timeout."""
         grace_ms = None if job.request is None else job.request.grace_ms
         if grace_ms == 0 and not job.is_process_task:  # Only a process can be killed. Others need time to unwind.
             grace_ms = None
-        return self._resources.options.cancel_timeout_ms if grace_ms is None else grace_ms
+        return self._cancel_timeout_ms(job) if grace_ms is None else grace_ms
 
     # The effects, which `Effect` describes
 
@@ -540,19 +547,21 @@ class Executor:
         elif reason.event is not Event.TIME_OUT:
             job.has_seen_stop = True
             job.process.interrupt(reason)
-            self._kill_timeouts.add(job, self._resources.options.cancel_timeout_ms)
+            self._kill_timeouts.add(job, self._cancel_timeout_ms(job))
         elif self._grace_ms(job):  # Otherwise the process is about to be killed, in the middle of its cleanup.
             job.process.interrupt(reason)
 
     @staticmethod
     def _kill_process(job: ActiveJob) -> None:
         """Kill the job's task process, if it still has one. The job then exits."""
-        if job.process is not None and job.asyncio_task is not None:
+        if job.process is not None and job.asyncio_task is not None and not job.asyncio_task.cancelling():
+            message = "Job has not stopped in time (%s); killing its subprocess, which cuts off any cleanup"
+            log_job_event(logging.WARNING, "stuck", job, message, job.stop_message)
             job.asyncio_task.cancel()
 
     def _start_cancel_timer(self, job: ActiveJob) -> None:
         if job in self.running:
-            self._cancel_timeouts.add(job, self._resources.options.cancel_timeout_ms)
+            self._cancel_timeouts.add(job, self._cancel_timeout_ms(job))
 
     def _force_cancel(self, job: ActiveJob) -> None:
         assert job.stop_reason is not None
@@ -571,8 +580,8 @@ class Executor:
         self.stuck.add(job)
         self._may_be_idle.set()
         if is_thread and not may_replace_process:  # Most sync tasks never check, so this is no reason for alarm.
-            message = "Job was cancelled, and stays active until its function returns. To stop sooner, %s"
-            advice = 'use executor="process"' if job.is_interruptible else "set interruptible=True on its task"
+            message = "Job was cancelled, and stays active until its function returns. %s"
+            advice = "It is blocked or cleaning up" if job.is_interruptible else "To stop it, set interruptible=True"
             log_job_event(logging.INFO, "cancelling", job, message, advice)
             return
         self._resources.stats.stuck += not is_counted
@@ -599,8 +608,8 @@ class Executor:
             if job not in self.stuck:  # Otherwise a supervisor may have to recover it.
                 job.set_hard_deadline(0)
         if job.stop_reason is not None:
-            self._cancel_timeouts.discard(job, self._resources.options.cancel_timeout_ms)
-            self._kill_timeouts.discard(job, self._resources.options.cancel_timeout_ms)
+            self._cancel_timeouts.discard(job, self._cancel_timeout_ms(job))
+            self._kill_timeouts.discard(job, self._cancel_timeout_ms(job))
             self.stuck.discard(job)
             if job.has_started and (exited := self._queue.lost_handlers.pop(job.job_id, None)) is not None:
                 exited.set()

@@ -147,7 +147,8 @@ class JobPreparer:
     def _set_deadline(self, job: ActiveJob, remaining_ms: int, info: AttemptInfo | None) -> None:
         """End a job that has expired. Any other may still have to wait, so `ActiveJob.start` checks again."""
         clock, last_error = self._server_clock.local, None if info is None else _last_error(info)
-        job.start_deadline = StartDeadline(clock, clock.monotonic_ms() + remaining_ms, last_error)
+        at_ms = clock.monotonic_ms() + remaining_ms
+        job.start_deadline = StartDeadline(clock, at_ms, last_error, has_run=job.attempt > 1)
         job.start_deadline.check()
 
     async def _wait_for_lost_handler(self, job: ActiveJob) -> None:
