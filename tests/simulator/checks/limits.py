@@ -525,7 +525,7 @@ def _may_close_batch(facts: Facts, runs: list[Run]) -> bool:
     ]
     # With `per_lane`, a worker holds only one batch's worth of jobs for each slot.
     slots = min(facts.plan.concurrency, facts.plan.caps.get(first.queue, inf))
-    bounds = [slots * task["max_size"] for task in facts.plan.tasks.values() if "per_lane" in task]
+    bounds = [slots * task.get("max_size", 1) for task in facts.plan.tasks.values() if "per_lane" in task]
     return len(claims) >= min([first.declared["max_size"], *bounds]) or any(
         claim.token > 1 or claim.start + batch_wait(first.declared) < first.start + TICK for claim in claims
     )

@@ -265,6 +265,8 @@ def waiting_jobs_are_listed_truthfully(facts: Facts) -> Iterator[str]:
             # `RateLimited` pauses the queue or lane instead of scheduling the job.
             if due is None or claim is None or not claim.end < time < due - TICK or facts.has_paused(run):
                 continue
+            if run.outcome != "suspended" and facts.may_expire(job, min(due, listed.due or time)):
+                continue  # The delay ends at the job's expiry.
             state = "retrying" if facts.verdict(run) == "retry" else "delayed"
             if run.outcome == "suspended":
                 state = {"sleep": "sleeping", "backoff": "retrying"}.get(facts.wait_of(run), "awaiting_signal")
