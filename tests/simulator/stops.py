@@ -17,6 +17,7 @@ def plan_stops(seed: int) -> Plan:
         [{"max_attempts": 1}, {"max_attempts": 2}],
         [{}, {}, {}, {"timeout": 0.7}, {"timeout": 1.5}],
         [{}, {}, {}, {}, {"outlive_lease": True}],
+        [{}, {}, {"cancel_timeout": 3.5}],
     ]
     tasks = {task: {name: value for each in choices for name, value in random.choice(each).items()} for task in "ab"}
     for start in (0.5, 7)[: random.randint(1, 2)]:

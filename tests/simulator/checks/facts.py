@@ -453,7 +453,8 @@ class Facts:
     def given_up_at(self, run: Run) -> float:
         """Return the earliest time at which a shutdown may end without a run. It does not wait for a stuck one."""
         deadline = self.shutdown_deadline(run)
-        stuck_at = min(deadline, run.start + self.timeout(run), self.cancelled_at(run)) + CANCEL_TIMEOUT
+        stopped_at = min(run.start + self.timeout(run), self.cancelled_at(run))
+        stuck_at = min(deadline + CANCEL_TIMEOUT, stopped_at + self.cancel_timeout(run))
         return max(deadline - SHUTDOWN_TIMEOUT, stuck_at)
 
     def is_acknowledged(self, run: Run) -> bool:
@@ -563,6 +564,9 @@ class Facts:
 
     def has_timed_out(self, run: Run) -> bool:
         return run.interrupted_at < inf and run.interrupted_at >= run.start + self.timeout(run) - TICK
+
+    def cancel_timeout(self, run: Run) -> float:
+        return float(run.declared.get("cancel_timeout", CANCEL_TIMEOUT))
 
     def max_attempts(self, run: Run) -> int:
         return int(option(self.enqueues[run.number], "max_attempts", run.declared.get("max_attempts", MAX_ATTEMPTS)))
@@ -678,7 +682,7 @@ class Facts:
             return self._overrule(run, verdicts - {"completed"}, {"cancelled"}, time) | (verdicts & {"completed"})
         if run.batch:  # It is only asked to stop once all of its jobs are. Limit: shared attempts.
             time = max(self.cancelled_at(self.runs[serial - 1]) for serial in run.batch)
-        return self._overrule(run, verdicts, {"cancelled"}, time + CANCEL_TIMEOUT)  # Limit: threads.
+        return self._overrule(run, verdicts, {"cancelled"}, time + self.cancel_timeout(run))  # Limit: threads.
 
     def _overrule(self, run: Run, before: set[Verdict], after: set[Verdict], time: float) -> set[Verdict]:
         """Choose by whether a run has ended before or after its worker learned of a stop. Limit: races."""

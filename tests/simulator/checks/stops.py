@@ -6,7 +6,7 @@ from math import inf
 
 from tests.simulator.checks.facts import POSTPONEMENTS, RECONNECT, TICK, TRANSIT, Facts, overlaps
 from tests.simulator.history import Effect, Interrupt, Run, Step
-from tests.simulator.plan import CANCEL_TIMEOUT, LEASE, SYNC
+from tests.simulator.plan import LEASE, SYNC
 
 
 def only_timeouts_and_requests_interrupt(facts: Facts) -> Iterator[str]:
@@ -50,7 +50,7 @@ def _interruption_deadline(facts: Facts, run: Run) -> float:
     cancel = max(run.start, *(facts.cancelled_at(facts.runs[serial - 1]) for serial in run.batch or [run.serial]))
     # Limit: cancelled steps.
     steps = [step for step in facts.steps[run.serial] if overlaps(step, cancel, cancel + TRANSIT)]
-    cancel = max([cancel, *(step.end + CANCEL_TIMEOUT + 1 for step in steps)])
+    cancel = max([cancel, *(step.end + facts.cancel_timeout(run) + 1 for step in steps)])
     if not facts.is_undisturbed(run):
         cancel = facts.delayed_until(cancel + TRANSIT, run.worker)
         if SYNC in run.declared or "freeze" in facts.fault_kinds(run):  # It may be in a call to echomq. Limit: threads.

@@ -150,10 +150,8 @@ async def test_cancelled_jobs_are_not_failures(app: EchoMQ, queue: str) -> None:
     assert (await inspector.queue_info(queue)).cancelled == 0
 
 
-@pytest.mark.parametrize(("ending", "outcome"), [(None, "cancelled"), ("raise", "cancelled"), ("result", None)])
-async def test_span_of_a_sync_task_has_the_outcome_of_its_job(
-    app: EchoMQ, queue: str, ending: str | None, outcome: str | None
-) -> None:
+@pytest.mark.parametrize("ending", [None, "raise", "result"])
+async def test_span_of_a_sync_task_has_the_outcome_of_its_job(app: EchoMQ, queue: str, ending: str | None) -> None:
     exporter, provider = InMemorySpanExporter(), TracerProvider(shutdown_on_exit=False)
     provider.add_span_processor(SimpleSpanProcessor(exporter))
     app.add_middleware(OpenTelemetryMiddleware(tracer_provider=provider))
@@ -172,5 +170,5 @@ async def test_span_of_a_sync_task_has_the_outcome_of_its_job(
         with suppress(JobCancelledError):
             await job.aresult(WAIT_TIMEOUT_S)
     _, span = exporter.get_finished_spans()
-    assert ((span.attributes or {}).get("echomq.outcome"), span.status.is_unset) == (outcome, True)
-    assert (await job.astatus()).state == (outcome or "completed")
+    assert ((span.attributes or {}).get("echomq.outcome"), span.status.is_unset) == ("cancelled", True)
+    assert (await job.astatus()).state == "cancelled"

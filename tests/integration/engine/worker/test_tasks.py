@@ -157,8 +157,8 @@ async def test_sync_task_sees_cancellation_in_context(app: EchoMQ, queue: str, w
         await poll_until((tmp_path / "started").exists)
         await app.ajobs(queue).cancel(job_id, reason="enough")
         outcome = await wait_for_result(app, queue, job_id)
-    assert isinstance(outcome, Finished)
-    assert outcome.result == b'"cancelled: enough"'
+    assert isinstance(outcome, Failed)
+    assert outcome.error == "cancelled: enough"
 
 
 async def test_cancellation_falls_back_to_polling_without_pubsub(

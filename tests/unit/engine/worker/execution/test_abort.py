@@ -358,17 +358,11 @@ class TestResponseToInterruption:
         return await harness.action_for(job)
 
     @pytest.mark.parametrize("cause", ["cancel", "timeout", "shutdown"])
-    async def test_returning_none_counts_as_interrupted(self, harness: ExecutorHarness, kind: str, cause: str) -> None:
-        assert_interrupted(await self.run(harness, kind, cause, lambda: None), cause)
-
-    async def test_no_return_value_completes_a_job_that_has_timed_out(
-        self, harness: ExecutorHarness, kind: str
+    @pytest.mark.parametrize("value", [None, 7])
+    async def test_returning_counts_as_interrupted(
+        self, harness: ExecutorHarness, kind: str, cause: str, value: int | None
     ) -> None:
-        assert_interrupted(await self.run(harness, kind, "timeout", lambda: 7), "timeout")
-
-    @pytest.mark.parametrize("cause", ["cancel", "shutdown"])
-    async def test_returning_value_completes_job(self, harness: ExecutorHarness, kind: str, cause: str) -> None:
-        assert await self.run(harness, kind, cause, lambda: 7) == completion(b"7")
+        assert_interrupted(await self.run(harness, kind, cause, lambda: value), cause)
 
     @pytest.mark.parametrize("cause", ["cancel", "shutdown"])
     async def test_exception_bypasses_retry_policy(self, harness: ExecutorHarness, kind: str, cause: str) -> None:

@@ -118,7 +118,7 @@ async def test_async_partials_and_callable_objects_are_awaited(harness: Executor
 
 
 @pytest.mark.parametrize("returns_result", [False, True])
-async def test_shutdown_releases_job_unless_handler_returns_result(
+async def test_shutdown_releases_job_even_if_handler_returns_result(
     harness: ExecutorHarness, returns_result: bool
 ) -> None:
     async def handler(ctx: Context) -> bytes:
@@ -134,7 +134,7 @@ async def test_shutdown_releases_job_unless_handler_returns_result(
     await wait_until(lambda: job.has_started)
     harness.executor.stop(job, Event.RELEASE, "shutdown")
     await harness.executor.wait_idle()
-    assert harness.finished == [(job, completion(b"done", 60_000) if returns_result else ReleaseAction())]
+    assert harness.finished == [(job, ReleaseAction())]
 
 
 async def test_shutdown_releases_queued_sync_job_but_lets_running_ones_finish(harness: ExecutorHarness) -> None:
