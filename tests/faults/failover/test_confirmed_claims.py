@@ -225,7 +225,7 @@ async def test_shutdown_keeps_work_that_finished_while_the_replica_was_missing(p
             charges.append("card")
             await may_finish.wait()
 
-        @app.task(queue=QUEUE, max_attempts=1)
+        @app.task(queue=QUEUE, retry_on=())
         async def order(ctx: Context) -> None:
             if kind == "step":
                 await ctx.astep("charge", charge)

@@ -122,9 +122,9 @@ def test_error_of_the_job_shows_where_the_step_has_raised(jobs: MemoryApp, start
 def test_step_is_not_blamed_for_the_time_that_earlier_steps_took(jobs: MemoryApp) -> None:
     async def program(ctx: Context) -> None:
         await ctx.astep("charge", int)
-        await ctx.astep("ship", asyncio.sleep, DAY if ctx.attempt == 1 else 0)
+        await ctx.options(max_attempts=1).astep("ship", asyncio.sleep, DAY if ctx.attempt == 1 else 0)
 
-    job = enqueue(jobs, program, timeout=1)
+    job = enqueue(jobs, program, timeout=1, max_attempts=2)
     jobs.drain()
     assert job.status().state is JobState.COMPLETED
 
