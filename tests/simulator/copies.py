@@ -47,9 +47,8 @@ class Copies:
 def _inherit(source: Enqueue, original_id: str) -> Options:
     """Return the options that a copy is documented to have."""
     options = {name: value for name, value in source.call.options.items() if name in ("timeout", "hard_timeout")}
-    if source.route == "task_by_name" or option(source, "max_attempts") != source.declared.get("max_attempts"):
-        options["max_attempts"] = option(source, "max_attempts")
     return options | {
+        "max_attempts": option(source, "max_attempts"),
         "priority": option(source, "priority", 0),
         "tags": [RERUN_TAG, *option(source, "tags", [])],
         "headers": option(source, "headers", {}) | {RERUN_HEADER: original_id},

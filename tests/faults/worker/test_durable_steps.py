@@ -224,6 +224,9 @@ async def test_undos_survive_a_kill_in_the_step_and_in_its_undo(scenario: Scenar
     await scenario.start("killed", held_at="nothing")
     async with running_worker(scenario.worker()):
         await wait_for_counts(scenario.jobs, dead=1)
+        assert scenario.effects() == "ab"  # With one attempt, a second call of the step takes a retry.
+        await scenario.app.abulk().retry("queue:q state:dead")
+        await wait_for_counts(scenario.jobs, dead=1)
     assert scenario.effects() == "abbBBA"
 
 
