@@ -61,8 +61,17 @@ from echomq.errors import (
     ServerError,
 )
 from echomq.protocol import Completed, Completion, Corrupt, Dead, Gone, Scheduled, Stale
-from echomq.protocol.ack.calls import COMPLETE_RECORDED, bury, complete, complete_recorded, delay, release, retry
-from echomq.protocol.ack.records import Delayed, Released
+from echomq.protocol.ack.calls import (
+    COMPLETE_RECORDED,
+    bury,
+    complete,
+    complete_recorded,
+    delay,
+    release,
+    release_cut_off,
+    retry,
+)
+from echomq.protocol.ack.records import Abandoned, Delayed, Released
 from echomq.protocol.attempt.calls import get_attempt_info
 from echomq.protocol.attempt.records import AttemptInfo
 from echomq.protocol.gates.calls import block
@@ -444,6 +453,8 @@ async def _send_action(queue: QueueResources, ack: PendingAck, history: HistoryW
             return verdict
         case RetryAction():
             return await _send_retry(queue, ack.job, action)
+        case ReleaseAction() if ack.job.has_started and ack.job.starts_once:
+            return await _release_only_attempt(queue, ack.job)
         case ReleaseAction():
             return await queue.run(
                 release, job_id, token, unstarted=not ack.job.has_started, held_ms=ack.job.lease.held_ms()
@@ -500,6 +511,12 @@ def _verdict_before_undos(ack: PendingAck) -> Scheduled | Released:
     if is_cancellation(action) or has_expired(job, action):
         return Released(job.job_id)
     return Scheduled(job.job_id, is_undoing=True)
+
+
+async def _release_only_attempt(queue: QueueResources, job: ActiveJob) -> AckVerdict:
+    """Release a cancelled job for its cleanup. If a failover has undone the cancellation, it must not run again."""
+    verdict = await queue.run(release_cut_off, job.job_id, job.token, "crash")
+    return Stale(job.job_id) if isinstance(verdict, Abandoned) else verdict
 
 
 async def _send_retry(queue: QueueResources, job: ActiveJob, action: RetryAction) -> AckVerdict:
