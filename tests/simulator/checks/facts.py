@@ -763,6 +763,8 @@ class Facts:
             return run.end
         if verdict != "wait" or self.cancelled_at(run) < inf:
             return None
+        if run.outcome == "interrupted" and (claim := self.claim_of(run)) and claim.ended_by == "suspend":
+            return None  # Its timeout was raised in place of a suspension, which stands. Limit: races.
         if run.outcome != "suspended":
             return run.end + ((self.lone_wait(run) or PAUSE) if run.outcome in ("snooze", "rate_limited") else 0)
         if self.wait_of(run) == "backoff":
