@@ -178,7 +178,7 @@ async def _child(serial: int) -> int:
 def _create_child(behavior: "Behavior") -> Callable[[Context, int], Coroutine[Any, Any, int]]:
     async def child(ctx: Context, serial: int) -> int:
         record = behavior.history.add(
-            ChildRun(start=behavior.kernel.now, job_id=str(ctx.job_id), parent=unmark(serial))
+            ChildRun(start=behavior.kernel.now, job_id=str(ctx.job_id), parent=unmark(serial), lane=ctx.lane)
         )
         await _child(serial)
         record.end = behavior.kernel.now

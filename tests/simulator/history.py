@@ -162,9 +162,9 @@ class ChildEnqueue(Record, kw_only=True):
 
 
 class ChildListing(Record, kw_only=True):
-    """The jobs on `plan.UNSERVED` once all work is done."""
+    """The jobs on `plan.UNSERVED` once all work is done, with the lane of each by its id."""
 
-    job_ids: list[str]
+    lanes: dict[str, str | None]
 
 
 class ChildRun(Record, kw_only=True):
@@ -172,6 +172,7 @@ class ChildRun(Record, kw_only=True):
 
     job_id: str = ""
     parent: int = 0
+    lane: str | None = None
 
 
 class Step(Record, kw_only=True):

@@ -569,8 +569,8 @@ class _Simulation:
     async def _list_children(self) -> None:
         if self._history.all(ChildEnqueue):
             found = await self._app.ainspector().jobs(JobFilter(queues=[UNSERVED], states=["pending"]), limit=1000)
-            job_ids = [str(job.record.job_id) for job in found.jobs]
-            self._history.add(ChildListing(start=self._kernel.now, job_ids=job_ids))
+            lanes = {str(job.record.job_id): job.record.lane for job in found.jobs}
+            self._history.add(ChildListing(start=self._kernel.now, lanes=lanes))
             await self._obliterate([UNSERVED])
 
     async def _read_usage(self) -> None:

@@ -140,9 +140,9 @@ def report_failure(failure: NodeFailure) -> None:
 @app.task(name="media.launch_catalog", queue="media")
 def launch_catalog(ctx: Context, filename: str, rows: int) -> None:
     """Start a workflow that imports a catalog and resizes its photos in parallel, and then publishes it."""
-    imported = import_catalog.options(lane=ctx.lane).node(filename, rows)
-    photos = [resize_image.options(lane=ctx.lane).node(f"{ctx.lane}/catalog/{n}.jpg", [320, 1280]) for n in range(12)]
-    published = publish_listing.options(lane=ctx.lane).node(photos, imported)
+    imported = import_catalog.node(filename, rows)
+    photos = [resize_image.node(f"{ctx.lane}/catalog/{n}.jpg", [320, 1280]) for n in range(12)]
+    published = publish_listing.node(photos, imported)
     published.on_error(report_failure.node()).enqueue(name=f"Launch {filename} for {ctx.lane}")
 
 

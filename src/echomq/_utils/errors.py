@@ -224,8 +224,8 @@ class DeadlockError(UsageError):
     def __init__(self, job_id: str, resource: str) -> None:
         super().__init__(
             f"Deadlock: job {job_id} cannot start because every {resource} is held by a task that is waiting for a"
-            " result. Give the awaited task its own worker or limit, or enqueue the next step from that task instead of"
-            " waiting."
+            " result. Use `ctx.wait_for`, give the awaited task its own worker, limit or lane, or enqueue the next step"
+            " from that task instead of waiting."
         )
         self.job_id = job_id
         self.resource = resource

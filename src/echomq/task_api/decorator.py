@@ -30,7 +30,8 @@ class TaskDecorator:
             function name, such as `shop.mail.send`.
         aliases: Former names of the task. Workers also run the jobs that were enqueued under these names.
         queue: The queue for its jobs. Defaults to the application's queue, normally "default".
-        lane: The default lane for its jobs. Defaults to no lane.
+        lane: The default lane for its jobs, or None for no lane. If omitted, a job inherits the lane of the running job
+            that enqueues it.
         priority: The default priority of its jobs, from -100 to 100. Higher runs first within a lane, or among the jobs
             without a lane. Defaults to 0.
         max_attempts: Total number of attempts, including the first. Defaults to the worker's setting, normally 20.

@@ -110,6 +110,7 @@ class Task(Generic[P, R]):
         self.overrides: Mapping[str, object] = _NO_OVERRIDES
         self.resolved_options = ResolvedOptions(
             lane=definition.lane,
+            inherits_lane=definition.inherits_lane,
             priority=definition.priority,
             max_attempts=definition.policy.max_attempts,
             expires_in_ms=definition.expires_in_ms,
@@ -222,7 +223,8 @@ class Task(Generic[P, R]):
         Keyword Args:
             queue: The queue to use instead of the task's. A worker must consume it; see `echomq worker --queues`.
                 A task with a `limit` cannot change its queue.
-            lane: The lane to wait in (a string, integer or UUID), or None for no lane.
+            lane: The lane to wait in (a string, integer or UUID), or None for no lane. Defaults to the task's lane,
+                or else to the lane of the running job that enqueues it. A unique job does not inherit a lane.
             priority: From -100 to 100. Higher runs first among the jobs of the same lane, or those without a lane.
             delay: How long to wait before the job can run.
             at: When the job can run, as a timezone-aware datetime. Cannot be combined with `delay`.

@@ -1,4 +1,4 @@
-"""Detects a deadlock in which all of a worker's slots hold jobs that wait for the results of jobs that need a slot.
+"""Detects a deadlock in which all slots of a worker, limit or lane hold jobs that wait for jobs that need such a slot.
 
 `JobHandle.result` reports each long wait at regular intervals. Failing one of the waiting jobs frees a slot, which
 lets the awaited jobs run.
@@ -6,29 +6,37 @@ lets the awaited jobs run.
 
 import asyncio
 from collections.abc import Mapping
+from typing import Final
 
 from echomq._utils.clock import SYSTEM_CLOCK
 from echomq._utils.errors import DeadlockError
+from echomq.app import EchoMQ
 from echomq.engine.session.results import diagnostics
 from echomq.engine.worker.job import CURRENT_JOB, ActiveJob, ActiveJobSet
 from echomq.limits.attempt import LimitedAttempt
 from echomq.protocol.ids import JobId
-from echomq.protocol.keys import split_pair
+from echomq.protocol.keys import is_lane_name, split_pair
 from echomq.protocol.queries.records import StoredJob
 from echomq.protocol.states import StoredState
+from echomq.protocol.workflows.records import NodeState
 from echomq.queues.jobs_aio import AsyncJobs
+
+_UNSTARTED: Final = (StoredState.PENDING, StoredState.SCHEDULED)
+_MAX_CHECKED_NODES: Final = 100  # Later checks reach the other nodes as these finish.
 
 
 class DeadlockDetector:
     """Implements `DeadlockCheck` for one worker. Create it on the event loop.
 
     Args:
+        app: The worker's application.
         concurrency: The worker's number of slots.
         caps: The most slots that some of its queues may use.
         pool_size: Its number of task processes.
     """
 
-    def __init__(self, *, concurrency: int, caps: Mapping[str, int], pool_size: int) -> None:
+    def __init__(self, app: EchoMQ, *, concurrency: int, caps: Mapping[str, int], pool_size: int) -> None:
+        self._app = app
         self._caps = caps
         self.concurrency = concurrency
         self.pool_size = pool_size
@@ -41,7 +49,7 @@ class DeadlockDetector:
 
     async def acheck(self, queue: str, job_id: JobId) -> None:
         """Record that the current job is waiting, and raise `DeadlockError` if the awaited job cannot start."""
-        if (job := CURRENT_JOB.get()) is None or queue not in self._queues:
+        if (job := CURRENT_JOB.get()) is None:
             return
         if asyncio.get_running_loop() is self._loop:
             await self._check(job, queue, job_id)
@@ -50,10 +58,16 @@ class DeadlockDetector:
 
     def check(self, queue: str, job_id: JobId) -> None:
         """Synchronous version of `acheck`, for a job's thread."""
-        if (job := CURRENT_JOB.get()) is not None and job.thread_id and job.has_started and queue in self._queues:
+        if (job := CURRENT_JOB.get()) is not None and job.thread_id and job.has_started:
             asyncio.run_coroutine_threadsafe(self._check(job, queue, job_id), self._loop).result()
 
     async def _check(self, job: ActiveJob, queue: str, job_id: JobId) -> None:
+        job.awaited = queue, job_id
+        if (slots := await self._exhausted_lane_slots(job)) is not None:
+            job.awaited = None
+            raise DeadlockError(str(job_id), f"slot of lane {job.lane} (lane_concurrency={slots})")
+        if queue not in self._queues:
+            return
         job.last_wait_at = SYSTEM_CLOCK.monotonic()
         if await self._is_blocked_by(job, queue, job_id):
             raise DeadlockError(str(job_id), "slot of its limit")
@@ -76,8 +90,45 @@ class DeadlockDetector:
         return None
 
     def _running(self) -> set[ActiveJob]:
+        return {job.batch or job for job in self._unresolved()}
+
+    def _unresolved(self) -> list[ActiveJob]:
         claimed = (job for _, job_sets in self._queues.values() for active in job_sets for job in active.snapshot())
-        return {job.batch or job for job in claimed if not job.is_resolved}
+        return [job for job in claimed if not job.is_resolved]
+
+    async def _exhausted_lane_slots(self, job: ActiveJob) -> int | None:
+        """Return the concurrency of the job's lane, if that many jobs of this worker wait for others in that lane."""
+        if job.lane is None or not is_lane_name(job.lane):
+            return None
+        # A batch is listed once for each of its jobs, because each has a slot of the lane.
+        holders = [
+            each.batch or each for each in self._unresolved() if (each.queue, each.lane) == (job.queue, job.lane)
+        ]
+        waits = {holder: holder.awaited for holder in holders if holder.awaited}
+        try:
+            slots = (await self._app.alanes(job.queue).get_limits(job.lane)).concurrency
+            if slots is None or sum(holder in waits for holder in holders) < slots:
+                return None
+            stuck = {holder for holder, awaited in waits.items() if await self._needs_lane_of(job, *awaited)}
+        except diagnostics.LOOKUP_ERRORS:
+            return None
+        stuck = {holder for holder in stuck if holder.awaited}  # Another job may have given up in the meantime.
+        return slots if job in stuck and sum(holder in stuck for holder in holders) >= slots else None
+
+    async def _needs_lane_of(self, job: ActiveJob, queue: str, awaited_id: JobId) -> bool:
+        """Return whether the awaited job, or a node of the awaited workflow, has yet to start in the lane of `job`."""
+        workflows = self._app.aworkflows(queue)
+        if (workflow := await workflows.get(awaited_id)) is None:
+            job_ids = [awaited_id] if queue == job.queue else []
+        else:
+            nodes = await workflows.nodes(awaited_id, range(workflow.size))
+            enqueued = (node for node in nodes if node.state is NodeState.ENQUEUED and node.queue == job.queue)
+            job_ids = [node.job_id for node in enqueued if node.job_id]
+        for job_id in job_ids[:_MAX_CHECKED_NODES]:
+            row = await self._app.ajobs(job.queue).get_job(job_id)
+            if isinstance(row, StoredJob) and row.lane == job.lane and row.state in _UNSTARTED:
+                return True
+        return False
 
     async def _is_blocked_by(self, job: ActiveJob, queue: str, job_id: JobId) -> bool:
         """Return whether `job` has the only slot of a limit that the awaited job shares."""

@@ -514,7 +514,7 @@ class Worker:
         heartbeat = Heartbeat(options, self._stats, clock=self._clock, session=session)
         pool_size = options.concurrency if self._pool is None else self._pool.size
         deadlocks = DeadlockDetector(
-            concurrency=options.concurrency, caps=options.queue_concurrency, pool_size=pool_size
+            app, concurrency=options.concurrency, caps=options.queue_concurrency, pool_size=pool_size
         )
         warn_about_caps(app, weights, options, pool_size)
         stack.callback(DEADLOCK_CHECK.reset, DEADLOCK_CHECK.set(deadlocks))  # The jobs inherit this context.

@@ -361,19 +361,20 @@ class SyncGraphClient:
         return self._retry_collisions(store, graph, workflow_id, messages)
 
     def _run_enqueue_hooks(self, graph: Graph, **options: object) -> tuple[JobId, list[Message[Any]], Deferral | None]:
-        """Return a new workflow id, the messages with their ids and final headers, and any deferral."""
-        for message in graph.messages:
+        """Return a new workflow id, the messages with their ids, lanes and final headers, and any deferral."""
+        nodes = self._producer.inherit_lane(graph.messages)
+        for message in nodes:
             self._check_placement(message)
             if self._middleware.outbox_databases:
                 check_beside_outbox(message.definition)
         if self._get_outbox() is None:  # With one, the caller must not wait for the server.
-            if any(message.definition.is_reference for message in graph.messages):
+            if any(message.definition.is_reference for message in nodes):
                 self._producer.check_breaker()
-            self._references.check(message.definition for message in graph.messages)
-        with self._middleware.minting(graph.messages):
-            count = len(graph.messages) + 1
+            self._references.check(message.definition for message in nodes)
+        with self._middleware.minting(nodes):
+            count = len(nodes) + 1
             workflow_id, *job_ids = mint_ids(self._producer.minter, count, self._get_outbox())
-        pairs = zip(graph.messages, job_ids, strict=True)
+        pairs = zip(nodes, job_ids, strict=True)
         messages = [with_options(message, job_id=job_id, **options) for message, job_id in pairs]
         return workflow_id, *self._middleware.run_enqueue_hooks(messages)
 

@@ -20,7 +20,7 @@ from tests.support.cli import cli
 from tests.support.search import afind_jobs, find_jobs
 from tests.support.servers import RealServer
 from tests.support.web import asgi_client
-from tests.support.workers import eventually
+from tests.support.workers import WAIT_TIMEOUT_S, eventually, running_worker
 
 
 def pick_lane(_name: str, _args: Any, kwargs: dict[str, Any]) -> Any:
@@ -57,6 +57,17 @@ def test_header_and_function_pick_the_lane_and_purge_empties_it(project: CeleryP
     send("export", kwargs={"tenant": 7}, countdown=60)
     assert project.celery.control.purge() == 4
     assert not project.mq.inspector().jobs("queue:celery state:pending").jobs
+
+
+async def test_task_inherits_the_lane_of_an_echomq_job(project: CeleryProject) -> None:
+    @project.mq.task(name="parent", queue="parents")
+    def parent() -> None:
+        project.celery.send_task("export")
+        project.celery.send_task("export", headers={"echomq_lane": ""})
+
+    async with project.mq, running_worker(Worker(project.mq, "parents")):
+        await (await parent.options(lane="acme").aenqueue()).aresult(timeout=WAIT_TIMEOUT_S)
+        assert {job.lane for job in await afind_jobs(project.mq, "queue:celery state:pending")} == {"acme", None}
 
 
 def test_header_tags_the_job(project: CeleryProject) -> None:

@@ -1,5 +1,6 @@
 """A durable step is only recorded together with its jobs and its writes."""
 
+import asyncio
 from collections.abc import AsyncIterator, Callable, Iterator
 
 import pytest
@@ -7,9 +8,10 @@ import sqlalchemy as sa
 from sqlalchemy.ext.asyncio import AsyncEngine, AsyncSession
 from sqlalchemy.orm import Session
 
-from echomq import Context, Depends, JobHandle
+from echomq import Context, Depends, JobHandle, Worker
 from echomq.testing import memory_app
 from tests.integration.transactions.shop import Order, Shop, with_async_driver
+from tests.support.workers import WAIT_TIMEOUT_S, running_worker
 
 pytestmark = with_async_driver
 
@@ -39,6 +41,24 @@ def test_job_of_a_step_does_not_wait_for_a_transaction_around_it(shop: Shop) -> 
     with memory_app(shop.app) as jobs:
         enqueue_with_session(shop, lambda ctx, _: ctx.step("email", shop.ship.enqueue, 1))
         assert [attempt.task for attempt in jobs.run_for(60)].count("ship") == 1
+
+
+async def test_work_of_a_step_keeps_its_lane_through_the_outbox(shop: Shop) -> None:
+    def start() -> None:
+        with shop.crashing_transaction() as session:
+            session.add(Order(id=1))
+            shop.ship.enqueue(1)
+            shop.ship.node(2).enqueue()
+
+    @shop.app.task(queue="parents")
+    def fulfil(ctx: Context) -> None:
+        ctx.step("start", start)
+
+    async with shop.app:
+        async with running_worker(Worker(shop.app, "parents")):
+            await (await fulfil.options(lane="acme").aenqueue()).aresult(timeout=WAIT_TIMEOUT_S)
+        await asyncio.to_thread(shop.relay)
+        assert await shop.app.alanes("default").depth("acme") == 2
 
 
 async def test_job_of_an_async_step_does_not_wait_either(shop: Shop, async_engine: AsyncEngine) -> None:

@@ -28,6 +28,7 @@ from tests.simulator.history import (
     BareToken,
     ChildEnqueue,
     ChildListing,
+    ChildRun,
     Problem,
     Run,
     Stay,
@@ -60,10 +61,10 @@ def accepted_jobs_end(facts: Facts) -> Iterator[str]:
                 yield f"{job} has vanished at {stay.end:.3f}, in {stay.ended_by}"
     calls = facts.history.all(ChildEnqueue)
     for listing in facts.history.all(ChildListing):
-        if missing := [call.serial for call in calls if call.job_id and call.job_id not in listing.job_ids]:
+        if missing := [call.serial for call in calls if call.job_id and call.job_id not in listing.lanes]:
             yield f"the job that run {missing[0]} has enqueued has vanished"
-        if len(listing.job_ids) > len(calls):
-            yield f"{len(calls)} calls by tasks have created {len(listing.job_ids)} jobs"
+        if len(listing.lanes) > len(calls):
+            yield f"{len(calls)} calls by tasks have created {len(listing.lanes)} jobs"
 
 
 def _may_leave(facts: Facts, job: Job, stay: Stay) -> bool:
@@ -281,8 +282,20 @@ def expired_jobs_do_not_start(facts: Facts) -> Iterator[str]:
                 yield f"{job} started at {run.start:.3f}, but had expired at {expiry:.3f}"
 
 
+def _children_in_other_lanes(facts: Facts) -> Iterator[str]:
+    parents = {run.serial: run for run in facts.runs}
+    children = [(child.parent, child.lane) for child in facts.history.all(ChildRun)]
+    for listing in facts.history.all(ChildListing):
+        calls = facts.history.all(ChildEnqueue)
+        children += [(call.serial, listing.lanes[call.job_id]) for call in calls if call.job_id in listing.lanes]
+    for serial, lane in children:
+        if lane != parents[serial].lane:
+            yield f"run {serial} in lane {parents[serial].lane} has started a job in lane {lane}"
+
+
 def jobs_keep_their_options(facts: Facts) -> Iterator[str]:
-    """A job keeps its queue, lane, priority, headers and tags."""
+    """A job keeps its queue, lane, priority, headers and tags. The jobs that it starts inherit its lane."""
+    yield from _children_in_other_lanes(facts)
     for job in facts.jobs.values():
         place = option(job.origin, "queue", MAIN), option(job.origin, "lane")
         places = {(run.queue, run.lane) for run in job.runs} | {(seen.queue, seen.lane) for _, seen in job.sightings}

@@ -53,8 +53,8 @@ def prepare_job(
 @lru_cache(maxsize=1024)
 def _get_task(app: EchoMQ, name: str, queue: str, priority: int) -> Task[..., Any]:
     task = app.task_by_name(safe_name(name), queue=safe_name(queue))
-    # `delay` does not wait for a commit, and Celery reports expired tasks itself.
-    return task.options(priority=priority, on_commit=False, expires_in=None)
+    # `delay` does not wait for a commit, and Celery reports expired tasks itself. Only the header sets the lane.
+    return task.options(priority=priority, on_commit=False, expires_in=None, lane=None)
 
 
 def _job_options(message: RawMessage, options: BrokerOptions) -> EnqueueOptions:

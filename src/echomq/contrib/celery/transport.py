@@ -42,6 +42,7 @@ from echomq.contrib.celery.broker import BrokerOptions, build_url, get_app, safe
 from echomq.contrib.celery.control import store_revocation
 from echomq.contrib.celery.encryption import EncryptingChannel
 from echomq.contrib.celery.jobs import RawMessage, prepare_job
+from echomq.engine.tasks.context import current_lane
 from echomq.errors import InvalidOptionError, InvalidTaskError, ServerError, ValidationError
 from echomq.serialization.secrets import find_secret_parameters
 
@@ -162,8 +163,10 @@ class Channel(EncryptingChannel):
         if choose := options.lane:
             args, kwargs, _ = _read_own_body(message)
             lane = (pkgutil.resolve_name(choose) if isinstance(choose, str) else choose)(headers["task"], args, kwargs)
-        if lane is None:
+        if lane is None:  # Celery's pools run a task outside its job's context, so its request carries the lane.
             lane = getattr(internals.current_request(), options.lane_header, None)
+        if lane is None:
+            lane = current_lane()
         if lane is not None:
             headers[options.lane_header] = lane
 

@@ -18,9 +18,10 @@ from echomq.engine.producer.bulk_sync import Destination, keys_of, plan_round_tr
 from echomq.engine.producer.minter_sync import MAX_COLLISION_RETRIES, SyncMinter
 from echomq.engine.session.runner_sync import SyncCallRunner, SyncSessionRunner, run_or_raise
 from echomq.engine.session.session import SessionManager
+from echomq.engine.tasks.context import CURRENT_JOB, current_lane
 from echomq.engine.tasks.definition import TaskDefinition
 from echomq.engine.tasks.handle import HandleBackend, JobHandle
-from echomq.engine.tasks.message import Message, build_job, with_options
+from echomq.engine.tasks.message import Message, build_job, can_inherit_lane, with_options
 from echomq.engine.tasks.middleware import MiddlewareStack, id_of
 from echomq.engine.tasks.options.on_commit import Deferral
 from echomq.errors import EchoMQError, PartialEnqueueError, PayloadTooLargeError, QueueFullError
@@ -75,6 +76,10 @@ class SyncRouter(Protocol):
 
     def find_destination(self, queue: str, first: NewJob) -> Destination:
         """Return where the jobs for this name go, or raise if none may be sent."""
+        ...
+
+    def declared_count(self, queue: str) -> int | None:
+        """Return how many queues the name stands for, or None if only the server knows."""
         ...
 
     def expected_keys(self, queue: str, job: NewJob) -> QueueKeys | None:
@@ -190,8 +195,21 @@ class SyncProducer(SyncJobWriter):
         """Return a handle for an existing job, without contacting the server."""
         return JobHandle(job_id, definition, is_new=False, backend=self._backend)
 
+    def inherit_lane(self, messages: Sequence[Message[R]]) -> Sequence[Message[R]]:
+        """Put jobs or nodes in the lane of the running job. This precedes the hooks, and any wait for a commit."""
+        if (lane := current_lane()) is None:
+            return messages
+        return [
+            with_options(message, lane=lane, inherits_lane=False)
+            if can_inherit_lane(message, self._router.declared_count(message.definition.queue))
+            else message
+            for message in messages
+        ]
+
     def enqueue(self, message: Message[R]) -> JobHandle[R]:
         """Enqueue or defer one job."""
+        if CURRENT_JOB.get() is not None:
+            [message] = self.inherit_lane([message])
         if self._middleware.has_producer_hooks or message.options.on_commit:
             return (self._enqueue_with_hooks([message], is_bulk=False))[0]
         handle = self._write_message(message)
@@ -208,6 +226,7 @@ class SyncProducer(SyncJobWriter):
         """
         if not messages:
             return []
+        messages = self.inherit_lane(messages)
         if self._middleware.has_producer_hooks or any(message.options.on_commit for message in messages):
             return self._enqueue_with_hooks(messages, is_bulk=True)
         handles = self._write_messages(messages)

@@ -20,6 +20,7 @@ from echomq._utils.validation import Duration, check_type, to_ms, to_unix_ms
 from echomq.engine.tasks.retry import Backoff, Fail, RetryPolicy
 from echomq.errors import InvalidOptionError
 from echomq.protocol.ids import JobId
+from echomq.protocol.keys import is_lane_name
 from echomq.protocol.output.records import LOG, check_chunk_type
 from echomq.protocol.validation import MAX_TIMESTAMP_MS, check_signal_name, check_step_name
 
@@ -84,6 +85,19 @@ class RunningStep:
 
 
 CURRENT_STEP: Final[ContextVar[RunningStep | None]] = ContextVar("echomq_step", default=None)
+
+CURRENT_JOB: Final[ContextVar[Any]] = ContextVar("echomq_job", default=None)
+"""The worker's `ActiveJob`, or None. It is defined here so that a producer can read it without importing the worker."""
+
+
+def current_lane() -> str | None:
+    """Return the lane that new work inherits from the job that is running the calling code.
+
+    Returns:
+        None outside a job, if the job has no lane, or if another implementation gave its lane an invalid name.
+    """
+    job: ContextJob | None = CURRENT_JOB.get()
+    return job.lane if job is not None and job.lane is not None and is_lane_name(job.lane) else None
 
 
 class StepRunner(Protocol):
@@ -278,7 +292,7 @@ class Context:
 
     @property
     def lane(self) -> str | None:
-        """The job's lane, or None if it has none."""
+        """The job's lane, or None if it has none. The jobs and workflows that it starts inherit the lane."""
         return self._job.lane
 
     @property

@@ -291,6 +291,7 @@ class TaskDefinition:
     aliases: tuple[str, ...]
     queue: str
     lane: str | None
+    inherits_lane: bool = True
     priority: int = 0
     function: Callable[..., Any]
     kind: TaskKind
@@ -443,6 +444,7 @@ def define_task(
         aliases=check_aliases(name, options.get("aliases", ())),
         queue=check_queue(options.get("queue", "default")),
         lane=None if lane is None else lane_name(lane),
+        inherits_lane="lane" not in options,
         priority=check_priority(options.get("priority", 0)),
         function=function,
         kind=kind,

@@ -63,10 +63,12 @@ class ResolvedOptions(msgspec.Struct, frozen=True, kw_only=True):
     """Validated enqueue options, in milliseconds.
 
     At most one of `delay_ms` and `at_ms` (Unix time) is set. `timeout_ms` and `grace_ms`, the time from it to the
-    hard timeout, are set only if they override the task's.
+    hard timeout, are set only if they override the task's. `inherits_lane` is False once the task or the call has set
+    `lane`, even to None.
     """
 
     lane: str | None = None
+    inherits_lane: bool = True
     priority: int = 0
     delay_ms: int | None = None
     at_ms: int | None = None
@@ -170,6 +172,20 @@ def with_options(message: Message[R], **changes: object) -> Message[R]:
     return msgspec.structs.replace(message, options=msgspec.structs.replace(message.options, **changes))
 
 
+def can_inherit_lane(message: Message[Any], shards: int | None) -> bool:
+    """Return whether a job takes the lane of the job that starts it, given its queue's shard count if that is known.
+
+    It does not if a lane would change which jobs are its duplicates or run in order with it, or get it refused.
+    """
+    if not message.options.inherits_lane or message.options.unique is not None:  # The lane is part of a unique key.
+        return False
+    if (limit := message.definition.limit) is None:
+        return True
+    if limit.per_lane:
+        return not limit.ordered
+    return shards == 1  # The lane chooses the shard, and a limit cannot span shards.
+
+
 def build_job(message: Message[Any], job_id: JobId, payload: bytes, expires_at: int | None = None) -> NewJob:
     """Return the job to send, given its id and the results of `payload()` and `expires_at()`."""
     options = message.options
@@ -227,6 +243,8 @@ def resolve_options(base: ResolvedOptions, options: Mapping[str, Any]) -> Resolv
         if options.get("delay") is not None and options.get("at") is not None:
             raise InvalidOptionError("at", options["at"], "omitted when `delay` is set")
         changes = {"delay_ms": None, "at_ms": None}  # Either option replaces the previous due time.
+    if "lane" in options:
+        changes["inherits_lane"] = False
     for name, value in options.items():
         if name in _RESOLVERS:
             field, resolve = _RESOLVERS[name]

@@ -18,6 +18,7 @@ from echomq._utils.interrupts import Interrupt
 from echomq._utils.redaction import NO_SECRETS, SecretValues
 from echomq.engine.session.runner_aio import AsyncCallRunner
 from echomq.engine.session.runner_sync import SyncCallRunner
+from echomq.engine.tasks import context
 from echomq.engine.tasks.batch import BatchItem
 from echomq.engine.tasks.definition import TaskKind
 from echomq.engine.tasks.registry import TaskRequest
@@ -269,6 +270,8 @@ class ActiveJob(AttemptState):
     """The number of jobs that have started in its slot together."""
     recorded_time_us: int = 0
     """The part of `worker_time` that has been added to its lane's usage."""
+    awaited: tuple[str, JobId] | None = None
+    """The queue and id of the job or workflow in its last long wait for a result."""
     last_wait_at: float | None = None
     """When the handler last reported that it is waiting for another job's result."""
     has_timed_out: bool = False
@@ -727,7 +730,7 @@ class QueueResources:
         return verdicts
 
 
-CURRENT_JOB: Final[ContextVar[ActiveJob | None]] = ContextVar("echomq_job", default=None)
+CURRENT_JOB: Final[ContextVar[ActiveJob | None]] = context.CURRENT_JOB
 
 
 def current_job() -> JobId | None:

@@ -93,8 +93,8 @@ def test_task_preserves_function_metadata() -> None:
 @pytest.mark.parametrize(
     ("options", "expected"),
     [
-        ({"lane": "acme"}, ResolvedOptions(lane="acme")),
-        ({"lane": None}, ResolvedOptions()),
+        ({"lane": "acme"}, ResolvedOptions(lane="acme", inherits_lane=False)),
+        ({"lane": None}, ResolvedOptions(inherits_lane=False)),
         ({"delay": 60}, ResolvedOptions(delay_ms=60_000)),
         ({"delay": timedelta(milliseconds=5)}, ResolvedOptions(delay_ms=5)),
         ({"at": datetime(1970, 1, 2, tzinfo=UTC)}, ResolvedOptions(at_ms=86_400_000)),
@@ -107,7 +107,7 @@ def test_task_preserves_function_metadata() -> None:
         ({"timeout": 2.5}, ResolvedOptions(timeout_ms=2_500)),
         ({"expires_in": 60}, ResolvedOptions(expires_in_ms=60_000)),
         ({"headers": {"trace": "é"}}, ResolvedOptions(headers={"trace": "é"})),
-        ({"lane": "acme", "delay": 1}, ResolvedOptions(lane="acme", delay_ms=1_000)),
+        ({"lane": "acme", "delay": 1}, ResolvedOptions(lane="acme", inherits_lane=False, delay_ms=1_000)),
     ],
 )
 async def test_options_apply_to_the_copy_only(options: Any, expected: ResolvedOptions) -> None:
@@ -147,12 +147,12 @@ def test_later_options_override_earlier_ones_and_task_defaults() -> None:
         preset.options(max_attempts=1).message(1).options,
     ]
     assert sent == [
-        ResolvedOptions(lane="a", max_attempts=5, expires_in_ms=60_000),
-        ResolvedOptions(max_attempts=5),
-        ResolvedOptions(lane="b", max_attempts=5, expires_in_ms=60_000, delay_ms=1_000),
-        ResolvedOptions(lane="c", max_attempts=5, expires_in_ms=60_000, at_ms=0),
-        ResolvedOptions(lane="c", max_attempts=5, expires_in_ms=60_000),
-        ResolvedOptions(lane="b", max_attempts=1, expires_in_ms=60_000, delay_ms=1_000),
+        ResolvedOptions(lane="a", inherits_lane=False, max_attempts=5, expires_in_ms=60_000),
+        ResolvedOptions(inherits_lane=False, max_attempts=5),
+        ResolvedOptions(lane="b", inherits_lane=False, max_attempts=5, expires_in_ms=60_000, delay_ms=1_000),
+        ResolvedOptions(lane="c", inherits_lane=False, max_attempts=5, expires_in_ms=60_000, at_ms=0),
+        ResolvedOptions(lane="c", inherits_lane=False, max_attempts=5, expires_in_ms=60_000),
+        ResolvedOptions(lane="b", inherits_lane=False, max_attempts=1, expires_in_ms=60_000, delay_ms=1_000),
     ]
 
 
@@ -183,7 +183,7 @@ def test_parameters_can_share_names_with_options() -> None:
     message = app.task(takes_kwargs).message(lane="x", color="red")
     assert (message.arguments, message.options) == (b'{"lane":"x","color":"red"}', ResolvedOptions())
     message = app.task(name="other")(takes_kwargs).options(lane="acme").message(lane="x")
-    assert (message.arguments, message.options) == (b'{"lane":"x"}', ResolvedOptions(lane="acme"))
+    assert (message.arguments, message.options) == (b'{"lane":"x"}', ResolvedOptions(lane="acme", inherits_lane=False))
 
 
 @pytest.mark.parametrize(
@@ -234,7 +234,7 @@ async def test_enqueue_many_validates_all_items_before_sending() -> None:
     assert [(message.arguments, message.options) for message in app.backend.sent] == [
         (b'{"user_id":1}', ResolvedOptions(delay_ms=1_000)),
         (b'{"user_id":2,"subject":"a"}', ResolvedOptions(delay_ms=1_000)),
-        (b'{"user_id":3}', ResolvedOptions(lane="acme")),  # A message keeps its own options.
+        (b'{"user_id":3}', ResolvedOptions(lane="acme", inherits_lane=False)),  # A message keeps its own options.
     ]
 
 
