@@ -33,146 +33,155 @@
 -- While lanes compete, that string is followed by a list of the milliseconds that were charged for each job.
 --@use parse_int
 --@use parse_limit
+--@use parse_counter
 --@use now_ms
---@use try_read
---@use load_lane_limits
 --@use plan_parking
+--@use plan_uncontended
+--@use lease_jobs
 
-local call, base = redis.call, base_key
-local lease = parse_int('lease_ms', lease_ms, 1)
-reports = reports ~= '' and reports
-local max_count = reports and size == '0' and 0 or parse_limit('size', size, 1)
-local max_park_ms = park_ms and park_ms ~= '' and parse_int('park_ms', park_ms, 1, 3600000) or 1000
-local timekeeper_name = timekeeper and timekeeper ~= '' and timekeeper or nil
-if timekeeper_name and (#timekeeper_name > 64 or not string.find(timekeeper_name, '^[!-~]*$')) then
+-- The steps are at the end of this file, and docs/protocol/claiming.md explains the rules. A script cannot roll back, so
+-- every read that can fail comes before the first write.
+local base = base_key
+
+-- Return nil if the queue is paused, and otherwise a table with these fields:
+--   now           the server's time
+--   room          how many jobs the queue's own limits let start now
+--   throttle      its rate limit and timed pause, if it has either (see load_throttle)
+--   ruled_tasks   the tasks that operators have paused or limited, which are only passed on to the caller
+--   is_plain      whether it has no wake-ups, state from earlier claims, lane limits or timers, so that none are read
+local function read_queue()
+  local paused, concurrency, rate, paused_until, ruled_tasks =
+    unpack(redis.call('HMGET', meta_key, 'paused', 'concurrency', 'rate', 'paused_until', 'ruled_tasks'))
+  if paused then
+    return nil
+  end
+  local now, room, throttle = now_ms(), math.huge, nil
+  local max_active = concurrency and parse_counter(concurrency) or 0
+  if max_active >= 1 then
+    room = math.max(max_active - redis.call('ZCARD', active_key), 0)
+  end
+  if rate or paused_until then
+    --@use load_queue_throttle
+    throttle = load_queue_throttle(base, rate, paused_until, now)
+    room = throttle and math.min(room, throttle.left) or room
+  end
+  local is_plain = 0 == redis.call('EXISTS', wake_key, base .. 'share', base .. 'fresh_next', base .. 'glimit',
+    base .. 'paused', base .. 'schedule', base .. 'schedules', base .. 'repeat', base .. 'watch')
+  if not is_plain then
+    --@use try_read
+    --@use or_raise
+    or_raise(try_read('LLEN', wake_key)) -- type check
+  end
+  return { now = now, room = room, throttle = throttle, ruled_tasks = ruled_tasks, is_plain = is_plain }
+end
+
+-- Choose the jobs, without writing. Returns a *plan*, in which only the first field is always set:
+--   jobs                the reply's entry `{id, payload, token, group}` for each chosen job
+--   has_backlog         whether lanes or the flat set will have more jobs to offer
+--   commit()            removes the jobs from their ready sets, and updates the ring, the lanes' counts and the share
+--   corrupt             the ids that `commit` dead-letters, if it has any invalid jobs to clear away
+--   charges             the milliseconds that were charged for each job, if lanes compete
+--   has_reopened        whether a lane returns to the ring because its rate limit or timed pause allows that
+--   count_lane_jobs()   see forward_wakeups
+local function choose_jobs(request, queue)
+  local capacity = math.min(request.size, queue.room)
+  if capacity == 0 and not (request.reports and redis.call('EXISTS', base .. 'share') == 1) then
+    return { jobs = {} }
+  end
+  local reopened = {}
+  if capacity > 0 and not queue.is_plain then
+    --@use plan_reopen
+    reopened = plan_reopen(base, queue.now)
+  end
+  local plan = #reopened == 0 and plan_uncontended(base, capacity, queue.is_plain)
+  if plan then
+    return plan
+  end
+  --@use plan_claim
+  return plan_claim(base, capacity, reopened, request.reports)
+end
+
+-- Return whether another call could claim a job at once.
+local function has_more(queue, plan)
+  return plan.has_backlog and #plan.jobs < queue.room
+end
+
+-- Return what plan_parking needs if the caller is going to park, or nil if it will be full or can fetch again.
+local function read_timers_if_idle(request, queue, plan)
+  if #plan.jobs == request.size or has_more(queue, plan) then
+    redis.call('ZCARD', active_key) -- type check
+    return nil
+  end
+  return read_timers(base, request, queue, #plan.jobs > 0)
+end
+
+-- At maxmemory, a script may only continue if its first write is a deletion. Each `commit` begins with one.
+local function write_claim(request, queue, plan)
+  if plan.commit then
+    plan.commit()
+  end
+  if #plan.jobs > 0 then
+    lease_jobs(base, active_key, plan.jobs, queue.now + request.lease_ms, request.is_prefetch, request.claim_id)
+  end
+  if queue.throttle and request.size > 0 then
+    queue.throttle.spend(#plan.jobs)
+    queue.throttle.save()
+  end
+end
+
+-- Wake other workers for the jobs that are left, or else see to it that one wakes when there is more to do. Returns the
+-- reply's `more`, `due` and `wait_ms`.
+local function wake_workers(request, queue, plan, timers)
+  if has_more(queue, plan) then
+    --@use forward_wakeups
+    forward_wakeups(base, request.wakeups, plan)
+    return 1, 0, 0
+  end
+  local opening_ms = find_next_opening(base, queue.throttle, #plan.jobs < queue.room)
+  local parking = timers and plan_parking(request, timers, opening_ms, queue.now) or { wait_ms = 0 }
+  local may_have_wakeups = not queue.is_plain or plan.corrupt -- Clearing away invalid jobs can push some.
+  if parking.watch or may_have_wakeups and redis.call('LLEN', wake_key) > 0 then
+    redis.call('DEL', wake_key) -- No job is left for them. As a first write, this also lets the SET succeed at maxmemory.
+  end
+  if parking.watch then
+    redis.call('SET', base .. 'watch', parking.watch, 'PXAT', queue.now + parking.wait_ms + 1000)
+  elseif #plan.jobs == request.size and opening_ms <= queue.now + request.park_ms then
+    redis.call('LPUSH', wake_key, '1') -- The caller is full and will not park, so another worker has to keep the time.
+  end
+  return 0, parking.is_due and 1 or 0, parking.wait_ms
+end
+
+-- Validate the arguments.
+local has_reports = reports and reports ~= ''
+local request = {
+  lease_ms = parse_int('lease_ms', lease_ms, 1),
+  size = has_reports and size == '0' and 0 or parse_limit('size', size, 1),
+  park_ms = park_ms and park_ms ~= '' and parse_int('park_ms', park_ms, 1, 3600000) or 1000,
+  wakeups = wakeups ~= '' and wakeups,
+  timekeeper = timekeeper ~= '' and timekeeper,
+  is_prefetch = prefetch == '1',
+  claim_id = claim_id ~= '' and claim_id,
+  reports = has_reports and reports,
+}
+if request.timekeeper and (#timekeeper > 64 or not string.find(timekeeper, '^[!-~]*$')) then
   return redis.error_reply('ERR timekeeper must be 1 to 64 printable ASCII characters without spaces')
-elseif claim_id and #claim_id > 16 then
+elseif request.claim_id and #claim_id > 16 then
   return redis.error_reply('ERR claim_id must have at most 16 bytes')
 end
 
--- Work out how many jobs may be claimed. docs/protocol/claiming.md describes the full algorithm.
-local paused, max_active, rate, paused_until, ruled_tasks =
-  unpack(call('HMGET', meta_key, 'paused', 'concurrency', 'rate', 'paused_until', 'ruled_tasks'))
-if paused then
+-- Read, choose, write and wake.
+local queue = read_queue()
+if not queue then
   return { 'paused' }
 end
-local now, free_slots, throttle = now_ms(), math.huge, nil
-if max_active then
-  --@use parse_counter
-  local concurrency = parse_counter(max_active) or 0
-  free_slots = concurrency >= 1 and concurrency - call('ZCARD', active_key) or free_slots
-end
-if rate or paused_until then
-  --@use load_queue_throttle
-  throttle = load_queue_throttle(base, rate, paused_until, now)
-  free_slots = throttle and math.min(free_slots, throttle.left) or free_slots
-end
-local capacity = math.min(max_count, free_slots)
-
--- Read the front of the flat set and of the ring, with one entry to spare, which tells whether more are waiting.
--- One EXISTS counts every key that could matter, and each one that is found is subtracted. If none is left, the queue
--- is plain: it has no wake-ups, lane settings, scheduled jobs or timekeeper to read.
-local unread_keys = call('EXISTS', pending_key, ring_key, wake_key,
-  base .. 'share', base .. 'fresh_next', base .. 'throttled', base .. 'glimit', base .. 'gweight', base .. 'paused',
-  base .. 'schedule', base .. 'schedules', base .. 'repeat', base .. 'watch')
-local ids = capacity > 0 and unread_keys > 0 and call('ZRANGE', pending_key, '0', capacity) or {}
-unread_keys = unread_keys - (ids[1] and 1 or 0)
-local has_history = unread_keys > (ids[1] and 0 or 1) and call('EXISTS', base .. 'share', base .. 'fresh_next') > 0
-local groups = capacity > 0 and unread_keys > 0 and call('LRANGE', ring_key, '0', has_history and '0' or capacity) or {}
-unread_keys = unread_keys - (groups[1] and 1 or 0)
-if unread_keys == 1 and not (ids[1] or groups[1]) then -- The only key was not the ring after all.
-  has_history = call('EXISTS', base .. 'share', base .. 'fresh_next') > 0
-end
-local has_share = has_history and call('EXISTS', base .. 'share') == 1
-local is_plain = unread_keys == (has_share and 1 or 0)
-
-local may_have_wakeups, reopened = false, nil
-if not is_plain then
-  --@use or_raise
-  may_have_wakeups = or_raise(try_read('LLEN', wake_key)) > 0
-  if capacity > 0 then
-    --@use plan_reopen
-    reopened = plan_reopen(base, now)
-  end
-end
-
--- Choose the jobs. A planner only reads, and returns a function `commit` that writes. plan_any_jobs handles every
--- queue. The other two are faster, but only apply if the choice does not depend on earlier calls, and may return nil.
-local jobs, has_backlog, commit, corrupt, charges
-local is_simple = not (has_history or reopened and reopened[1])
-if capacity <= 0 and not (reports and has_share) then
-  jobs = {}
-elseif is_simple and not groups[1] then
-  --@use plan_flat
-  jobs, has_backlog, commit = plan_flat(base, pending_key, ids, capacity)
-elseif is_simple and not ids[1] and #groups <= capacity then
-  --@use plan_all_lanes
-  jobs, has_backlog, commit = plan_all_lanes(base, ring_key, groups, capacity, is_plain)
-end
-if not jobs then
-  --@use plan_any_jobs
-  jobs, has_backlog, commit, corrupt, charges =
-    plan_any_jobs(base, math.max(capacity, 0), reopened or {}, reports, is_plain, has_share)
-  may_have_wakeups = true -- Its cleanup can push some.
-  ruled_tasks = ruled_tasks or charges and ''
-end
-
--- Find how long the caller may park, if it is going to. This reads, so it has to precede the writes.
-local has_room = #jobs < free_slots
-local due, wait_ms, watch_until, watch, due_ms, watching = 0, 0, nil, nil, nil, nil
-if #jobs < max_count and not (has_room and has_backlog) then
-  due_ms = find_next_due(base, active_key, jobs[1] and now + lease, now, is_plain)
-  watching = timekeeper_name and not is_plain and call('GET', base .. 'watch')
-  due, wait_ms, watch_until, watch = plan_parking(watching, due_ms, timekeeper_name, now, max_park_ms)
-else
-  call('ZCARD', active_key) -- type check
-end
-
--- Write. The first command is ZREM, LPOP or DEL, which are allowed at maxmemory, and so is every write after the first.
-local count_lane_jobs
-if commit then
-  has_backlog, count_lane_jobs = commit()
-end
-if max_count == 0 then
+local plan = choose_jobs(request, queue)
+local timers = read_timers_if_idle(request, queue, plan)
+write_claim(request, queue, plan)
+if request.size == 0 then -- The caller has only sent reports.
   return { 'full', 0, 0, 0, {}, {} }
-elseif jobs[1] then
-  --@use lease_jobs
-  lease_jobs(base, active_key, jobs, now + lease, prefetch == '1', claim_id ~= '' and claim_id)
 end
-if throttle then
-  throttle.spend(#jobs)
-  throttle.save()
-end
+local more, due, wait_ms = wake_workers(request, queue, plan, timers)
 
--- If jobs are left, wake other workers for them.
-local status = capacity <= 0 and 'full' or jobs[1] and 'taken' or 'empty'
-if has_room and has_backlog then
-  if reopened and reopened[1] and jobs[1] then
-    wakeups = 'beat' -- No wake-up has counted the jobs of these lanes, so the whole backlog must be estimated.
-  end
-  if wakeups and wakeups ~= '' then
-    --@use forward_wakeups
-    forward_wakeups(base, wakeups, #jobs, count_lane_jobs)
-  end
-  return { status, 1, 0, 0, corrupt or {}, jobs, ruled_tasks or nil, charges }
-end
-
--- Otherwise no worker needs to wake before a limit next admits a job. Lanes only matter if the queue has capacity.
-local opening_ms = math.huge
-if throttle and throttle.left == 0 then
-  opening_ms = call('EXISTS', pending_key, ring_key, base .. 'throttled') > 0 and throttle.opens_at() or opening_ms
-elseif lane_limits and has_room then
-  opening_ms = tonumber(call('ZRANGE', base .. 'throttled', 0, 0, 'WITHSCORES')[2] or 'inf')
-end
-if due_ms and opening_ms < due_ms then
-  due, wait_ms, watch_until, watch = plan_parking(watching, opening_ms, timekeeper_name, now, max_park_ms)
-end
-if may_have_wakeups or watch then
-  call('DEL', wake_key) -- If nothing was claimed, this is the first write, which lets the SET succeed at maxmemory.
-end
-if watch then
-  call('SET', base .. 'watch', watch, 'PXAT', watch_until + 1000)
-elseif #jobs == max_count and opening_ms <= now + max_park_ms then
-  call('LPUSH', wake_key, '1') -- The caller will not park, so another worker must watch.
-end
-return { status, 0, due, wait_ms, corrupt or {}, jobs, ruled_tasks or nil, charges }
+local status = queue.room == 0 and 'full' or #plan.jobs > 0 and 'taken' or 'empty'
+local ruled_tasks = queue.ruled_tasks or plan.charges and '' -- A nil would end the reply before the charges.
+return { status, more, due, wait_ms, plan.corrupt or {}, plan.jobs, ruled_tasks, plan.charges }

@@ -23,18 +23,18 @@ local function parse_reports(reports)
   return names, corrections, run_times
 end
 
-local function apply_reports(base, share, reports, is_plain)
+local function apply_reports(base, share, reports)
   local MAX_ESTIMATE_MS, OLD_ESTIMATE_WEIGHT = 5000, 0.75
   -- A refund can be for the charge of an earlier share. It must not put a lane ahead of one that has yet to be served.
   local SERVED_US = 2000
   local names, corrections, run_times = parse_reports(reports)
   load_accounts(share, names)
-  local weights = not is_plain and load_weights(base, names)
+  local weights = load_weights(base, names)
   for i = 1, #names do
     local account, run_ms = share.accounts[names[i]], run_times[i] < MAX_ESTIMATE_MS and run_times[i] or MAX_ESTIMATE_MS
-    local used = account.used + corrections[i] / (weights and weights[i] or 1)
+    local used = account.used + corrections[i] / weights[i]
     account.used = used > 0 and math.floor(used) or math.min(account.used, SERVED_US)
-    account.score = account.score < 0 and account.score or account.used
+    account.score = is_quiet(account) and account.score or account.used
     if run_ms > 0 then
       local gap = account.estimate > 0 and (account.estimate - run_ms) * OLD_ESTIMATE_WEIGHT or 0
       account.estimate = run_ms + math.modf(gap)

@@ -3,19 +3,65 @@
 --
 -- `share_of(lane)` is the maximum number of jobs. Stale ring entries are dropped and corrupt lanes move to the tail.
 -- Reads at most 100 ring entries and 1000 rows.
+--@use claimable_count
+--@use load_lanes
+--@use call_in_chunks
 --@use now_ms
 --@use adjust_in_flight
---@use is_serviceable
---@use walk_ring
 --@use serve_oldest
---@use remove_consumed
---@use rotate_ring
 --@use lease_jobs
 --@use flush_lanes
---@use claimable_count
 --@use try_read
 --@use load_queue_throttle
 --@use plan_reopen
+
+-- Check whether a lane belongs on the ring: it has waiting jobs, is not paused and is below its limits.
+local function is_serviceable(lane)
+  return claimable_count(lane) > 0
+end
+
+-- A read-only iterator over the first `window` entries of the ring: walk_ring creates it and next_lane advances it.
+--
+-- Lanes are loaded in batches that start at `width` and double. `walk.passed` counts the consumed entries; decrement it
+-- to leave an entry on the ring. The `reopened` lanes (see plan_reopen) follow the `stored` entries of the ring.
+local function walk_ring(base, ring_key, window, width, stored, reopened)
+  return {
+    base = base, key = ring_key, window = window, width = width, passed = 0, from = 1, stop = 0, stored = stored,
+    reopened = reopened,
+  }
+end
+
+local function next_lane(walk)
+  local passed = walk.passed
+  if passed == walk.window then
+    return nil
+  elseif passed == walk.stop then
+    walk.from, walk.stop = passed + 1, math.min(passed + walk.width, walk.window)
+    local groups = redis.call('LRANGE', walk.key, passed, walk.stop - 1)
+    for i = #groups + 1, walk.stop - passed do
+      groups[i] = walk.reopened[passed + i - walk.stored]
+    end
+    walk.view = load_lanes(walk.base, groups)
+    walk.width = walk.width * 2
+  end
+  walk.passed = passed + 1
+  return lane_at(walk.base, walk.view, passed + 2 - walk.from)
+end
+
+-- Update the ring after a claim, given its iterator from walk_ring. Append the lanes that are no longer throttled, pop
+-- those that the claim has passed, and append `tail`, the ones among them that get another turn.
+local function rotate_ring(walk, tail)
+  local ring_key, passed, reopened = walk.key, walk.passed, walk.reopened
+  if #reopened > 0 then
+    redis.call('ZREM', walk.base .. 'throttled', unpack(reopened))
+    redis.call('RPUSH', ring_key, unpack(reopened))
+  end
+  if passed > 0 then
+    redis.call('LPOP', ring_key, passed)
+    call_in_chunks('RPUSH', ring_key, tail)
+  end
+end
+
 -- Choose the jobs without writing. Returns the names to push back onto the ring, and the lanes that were examined.
 local function plan_turn(base, walk, plan, share_of)
   local tail, visited = {}, {}

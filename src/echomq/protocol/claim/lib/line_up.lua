@@ -13,7 +13,7 @@ local function find_front(share)
   local front = names[1] and share.accounts[names[1]]
   front = front and front.stored and front or nil
   for _, account in ipairs(share.beyond) do -- Reports have changed these.
-    if account.score >= 0 and not (front and front.used <= account.used) then
+    if not is_quiet(account) and not (front and front.used <= account.used) then
       front = account
     end
   end
@@ -25,7 +25,7 @@ local function go_first(share, account)
   account.score = share.ticket
 end
 
-local function line_up(base, share, arrivals, is_plain)
+local function line_up(base, share, arrivals)
   local MAX_NEWCOMERS = 10 -- An endless stream of new lanes must not starve the others.
   local front = find_front(share)
   local new_used = share.clock -- What load_accounts has given the lanes that had no account.
@@ -45,15 +45,15 @@ local function line_up(base, share, arrivals, is_plain)
     names[i] = arrivals[i].name
   end
   names[#arrivals + 1] = front and front.name
-  local weights = is_plain and {} or load_weights(base, names)
-  local allowed = front and front.used + charge_ms(front) * US_PER_MS / (weights[#names] or 1) or 0
+  local weights = load_weights(base, names)
+  local allowed = front and front.used + charge_ms(front) * US_PER_MS / weights[#names] or 0
   for i, account in ipairs(arrivals) do
     if share.is_new and account.name == '' then -- Its backlog may be old, because it needs no share while it is alone.
       account.used, account.score = account.used + i, account.used + i
     elseif account.used <= share.clock or account.used == new_used then
       account.used = share.clock + i -- These microseconds keep equal lanes in their order of arrival.
       go_first(share, account)
-    elseif account.used + charge_ms(account) * US_PER_MS / (weights[i] or 1) <= allowed then
+    elseif account.used + charge_ms(account) * US_PER_MS / weights[i] <= allowed then
       go_first(share, account)
     end
     share.newcomers = share.newcomers + (front and account.estimate == 0 and 1 or 0)

@@ -1,5 +1,5 @@
 -- The *share* records how much worker time each lane has used, for as long as jobs have to wait for workers. These
--- functions read it and change it in memory. save_share writes it. See docs/protocol/claiming.md.
+-- functions read it and change it in memory, and save_share writes it. See docs/protocol/claiming.md.
 --
 -- Each lane, and the flat set under the empty name, has an *account*:
 --   used        its worker time in microseconds, divided by its weight
@@ -19,10 +19,15 @@
 --   takes       the number of calls so far
 --   width       how many lanes the last call has served, and so how many to read at first
 -- Others:
+--   has_set_clock  whether this call has moved the clock to a lane that it serves
 --   length, read   the size of the stored line, and how many of its entries have been read
 --   horizon        the score up to which the stored line has been read
 --   line, head     the listed accounts up to the horizon, in order, and the index of the first that is still waiting
 --   beyond         the other listed accounts. Most are not served by this call, so they are not sorted.
+--@use call_in_chunks
+--@use try_read
+--@use format_int
+
 local US_PER_MS = 1000
 local COUNTER_RANGE = 1e9 -- Counters wrap around, so that `%d` can format them on a 32-bit server.
 
@@ -68,6 +73,11 @@ local function load_accounts(share, names)
       }
     end
   end
+end
+
+-- Return whether a lane has just got a job after using little time, and so goes first once. line_up decides that.
+local function is_quiet(account)
+  return account.score < 0
 end
 
 local function mark_changed(share, account)
@@ -133,4 +143,65 @@ end
 local function charge_ms(account)
   local UNKNOWN_JOB_MS = 1000 -- High, so that a new lane cannot take every slot before its first job has ended.
   return account.estimate > 0 and account.estimate or UNKNOWN_JOB_MS
+end
+
+-- Add the pairs of used time and name in `idle` to `share:idle`, and remove the names in `arrived`.
+--
+-- An idle lane keeps its account, so that it cannot shed a debt by being empty for a moment. If there are too many,
+-- those that have used the least time are forgotten.
+local function save_idle_lanes(share, idle, arrived)
+  local MAX_IDLE_LANES = 10000
+  local idle_key, max_added = share.idle_key, #idle / 2
+  local count = try_read('ZCARD', idle_key)
+  if not count then
+    redis.call('DEL', idle_key)
+  end
+  call_in_chunks('ZREM', idle_key, arrived)
+  call_in_chunks('ZADD', idle_key, idle)
+  if count and count + max_added > MAX_IDLE_LANES then
+    local excess = math.min(redis.call('ZCARD', idle_key) - MAX_IDLE_LANES, max_added)
+    local forgotten = excess > 0 and redis.call('ZRANGE', idle_key, 0, excess - 1) or {}
+    call_in_chunks('ZREM', idle_key, forgotten)
+    call_in_chunks('HDEL', share.key, forgotten)
+  end
+end
+
+-- Write the changes to a share. The caller has made the script's first write.
+local function save_share(share)
+  local FILLER_BYTES = 1040 -- More than servers allow in a compact hash or sorted set.
+  local format, changed = string.format, share.changed
+  local fields = { '{state}', format('%s %.0f %d %d %d %d %d', format_int(share.clock), share.ticket, share.newcomers,
+    share.waiting, share.popped, share.takes, share.width) }
+  local scores, idle, arrived, left = {}, {}, {}, {}
+  for i = 1, #changed do
+    local account = changed[i]
+    local name, used = account.name, format_int(account.used)
+    local ticket = is_quiet(account) and format_int(account.score)
+    fields[2 * i + 1] = name
+    fields[2 * i + 2] = used .. format(' %d %d ', account.estimate, account.position) .. (ticket or '0')
+    if account.position == 0 then
+      idle[#idle + 1] = used
+      idle[#idle + 1] = name
+      left[#left + 1] = account.stored and name or nil
+    elseif account.score ~= account.stored then
+      scores[#scores + 1] = ticket or used
+      scores[#scores + 1] = name
+      if not account.stored then
+        arrived[#arrived + 1] = name
+      end
+    end
+  end
+  -- A small hash or sorted set is searched from its start for every entry. A long value converts it for good.
+  local filler = share.is_new and string.rep('----------------', FILLER_BYTES / 16)
+  if filler then
+    redis.call('HSET', share.key, '{state}', filler)
+    scores[#scores + 1], scores[#scores + 2] = '0', filler
+    left[#left + 1] = filler
+  end
+  call_in_chunks('HSET', share.key, fields)
+  call_in_chunks('ZADD', share.line_key, scores)
+  call_in_chunks('ZREM', share.line_key, left)
+  if idle[1] or arrived[1] then
+    save_idle_lanes(share, idle, arrived)
+  end
 end

@@ -1,40 +1,59 @@
--- Return when the next lease expires, or the next job or schedule is due. Call this before the writes.
+-- A worker that has free slots left *parks*: it blocks until a wake-up arrives. Nothing pushes a wake-up when time alone
+-- makes a job claimable, so these functions work out how long the worker may park. They only read.
+--@use load_lane_limits
+
+-- Return a table with `due_ms`, the next time that a lease expires or a job or schedule is due, and the value of the key
+-- `watch`. Call this before the writes. `will_lease` says that the caller is about to add leases, which count too.
 --
--- `deadline` is that of the leases about to be written, or nil. Schedules overdue by more than a minute are ignored, so
--- one that cannot be fired does not make every worker spin. So are schedule keys of the wrong type. `is_plain` means
--- that there are no such keys.
-local function find_next_due(base, active_key, deadline, now, is_plain)
-  local call = redis.call
-  local due, expiry = math.huge, tonumber(call('ZRANGE', active_key, '0', '0', 'WITHSCORES')[2] or 'inf')
-  if not is_plain and call('EXISTS', base .. 'schedule', base .. 'schedules', base .. 'repeat') > 0 then
-    due = tonumber(call('ZRANGE', base .. 'schedule', '0', '0', 'WITHSCORES')[2] or 'inf')
-    for _, name in ipairs({ 'schedules', 'repeat' }) do
-      local found = redis.pcall('ZRANGE', base .. name, now - 60000, 'inf', 'BYSCORE', 'LIMIT', '0', '1', 'WITHSCORES')
-      due = math.min(due, tonumber(found[2] or 'inf'))
-    end
+-- Schedules that are overdue by more than a minute are ignored, so that one that cannot be fired does not make every
+-- worker spin. So are schedule keys of the wrong type.
+local function read_timers(base, request, queue, will_lease)
+  local call, now = redis.call, queue.now
+  local due_ms = tonumber(call('ZRANGE', base .. 'active', '0', '0', 'WITHSCORES')[2] or 'inf')
+  if will_lease then
+    due_ms = math.min(due_ms, now + request.lease_ms)
   end
-  return math.min(due, expiry, deadline or due)
+  if queue.is_plain or call('EXISTS', base .. 'schedule', base .. 'schedules', base .. 'repeat', base .. 'watch') == 0 then
+    return { due_ms = due_ms }
+  end
+  due_ms = math.min(due_ms, tonumber(call('ZRANGE', base .. 'schedule', '0', '0', 'WITHSCORES')[2] or 'inf'))
+  for _, name in ipairs({ 'schedules', 'repeat' }) do
+    local found = redis.pcall('ZRANGE', base .. name, now - 60000, 'inf', 'BYSCORE', 'LIMIT', '0', '1', 'WITHSCORES')
+    due_ms = math.min(due_ms, tonumber(found[2] or 'inf'))
+  end
+  return { due_ms = due_ms, watch = request.timekeeper and call('GET', base .. 'watch') }
 end
 
--- Decide how long an idle worker may park (block until it is woken) if something is due at `due_ms`. Returns 1 if that
--- time has come or else 0, and the wait in ms.
+-- Return when a rate limit or timed pause next lets a waiting job start, or infinity. Call this after the writes.
+-- `throttle` is the queue's. The limits of lanes only matter if the queue itself `has_room`.
+local function find_next_opening(base, throttle, has_room)
+  if throttle and throttle.left == 0 then
+    local has_waiting_jobs = redis.call('EXISTS', base .. 'pending', base .. 'ring', base .. 'throttled') > 0
+    return has_waiting_jobs and throttle.opens_at() or math.huge
+  elseif lane_limits and has_room then
+    return tonumber(redis.call('ZRANGE', base .. 'throttled', 0, 0, 'WITHSCORES')[2] or 'inf')
+  end
+  return math.huge
+end
+
+-- Return a table with the caller's `wait_ms`, and `is_due` if something is due already.
 --
--- Only one worker has to wake for it. The key `watch`, whose value is `watching`, names it as `<name> <time>`.
--- `timekeeper` is the caller's name. If the caller takes the role, this also returns the time and the key's new value.
-local function plan_parking(watching, due_ms, timekeeper, now, max_park_ms)
-  local next_ms = math.ceil(due_ms)
+-- Only one worker, the *timekeeper*, has to wake early. The key `watch` names it as `<name> <time>`. If the caller takes
+-- that role, the table also has the key's new value as `watch`.
+local function plan_parking(request, timers, opening_ms, now)
+  local next_ms = math.ceil(math.min(timers.due_ms, opening_ms))
   if next_ms <= now then
-    return 1, 0
-  elseif next_ms - now > max_park_ms then
-    return 0, max_park_ms
-  elseif not timekeeper then
-    return 0, next_ms - now
+    return { wait_ms = 0, is_due = true }
+  elseif next_ms - now > request.park_ms then
+    return { wait_ms = request.park_ms }
+  elseif not request.timekeeper then
+    return { wait_ms = next_ms - now }
   end
   -- A malformed or expired value means there is no timekeeper.
-  local name, until_text = string.match(watching or '', '^(%S+) (%d+)$')
+  local name, until_text = string.match(timers.watch or '', '^(%S+) (%d+)$')
   local until_ms = tonumber(until_text)
-  if name and name ~= timekeeper and until_ms > now and until_ms <= next_ms then
-    return 0, max_park_ms
+  if name and name ~= request.timekeeper and until_ms > now and until_ms <= next_ms then
+    return { wait_ms = request.park_ms }
   end
-  return 0, next_ms - now, next_ms, string.format('%s %.0f', timekeeper, next_ms)
+  return { wait_ms = next_ms - now, watch = string.format('%s %.0f', request.timekeeper, next_ms) }
 end
