@@ -12,8 +12,8 @@ A script consists of:
    `lib/`, unless it is already in scope. An indented directive is in scope until the end of its block.
 6. In place of `--@wrapped`, a function `wrapped.<name>(KEYS, ARGV)` for each transition that this one `wraps`.
 
-Lua creates a function each time that it reaches the definition, and five of them cost as much as a command. Fragments
-are therefore small, and rarely needed ones are included in the branch that uses them. A script can contain several
+Lua creates a function each time that it reaches the definition, and five of them cost as much as a command. Rarely
+needed fragments are therefore included in the branch that uses them. A script can contain several
 copies of such a fragment, but only one of a fragment that has variables.
 
 Scripts do not roll back, so bodies read and validate before their first write. A read whose result is discarded, such

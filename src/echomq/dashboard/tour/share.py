@@ -18,7 +18,7 @@ _JOB_MS: Final = {"acme": 3000, "globex": 800, "initech": 300}
 _LANES: Final = tuple(_JOB_MS)
 
 _CHOOSE: Final = Mark("lib/plan_shares.lua", "local account = first_in_line(", "The lane with the lowest score.")
-_CHARGE: Final = Mark("lib/plan_shares.lua", "served * charge", "Charge the estimate, divided by the lane's weight.")
+_CHARGE: Final = Mark("lib/plan_shares.lua", "count * charge", "Charge the estimate, divided by the lane's weight.")
 _CORRECT: Final = Mark("lib/apply_reports.lua", "account.used + corrections", "Add the correction to the account.")
 
 

@@ -1,7 +1,7 @@
 -- take: Lease jobs from the lanes and the flat set, which share worker time by their weights.
 --
 -- Keys:
---   ring       lanes that can start a job, in turn order (list)
+--   ring       lanes that can start a job; while they compete, `share:line` orders them (list)
 --   pending    ready jobs without a lane (zset)
 --   active     active jobs by lease deadline (zset)
 --   meta       queue settings (hash)
@@ -23,13 +23,15 @@
 --   `WRONGTYPE`: a key has the wrong type
 --
 -- This is how workers fetch jobs. One that gets none *parks*: it blocks on `wake` until a transition pushes a
--- *wake-up*, which is the number of workers to wake. Nothing is pushed when a delayed job becomes due, so one parked
+-- *wake-up*, which counts the new jobs. Nothing is pushed when a delayed job becomes due, so one parked
 -- worker, the *timekeeper*, gets a `wait_ms` that ends at that time. The key `watch` holds its name.
 --
--- The status is "taken", "empty" or "full" (a limit or timed pause of the whole queue allows no job). If `more` is 1,
--- more jobs can be claimed. If `due` is 1, run maintenance. Otherwise the caller may park for `wait_ms`.
+-- The status is "taken", "empty" or "full" (`size`, or a limit or timed pause of the whole queue, allows no job). If
+-- `more` is 1, more jobs can be claimed. If `due` is 1, call `promote` and `reap`, and fire the due schedules.
+-- Otherwise the caller may park for `wait_ms`.
 --
--- While operators have paused or limited tasks, their names follow the jobs, separated by spaces. See `admit`.
+-- While operators have paused or limited tasks, their names follow the jobs, separated by spaces. Those
+-- limits are enforced by `admit`.
 -- While lanes compete, that string is followed by a list of the milliseconds that were charged for each job.
 --@use parse_int
 --@use parse_limit
@@ -39,8 +41,17 @@
 --@use plan_uncontended
 --@use lease_jobs
 
--- The steps are at the end of this file, and docs/protocol/claiming.md explains the rules. A script cannot roll back, so
--- every read that can fail comes before the first write.
+-- A *lane* holds the ready jobs of one group, usually a tenant, in `g:<group>:pending`. The *flat set*, `pending`,
+-- holds those without a group. A job's *token* is the new value of its `attempts`. These keys under `base` also matter:
+--   share                 the worker time that each lane has used, while lanes compete (see load_share)
+--   fresh_next            the lanes whose last job was a retry (see serve_lane)
+--   gactive, glimit       each lane's number of active jobs, and its limit
+--   paused, throttled     the lanes that an operator or a limit holds back
+--   schedule              delayed jobs by due time
+--   schedules, repeat     recurring schedules by their next tick
+--
+-- The steps are called at the end of this file, and docs/protocol/claiming.md explains the rules. A script cannot roll
+-- back, so every read that can fail comes before the first write.
 local base = base_key
 
 -- Return nil if the queue is paused, and otherwise a table with these fields:
@@ -106,7 +117,7 @@ local function has_more(queue, plan)
   return plan.has_backlog and #plan.jobs < queue.room
 end
 
--- Return what plan_parking needs if the caller is going to park, or nil if it will be full or can fetch again.
+-- Return what plan_parking needs if the caller is going to park, or nil if it gets `size` jobs or can fetch again.
 local function read_timers_if_idle(request, queue, plan)
   if #plan.jobs == request.size or has_more(queue, plan) then
     redis.call('ZCARD', active_key) -- type check
@@ -141,12 +152,13 @@ local function wake_workers(request, queue, plan, timers)
   local parking = timers and plan_parking(request, timers, opening_ms, queue.now) or { wait_ms = 0 }
   local may_have_wakeups = not queue.is_plain or plan.corrupt -- Clearing away invalid jobs can push some.
   if parking.watch or may_have_wakeups and redis.call('LLEN', wake_key) > 0 then
-    redis.call('DEL', wake_key) -- No job is left for them. As a first write, this also lets the SET succeed at maxmemory.
+    -- No job is left for those wake-ups. As a first write, this also lets the SET succeed at maxmemory.
+    redis.call('DEL', wake_key)
   end
   if parking.watch then
     redis.call('SET', base .. 'watch', parking.watch, 'PXAT', queue.now + parking.wait_ms + 1000)
   elseif #plan.jobs == request.size and opening_ms <= queue.now + request.park_ms then
-    redis.call('LPUSH', wake_key, '1') -- The caller is full and will not park, so another worker has to keep the time.
+    redis.call('LPUSH', wake_key, '1') -- The caller will not park, so another worker has to keep the time.
   end
   return 0, parking.is_due and 1 or 0, parking.wait_ms
 end

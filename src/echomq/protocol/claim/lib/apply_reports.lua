@@ -1,6 +1,7 @@
 -- Correct the accounts of a share by what a worker has measured. `reports` is the argument of `take`.
 -- Call it before first_in_line, while scores can still change without sorting the line again.
 --
+-- Each line ends with a newline. It has the measured minus the charged time, the latest run time or 0, and the lane.
 -- An estimate moves a quarter of the way to the latest run time. It is at most 5 seconds, because the rest of a longer
 -- job is reported while it runs, and a large charge would hold its lane back for time that it may never use.
 --@use load_share

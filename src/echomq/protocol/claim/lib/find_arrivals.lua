@@ -1,6 +1,7 @@
--- Two structures list the lanes that can start a job. The *ring* belongs to the base protocol, and every transition keeps
--- it up to date. The share's *line* orders the same lanes by worker time, and only `take` knows it. These functions keep
--- them in step: find_arrivals finds the lanes that have entered the ring, and plan_ring_removal takes lanes off it.
+-- Two structures list the lanes that can start a job. The *ring* is common to all implementations of the protocol, and
+-- every script keeps it up to date. The share's *line* orders the same lanes by worker time, and only `take` knows it.
+-- These functions keep them in step: find_arrivals finds the lanes that have entered the ring, and plan_ring_removal
+-- takes lanes off it.
 --@use load_share
 
 -- Return the accounts of the lanes that are on the ring but not yet in the share's line, in order of arrival.

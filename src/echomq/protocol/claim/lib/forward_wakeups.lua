@@ -3,8 +3,8 @@
 -- as two halves, so that workers wake exponentially while the list stays short.
 --
 -- `wakeups` is the popped entry, if any, and an invalid one counts as 1. It is `beat` if the worker's wait timed out.
--- The rest is then estimated: the flat set, one job per lane on the ring, and `plan.count_lane_jobs()` more in the lanes
--- just served.
+-- The rest is then estimated: the flat set, one job per lane on the ring, and `plan.count_lane_jobs()` more in the
+-- lanes just served.
 --@use parse_counter
 local function forward_wakeups(base, wakeups, plan)
   local wake_key, claimed, rest = base .. 'wake', #plan.jobs, nil

@@ -1,8 +1,8 @@
 -- Add the accounts of lanes that have just got jobs to the share's line. Call it before first_in_line.
 --
--- A lane keeps its debt, but has no credit: it has used at least as much as the clock shows. It is *quiet*, and goes
--- ahead of all lanes that are not, if it has no debt, or if after one job it would still have used no more than the
--- first of those after one of theirs. Otherwise an occasional short job would wait for a whole round of long ones.
+-- A lane's *debt* is how far its `used` is above the share's clock. An idle lane keeps its debt, but saves no credit.
+-- An arrival is *quiet*, and goes first for one job, if it has no debt, or if its `used` plus one job is at most the
+-- front lane's `used` plus one job. Otherwise an occasional short job would wait for a whole round of long ones.
 --@use load_share
 --@use load_weights
 

@@ -3,7 +3,7 @@
 --
 -- Returns the reply entry `{id, payload or false, token, name}` and whether the job is fresh, that is, no attempt has
 -- counted against its limit yet. Returns nil if it cannot be claimed. A job that is corrupt or belongs in another set
--- is then appended to `invalid` for plan_cleanup.
+-- is then appended to `invalid` for plan_cleanup. The row's `unspent` is the number of attempts that did not count.
 --@use parse_counter
 local function load_candidate(base, id, group, name, invalid)
   local row = redis.pcall('HMGET', base .. 'job:' .. id, 'attempts', 'payload', 'group', 'unspent')

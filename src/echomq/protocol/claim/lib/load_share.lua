@@ -11,7 +11,7 @@
 --   is_changed  whether it is in `share.changed`
 --
 -- Stored fields of the share:
---   clock       the used time of the lane that was last served first. A lane that arrives has used at least this much.
+--   clock       the least `used` with which a lane joins the line. It follows the front of the line (see set_clock).
 --   ticket      the score of the latest quiet lane
 --   newcomers   the lanes without an estimate that have arrived since the clock was set
 --   waiting     the number of lanes in line
@@ -75,7 +75,7 @@ local function load_accounts(share, names)
   end
 end
 
--- Return whether a lane has just got a job after using little time, and so goes first once. line_up decides that.
+-- Return whether a lane has a ticket for one job ahead of the line. line_up gives those to lanes that ask for little.
 local function is_quiet(account)
   return account.score < 0
 end

@@ -1,5 +1,5 @@
--- plan_claim chooses up to `capacity` jobs for `take` from any queue, and returns a plan (see take.lua). Only the plan's
--- `commit` writes. `reopened` comes from plan_reopen, and `reports` is the argument of `take`.
+-- plan_claim chooses up to `capacity` jobs for `take` from any queue, and returns a plan (see take.lua). Only the
+-- plan's `commit` writes. `reopened` comes from plan_reopen, and `reports` is the argument of `take`.
 --
 -- There are two choices for each job: plan_shares picks the lane, and serve_lane picks the job within it.
 --@use or_raise
@@ -52,7 +52,7 @@ local function plan_claim(base, capacity, reopened, reports)
 
   function plan.commit()
     for _, lane in ipairs(plan.visited) do
-      remove_consumed(lane)
+      remove_consumed(lane) -- See serve_oldest.
       save_fresh_next(base, lane)
     end
     if write_ring_and_share then

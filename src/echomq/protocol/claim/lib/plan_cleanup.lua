@@ -1,7 +1,7 @@
 -- Prepare to clear away the jobs that a claim found in a ready set but could not claim (see load_candidate).
 --
 -- Misplaced jobs move to their own ready set and corrupt jobs go to `dead`. Returns the dead ids, the number of moved
--- jobs, and a function that performs the writes. Call it after the ids have left their current set.
+-- jobs, and a function that performs the writes. Call that function after the ids have left their current set.
 --@use now_ms
 --@use bad_counter_message
 --@use mark_corrupt

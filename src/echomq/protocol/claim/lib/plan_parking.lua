@@ -1,9 +1,9 @@
--- A worker that has free slots left *parks*: it blocks until a wake-up arrives. Nothing pushes a wake-up when time alone
--- makes a job claimable, so these functions work out how long the worker may park. They only read.
+-- A worker that has free slots left *parks*: it blocks until a wake-up arrives. Nothing pushes a wake-up when time
+-- alone makes a job claimable, so these functions work out how long the worker may park. They only read.
 --@use load_lane_limits
 
--- Return a table with `due_ms`, the next time that a lease expires or a job or schedule is due, and the value of the key
--- `watch`. Call this before the writes. `will_lease` says that the caller is about to add leases, which count too.
+-- Return a table with `due_ms`, the next time that a lease expires or a job or schedule is due, and the value of the
+-- key `watch`. Call this before the writes. `will_lease` says that the caller is about to add leases, which count too.
 --
 -- Schedules that are overdue by more than a minute are ignored, so that one that cannot be fired does not make every
 -- worker spin. So are schedule keys of the wrong type.
@@ -13,7 +13,8 @@ local function read_timers(base, request, queue, will_lease)
   if will_lease then
     due_ms = math.min(due_ms, now + request.lease_ms)
   end
-  if queue.is_plain or call('EXISTS', base .. 'schedule', base .. 'schedules', base .. 'repeat', base .. 'watch') == 0 then
+  if queue.is_plain
+    or call('EXISTS', base .. 'schedule', base .. 'schedules', base .. 'repeat', base .. 'watch') == 0 then
     return { due_ms = due_ms }
   end
   due_ms = math.min(due_ms, tonumber(call('ZRANGE', base .. 'schedule', '0', '0', 'WITHSCORES')[2] or 'inf'))
@@ -38,8 +39,8 @@ end
 
 -- Return a table with the caller's `wait_ms`, and `is_due` if something is due already.
 --
--- Only one worker, the *timekeeper*, has to wake early. The key `watch` names it as `<name> <time>`. If the caller takes
--- that role, the table also has the key's new value as `watch`.
+-- Only one worker, the *timekeeper*, has to wake early. The key `watch` names it as `<name> <time>`. If the caller
+-- takes that role, the table also has the key's new value as `watch`.
 local function plan_parking(request, timers, opening_ms, now)
   local next_ms = math.ceil(math.min(timers.due_ms, opening_ms))
   if next_ms <= now then

@@ -1,5 +1,5 @@
--- plan_shares adds up to `capacity` jobs to a claim's plan, always from the lane that has used the least worker time.
--- The flat set `flat` counts as a lane. Nothing is written.
+-- plan_shares adds up to `capacity` jobs to a claim's plan, first from the quiet lanes (see line_up), and then from
+-- the lane with the least worker time for its weight. The flat set `flat` counts as a lane. Nothing is written.
 --
 -- Each lane that it examines is appended to `plan.visited`. Returns the number of intact lanes that stay on the ring,
 -- and a function that writes the ring and the share. It sets `plan.charges`, unless the share ends with this call.
@@ -12,7 +12,8 @@
 --@use try_read
 local SPARE_READS = 100 -- How many lanes a call may examine beyond its capacity.
 
--- Return the lane that is first in line. Lanes are loaded `batch_size` at a time, and `batch` holds the latest of those.
+-- Return the lane that is first in line. Lanes are loaded `batch_size` at a time, and `batch` holds the latest of
+-- those. `lanes_by_group` is the cache of load_lane.
 local function load_first_lane(base, share, batch, batch_size)
   local line, head = share.line, share.head
   local name = line[head].name
@@ -27,8 +28,8 @@ local function load_first_lane(base, share, batch, batch_size)
   return lanes_by_group[name] or lane_at(base, batch.view, batch.index_of[name])
 end
 
--- Move the clock to the first lane of a call that is served and is not quiet. Charges without an estimate may be far too
--- high, so those of its running jobs do not count.
+-- Move the clock to the first lane of a call that is served and is not quiet. Charges without an estimate may be far
+-- too high, so those of its running jobs do not count.
 local function set_clock(share, account, lane, charge)
   local unconfirmed = account.estimate == 0 and (lane.in_flight or lane.served) * charge or 0
   share.clock = math.max(account.used - unconfirmed, math.min(share.clock, account.used))
@@ -66,7 +67,8 @@ local function serve_line(base, share, flat, capacity, plan)
   local leaving, corrupt, batch = {}, 0, { index_of = {} }
   while #jobs < capacity and plan.reads > 0 and #visited <= max_lanes do
     -- Take the first lane out of the line.
-    local account, wanted = first_in_line(share, max_reads), capacity - #jobs
+    local wanted = capacity - #jobs
+    local account = first_in_line(share, max_reads)
     if not account then
       break
     end

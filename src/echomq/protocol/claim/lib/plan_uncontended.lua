@@ -1,8 +1,8 @@
--- plan_uncontended is a shortcut for `take`, for the two cases in which nobody competes for the free slots: only the flat
--- set has jobs, or only lanes do and all their claimable jobs fit. No worker time has to be recorded then.
+-- plan_uncontended is a shortcut for `take`, for the two cases in which nobody competes for the free slots: only the
+-- flat set has jobs, or only lanes do and all their claimable jobs fit. No worker time has to be recorded then.
 --
--- It returns a plan (see take.lua). In any other case, and if it meets a retry or an inconsistency, it returns nil without
--- having written, and plan_claim chooses. Read that one for the rules.
+-- It returns a plan (see take.lua). In any other case, and if it meets a retry or an inconsistency, it returns nil
+-- without having written, and plan_claim chooses. Read that one for the rules.
 --@use load_candidate
 
 -- Choose up to `capacity` of `ids`, the front of the flat set.

@@ -5,8 +5,8 @@
 --@use adjust_in_flight
 --@use load_lane_limits
 
--- Give each lane as its `room` the number of jobs that its concurrency and rate limits let start now. Returns false if a
--- key is corrupt or one of the lanes does not belong on the ring.
+-- Give each lane as its `room` the number of jobs that its concurrency and rate limits let start now. Returns false if
+-- a key is corrupt or one of the lanes does not belong on the ring.
 local function apply_lane_settings(base, groups, lanes)
   --@use try_read
   --@use claimable_count
@@ -19,7 +19,7 @@ local function apply_lane_settings(base, groups, lanes)
     local lane = lanes[i]
     if load_lane_limits(base) or limits[i] then
       lane.depth, lane.limit = math.huge, limits[i] and parse_counter(limits[i])
-      if lane_limits then
+      if lane_limits then -- load_lane_limits has set this.
         lane_limits.apply(lane)
       end
       lane.room = claimable_count(lane)

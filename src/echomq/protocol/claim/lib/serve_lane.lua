@@ -13,7 +13,7 @@
 --@use load_candidate
 --@use serve_oldest
 
--- Corrupt counters count as 0. Ghosts and corrupt rows count as fresh, so that the run cleans them up.
+-- Corrupt counters count as 0. Missing and corrupt rows count as fresh, so that the run cleans them up.
 local function is_fresh_id(base, id)
   local row = redis.pcall('HMGET', base .. 'job:' .. id, 'attempts', 'unspent')
   if row.err then
