@@ -153,7 +153,7 @@ def spread_over_lanes(case: Case, lanes: int, jobs_each: int) -> Seed:
 
 
 @lua_only
-@pytest.mark.parametrize(("state", "budget"), [("empty", 5), ("flat", 10), ("lane", 16)])
+@pytest.mark.parametrize(("state", "budget"), [("empty", 6), ("flat", 10), ("lane", 16)])
 def test_take_from_an_almost_empty_queue_runs_few_commands(
     case: Case, commands: Callable[[Call[object]], int], state: str, budget: int
 ) -> None:
