@@ -5,6 +5,8 @@ import contextlib
 import json
 import os
 import sys
+import threading
+import time
 from collections.abc import AsyncIterator, Awaitable, Callable
 from pathlib import Path
 from typing import Any, Final
@@ -144,3 +146,12 @@ async def reported_job(app: EchoMQ, job_id: JobId) -> JobDetails:
             if (details := await app.ainspector().job(job_id)) is not None and details.worker is not None:
                 return details
             await asyncio.sleep(0.02)
+
+
+async def join_threads(name: str) -> None:
+    """Wait for the threads whose names start with `name`."""
+    deadline_s = time.monotonic() + WAIT_TIMEOUT_S
+    for thread in threading.enumerate():
+        if thread.name.startswith(name):
+            await asyncio.to_thread(thread.join, deadline_s - time.monotonic())
+            assert not thread.is_alive()

@@ -5,7 +5,6 @@ import contextlib
 import json
 import signal
 import threading
-import time
 from collections import Counter
 from collections.abc import AsyncIterator
 from pathlib import Path
@@ -23,6 +22,7 @@ from tests.support.workers import (
     WAIT_TIMEOUT_S,
     eventually,
     fast_options,
+    join_threads,
     running_worker,
     wait_for_counts,
     worker_process,
@@ -256,7 +256,7 @@ async def test_second_stop_does_not_wait_for_threads(app: EchoMQ, queue: str, sh
     assert isinstance(stored, StoredJob)
     assert stored.state is StoredState.PENDING
     assert stored.attempts == stored.uncounted > 0, "a long poll in flight may claim and release it once more"
-    await _join_threads("echomq-job")
+    await join_threads("echomq-job")
 
 
 async def test_second_stop_lets_cancelled_coroutines_clean_up(app: EchoMQ, queue: str) -> None:
@@ -325,8 +325,8 @@ async def test_thread_that_outlives_the_worker_keeps_its_lease_until_it_returns(
         assert await jobs.get_state(job_id) is StoredState.ACTIVE
     finally:
         proceed.set()
-    await _join_threads("echomq-lease-keeper")
-    await _join_threads("echomq-job")
+    await join_threads("echomq-lease-keeper")
+    await join_threads("echomq-job")
     assert reasons[0] is not None
     assert worker.stats.completed == 0
     assert await jobs.get_state(job_id) is StoredState.PENDING
@@ -353,7 +353,7 @@ async def test_coroutine_that_ignores_cancellation_is_released_when_it_returns(a
         assert await task == ShutdownReport(still_running=(job_id,))
     assert await jobs.get_state(job_id) is StoredState.ACTIVE
     proceed.set()
-    await _join_threads("echomq-lease-keeper")
+    await join_threads("echomq-lease-keeper")
     assert await jobs.get_state(job_id) is StoredState.PENDING
 
 
@@ -451,11 +451,3 @@ async def _stop_soon(worker: Worker, iterations: int) -> None:
     worker.stop()
     if iterations % 2:
         worker.stop()
-
-
-async def _join_threads(name: str) -> None:
-    deadline_s = time.monotonic() + WAIT_TIMEOUT_S
-    for thread in threading.enumerate():
-        if thread.name.startswith(name):
-            await asyncio.to_thread(thread.join, deadline_s - time.monotonic())
-            assert not thread.is_alive()

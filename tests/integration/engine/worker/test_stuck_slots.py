@@ -7,7 +7,7 @@ import pytest
 
 from echomq import EchoMQ, JobState
 from echomq.worker import Worker
-from tests.support.workers import WAIT_TIMEOUT_S, fast_options, running_worker
+from tests.support.workers import WAIT_TIMEOUT_S, fast_options, join_threads, running_worker
 from tests.unit.engine.worker.helpers import wait_until
 
 pytestmark = pytest.mark.slow
@@ -60,5 +60,6 @@ async def test_shutdown_does_not_release_a_timed_out_thread(app: EchoMQ, queue: 
         report = await asyncio.wait_for(run, WAIT_TIMEOUT_S)
     finally:
         proceed.set()
+    await join_threads("echomq-lease-keeper")  # Without its server, it would keep trying for the whole lease.
     assert report.abandoned == report.still_running == (job.job_id,)
     assert (await job.astatus()).state is JobState.ACTIVE
