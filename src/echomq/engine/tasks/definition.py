@@ -304,8 +304,8 @@ class TaskDefinition:
     history: HistoryMode = True
     outlives_lease: bool = False
     is_interruptible: bool = False
-    cancel_timeout_ms: int | None = None
     """Whether every reason to stop raises an exception in the task's thread, and not only a timeout."""
+    cancel_timeout_ms: int | None = None
     encoding: Encoding
     schema: TaskSchema
     writer: EnvelopeWriter

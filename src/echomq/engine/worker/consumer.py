@@ -343,7 +343,7 @@ class QueueConsumer:
         deadline_ms = self._clock.monotonic_ms() + options.shutdown_timeout_ms
         await self._wait_for_running_jobs(options.shutdown_timeout_ms)
 
-        # 3. Interrupt the rest. When its handler exits without a result, a job is released. It ends instead if a
+        # 3. Interrupt the rest. When its handler obeys the stop, a job is released. It ends instead if a
         # client has cancelled it before or since, or if it must not start twice.
         for job in list(executor.running):
             executor.stop(job, Event.RELEASE, "the worker is shutting down")

@@ -328,6 +328,11 @@ class ActiveJob(AttemptState):
         return self.max_attempts is not None and self.counted_attempts >= self.max_attempts
 
     @property
+    def missed_deadline(self) -> StartDeadline | None:
+        """The job's start deadline, if that has passed."""
+        return self.start_deadline if self.start_deadline is not None and self.start_deadline.has_passed() else None
+
+    @property
     def starts_once(self) -> bool:
         """Whether the job's task must not be called again if this attempt is cut off. A run of its undos may repeat."""
         return self.max_attempts == 1 and self.request is not None and self.earlier.ending is None
@@ -588,7 +593,7 @@ class ActiveBatch(ActiveJob):
 
     def start(self, state: RecordState = RecordState.RUNNING) -> None:
         """Start the batch, and those of its jobs that have not been stopped."""
-        if any(job.start_deadline is not None and job.start_deadline.has_passed() for job in self.members):
+        if any(job.missed_deadline is not None for job in self.members):
             raise EndAttempt(ReleaseAction())  # The batch is sealed, so the other jobs have to form a new one.
         ActiveJob.start(self)
         for job in self.jobs:

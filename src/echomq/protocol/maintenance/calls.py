@@ -68,8 +68,7 @@ def reap(
         limit: Maximum number of jobs.
         max_attempts: The attempt limit for jobs without their own. None is unlimited.
         max_crashes: Dead-letter a job on this many crashes, even if it has attempts left. Each expiry is one crash,
-            unless the attempt was abandoned after its timeout.
-            None does not count them.
+            unless the attempt was abandoned after its timeout. None does not count them.
     """
     attempt_limit = b"" if max_attempts is None else check_number("max_attempts", max_attempts, minimum=1)
     args: tuple[Arg, ...] = (keys.base, check_limit(limit), attempt_limit, b"ids")

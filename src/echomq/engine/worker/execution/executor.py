@@ -10,7 +10,7 @@ and interrupts the handler with `CancelledError`, or for the timeout of a sync h
 (`_utils/interrupts.py`). A thread only gets the former if its task is `interruptible`. A task process that does not
 exit in time is killed. When the handler exits, `ActionChooser` decides from how it ended and from the stop reason
 with the highest precedence, by the table in `actions.py`. A handler obeys a stop by raising `CancelledError`, or by
-returning None after it has seen the stop. An `Attachment` can make a cancellation wait, as for a running step.
+returning after it has seen the stop. An `Attachment` can make a cancellation wait, as for a running step.
 
 An `ActiveBatch` is started and timed like a job. Its jobs are stopped individually, and the batch is interrupted once
 all of them have been.
@@ -341,8 +341,8 @@ class Executor:
         if any(map(self.preparer.must_report_start, batch.jobs)):
             await self.preparer.report_start(batch)
         for job in batch.members:
-            if job.start_deadline is not None and job.start_deadline.has_passed():
-                self._exit(job, job.start_deadline.action("its batch did not start in time"))
+            if (deadline := job.missed_deadline) is not None:
+                self._exit(job, deadline.action("its batch did not start in time"))
                 continue
             assert job.request is not None
             job.apply(_ASSIGN_SLOT)
