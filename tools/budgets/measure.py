@@ -42,7 +42,7 @@ JOBS_PER_BACKLOG = 500
 BACKLOGS = 4
 BACKLOG_STEP_S = 0.001
 STALL_S = 5  # After this long, the worker may be waiting for a timer, such as a backoff.
-TIMEOUT_S = 600  # At the lowest priority, a process can get as little as 1% of a core.
+TIMEOUT_S = 600
 INLINED_SINCE_PYTHON_3_12 = ("<listcomp>", "<dictcomp>", "<setcomp>")
 
 Breakdown = dict[str, dict[str, float]]
@@ -190,7 +190,8 @@ class Workload:
             self._drain_backlog()
             return summarize([self._meter.sample(self._drain_backlog) for _ in range(BACKLOGS)], JOBS_PER_BACKLOG)
         self._run_jobs(WARM_UP_JOBS if self._delays_acks else JOBS_PER_SAMPLE)
-        return summarize([self._meter.sample(self._run_jobs) for _ in range(SAMPLES)], JOBS_PER_SAMPLE)
+        with self._meter.without_lua_collector():
+            return summarize([self._meter.sample(self._run_jobs) for _ in range(SAMPLES)], JOBS_PER_SAMPLE)
 
     @property
     def _delays_acks(self) -> bool:
