@@ -120,6 +120,18 @@ def test_limited_job_is_not_refused_or_reordered(family: Family, queue: str, lim
     assert family.run(lambda _: child.enqueue(), "acme") == [expected]
 
 
+@pytest.mark.parametrize("start", ["enqueue", "enqueue_many"])
+@pytest.mark.parametrize(("queue", "expected"), [("default", "acme"), ("sharded", None)])
+def test_job_id_is_idempotent_whoever_enqueues_it(family: Family, start: str, queue: str, expected: str | None) -> None:
+    child = family.child(queue=queue)
+    job_id = family.app.task_by_name("other", queue="other").options(delay=60).enqueue().job_id
+    named = child.options(job_id=job_id, delay=60)
+    send = named.enqueue if start == "enqueue" else lambda: child.enqueue_many([named.message()])
+    family.run(lambda _: send(), "acme", "bolt", "core")
+    assert not named.enqueue().is_new
+    assert family.test.assert_enqueued_once(child).lane == expected
+
+
 def test_schedule_does_not_inherit(family: Family) -> None:
     child = family.child()
     family.run(lambda _: family.app.schedule("tick", child.message(), every=60), "acme")

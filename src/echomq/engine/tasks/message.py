@@ -179,6 +179,8 @@ def can_inherit_lane(message: Message[Any], shards: int | None) -> bool:
     """
     if not message.options.inherits_lane or message.options.unique is not None:  # The lane is part of a unique key.
         return False
+    if message.options.job_id is not None and shards != 1:  # An id is only unique in the shard that the lane chooses.
+        return False
     if (limit := message.definition.limit) is None:
         return True
     if limit.per_lane:
