@@ -180,10 +180,15 @@ class QueueFullError(ServerError):
 
     def __init__(self, queue: str, lane: str | None, backlog: int, max_backlog: int, *, operation: str) -> None:
         subject = f"Queue {queue}" if lane is None else f"Lane {lane} of queue {queue}"
+        fan_out_hint = (
+            " A job inherits the lane of the task that enqueues it. For a fan-out, enqueue one `group(...)` of nodes,"
+            " which this limit never rejects, or pass `lane=None`."
+        )
         EchoMQError.__init__(
             self,
             f"{subject} is full: its backlog is {backlog} and max_backlog is {max_backlog}. Retry later, wait with"
-            " `task.options(wait_for_capacity=...)`, add workers or raise the limit.",
+            " `task.options(wait_for_capacity=...)`, add workers or raise the limit."
+            + ("" if lane is None else fan_out_hint),
         )
         self.reply = self.code = "full"
         self.operation = operation

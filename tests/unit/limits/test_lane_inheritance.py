@@ -6,8 +6,9 @@ from typing import Any
 import pytest
 
 from echomq import BatchItem, Context, EchoMQ, EnqueueRequest, Limit, Middleware, Task
+from echomq.errors import QueueFullError
 from echomq.testing import MemoryApp, memory_app
-from echomq.workflows import chain
+from echomq.workflows import chain, group
 
 
 class Family:
@@ -158,3 +159,16 @@ def test_wait_for_frees_the_only_slot_of_the_lane(family: Family) -> None:
     family.app.limits("default", lane_concurrency=1)
     lanes = family.run(lambda ctx: [ctx.wait_for(name, child.node()) for name in "ab"], "acme")
     assert lanes == ["acme", "acme"]
+
+
+def test_full_lane_rejects_a_child_and_accepts_the_group_that_the_error_suggests(family: Family) -> None:
+    child = family.child()
+    family.app.limits("default", lane_max_backlog=1)
+
+    def fan_out(_: Context) -> None:
+        child.enqueue()
+        with pytest.raises(QueueFullError, match="group"):
+            child.enqueue()
+        group(child.node(number) for number in range(5)).enqueue()
+
+    assert family.run(fan_out, "acme") == ["acme"] * 6
