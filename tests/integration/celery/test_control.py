@@ -256,3 +256,12 @@ def test_children_and_retries_keep_the_lane(project: CeleryProject) -> None:
         return [(lane.lane, lane.completed, lane.failed, lane.worker_time > 0) for lane in lanes]
 
     wait_until(lambda: ("acme", 2, 1, True) in read_usage())
+
+
+@pytest.mark.parametrize(("header", "lane"), [("bolt", "bolt"), (7, "7"), ("", None), (None, None)])
+def test_native_job_inherits_the_lane(project: CeleryProject, header: object, lane: str | None) -> None:
+    queue = f"native-{uuid4()}"
+    project.celery.send_task("tenants.start_native", [queue], headers={"echomq_lane": header})
+    wait_until(lambda: find_jobs(project.mq, f"queue:{queue} state:pending"))
+    assert [job.lane for job in find_jobs(project.mq, f"queue:{queue} state:pending")] == [lane]
+    project.mq.jobs(queue).purge()

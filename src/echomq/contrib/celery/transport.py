@@ -42,7 +42,7 @@ from echomq.contrib.celery.broker import BrokerOptions, build_url, get_app, safe
 from echomq.contrib.celery.control import store_revocation
 from echomq.contrib.celery.encryption import EncryptingChannel
 from echomq.contrib.celery.jobs import RawMessage, prepare_job
-from echomq.engine.tasks.context import current_lane
+from echomq.engine.tasks.context import FOREIGN_TASK_LANE, current_lane
 from echomq.errors import InvalidOptionError, InvalidTaskError, ServerError, ValidationError
 from echomq.serialization.secrets import find_secret_parameters
 
@@ -163,7 +163,7 @@ class Channel(EncryptingChannel):
         if choose := options.lane:
             args, kwargs, _ = _read_own_body(message)
             lane = (pkgutil.resolve_name(choose) if isinstance(choose, str) else choose)(headers["task"], args, kwargs)
-        if lane is None:  # Celery's pools run a task outside its job's context, so its request carries the lane.
+        if lane is None:  # Unlike `current_lane`, this also works in `task_prerun` receivers.
             lane = getattr(internals.current_request(), options.lane_header, None)
         if lane is None:
             lane = current_lane()
@@ -331,6 +331,22 @@ def _extend_worker(sender: Any, **_: object) -> None:
     if hasattr(sender, "app"):
         sender.app.steps["worker"].add("echomq.contrib.celery.worker:WorkerStep")
         sender.app.steps["consumer"].add("echomq.contrib.celery.worker:ConsumerStep")
+
+
+def pass_on_lanes(lane_header: str) -> None:
+    """Have the jobs that a task enqueues inherit its lane. An eager task is part of the task that calls it."""
+
+    def enter_lane(task: Any, **_: object) -> None:
+        if not task.request.is_eager:
+            lane = getattr(task.request, lane_header, None)
+            FOREIGN_TASK_LANE.set(None if lane is None else str(lane))
+
+    def leave_lane(task: Any, **_: object) -> None:
+        if not task.request.is_eager:
+            FOREIGN_TASK_LANE.set(None)
+
+    signals.task_prerun.connect(enter_lane, weak=False, dispatch_uid="echomq.enter_lane")
+    signals.task_postrun.connect(leave_lane, weak=False, dispatch_uid="echomq.leave_lane")
 
 
 def _is_task(message: RawMessage) -> bool:

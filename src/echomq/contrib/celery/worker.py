@@ -45,7 +45,7 @@ from echomq.contrib.celery.ipc import (
     ToSidecar,
 )
 from echomq.contrib.celery.settings import find_problems
-from echomq.contrib.celery.transport import Transport
+from echomq.contrib.celery.transport import Transport, pass_on_lanes
 
 _LOG: Final = logging.getLogger("echomq.celery")
 _REDACT_FILTER: Final = HeuristicLogFilter()
@@ -261,8 +261,10 @@ class WorkerStep(bootsteps.StartStopStep):  # type: ignore[misc]
             raise ImproperlyConfigured("\n".join(errors))
 
     def create(self, worker: Any) -> None:
-        """Keep the garbage collector of each fork from scanning the application, which would copy its memory."""
+        """Prepare this process before the pool forks."""
+        pass_on_lanes(worker.app.connection_for_read().transport.options.lane_header)
         if internals.is_prefork(worker.pool):
+            # Keep the garbage collector of each fork from scanning the application, which would copy its memory.
             gc.freeze()
 
     def start(self, worker: Any) -> None:

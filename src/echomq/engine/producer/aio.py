@@ -17,7 +17,7 @@ from echomq.engine.producer.bulk_aio import Destination, keys_of, plan_round_tri
 from echomq.engine.producer.minter_aio import MAX_COLLISION_RETRIES, AsyncMinter
 from echomq.engine.session.runner_aio import AsyncCallRunner, AsyncSessionRunner, run_or_raise
 from echomq.engine.session.session import SessionManager
-from echomq.engine.tasks.context import CURRENT_JOB, current_lane
+from echomq.engine.tasks.context import CURRENT_JOB, FOREIGN_TASK_LANE, current_lane
 from echomq.engine.tasks.definition import TaskDefinition
 from echomq.engine.tasks.handle import HandleBackend, JobHandle
 from echomq.engine.tasks.message import Message, build_job, can_inherit_lane, with_options
@@ -211,7 +211,7 @@ class AsyncProducer(AsyncJobWriter):
 
     async def enqueue(self, message: Message[R]) -> JobHandle[R]:
         """Enqueue or defer one job."""
-        if CURRENT_JOB.get() is not None:
+        if CURRENT_JOB.get() is not None or FOREIGN_TASK_LANE.get() is not None:
             [message] = self.inherit_lane([message])
         if self._middleware.has_producer_hooks or message.options.on_commit:
             return (await self._enqueue_with_hooks([message], is_bulk=False))[0]

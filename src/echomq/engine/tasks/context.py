@@ -89,6 +89,9 @@ CURRENT_STEP: Final[ContextVar[RunningStep | None]] = ContextVar("echomq_step", 
 CURRENT_JOB: Final[ContextVar[Any]] = ContextVar("echomq_job", default=None)
 """The worker's `ActiveJob`, or None. It is defined here so that a producer can read it without importing the worker."""
 
+FOREIGN_TASK_LANE: Final[ContextVar[str | None]] = ContextVar("echomq_foreign_task_lane", default=None)
+"""The lane of a task that runs without a `CURRENT_JOB`, in the pool of another framework such as Celery."""
+
 
 def current_lane() -> str | None:
     """Return the lane that new work inherits from the job that is running the calling code.
@@ -97,7 +100,8 @@ def current_lane() -> str | None:
         None outside a job, if the job has no lane, or if another implementation gave its lane an invalid name.
     """
     job: ContextJob | None = CURRENT_JOB.get()
-    return job.lane if job is not None and job.lane is not None and is_lane_name(job.lane) else None
+    lane = FOREIGN_TASK_LANE.get() if job is None else job.lane
+    return lane if lane is not None and is_lane_name(lane) else None
 
 
 class StepRunner(Protocol):

@@ -4,7 +4,7 @@ import time
 
 from celery import signals
 
-from shop import app, client, record
+from shop import app, client, mq, record
 
 
 @signals.task_revoked.connect
@@ -46,3 +46,9 @@ def family(self, depth):
 def occupy(key, label, seconds):
     record(key, label)
     time.sleep(seconds)
+
+
+@app.task
+def start_native(queue):
+    frequent.apply()
+    mq.task_by_name("native", queue=queue).enqueue()
