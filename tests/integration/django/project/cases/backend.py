@@ -82,6 +82,15 @@ class BackendTests(TestCase):
         assert len(self.jobs.drain("mail")) == 1
         assert add.get_result(result.id).task.queue_name == "mail"
 
+    def test_task_inherits_a_lane_and_passes_it_on(self):
+        @app.task(name="start_fan_out")
+        def start_fan_out():
+            standard.fan_out.enqueue()
+
+        start_fan_out.options(lane="acme").enqueue()
+        self.jobs.drain("default")
+        assert [(job.task, job.lane) for job in self.jobs.enqueued()] == [(add.module_path, "acme")] * 2
+
     def test_context_reports_the_attempt(self):
         result = standard.flaky.enqueue()
         self.jobs.run_for(1, raise_errors=False)

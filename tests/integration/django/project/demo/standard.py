@@ -3,6 +3,7 @@
 import os
 
 import django
+from django.db import transaction
 from django.dispatch import receiver
 
 from demo.models import Note
@@ -41,6 +42,13 @@ def flaky(context):
 @task(priority=10, takes_context=True)
 def urgent(context, number):
     return context.task_result.task.priority
+
+
+@task
+def fan_out():
+    add.using(queue_name="mail").enqueue(1)
+    with transaction.atomic():
+        add.using(queue_name="mail").enqueue(2)
 
 
 @task
