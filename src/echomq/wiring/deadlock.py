@@ -2,9 +2,13 @@
 
 `JobHandle.result` reports each long wait at regular intervals. Failing one of the waiting jobs frees a slot, which
 lets the awaited jobs run.
+
+The jobs that hold the slots of a lane can be in different workers. Each one that waits says so with a shared marker,
+except the newest, which reads the markers of the others and gives up if it finds them all.
 """
 
 import asyncio
+import hashlib
 from collections.abc import Mapping
 from typing import Final
 
@@ -17,11 +21,16 @@ from echomq.limits.attempt import LimitedAttempt
 from echomq.protocol.ids import JobId
 from echomq.protocol.keys import is_lane_name, split_pair
 from echomq.protocol.queries.records import StoredJob
+from echomq.protocol.search.calls import scan_jobs
+from echomq.protocol.search.records import ScanSource
 from echomq.protocol.states import StoredState
 from echomq.protocol.workflows.records import NodeState
+from echomq.queues.base_aio import router_of
 from echomq.queues.jobs_aio import AsyncJobs
 
-_UNSTARTED: Final = (StoredState.PENDING, StoredState.SCHEDULED)
+_NEEDS_SLOT: Final = (StoredState.PENDING, StoredState.SCHEDULED, StoredState.BLOCKED, StoredState.ACTIVE)
+_LANE_WAITS: Final = "lane-waits"
+_MAX_LANE_WAITS: Final = 10_000
 _MAX_CHECKED_NODES: Final = 100  # Later checks reach the other nodes as these finish.
 
 
@@ -62,9 +71,7 @@ class DeadlockDetector:
             asyncio.run_coroutine_threadsafe(self._check(job, queue, job_id), self._loop).result()
 
     async def _check(self, job: ActiveJob, queue: str, job_id: JobId) -> None:
-        job.awaited = queue, job_id
-        if (slots := await self._exhausted_lane_slots(job)) is not None:
-            job.awaited = None
+        if (slots := await self._exhausted_lane_slots(job, queue, job_id)) is not None:
             raise DeadlockError(str(job_id), f"slot of lane {job.lane} (lane_concurrency={slots})")
         if queue not in self._queues:
             return
@@ -96,27 +103,51 @@ class DeadlockDetector:
         claimed = (job for _, job_sets in self._queues.values() for active in job_sets for job in active.snapshot())
         return [job for job in claimed if not job.is_resolved]
 
-    async def _exhausted_lane_slots(self, job: ActiveJob) -> int | None:
-        """Return the concurrency of the job's lane, if that many jobs of this worker wait for others in that lane."""
+    async def _exhausted_lane_slots(self, job: ActiveJob, queue: str, awaited_id: JobId) -> int | None:
+        """Return the concurrency of the job's lane, if that is deadlocked and this job is the one to give up."""
         if job.lane is None or not is_lane_name(job.lane):
             return None
-        # A batch is listed once for each of its jobs, because each has a slot of the lane.
-        holders = [
-            each.batch or each for each in self._unresolved() if (each.queue, each.lane) == (job.queue, job.lane)
-        ]
-        waits = {holder: holder.awaited for holder in holders if holder.awaited}
+        lanes = self._app.alanes(job.queue)
         try:
-            slots = (await self._app.alanes(job.queue).get_limits(job.lane)).concurrency
-            if slots is None or sum(holder in waits for holder in holders) < slots:
+            slots = (await lanes.get_limits(job.lane)).concurrency
+            if slots is None or (await lanes.get(job.lane)).in_flight < slots:
                 return None
-            stuck = {holder for holder, awaited in waits.items() if await self._needs_lane_of(job, *awaited)}
+            if not await self._needs_lane_of(job, queue, awaited_id):
+                return None
+            holders = await self._read_holders(job.queue, job.lane)
+            # Ask again, because the awaited job may have finished before these holders filled the lane.
+            if len(holders) < slots or not await self._needs_lane_of(job, queue, awaited_id):
+                return None
+            return slots if await self._exchange_markers(job, holders) else None
         except diagnostics.LOOKUP_ERRORS:
             return None
-        stuck = {holder for holder in stuck if holder.awaited}  # Another job may have given up in the meantime.
-        return slots if job in stuck and sum(holder in stuck for holder in holders) >= slots else None
+
+    async def _read_holders(self, queue: str, lane: str) -> dict[JobId, bytes]:
+        """Return the fencing token of each active job of a lane."""
+        router = router_of(self._app.ajobs(queue))
+        keys, after = await router.lane_shard(lane), None
+        holders: dict[JobId, bytes] = {}
+        while True:
+            batch = await router.runner.run(scan_jobs(keys, ScanSource.ACTIVE, lane=lane, after=after))
+            holders |= {each.job_id: each.fields.get(b"attempts", b"") for each in batch.jobs}
+            if (after := batch.after) is None:
+                return holders
+
+    async def _exchange_markers(self, job: ActiveJob, holders: Mapping[JobId, bytes]) -> bool:
+        """Return whether all other holders wait, if `job` is the newest. Otherwise mark it as waiting."""
+        # A marker names all the holders, so it stops counting as soon as a slot goes to another job.
+        digest = hashlib.blake2b(repr(sorted(holders.items())).encode(), digest_size=8).hexdigest()
+        own = {each.job_id for each in self._unresolved() if (each.batch or each) is job}  # A batch has several.
+        shared = self._app.ashared()
+        if max(holders) not in own:
+            await shared.add_markers(_LANE_WAITS, [f"{job_id} {digest}" for job_id in own], keep=_MAX_LANE_WAITS)
+            return False
+        others = [f"{job_id} {digest}" for job_id in holders if job_id not in own]
+        ages = await shared.get_markers(_LANE_WAITS, others)
+        return sum(age < 2 * diagnostics.DEADLOCK_CHECK_INTERVAL_S for age in ages.values()) == len(others)
 
     async def _needs_lane_of(self, job: ActiveJob, queue: str, awaited_id: JobId) -> bool:
-        """Return whether the awaited job, or a node of the awaited workflow, has yet to start in the lane of `job`."""
+        """Return whether the awaited job, or a node of the awaited workflow, has yet to finish in the lane of `job`."""
         workflows = self._app.aworkflows(queue)
         if (workflow := await workflows.get(awaited_id)) is None:
             job_ids = [awaited_id] if queue == job.queue else []
@@ -126,7 +157,7 @@ class DeadlockDetector:
             job_ids = [node.job_id for node in enqueued if node.job_id]
         for job_id in job_ids[:_MAX_CHECKED_NODES]:
             row = await self._app.ajobs(job.queue).get_job(job_id)
-            if isinstance(row, StoredJob) and row.lane == job.lane and row.state in _UNSTARTED:
+            if isinstance(row, StoredJob) and row.lane == job.lane and row.state in _NEEDS_SLOT:
                 return True
         return False
 

@@ -4,7 +4,7 @@ import asyncio
 
 import pytest
 
-from echomq import Context, EchoMQ, Worker
+from echomq import BatchItem, Context, EchoMQ, Worker
 from echomq._utils.errors import DeadlockError
 from echomq.engine.session.results import diagnostics
 from echomq.errors import ResultTimeoutError
@@ -94,3 +94,83 @@ async def test_waiting_for_a_job_that_can_get_a_slot_is_no_deadlock(
 
     async with running_worker(Worker(app, queue)):
         await (await parent.options(lane="acme").aenqueue()).aresult(timeout=WAIT_TIMEOUT_S)
+
+
+@pytest.mark.parametrize("is_nested", [False, True])
+async def test_one_job_gives_up_if_waits_in_several_workers_fill_a_lane(
+    app: EchoMQ, queue: str, *, is_nested: bool
+) -> None:
+    app.limits(queue, lane_concurrency=2)
+    outcomes: list[str] = []
+    has_started, has_second_worker = asyncio.Event(), asyncio.Event()
+
+    @app.task(name="descend", queue=queue)
+    async def descend(depth: int) -> None:
+        has_started.set()
+        await has_second_worker.wait()
+        if depth:
+            try:
+                await (await descend.aenqueue(depth - 1)).aresult()
+                outcomes.append("done")
+            except DeadlockError as error:
+                outcomes.append(error.resource)
+
+    root = descend.options(lane="acme")
+    jobs = [await root.aenqueue(2 if is_nested else 1)]
+
+    @app.task(name="occupy", queue=queue)
+    async def occupy() -> None:
+        is_occupied.set()
+        await may_end.wait()
+
+    # This takes the first worker's other slot, so that the lane's second job runs in the second worker.
+    is_occupied, may_end = asyncio.Event(), asyncio.Event()
+    await occupy.aenqueue()
+    options = fast_options(concurrency=2, max_prefetch=0)
+    async with running_worker(Worker(app, queue, options=options)), asyncio.timeout(WAIT_TIMEOUT_S):
+        await has_started.wait()
+        await is_occupied.wait()
+        if not is_nested:
+            jobs.append(await root.aenqueue(1))
+        async with running_worker(Worker(app, queue, options=options)):
+            has_second_worker.set()
+            for job in jobs:
+                await job.aresult()
+        may_end.set()
+    assert outcomes == ["slot of lane acme (lane_concurrency=2)", "done"]
+
+
+async def test_full_lane_is_no_deadlock_while_one_of_its_jobs_works(app: EchoMQ, queue: str) -> None:
+    app.limits(queue, lane_concurrency=2)
+    may_end = asyncio.Event()
+
+    @app.task(name="work", queue=queue)
+    async def work() -> None:
+        await may_end.wait()
+
+    @app.task(name="parent", queue=queue, max_attempts=1)
+    async def parent() -> None:
+        child = await work.aenqueue()
+        with pytest.raises(ResultTimeoutError):
+            await child.aresult(timeout=0.3)
+        may_end.set()
+        await child.aresult()
+
+    await work.options(lane="acme").aenqueue()
+    job = await parent.options(lane="acme").aenqueue()
+    async with running_worker(Worker(app, queue)):
+        await job.aresult(timeout=WAIT_TIMEOUT_S)
+
+
+async def test_batch_that_fills_its_lane_and_waits_is_a_deadlock(app: EchoMQ, queue: str) -> None:
+    app.limits(queue, lane_concurrency=2)
+
+    @app.batch_task(name="parent", queue=queue, max_size=2, max_wait=10)
+    async def parent(items: list[BatchItem[int]]) -> None:
+        child = await app.task_by_name("child", queue=queue).options(delay=3600).aenqueue()
+        with pytest.raises(DeadlockError):
+            await child.aresult()
+
+    jobs = [await parent.options(lane="acme").aenqueue(number) for number in range(2)]
+    async with running_worker(Worker(app, queue)):
+        await jobs[0].aresult(timeout=WAIT_TIMEOUT_S)

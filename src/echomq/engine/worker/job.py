@@ -270,8 +270,6 @@ class ActiveJob(AttemptState):
     """The number of jobs that have started in its slot together."""
     recorded_time_us: int = 0
     """The part of `worker_time` that has been added to its lane's usage."""
-    awaited: tuple[str, JobId] | None = None
-    """The queue and id of the job or workflow in its last long wait for a result."""
     last_wait_at: float | None = None
     """When the handler last reported that it is waiting for another job's result."""
     has_timed_out: bool = False
