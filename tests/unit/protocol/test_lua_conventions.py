@@ -236,6 +236,23 @@ def test_only_the_life_cycle_writes_a_state_or_deletes_a_row() -> None:
     assert writers - lifecycle == LIFECYCLE_SHORTCUTS | OTHER_WRITERS
 
 
+@pytest.mark.parametrize(
+    ("function", "pattern"),
+    [
+        ("is_blocked_score", r"(due\)?|or 0\)) [=~]= math\.huge"),
+        ("is_moving_job", r"\b(if|elseif|and|or|not) \w+\.moved_to\b"),
+        ("is_cancelled_job", r"\.cancelled [=~]="),
+        ("is_undoing", r"\b(if|elseif|not) \(?\w+\.ending\b"),
+        ("is_undo_incomplete", r"\.ending and \w+\.undo\b"),
+        ("is_workflow_row", r"\b(job|row)\.workflow\b"),
+    ],
+)
+def test_state_stored_as_another_is_only_tested_by_its_function(function: str, pattern: str) -> None:
+    testers = {name for name, source in (BODIES | FRAGMENTS).items() if re.search(pattern, strip_comments(source))}
+    assert function in FRAGMENTS
+    assert testers <= {function}
+
+
 def test_no_row_is_read_by_position() -> None:
     found = {}
     for name, source in (BODIES | FRAGMENTS).items():

@@ -37,6 +37,7 @@
 --@use try_read
 --@use load_queue_throttle
 --@use return_permit
+--@use is_undoing
 
 local job, status, rejection = load_attempt(job_key, token, 'group', 'unspent', 'unstarted_claims', 'crashes',
   'rate_limits', 'cancel', 'max_attempts', 'started', 'ending')
@@ -62,7 +63,7 @@ if cut_off and cut_off ~= '' then
   if cut_off ~= 'shutdown' and cut_off ~= 'crash' and cut_off ~= 'timeout' then
     return redis.error_reply('ERR cut_off must be shutdown, crash or timeout')
   end
-  local is_cancelled = job.cancel and not job.ending -- A cancellation does not stop undos.
+  local is_cancelled = job.cancel and not is_undoing(job) -- A cancellation does not stop undos.
   if not is_cancelled and (cut_off == 'timeout' or has_used_only_start(job)) then
     redis.call('HDEL', job_key, 'prefetched') -- This comes first, because it is allowed at maxmemory.
     redis.call('HSET', job_key, 'cut_off', job.attempts .. ' ' .. cut_off)

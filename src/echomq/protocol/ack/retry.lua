@@ -38,6 +38,8 @@
 --@use load_lane
 --@use end_lease
 --@use flush_lanes
+--@use is_undo_incomplete
+--@use is_undoing
 
 local job, _, rejection = load_open_attempt(job_key, token, 'group', 'parent', 'parent_queue', 'parent_policy',
   'max_attempts', 'unspent', 'resume', 'stage', 'undo', 'ending', 'ending_cancelled')
@@ -49,7 +51,8 @@ local attempt_limit = parse_int('max_attempts', max_attempts, 0)
 local now = now_ms()
 
 local is_dead, corruption, _ = attempt_limit == 0, nil, nil
-if not is_dead and not (job.ending and crashed == '1') then -- Only the crash limit ends an undo that crashes.
+-- Only the crash limit ends an undo that crashes.
+if not is_dead and not (is_undoing(job) and crashed == '1') then
   is_dead, corruption = attempts_exhausted(job_key, job.attempts, job.unspent, job.max_attempts, attempt_limit)
 end
 if is_dead then
@@ -66,9 +69,9 @@ if job.group then
   --@use or_raise
   lane = or_raise(load_lane(base, job.group))
 end
-local resumes = is_dead and job.resume and job.stage ~= 'compensated' and not (job.ending and job.undo)
+local resumes = is_dead and job.resume and job.stage ~= 'compensated' and not is_undo_incomplete(job)
   and cancelled == '1'
-local undoes = is_dead and job.undo and not job.ending and not resumes
+local undoes = is_dead and job.undo and not is_undoing(job) and not resumes
 if resumes or undoes then
   --@use load_destination
   load_destination(base, job.group)

@@ -27,6 +27,7 @@
 --@use delete_at
 --@use now_ms
 --@use erased_result
+--@use is_moving_job
 
 local call, job_key = redis.call, base_key .. 'job:' .. id
 local result_key = job_key .. ':result'
@@ -38,7 +39,7 @@ for _, name in ipairs({ 'pending', 'schedule', 'dead' }) do
   call('ZCARD', base_key .. name) -- type check
 end
 local has_row, has_result = call('EXISTS', job_key) == 1, call('HEXISTS', result_key, 'result') == 1
-if job.moved_to or (not has_row and state ~= 'absent' and call('EXISTS', base_key .. 'moved_to:' .. id) == 1) then
+if is_moving_job(job) or (not has_row and state ~= 'absent' and call('EXISTS', base_key .. 'moved_to:' .. id) == 1) then
   return { 'moved' }
 elseif call('ZSCORE', base_key .. 'active', id) or (has_row and is_locked(job_key, job.lock, function() end)) then
   return { 'running' }

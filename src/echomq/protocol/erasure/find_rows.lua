@@ -13,13 +13,14 @@
 --@use read_fields
 --@use parse_cursor
 --@use prefix_pattern
+--@use is_workflow_row
 
 local prefix, ids = base_key .. 'job:', {}
 local page = redis.call('SCAN', parse_cursor(cursor), 'MATCH', prefix_pattern(prefix), 'COUNT', 1000)
 for _, key in ipairs(page[2]) do
   local id = string.match(key, '^[^:]+$', #prefix + 1)
   local row = id and read_fields(key, 'group', 'state', 'workflow')
-  local is_job = row and not (row.workflow and row.state == 'awaiting_children') -- A running workflow has a row too.
+  local is_job = row and not is_workflow_row(row)
   if is_job and (group == '' or row.group == group) then
     ids[#ids + 1] = id
   end

@@ -33,6 +33,7 @@
 --@use or_raise
 --@use load_lane
 --@use flush_lanes
+--@use is_moving_job
 
 local call, base = redis.call, base_key
 if #reason > 8192 then -- Leaves room to encrypt the 4096 bytes that clients allow.
@@ -54,7 +55,7 @@ if call('ZSCORE', active_key, id) then
   return { 'asked' }
 end
 if call('ZSCORE', dead_key, id) then
-  return { job.moved_to and 'locked' or 'dead' }
+  return { is_moving_job(job) and 'locked' or 'dead' }
 end
 if is_locked(job_key, job.lock, function() return false end) then
   return { 'locked' }

@@ -32,6 +32,7 @@
 --@use now_ms
 --@use changes
 --@use flush_lanes
+--@use is_moving_job
 
 local call = redis.call
 local result_key = job_key .. ':result'
@@ -51,7 +52,7 @@ local function leased()
   return leased_until and tonumber(leased_until) > now_ms()
 end
 
-if job.moved_to then
+if is_moving_job(job) then
   return redis.error_reply('EMQLOCK ' .. id .. ' is being moved')
 elseif has_row and is_locked(job_key, job.lock, leased) then
   return redis.error_reply('EMQLOCK a worker holds ' .. id)

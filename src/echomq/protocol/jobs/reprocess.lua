@@ -25,6 +25,8 @@
 --@use read_row
 --@use find_holder
 --@use acquire_key
+--@use is_moving_job
+--@use is_undo_incomplete
 
 local job, rejection = read_row(job_key, 'attempts', 'group', 'unique', 'unique_rule', 'stage', 'undo', 'ending',
   'moved_to')
@@ -37,11 +39,11 @@ end
 if not redis.call('ZSCORE', dead_key, id) then
   return redis.error_reply('EMQSTATE ' .. id .. ' is not dead')
 end
-if job.moved_to then
+if is_moving_job(job) then
   return { 'locked' }
 end
 -- A retry skips finished steps even if they have been undone. A job that died partway through its undos resumes those.
-if job.stage == 'compensated' and not (job.ending and job.undo) and force ~= '1' then
+if job.stage == 'compensated' and not is_undo_incomplete(job) and force ~= '1' then
   return { 'compensated' }
 end
 local base, group = queue_base(job_key, id), job.group or nil

@@ -25,6 +25,7 @@
 --@use range_after
 --@use call_in_chunks
 --@use prune_cancelled
+--@use is_moving_job
 
 local max_count = parse_limit('limit', limit, 100)
 local default_age = parse_int('age_ms', age_ms, 0)
@@ -48,7 +49,7 @@ for i = 1, #ids do
   local died = job.attempts and job.died_at and parse_counter(job.died_at) or minted
   -- If the row is in another state, this entry is a ghost whose id was enqueued again. Keep the new job.
   local is_alive = job.attempts and job.state and job.state ~= '' and job.state ~= 'dead'
-  if died <= cutoff and not is_alive and not job.undo and not job.moved_to then
+  if died <= cutoff and not is_alive and not job.undo and not is_moving_job(job) then
     old[#old + 1] = id
   end
 end

@@ -26,6 +26,7 @@
 --@use set_wait
 --@use place_job
 --@use flush_lanes
+--@use is_moving_job
 
 -- The fields and subkeys that tie a job to its queue or its id, after the reply for them.
 local TIES = {
@@ -87,7 +88,7 @@ end
 local job, copied = read_job()
 if not job.attempts then
   return 'gone'
-elseif job.moved_to then
+elseif is_moving_job(job) then
   return export_job(job, copied)
 end
 check_sets(base)

@@ -21,6 +21,7 @@
 --@use read_row
 --@use read_fields
 --@use output_span
+--@use is_moving_job
 
 local call, base = redis.call, base_key
 local after_offset = #after <= 31 and tonumber(string.match(after, '^%d+%-(%d+)$') or '')
@@ -41,7 +42,7 @@ end
 
 local state, start = 'ended', entries[1] and output_span(entries[1])
 if job.attempts then
-  state = job.state == 'dead' and not job.moved_to and 'ended' or 'waiting'
+  state = job.state == 'dead' and not is_moving_job(job) and 'ended' or 'waiting'
   start = start or tonumber(string.match(job.output_end or '', '%d+$') or 0)
 elseif not (is_continued or start) then
   --@use has_completed

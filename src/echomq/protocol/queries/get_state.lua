@@ -15,6 +15,7 @@
 -- Set membership takes precedence over the row's `state` field. A job waiting in a lane is pending.
 --@use queue_base
 --@use read_row
+--@use is_blocked_score
 
 if redis.call('ZSCORE', pending_key, id) then
   return 'pending'
@@ -24,7 +25,7 @@ if redis.call('ZSCORE', active_key, id) then
 end
 local due = redis.call('ZSCORE', schedule_key, id)
 if due then
-  return tonumber(due) == math.huge and 'blocked' or 'scheduled'
+  return is_blocked_score(due) and 'blocked' or 'scheduled'
 end
 if redis.call('ZSCORE', dead_key, id) then
   return 'dead'

@@ -17,13 +17,14 @@
 --@use find_ending
 --@use is_cancelled_job
 --@use count_attempts
+--@use is_moving_job
 
 local row, row_err = read_row(job_key, 'attempts', 'state', 'last_error', 'unstarted_claims', 'moved_to', 'cancelled')
 if row_err then
   return row_err
 end
 if row.attempts then
-  if row.state == 'dead' and not row.moved_to then
+  if row.state == 'dead' and not is_moving_job(row) then
     local ending = is_cancelled_job(row) and 'cancelled' or 'dead'
     return { ending, row.last_error or '', count_attempts(row.attempts, row.unstarted_claims) }
   end

@@ -15,6 +15,7 @@
 --@use find_ending
 --@use is_cancelled_job
 --@use count_attempts
+--@use is_moving_job
 
 local call = redis.call
 if #listener < 1 or #listener > 64 or string.find(listener, '[^!-~]') then
@@ -45,7 +46,7 @@ local function watch(id)
   if row_err then
     return { 'broken' }
   end
-  if job.attempts and job.state == 'dead' and not job.moved_to then
+  if job.attempts and job.state == 'dead' and not is_moving_job(job) then
     local ending = is_cancelled_job(job) and 'cancelled' or 'dead'
     return { ending, job.last_error or '', count_attempts(job.attempts, job.unstarted_claims) }
   end

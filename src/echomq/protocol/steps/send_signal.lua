@@ -29,6 +29,7 @@
 --@use read_wait
 --@use now_ms
 --@use parse_int
+--@use is_moving_job
 
 -- While encryption is being turned on or off, the identity has two forms, `a+b`. Either one makes this a duplicate.
 local preferred, other = string.match(identity, '^(%x+)%+(%x+)$')
@@ -40,7 +41,7 @@ elseif not job.attempts then
   return { 'gone' }
 elseif job['signal:' .. key] or (other and call('HEXISTS', job_key, 'signal:' .. name .. ' ' .. other) == 1) then
   return { 'duplicate' }
-elseif job.moved_to then
+elseif is_moving_job(job) then
   return { 'locked' }
 end
 local arrived_at = due_ms and math.min(parse_int('due_ms', due_ms, 0), now_ms())

@@ -18,10 +18,11 @@
 --@use read_fields
 --@use read_wait
 --@use try_read
+--@use is_blocked_score
 local RESERVATION_MS = 5000
 
 local function is_blocked(base, id)
-  return tonumber(redis.call('ZSCORE', base .. 'schedule', id) or 0) == math.huge
+  return is_blocked_score(redis.call('ZSCORE', base .. 'schedule', id))
 end
 
 local function find_head(base, line_key, keeps_dead)

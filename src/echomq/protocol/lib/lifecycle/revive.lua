@@ -8,13 +8,14 @@
 --@use now_ms
 --@use read_fields
 --@use parse_counter
+--@use is_undo_incomplete
 local function revive(base, id, job_key, attempts, group, lane, fresh)
   local job = read_fields(job_key, 'last_error', 'steps', 'undo', 'ending', 'revivals', 'gate', 'ordered', 'cancelled')
   local cause = string.match((job.last_error or '') .. ':', '^(%l+):')
   redis.call('HDEL', job_key, 'last_error', 'died_at', 'crashes', 'known_crashes', 'unbatched', 'resume', 'cancel',
     'rate_limits')
   redis.call('HSET', job_key, 'revived_after', attempts)
-  if not (job.ending and job.undo) then
+  if not is_undo_incomplete(job) then
     redis.call('HDEL', job_key, 'ending', 'ending_cancelled', 'stage')
   end
   if job.cancelled then

@@ -2,8 +2,9 @@
 --
 -- If the job was undoing its durable steps, `job.ending` is the error that started that. `job.undo` is set if undos
 -- remain, and `job.stage` is 'compensated' if any has run.
+--@use is_undoing
 local function final_error(job, reason)
-  if not job.ending then
+  if not is_undoing(job) then
     return reason
   elseif job.undo then
     return 'undo incomplete: ' .. reason .. '\n\nOriginal error: ' .. job.ending

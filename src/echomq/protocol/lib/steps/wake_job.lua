@@ -4,10 +4,11 @@
 --@use load_destination
 --@use make_ready
 --@use now_ms
+--@use is_blocked_score
 local function wake_job(base, id)
   local job_key, due = base .. 'job:' .. id, tonumber(try_read('ZSCORE', base .. 'schedule', id) or '')
   local job = read_fields(job_key, 'attempts', 'group')
-  if not job.attempts or not due or due == math.huge then
+  if not job.attempts or not due or is_blocked_score(due) then
     return
   end
   local is_valid, lane = pcall(function() return load_destination(base, job.group) end)

@@ -25,6 +25,11 @@
 --@use flush_lanes
 --@use record_lost_attempt
 --@use has_used_only_start
+--@use is_undoing
+local function is_provisional_claim(row)
+  return row.prefetched == row.attempts
+end
+
 local TIMED_OUT = 'JobTimeoutError: Job timed out, and was still running when its worker stopped'
 local INTERRUPTIONS = { shutdown = 'its worker was shut down', crash = 'its worker crashed' }
 
@@ -37,13 +42,13 @@ local function plan_recovery(base, id, row, default_limit, crash_limit, now)
   local job_key, group = base .. 'job:' .. id, row.group or nil
   local job = { id = id, key = job_key, group = group, row = row }
   local exhausted, corruption = attempts_exhausted(job_key, row.attempts, row.unspent, row.max_attempts, default_limit)
-  if row.prefetched == row.attempts and not corruption then
+  if is_provisional_claim(row) and not corruption then
     exhausted, job.uncounted = false, parse_counter(row.unspent or '0') + 1
   elseif read_cut_off(row) == 'timeout' then
     job.has_timed_out = true
   elseif crash_limit and not corruption then
     job.crashes = (parse_counter(row.crashes or '0') or 0) + 1
-    exhausted = exhausted and not row.ending
+    exhausted = exhausted and not is_undoing(row)
     job.at_crash_limit = not exhausted and job.crashes >= crash_limit
     exhausted = exhausted or job.at_crash_limit
   end
@@ -52,7 +57,7 @@ local function plan_recovery(base, id, row, default_limit, crash_limit, now)
     job.lane, key_err = load_lane(base, group)
     corruption = corruption or key_err
   end
-  job.undoes = exhausted and row.undo and not row.ending
+  job.undoes = exhausted and row.undo and not is_undoing(row)
   exhausted = exhausted and not job.undoes
   if exhausted and not corruption then
     job.notify_parent, corruption = plan_child_failure(base, id, row, now)

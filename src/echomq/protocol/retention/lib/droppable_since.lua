@@ -7,13 +7,14 @@
 --@use try_read
 --@use parse_counter
 --@use minted_at
+--@use is_moving_job
 local function droppable_since(base, set, id)
   if set == 'workflows' then
     local workflow = droppable_workflow(base, id, 'failed')
     return workflow and get_number(workflow, 'finished_at')
   end
   local job = read_fields(base .. 'job:' .. id, 'state', 'died_at', 'gate', 'parent', 'steps', 'undo', 'moved_to')
-  if (job.state and job.state ~= 'dead') or (job.parent and job.steps) or job.undo or job.moved_to
+  if (job.state and job.state ~= 'dead') or (job.parent and job.steps) or job.undo or is_moving_job(job)
     or (job.gate and try_read('ZSCORE', base .. 'gate:line:' .. job.gate, id)) then
     return nil
   end

@@ -15,6 +15,7 @@
 --@use parse_options
 --@use create_job
 --@use add_to_ready
+--@use is_undo_incomplete
 local has_scheduled = false
 
 -- Two producers have minted the same id. The workflow takes this failure as a request to try again later.
@@ -84,7 +85,7 @@ local function enqueue_job(base, source, workflow_id, id, spec, now)
     end
     return problem
   end
-  if row and row.stage == 'compensated' and not (row.ending and row.undo) then
+  if row and row.stage == 'compensated' and not is_undo_incomplete(row) then
     return 'compensated: it has cleaned up. To continue regardless: echomq job retry --force ' .. id
   elseif row then
     group = row.group or nil
