@@ -12,7 +12,7 @@ from echomq.engine.session.runner_aio import AsyncCallRunner, run_or_raise
 from echomq.engine.tasks.states import JobState, to_job_state
 from echomq.errors import EchoMQError
 from echomq.protocol.gates.calls import get_blocker, get_task_rules
-from echomq.protocol.gates.records import LimiterMode
+from echomq.protocol.gates.records import Blocker, LimiterMode
 from echomq.protocol.ids import JobId
 from echomq.protocol.keys import QueueKeys, is_lane_name
 from echomq.protocol.lanes.calls import waiting
@@ -169,6 +169,8 @@ class _Shard:
             return LeftReason.STALLED
         if blocker.is_head_dead:
             return LeftReason.BEHIND_DEAD_JOB
+        if self._has_long_pace(blocker):
+            return LeftReason.LIMITED
         if until_ms := max(blocker.opens_at_ms or 0, blocker.fits_at_ms or 0):
             cause = self._until(name, until_ms)
             if blocker.head is None or cause is LeftReason.LIMITED:
@@ -201,7 +203,9 @@ class _Shard:
             if due_ms <= self.sizes.now_ms:
                 yield LeftReason.STALLED, 1
             elif wait.kind is WaitKind.UNBLOCKED:  # The next job of a rate limit or quota is scheduled for its turn.
-                yield self._until(f"the limit of task {peek_task_name(job.fields.get(b'payload'))}", due_ms), 1
+                cause = self._until(f"the limit of task {peek_task_name(job.fields.get(b'payload'))}", due_ms)
+                blocker = await self.runner.run(get_blocker(self.keys, job.job_id))
+                yield LeftReason.LIMITED if blocker and self._has_long_pace(blocker) else cause, 1
             elif wait.kind is WaitKind.UNKNOWN_TASK:
                 yield LeftReason.UNKNOWN_TASK, 1
             else:
@@ -244,6 +248,10 @@ class _Shard:
         if paused_ms > limited_ms:
             return self._until(f"a timed pause of {subject}", paused_ms)
         return self._until(f"the rate limit of {subject}", limited_ms) if limited_ms else None
+
+    def _has_long_pace(self, blocker: Blocker) -> bool:
+        """Return whether a quota is released too slowly to wait for. A daily one may start a job every few minutes."""
+        return (blocker.paced_until_ms or 0) > self.limits.now_ms + _MAX_WAIT_MS
 
     def _until(self, name: str, until_ms: int) -> _Cause:
         return _Limit(name, until_ms) if until_ms <= self.limits.now_ms + _MAX_WAIT_MS else LeftReason.LIMITED

@@ -463,6 +463,16 @@ def test_gate_is_closed_for_one_period_after_the_clock_has_gone_back(
     assert 0 < (blocker.fits_at_ms or blocker.opens_at_ms or 0) < case.body.at_ms(3)
 
 
+def test_pace_starts_again_after_the_clock_has_gone_back(case: Case) -> None:
+    worker = Consumer(case, LimiterRule(quotas=(Quota(10, 4 * HOUR),)))
+    case.given(case.seed().string(case.keys.gate("quota", GATE), b"j14400000 %d:9;" % case.body.at_ms(1000)))
+    worker.enqueue(J1)
+    assert worker.start() == []
+    blocker = worker.run(get_blocker(case.keys, J1))
+    assert blocker is not None
+    assert case.body.at_ms(1) < (blocker.fits_at_ms or 0) < case.body.at_ms(3) < (blocker.paced_until_ms or 0)
+
+
 def block_two_lanes(case: Case, rule: LimiterRule) -> Consumer:
     """Start J1, and block J2 to J4 in one lane and then J5 in another."""
     worker = Consumer(case, rule)

@@ -36,6 +36,10 @@ async def daily() -> None: ...
 async def costly(cost: int) -> None: ...
 
 
+@app.task(limit=Limit(cost="cost", cost_quota="1000/d"))
+async def paced(cost: int) -> None: ...
+
+
 @app.task(limit=Limit(ordered=True, key="key"), backoff=86_400)
 async def ordered(key: str) -> None:
     raise Fail(key) if key == "dies" else ValueError(key)

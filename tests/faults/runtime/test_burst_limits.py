@@ -125,6 +125,12 @@ async def test_reports_the_jobs_that_it_leaves(server: RealServer, limited: Modu
     assert parse_report(worker.out[-1])["reason"].startswith("20 jobs left: 7 paused, 6 ")
 
 
+async def test_does_not_wait_for_the_pace_of_a_daily_quota(server: RealServer, limited: ModuleType) -> None:
+    await limited.paced.aenqueue_many([(801,), (1,), (1,)])  # The others would start after 7 and 14 minutes.
+    async with start_burst(server, "--single-process", "--concurrency=1") as worker:
+        assert await finish(worker) == (1, {"limited": 2})
+
+
 @pytest.mark.extended
 async def test_does_not_wait_for_unrelated_running_jobs(server: RealServer, limited: ModuleType, gate: Path) -> None:
     await limited.hold.aenqueue(str(gate))

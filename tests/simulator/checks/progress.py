@@ -370,10 +370,22 @@ def _used_quotas(facts: Facts, job: Job, limit: Options, holders: list[Stay]) ->
             charged_by = min([claim.end, *(run.start for run in owner.runs if facts.claim_of(run) is claim)])
             units += [(claim.start, charged_by + period * 61 / 60)] * (cost(owner) if is_cost else 1)
         yield from crowded(units, count + 1 - (cost(job) if is_cost else 1))
+        yield from _ahead_of_pace(units, count, period)  # Limit: quotas.
     for stay in holders if "cost" in limit else ():  # A job that has lost one turn keeps the next. Limit: turns.
         blocks = [each for each in facts.jobs[stay.job_id].stays if each.ended_by == "block" and each.end <= stay.start]
         if stay.state == "pending" and len(blocks) > 1:
             yield stay.start, stay.end
+
+
+def _ahead_of_pace(units: list[Period], count: int, period: float) -> Iterator[Period]:
+    """Yield when more of a quota had been used than released. `units` says when each used unit counts."""
+    burst = count * (0.8 if period > 15 * 60 else 0.2)
+    for period_end in {end for _, end in units}:
+        starts = sorted(start for start, end in units if end >= period_end)
+        for used, start in enumerate(starts[:count], 1):
+            released_at = period_end - period * (count - used) / (count - burst)
+            if used > burst and released_at > start:
+                yield start, released_at
 
 
 def _earlier_in_line(job: Job, rivals: list[Job], limit: Options) -> Iterator[Period]:

@@ -46,12 +46,72 @@ def test_requests_and_tokens_of_an_api(test: MemoryApp) -> None:
         assert (reason.code, "200000/m" in reason.message) == ("task_quota", True)
     [info] = test.app.jobs("default").get_task_limits()
     assert (info.quota, info.cost_quota) == (("500/m", "10000/d"), ("200000/m",))
-    assert len(test.run_for(0.2)) == 2
+    assert [len(test.run_for(seconds)) for seconds in (0.2, 4)] == [1, 1]
+
+
+@pytest.mark.parametrize(
+    ("limit", "tokens", "jobs_per_minute"),
+    [
+        (Limit(quota=["150/m", "3000/d"], cost="tokens", cost_quota="200000/m"), 2000, 100),
+        (Limit(quota="60/m", key="user"), 1, 60),
+    ],
+)
+def test_backlog_does_not_keep_a_light_lane_waiting(
+    test: MemoryApp, limit: Limit, tokens: int, jobs_per_minute: int
+) -> None:
+    times: list[int] = []
+
+    @test.app.task(name="ask", limit=limit)
+    def ask(tokens: int, user: int = 0) -> None:
+        times.append(test.clock.unix_ms())
+
+    ask.options(lane="heavy").enqueue_many([(tokens,)] * (2 * jobs_per_minute + 9))
+    test.drain()
+    for _ in range(7):
+        light = ask.options(lane="light").enqueue(tokens)
+        test.run_for(5)
+        assert light.status().state is JobState.COMPLETED
+        test.run_for(12)
+    used = {start: sum(start <= time < start + 60_000 for time in times) for start in times}
+    assert max(used.values()) <= jobs_per_minute
+    assert min(jobs for start, jobs in used.items() if start + 60_000 <= times[-1]) >= 0.8 * jobs_per_minute
+
+
+@pytest.mark.parametrize("tokens", [10, 25, 50, 100])
+def test_backlog_of_costly_jobs_uses_the_whole_quota(test: MemoryApp, tokens: int) -> None:
+    define(test, Limit(cost="tokens", cost_quota="100/m")).enqueue_many([(tokens,)] * (400 // tokens))
+    assert len(test.run_for(179)) * tokens == 300
+
+
+@pytest.mark.parametrize(("minutes", "expected"), [(15, [5, 8, 7]), (24 * 60, [17, 2, 1])])
+def test_burst_starts_at_once_and_the_rest_evenly(test: MemoryApp, minutes: int, expected: list[int]) -> None:
+    define(test, Limit(quota=f"20/{minutes}m")).enqueue_many([()] * 25)
+    assert [len(test.run_for(seconds)) for seconds in (1, minutes * 30, minutes * 30 - 2)] == expected
+
+
+def test_earlier_job_does_not_enlarge_the_burst(test: MemoryApp) -> None:
+    ask = define(test, Limit(quota="20/m"))
+    ask.enqueue()
+    test.run_for(55)
+    ask.enqueue_many([()] * 20)
+    assert len(test.drain()) == 5
+
+
+def test_explains_and_estimates_a_wait_for_the_pace(test: MemoryApp) -> None:
+    handles = define(test, Limit(quota="20/d")).options(lane="acme").enqueue_many([()] * 19)
+    test.drain()
+    store_usage(test.app, "default", [("acme", 17)])
+    test.run_for(1800)
+    for handle in handles[17:]:
+        reason = test.app.inspector().why(handle.job_id)[0]
+        assert (reason.code, "spread" in reason.message) == ("task_quota", True)
+    [lane] = test.app.inspector().lane_usage("default").lanes
+    assert lane.clears_in == 11.5 * 3600
 
 
 def test_every_quota_holds(test: MemoryApp) -> None:
     define(test, Limit(quota=["2/m", "5/5m"])).enqueue_many([()] * 8)
-    assert starts(test, 6) == [2, 2, 1, 0, 0, 2, 1]
+    assert starts(test, 6) == [2, 1, 1, 0, 1, 2, 1]
 
 
 def test_rate_spreads_the_jobs_of_a_quota(test: MemoryApp) -> None:
@@ -181,7 +241,7 @@ def test_lowered_quota_dead_letters_the_jobs_that_cannot_fit(test: MemoryApp) ->
     handles = ask.enqueue_many([(3,), (9,), (9,), (2,)])
     test.drain()
     deploy(ask, Limit(cost="tokens", cost_quota="5/m"))
-    test.run_for(5, raise_errors=False)
+    test.run_for(35, raise_errors=False)
     assert [handle.status().state for handle in handles[1:]] == [JobState.DEAD, JobState.DEAD, JobState.COMPLETED]
 
 
@@ -214,8 +274,8 @@ def test_overtaken_job_keeps_its_next_turn_unless_its_lane_is_paused(test: Memor
         other.options(lane="slow").enqueue()  # It takes the lane's permit, so the costly job is claimed late.
         if turn and is_paused:
             lanes.pause_for("slow", duration_ms=55_000)
-        for _ in range(8):
-            test.run_for(7)
+        for _ in range(28):
+            test.run_for(2)
     assert (costly.status().state is JobState.COMPLETED) != is_paused
 
 
@@ -247,9 +307,9 @@ def test_lanes_share_a_quota_by_weight_and_cost(test: MemoryApp, limit: Limit, w
     test.app.lanes("default").set_weight("late", weight)
     ask.enqueue_many([(2,)] * 30)
     test.drain()
-    late = ask.options(lane="late").enqueue_many([(1,)] * 20)
-    starts(test, 1)
-    assert expected - 2 <= sum(job.status().state is JobState.COMPLETED for job in late) <= expected
+    ask.options(lane="late").enqueue_many([(1,)] * 30)
+    test.run_for(30)
+    assert abs(sum(attempt.lane == "late" for attempt in test.run_for(60).attempts) - expected) <= 1
 
 
 def test_new_lanes_do_not_starve_a_backlog(test: MemoryApp) -> None:

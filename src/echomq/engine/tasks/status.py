@@ -446,7 +446,8 @@ def _task_obstacles(status: JobStatus) -> Iterator[WaitReason]:
         yield WaitReason(f"{scope}_rate_limit", message, hint)
     if blocker.quota is not None and blocker.fits_at_ms is not None:
         quota = f"{'cost quota' if blocker.quota.is_cost else 'quota'} of {blocker.quota}"
-        message = f"the {scope}'s {quota} has no room for this job before {format_unix_ms(blocker.fits_at_ms)}"
+        pace = "" if blocker.paced_until_ms is None else " is being spread over its period, and"
+        message = f"the {scope}'s {quota}{pace} has no room for this job before {format_unix_ms(blocker.fits_at_ms)}"
         yield WaitReason(f"{scope}_quota", message, hint)
 
 

@@ -75,7 +75,8 @@ local unblocked_by = last_wait == 'unblocked' and last_gate
 
 local function has_room(each)
   -- A job that asks again keeps its place. So does one that was unblocked, however long its claim has taken.
-  local is_reserved = forget_holder(each, id) ~= nil or unblocked_by == each.name or unblocked_by == task
+  local expiry = forget_holder(each, id)
+  local is_reserved = expiry ~= nil or unblocked_by == each.name or unblocked_by == task
   local is_next = is_reserved or not each.has_waiting
   if each.is_ordered then
     is_next = (each.head == id or (not each.head and #each.finished < 100)) and not find_unlisted(each)
@@ -86,7 +87,12 @@ local function has_room(each)
     if is_reserved then
       reserved_cost = job.overtaken and 0 or overtaken_cost
     end
-    is_next = each.quotas.opens_at(others + 1, reserved_cost + own_cost) == now
+    -- A job whose reservation has begun has already waited for the pace. Such jobs may ask in any order.
+    if expiry and expiry - RESERVATION_MS <= now then
+      is_next = each.quotas.has_room(1, reserved_cost + own_cost)
+    else
+      is_next = each.quotas.opens_at(others, reserved_cost, own_cost) == now
+    end
   end
   return each.is_open or (is_next and each.running + others < (each.concurrency or math.huge)
     and (not each.throttle or each.throttle.left > others))

@@ -258,7 +258,7 @@ def _decode_blocker(reply: Reply) -> Blocker | None:
     match reply:
         case []:
             return None
-        case [limiter, slots, opens_at, head, state, bytes(quota), fits_at]:
+        case [limiter, slots, opens_at, head, state, bytes(quota), fits_at, paced_until]:
             first = None if head == b"" else decode_job_id(head)
             limits = decode_optional_int(slots), decode_optional_int(opens_at)
             return Blocker(
@@ -268,6 +268,7 @@ def _decode_blocker(reply: Reply) -> Blocker | None:
                 is_head_dead=state == b"dead",
                 quota=_decode_quota(quota) if quota else None,
                 fits_at_ms=decode_optional_int(fits_at),
+                paced_until_ms=decode_optional_int(paced_until),
             )
     raise MalformedReplyError
 

@@ -30,17 +30,12 @@ if count == 0 then
   return {}
 end
 
--- Return the time until a quota has had room for an amount, which may take many periods.
-local function wait_for(window, amount)
-  local log, time = window.log, now
-  local periods = math.max(math.ceil(amount / window.count) - 1, 0)
-  local excess = log.used + amount - (periods + 1) * window.count
-  for _, entry in ipairs(log) do
-    if excess > 0 then
-      excess, time = excess - entry.amount, entry.ends_at
-    end
-  end
-  return time - now + periods * log.period
+-- Return the time until a quota has let some jobs start, which may take many periods. `each` is what one is charged.
+local function wait_for(window, jobs, each)
+  local periods = math.max(math.ceil(jobs * each / window.count) - 1, 0)
+  local rest = jobs * each - periods * window.count
+  local pace_at = quota_pace_at(window, math.max(rest - each, 0), now)
+  return math.max(quota_room_at(window, rest, now), pace_at) - now + periods * window.log.period
 end
 
 -- Return how many jobs pass a gate up to the lane's last one.
@@ -77,8 +72,8 @@ for name, sample in pairs(samples) do
   local quotas, turns = load_quotas(base_key .. 'gate:quota:' .. name, rates or '', now), count_turns(name)
   for _, window in ipairs(quotas.windows) do
     local each = window.log.is_cost and math.min(sample.cost / sample.jobs, window.count) or 1
-    wait_ms = math.max(wait_ms, wait_for(window, turns * each))
-    is_exhausted = is_exhausted or wait_for(window, each) > 0
+    wait_ms = math.max(wait_ms, wait_for(window, turns, each))
+    is_exhausted = is_exhausted or wait_for(window, 1, each) > 0
   end
 end
 return { count, first, wait_ms, is_exhausted and 1 or 0 }

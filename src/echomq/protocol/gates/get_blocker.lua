@@ -6,13 +6,14 @@
 -- Args:
 --   id    job id
 -- Reply:
---   `[gate, slots, opens_at, head, head_state, quota, fits_at]`: values that do not hold the job back are empty
+--   `[gate, slots, opens_at, head, head_state, quota, fits_at, paced_until]`: values that do not apply are empty
 --   `[]`: the job does not wait at a gate
 --   `WRONGTYPE`: a key has the wrong type
 --
 -- `slots` is the concurrency limit if that is reached, and `opens_at` is when the rate limit next allows a job. If the
 -- gate runs its jobs in order, `head` is the job whose turn it is. `quota` is the last one to have room for this job
--- and those with a reservation, which it has no earlier than `fits_at`.
+-- and those with a reservation, which it has no earlier than `fits_at`. If the job waits for the quota's
+-- [pace](gates.md#pace), `paced_until` is the end of the period over which the rest of the quota is released.
 --@use read_row
 --@use now_ms
 --@use load_gate
@@ -30,12 +31,13 @@ if not gate or not (is_blocked(base_key, id) or (forget_holder(gate, id) or 0) >
 end
 local head = gate.is_ordered and gate.head ~= id and gate.head
 local is_full = not head and gate.concurrency and gate.running + gate.reserved >= gate.concurrency
-local fits_at, quota
+local fits_at, quota, paced_until
 if gate.quotas then
-  local cost = sum_reserved_costs(base_key, gate) + read_cost(base_key, gate, id)
-  fits_at, quota = gate.quotas.opens_at(gate.reserved + 1, cost)
+  local reserved_cost, own_cost = sum_reserved_costs(base_key, gate), read_cost(base_key, gate, id)
+  fits_at, quota, paced_until = gate.quotas.opens_at(gate.reserved, reserved_cost, own_cost)
 end
 return {
   name, is_full and gate.concurrency or '', gate.throttle and gate.throttle.refill_at() or '', head or '',
   head and redis.call('HGET', base_key .. 'job:' .. head, 'state') or '', quota or '', quota and fits_at or '',
+  paced_until or '',
 }

@@ -114,6 +114,7 @@ class Blocker(Struct, frozen=True):
         is_head_dead: Whether that job is dead.
         quota: The quota that has no room for the job after those whose turn it is. Of several, the last to have room.
         fits_at_ms: The earliest time at which it has.
+        paced_until_ms: If the job waits for that quota's pace, the end of the period over which it is released.
     """
 
     limiter: str
@@ -123,6 +124,7 @@ class Blocker(Struct, frozen=True):
     is_head_dead: bool = False
     quota: Quota | None = None
     fits_at_ms: int | None = None
+    paced_until_ms: int | None = None
 
 
 class BlockedJobs(Struct, frozen=True):

@@ -89,9 +89,12 @@ CASES: tuple[CallCase, ...] = (
         (JOB,),
         ([], None),
         (
-            [b"t:k", 2, 9, b"", b"", b"c5/1000", 8],
-            Blocker("t:k", 2, 9, quota=Quota(5, 1000, is_cost=True), fits_at_ms=8),
+            [b"t:k", 2, 9, b"", b"", b"c5/1000", 8, 12],
+            Blocker("t:k", 2, 9, quota=Quota(5, 1000, is_cost=True), fits_at_ms=8, paced_until_ms=12),
         ),
-        ([b"t:k", b"", b"", OTHER_JOB.encode(), b"dead", b"", b""], Blocker("t:k", head=OTHER_JOB, is_head_dead=True)),
+        (
+            [b"t:k", b"", b"", OTHER_JOB.encode(), b"dead", b"", b"", b""],
+            Blocker("t:k", head=OTHER_JOB, is_head_dead=True),
+        ),
     ),
 )

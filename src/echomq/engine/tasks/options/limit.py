@@ -127,8 +127,9 @@ class Limit:
     Attributes:
         concurrency: The maximum number of running jobs, up to 1,000.
         rate: How often jobs may start, as a `Rate` or a string such as "30/m". It spreads them evenly.
-        quota: How many jobs may start in any period, such as "500/m", or a list of up to four such quotas. Jobs start
-            without delay until one is used up. Every start counts, including a retry and the end of a durable wait.
+        quota: How many jobs may start in any period, such as "500/m", or a list of up to four such quotas. A fifth of
+            a quota is available at once, or four fifths if its period is over 15 minutes. The rest is released evenly
+            over the period. Every start counts, including a retry and the end of a durable wait.
         cost: The argument that has a job's cost, as an integer of at least 0. It can be a path, like `key`.
         cost_quota: Like `quota`, but for the sum of the jobs' costs. A call that costs more than this is rejected.
         key: Apply the limit to each value of this argument separately. A path such as "order.id" selects a part of an

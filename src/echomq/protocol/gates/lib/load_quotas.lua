@@ -5,16 +5,60 @@
 --   max_cost              the highest cost that can ever fit, or nil if no quota counts costs
 --   cost_per_job()        the cost at which jobs use up the fastest quota of each kind together, or 0
 --   ms_per_job()          the average time between starts that the fastest quota of jobs allows, or 0
---   opens_at(jobs, cost)  when all quotas have room for that much, and the last one to have it unless that is now
+--   has_room(jobs, cost)  whether that much fits all quotas now, regardless of their pace
+--   opens_at(...)         when a job fits all quotas, and their pace lets it start
 --   spend(cost)           charges one job to all quotas
 --   save()                writes the key if it has changed
 --
 -- The key has a *log* for each kind and period, such as `j60000 <end>:<amount> <end>:<amount>;`. An amount counts until
 -- its end. Charges in the same 60th of the period share an entry with the later end, which bounds the log and errs on
 -- the safe side. Logs that the rule lacks are kept until they end, since another release may use them.
+--
+-- A quota also has a *pace*, so that a backlog cannot use it up at once and leave other lanes waiting for a whole
+-- period. One part, the *burst*, is available at once, and the rest is released evenly over the period.
 --@use try_read
 --@use format_int
 --@use delete_at
+local LONG_PERIOD_MS = 15 * 60000
+local SHORT_BURST_PERCENT = 20
+local LONG_BURST_PERCENT = 80 -- Work that fits well within a daily quota must not be drawn out over hours.
+
+-- Return when enough entries have ended for a quota to have room for an amount.
+local function quota_room_at(window, amount, now)
+  local excess, time = window.log.used + amount - window.count, now
+  for _, entry in ipairs(window.log) do
+    if excess <= 0 then
+      break
+    end
+    excess, time = excess - entry.amount, entry.ends_at
+  end
+  return excess > 0 and now + window.log.period or time -- Several jobs may need more than one period.
+end
+
+-- Return when the pace of a quota lets a job start, if the amount `ahead` is charged first. Unless that is now, also
+-- return the end of the period over which the quota is being released.
+--
+-- Each entry begins a period, and the job waits until that period has released all that was charged in it. The job's
+-- own cost only delays later jobs, so it may exceed the burst.
+local function quota_pace_at(window, ahead, now)
+  local log, latest, period_end = window.log, now, nil
+  local burst = window.count * (log.period > LONG_PERIOD_MS and LONG_BURST_PERCENT or SHORT_BURST_PERCENT) / 100
+  local charged = log.used + ahead
+  for i = 1, #log + 1 do
+    if charged <= burst then
+      break
+    end
+    local entry = log[i] or { ends_at = now + log.period, amount = ahead }
+    local unused = math.max(window.count - charged, 0)
+    local time = entry.ends_at - math.floor(log.period * unused / (window.count - burst))
+    if time > latest then
+      latest, period_end = time, entry.ends_at
+    end
+    charged = charged - entry.amount
+  end
+  return latest, period_end
+end
+
 local function load_quotas(key, rule, now)
   local quotas, windows, logs, by_name, is_changed = {}, {}, {}, {}, false
   quotas.windows = windows
@@ -74,23 +118,30 @@ local function load_quotas(key, rule, now)
     return fastest_rate(true) * quotas.ms_per_job()
   end
 
-  function quotas.opens_at(jobs, cost)
-    local latest, last_to_open = now, nil
+  function quotas.has_room(jobs, cost)
     for _, window in ipairs(windows) do
-      local log, time = window.log, now
-      local excess = log.used + (log.is_cost and cost or jobs) - window.count
-      for _, entry in ipairs(log) do
-        if excess <= 0 then
-          break
-        end
-        excess, time = excess - entry.amount, entry.ends_at
-      end
-      time = excess > 0 and now + log.period or time -- Several jobs may need more than one period.
-      if time > latest then
-        latest, last_to_open = time, window.text
+      if window.log.used + (window.log.is_cost and cost or jobs) > window.count then
+        return false
       end
     end
-    return latest, last_to_open
+    return true
+  end
+
+  -- Unless the time is now, this also returns the last quota to open and, if its pace is why, the end of its period.
+  function quotas.opens_at(jobs_ahead, cost_ahead, own_cost)
+    local latest, last_to_open, paced_until = now, nil, nil
+    for _, window in ipairs(windows) do
+      local ahead = window.log.is_cost and cost_ahead or jobs_ahead
+      local room_at = quota_room_at(window, ahead + (window.log.is_cost and own_cost or 1), now)
+      if room_at > latest then
+        latest, last_to_open, paced_until = room_at, window.text, nil
+      end
+      local pace_at, period_end = quota_pace_at(window, ahead, now)
+      if pace_at > latest then
+        latest, last_to_open, paced_until = pace_at, window.text, period_end
+      end
+    end
+    return latest, last_to_open, paced_until
   end
 
   function quotas.spend(cost)

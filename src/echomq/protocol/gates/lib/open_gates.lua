@@ -92,7 +92,7 @@ local function open_gates(base, names, ended, now)
     for id, expiry in pairs(gate.expiries) do -- The rate or a quota may have been raised or removed.
       local old_start, new_start = expiry - RESERVATION_MS, start_at
       if quotas and old_start > start_at then
-        new_start = math.max(start_at, (quotas.opens_at(1, (read_cost(base, gate, id)))))
+        new_start = math.max(start_at, (quotas.opens_at(0, 0, (read_cost(base, gate, id)))))
       end
       if old_start > new_start and tonumber(call('ZSCORE', schedule_key, id) or 0) == old_start then
         schedule_start(id, new_start)
@@ -115,7 +115,7 @@ local function open_gates(base, names, ended, now)
       if id ~= false then
         -- No job passes one that does not fit. That one is scheduled once those ahead of it have been charged.
         local cost = id and read_cost(base, gate, id) or 0
-        local fits_at = quotas and quotas.opens_at(gate.reserved + 1, reserved_cost + cost) or now
+        local fits_at = quotas and quotas.opens_at(gate.reserved, reserved_cost, cost) or now
         if not id or (fits_at > now and gate.reserved > 0) or not remove_waiting(base, gate.name, id) then
           break
         end
