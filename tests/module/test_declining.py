@@ -18,6 +18,7 @@ from echomq.protocol.enqueue.calls import enqueue
 from echomq.protocol.ids import JobId
 from echomq.protocol.keys import QueueKeys
 from echomq.protocol.records import Token
+from echomq.protocol.sizes import MAX_BATCH_BYTES
 from tests.contract.samples import Sample
 from tests.module.helpers import NATIVE_SAMPLES, RETENTION, native_command
 from tests.support.blocked_clients import wait_for_blocked
@@ -88,6 +89,16 @@ def test_take_declines_while_a_lane_waits(body: ModuleBody, command: tuple[str |
     before = body.dump()
     assert is_declined(body.connection.execute(*native_command(take(KEYS, lease_ms=60_000, size=3))))
     assert body.dump() == before
+
+
+def test_take_declines_if_the_payloads_reach_the_limit(body: ModuleBody) -> None:
+    for job in JOBS:
+        body.run(enqueue(KEYS, job, b"x"))
+        body.connection.execute("HSET", KEYS.job(job), "payload", b"x" * (MAX_BATCH_BYTES // 2))
+    before = body.dump()
+    assert is_declined(body.connection.execute(*native_command(take(KEYS, lease_ms=60_000, size=3))))
+    assert body.dump() == before
+    assert not is_declined(body.connection.execute(*native_command(take(KEYS, lease_ms=60_000, size=1))))
 
 
 def test_completion_declines_the_whole_batch_if_a_job_has_a_parent(body: ModuleBody) -> None:

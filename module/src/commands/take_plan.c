@@ -78,7 +78,10 @@ static enum emq_head classify_job(void *context, long long pos, int slot) {
     struct emq_ready_job *job = &cursor->slot[slot];
     job->id = id;
     if (id == NULL) return EMQ_HEAD_NONE;
-    return emq_classify_head(take->cmd, id, job, &take->needs_repair);
+    if (take->bytes >= MAX_CLAIM_BYTES) return EMQ_HEAD_NONE; /* take_plan will decline, so copy no more payloads */
+    enum emq_head head = emq_classify_head(take->cmd, id, job, &take->needs_repair);
+    if (head != EMQ_HEAD_NONE && job->payload != NULL) take->bytes += emq_span_of(job->payload).len;
+    return head;
 }
 
 static bool is_fresh(void *context, long long pos) {
@@ -291,6 +294,10 @@ enum take_status take_plan(struct take *take) {
         emq_decline(take->cmd, "a job is corrupt or misplaced");
         return TAKE_FAILED;
     }
+    if (take->bytes >= MAX_CLAIM_BYTES) {
+        emq_decline(take->cmd, "the payloads are too large for one claim");
+        return TAKE_FAILED;
+    }
     if (error.code == EMQ_OK) return TAKE_PLANNED;
     emq_reply_error(take->cmd, error);
     return TAKE_FAILED;
@@ -319,5 +326,6 @@ void take_init(struct take *take, struct emq_cmd *cmd) {
     take->parking = (struct emq_parking){false, 0, false, false, 0};
     take->watch = NULL;
     take->served = take->removal_count = 0;
+    take->bytes = 0;
     take->needs_repair = false;
 }

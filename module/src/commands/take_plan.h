@@ -13,6 +13,7 @@
 
 #define EXTRA_READS 100 /* rows that may be read beyond the capacity */
 #define MAX_ROWS (EMQ_MAX_CLAIM + EXTRA_READS)
+#define MAX_CLAIM_BYTES ((size_t)4 * 1024 * 1024) /* as in load_candidate.lua */
 
 /* Positions of the keys and arguments. */
 enum {
@@ -52,6 +53,7 @@ struct take {
     uint32_t served, removal_count;
     struct emq_ready_job jobs[EMQ_MAX_CLAIM];
     RedisModuleString *removals[MAX_ROWS];
+    size_t bytes;      /* of the payloads read so far */
     bool needs_repair; /* see emq_classify_head */
 };
 

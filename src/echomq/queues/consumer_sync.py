@@ -63,7 +63,7 @@ class ConsumerClient(SyncQueueBase):
 
         Args:
             lease_ms: The lease duration.
-            size: The maximum number of jobs, from 1 to 1000.
+            size: The maximum number of jobs, from 1 to 1000. A claim also ends at 4 MiB of payloads.
 
         Returns:
             `Taken` or `Paused`. If `more` is set, call again. If `due` is set, call `promote` and `reap` on the jobs

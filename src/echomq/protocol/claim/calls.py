@@ -171,7 +171,7 @@ def take(
     Args:
         keys: The queue's keys.
         lease_ms: Lease duration.
-        size: Maximum number of jobs. It may be 0 if there are reports.
+        size: Maximum number of jobs. It may be 0 if there are reports. A claim also ends at 4 MiB of payloads.
         wakeups: The wake-up the caller received, `b"beat"` if its wait timed out, or empty. Unused wake-ups are
             forwarded to other workers.
         timekeeper: A unique name for the caller. Among named callers, only one gets a shorter `wait_ms` to cover the

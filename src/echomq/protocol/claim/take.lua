@@ -28,7 +28,7 @@
 --
 -- The status is "taken", "empty" or "full" (`size`, or a limit or timed pause of the whole queue, allows no job). If
 -- `more` is 1, more jobs can be claimed. If `due` is 1, call `promote` and `reap`, and fire the due schedules.
--- Otherwise the caller may park for `wait_ms`.
+-- Otherwise the caller may park for `wait_ms`. A claim ends early once it has read 4 MiB of payloads.
 --
 -- While operators have paused or limited tasks, their names follow the jobs, separated by spaces. Those
 -- limits are enforced by `admit`.

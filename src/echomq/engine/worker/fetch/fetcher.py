@@ -406,6 +406,7 @@ class Fetcher(Service):
         if not self.status.is_idle:
             if not (verdict.jobs or verdict.corrupt):
                 await self._handle_corrupt_lanes()
+            self._skip_batching = len(verdict.jobs) < request.size  # The claim was cut short, so ask for the rest.
             return None
 
         self._is_due = False  # superseded by the reply

@@ -3,12 +3,15 @@
 Without this, a worker with ten slots moves at most ten jobs per round trip, and its slots are idle during each one. The
 number of prefetched jobs follows the measured throughput, so that they amount to a fixed time's worth of work. If they
 wait much longer than that, the jobs have become slower. The run queue then releases them for other workers.
+
+Prefetching also pauses while the waiting jobs have as many bytes as one claim may return.
 """
 
 from collections.abc import Callable
 from typing import Final
 
 from echomq._utils.clock import SYSTEM_CLOCK
+from echomq.protocol.sizes import MAX_BATCH_BYTES
 
 _BUFFER_S: Final = 0.02
 """How much work to prefetch per slot. Jobs that take longer than this on average are not prefetched."""
@@ -27,6 +30,7 @@ class PrefetchLimit:
 
     Attributes:
         finished: The jobs that have freed a slot since the last sample. The caller increments it.
+        waiting_bytes: The size of the payloads that are waiting for a slot. The caller keeps it up to date.
     """
 
     def __init__(self, maximum: int = 0, *, concurrency: int = 1, now_s: Callable[[], float] | None = None) -> None:
@@ -36,10 +40,11 @@ class PrefetchLimit:
         self._sampled_at_s = self._resumes_at_s = self._now_s()
         self._limit = 0
         self.finished = 0
+        self.waiting_bytes = 0
 
     def available(self, waiting: int) -> int:
         """Return how many more jobs may be prefetched. To keep fetches large, it is 0 while over half are waiting."""
-        return self._limit - waiting if 2 * waiting <= self._limit else 0
+        return self._limit - waiting if 2 * waiting <= self._limit and self.waiting_bytes < MAX_BATCH_BYTES else 0
 
     def update(self) -> None:
         """Adjust the limit to the recent throughput."""

@@ -58,7 +58,7 @@ class RunQueue:
         share: Measures the worker time of the lanes.
         batcher: Collects the jobs of batch tasks.
         capacity: Lets the fetcher wait until more jobs may be claimed.
-        waiting: The jobs and closed batches that have no slot, as an ordered set.
+        waiting: The jobs and closed batches that have no slot, oldest first, with the size of their payloads.
     """
 
     def __init__(
@@ -91,7 +91,7 @@ class RunQueue:
         self._is_paused = False
         self.concurrency = options.concurrency
         self.slots = slots
-        self.waiting: OrderedDict[ActiveJob, None] = OrderedDict()  # A dict is slow to drain from the front.
+        self.waiting: OrderedDict[ActiveJob, int] = OrderedDict()  # A dict is slow to drain from the front.
         self.executor = Executor(resources, queue, attempts, self, observers)
         self.share = ShareMeter(queue, self.executor.running)
         self.capacity = Capacity(
@@ -142,7 +142,8 @@ class RunQueue:
 
     def start_next(self) -> None:
         """Start the oldest waiting job. The caller has already acquired the slot."""
-        job, _ = self.waiting.popitem(last=False)
+        job, size_bytes = self.waiting.popitem(last=False)
+        self.slots.prefetch.waiting_bytes -= size_bytes
         self.executor.start(job)
         if not self.waiting:
             self.wake_fetcher()  # Except to prefetch, fetching is suspended while a job is waiting.
@@ -169,7 +170,9 @@ class RunQueue:
         if self.slots.acquire():
             self.executor.start(job)
         else:
-            self.waiting[job] = None
+            size_bytes = len(job.payload) if job.payload else sum(len(each.payload or b"") for each in job.members)
+            self.waiting[job] = size_bytes
+            self.slots.prefetch.waiting_bytes += size_bytes
             self.limit_wait()
 
     def _schedule_check(self, checks: dict[ActiveJob, int]) -> None:
@@ -200,7 +203,7 @@ class RunQueue:
     def dequeue(self, job: ActiveJob) -> None:
         """Forget a job or batch that was stopped while it waited."""
         if job in self.waiting:
-            del self.waiting[job]
+            self.slots.prefetch.waiting_bytes -= self.waiting.pop(job)
             self.slots.discard_waiting()
             self._wake_fetcher_soon()
         else:

@@ -103,7 +103,7 @@ local function claim_turn(base, ring_key, active_key, lease, share_of)
   end
   local length = redis.call('LLEN', ring_key)
   redis.call('ZCARD', active_key) -- type check
-  local plan = { jobs = {}, invalid = {}, reads = 1000, interleave = false, capacity = capacity }
+  local plan = { jobs = {}, invalid = {}, reads = 1000, bytes = 0, interleave = false, capacity = capacity }
   local reopened = plan_reopen(base)
   local walk = walk_ring(base, ring_key, math.min(length + #reopened, 100), 1, length, reopened)
   local tail, visited = plan_turn(base, walk, plan, share_of)

@@ -31,7 +31,7 @@ local function plan_claim(base, capacity, reopened, reports)
   local flat = load_flat_set(base, capacity)
   local ring = { key = base .. 'ring', stored = redis.call('LLEN', base .. 'ring'), reopened = reopened }
   local plan = { -- serve_oldest describes the fields that `take` does not read.
-    jobs = {}, has_reopened = #reopened > 0, invalid = {}, reads = capacity + SPARE_ROWS, interleave = true,
+    jobs = {}, has_reopened = #reopened > 0, invalid = {}, reads = capacity + SPARE_ROWS, bytes = 0, interleave = true,
     visited = { flat },
   }
   local lanes_left, write_ring_and_share = 0, nil

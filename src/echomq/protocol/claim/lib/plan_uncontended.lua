@@ -7,13 +7,16 @@
 
 -- Choose up to `capacity` of `ids`, the front of the flat set.
 local function plan_flat_set(base, ids, capacity)
-  local jobs, invalid = {}, {}
+  local jobs, invalid, bytes = {}, {}, 0
   for i = 1, math.min(#ids, capacity) do
-    local job, is_fresh = load_candidate(base, ids[i], false, '', invalid)
+    local job, is_fresh, job_bytes = load_candidate(base, ids[i], false, '', invalid)
     if not is_fresh then
       return nil
     end
-    jobs[i] = job
+    jobs[i], bytes = job, bytes + job_bytes
+    if bytes >= MAX_CLAIM_BYTES then
+      break
+    end
   end
   local function commit()
     redis.call('ZREM', base .. 'pending', unpack(ids, 1, #jobs))

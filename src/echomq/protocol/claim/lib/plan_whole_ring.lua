@@ -1,5 +1,5 @@
 -- The part of plan_uncontended for lanes: it chooses every claimable job of `groups`, which are the whole ring.
--- It returns nil if there are more than `capacity`, or if it meets a retry or an inconsistency.
+-- It returns nil if they exceed `capacity` or MAX_CLAIM_BYTES, or if it meets a retry or an inconsistency.
 --@use load_candidate
 --@use parse_counter
 --@use adjust_in_flight
@@ -68,14 +68,17 @@ local function plan_whole_ring(base, groups, capacity, is_plain)
   end
 
   -- The lanes take turns. One that has another job is appended to the list, so the loop reaches it again.
-  local jobs, invalid, turns = {}, {}, { unpack(lanes) }
+  local jobs, invalid, turns, bytes = {}, {}, { unpack(lanes) }, 0
   for _, lane in ipairs(turns) do
+    if bytes >= MAX_CLAIM_BYTES then
+      return nil
+    end
     lane.served = lane.served + 1
-    local job, is_fresh = load_candidate(base, lane.ids[lane.served], lane.group, lane.group, invalid)
+    local job, is_fresh, job_bytes = load_candidate(base, lane.ids[lane.served], lane.group, lane.group, invalid)
     if not is_fresh then
       return nil
     end
-    jobs[#jobs + 1] = job
+    jobs[#jobs + 1], bytes = job, bytes + job_bytes
     if lane.served < math.min(#lane.ids, lane.room) then
       turns[#turns + 1] = lane
     end

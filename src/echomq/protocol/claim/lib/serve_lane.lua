@@ -65,8 +65,8 @@ local function next_in_run(base, lane, plan)
       return nil
     end
     local id = id_at(lane, lane.run)
-    local job, fresh = load_candidate(base, id, lane.group, lane.name, plan.invalid)
-    plan.reads = plan.reads - 1
+    local job, fresh, job_bytes = load_candidate(base, id, lane.group, lane.name, plan.invalid)
+    plan.reads, plan.bytes = plan.reads - 1, plan.bytes + job_bytes
     if job and not fresh then
       lane.ended_by, lane.in_run = job, false
       return nil
@@ -112,7 +112,7 @@ local function serve_lane(base, lane, max_count, plan)
     end
     if job then
       served = served + 1
-      plan.jobs[#plan.jobs + 1] = job
+      add_to_plan(plan, job)
     end
   end
   return served

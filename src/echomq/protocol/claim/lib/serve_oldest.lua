@@ -9,7 +9,8 @@
 -- Fields of `plan`:
 --   jobs          the jobs chosen so far
 --   invalid       misplaced and corrupt jobs (see load_candidate)
---   reads         remaining budget of row reads
+--   reads         remaining budget of row reads; the claim ends when it is 0
+--   bytes         the size of the payloads read so far
 --   interleave    whether retries alternate with fresh jobs
 --
 -- It stops early at a retry that must yield to a fresh job, saving it as `lane.deferred`, and at `lane.run_start`.
@@ -31,11 +32,18 @@ local function id_at(lane, i)
   return ids[i]
 end
 
+local function add_to_plan(plan, job)
+  plan.jobs[#plan.jobs + 1] = job
+  if plan.bytes >= MAX_CLAIM_BYTES then
+    plan.reads = 0
+  end
+end
+
 local function serve_oldest(base, lane, max_count, plan)
   local served, stop = 0, lane.run_start or lane.size + 1
   while served < max_count and lane.oldest < stop and plan.reads > 0 do
-    local job, fresh = load_candidate(base, id_at(lane, lane.oldest), lane.group, lane.name, plan.invalid)
-    plan.reads = plan.reads - 1
+    local job, fresh, job_bytes = load_candidate(base, id_at(lane, lane.oldest), lane.group, lane.name, plan.invalid)
+    plan.reads, plan.bytes = plan.reads - 1, plan.bytes + job_bytes
     if job and not fresh and plan.interleave and lane.fresh_next then
       lane.deferred = job
       break
@@ -43,7 +51,7 @@ local function serve_oldest(base, lane, max_count, plan)
     lane.oldest, lane.depth = lane.oldest + 1, lane.depth - 1
     if job then
       served, lane.fresh_next = served + 1, not fresh
-      plan.jobs[#plan.jobs + 1] = job
+      add_to_plan(plan, job)
     end
   end
   return served
