@@ -147,7 +147,7 @@ class ShardedQueue(ConsumedQueue):
         self.consumers = [new_consumer(keys, ShardSlots(pool, keys.queue, rotation, keys.shard)) for keys in shards]
 
     def start_next(self) -> None:
-        """Start the oldest waiting job of any shard."""
+        """Start a job of the shard that has waited longest."""
         self.consumers[self._rotation.waiting.popleft()].run_queue.start_next()
 
     def wake_fetcher(self) -> None:

@@ -470,7 +470,7 @@ class _DrainedQueue:
         self._unacked.append((self, job, action))
         self._job_finished.set()
 
-    def free_slot(self) -> None:
+    def free_slot(self, job: ActiveJob) -> None:
         """Let the drain start another job."""
         self._job_finished.set()
 

@@ -9,9 +9,9 @@ from typing import Any
 
 import pytest
 
-from echomq import Context, EchoMQ, JobId, RateLimited, Worker
+from echomq import BatchItem, Context, EchoMQ, JobId, RateLimited, Worker
 from echomq.engine.worker.attempt.outcome import AckAction
-from echomq.engine.worker.fetch import prefetch, run_queue
+from echomq.engine.worker.fetch import prefetch, run_queue, start_order
 from echomq.engine.worker.fetch.run_queue import RunQueue
 from echomq.engine.worker.job import ActiveJob
 from tests.integration.engine.worker.helpers import poll_until
@@ -20,6 +20,7 @@ from tests.support.servers import RealServer
 from tests.support.workers import WAIT_TIMEOUT_S, eventually, fast_options, running_worker, wait_for_counts
 
 SLOTS, PREFETCHED, SHORT, LONG = 2, 40, 20, 100
+LARGE = "x" * 400_000  # A claim ends with the 11th job of this size.
 
 # Runs the short jobs and blocks in the long ones, with the same settings as `prefetch_eagerly` and `never_stall`.
 VICTIM = f"""
@@ -231,3 +232,88 @@ async def test_jobs_of_all_shards_start_in_the_order_of_their_claims(
         async with running_worker(Worker(app, queue, options=fast_options(concurrency=1, max_prefetch=PREFETCHED))):
             await wait_for_counts(app.ajobs(queue), completed=3 * LONG)
     assert started == claimed
+
+
+@pytest.mark.usefixtures("never_stall")
+async def test_lane_that_becomes_slow_gains_no_slots_from_its_prefetched_jobs(
+    app: EchoMQ, queue: str, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    # However busy the machine is, every job is expected to be short, and one that is still running is slow.
+    monkeypatch.setattr(start_order, "_MAX_SHORT_JOB_MS", sys.maxsize)
+    monkeypatch.setattr(start_order, "_TOLERANCE_MS", -sys.maxsize)
+    monkeypatch.setattr(prefetch.PrefetchLimit, "available", lambda _, waiting: 0 if waiting else PREFETCHED)
+    jobs, gates = app.ajobs(queue), {"slow": asyncio.Event(), "fast": asyncio.Event()}
+    started: Counter[str] = Counter()
+
+    @app.task(queue=queue)
+    async def work(lane: str) -> None:
+        started[lane] += 1
+        await gates[lane].wait()
+
+    for lane in gates:
+        await work.options(lane=lane).aenqueue_many([(lane,)] * LONG)
+    async with running_worker(worker := Worker(app, queue, options=fast_options(concurrency=10, shutdown_timeout=0))):
+        await poll_until(lambda: worker.stats.claimed == 10 + PREFETCHED and started.total() == 10)
+        await jobs.pause()  # Only the prefetched jobs compete for the slots.
+        gates["fast"].set()
+        await poll_until(lambda: worker.stats.released > 0 or started["slow"] == 10)
+        assert started["slow"] == 5
+        await wait_for_counts(jobs, active=5)
+        gates["slow"].set()
+        await jobs.resume()
+        await wait_for_counts(jobs, completed=2 * LONG)
+    assert started == {"slow": LONG, "fast": LONG}
+
+
+@pytest.fixture
+def claim_sizes(monkeypatch: pytest.MonkeyPatch) -> list[int]:
+    sizes, add = [], RunQueue.add
+
+    def record_claim(consumer: RunQueue, jobs: Sequence[ActiveJob], *, may_start: bool) -> None:
+        sizes.append(len(jobs))
+        add(consumer, jobs, may_start=may_start)
+
+    monkeypatch.setattr(RunQueue, "add", record_claim)
+    return sizes
+
+
+async def test_large_jobs_fill_the_slots_in_several_claims(app: EchoMQ, queue: str, claim_sizes: list[int]) -> None:
+    barrier = asyncio.Barrier(25)
+
+    @app.task(queue=queue)
+    async def work(text: str) -> None:
+        await barrier.wait()
+
+    await work.aenqueue_many([(LARGE,)] * 25)
+    async with running_worker(Worker(app, queue, options=fast_options(concurrency=200))):
+        await wait_for_counts(app.ajobs(queue), completed=25)
+    assert claim_sizes == [11, 11, 3]
+
+
+async def test_batch_of_large_jobs_fills_over_several_claims(app: EchoMQ, queue: str, claim_sizes: list[int]) -> None:
+    batches = []
+
+    @app.batch_task(queue=queue, max_size=25, max_wait=60)
+    async def work(items: list[BatchItem[str, None]]) -> None:
+        batches.append(len(items))
+
+    for _ in range(25):
+        await work.aenqueue(LARGE)
+    async with running_worker(Worker(app, queue, options=fast_options(concurrency=1))):
+        await wait_for_counts(app.ajobs(queue), completed=25)
+    assert (batches, max(claim_sizes)) == ([25], 11)
+
+
+@pytest.mark.usefixtures("never_stall")
+async def test_prefetching_is_bounded_in_bytes(app: EchoMQ, queue: str) -> None:
+    ahead: list[int] = []
+
+    @app.task(queue=queue)
+    async def work(text: str) -> None:
+        await app.ajobs(queue).counts(("active",))  # Each job leaves the time for a fetch.
+        ahead.append(worker.stats.claimed - len(ahead) - 1)
+
+    await work.aenqueue_many([(LARGE,)] * 40)
+    async with running_worker(worker := Worker(app, queue, options=fast_options(concurrency=1))):
+        await wait_for_counts(app.ajobs(queue), completed=40)
+    assert 0 < max(ahead) < 2 * 11

@@ -69,7 +69,7 @@ class JobOwner(Protocol):
     def acknowledge(self, job: ActiveJob, action: AckAction) -> None:
         """Report the outcome of a job. Called at most once per job, and never for a batch."""
 
-    def free_slot(self) -> None:
+    def free_slot(self, job: ActiveJob) -> None:
         """Take back the slot of a job or batch that has left `Executor.running`."""
 
 
@@ -630,5 +630,5 @@ class Executor:
 
     def _free_slot(self, job: ActiveJob) -> None:
         if job.batch is None:
-            self._owner.free_slot()
+            self._owner.free_slot(job)
         job.batch = None

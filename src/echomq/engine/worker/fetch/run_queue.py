@@ -26,6 +26,7 @@ from echomq.engine.worker.feature import Feature
 from echomq.engine.worker.fetch.batch_tasks import Batcher
 from echomq.engine.worker.fetch.share import ShareMeter
 from echomq.engine.worker.fetch.slots import Capacity, JobLimit, QueueSlots
+from echomq.engine.worker.fetch.start_order import StartOrder
 from echomq.engine.worker.job import ActiveJob, QueueResources
 from echomq.engine.worker.log import LOG
 from echomq.protocol.sizes import MAX_BATCH_SIZE
@@ -89,6 +90,7 @@ class RunQueue:
         self._is_short_of_processes = False
         self._only_batches = {task.batch is not None for task in tasks} == {True}
         self._is_paused = False
+        self._cached_order: StartOrder | None = None
         self.concurrency = options.concurrency
         self.slots = slots
         self.waiting: OrderedDict[ActiveJob, int] = OrderedDict()  # A dict is slow to drain from the front.
@@ -141,11 +143,15 @@ class RunQueue:
             raise
 
     def start_next(self) -> None:
-        """Start the oldest waiting job. The caller has already acquired the slot."""
-        job, size_bytes = self.waiting.popitem(last=False)
-        self.slots.prefetch.waiting_bytes -= size_bytes
+        """Start a waiting job, which is the oldest unless lanes compete. The caller has already acquired the slot."""
+        if self.share.charged:
+            job = self._start_order().pop()
+        else:
+            job, self._cached_order = next(iter(self.waiting)), None
+        self.slots.prefetch.waiting_bytes -= self.waiting.pop(job)
         self.executor.start(job)
         if not self.waiting:
+            self._cached_order = None
             self.wake_fetcher()  # Except to prefetch, fetching is suspended while a job is waiting.
 
     def release(self, jobs: Iterable[ActiveJob]) -> None:
@@ -166,7 +172,13 @@ class RunQueue:
             return True
         return limit.take(1) > 0
 
+    def _start_order(self) -> StartOrder:
+        if self._cached_order is None:
+            self._cached_order = StartOrder(self.waiting, self.executor.running, self.share.charged)
+        return self._cached_order
+
     def _start_or_wait(self, job: ActiveJob) -> None:
+        self._cached_order = None
         if self.slots.acquire():
             self.executor.start(job)
         else:
@@ -205,6 +217,7 @@ class RunQueue:
         if job in self.waiting:
             self.slots.prefetch.waiting_bytes -= self.waiting.pop(job)
             self.slots.discard_waiting()
+            self._cached_order = None
             self._wake_fetcher_soon()
         else:
             self.batcher.remove(job)
@@ -217,10 +230,17 @@ class RunQueue:
         if type(action) is DeferAction and action.pauses_lane:
             self.release(other for other in self.waiting if job.lane in (None, other.lane))
 
-    def free_slot(self) -> None:
-        """Give a slot to the next waiting job, or else offer it to the fetchers."""
+    def free_slot(self, job: ActiveJob) -> None:
+        """Give a job's slot to the next waiting job, or else offer it to the fetchers."""
         slots = self.slots
         slots.prefetch.finished += 1
+        if self.waiting and self.share.charged:
+            order = self._start_order()
+            order.record_end(job)
+            if jobs := order.jobs_to_release():
+                LOG.debug("Queue %s: releasing %s whose lane has become slow", job.queue, pluralize(len(jobs), "job"))
+                self.share.keep_charges(jobs)  # A refund would put their lane first in line for this very slot.
+                self.release(jobs)
         if self.waiting and slots.pass_on():
             self.start_next()
         else:

@@ -60,6 +60,11 @@ class ShareMeter:
             if used_ms != charged_ms:
                 self._add(job.lane, used_ms - charged_ms, _next_charge_ms(job, used_ms) if job.has_started else 0)
 
+    def keep_charges(self, jobs: Sequence[ActiveJob]) -> None:
+        """Let the charges of these jobs stand, even if they never start."""
+        for job in jobs:
+            self.charged.pop(job, None)
+
     def collect(self) -> list[TimeReport]:
         """Remove and return the reports for one fetch."""
         if self.charged and SYSTEM_CLOCK.monotonic() - self._measured_at >= _MEASURE_INTERVAL_S:

@@ -29,6 +29,14 @@ def test_corrections_are_summed_by_lane_and_collected_once() -> None:
     assert meter.collect() == []
 
 
+def test_kept_charge_is_not_refunded() -> None:
+    meter, job = ShareMeter(Mock(), ()), make_job("a", 0)
+    meter.charged[job] = 10
+    meter.keep_charges([job])
+    meter.record_end(job)
+    assert meter.collect() == []
+
+
 def test_long_job_is_reported_while_it_runs() -> None:
     job, free = make_job("a", 7), make_job("b", 60)
     meter = ShareMeter(Mock(), [job, free])

@@ -1,0 +1,87 @@
+"""Chooses which waiting job gets a free slot while lanes compete.
+
+The server hands out many short jobs of a lane at once, because it expects them to cost little. If they turn out to be
+slow, starting them in order would give that lane every slot before the server learns of it. Two rules prevent this:
+
+1. Once a lane has more than an equal part of the busy slots, the jobs of other lanes overtake its short jobs.
+2. If no such job is left, and the lane's running jobs are taking longer than expected, its waiting jobs are released.
+   The server then decides who gets the slot, as it does without prefetching.
+
+Otherwise the oldest job starts. No slot is kept free, so the server's choice of jobs still determines the shares.
+"""
+
+from collections import defaultdict, deque
+from collections.abc import Collection, Mapping
+from itertools import groupby
+from operator import attrgetter
+from typing import Final
+
+from echomq.engine.worker.job import ActiveJob
+
+_MAX_SHORT_JOB_MS: Final = 40
+"""A job with a higher charge is never overtaken, since the server has allowed for its length."""
+_TOLERANCE_MS: Final = 5
+"""How much longer than its charge a job can run before it counts as slow."""
+
+
+class StartOrder:
+    """A view by lane of one queue's jobs. Build a new one after any change other than `pop` and `record_end`.
+
+    Args:
+        waiting: The jobs and batches that have no slot, oldest first.
+        running: Those that have one.
+        charged: The milliseconds that the server has charged for each job.
+    """
+
+    def __init__(
+        self, waiting: Collection[ActiveJob], running: Collection[ActiveJob], charged: Mapping[ActiveJob, int]
+    ) -> None:
+        self._charged = charged
+        self._all_running = running
+        self._turns = [deque(jobs) for _, jobs in groupby(waiting, attrgetter("lane"))]  # consecutive jobs of a lane
+        self._running: defaultdict[str | None, set[ActiveJob]] = defaultdict(set)
+        for job in running:
+            self._running[job.lane].add(job)
+        self._lanes = {*self._running, *(turn[0].lane for turn in self._turns)}
+
+    def record_end(self, job: ActiveJob) -> None:
+        """Record that a job has left its slot."""
+        self._running[job.lane].discard(job)
+        self._lanes.add(job.lane)
+
+    def pop(self) -> ActiveJob:
+        """Return the job to start, and count it as running."""
+        index = self._find_turn() or 0
+        job = self._turns[index].popleft()
+        if not self._turns[index]:
+            del self._turns[index]
+        self._running[job.lane].add(job)
+        return job
+
+    def jobs_to_release(self) -> list[ActiveJob]:
+        """Return the waiting jobs of the lanes that have become slow, if one of them could get the free slot."""
+        if self._find_turn() is not None:
+            return []
+        first_jobs = {turn[0].lane: turn[0] for turn in reversed(self._turns)}
+        slow_lanes = {lane for lane, job in first_jobs.items() if self._is_undercharged(job)}
+        return [job for turn in self._turns if turn[0].lane in slow_lanes for job in turn]
+
+    def _equal_part(self) -> float:
+        return len(self._all_running) / len(self._lanes)
+
+    def _find_turn(self) -> int | None:
+        """Return the index of the first turn that does not have to let others overtake it."""
+        equal_part = self._equal_part()
+        overtaken = set()  # The jobs of one lane stay in order.
+        for index, turn in enumerate(self._turns):
+            job = turn[0]
+            if job.lane not in overtaken:
+                if len(self._running[job.lane]) <= equal_part or not 0 < self._charged.get(job, 0) <= _MAX_SHORT_JOB_MS:
+                    return index
+                overtaken.add(job.lane)
+        return None
+
+    def _is_undercharged(self, job: ActiveJob) -> bool:
+        """Return whether a waiting job's lane fills its part of the slots with jobs that have outlasted its charge."""
+        running, expected_s = self._running[job.lane], (self._charged[job] + _TOLERANCE_MS) / 1000
+        return sum(other.worker_time > expected_s for other in running) > self._equal_part()
