@@ -60,6 +60,10 @@ class LimiterServices(Feature):
         if type(action) is BuryAction:
             record_burial(self._limiters, job)
 
+    async def wait_for_successors(self) -> None:
+        """Wait until the limiters of the acknowledged jobs have been advanced."""
+        await self.advancer.wait_for_batches()
+
     def job_reaped(self, job: ActiveJob) -> None:
         """Unblock the job that follows one that was dead-lettered because its worker had died."""
         self._limiters.record_dead(job.job_id)

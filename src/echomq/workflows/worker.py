@@ -27,7 +27,7 @@ from echomq.workflows.attempt import NodeAttempt
 
 _BUSY_INTERVAL_MS: Final = 1_000
 _BACKLOG_DELAY_S: Final = 0.05
-"""While jobs are waiting anyway, outcomes are collected for this long, so that one call delivers many."""
+"""While jobs are waiting anyway, outcomes are collected for this long, unless a slot is held for a successor."""
 _ACTIVITY_WINDOW_S: Final = 60
 """For this long after it has advanced a workflow, a worker checks for more periodically."""
 _MAY_WAIT: Final = (DeferAction, RetryAction)
@@ -104,6 +104,12 @@ class WorkflowServices(Feature):
             isinstance(action, _MAY_WAIT) and action.wait and action.wait.workflows
         ):
             self._advance_soon()
+
+    async def wait_for_successors(self) -> None:
+        """Advance without collecting further outcomes, and wait for that."""
+        if self._is_urgent:
+            self._advance_service.trigger()
+        await self._advance_service.wait_for_batches()
 
     def job_reaped(self, job: ActiveJob) -> None:
         """Advance workflows soon, since the job may be part of one."""

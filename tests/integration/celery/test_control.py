@@ -39,6 +39,10 @@ def signature(project: CeleryProject, name: str) -> Any:
     return project.celery.signature(f"tenants.{name}", task_id=str(uuid4()), immutable=True)
 
 
+def release(project: CeleryProject, task_id: str) -> None:
+    state_of(project.mq).session.sync.command("SET", f"release:{task_id}", 1)
+
+
 def reports(project: CeleryProject, task_id: str) -> list[str]:
     """Wait until a task is reported as revoked, and return all that has happened to it."""
     wait_until(lambda: any(event.startswith("task_revoked") for event in project.events(task_id)))
@@ -60,7 +64,7 @@ def test_worker_is_controlled_by_its_node_name(project: CeleryProject) -> None:
     wait_until(lambda: all(project.events(task.id) for task in held))
     workers.set_concurrency(NODE, None, timeout=WAIT_TIMEOUT_S)
     for task in held:
-        state_of(project.mq).session.sync.command("SET", f"release:{task.id}", 1)
+        release(project, task.id)
     wait_until(lambda: not project.mq.jobs("celery").counts()["active"])
 
 
@@ -243,6 +247,23 @@ def test_lanes_share_time_and_not_task_starts(project: CeleryProject, slow_lanes
     starts = project.events(key)
     last = max(index for index, label in enumerate(starts) if label == "fast")
     assert starts[:last].count("slow") <= slow_lanes * count / 2, "round-robin would have started nearly all of them"
+
+
+def test_chain_keeps_its_turn(project: CeleryProject) -> None:
+    key, lanes = str(uuid4()), project.mq.lanes("celery")
+    lanes.set_weight(key, 1000)
+    holds = [signature(project, "hold").apply_async(headers={"echomq_lane": "backlog"}).id for _ in range(8)]
+    try:
+        slots = project.celery.control.inspect([NODE], timeout=WAIT_TIMEOUT_S).stats()[NODE]["pool"]["max-concurrency"]
+        wait_until(lambda: sum(bool(project.events(each)) for each in holds) == slots)
+        link = project.celery.signature("tenants.occupy", [key, "link", 0.01], immutable=True)
+        chain(link.clone().set(headers={"echomq_lane": key}), link.clone(), link.clone()).delay()
+        # Only one slot becomes free, and the backlog would never give it back.
+        release(project, next(each for each in holds if project.events(each)))
+        wait_until(lambda: project.events(key) == ["link"] * 3)
+    finally:
+        for each in holds:
+            release(project, each)
 
 
 def test_children_and_retries_keep_the_lane(project: CeleryProject) -> None:

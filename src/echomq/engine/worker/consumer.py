@@ -172,7 +172,7 @@ class QueueConsumer:
             attempts=attempts,
             tasks=tasks,
             job_limit=shared.job_limit,
-            observers=observers,
+            features=features,
         )
         self.executor = self.run_queue.executor
         shared.heartbeat.add_queue(keys, queue.active, self._on_lease_lost)

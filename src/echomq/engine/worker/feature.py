@@ -80,6 +80,9 @@ class Feature:
     def ack_sent(self, job: ActiveJob, action: AckAction) -> None:
         """React to an acknowledgement, whatever its verdict, unless it completes a job that has used no feature."""
 
+    async def wait_for_successors(self) -> None:
+        """Wait for one try to make ready the jobs that follow those acknowledged so far. Slots are held meanwhile."""
+
     def jobs_requeued(self, job_ids: Sequence[JobId]) -> None:
         """React to jobs that are pending again because their worker had died."""
 

@@ -233,6 +233,8 @@ class PeriodicService(Service):
         self._timer_at_s = inf
         self._next_ms = inf
         self._triggered = asyncio.Event()
+        self._batch_ended = asyncio.Event()
+        self._started_batches = self._ended_batches = 0
         self._failures = 0
         self._is_outage = False
         self._has_logged_failure = False
@@ -260,6 +262,13 @@ class PeriodicService(Service):
             self._timer.cancel()
         self._timer, self._timer_at_s = None, inf
         self.trigger()
+
+    async def wait_for_batches(self) -> None:
+        """Wait for the batch in progress, and for the next if it has been triggered, unless the service is failing."""
+        target = self._started_batches + self._triggered.is_set()
+        while self._ended_batches < target and not (self._failures or self.is_stopping):
+            self._batch_ended.clear()
+            await self._batch_ended.wait()
 
     async def run_batch_now(self) -> bool:
         """Process one batch in the caller's task and leave any remaining work to the background loop.
@@ -294,7 +303,10 @@ class PeriodicService(Service):
 
     async def _run_until_done(self) -> None:
         while not self.is_stopping:
+            self._started_batches += 1
             result = await self._run_batch()
+            self._ended_batches += 1
+            self._batch_ended.set()
             if result is None:
                 max_ms = MAX_OUTAGE_BACKOFF_MS if self._is_outage else _MAX_RETRY_DELAY_MS
                 max_ms = max(max_ms, int(self._interval_ms)) if self._interval_ms < inf else max_ms

@@ -186,7 +186,10 @@ class Acker(Service):
         self._in_flight = 0
         self.unsent_pauses: set[PendingAck] = set()
         self._flush_due = asyncio.Event()
-        self._flush_started = asyncio.Event()
+        self._send_started = asyncio.Event()
+        self._flush_ended = asyncio.Event()
+        self._flush_started_at = -inf
+        self._started_flushes = self._ended_flushes = 0
         self._flush_timer: asyncio.TimerHandle | None = None
         self._window_s = inf
         self._backoff = ExponentialBackoff(rng, initial_ms=_INITIAL_BACKOFF_MS, max_ms=MAX_OUTAGE_BACKOFF_MS)
@@ -223,12 +226,27 @@ class Acker(Service):
             may_wait = self._delay is not None and not ack.rejections and self._delay.admit(ack.job, ack.action)
             self._flush_within(MAX_ACK_DELAY_S if may_wait else 0 if is_last else self._batch_window_s)
 
-    async def end_batch_window(self) -> None:
-        """Send the acks that are waiting for `batch_window` now. Wait until they are sent, but no longer than that."""
+    async def end_batch_window(self, max_flush_s: float) -> None:
+        """Send the acks that are waiting for `batch_window` now. Wait until they are sent.
+
+        The wait ends early once `batch_window` has passed and the batch in progress has taken `max_flush_s`.
+        """
         if self._queued and self._window_s <= self._batch_window_s:
             self._flush_within(0)
-            self._flush_started.clear()
-            await wait_event(self._flush_started, self._batch_window_s)
+            self._send_started.clear()
+            started_at = self._flush_started_at if self._in_flight else self._loop.time()
+            remaining_s = 0 if self._backoff.failures else started_at + max_flush_s - self._loop.time()
+            await wait_event(self._send_started, max(self._batch_window_s, remaining_s))
+
+    async def flush(self) -> None:
+        """Send the queued acks now, and wait for the replies to those and any in flight, unless sending is failing."""
+        target = self._started_flushes
+        if self._queued:
+            target += 1
+            self._flush_within(0)
+        while self._ended_flushes < target and not self._backoff.failures:
+            self._flush_ended.clear()
+            await self._flush_ended.wait()
 
     def stop(self) -> None:
         """Send the remaining acks and then exit."""
@@ -277,7 +295,8 @@ class Acker(Service):
         if self._queued:
             self._flush_due.set()
         self._in_flight = len(batch)
-        self._flush_started.set()
+        self._started_flushes += 1
+        self._flush_started_at = self._loop.time()
         if self._runner is not None:
             self._runner.failure = None
         try:
@@ -300,6 +319,8 @@ class Acker(Service):
             for attachment in ack.job.attachments:
                 attachment.after_ack(ack.job, ack.action)
         self._listener.acks_flushed(batch)
+        self._ended_flushes += 1
+        self._flush_ended.set()
         if failed:
             await asyncio.sleep(self._backoff.next_delay_ms() / 1000)
         elif self._backoff.failures:
@@ -351,8 +372,11 @@ class Acker(Service):
         if len(completions) < len(batch):
             calls += [self._send_one(ack) for ack in batch if type(ack.action) is not Completion or ack.rejections]
         if len(calls) == 1:  # `gather` would create a task.
+            self._send_started.set()
             return await calls[0] or []
-        return [ack for failed in await asyncio.gather(*calls) for ack in failed or ()]
+        replies = asyncio.gather(*calls)
+        self._send_started.set()  # This comes second, so that the calls run before a fetch that waits for them.
+        return [ack for failed in await replies for ack in failed or ()]
 
     async def _complete(self, batch: list[PendingAck], records: bytes) -> list[PendingAck]:
         completions = [ack.action for ack in batch if type(ack.action) is Completion]

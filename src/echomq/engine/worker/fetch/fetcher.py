@@ -398,6 +398,7 @@ class Fetcher(Service):
 
         if verdict.jobs:
             self.status.ruled_tasks = verdict.ruled_tasks
+            self.status.lanes_compete = bool(verdict.charges_ms)
             self._deliver(verdict, request)
         self.status.is_idle = len(verdict.jobs) < request.size and not verdict.more
         self._slots.fetch_finished(is_backlogged=verdict.more)

@@ -27,6 +27,7 @@ from echomq.engine.worker.fetch.batch_tasks import Batcher
 from echomq.engine.worker.fetch.share import ShareMeter
 from echomq.engine.worker.fetch.slots import Capacity, JobLimit, QueueSlots
 from echomq.engine.worker.fetch.start_order import StartOrder
+from echomq.engine.worker.fetch.successors import MAX_WAIT_S, HeldSlots, find_long_backlog
 from echomq.engine.worker.job import ActiveJob, QueueResources
 from echomq.engine.worker.log import LOG
 from echomq.protocol.sizes import MAX_BATCH_SIZE
@@ -50,7 +51,7 @@ class RunQueue:
         attempts: The entry points of the features that a running job can use.
         tasks: The tasks that are expected in the queue.
         job_limit: The worker's `max_jobs` limit, if any.
-        observers: The features to tell of each start.
+        features: The background work of the queue.
 
     Attributes:
         concurrency: The worker's current number of slots.
@@ -73,7 +74,7 @@ class RunQueue:
         attempts: AttemptFeatures,
         tasks: Collection[TaskDefinition],
         job_limit: JobLimit | None,
-        observers: Sequence[Feature],
+        features: Sequence[Feature],
     ) -> None:
         self._options = options = resources.options
         self._queue = queue
@@ -94,6 +95,7 @@ class RunQueue:
         self.concurrency = options.concurrency
         self.slots = slots
         self.waiting: OrderedDict[ActiveJob, int] = OrderedDict()  # A dict is slow to drain from the front.
+        observers = [feature for feature in features if feature.observes_jobs]
         self.executor = Executor(resources, queue, attempts, self, observers)
         self.share = ShareMeter(queue, self.executor.running)
         self.capacity = Capacity(
@@ -102,6 +104,7 @@ class RunQueue:
             batch_window_ms=options.batch_window_ms,
             max_batch=MAX_BATCH_SIZE if self._only_batches else None,
         )
+        self._held = HeldSlots(acker, features, slots, self.capacity)
         self.batcher = Batcher(resources, self.executor, self._start_or_wait, capacity=self.capacity)
         self._isolation.add_listener(self.wake_fetcher)
         if self._uses_processes:
@@ -130,6 +133,7 @@ class RunQueue:
         allowed = () if is_expired or not may_start or self._is_paused or self._queue.is_stopping else jobs
         if self._acker.unsent_pauses:  # The fetch was under way when a job raised `RateLimited`.
             allowed = [job for job in allowed if not self._acker.pauses(job.lane)]
+        allowed = self._without_long_backlog(allowed) if self.share.charged and jobs[0].is_prefetched else allowed
         if self._job_limit is not None:
             allowed = [job for job in allowed if self._count(job, self._job_limit)]
         if len(allowed) < len(jobs):
@@ -162,8 +166,16 @@ class RunQueue:
     def close(self) -> None:
         """Cancel all timers."""
         self.executor.close()
+        self._held.close()
         if self._check_timer is not None:
             self._check_timer.cancel()
+
+    def _without_long_backlog(self, prefetched: Sequence[ActiveJob]) -> Sequence[ActiveJob]:
+        """Return the jobs to keep, and stop prefetching if it has mostly found long jobs."""
+        if not (long_jobs := find_long_backlog(prefetched, self.executor.running, self.share.charged)):
+            return prefetched
+        self.slots.prefetch.suspend()
+        return [job for job in prefetched if job not in long_jobs]
 
     def _count(self, job: ActiveJob, limit: JobLimit) -> bool:
         """Return whether `max_jobs` allows a job. One that may be blocked is only counted when it is admitted."""
@@ -231,7 +243,7 @@ class RunQueue:
             self.release(other for other in self.waiting if job.lane in (None, other.lane))
 
     def free_slot(self, job: ActiveJob) -> None:
-        """Give a job's slot to the next waiting job, or else offer it to the fetchers."""
+        """Give a slot to the next waiting job, or else offer it to the fetchers once any successor is ready."""
         slots = self.slots
         slots.prefetch.finished += 1
         if self.waiting and self.share.charged:
@@ -243,6 +255,8 @@ class RunQueue:
                 self.release(jobs)
         if self.waiting and slots.pass_on():
             self.start_next()
+        elif not self.waiting and (job.lane is not None or self._queue.fetch.lanes_compete) and self._held.hold(job):
+            return
         else:
             slots.release()  # This starts a waiting job of any queue, or wakes the fetchers of the backlogged queues.
         if self.capacity.is_collecting and not slots.is_shared:  # A single queue also waits without a backlog.
@@ -277,7 +291,8 @@ class RunQueue:
 
     async def send_acks(self) -> None:
         """Send acknowledgements ahead of a fetch. Until then, their jobs count toward concurrency limits."""
-        await self._acker.end_batch_window()
+        # While lanes compete, a fetch that overtook them would cost a lane at its limit its turn.
+        await self._acker.end_batch_window(MAX_WAIT_S if self._queue.fetch.lanes_compete else 0)
 
     def wake_fetcher(self) -> None:
         """Notify the fetcher that `free` may have increased."""
@@ -301,6 +316,7 @@ class RunQueue:
             has_backlog=not self._queue.fetch.is_idle,
             is_prefetching=self.slots.is_prefetching(),
         )
+        limit = max(0, limit - self._held.count)  # A successor may need the process as well as the slot.
         self._is_short_of_processes |= limit < free
         return min(free, limit)
 
