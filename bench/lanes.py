@@ -3,11 +3,17 @@
     python bench/lanes.py [--json] [--only share|cost] [--rounds N] [--calls N] [--jobs N]
     python bench/lanes.py --chart docs/images/lanes.svg
 
-The share needs three minutes on an idle machine. One or three default workers run `def` tasks. One or 30 lanes have a
-backlog of 3 s jobs, and halfway through those that are running, another lane enqueues 300 jobs of 50 ms per worker.
+The share needs four minutes on an idle machine. One or three default workers run `def` tasks in three scenarios:
+
+- burst: one or 30 lanes have a backlog of 3 s jobs. Halfway through those that are running, another lane enqueues 300
+  jobs of 50 ms per worker.
+- fan-out: a job enqueues 300 jobs of 1 s. Halfway through those that are running, a job of another lane enqueues one.
+- chain: a lane has a backlog of 10 s jobs, and another runs a chain of 0.1 s nodes for 20 s.
+
 `--json` has the worst:
 
-- fair_slowdown: the time from that enqueue to the end of its last job, relative to an immediate, equal share.
+- fair_slowdown: the time that the other lane's work takes from its enqueue, relative to an immediate, equal share. The
+  single child and the chain can only use one slot of that share.
 - busy_slots: the fraction of that time that the slots spent inside tasks.
 - weight_error: the relative error in the ratio of worker time of lanes with weights 3 and 1, for several job lengths.
 

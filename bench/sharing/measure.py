@@ -12,6 +12,7 @@ from pathlib import Path
 from typing import NamedTuple
 
 from echomq import EchoMQ
+from echomq.workflows import chain
 from sharing import worker
 from sharing.worker import SLOTS
 from tests.support.servers import valkey_server
@@ -26,6 +27,8 @@ CASES = [(30, 1), (30, 3), (1, 1), (1, 3)]
 WEIGHTED_CASES = [(SLOW_S, FAST_S, 1), (FAST_S, SLOW_S, 1), (SLOW_S, FAST_S, 3), (0.2, 0.2, 1), (0.5, 0.005, 1)]
 """The job lengths of the lanes with weights 3 and 1, and workers."""
 WEIGHTED_S = 45
+CHILDREN, CHILD_S = 300, 1.0
+NODE_S, BACKLOG_JOB_S, CHAIN_S = 0.1, 10.0, 20
 
 
 class Policy(Enum):
@@ -52,6 +55,7 @@ class Deployment:
         self._journal = journal
         self._policy = policy
         self._task = worker.define_task(app)
+        self._fan_out = worker.define_fan_out(app, self._task)
 
     def enqueue(self, tenant: str, seconds: float, count: int) -> None:
         """Enqueue jobs of one length."""
@@ -60,6 +64,14 @@ class Deployment:
         else:
             lane = tenant if self._policy is Policy.SHARE else None
             self._task.options(lane=lane).enqueue_many([(tenant, seconds)] * count)
+
+    def enqueue_parent(self, tenant: str, seconds: float, count: int) -> None:
+        """Enqueue a job that enqueues jobs of one length."""
+        self._fan_out.options(lane=tenant).enqueue(tenant, seconds, count)
+
+    def enqueue_chain(self, tenant: str, seconds: float, count: int) -> None:
+        """Enqueue a chain of nodes of one length."""
+        chain(*(self._task.options(lane=tenant).node(tenant, seconds) for _ in range(count))).enqueue()
 
     def runs(self, origin: float = 0) -> list[Run]:
         """Return the finished jobs, with times relative to `origin`."""
@@ -116,6 +128,48 @@ def measure_burst(slow_lanes: int, workers: int) -> tuple[float, float]:
     return elapsed_s / finished / ideal_s, worker_time(runs, elapsed_s) / (elapsed_s * SLOTS * workers)
 
 
+def measure_fan_out(workers: int) -> tuple[float, float]:
+    """Return the slowdown of an only child behind another lane's children, and how busy the slots were."""
+    with deploy(workers) as deployment:
+        deployment.enqueue_parent("slow", CHILD_S, CHILDREN)
+        wait_until(deployment.runs)
+        time.sleep(CHILD_S / 2)
+        origin = time.monotonic()
+        deployment.enqueue_parent(FAST, CHILD_S, 1)
+        while not (ends := [run.end for run in deployment.runs(origin) if run.tenant == FAST]):
+            assert time.monotonic() < origin + 2 * CHILDREN * CHILD_S / SLOTS, "the child has not run"
+            time.sleep(0.5)
+        time.sleep(CHILD_S + 0.5)
+        return ends[0] / CHILD_S, worker_time(deployment.runs(origin), ends[0]) / (ends[0] * SLOTS * workers)
+
+
+def measure_chain(workers: int) -> tuple[float, float]:
+    """Return the slowdown of a chain against having a slot to itself, and how busy the slots were."""
+    slots, nodes = SLOTS * workers, round(CHAIN_S / NODE_S)
+    with deploy(workers) as deployment:
+        for number in range(1, slots + 1):  # Spread the ends of the long jobs evenly, as in a backlog of some age.
+            deployment.enqueue("slow", BACKLOG_JOB_S * number / slots, 1)
+        deployment.enqueue("slow", BACKLOG_JOB_S, 30 * slots)
+        wait_until(lambda: len(deployment.runs()) >= slots)
+        origin = time.monotonic()
+        deployment.enqueue_chain(FAST, NODE_S, nodes)
+        time.sleep(CHAIN_S + BACKLOG_JOB_S + 0.5)
+        runs = deployment.runs(origin)
+    finished = sum(run.tenant == FAST and run.end <= CHAIN_S for run in runs)
+    return nodes / max(finished, 1), worker_time(runs, CHAIN_S) / (CHAIN_S * slots)
+
+
+def measure_successors(pool: ThreadPoolExecutor) -> list[tuple[float, float]]:
+    """Print and return the slowdown and the busy slots for work that other jobs start."""
+    measures = {"chain": measure_chain, "fan-out": measure_fan_out}
+    cases = [(name, workers) for name in measures for workers in (1, 3)]
+    results = list(pool.map(lambda case: measures[case[0]](case[1]), cases))
+    print("\n      work  workers  slowdown  busy slots")
+    for (name, workers), (slowdown, busy) in zip(cases, results, strict=True):
+        print(f"{name:>10}{workers:9}{slowdown:10.2f}{busy:12.1%}")
+    return results
+
+
 def measure_weights(heavy_s: float, light_s: float, workers: int) -> float:
     """Return the ratio of the worker time of two backlogged lanes with weights 3 and 1."""
     with deploy(workers) as deployment:
@@ -136,12 +190,13 @@ def measure_share() -> dict[str, float]:
         print("slow lanes  workers  slowdown  busy slots")
         for (lanes, workers), (slowdown, busy) in zip(CASES, bursts, strict=True):
             print(f"{lanes:10}{workers:9}{slowdown:10.2f}{busy:12.1%}")
+        results = bursts + measure_successors(pool)
         ratios = list(pool.map(lambda case: measure_weights(*case), WEIGHTED_CASES))
         print("\n  weight 3  weight 1  workers  ratio of time")
         for (heavy_s, light_s, workers), ratio in zip(WEIGHTED_CASES, ratios, strict=True):
             print(f"{heavy_s:8g} s{light_s:8g} s{workers:9}{ratio:15.2f}")
     return {
-        "fair_slowdown": max(slowdown for slowdown, _ in bursts),
-        "busy_slots": min(busy for _, busy in bursts),
+        "fair_slowdown": max(slowdown for slowdown, _ in results),
+        "busy_slots": min(busy for _, busy in results),
         "weight_error": max(abs(ratio / 3 - 1) for ratio in ratios),
     }

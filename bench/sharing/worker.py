@@ -22,13 +22,23 @@ def run_job(tenant: str, seconds: float) -> None:
 
 
 def define_task(app: EchoMQ) -> Task[[str, float], None]:
-    """Register the only task."""
+    """Register the task that does the work."""
 
     @app.task(name="work")
     def work(tenant: str, seconds: float) -> None:
         run_job(tenant, seconds)
 
     return work
+
+
+def define_fan_out(app: EchoMQ, work: Task[[str, float], None]) -> Task[[str, float, int], None]:
+    """Register a task that enqueues jobs without naming their lane."""
+
+    @app.task(name="fan_out")
+    def fan_out(tenant: str, seconds: float, count: int) -> None:
+        work.enqueue_many([(tenant, seconds)] * count)
+
+    return fan_out
 
 
 def serve_round_robin(app: EchoMQ) -> None:
@@ -51,7 +61,7 @@ def main() -> None:
             threading.Thread(target=serve_round_robin, args=(app,)).start()
         serve_round_robin(app)
     else:
-        define_task(app)
+        define_fan_out(app, define_task(app))
         Worker(app).run()
 
 
