@@ -30,6 +30,7 @@ from echomq.engine.worker.fetch.start_order import StartOrder
 from echomq.engine.worker.fetch.successors import MAX_WAIT_S, HeldSlots, find_long_backlog
 from echomq.engine.worker.job import ActiveJob, QueueResources
 from echomq.engine.worker.log import LOG
+from echomq.protocol import Completion
 from echomq.protocol.sizes import MAX_BATCH_SIZE
 
 MAX_PENDING_ACKS: Final = 2_000
@@ -253,9 +254,11 @@ class RunQueue:
                 LOG.debug("Queue %s: releasing %s whose lane has become slow", job.queue, pluralize(len(jobs), "job"))
                 self.share.keep_charges(jobs)  # A refund would put their lane first in line for this very slot.
                 self.release(jobs)
+        has_turn = job.lane is not None or self._queue.fetch.lanes_compete
+        is_plain = type(job.action) is Completion and not job.attachments
         if self.waiting and slots.pass_on():
             self.start_next()
-        elif not self.waiting and (job.lane is not None or self._queue.fetch.lanes_compete) and self._held.hold(job):
+        elif not (is_plain or self.waiting) and has_turn and self._held.hold(job):
             return
         else:
             slots.release()  # This starts a waiting job of any queue, or wakes the fetchers of the backlogged queues.
