@@ -252,7 +252,9 @@ def test_lanes_share_time_and_not_task_starts(project: CeleryProject, slow_lanes
 def test_chain_keeps_its_turn(project: CeleryProject) -> None:
     key, lanes = str(uuid4()), project.mq.lanes("celery")
     lanes.set_weight(key, 1000)
+    project.mq.jobs("celery").pause()  # Time only counts once there is a backlog.
     holds = [signature(project, "hold").apply_async(headers={"echomq_lane": "backlog"}).id for _ in range(8)]
+    project.mq.jobs("celery").resume()
     try:
         slots = project.celery.control.inspect([NODE], timeout=WAIT_TIMEOUT_S).stats()[NODE]["pool"]["max-concurrency"]
         wait_until(lambda: sum(bool(project.events(each)) for each in holds) == slots)
@@ -264,6 +266,7 @@ def test_chain_keeps_its_turn(project: CeleryProject) -> None:
     finally:
         for each in holds:
             release(project, each)
+        wait_until(lambda: all(map(project.events, holds)))
 
 
 def test_children_and_retries_keep_the_lane(project: CeleryProject) -> None:
