@@ -6,6 +6,9 @@ is still waiting at the third consecutive check is released, so that another wor
 instead of measuring time keeps a pause of the whole process from having that effect.
 
 Only a batch that is still filling is exempt, since its task has asked for that delay with `max_wait`.
+
+While lanes compete, `start_order.py` can reorder the waiting jobs or release them sooner. If no job is waiting,
+`successors.py` can delay the fetch for a slot that has become free.
 """
 
 import asyncio
@@ -26,8 +29,8 @@ from echomq.engine.worker.feature import Feature
 from echomq.engine.worker.fetch.batch_tasks import Batcher
 from echomq.engine.worker.fetch.share import ShareMeter
 from echomq.engine.worker.fetch.slots import Capacity, JobLimit, QueueSlots
-from echomq.engine.worker.fetch.start_order import StartOrder
-from echomq.engine.worker.fetch.successors import MAX_WAIT_S, HeldSlots, find_long_backlog
+from echomq.engine.worker.fetch.start_order import StartOrder, find_long_backlog
+from echomq.engine.worker.fetch.successors import MAX_WAIT_S, HeldSlots
 from echomq.engine.worker.job import ActiveJob, QueueResources
 from echomq.engine.worker.log import LOG
 from echomq.protocol import Completion

@@ -1,4 +1,4 @@
-"""Chooses which waiting job gets a free slot while lanes compete.
+"""Chooses which waiting jobs start and which are released while lanes compete, so that prefetching stays fair.
 
 The server hands out many short jobs of a lane at once, because it expects them to cost little. If they turn out to be
 slow, starting them in order would give that lane every slot before the server learns of it. Two rules prevent this:
@@ -8,10 +8,12 @@ slow, starting them in order would give that lane every slot before the server l
    The server then decides who gets the slot, as it does without prefetching.
 
 Otherwise the oldest job starts. No slot is kept free, so the server's choice of jobs still determines the shares.
+
+A third rule applies when prefetched jobs arrive. If most are already known to be long, those are released at once.
 """
 
 from collections import defaultdict, deque
-from collections.abc import Collection, Mapping
+from collections.abc import Collection, Mapping, Sequence
 from itertools import groupby
 from operator import attrgetter
 from typing import Final
@@ -22,6 +24,8 @@ _MAX_SHORT_JOB_MS: Final = 40
 """A job with a higher charge is never overtaken, since the server has allowed for its length."""
 _TOLERANCE_MS: Final = 5
 """How much longer than its charge a job can run before it counts as slow."""
+_LONG_JOB_MS: Final = 100
+"""A prefetched job is long if both its charge and the time of a running job of its lane exceed this."""
 
 
 class StartOrder:
@@ -85,3 +89,20 @@ class StartOrder:
         """Return whether a waiting job's lane fills its part of the slots with jobs that have outlasted its charge."""
         running, expected_s = self._running[job.lane], (self._charged[job] + _TOLERANCE_MS) / 1000
         return sum(other.worker_time > expected_s for other in running) > self._equal_part()
+
+
+def find_long_backlog(
+    prefetched: Sequence[ActiveJob], running: Collection[ActiveJob], charged_ms: Mapping[ActiveJob, int]
+) -> set[ActiveJob]:
+    """Return the long jobs of a prefetch if they are most of it, and otherwise none.
+
+    A chain of short jobs can be fast enough to start prefetching, but has no backlog. The claim is then filled with
+    the long jobs of other lanes, which would take the chain's slots.
+    """
+    costly = [job for job in prefetched if charged_ms.get(job, 0) > _LONG_JOB_MS]
+    if not costly:
+        return set()
+    # A new lane is charged a high default, so the charge alone does not show that its jobs are long.
+    slow_lanes = {job.lane for job in running if job.worker_time * 1000 > _LONG_JOB_MS}
+    long_jobs = {job for job in costly if job.lane in slow_lanes}
+    return long_jobs if 2 * len(long_jobs) > len(prefetched) else set()

@@ -9,7 +9,7 @@ calls that follow from it. The slot is not reserved for the successor: the next 
 """
 
 import asyncio
-from collections.abc import Collection, Mapping, Sequence
+from collections.abc import Sequence
 from contextvars import copy_context
 from typing import Final
 
@@ -21,8 +21,6 @@ from echomq.protocol import Completion
 
 MAX_WAIT_S: Final = 0.25
 """How long to wait for the server's answers. After that, using the slots matters more than whose turn it is."""
-
-_LONG_JOB_MS: Final = 100
 
 
 class HeldSlots:
@@ -87,23 +85,6 @@ class HeldSlots:
         for _ in range(count):
             self._slots.release()
         self._capacity.slot_freed(is_last=True)  # These slots have waited already, so skip the batch window.
-
-
-def find_long_backlog(
-    prefetched: Sequence[ActiveJob], running: Collection[ActiveJob], charged_ms: Mapping[ActiveJob, int]
-) -> set[ActiveJob]:
-    """Return the long jobs of a prefetch if they are most of it, and otherwise none.
-
-    A chain of short jobs can be fast enough to start prefetching, but has no backlog. The claim is then filled with
-    the long jobs of other lanes, which would take the chain's slots.
-    """
-    costly = [job for job in prefetched if charged_ms.get(job, 0) > _LONG_JOB_MS]
-    if not costly:
-        return set()
-    # A new lane is charged a high default, so the charge alone does not show that its jobs are long.
-    slow_lanes = {job.lane for job in running if job.worker_time * 1000 > _LONG_JOB_MS}
-    long_jobs = {job for job in costly if job.lane in slow_lanes}
-    return long_jobs if 2 * len(long_jobs) > len(prefetched) else set()
 
 
 def _may_have_late_successor(job: ActiveJob) -> bool:
