@@ -55,7 +55,7 @@ class RunQueue:
         attempts: The entry points of the features that a running job can use.
         tasks: The tasks that are expected in the queue.
         job_limit: The worker's `max_jobs` limit, if any.
-        features: The background work of the queue.
+        features: The background work of the queue, which observes its jobs and makes their successors ready.
 
     Attributes:
         concurrency: The worker's current number of slots.
@@ -181,6 +181,11 @@ class RunQueue:
         self.slots.prefetch.suspend()
         return [job for job in prefetched if job not in long_jobs]
 
+    def _release_slow_lanes(self, jobs: Sequence[ActiveJob]) -> None:
+        LOG.debug("Queue %s: releasing %s whose lane has become slow", jobs[0].queue, pluralize(len(jobs), "job"))
+        self.share.keep_charges(jobs)  # A refund would put their lane first in line for the slot that is now free.
+        self.release(jobs)
+
     def _count(self, job: ActiveJob, limit: JobLimit) -> bool:
         """Return whether `max_jobs` allows a job. One that may be blocked is only counted when it is admitted."""
         if limit.remaining and self.executor.features.may_block(job.payload):
@@ -254,14 +259,12 @@ class RunQueue:
             order = self._start_order()
             order.record_end(job)
             if jobs := order.jobs_to_release():
-                LOG.debug("Queue %s: releasing %s whose lane has become slow", job.queue, pluralize(len(jobs), "job"))
-                self.share.keep_charges(jobs)  # A refund would put their lane first in line for this very slot.
-                self.release(jobs)
-        has_turn = job.lane is not None or self._queue.fetch.lanes_compete
-        is_plain = type(job.action) is Completion and not job.attachments
+                self._release_slow_lanes(jobs)
+        may_compete = job.lane is not None or self._queue.fetch.lanes_compete
+        is_plain = type(job.action) is Completion and not job.attachments  # `hold` would decline, so save the call.
         if self.waiting and slots.pass_on():
             self.start_next()
-        elif not (is_plain or self.waiting) and has_turn and self._held.hold(job):
+        elif not self.waiting and may_compete and not is_plain and self._held.hold(job):
             return
         else:
             slots.release()  # This starts a waiting job of any queue, or wakes the fetchers of the backlogged queues.
