@@ -194,6 +194,30 @@ class ServiceContext:
     outage: OutageLogger
 
 
+class BatchCounter:
+    """Lets other tasks wait for the batches of a service, which processes one at a time.
+
+    Attributes:
+        started: The number of batches that have started. The service increments it.
+    """
+
+    def __init__(self) -> None:
+        self.started = self._ended = 0
+        self._changed = asyncio.Event()
+
+    def record_end(self) -> None:
+        """Record that a batch has succeeded or failed."""
+        self._ended += 1
+        self._changed.set()
+
+    async def wait(self, *, includes_next: bool, unless: Callable[[], bool]) -> None:
+        """Wait for any batch in progress, and optionally for the next. `unless` is checked before each."""
+        target = self.started + includes_next
+        while self._ended < target and not unless():
+            self._changed.clear()
+            await self._changed.wait()
+
+
 class PeriodicService(Service):
     """Periodically processes batches of work until none is left.
 
@@ -233,8 +257,7 @@ class PeriodicService(Service):
         self._timer_at_s = inf
         self._next_ms = inf
         self._triggered = asyncio.Event()
-        self._batch_ended = asyncio.Event()
-        self._started_batches = self._ended_batches = 0
+        self._batches = BatchCounter()
         self._failures = 0
         self._is_outage = False
         self._has_logged_failure = False
@@ -265,10 +288,8 @@ class PeriodicService(Service):
 
     async def wait_for_batches(self) -> None:
         """Wait for the batch in progress, and for the next if it has been triggered, unless the service is failing."""
-        target = self._started_batches + self._triggered.is_set()
-        while self._ended_batches < target and not (self._failures or self.is_stopping):
-            self._batch_ended.clear()
-            await self._batch_ended.wait()
+        is_triggered = self._triggered.is_set()
+        await self._batches.wait(includes_next=is_triggered, unless=lambda: self._failures > 0 or self.is_stopping)
 
     async def run_batch_now(self) -> bool:
         """Process one batch in the caller's task and leave any remaining work to the background loop.
@@ -303,10 +324,9 @@ class PeriodicService(Service):
 
     async def _run_until_done(self) -> None:
         while not self.is_stopping:
-            self._started_batches += 1
+            self._batches.started += 1
             result = await self._run_batch()
-            self._ended_batches += 1
-            self._batch_ended.set()
+            self._batches.record_end()
             if result is None:
                 max_ms = MAX_OUTAGE_BACKOFF_MS if self._is_outage else _MAX_RETRY_DELAY_MS
                 max_ms = max(max_ms, int(self._interval_ms)) if self._interval_ms < inf else max_ms

@@ -50,7 +50,7 @@ from echomq.engine.worker.job import ActiveJob, ActiveJobSet, QueueResources, ha
 from echomq.engine.worker.log import LOG, log_ack, log_completed_jobs, log_job_event
 from echomq.engine.worker.metrics import QueueMetrics
 from echomq.engine.worker.options import WorkerOptions
-from echomq.engine.worker.service import MAX_OUTAGE_BACKOFF_MS, Service
+from echomq.engine.worker.service import MAX_OUTAGE_BACKOFF_MS, BatchCounter, Service
 from echomq.engine.worker.shutdown import ShutdownReportBuilder
 from echomq.engine.worker.stats import WorkerStats
 from echomq.errors import (
@@ -187,9 +187,8 @@ class Acker(Service):
         self.unsent_pauses: set[PendingAck] = set()
         self._flush_due = asyncio.Event()
         self._send_started = asyncio.Event()
-        self._flush_ended = asyncio.Event()
         self._flush_started_at = -inf
-        self._started_flushes = self._ended_flushes = 0
+        self._flushes = BatchCounter()
         self._flush_timer: asyncio.TimerHandle | None = None
         self._window_s = inf
         self._backoff = ExponentialBackoff(rng, initial_ms=_INITIAL_BACKOFF_MS, max_ms=MAX_OUTAGE_BACKOFF_MS)
@@ -239,14 +238,10 @@ class Acker(Service):
             await wait_event(self._send_started, max(self._batch_window_s, remaining_s))
 
     async def flush(self) -> None:
-        """Send the queued acks now, and wait for the replies to those and any in flight, unless sending is failing."""
-        target = self._started_flushes
+        """Send the next batch now, and wait for the replies to it and to any in flight, unless sending is failing."""
         if self._queued:
-            target += 1
             self._flush_within(0)
-        while self._ended_flushes < target and not self._backoff.failures:
-            self._flush_ended.clear()
-            await self._flush_ended.wait()
+        await self._flushes.wait(includes_next=bool(self._queued), unless=lambda: self._backoff.failures > 0)
 
     def stop(self) -> None:
         """Send the remaining acks and then exit."""
@@ -295,7 +290,7 @@ class Acker(Service):
         if self._queued:
             self._flush_due.set()
         self._in_flight = len(batch)
-        self._started_flushes += 1
+        self._flushes.started += 1
         self._flush_started_at = self._loop.time()
         if self._runner is not None:
             self._runner.failure = None
@@ -319,8 +314,7 @@ class Acker(Service):
             for attachment in ack.job.attachments:
                 attachment.after_ack(ack.job, ack.action)
         self._listener.acks_flushed(batch)
-        self._ended_flushes += 1
-        self._flush_ended.set()
+        self._flushes.record_end()
         if failed:
             await asyncio.sleep(self._backoff.next_delay_ms() / 1000)
         elif self._backoff.failures:
