@@ -9,7 +9,7 @@ except the newest, which reads the markers of the others and gives up if it find
 
 import asyncio
 import hashlib
-from collections.abc import Mapping
+from collections.abc import Callable, Mapping
 from typing import Final
 
 from echomq._utils.clock import SYSTEM_CLOCK
@@ -45,7 +45,7 @@ class DeadlockDetector:
     """
 
     def __init__(self, app: EchoMQ, *, concurrency: int, caps: Mapping[str, int], pool_size: int) -> None:
-        self._app = app
+        self._lane_check = _LaneCheck(app, self._unresolved)
         self._caps = caps
         self.concurrency = concurrency
         self.pool_size = pool_size
@@ -71,7 +71,7 @@ class DeadlockDetector:
             asyncio.run_coroutine_threadsafe(self._check(job, queue, job_id), self._loop).result()
 
     async def _check(self, job: ActiveJob, queue: str, job_id: JobId) -> None:
-        if (slots := await self._exhausted_lane_slots(job, queue, job_id)) is not None:
+        if (slots := await self._lane_check.exhausted_slots(job, queue, job_id)) is not None:
             raise DeadlockError(str(job_id), f"slot of lane {job.lane} (lane_concurrency={slots})")
         if queue not in self._queues:
             return
@@ -103,7 +103,37 @@ class DeadlockDetector:
         claimed = (job for _, job_sets in self._queues.values() for active in job_sets for job in active.snapshot())
         return [job for job in claimed if not job.is_resolved]
 
-    async def _exhausted_lane_slots(self, job: ActiveJob, queue: str, awaited_id: JobId) -> int | None:
+    async def _is_blocked_by(self, job: ActiveJob, queue: str, job_id: JobId) -> bool:
+        """Return whether `job` has the only slot of a limit that the awaited job shares."""
+        limit = job.request and job.request.definition.limit
+        limiters = None if (attempt := job.find(LimitedAttempt)) is None else attempt.limiters
+        if not limit or limiters is None or not (limit.ordered or limit.concurrency == 1):
+            return False
+        try:
+            awaited = await self._queues[queue][0].get_job(job_id)
+        except diagnostics.LOOKUP_ERRORS:
+            return False
+        return isinstance(awaited, StoredJob) and awaited.limiter in split_pair(limiters.declared or "")
+
+    async def _is_unstarted(self, queue: str, job_id: JobId) -> bool:
+        jobs, job_sets = self._queues[queue]
+        claimed = (job for active in job_sets for job in active.snapshot())
+        if any(job.job_id == job_id and not job.has_started for job in claimed):
+            return True
+        try:
+            return await jobs.get_state(job_id) is StoredState.PENDING
+        except diagnostics.LOOKUP_ERRORS:
+            return False
+
+
+class _LaneCheck:
+    """Detects the deadlock of a lane, across all workers. `unresolved` returns the jobs that this worker holds."""
+
+    def __init__(self, app: EchoMQ, unresolved: Callable[[], list[ActiveJob]]) -> None:
+        self._app = app
+        self._unresolved = unresolved
+
+    async def exhausted_slots(self, job: ActiveJob, queue: str, awaited_id: JobId) -> int | None:
         """Return the concurrency of the job's lane, if that is deadlocked and this job is the one to give up."""
         if job.lane is None or not is_lane_name(job.lane):
             return None
@@ -160,25 +190,3 @@ class DeadlockDetector:
             if isinstance(row, StoredJob) and row.lane == job.lane and row.state in _NEEDS_SLOT:
                 return True
         return False
-
-    async def _is_blocked_by(self, job: ActiveJob, queue: str, job_id: JobId) -> bool:
-        """Return whether `job` has the only slot of a limit that the awaited job shares."""
-        limit = job.request and job.request.definition.limit
-        limiters = None if (attempt := job.find(LimitedAttempt)) is None else attempt.limiters
-        if not limit or limiters is None or not (limit.ordered or limit.concurrency == 1):
-            return False
-        try:
-            awaited = await self._queues[queue][0].get_job(job_id)
-        except diagnostics.LOOKUP_ERRORS:
-            return False
-        return isinstance(awaited, StoredJob) and awaited.limiter in split_pair(limiters.declared or "")
-
-    async def _is_unstarted(self, queue: str, job_id: JobId) -> bool:
-        jobs, job_sets = self._queues[queue]
-        claimed = (job for active in job_sets for job in active.snapshot())
-        if any(job.job_id == job_id and not job.has_started for job in claimed):
-            return True
-        try:
-            return await jobs.get_state(job_id) is StoredState.PENDING
-        except diagnostics.LOOKUP_ERRORS:
-            return False
