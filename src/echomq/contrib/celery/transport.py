@@ -163,9 +163,9 @@ class Channel(EncryptingChannel):
         if choose := options.lane:
             args, kwargs, _ = _read_own_body(message)
             lane = (pkgutil.resolve_name(choose) if isinstance(choose, str) else choose)(headers["task"], args, kwargs)
-        if lane is None:  # Unlike `current_lane`, this also works in `task_prerun` receivers.
+        if lane is None:  # The sender is a Celery task. Its `task_prerun` receivers may precede `pass_on_lanes`.
             lane = getattr(internals.current_request(), options.lane_header, None)
-        if lane is None:
+        if lane is None:  # The sender is an echomq job, or an eager task that has no header of its own.
             lane = current_lane()
         if lane is not None:
             headers[options.lane_header] = lane
