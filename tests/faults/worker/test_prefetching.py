@@ -305,7 +305,9 @@ async def test_batch_of_large_jobs_fills_over_several_claims(app: EchoMQ, queue:
 
 
 @pytest.mark.usefixtures("never_stall")
-async def test_prefetching_is_bounded_in_bytes(app: EchoMQ, queue: str) -> None:
+async def test_prefetching_is_bounded_in_bytes(app: EchoMQ, queue: str, monkeypatch: pytest.MonkeyPatch) -> None:
+    # The limit in jobs would allow the whole backlog, whatever the throughput.
+    monkeypatch.setattr(prefetch.PrefetchLimit, "update", lambda limit: setattr(limit, "_limit", LONG))
     ahead: list[int] = []
 
     @app.task(queue=queue)
