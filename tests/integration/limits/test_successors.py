@@ -141,6 +141,19 @@ async def test_successor_gets_the_slot_if_writes_wait_for_the_disk(kind: str) ->
             await check_turn(app, "default", kind, 1)
 
 
+async def test_lane_that_is_alone_does_not_wait_for_successors(
+    app: EchoMQ, queue: str, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(Acker, "flush", lambda _: asyncio.Event().wait())  # A slot that is held stays so.
+    tenants = Tenants(app, queue)
+    await group(tenants.occupy.options(lane="busy").node() for _ in range(2 * SLOTS)).aenqueue()
+    async with running_worker(Worker(app, queue)), AsyncExitStack() as stack:
+        stack.callback(tenants.may_end.release, 2 * SLOTS)
+        await until(lambda: len(tenants.starts) == SLOTS)
+        tenants.starts.clear()
+        assert await tenants.free_one_slot() == ["busy"]
+
+
 async def test_prefetched_long_jobs_do_not_take_the_slot(
     app: EchoMQ, queue: str, monkeypatch: pytest.MonkeyPatch
 ) -> None:

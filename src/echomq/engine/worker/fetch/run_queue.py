@@ -258,13 +258,14 @@ class RunQueue:
         if self.waiting and self.share.charged:
             order = self._start_order()
             order.record_end(job)
-            if jobs := order.jobs_to_release():
+            if jobs := order.jobs_to_release(job):
                 self._release_slow_lanes(jobs)
         may_compete = job.lane is not None or self._queue.fetch.lanes_compete
         is_plain = type(job.action) is Completion and not job.attachments  # `hold` would decline, so save the call.
+        may_hold = may_compete and not is_plain and not self.waiting
         if self.waiting and slots.pass_on():
             self.start_next()
-        elif not self.waiting and may_compete and not is_plain and self._held.hold(job):
+        elif may_hold and self._held.hold(job, self.executor.running, self.share.charged):
             return
         else:
             slots.release()  # This starts a waiting job of any queue, or wakes the fetchers of the backlogged queues.

@@ -4,8 +4,8 @@ The server hands out many short jobs of a lane at once, because it expects them 
 slow, starting them in order would give that lane every slot before the server learns of it. Two rules prevent this:
 
 1. Once a lane has more than an equal part of the busy slots, the jobs of other lanes overtake its short jobs.
-2. If no such job is left, and the lane's running jobs are taking longer than expected, its waiting jobs are released.
-   The server then decides who gets the slot, as it does without prefetching.
+2. If no such job is left, and the lane's running jobs are taking longer than expected, it does not get another lane's
+   slot. Its waiting jobs are released, and the server decides who gets the slot, as it does without prefetching.
 
 Otherwise the oldest job starts. No slot is kept free, so the server's choice of jobs still determines the shares.
 
@@ -24,8 +24,8 @@ _MAX_SHORT_JOB_MS: Final = 40
 """A job with a higher charge is never overtaken, since the server has allowed for its length."""
 _TOLERANCE_MS: Final = 5
 """How much longer than its charge a job can run before it counts as slow."""
-_LONG_JOB_MS: Final = 100
-"""A prefetched job is long if both its charge and the time of a running job of its lane exceed this."""
+LONG_JOB_MS: Final = 100
+"""A job counts as long above this time, since a lane that loses a slot to it then waits noticeably."""
 
 
 class StartOrder:
@@ -62,9 +62,9 @@ class StartOrder:
         self._running[job.lane].add(job)
         return job
 
-    def jobs_to_release(self) -> list[ActiveJob]:
-        """Return the waiting jobs of the lanes that have become slow, if one of them could get the free slot."""
-        if self._find_turn() is not None:
+    def jobs_to_release(self, ended: ActiveJob) -> list[ActiveJob]:
+        """Return the waiting jobs of the lanes that have become slow, if one could gain the slot of another lane."""
+        if self._turns[0][0].lane == ended.lane or self._find_turn() is not None:
             return []
         first_jobs = {turn[0].lane: turn[0] for turn in reversed(self._turns)}
         slow_lanes = {lane for lane, job in first_jobs.items() if self._is_undercharged(job)}
@@ -99,10 +99,10 @@ def find_long_backlog(
     A chain of short jobs can be fast enough to start prefetching, but has no backlog. The claim is then filled with
     the long jobs of other lanes, which would take the chain's slots.
     """
-    costly = [job for job in prefetched if charged_ms.get(job, 0) > _LONG_JOB_MS]
+    costly = [job for job in prefetched if charged_ms.get(job, 0) > LONG_JOB_MS]
     if not costly:
         return set()
     # A new lane is charged a high default, so the charge alone does not show that its jobs are long.
-    slow_lanes = {job.lane for job in running if job.worker_time * 1000 > _LONG_JOB_MS}
+    slow_lanes = {job.lane for job in running if job.worker_time * 1000 > LONG_JOB_MS}
     long_jobs = {job for job in costly if job.lane in slow_lanes}
     return long_jobs if 2 * len(long_jobs) > len(prefetched) else set()

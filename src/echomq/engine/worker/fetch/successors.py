@@ -6,16 +6,20 @@ were filled before the successor is ready, it would go to a lane with a backlog,
 A plain completion makes its successor ready by itself, so it only has to be sent ahead of the fetch (see
 `RunQueue.send_acks`). Any other job of a lane holds its slot until the server has answered the acknowledgement and the
 calls that follow from it. The slot is not reserved for the successor: the next fetch chooses by worker time, as usual.
+
+Holding a slot costs a few round trips, so it is left out while the other lanes run only short jobs, or none at all.
 """
 
 import asyncio
-from collections.abc import Sequence
+from collections.abc import Collection, Mapping, Sequence
 from contextvars import copy_context
+from math import inf
 from typing import Final
 
 from echomq.engine.worker.ack.acker import Acker
 from echomq.engine.worker.feature import Feature
 from echomq.engine.worker.fetch.slots import Capacity, QueueSlots
+from echomq.engine.worker.fetch.start_order import LONG_JOB_MS
 from echomq.engine.worker.job import ActiveJob
 from echomq.protocol import Completion
 
@@ -44,11 +48,17 @@ class HeldSlots:
         self._context_vars = copy_context()
         self._task: asyncio.Task[None] | None = None
         self._is_overdue = False
+        self._others_have_long_jobs = True
         self.count = 0
 
-    def hold(self, job: ActiveJob) -> bool:
+    def hold(self, job: ActiveJob, running: Collection[ActiveJob], charged_ms: Mapping[ActiveJob, int]) -> bool:
         """Hold the slot of a job or batch that has ended if a successor may need it, and return whether it is held."""
         if self._is_overdue or not _may_have_late_successor(job):
+            return False
+        if running:  # Otherwise the last answer stands. A job without a charge is assumed to be long.
+            charges_ms = (charged_ms.get(other, inf) for other in running if other.lane != job.lane)
+            self._others_have_long_jobs = any(charge_ms > LONG_JOB_MS for charge_ms in charges_ms)
+        if not self._others_have_long_jobs:
             return False
         self.count += 1
         if self._task is None:

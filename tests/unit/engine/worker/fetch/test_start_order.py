@@ -30,12 +30,12 @@ def test_long_job_keeps_its_place_but_does_not_overtake_its_lane(charges_ms: lis
 @pytest.mark.parametrize(
     ("ended", "waiting", "seconds", "released"),
     [("b", "aa", 1, 2), ("b", "aa", 0.01, 0), ("b", "aab", 1, 0), ("a", "aa", 1, 0)],
-    ids=["slow", "as expected", "another lane can start", "only lane"],
+    ids=["slow", "as expected", "another lane can start", "its own slot"],
 )
 def test_releases_only_a_slow_lane_that_would_gain_a_slot(
     ended: str, waiting: str, seconds: float, released: int
 ) -> None:
     jobs = make_jobs(waiting)
-    order = StartOrder(jobs, make_jobs("aaa", seconds), dict.fromkeys(jobs, 10))
-    order.record_end(Mock(lane=ended))
-    assert order.jobs_to_release() == jobs[:released]
+    order = StartOrder(jobs, make_jobs("aaab", seconds), dict.fromkeys(jobs, 10))
+    order.record_end(ended_job := Mock(lane=ended))
+    assert order.jobs_to_release(ended_job) == jobs[:released]
