@@ -221,14 +221,24 @@ def unexpected_hello_error(reply: object) -> HandshakeError:
 class DeadlockError(UsageError):
     """A task is waiting for a job that cannot start, because waiting tasks hold what that job needs."""
 
+    advice = (
+        "Use `ctx.wait_for`, give the awaited task its own worker or limit, or enqueue the next step from that task"
+        " instead of waiting."
+    )
+
     def __init__(self, job_id: str, resource: str) -> None:
         super().__init__(
             f"Deadlock: job {job_id} cannot start because every {resource} is held by a task that is waiting for a"
-            " result. Use `ctx.wait_for`, give the awaited task its own worker, limit or lane, or enqueue the next step"
-            " from that task instead of waiting."
+            f" result. {self.advice}"
         )
         self.job_id = job_id
         self.resource = resource
+
+
+class LaneDeadlockError(DeadlockError):
+    """The waiting tasks hold every slot of their lane. The job is not retried, because it would meet the same limit."""
+
+    advice = "Use `ctx.wait_for`, which gives up the slot while it waits, or enqueue the awaited job with `lane=None`."
 
 
 class DrainLimitError(UsageError):

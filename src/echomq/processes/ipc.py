@@ -88,6 +88,8 @@ class WaitReport(msgspec.Struct, frozen=True, tag=True):
     run_id: int
     queue: str
     job_id: str
+    started_at: float
+    deadline: float
 
 
 class UpdateReply(msgspec.Struct, frozen=True, tag=True):
@@ -98,6 +100,7 @@ class UpdateReply(msgspec.Struct, frozen=True, tag=True):
     error: str | None = None
     exhausted_resource: str | None = None
     """Set if a `WaitReport` revealed a deadlock."""
+    is_lane_deadlock: bool = False
     journal: JournalReply = "lost"
     """The reply to a request that concerns the journal."""
 

@@ -24,11 +24,11 @@ from typing import Any, Final, NamedTuple
 import msgspec
 
 from echomq._utils.clock import SYSTEM_CLOCK, SYSTEM_RANDOM
-from echomq._utils.errors import DeadlockError
+from echomq._utils.errors import DeadlockError, LaneDeadlockError
 from echomq._utils.framing import FrameBuffer, encode_frame
 from echomq._utils.remote_errors import ExceptionInfo, capture_exception
 from echomq._utils.signals import CONTROL_SIGNALS, STACK_SIGNALS, handle_signals, ignore_signal, unblock_signals
-from echomq.engine.session.results.diagnostics import DEADLOCK_CHECK
+from echomq.engine.session.results.diagnostics import DEADLOCK_CHECK, ResultWait
 from echomq.engine.session.session import keep_sessions_open
 from echomq.engine.tasks.context import Context
 from echomq.engine.tasks.middleware import MiddlewareStack
@@ -386,15 +386,16 @@ class _WorkerChannel:
         self.flags[SharedFlag.HAS_READ_REQUEST] = True
         return request
 
-    async def acheck(self, queue: str, job_id: JobId) -> None:
-        self.check(queue, job_id)
+    async def acheck(self, wait: ResultWait) -> None:
+        self.check(wait)
 
-    def check(self, queue: str, job_id: JobId) -> None:
+    def check(self, wait: ResultWait) -> None:
         """Implement `DeadlockCheck` by forwarding to the worker."""
         if (run_id := self._run_id) is not None:
-            reply = self.send_update(WaitReport(run_id, queue, str(job_id)))
+            reply = self.send_update(WaitReport(run_id, wait.queue, str(wait.job_id), wait.started_at, wait.deadline))
             if reply.exhausted_resource is not None:
-                raise DeadlockError(str(job_id), reply.exhausted_resource)
+                error_type = LaneDeadlockError if reply.is_lane_deadlock else DeadlockError
+                raise error_type(str(wait.job_id), reply.exhausted_resource)
 
     def send_update(self, request: UpdateRequest | WaitReport) -> UpdateReply:
         if self.is_fork:  # Checked first, because a fork may have inherited the lock in its locked state.

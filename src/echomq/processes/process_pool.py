@@ -22,13 +22,13 @@ from typing import Any, Final, Self, cast
 import msgspec
 
 from echomq._utils.clock import SYSTEM_CLOCK
-from echomq._utils.errors import DeadlockError
+from echomq._utils.errors import DeadlockError, LaneDeadlockError
 from echomq._utils.event_loop import run_in_thread
 from echomq._utils.framing import FrameBuffer, encode_frame
 from echomq._utils.log_throttle import LogThrottle
 from echomq._utils.platforms import IS_WINDOWS, describe_unsupported
 from echomq._utils.remote_errors import rebuild_exception
-from echomq.engine.session.results.diagnostics import DEADLOCK_CHECK
+from echomq.engine.session.results.diagnostics import DEADLOCK_CHECK, ResultWait
 from echomq.engine.tasks.definition import TaskKind
 from echomq.engine.tasks.registry import TaskRegistry
 from echomq.engine.worker.attempt.expiry import StartDeadline
@@ -688,7 +688,8 @@ async def _refuse_update(_request: UpdateRequest) -> UpdateReply:
 async def _check_deadlock(report: WaitReport) -> UpdateReply:
     try:
         if (deadlock_check := DEADLOCK_CHECK.get()) is not None:
-            await deadlock_check.acheck(report.queue, JobId.parse(report.job_id))
+            wait = ResultWait(report.queue, JobId.parse(report.job_id), report.started_at, report.deadline)
+            await deadlock_check.acheck(wait)
     except DeadlockError as error:
-        return UpdateReply(exhausted_resource=error.resource)
+        return UpdateReply(exhausted_resource=error.resource, is_lane_deadlock=isinstance(error, LaneDeadlockError))
     return UpdateReply()

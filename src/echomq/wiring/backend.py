@@ -30,6 +30,7 @@ from echomq.engine.session.results.common import MAX_POLL_INTERVAL_S, TerminalSt
 from echomq.engine.session.results.diagnostics import (
     DEADLOCK_CHECK,
     LOOKUP_ERRORS,
+    ResultWait,
     WaitDiagnostics,
     describe_lookup_error,
 )
@@ -146,17 +147,19 @@ class ClientBackend:
         except LOOKUP_ERRORS as error:
             if error.is_transient and SYSTEM_CLOCK.monotonic() >= deadline:
                 return describe_lookup_error(error)
-        outcome = self._wait(handle, min(now + diagnostics.SLOW_WAIT_S, deadline))
+        wait = ResultWait(handle.definition.queue, handle.job_id, now, deadline)
+        outcome = self._wait(handle, wait, min(now + diagnostics.SLOW_WAIT_S, deadline))
         if not isinstance(outcome, TerminalState) and SYSTEM_CLOCK.monotonic() < deadline:
             self._diagnostics.report_slow_wait(handle, outcome)
             if SYSTEM_CLOCK.monotonic() < deadline:
-                outcome = self._wait(handle, deadline)
+                outcome = self._wait(handle, wait, deadline)
         outcome = decrypt_verdict(self.sessions.keyring, outcome)  # The final check decrypts its own.
         return self.sync.read_outcome(handle, outcome or self._final_check(handle))
 
     async def await_finished(self, handle: JobHandle[Any], timeout_ms: int | None) -> TerminalState | str:
         """Asynchronous version of `wait_finished`."""
         timeout_s = None if timeout_ms is None else timeout_ms / 1000
+        now = SYSTEM_CLOCK.monotonic()
         timer = None
         if timeout_s is None or timeout_s > diagnostics.SLOW_WAIT_S:
             loop = asyncio.get_running_loop()
@@ -167,7 +170,7 @@ class ClientBackend:
                 if not handle.is_new:
                     with suppress(*LOOKUP_ERRORS):
                         await self.aio.check_task(handle)
-                state = await self._await(handle)
+                state = await self._await(handle, now, math.inf if timeout_s is None else now + timeout_s)
         except TimeoutError:
             pass
         finally:
@@ -229,7 +232,7 @@ class ClientBackend:
                 if SYSTEM_CLOCK.monotonic() >= deadline:
                     return describe_lookup_error(error)
 
-    async def _await(self, handle: JobHandle[Any]) -> TerminalState:
+    async def _await(self, handle: JobHandle[Any], started_at: float, deadline: float) -> TerminalState:
         """Return the terminal state. Inside a task, check for a deadlock while waiting."""
         keys = await self._await_for_keys(handle)
         waiter = await self.sessions.current.aresult_waiter(keys)
@@ -239,9 +242,9 @@ class ClientBackend:
             with suppress(TimeoutError):
                 async with asyncio.timeout(diagnostics.DEADLOCK_CHECK_INTERVAL_S):
                     return await waiter.wait(keys, handle.job_id)
-            await deadlock_check.acheck(keys.queue, handle.job_id)
+            await deadlock_check.acheck(ResultWait(keys.queue, handle.job_id, started_at, deadline))
 
-    def _wait(self, handle: JobHandle[Any], deadline: float) -> TerminalState | str | None:
+    def _wait(self, handle: JobHandle[Any], wait: ResultWait, deadline: float) -> TerminalState | str | None:
         """Return the terminal state. On timeout, return None, or a reason if the server was unreachable."""
         if isinstance(keys := self._wait_for_keys(handle, deadline), str):
             return keys
@@ -256,9 +259,11 @@ class ClientBackend:
                 if not error.is_transient:
                     raise
                 outcome = describe_lookup_error(error)
-            if isinstance(outcome, TerminalState) or deadlock_check is None or until == deadline:
+            if isinstance(outcome, TerminalState) or deadlock_check is None or until == wait.deadline:
                 return outcome
-            deadlock_check.check(keys.queue, handle.job_id)
+            deadlock_check.check(wait)
+            if until == deadline:  # The caller logs the slow wait, and then continues it.
+                return outcome
 
     async def _afinal_check(self, handle: JobHandle[Any]) -> TerminalState | str:
         """After a timeout, return the terminal state if there is one by now, or else the reason why not."""

@@ -13,9 +13,11 @@ from collections.abc import Callable, Mapping
 from typing import Final
 
 from echomq._utils.clock import SYSTEM_CLOCK
-from echomq._utils.errors import DeadlockError
+from echomq._utils.errors import DeadlockError, LaneDeadlockError
 from echomq.app import EchoMQ
 from echomq.engine.session.results import diagnostics
+from echomq.engine.session.results.diagnostics import ResultWait
+from echomq.engine.tasks.definition import TaskKind
 from echomq.engine.worker.job import CURRENT_JOB, ActiveJob, ActiveJobSet
 from echomq.limits.attempt import LimitedAttempt
 from echomq.protocol.ids import JobId
@@ -27,6 +29,7 @@ from echomq.protocol.states import StoredState
 from echomq.protocol.workflows.records import NodeState
 from echomq.queues.base_aio import router_of
 from echomq.queues.jobs_aio import AsyncJobs
+from echomq.serialization.envelope import peek_task_name
 
 _NEEDS_SLOT: Final = (StoredState.PENDING, StoredState.SCHEDULED, StoredState.BLOCKED, StoredState.ACTIVE)
 _LANE_WAITS: Final = "lane-waits"
@@ -46,6 +49,7 @@ class DeadlockDetector:
 
     def __init__(self, app: EchoMQ, *, concurrency: int, caps: Mapping[str, int], pool_size: int) -> None:
         self._lane_check = _LaneCheck(app, self._unresolved)
+        self._registry = app.registry
         self._caps = caps
         self.concurrency = concurrency
         self.pool_size = pool_size
@@ -56,43 +60,48 @@ class DeadlockDetector:
         """Register the claimed jobs of a consumer."""
         self._queues.setdefault(jobs.queue, (jobs, []))[1].append(active)
 
-    async def acheck(self, queue: str, job_id: JobId) -> None:
+    async def acheck(self, wait: ResultWait) -> None:
         """Record that the current job is waiting, and raise `DeadlockError` if the awaited job cannot start."""
         if (job := CURRENT_JOB.get()) is None:
             return
         if asyncio.get_running_loop() is self._loop:
-            await self._check(job, queue, job_id)
+            await self._check(job, wait)
         else:  # A sync task is running its own event loop.
-            await asyncio.wrap_future(asyncio.run_coroutine_threadsafe(self._check(job, queue, job_id), self._loop))
+            await asyncio.wrap_future(asyncio.run_coroutine_threadsafe(self._check(job, wait), self._loop))
 
-    def check(self, queue: str, job_id: JobId) -> None:
+    def check(self, wait: ResultWait) -> None:
         """Synchronous version of `acheck`, for a job's thread."""
         if (job := CURRENT_JOB.get()) is not None and job.thread_id and job.has_started:
-            asyncio.run_coroutine_threadsafe(self._check(job, queue, job_id), self._loop).result()
+            asyncio.run_coroutine_threadsafe(self._check(job, wait), self._loop).result()
 
-    async def _check(self, job: ActiveJob, queue: str, job_id: JobId) -> None:
-        if (slots := await self._lane_check.exhausted_slots(job, queue, job_id)) is not None:
-            raise DeadlockError(str(job_id), f"slot of lane {job.lane} (lane_concurrency={slots})")
+    async def _check(self, job: ActiveJob, wait: ResultWait) -> None:
+        queue, job_id = wait.queue, wait.job_id
+        if (slots := await self._lane_check.exhausted_slots(job, wait)) is not None:
+            raise LaneDeadlockError(str(job_id), f"slot of lane {job.lane} (lane_concurrency={slots})")
         if queue not in self._queues:
             return
-        job.last_wait_at = SYSTEM_CLOCK.monotonic()
+        job.last_wait = SYSTEM_CLOCK.monotonic(), wait.deadline
         if await self._is_blocked_by(job, queue, job_id):
             raise DeadlockError(str(job_id), "slot of its limit")
-        if self._exhausted_resource(queue) is None or not await self._is_unstarted(queue, job_id):
+        if self._exhausted_resource(wait, needs_process=True) is None:
             return
-        if (resource := self._exhausted_resource(queue)) is not None:  # Another job may have given up in the meantime.
-            job.last_wait_at = None
+        needs_process = await self._needs_process(queue, job_id)
+        if not await self._is_unstarted(queue, job_id):
+            return
+        # Count again, because another job may have given up in the meantime.
+        if (resource := self._exhausted_resource(wait, needs_process=needs_process)) is not None:
+            job.last_wait = None
             raise DeadlockError(str(job_id), resource)
 
-    def _exhausted_resource(self, queue: str) -> str | None:
-        """Describe what the waiting jobs have used up that a job of this queue needs, if anything."""
-        since = SYSTEM_CLOCK.monotonic() - 2 * diagnostics.DEADLOCK_CHECK_INTERVAL_S
-        waiting = [job for job in self._running() if job.last_wait_at is not None and job.last_wait_at > since]
+    def _exhausted_resource(self, wait: ResultWait, *, needs_process: bool) -> str | None:
+        """Describe what the waiting jobs have used up that the awaited job needs, if anything."""
+        queue = wait.queue
+        waiting = [job for job in self._running() if _is_waiting_during(job, wait)]
         if len(waiting) >= self.concurrency:
             return f"slot (concurrency={self.concurrency}) of this worker"
         if (cap := self._caps.get(queue)) and sum(job.queue == queue for job in waiting) >= cap:
             return f"slot that this worker has for queue {queue} (queue_concurrency={cap})"
-        if sum(job.process is not None for job in waiting) >= self.pool_size:
+        if needs_process and sum(job.process is not None for job in waiting) >= self.pool_size:
             return f"task process (process_pool_size={self.pool_size}) of this worker"
         return None
 
@@ -115,6 +124,15 @@ class DeadlockDetector:
             return False
         return isinstance(awaited, StoredJob) and awaited.limiter in split_pair(limiters.declared or "")
 
+    async def _needs_process(self, queue: str, job_id: JobId) -> bool:
+        try:
+            awaited = await self._queues[queue][0].get_job(job_id)
+        except diagnostics.LOOKUP_ERRORS:
+            return False
+        name = peek_task_name(awaited.payload) if isinstance(awaited, StoredJob) else None
+        task = None if name is None else self._registry.find(name)
+        return task is not None and task.definition.kind is TaskKind.PROCESS
+
     async def _is_unstarted(self, queue: str, job_id: JobId) -> bool:
         jobs, job_sets = self._queues[queue]
         claimed = (job for active in job_sets for job in active.snapshot())
@@ -133,7 +151,7 @@ class _LaneCheck:
         self._app = app
         self._unresolved = unresolved
 
-    async def exhausted_slots(self, job: ActiveJob, queue: str, awaited_id: JobId) -> int | None:
+    async def exhausted_slots(self, job: ActiveJob, wait: ResultWait) -> int | None:
         """Return the concurrency of the job's lane, if that is deadlocked and this job is the one to give up."""
         if job.lane is None or not is_lane_name(job.lane):
             return None
@@ -142,13 +160,13 @@ class _LaneCheck:
             slots = (await lanes.get_limits(job.lane)).concurrency
             if slots is None or (await lanes.get(job.lane)).in_flight < slots:
                 return None
-            if not await self._needs_lane_of(job, queue, awaited_id):
+            if not await self._needs_lane_of(job, wait.queue, wait.job_id):
                 return None
             holders = await self._read_holders(job.queue, job.lane)
             # Ask again, because the awaited job may have finished before these holders filled the lane.
-            if len(holders) < slots or not await self._needs_lane_of(job, queue, awaited_id):
+            if len(holders) < slots or not await self._needs_lane_of(job, wait.queue, wait.job_id):
                 return None
-            return slots if await self._exchange_markers(job, holders) else None
+            return slots if await self._exchange_markers(job, wait, holders) else None
         except diagnostics.LOOKUP_ERRORS:
             return None
 
@@ -163,18 +181,20 @@ class _LaneCheck:
             if (after := batch.after) is None:
                 return holders
 
-    async def _exchange_markers(self, job: ActiveJob, holders: Mapping[JobId, bytes]) -> bool:
+    async def _exchange_markers(self, job: ActiveJob, wait: ResultWait, holders: Mapping[JobId, bytes]) -> bool:
         """Return whether all other holders wait, if `job` is the newest. Otherwise mark it as waiting."""
         # A marker names all the holders, so it stops counting as soon as a slot goes to another job.
         digest = hashlib.blake2b(repr(sorted(holders.items())).encode(), digest_size=8).hexdigest()
         own = {each.job_id for each in self._unresolved() if (each.batch or each) is job}  # A batch has several.
         shared = self._app.ashared()
         if max(holders) not in own:
-            await shared.add_markers(_LANE_WAITS, [f"{job_id} {digest}" for job_id in own], keep=_MAX_LANE_WAITS)
+            if wait.deadline - SYSTEM_CLOCK.monotonic() > _report_lifetime_s():  # A marker must not outlast the wait.
+                await shared.add_markers(_LANE_WAITS, [f"{job_id} {digest}" for job_id in own], keep=_MAX_LANE_WAITS)
             return False
         others = [f"{job_id} {digest}" for job_id in holders if job_id not in own]
+        max_age_s = _max_report_age_s(wait)
         ages = await shared.get_markers(_LANE_WAITS, others)
-        return sum(age < 2 * diagnostics.DEADLOCK_CHECK_INTERVAL_S for age in ages.values()) == len(others)
+        return sum(age < max_age_s for age in ages.values()) == len(others)
 
     async def _needs_lane_of(self, job: ActiveJob, queue: str, awaited_id: JobId) -> bool:
         """Return whether the awaited job, or a node of the awaited workflow, has yet to finish in the lane of `job`."""
@@ -190,3 +210,19 @@ class _LaneCheck:
             if isinstance(row, StoredJob) and row.lane == job.lane and row.state in _NEEDS_SLOT:
                 return True
         return False
+
+
+def _report_lifetime_s() -> float:
+    return 2 * diagnostics.DEADLOCK_CHECK_INTERVAL_S
+
+
+def _max_report_age_s(wait: ResultWait) -> float:
+    """Return how old a report may be. One from before `wait` began does not show that both jobs wait at once."""
+    return min(_report_lifetime_s(), SYSTEM_CLOCK.monotonic() - wait.started_at)
+
+
+def _is_waiting_during(job: ActiveJob, wait: ResultWait) -> bool:
+    if job.last_wait is None:
+        return False
+    reported_at, deadline = job.last_wait
+    return SYSTEM_CLOCK.monotonic() < min(deadline, reported_at + _max_report_age_s(wait))

@@ -12,7 +12,7 @@ from msgspec import Struct
 from msgspec.structs import asdict
 
 from echomq._utils.clock import SYSTEM_CLOCK, RandomSource
-from echomq._utils.errors import MissingKeyError
+from echomq._utils.errors import LaneDeadlockError, MissingKeyError
 from echomq._utils.lazy import LazyModule
 from echomq._utils.validation import Duration, check_number, check_type, to_ms
 from echomq.errors import CANCELLED, DecodeError, InvalidOptionError, InvalidResultError, JobTimeoutError
@@ -282,7 +282,7 @@ def decide_retry(policy: RetryPolicy, error: BaseException, attempt: int) -> Ret
     The first rule that applies wins:
 
     1. The task raised `Retry`, `Snooze` or `Fail`. `Fail` also counts as one of several members of an exception group.
-    2. An encryption key is missing: snooze. The payload or the result is invalid: fail.
+    2. An encryption key is missing: snooze. The payload or the result is invalid, or the lane is deadlocked: fail.
     3. `never_retry` matches the error, or any member of an exception group: fail.
     4. `retry_strategy` returns or raises a decision.
     5. `retry_on` matches neither the error nor all members of an exception group: fail.
@@ -329,6 +329,8 @@ def _apply_rules(policy: RetryPolicy, error: BaseException, attempt: int) -> Ret
         return defer_for_key(error)
     if isinstance(error, DecodeError | InvalidResultError):
         return Fail(str(error))
+    if _first_match(error, (LaneDeadlockError,)) is not None:
+        return Fail("not retried: a retry would meet the same lane_concurrency")
     excluded = _first_match(error, policy.never_retry)
     if excluded is not None:
         return Fail(f"not retried: {excluded.__name__} is in never_retry")

@@ -270,8 +270,8 @@ class ActiveJob(AttemptState):
     """The number of jobs that have started in its slot together."""
     recorded_time_us: int = 0
     """The part of `worker_time` that has been added to its lane's usage."""
-    last_wait_at: float | None = None
-    """When the handler last reported that it is waiting for another job's result."""
+    last_wait: tuple[float, float] | None = None
+    """When the handler last reported that it is waiting for another job's result, and when that wait times out."""
     has_timed_out: bool = False
     """Whether the timeout has passed, even if another reason to stop outranks it."""
     forced_replacement: bool = False

@@ -10,7 +10,7 @@ import os
 from collections.abc import Iterator
 from contextlib import contextmanager
 from contextvars import ContextVar
-from typing import Any, Final, Protocol
+from typing import Any, Final, NamedTuple, Protocol
 
 from echomq._utils.clock import SYSTEM_CLOCK
 from echomq.engine.tasks.handle import JobHandle
@@ -33,14 +33,23 @@ LOOKUP_ERRORS: Final = (ConnectionFailedError, OutcomeUnknownError, ServerError)
 DEADLOCK_CHECK_INTERVAL_S: Final = 5.0
 
 
+class ResultWait(NamedTuple):
+    """One call that waits for a job. The times are monotonic, and `deadline` is infinite if it has no timeout."""
+
+    queue: str
+    job_id: JobId
+    started_at: float
+    deadline: float
+
+
 class DeadlockCheck(Protocol):
     """Called at regular intervals while a task waits for the result of another job."""
 
-    def check(self, queue: str, job_id: JobId) -> None:
+    def check(self, wait: ResultWait) -> None:
         """Raise `DeadlockError` if the awaited job cannot start."""
         ...
 
-    async def acheck(self, queue: str, job_id: JobId) -> None:
+    async def acheck(self, wait: ResultWait) -> None:
         """Asynchronous version of `check`."""
         ...
 
