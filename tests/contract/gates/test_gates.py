@@ -466,7 +466,7 @@ def test_gate_is_closed_for_one_period_after_the_clock_has_gone_back(
 def test_pace_starts_again_after_the_clock_has_gone_back(case: Case) -> None:
     worker = Consumer(case, LimiterRule(quotas=(Quota(10, 4 * HOUR),)))
     case.given(case.seed().string(case.keys.gate("quota", GATE), b"j14400000 %d:9;" % case.body.at_ms(1000)))
-    worker.enqueue(J1)
+    worker.enqueue(J1, lane=RED)
     assert worker.start() == []
     blocker = worker.run(get_blocker(case.keys, J1))
     assert blocker is not None

@@ -126,7 +126,8 @@ async def test_reports_the_jobs_that_it_leaves(server: RealServer, limited: Modu
 
 
 async def test_does_not_wait_for_the_pace_of_a_daily_quota(server: RealServer, limited: ModuleType) -> None:
-    await limited.paced.aenqueue_many([(801,), (1,), (1,)])  # The others would start after 7 and 14 minutes.
+    paced = limited.paced.options(lane="acme")
+    await paced.aenqueue_many([(801,), (1,), (1,)])  # The others would start after 7 and 14 minutes.
     async with start_burst(server, "--single-process", "--concurrency=1") as worker:
         assert await finish(worker) == (1, {"limited": 2})
 

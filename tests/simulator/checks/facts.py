@@ -134,7 +134,7 @@ def parse_rate(rate: str) -> tuple[int, int]:
 
 def limit_key(limit: Options, call: Call, lane: str | None) -> tuple[object, ...]:
     """Return the name, key and lane under which a limit counts a call."""
-    return limit.get("name", call.task), call.key if "key" in limit else None, lane if "per_lane" in limit else None
+    return limit.get("name", call.task), call.key if "key" in limit else None, "per_lane" in limit and lane
 
 
 def quotas(limit: Options) -> list[tuple[int, int, bool]]:

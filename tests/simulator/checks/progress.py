@@ -29,7 +29,16 @@ from tests.simulator.checks.facts import (
 )
 from tests.simulator.checks.periods import Period, crowded, gaps, within
 from tests.simulator.history import ChildRun, Run, Stay
-from tests.simulator.plan import MAX_ATTEMPTS, MAX_CRASHES, PAUSE, RAISED_CONCURRENCY, SIGNAL_TIMEOUT, UNSERVED, Options
+from tests.simulator.plan import (
+    MAIN,
+    MAX_ATTEMPTS,
+    MAX_CRASHES,
+    PAUSE,
+    RAISED_CONCURRENCY,
+    SIGNAL_TIMEOUT,
+    UNSERVED,
+    Options,
+)
 
 # Limit: periodic checks.
 _MAX_IDLE = 0.7
@@ -295,7 +304,7 @@ def _task_limits(facts: Facts, job: Job, stay: Stay) -> Iterator[Period]:
             yield from ((run.end, run.end + RESERVATION + _SWEEP) for run in runs)
         for limit, start, end in facts.declared_limits(task):
             yield from within(start, end, _exhausted(facts, limit, _holders(rivals, stay)))
-            yield from within(start, end, _used_quotas(facts, job, limit, _holders(rivals, stay)))
+            yield from within(start, end, _used_quotas(facts, job, stay, limit, _holders(rivals, stay)))
             if "ordered" in limit:
                 yield from within(start, end, _earlier_in_line(job, rivals, limit))
             if not limit or limit.get("name", task) != stay.gate.partition(":")[0]:  # Limit: changed rules.
@@ -357,7 +366,7 @@ def _exhausted(facts: Facts, rule: Options, holders: list[Stay], shares: int = 1
         yield from reservations
 
 
-def _used_quotas(facts: Facts, job: Job, limit: Options, holders: list[Stay]) -> Iterator[Period]:
+def _used_quotas(facts: Facts, job: Job, waiting: Stay, limit: Options, holders: list[Stay]) -> Iterator[Period]:
     """Yield when a quota had no room for a job. Only the claims that were not blocked have been charged."""
 
     def cost(job: Job) -> int:
@@ -370,11 +379,21 @@ def _used_quotas(facts: Facts, job: Job, limit: Options, holders: list[Stay]) ->
             charged_by = min([claim.end, *(run.start for run in owner.runs if facts.claim_of(run) is claim)])
             units += [(claim.start, charged_by + period * 61 / 60)] * (cost(owner) if is_cost else 1)
         yield from crowded(units, count + 1 - (cost(job) if is_cost else 1))
-        yield from _ahead_of_pace(units, count, period)  # Limit: quotas.
+        yield from within(
+            _paced_from(facts, waiting, limit), inf, _ahead_of_pace(units, count, period)
+        )  # Limit: quotas.
     for stay in holders if "cost" in limit else ():  # A job that has lost one turn keeps the next. Limit: turns.
         blocks = [each for each in facts.jobs[stay.job_id].stays if each.ended_by == "block" and each.end <= stay.start]
         if stay.state == "pending" and len(blocks) > 1:
             yield stay.start, stay.end
+
+
+def _paced_from(facts: Facts, waiting: Stay, limit: Options) -> float:
+    """Return from when lanes could compete for a limit. Their usage outlasts a simulation."""
+    if "per_lane" in limit or (waiting.queue == MAIN and facts.plan.shards > 1):
+        return inf
+    stays = (stay for job in facts.jobs.values() for stay in job.stays if stay.queue == waiting.queue)
+    return min((stay.start for stay in stays if stay.lane and stay.state != "scheduled"), default=inf)
 
 
 def _ahead_of_pace(units: list[Period], count: int, period: float) -> Iterator[Period]:

@@ -46,7 +46,7 @@ def test_requests_and_tokens_of_an_api(test: MemoryApp) -> None:
         assert (reason.code, "200000/m" in reason.message) == ("task_quota", True)
     [info] = test.app.jobs("default").get_task_limits()
     assert (info.quota, info.cost_quota) == (("500/m", "10000/d"), ("200000/m",))
-    assert [len(test.run_for(seconds)) for seconds in (0.2, 4)] == [1, 1]
+    assert len(test.run_for(0.2)) == 2
 
 
 @pytest.mark.parametrize(
@@ -79,18 +79,56 @@ def test_backlog_does_not_keep_a_light_lane_waiting(
 
 @pytest.mark.parametrize("tokens", [10, 25, 50, 100])
 def test_backlog_of_costly_jobs_uses_the_whole_quota(test: MemoryApp, tokens: int) -> None:
-    define(test, Limit(cost="tokens", cost_quota="100/m")).enqueue_many([(tokens,)] * (400 // tokens))
+    ask = define(test, Limit(cost="tokens", cost_quota="100/m")).options(lane="acme")
+    ask.enqueue_many([(tokens,)] * (400 // tokens))
     assert len(test.run_for(179)) * tokens == 300
 
 
 @pytest.mark.parametrize(("minutes", "expected"), [(15, [5, 8, 7]), (24 * 60, [17, 2, 1])])
 def test_burst_starts_at_once_and_the_rest_evenly(test: MemoryApp, minutes: int, expected: list[int]) -> None:
-    define(test, Limit(quota=f"20/{minutes}m")).enqueue_many([()] * 25)
+    define(test, Limit(quota=f"20/{minutes}m")).options(lane="acme").enqueue_many([()] * 25)
     assert [len(test.run_for(seconds)) for seconds in (1, minutes * 30, minutes * 30 - 2)] == expected
 
 
+@pytest.mark.parametrize(
+    ("queue", "per_lane", "lane", "other_lane", "expected"),
+    [
+        ("default", False, None, None, 20),
+        ("default", False, "acme", None, 17),
+        ("default", False, None, "bolt", 17),
+        ("default", True, "acme", "bolt", 20),
+        ("default", True, None, "bolt", 20),
+        ("sharded", False, None, "bolt", 20),
+    ],
+)
+def test_quota_is_only_paced_where_lanes_can_compete(
+    test: MemoryApp, *, queue: str, per_lane: bool, lane: str | None, other_lane: str | None, expected: int
+) -> None:
+    other = define(test, Limit(quota="1/d", per_lane=True), name="other", queue=queue)
+    for number in range(8):  # Leave blocked jobs on each shard.
+        other.options(lane=other_lane and f"{other_lane}{number}").enqueue_many([()] * 3)
+    test.drain()
+    ask = define(test, Limit(quota="20/d", key="user", per_lane=per_lane), queue=queue)
+    handles = ask.options(lane=lane).enqueue_many([()] * 21)
+    assert len(test.drain()) == expected
+    reason = test.app.inspector().why(handles[-1].job_id)[0]
+    assert (reason.code, "per_lane=True" in str(reason.hint)) == ("key_quota", expected < 20)
+
+
+@pytest.mark.parametrize(("hours_ago", "expected"), [(0, 5), (24, 5), (25, 20)])
+def test_backfill_is_paced_for_a_day_after_lanes_have_run(test: MemoryApp, hours_ago: int, expected: int) -> None:
+    store_usage(test.app, "default", [("acme", 1)], seconds_ago=hours_ago * 3600)
+    define(test, Limit(quota="20/m")).enqueue_many([()] * 20)
+    assert len(test.drain()) == expected
+
+
+def test_last_job_of_a_lane_stays_paced(test: MemoryApp) -> None:
+    define(test, Limit(quota="20/d")).options(lane="acme").enqueue_many([()] * 18)
+    assert len(test.run_for(600)) == 17
+
+
 def test_earlier_job_does_not_enlarge_the_burst(test: MemoryApp) -> None:
-    ask = define(test, Limit(quota="20/m"))
+    ask = define(test, Limit(quota="20/m")).options(lane="acme")
     ask.enqueue()
     test.run_for(55)
     ask.enqueue_many([()] * 20)
@@ -111,7 +149,7 @@ def test_explains_and_estimates_a_wait_for_the_pace(test: MemoryApp) -> None:
 
 def test_every_quota_holds(test: MemoryApp) -> None:
     define(test, Limit(quota=["2/m", "5/5m"])).enqueue_many([()] * 8)
-    assert starts(test, 6) == [2, 1, 1, 0, 1, 2, 1]
+    assert starts(test, 6) == [2, 2, 1, 0, 0, 2, 1]
 
 
 def test_rate_spreads_the_jobs_of_a_quota(test: MemoryApp) -> None:
@@ -241,7 +279,7 @@ def test_lowered_quota_dead_letters_the_jobs_that_cannot_fit(test: MemoryApp) ->
     handles = ask.enqueue_many([(3,), (9,), (9,), (2,)])
     test.drain()
     deploy(ask, Limit(cost="tokens", cost_quota="5/m"))
-    test.run_for(35, raise_errors=False)
+    test.run_for(5, raise_errors=False)
     assert [handle.status().state for handle in handles[1:]] == [JobState.DEAD, JobState.DEAD, JobState.COMPLETED]
 
 
@@ -305,6 +343,7 @@ def test_others_go_on_if_the_lane_of_the_next_job_stalls(test: MemoryApp, minute
 def test_lanes_share_a_quota_by_weight_and_cost(test: MemoryApp, limit: Limit, weight: int, expected: int) -> None:
     ask = define(test, limit)
     test.app.lanes("default").set_weight("late", weight)
+    store_usage(test.app, "default", [("late", 1)])  # The queue uses lanes, so the backlog is paced from the start.
     ask.enqueue_many([(2,)] * 30)
     test.drain()
     ask.options(lane="late").enqueue_many([(1,)] * 30)

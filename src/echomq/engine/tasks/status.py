@@ -434,7 +434,7 @@ def _task_obstacles(status: JobStatus) -> Iterator[WaitReason]:
         hint = f"see `echomq job why {blocker.head}`"
         yield WaitReason("behind_job", f"behind the job {blocker.head}, which has to finish first", hint)
     _, is_declared, key = blocker.limiter.partition(":")
-    scope = "key" if key else "task"
+    scope = "key" if key.removesuffix(":") else "task"
     hint = (
         "wait, or raise the task's `Limit`" if is_declared else f"wait, or raise it with `echomq queue limit {target}`"
     )
@@ -448,6 +448,8 @@ def _task_obstacles(status: JobStatus) -> Iterator[WaitReason]:
         quota = f"{'cost quota' if blocker.quota.is_cost else 'quota'} of {blocker.quota}"
         pace = "" if blocker.paced_until_ms is None else " is being spread over its period, and"
         message = f"the {scope}'s {quota}{pace} has no room for this job before {format_unix_ms(blocker.fits_at_ms)}"
+        if pace and scope == "key":
+            hint = "if this quota belongs to one tenant, add `per_lane=True` to its `Limit`, and it will not be spread"
         yield WaitReason(f"{scope}_quota", message, hint)
 
 

@@ -31,10 +31,10 @@ if count == 0 then
 end
 
 -- Return the time until a quota has let some jobs start, which may take many periods. `each` is what one is charged.
-local function wait_for(window, jobs, each)
+local function wait_for(quotas, window, jobs, each)
   local periods = math.max(math.ceil(jobs * each / window.count) - 1, 0)
   local rest = jobs * each - periods * window.count
-  local pace_at = quota_pace_at(window, math.max(rest - each, 0), now)
+  local pace_at = quotas.pace_at(window, math.max(rest - each, 0))
   return math.max(quota_room_at(window, rest, now), pace_at) - now + periods * window.log.period
 end
 
@@ -69,11 +69,11 @@ for name, sample in pairs(samples) do
   if mode == 'paused' or (head and read_fields(base_key .. 'job:' .. head, 'state').state == 'dead') then
     return { count, first, '', 0 }
   end
-  local quotas, turns = load_quotas(base_key .. 'gate:quota:' .. name, rates or '', now), count_turns(name)
+  local quotas, turns = load_quotas(base_key, name, rates or '', now), count_turns(name)
   for _, window in ipairs(quotas.windows) do
     local each = window.log.is_cost and math.min(sample.cost / sample.jobs, window.count) or 1
-    wait_ms = math.max(wait_ms, wait_for(window, turns, each))
-    is_exhausted = is_exhausted or wait_for(window, 1, each) > 0
+    wait_ms = math.max(wait_ms, wait_for(quotas, window, turns, each))
+    is_exhausted = is_exhausted or wait_for(quotas, window, 1, each) > 0
   end
 end
 return { count, first, wait_ms, is_exhausted and 1 or 0 }

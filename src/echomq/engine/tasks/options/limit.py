@@ -127,14 +127,16 @@ class Limit:
     Attributes:
         concurrency: The maximum number of running jobs, up to 1,000.
         rate: How often jobs may start, as a `Rate` or a string such as "30/m". It spreads them evenly.
-        quota: How many jobs may start in any period, such as "500/m", or a list of up to four such quotas. A fifth of
-            a quota is available at once, or four fifths if its period is over 15 minutes. The rest is released evenly
-            over the period. Every start counts, including a retry and the end of a durable wait.
+        quota: How many jobs may start in any period, such as "500/m", or a list of up to four such quotas. Jobs start
+            without delay until one is used up, unless lanes share it. Then a fifth is available at once, or four fifths
+            if its period is over 15 minutes, and the rest is released evenly. Every start counts, including a retry
+            and the end of a durable wait.
         cost: The argument that has a job's cost, as an integer of at least 0. It can be a path, like `key`.
         cost_quota: Like `quota`, but for the sum of the jobs' costs. A call that costs more than this is rejected.
         key: Apply the limit to each value of this argument separately. A path such as "order.id" selects a part of an
             argument, and a list combines several. By default, all jobs of the task share the limit.
-        per_lane: Apply the limit to each lane separately. Otherwise, lanes share it by their weights.
+        per_lane: Apply the limit to each lane separately, as for a quota that belongs to one tenant. Otherwise, lanes
+            share it by their weights, even with `key`.
         ordered: Run one job at a time, in the order in which they were enqueued. A job waits until the previous one
             has finished, including its delay and its retries.
         on_dead: What a dead job does to its successors in that order: `"block"` them until it is retried or deleted,
@@ -214,7 +216,8 @@ def key_parameters(limit: Limit) -> frozenset[str]:
 def limiter_name(limit: Limit, task: str, lane: str | None, key: bytes) -> str:
     """Return `<limit or task>:<digest of key>[:<lane>]`. `key` holds the values of the arguments in `Limit.key`."""
     name = f"{limit.name or task}:{hashlib.sha256(key).hexdigest()[:24] if limit.paths else ''}"
-    return f"{name}:{lane}" if limit.per_lane and lane is not None else name
+    # The second colon tells the server that lanes do not share the limit, so a job without a lane has it too.
+    return f"{name}:{lane or ''}" if limit.per_lane else name
 
 
 def hash_limiter(keyring: Keyring, limiter: str) -> str:

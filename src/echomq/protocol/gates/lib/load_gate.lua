@@ -78,7 +78,7 @@ local function load_gate(base, name, now, rule)
     line = base .. 'gate:line:' .. name, is_open = not mode, concurrency = tonumber(concurrency or ''),
     throttle = load_throttle(base .. 'gate:bucket:' .. name, rate, nil, now, true), is_paused = mode == 'paused',
     is_ordered = mode == 'block' or mode == 'skip', running = 0, reserved = 0, expiries = {}, stale = {},
-    quotas = quotas ~= '' and load_quotas(base .. 'gate:quota:' .. name, quotas, now) or nil,
+    quotas = quotas ~= '' and load_quotas(base, name, quotas, now) or nil,
     share = base .. 'gate:share:' .. name,
   }
   local throttle = gate.throttle

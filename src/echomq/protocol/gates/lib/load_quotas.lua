@@ -6,6 +6,7 @@
 --   cost_per_job()        the cost at which jobs use up the fastest quota of each kind together, or 0
 --   ms_per_job()          the average time between starts that the fastest quota of jobs allows, or 0
 --   has_room(jobs, cost)  whether that much fits all quotas now, regardless of their pace
+--   pace_at(...)          when the pace of one quota, if it has any, lets a job start
 --   opens_at(...)         when a job fits all quotas, and their pace lets it start
 --   spend(cost)           charges one job to all quotas
 --   save()                writes the key if it has changed
@@ -14,8 +15,9 @@
 -- its end. Charges in the same 60th of the period share an entry with the later end, which bounds the log and errs on
 -- the safe side. Logs that the rule lacks are kept until they end, since another release may use them.
 --
--- A quota also has a *pace*, so that a backlog cannot use it up at once and leave other lanes waiting for a whole
+-- A quota that lanes can compete for also has a *pace*, so that a backlog cannot leave other lanes waiting for a whole
 -- period. One part, the *burst*, is available at once, and the rest is released evenly over the period.
+--@use can_lanes_compete
 --@use try_read
 --@use format_int
 --@use delete_at
@@ -59,8 +61,10 @@ local function quota_pace_at(window, ahead, now)
   return latest, period_end
 end
 
-local function load_quotas(key, rule, now)
+local function load_quotas(base, gate_name, rule, now)
+  local key = base .. 'gate:quota:' .. gate_name
   local quotas, windows, logs, by_name, is_changed = {}, {}, {}, {}, false
+  local is_paced = can_lanes_compete(base, gate_name, now)
   quotas.windows = windows
 
   local function get_log(kind, period)
@@ -127,6 +131,13 @@ local function load_quotas(key, rule, now)
     return true
   end
 
+  function quotas.pace_at(window, ahead)
+    if not is_paced then
+      return now
+    end
+    return quota_pace_at(window, ahead, now)
+  end
+
   -- Unless the time is now, this also returns the last quota to open and, if its pace is why, the end of its period.
   function quotas.opens_at(jobs_ahead, cost_ahead, own_cost)
     local latest, last_to_open, paced_until = now, nil, nil
@@ -136,7 +147,7 @@ local function load_quotas(key, rule, now)
       if room_at > latest then
         latest, last_to_open, paced_until = room_at, window.text, nil
       end
-      local pace_at, period_end = quota_pace_at(window, ahead, now)
+      local pace_at, period_end = quotas.pace_at(window, ahead)
       if pace_at > latest then
         latest, last_to_open, paced_until = pace_at, window.text, period_end
       end
