@@ -72,9 +72,10 @@ def test_backlog_does_not_keep_a_light_lane_waiting(
         test.run_for(5)
         assert light.status().state is JobState.COMPLETED
         test.run_for(12)
-    used = {start: sum(start <= time < start + 60_000 for time in times) for start in times}
-    assert max(used.values()) <= jobs_per_minute
-    assert min(jobs for start, jobs in used.items() if start + 60_000 <= times[-1]) >= 0.8 * jobs_per_minute
+    for start in times:
+        assert sum(start <= time < start + 60_000 for time in times) <= jobs_per_minute
+        if (end := start + 61_000) <= times[-1]:  # A start counts for up to a 60th of a period longer.
+            assert sum(start <= time < end for time in times) >= 0.9 * jobs_per_minute
 
 
 @pytest.mark.parametrize("tokens", [10, 25, 50, 100])
