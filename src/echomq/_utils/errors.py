@@ -219,26 +219,25 @@ def unexpected_hello_error(reply: object) -> HandshakeError:
 
 
 class DeadlockError(UsageError):
-    """A task is waiting for a job that cannot start, because waiting tasks hold what that job needs."""
+    """A task is waiting for a job that cannot start, because waiting tasks hold what that job needs.
 
-    advice = (
-        "Use `ctx.wait_for`, give the awaited task its own worker or limit, or enqueue the next step from that task"
-        " instead of waiting."
-    )
+    Attributes:
+        is_lane: They hold the slots of their lane. The job is not retried, because it would meet the same limit.
+    """
 
-    def __init__(self, job_id: str, resource: str) -> None:
+    def __init__(self, job_id: str, resource: str, *, is_lane: bool = False) -> None:
+        alternative = (
+            "or enqueue the awaited job with `lane=None`"
+            if is_lane
+            else "give the awaited task its own worker or limit, or enqueue the next step from that task instead"
+        )
         super().__init__(
             f"Deadlock: job {job_id} cannot start because every {resource} is held by a task that is waiting for a"
-            f" result. {self.advice}"
+            f" result. Use `ctx.wait_for`, {alternative}."
         )
         self.job_id = job_id
         self.resource = resource
-
-
-class LaneDeadlockError(DeadlockError):
-    """The waiting tasks hold every slot of their lane. The job is not retried, because it would meet the same limit."""
-
-    advice = "Use `ctx.wait_for`, which gives up the slot while it waits, or enqueue the awaited job with `lane=None`."
+        self.is_lane = is_lane
 
 
 class DrainLimitError(UsageError):

@@ -24,7 +24,7 @@ from typing import Any, Final, NamedTuple
 import msgspec
 
 from echomq._utils.clock import SYSTEM_CLOCK, SYSTEM_RANDOM
-from echomq._utils.errors import DeadlockError, LaneDeadlockError
+from echomq._utils.errors import DeadlockError
 from echomq._utils.framing import FrameBuffer, encode_frame
 from echomq._utils.remote_errors import ExceptionInfo, capture_exception
 from echomq._utils.signals import CONTROL_SIGNALS, STACK_SIGNALS, handle_signals, ignore_signal, unblock_signals
@@ -394,8 +394,7 @@ class _WorkerChannel:
         if (run_id := self._run_id) is not None:
             reply = self.send_update(WaitReport(run_id, wait.queue, str(wait.job_id), wait.started_at, wait.deadline))
             if reply.exhausted_resource is not None:
-                error_type = LaneDeadlockError if reply.is_lane_deadlock else DeadlockError
-                raise error_type(str(wait.job_id), reply.exhausted_resource)
+                raise DeadlockError(str(wait.job_id), reply.exhausted_resource, is_lane=reply.is_lane_deadlock)
 
     def send_update(self, request: UpdateRequest | WaitReport) -> UpdateReply:
         if self.is_fork:  # Checked first, because a fork may have inherited the lock in its locked state.

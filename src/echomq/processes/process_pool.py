@@ -22,7 +22,7 @@ from typing import Any, Final, Self, cast
 import msgspec
 
 from echomq._utils.clock import SYSTEM_CLOCK
-from echomq._utils.errors import DeadlockError, LaneDeadlockError
+from echomq._utils.errors import DeadlockError
 from echomq._utils.event_loop import run_in_thread
 from echomq._utils.framing import FrameBuffer, encode_frame
 from echomq._utils.log_throttle import LogThrottle
@@ -691,5 +691,5 @@ async def _check_deadlock(report: WaitReport) -> UpdateReply:
             wait = ResultWait(report.queue, JobId.parse(report.job_id), report.started_at, report.deadline)
             await deadlock_check.acheck(wait)
     except DeadlockError as error:
-        return UpdateReply(exhausted_resource=error.resource, is_lane_deadlock=isinstance(error, LaneDeadlockError))
+        return UpdateReply(exhausted_resource=error.resource, is_lane_deadlock=error.is_lane)
     return UpdateReply()

@@ -13,7 +13,7 @@ from collections.abc import Callable, Mapping
 from typing import Final
 
 from echomq._utils.clock import SYSTEM_CLOCK
-from echomq._utils.errors import DeadlockError, LaneDeadlockError
+from echomq._utils.errors import DeadlockError
 from echomq.app import EchoMQ
 from echomq.engine.session.results import diagnostics
 from echomq.engine.session.results.diagnostics import ResultWait
@@ -77,7 +77,7 @@ class DeadlockDetector:
     async def _check(self, job: ActiveJob, wait: ResultWait) -> None:
         queue, job_id = wait.queue, wait.job_id
         if (slots := await self._lane_check.exhausted_slots(job, wait)) is not None:
-            raise LaneDeadlockError(str(job_id), f"slot of lane {job.lane} (lane_concurrency={slots})")
+            raise DeadlockError(str(job_id), f"slot of lane {job.lane} (lane_concurrency={slots})", is_lane=True)
         if queue not in self._queues:
             return
         job.last_wait = SYSTEM_CLOCK.monotonic(), wait.deadline

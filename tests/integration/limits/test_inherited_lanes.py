@@ -294,6 +294,19 @@ async def test_deadlock_of_a_lane_is_not_retried(app: EchoMQ, queue: str, name: 
         await expect_death_at_first_attempt(app, queue, job)
 
 
+async def test_ancestors_of_a_deadlocked_job_are_not_retried(app: EchoMQ, queue: str) -> None:
+    app.limits(queue, lane_concurrency=3)
+
+    @app.task(name="descend", queue=queue)
+    async def descend(depth: int) -> None:
+        if depth:
+            await (await descend.aenqueue(depth - 1)).aresult()
+
+    job = await descend.options(lane="acme").aenqueue(3)
+    async with running_worker(Worker(app, queue)):
+        await expect_death_at_first_attempt(app, queue, job)
+
+
 @pytest.mark.slow
 async def test_deadlock_of_a_lane_is_not_retried_in_a_process(server: RealServer, queue: str) -> None:
     with server_app(server.url, lane_tasks.app):

@@ -12,10 +12,17 @@ from msgspec import Struct
 from msgspec.structs import asdict
 
 from echomq._utils.clock import SYSTEM_CLOCK, RandomSource
-from echomq._utils.errors import LaneDeadlockError, MissingKeyError
+from echomq._utils.errors import DeadlockError, MissingKeyError
 from echomq._utils.lazy import LazyModule
 from echomq._utils.validation import Duration, check_number, check_type, to_ms
-from echomq.errors import CANCELLED, DecodeError, InvalidOptionError, InvalidResultError, JobTimeoutError
+from echomq.errors import (
+    CANCELLED,
+    DecodeError,
+    InvalidOptionError,
+    InvalidResultError,
+    JobFailedError,
+    JobTimeoutError,
+)
 from echomq.protocol.limits.calls import MAX_PAUSE_MS
 from echomq.protocol.validation import check_max_attempts
 
@@ -34,6 +41,7 @@ _DEFAULT_HEADER_PAUSE_S: Final = 60
 
 _MAX_EXPONENT: Final = 64
 _MISSING_KEY_DELAY_S: Final = 5
+_LANE_DEADLOCK: Final = "not retried: a retry would meet the same lane_concurrency"
 _MAX_GROUP_DEPTH: Final = 10
 _MAX_GROUP_MEMBERS: Final = 1_000
 _MAX_TYPES_LISTED: Final = 5
@@ -329,8 +337,8 @@ def _apply_rules(policy: RetryPolicy, error: BaseException, attempt: int) -> Ret
         return defer_for_key(error)
     if isinstance(error, DecodeError | InvalidResultError):
         return Fail(str(error))
-    if _first_match(error, (LaneDeadlockError,)) is not None:
-        return Fail("not retried: a retry would meet the same lane_concurrency")
+    if any(map(_is_lane_deadlock, _walk_group(error))):
+        return Fail(_LANE_DEADLOCK)
     excluded = _first_match(error, policy.never_retry)
     if excluded is not None:
         return Fail(f"not retried: {excluded.__name__} is in never_retry")
@@ -340,6 +348,12 @@ def _apply_rules(policy: RetryPolicy, error: BaseException, attempt: int) -> Ret
     if policy.retry_on is not None and not _all_match(error, policy.retry_on):
         return Fail(f"not retried: retry_on {_describe_types(policy.retry_on)}")
     return Retry(reason=warning)
+
+
+def _is_lane_deadlock(error: BaseException) -> bool:
+    if isinstance(error, JobFailedError):  # Retrying the parent of a deadlocked job would repeat the deadlock.
+        return _LANE_DEADLOCK in error.error
+    return isinstance(error, DeadlockError) and error.is_lane
 
 
 def _call_strategy(
