@@ -379,9 +379,8 @@ def _used_quotas(facts: Facts, job: Job, waiting: Stay, limit: Options, holders:
             charged_by = min([claim.end, *(run.start for run in owner.runs if facts.claim_of(run) is claim)])
             units += [(claim.start, charged_by + period * 61 / 60)] * (cost(owner) if is_cost else 1)
         yield from crowded(units, count + 1 - (cost(job) if is_cost else 1))
-        yield from within(
-            _paced_from(facts, waiting, limit), inf, _ahead_of_pace(units, count, period)
-        )  # Limit: quotas.
+        if period > 2:  # Limit: quotas.
+            yield from within(_paced_from(facts, waiting, limit), inf, _ahead_of_pace(units, count, period))
     for stay in holders if "cost" in limit else ():  # A job that has lost one turn keeps the next. Limit: turns.
         blocks = [each for each in facts.jobs[stay.job_id].stays if each.ended_by == "block" and each.end <= stay.start]
         if stay.state == "pending" and len(blocks) > 1:

@@ -123,6 +123,12 @@ def test_backfill_is_paced_for_a_day_after_lanes_have_run(test: MemoryApp, hours
     assert len(test.drain()) == expected
 
 
+@pytest.mark.parametrize(("seconds", "expected"), [(2, 20), (3, 5)])
+def test_very_short_period_is_not_paced(test: MemoryApp, seconds: int, expected: int) -> None:
+    define(test, Limit(quota=f"20/{seconds}s")).options(lane="acme").enqueue_many([()] * 25)
+    assert len(test.drain()) == expected
+
+
 def test_last_job_of_a_lane_stays_paced(test: MemoryApp) -> None:
     define(test, Limit(quota="20/d")).options(lane="acme").enqueue_many([()] * 18)
     assert len(test.run_for(600)) == 17

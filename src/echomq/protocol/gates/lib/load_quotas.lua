@@ -21,6 +21,7 @@
 --@use try_read
 --@use format_int
 --@use delete_at
+local MAX_UNPACED_PERIOD_MS = 2000 -- The next period is near, and busy workers would miss turns that are so close.
 local LONG_PERIOD_MS = 15 * 60000
 local SHORT_BURST_PERCENT = 20
 local LONG_BURST_PERCENT = 80 -- Work that fits well within a daily quota must not be drawn out over hours.
@@ -132,7 +133,7 @@ local function load_quotas(base, gate_name, rule, now)
   end
 
   function quotas.pace_at(window, ahead)
-    if not is_paced then
+    if not is_paced or window.log.period <= MAX_UNPACED_PERIOD_MS then
       return now
     end
     return quota_pace_at(window, ahead, now)
