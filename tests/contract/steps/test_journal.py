@@ -28,6 +28,7 @@ from echomq.protocol.steps.records import (
     StepFinished,
     StepMissing,
     Suspension,
+    UndoChange,
 )
 from tests.support.case import Case
 from tests.support.jobs import J1, J2, RED
@@ -101,6 +102,13 @@ def test_step_is_not_stored_after_one_that_was_lost(case: Case, kind: RecordKind
     case.assert_no_change(review, StepMissing(J1))
     case.body.run(result(case.keys, draft.name, draft.value))
     assert isinstance(case.body.run(review), Journal | Updated)
+
+
+@pytest.mark.parametrize("change", [UndoChange.UNDOABLE, UndoChange.IRREVERSIBLE, UndoChange.FAILED])
+def test_outcome_is_not_stored_if_the_beginning_of_its_step_was_lost(case: Case, change: UndoChange) -> None:
+    start(case)
+    outcome = NewRecord("charge", RecordKind.RESULT, b"1", undo=change)
+    case.assert_no_change(save_step(case.keys, J1, ONE, outcome), StepMissing(J1))
 
 
 def test_duration_of_a_step_runs_from_its_first_write_to_its_last(case: Case) -> None:

@@ -306,7 +306,7 @@ class StepFinished(Struct, frozen=True):
 
 
 class StepMissing(Struct, frozen=True):
-    """Nothing was stored, because a failover has lost an earlier step of this attempt."""
+    """Nothing was stored, because a failover has lost an earlier record of this attempt."""
 
     job_id: JobId
 

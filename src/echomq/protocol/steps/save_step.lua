@@ -21,7 +21,7 @@
 --   `["saved", record]`: the stored record, without its value
 --   `["saved"]`: a checkpoint or a stage was stored
 --   `["finished"]`: the step has a result, or its sleep or wait has ended, and such a record never changes
---   `["missing"]`: a failover has lost the record that `after` names
+--   `["missing"]`: a failover has lost the record that `after` names, or the `begin` that `undo` follows
 --   `["full"]`: the journal or the checkpoint would exceed its limit
 --   `["stale"]`: the caller does not hold the job
 --   `["gone"]`: the job does not exist
@@ -65,6 +65,9 @@ local write_undo
 if record and undo and undo ~= '' then
   --@use plan_undo
   write_undo = plan_undo(job_key, name, record, undo)
+  if not write_undo then
+    return { 'missing' }
+  end
 end
 
 begin_write(kind, progress == '1')

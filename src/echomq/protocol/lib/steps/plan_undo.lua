@@ -5,13 +5,16 @@
 -- `begin` adds the step `name` with a `?`, `undoable` moves it to the end without one, and the other changes remove it.
 -- `irreversible` also removes all finished steps. Repeating a change has no further effect. A step's number is that of
 -- its record `step:<name><tab>undo`. For `begin`, that is not stored yet, so the number comes from its `header`.
+-- Returns nil if a failover has lost that record.
 local UNDO_CHANGES = { begin = true, undoable = true, irreversible = true, failed = true, undone = true }
 
 local function plan_undo(job_key, name, header, change)
   local declared, list = unpack(redis.call('HMGET', job_key, 'step:' .. string.match(name, '^[^\t]*') .. '\tundo', 'undo'))
   local number = string.match(change == 'begin' and header or declared or '', '^%d+')
-  if not (number and UNDO_CHANGES[change]) then
-    error({ err = 'ERR undo must be begin, or else undoable, irreversible, failed or undone after that' })
+  if not UNDO_CHANGES[change] then
+    error({ err = 'ERR undo must be begin, undoable, irreversible, failed or undone' })
+  elseif not number then
+    return nil
   end
   local is_pivot = change == 'irreversible' and string.find(' ' .. (list or ''), ' ' .. number .. '?', 1, true)
   local kept = {}
