@@ -112,24 +112,26 @@ class DeadlockDetector:
         claimed = (job for _, job_sets in self._queues.values() for active in job_sets for job in active.snapshot())
         return [job for job in claimed if not job.is_resolved]
 
+    async def _read_job(self, queue: str, job_id: JobId) -> StoredJob | None:
+        """Return a job's row, or None if it has none or the lookup fails."""
+        try:
+            row = await self._queues[queue][0].get_job(job_id)
+        except diagnostics.LOOKUP_ERRORS:
+            return None
+        return row if isinstance(row, StoredJob) else None
+
     async def _is_blocked_by(self, job: ActiveJob, queue: str, job_id: JobId) -> bool:
         """Return whether `job` has the only slot of a limit that the awaited job shares."""
         limit = job.request and job.request.definition.limit
         limiters = None if (attempt := job.find(LimitedAttempt)) is None else attempt.limiters
         if not limit or limiters is None or not (limit.ordered or limit.concurrency == 1):
             return False
-        try:
-            awaited = await self._queues[queue][0].get_job(job_id)
-        except diagnostics.LOOKUP_ERRORS:
-            return False
-        return isinstance(awaited, StoredJob) and awaited.limiter in split_pair(limiters.declared or "")
+        awaited = await self._read_job(queue, job_id)
+        return awaited is not None and awaited.limiter in split_pair(limiters.declared or "")
 
     async def _needs_process(self, queue: str, job_id: JobId) -> bool:
-        try:
-            awaited = await self._queues[queue][0].get_job(job_id)
-        except diagnostics.LOOKUP_ERRORS:
-            return False
-        name = peek_task_name(awaited.payload) if isinstance(awaited, StoredJob) else None
+        awaited = await self._read_job(queue, job_id)
+        name = None if awaited is None else peek_task_name(awaited.payload)
         task = None if name is None else self._registry.find(name)
         return task is not None and task.definition.kind is TaskKind.PROCESS
 
