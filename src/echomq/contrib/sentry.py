@@ -10,7 +10,9 @@ from sentry_sdk.integrations import logging as sentry_logging
 from sentry_sdk.scope import use_isolation_scope, use_scope
 from sentry_sdk.utils import event_from_exception
 
+from echomq._utils.error_guard import ErrorGuard
 from echomq._utils.redaction import SecretValues
+from echomq.engine.tasks.message import check_headers
 from echomq.tasks import Context, EnqueueRequest, Middleware, Snooze
 
 __all__ = ["SentryMiddleware"]
@@ -26,11 +28,14 @@ _ORIGIN: Final = "auto.queue.echomq"
 _sdk: Final[Any] = sentry_sdk  # Its tracing API differs between the major versions.
 _IS_VERSION_2: Final = sentry_sdk.VERSION.startswith("2.")
 
+_guard: Final = ErrorGuard("Sentry")
+
 
 class SentryMiddleware(Middleware):
     """Gives each attempt its own Sentry scope, continues the caller's trace and reports dead jobs.
 
     Call `sentry_sdk.init` at import time, and add this before other middleware so that its scope covers their hooks.
+    An exception from the SDK is logged, and affects no job.
 
     Example:
         ```py
@@ -50,10 +55,13 @@ class SentryMiddleware(Middleware):
 
     def on_enqueue(self, request: EnqueueRequest) -> None:
         """Add the trace headers, unless the caller has set them."""
-        if self._propagate_traces and sentry_sdk.is_initialized() and "sentry-trace" not in request.headers:
-            values = (sentry_sdk.get_traceparent(), sentry_sdk.get_baggage())
-            request.headers.update((name, value) for name, value in zip(_TRACE_HEADERS, values, strict=True) if value)
+        with _guard:
+            if self._propagate_traces and sentry_sdk.is_initialized() and "sentry-trace" not in request.headers:
+                values = (sentry_sdk.get_traceparent(), sentry_sdk.get_baggage())
+                headers = {name: value for name, value in zip(_TRACE_HEADERS, values, strict=True) if value}
+                request.headers.update(check_headers(headers))  # An invalid header would fail the enqueue later.
 
+    @_guard.isolate
     @contextmanager
     def around(self, ctx: Context) -> Iterator[None]:
         """Run the attempt in its own scope and span."""
@@ -72,14 +80,16 @@ class SentryMiddleware(Middleware):
 
     def on_failure(self, ctx: Context, error: BaseException) -> None:
         """Report the exception."""
-        event, hint = event_from_exception(error, mechanism={"type": "echomq", "handled": False})
-        if scopes := ctx.state.get(_SCOPES_KEY):
-            with use_isolation_scope(scopes[0]), use_scope(scopes[1]):
-                sentry_sdk.capture_event(event, hint)
-        else:  # The task ran in another process, or not at all.
-            with _job_scope(ctx):
-                sentry_sdk.continue_trace(_trace_headers(ctx))
-                sentry_sdk.capture_event(event, hint)
+        with _guard:
+            event, hint = event_from_exception(error, mechanism={"type": "echomq", "handled": False})
+            if scopes := ctx.state.get(_SCOPES_KEY):
+                with use_isolation_scope(scopes[0]), use_scope(scopes[1]):
+                    sentry_sdk.capture_event(event, hint)
+            else:  # The task ran in another process, or not at all.
+                with _job_scope(ctx):
+                    with _guard:
+                        sentry_sdk.continue_trace(_trace_headers(ctx))
+                    sentry_sdk.capture_event(event, hint)
 
     def on_process_start(self) -> None:
         """Prevent a second event from the log record of a dead job."""
@@ -88,7 +98,8 @@ class SentryMiddleware(Middleware):
 
     def on_process_stop(self) -> None:
         """Send the remaining events."""
-        sentry_sdk.flush()
+        with _guard:
+            sentry_sdk.flush()
 
 
 @contextmanager
@@ -122,6 +133,7 @@ def _trace_headers(ctx: Context) -> dict[str, str]:
     return {name: ctx.headers[name] for name in _TRACE_HEADERS if name in ctx.headers}
 
 
+@_guard.isolate  # Without a span, the attempt still needs its own scope.
 def _start_span(ctx: Context) -> Any:
     attributes = {
         "messaging.system": "echomq",

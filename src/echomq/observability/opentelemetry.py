@@ -5,13 +5,15 @@ Span names, kinds and attributes follow the semantic conventions for messaging s
 
 import traceback
 from collections.abc import Iterator, Mapping, Sequence
-from contextlib import contextmanager, suppress
+from contextlib import contextmanager
 from typing import Final, Literal
 
 from opentelemetry import context, propagate, trace
 from opentelemetry.propagators.textmap import TextMapPropagator
 from opentelemetry.trace import Link, Span, SpanKind, StatusCode, TracerProvider
 
+from echomq._utils.error_guard import ErrorGuard
+from echomq.engine.tasks.message import check_headers
 from echomq.engine.tasks.retry import Suspend, find_control_flow
 from echomq.errors import InvalidOptionError, JobTimeoutError
 from echomq.tasks import Context, EnqueueRequest, Fail, Middleware, Retry, Snooze
@@ -24,12 +26,14 @@ _TRACED: Final = "echomq_traced"
 # A task process has three seconds to exit.
 _FLUSH_TIMEOUT_MS: Final = 2_500
 
+_guard: Final = ErrorGuard("OpenTelemetry")
+
 
 class OpenTelemetryMiddleware(Middleware):
     """Creates a producer span for each enqueue call and a consumer span for each attempt, and connects them.
 
     Add it at import time, and before other middleware so that its span covers their hooks. It records nothing until
-    the process has configured an OpenTelemetry SDK.
+    the process has configured an OpenTelemetry SDK. An exception from the SDK is logged, and affects no job.
 
     Example:
         ```py
@@ -67,6 +71,7 @@ class OpenTelemetryMiddleware(Middleware):
         self._propagator = propagator
         self._tracer = trace.get_tracer("echomq", tracer_provider=tracer_provider)
 
+    @_guard.isolate
     @contextmanager
     def around_send(self, requests: Sequence[EnqueueRequest]) -> Iterator[None]:
         """Run the send in a producer span, and write its context to the headers of jobs that do not have one yet."""
@@ -87,6 +92,7 @@ class OpenTelemetryMiddleware(Middleware):
         with self._span(kind, attributes, links, parent=parent) as span:
             headers: dict[str, str] = {}
             (self._propagator or propagate.get_global_textmap()).inject(headers)
+            check_headers(headers)  # An invalid header would fail the enqueue later.
             for request, link in zip(requests, preset, strict=True):
                 if link is None:
                     _merge_headers(request.headers, headers)
@@ -99,6 +105,7 @@ class OpenTelemetryMiddleware(Middleware):
                 if len(requests) == 1:
                     span.set_attribute("messaging.message.id", str(requests[0].job_id))
 
+    @_guard.isolate
     @contextmanager
     def around(self, ctx: Context) -> Iterator[None]:
         """Run the attempt in a consumer span, with the baggage of the code that enqueued the job."""
@@ -118,14 +125,15 @@ class OpenTelemetryMiddleware(Middleware):
     async def on_failure(self, ctx: Context, error: BaseException) -> None:
         """Add a span for a failure that `around` did not see, such as a killed process or an invalid payload."""
         if not (ctx.state.get(_TRACED) or vars(error).get(_TRACED)):
-            with self._process_span(ctx) as span:
+            with _guard, self._process_span(ctx) as span:
                 _record_error(span, error)
 
     def on_process_stop(self) -> None:
         """Export the remaining spans."""
         # Only the SDK's provider has this method.
         if flush := getattr(self._provider or trace.get_tracer_provider(), "force_flush", None):
-            flush(_FLUSH_TIMEOUT_MS)
+            with _guard:
+                flush(_FLUSH_TIMEOUT_MS)
 
     def _extract(self, headers: Mapping[str, str]) -> context.Context:
         # Start from an empty context, because an in-process worker may itself be running inside a span.
@@ -226,7 +234,7 @@ def _record_error(span: Span, error: BaseException) -> None:
     error_type = cls.__qualname__ if cls.__module__ == "builtins" else f"{cls.__module__}.{cls.__qualname__}"
     span.set_attribute("error.type", error_type)
     span.set_status(StatusCode.ERROR)
-    with suppress(Exception):  # Formatting runs the exception's own code, and must not replace it.
+    with _guard:  # Formatting runs the exception's own code.
         secrets = current_secrets()
         span.set_status(StatusCode.ERROR, message := secrets.hide(str(error)))
         if secrets:

@@ -4,17 +4,19 @@ import asyncio
 from collections.abc import Callable, Iterator
 from contextlib import ExitStack
 from typing import Any
+from unittest import mock
 
 import pytest
 from opentelemetry import baggage, context
-from opentelemetry.sdk.trace import TracerProvider
+from opentelemetry.propagators.composite import CompositePropagator
+from opentelemetry.sdk.trace import Span, Tracer, TracerProvider
 from opentelemetry.sdk.trace.export import SimpleSpanProcessor
 from opentelemetry.sdk.trace.export.in_memory_span_exporter import InMemorySpanExporter
 from opentelemetry.trace import NoOpTracerProvider, SpanKind, StatusCode
 
 from echomq import Context, EchoMQ, EnqueueRequest, Fail, Middleware, Retry, Secret, Snooze
-from echomq.errors import ConnectionFailedError, InvalidOptionError
-from echomq.observability.opentelemetry import OpenTelemetryMiddleware
+from echomq.errors import ConnectionFailedError, InvalidOptionError, JobFailedError
+from echomq.observability.opentelemetry import OpenTelemetryMiddleware, _guard
 from echomq.testing import memory_app
 
 
@@ -256,3 +258,61 @@ def test_span_hides_a_declared_secret(traced: Traced) -> None:
     traced.drain()
     (span,) = traced.spans("process")
     assert (span.status.description, "TopSecret" in span.to_json()) == ("[redacted]", False)
+
+
+@pytest.mark.parametrize(
+    ("owner", "method"),
+    [
+        (Tracer, "start_span"),
+        (Span, "end"),
+        (Span, "set_attribute"),
+        (Span, "record_exception"),
+        (CompositePropagator, "inject"),
+        (CompositePropagator, "extract"),
+    ],
+)
+def test_broken_sdk_changes_no_outcome_and_is_logged_once(
+    traced: Traced, caplog: pytest.LogCaptureFixture, owner: type, method: str
+) -> None:
+    runs: list[str] = []
+
+    @traced.app.task(name="book", backoff=1)
+    def book(ctx: Context, name: str) -> int:
+        runs.append(name)
+        if name == "refused":
+            raise Fail("sold out")
+        if name == "sleeper":
+            ctx.sleep("wait", 1)
+        return ctx.step("reserve", lambda: ctx.retries)
+
+    _guard._throttles.clear()
+    with mock.patch.object(owner, method, side_effect=OSError("broken")):
+        refused = book.enqueue("refused")
+        jobs = book.enqueue_many([book.message("plain"), book.message("sleeper")])
+        traced.app.task_by_name("book").enqueue(["not", "a", "string"])
+        traced.app.schedule("beat", book.message("tick"), every=60)
+        traced.memory.run_for(60, raise_errors=False)
+    assert sorted(runs) == ["plain", "refused", "sleeper", "sleeper", "tick"]
+    assert [job.result() for job in jobs] == [0, 0]
+    with pytest.raises(JobFailedError, match="sold out"):
+        refused.result()
+    assert sum(bool(record.exc_info and record.exc_info[0] is OSError) for record in caplog.records) == 1
+
+
+def test_invalid_header_of_a_propagator_is_left_out(traced: Traced) -> None:
+    with mock.patch.object(CompositePropagator, "inject", side_effect=lambda headers: headers.update(sampled=1)):
+        job = traced.send.enqueue()
+    traced.drain()
+    assert job.result()["headers"] == {}
+
+
+def test_log_of_a_broken_sdk_hides_a_declared_secret(traced: Traced, caplog: pytest.LogCaptureFixture) -> None:
+    @traced.app.task(name="unlock", max_attempts=1)
+    def unlock(code: Secret[str]) -> None:
+        raise ValueError(code)
+
+    unlock.enqueue("TopSecret")
+    _guard._throttles.clear()
+    with mock.patch.object(Span, "end", side_effect=OSError("broken")):
+        traced.drain()
+    assert ("OSError: broken" in caplog.text, "TopSecret" in caplog.text) == (True, False)

@@ -1,0 +1,76 @@
+"""Keeps the exceptions of tracers, error trackers and log exporters away from the work that they observe."""
+
+import functools
+import logging
+from collections import defaultdict
+from collections.abc import Callable
+from contextlib import AbstractContextManager, suppress
+from types import TracebackType
+from typing import Final, ParamSpec
+
+from echomq._utils.clock import SYSTEM_CLOCK
+from echomq._utils.log_throttle import LogThrottle
+
+P = ParamSpec("P")
+
+# This logger hides the secrets of the running job, which a chained exception of its task may contain.
+_log: Final = logging.getLogger("echomq.worker")
+
+
+class ErrorGuard:
+    """A reusable context manager that suppresses exceptions, and logs each class of them at growing intervals.
+
+    Timeouts, cancellations and exits pass through, because they do not inherit from `Exception`.
+
+    Args:
+        source: The library to name in the log.
+    """
+
+    def __init__(self, source: str) -> None:
+        self._source = source
+        self._throttles: dict[str, LogThrottle] = defaultdict(lambda: LogThrottle(initial=60, maximum=600))
+
+    def __enter__(self) -> None:
+        pass
+
+    def __exit__(self, _type: object, error: BaseException | None, _trace: object) -> bool:
+        if not isinstance(error, Exception):
+            return False
+        if self._throttles[type(error).__name__].should_log(now=int(SYSTEM_CLOCK.monotonic())):
+            with suppress(Exception):  # The same library may handle log records.
+                _log.warning("Ignoring an exception from %s, so telemetry may be missing", self._source, exc_info=error)
+        return True
+
+    def isolate(self, create: Callable[P, AbstractContextManager[object]]) -> Callable[P, AbstractContextManager[None]]:
+        """Decorate a function that returns a context manager, so that the manager cannot affect its block.
+
+        The block always runs. The manager sees the block's exception, but can neither replace nor suppress it.
+        """
+
+        @functools.wraps(create)
+        def wrapper(*args: P.args, **kwargs: P.kwargs) -> AbstractContextManager[None]:
+            return _IsolatedManager(self, functools.partial(create, *args, **kwargs))
+
+        return wrapper
+
+
+class _IsolatedManager:
+    def __init__(self, guard: ErrorGuard, create: Callable[[], AbstractContextManager[object]]) -> None:
+        self._guard = guard
+        self._create = create
+        self._entered: AbstractContextManager[object] | None = None
+
+    def __enter__(self) -> None:
+        with self._guard:
+            manager = self._create()
+            manager.__enter__()
+            self._entered = manager
+
+    def __exit__(
+        self, error_type: type[BaseException] | None, error: BaseException | None, trace: TracebackType | None
+    ) -> None:
+        if self._entered is not None:
+            with self._guard:
+                self._entered.__exit__(error_type, error, trace)
+        if error is not None:
+            error.with_traceback(trace)  # A generator that has failed leaves its frames there.
