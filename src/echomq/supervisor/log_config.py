@@ -11,7 +11,15 @@ from pythonjsonlogger.defaults import unknown_default
 from pythonjsonlogger.msgspec import MsgspecFormatter
 
 from echomq._utils.redaction import redact
-from echomq.engine.worker.log import JOB_FIELDS, DefaultHandler, TextLogFormatter, current_secrets, is_job_event
+from echomq.engine.worker.log import (
+    JOB_FIELDS,
+    DefaultHandler,
+    TextLogFormatter,
+    current_secrets,
+    guard_agent_handlers,
+    is_job_event,
+    start_logging_setup,
+)
 from echomq.errors import InvalidOptionError
 from echomq.processes.process_main import SETUP_HOOK_VARIABLE
 
@@ -50,6 +58,7 @@ def configure_logging(log_format: LogFormat, level: str, *, log_completed: bool,
     """
     if level not in LEVELS:
         raise InvalidOptionError("--log-level", level, f"one of {', '.join(LEVELS)}")
+    guard_agent_handlers()
     os.environ.pop(SETUP_HOOK_VARIABLE, None)
     if log_format is LogFormat.NONE:
         return
@@ -59,7 +68,7 @@ def configure_logging(log_format: LogFormat, level: str, *, log_completed: bool,
 
     handler = DefaultHandler(None if level == "info" else level.upper(), log_completed=log_completed)
     handler.setFormatter(JsonLogFormatter() if log_format is LogFormat.JSON else TextLogFormatter(with_pid=with_pid))
-    logging.lastResort = handler
+    start_logging_setup(handler)
     logging.getLogger().setLevel(level.upper())
 
 

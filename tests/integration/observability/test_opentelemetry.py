@@ -2,6 +2,7 @@
 
 import json
 import os
+import signal
 import subprocess
 import sys
 from pathlib import Path
@@ -10,6 +11,7 @@ from typing import Any
 import pytest
 
 from echomq import EchoMQ
+from tests.faults.runtime.helpers import start_worker
 from tests.support.servers import valkey_server
 from tests.support.subprocesses import WAIT_TIMEOUT_S
 
@@ -116,19 +118,56 @@ def is_traced() -> bool:
 thread = app.task(name="thread")(is_traced)
 process = app.task(name="process", executor="process")(is_traced)
 """
+INSTRUMENT = str(Path(sys.executable).with_name("opentelemetry-instrument"))
 # The entry point that `opentelemetry-distro` provides.
 CONFIGURATOR = "[opentelemetry_configurator]\nsdk = opentelemetry.sdk._configuration:_OTelSDKConfigurator\n"
+
+
+def install_distro(directory: Path) -> None:
+    (metadata := directory / "distro-1.dist-info").mkdir()
+    (metadata / "METADATA").write_text("Metadata-Version: 2.1\nName: distro\nVersion: 1\n")
+    (metadata / "entry_points.txt").write_text(CONFIGURATOR)
 
 
 @pytest.mark.extended
 def test_opentelemetry_instrument_configures_worker_and_task_processes(tmp_path: Path) -> None:
     (tmp_path / "auto.py").write_text(AUTO_INSTRUMENTED_APP)
-    (metadata := tmp_path / "distro-1.dist-info").mkdir()
-    (metadata / "METADATA").write_text("Metadata-Version: 2.1\nName: distro\nVersion: 1\n")
-    (metadata / "entry_points.txt").write_text(CONFIGURATOR)
-    launcher = "from opentelemetry.instrumentation.auto_instrumentation import run; run()"
+    install_distro(tmp_path)
     with valkey_server() as server, EchoMQ(server.url) as app:
         jobs = [app.task_by_name(name).enqueue() for name in ("thread", "process")]
         worker = (sys.executable, "-m", "echomq", "worker", "auto:app", "--burst")
-        run(sys.executable, "-c", launcher, *worker, cwd=tmp_path, ECHOMQ_URL=server.url)
+        run(INSTRUMENT, *worker, cwd=tmp_path, ECHOMQ_URL=server.url)
         assert [job.result(WAIT_TIMEOUT_S) for job in jobs] == [True, True]
+
+
+@pytest.mark.parametrize("log_format", ["", pytest.param("APP %(message)s", marks=pytest.mark.extended)])
+async def test_broken_agents_change_neither_outcomes_nor_the_console(tmp_path: Path, log_format: str) -> None:
+    install_distro(tmp_path)
+    with valkey_server() as server:
+        async with EchoMQ(server.url) as app:
+            await app.task_by_name("process").aenqueue()
+        async with start_worker(
+            server.url,
+            "--metrics-port=0",
+            app="tests.integration.observability.broken_app:app",
+            wrapper=(INSTRUMENT,),
+            PYTHONPATH=os.pathsep.join(filter(None, [str(tmp_path), os.environ.get("PYTHONPATH")])),
+            OTEL_PYTHON_LOGGING_AUTO_INSTRUMENTATION_ENABLED="true",
+            OTEL_PYTHON_DISABLED_INSTRUMENTATIONS="celery,fastapi",  # They are slow to import.
+            APP_LOG_FORMAT=log_format,
+        ) as worker:
+            assert "sold out" in await worker.wait_for_log("Job failed")
+            await worker.wait_for_log("Job completed", times=4)
+            worker.signal(signal.SIGTERM)
+            assert await worker.exit_code() == 0
+
+    lines = [line for line in worker.log if not line.startswith(" ")]
+    runs = [f"Ran {task}" for task in ("process", "thread", "coroutine", "batch", "refused")]
+    for text in ("Worker started", "Job failed", *runs):
+        assert [line.startswith("APP ") for line in lines if text in line] == [bool(log_format)], text
+    assert sum("Serving metrics" in line for line in lines) == 1  # The supervisor logs this.
+    assert [sum("Job completed" in line for line in output) for output in (lines, worker.out)] == [4, 4]
+    importers = [line.split()[-1] for line in lines if "Imported by" in line]
+    assert len(importers) == len(set(importers)) > 0
+    for source in ("tracer", "error tracker", "log exporter"):
+        assert any(f"OSError: broken {source}" in line for line in worker.log)

@@ -5,6 +5,7 @@ that such text cannot forge a log line or control a terminal, and hides what loo
 """
 
 import contextlib
+import functools
 import importlib
 import logging
 import os
@@ -18,6 +19,7 @@ from typing import Any, Final
 
 from echomq._utils import redaction
 from echomq._utils.clock import SYSTEM_CLOCK
+from echomq._utils.error_guard import ErrorGuard
 from echomq._utils.redaction import NO_SECRETS, Redactor, SecretValues, redact, redact_for_log
 from echomq._utils.text import truncate
 from echomq.engine.tasks.retry import Retry
@@ -47,6 +49,12 @@ _UNSAFE_IN_LINE: Final = re.compile(_CONTROL_CHARACTERS)
 _UNSAFE_IN_BLOCK: Final = re.compile(rf"(?!\n  ){_CONTROL_CHARACTERS}")  # Allows indented lines, such as a stack.
 _MAX_LINE_LENGTH: Final = 2_000
 _MAX_TRACEBACK_LINES: Final = 500
+
+# Only known packages count, because any other handler may well lead to the console, as those for loguru and Rich do.
+_AGENT_PACKAGES: Final = frozenset(
+    {"bugsnag", "ddtrace", "elasticapm", "honeybadger", "newrelic", "opentelemetry", "rollbar", "sentry_sdk"}
+)
+_sentry_guard: Final = ErrorGuard("Sentry")
 
 
 def current_secrets() -> SecretValues:
@@ -116,7 +124,7 @@ class TextLogFormatter(logging.Formatter):
 
 
 class DefaultHandler(logging.StreamHandler):  # type: ignore[type-arg]
-    """Writes the records that none of the application's handlers receive to stderr.
+    """Writes the records that none of the application's handlers receive to stderr. Monitoring agents do not count.
 
     It starts as `logging.lastResort`, because a handler on the root logger would turn the application's `basicConfig`
     into a no-op. `finish_logging_setup` moves it to the root logger.
@@ -134,13 +142,19 @@ class DefaultHandler(logging.StreamHandler):  # type: ignore[type-arg]
         self._writing_thread: int | None = None
 
     def handle(self, record: logging.LogRecord) -> bool:
-        """Write a record, unless another handler receives it."""
-        if self._has_other_handler(logging.getLogger(record.name)):
+        """Write a record, unless one of the application's handlers receives it."""
+        if not all(_is_agent_handler(other) for other in self._other_handlers(logging.getLogger(record.name))):
             return False
         _add_job_fields(record)
         if not is_job_event(record.__dict__):
             _redact_record(record)
         return super().handle(record)
+
+    def copy_from_agent(self, record: logging.LogRecord) -> bool:
+        """Write a record that is on its way to an agent. As a filter, this stands in for `logging.lastResort`."""
+        if record.name.partition(".")[0] != "echomq":
+            self.handle(record)
+        return True
 
     def emit(self, record: logging.LogRecord) -> None:
         """Write a record. Unlike that of the base class, this may be called from a signal handler."""
@@ -161,9 +175,10 @@ class DefaultHandler(logging.StreamHandler):  # type: ignore[type-arg]
             or self.level > logging.INFO
             or self.filters
             or COMPLETED_LOG.filters
-            or self._has_other_handler(COMPLETED_LOG)
+            or self._other_handlers(COMPLETED_LOG)
             or logging.getLogRecordFactory() is not logging.LogRecord
             or logging.Logger.callHandlers.__module__ != "logging"  # Sentry replaces it.
+            or hasattr(logging.Logger.callHandlers, "__wrapped__")  # New Relic wraps it.
         ):
             return False
         prefix = self.formatter.format_prefix(SYSTEM_CLOCK.time(), "INFO", os.getpid(), COMPLETED_LOG.name)
@@ -200,24 +215,67 @@ class DefaultHandler(logging.StreamHandler):  # type: ignore[type-arg]
                 finally:
                     self._writing_thread = None
 
-    def _has_other_handler(self, logger: logging.Logger | None) -> bool:
+    def _other_handlers(self, logger: logging.Logger | None) -> list[logging.Handler]:
+        handlers: list[logging.Handler] = []
         while logger is not None:
-            for handler in logger.handlers:
-                if handler is not self and type(handler) is not logging.NullHandler:
-                    return True
+            handlers += logger.handlers
             logger = logger.parent if logger.propagate else None
-        return False
+        return [handler for handler in handlers if handler is not self and type(handler) is not logging.NullHandler]
+
+
+def start_logging_setup(default: DefaultHandler) -> None:
+    """Install the default handler before the application is loaded, or in a supervisor, which runs no worker.
+
+    Python ignores `lastResort` once an agent has a handler on the root logger. The default handler therefore takes
+    echomq's records from echomq's logger, and all other records from the agent.
+    """
+    _detach_default_handler()
+    logging.lastResort = default
+    if agents := [handler for handler in logging.root.handlers if _is_agent_handler(handler)]:
+        logging.getLogger("echomq").addHandler(default)
+        min(agents, key=lambda handler: handler.level).addFilter(default.copy_from_agent)
+
+
+def _detach_default_handler() -> None:
+    if isinstance(default := logging.lastResort, DefaultHandler):
+        logging.getLogger("echomq").removeHandler(default)
+        for handler in logging.root.handlers:
+            handler.removeFilter(default.copy_from_agent)
+
+
+def guard_agent_handlers() -> None:
+    """Keep agents from raising in code that logs. Unlike Python's handlers, OpenTelemetry's catches no exceptions."""
+    for logger in (logging.root, *logging.root.manager.loggerDict.values()):
+        for handler in logger.handlers if isinstance(logger, logging.Logger) else ():
+            if _is_agent_handler(handler) and "handle" not in vars(handler):
+                guard = ErrorGuard(f"the log handler of {type(handler).__module__}")
+                vars(handler)["handle"] = functools.partial(_handle_guarded, handler, guard)
+
+
+def _handle_guarded(handler: logging.Handler, guard: ErrorGuard, record: logging.LogRecord) -> object:
+    with guard:
+        return type(handler).handle(handler, record)
+    return False
+
+
+def _is_agent_handler(handler: logging.Handler) -> bool:
+    """Return whether a handler sends records to a monitoring service."""
+    return not isinstance(handler, logging.StreamHandler) and any(
+        cls.__module__.partition(".")[0] in _AGENT_PACKAGES for cls in type(handler).__mro__
+    )
 
 
 def finish_logging_setup() -> None:
     """Reconcile the worker's logging with the application's configuration, once the application is loaded."""
     enable_loggers()
+    guard_agent_handlers()
     default, root = logging.lastResort, logging.getLogger()
     if not isinstance(default, DefaultHandler):
         return
     for handler in root.handlers[:]:
         if _is_stock_handler(handler):
             root.removeHandler(handler)
+    _detach_default_handler()
     root.addHandler(default)
     logging.captureWarnings(capture=True)
     if default.requested_level is not None:
@@ -371,8 +429,9 @@ def _report_to_sentry(record: logging.LogRecord) -> None:
     Version 3 of the SDK no longer turns log records into events. Version 2 does, and drops this one as a duplicate.
     """
     if (sdk := sys.modules.get("sentry_sdk")) is not None:
-        with contextlib.suppress(Exception):
-            if sdk.get_client().get_integration("dedupe") is not None:
+        with _sentry_guard:
+            # Version 1 has no `get_client`, and reports the record itself.
+            if hasattr(sdk, "get_client") and sdk.get_client().get_integration("dedupe") is not None:
                 importlib.import_module("sentry_sdk.integrations.logging").EventHandler().handle(record)
 
 

@@ -2,6 +2,7 @@
 
 import io
 import logging
+import logging.handlers
 import re
 import select
 from collections.abc import Iterator
@@ -9,6 +10,7 @@ from contextlib import contextmanager
 from typing import Any
 
 import pytest
+from sentry_sdk.integrations.logging import BreadcrumbHandler
 
 from echomq import JobId, Retry
 from echomq.engine.worker.attempt.outcome import AckAction, BuryAction, DeferAction, ReleaseAction, RetryAction
@@ -258,3 +260,19 @@ def test_line_that_a_signal_handler_logs_during_a_write_follows_it() -> None:
     handler.setStream(stream)
     handler.emit(logging.makeLogRecord({"msg": "first"}))
     assert stream.getvalue() == "first\nsecond\n"
+
+
+@pytest.mark.parametrize(("names", "lines"), [(["agent"], 1), (["agent", "stream"], 0), (["agent", "unknown"], 0)])
+def test_only_a_handler_of_the_application_replaces_the_console(names: list[str], lines: int) -> None:
+    class Agent(BreadcrumbHandler):
+        pass
+
+    others: dict[str, logging.Handler] = {
+        "agent": Agent(),
+        "stream": logging.StreamHandler(io.StringIO()),
+        "unknown": logging.handlers.BufferingHandler(10),
+    }
+    with only_default_handler() as handler:
+        logging.root.handlers += [others[name] for name in names]
+        logging.getLogger("shop").error("Out of stock")
+    assert len(handler.stream.writes) == lines
