@@ -2,16 +2,20 @@
 
 Each Django task is registered as an echomq task when it is declared. A job can therefore only name a task that the
 worker has already imported, and nothing is ever imported on a payload's behalf.
+
+Options such as `executor` belong to an echomq task and not to a job. A Django task is therefore also registered as
+`<module path>-<backend>` for each further echomq backend that `using()` can select.
 """
 
 import inspect
 import os
+import re
 import socket
 import sys
 import traceback
 from collections.abc import Callable, Iterator, Mapping, Sequence
-from contextlib import contextmanager
-from dataclasses import dataclass
+from contextlib import contextmanager, suppress
+from dataclasses import dataclass, replace
 from datetime import UTC, datetime
 from functools import cache, partial
 from typing import TYPE_CHECKING, Any, Final
@@ -26,9 +30,13 @@ from echomq._utils.errors import InvalidIdError
 from echomq._utils.introspection import get_signature
 from echomq.app import state_of
 from echomq.contrib.django.conf import APP_NAME, get_app
+from echomq.contrib.django.task_options import MergedOptions
 from echomq.engine.tasks.handle import unguarded
 from echomq.engine.tasks.middleware import EnqueueRequest
+from echomq.engine.tasks.options.limit import Limit
+from echomq.engine.tasks.options.naming import check_aliases
 from echomq.engine.tasks.states import JobState
+from echomq.errors import InvalidTaskError, ValidationError
 from echomq.protocol.ids import JobId
 from echomq.serialization.secrets import find_secret_parameters, stored_paths
 from echomq.tasks import Context, JobRecord, Middleware, Task
@@ -54,18 +62,36 @@ _STATUS_BY_STATE: Final = {
 _UNKNOWN_WORKER: Final = "unknown"
 
 
+class _TaskWithOptions(base.Task):  # type: ignore[type-arg]  # Django's own class is not generic.
+    """Accepts the further arguments of `@task`. A copy from `using()` finds them through the task's registration."""
+
+    own_options: Mapping[str, Any]
+
+    def __init__(self, **arguments: Any) -> None:
+        standard = {name: arguments.pop(name) for name in self.__dataclass_fields__ if name in arguments}
+        object.__setattr__(self, "own_options", arguments)
+        super().__init__(**standard)
+
+
 @dataclass(frozen=True, slots=True)
 class _Registration:
     declared: "base.Task[..., Any]"
+    backend: str
+    options: MergedOptions
     task: Task[..., Any]
 
 
-_REGISTRATIONS: Final[dict[str, _Registration]] = {}
+_REGISTRATIONS: Final[dict[str, _Registration]] = {}  # By each name and alias of the echomq task.
 
 
 class EchoMQBackend(BaseTaskBackend):
-    """Runs Django tasks on echomq workers. `OPTIONS` holds task options, such as `max_attempts`, for all of them."""
+    """Runs Django tasks on echomq workers.
 
+    `OPTIONS` holds task options, such as `max_attempts`, for all of them. With Django 6.1 or the backport, a task can
+    override them: `@task(max_attempts=1)`.
+    """
+
+    task_class = _TaskWithOptions
     supports_defer = True
     supports_async_task = True
     supports_get_result = True
@@ -74,7 +100,7 @@ class EchoMQBackend(BaseTaskBackend):
     def validate_task(self, task: "base.Task[..., Any]") -> None:
         """Validate a task and register it. Django calls this when a task is declared."""
         super().validate_task(task)
-        _register(task, self.options)
+        _register(task, self)
 
     def enqueue(self, task: "base.Task[..., Any]", args: Any, kwargs: Any) -> "base.TaskResult[Any]":
         """Enqueue a task, on commit if the caller is in a transaction.
@@ -90,7 +116,9 @@ class EchoMQBackend(BaseTaskBackend):
         if task.run_after is not None:
             call["run_after"] = task.run_after.isoformat()
             at = task.run_after if timezone.is_aware(task.run_after) else timezone.make_aware(task.run_after)
-        configured = _REGISTRATIONS[task.module_path].task.options(queue=task.queue_name, priority=priority, at=at)
+        registration = _register(task, self)
+        options = registration.options.for_job(call["args"], call["kwargs"])
+        configured = registration.task.options(queue=task.queue_name, priority=priority, at=at, **options)
         handle = configured.enqueue(**call)
         return _enqueued_result(task, call, unguarded(handle).job_id)  # Django requires an id at once.
 
@@ -125,16 +153,19 @@ class EchoMQBackend(BaseTaskBackend):
 
 def prepare_worker() -> None:
     """Register the queues and the imported tasks that callers can only select with `using()`."""
-    backends = task_backends.all()
-    own = [backend for backend in backends if isinstance(backend, EchoMQBackend)]
+    own = _own_backends()
     for queue in {queue for backend in own for queue in backend.queues}:
         state_of(get_app()).registry.add_queue(queue)
-    if not own or len(own) == len(backends):
+    if not own or len(own) == len(task_backends.all()):
         return
     for module in list(sys.modules.values()):
         for value in list(vars(module).values()) if inspect.ismodule(module) else ():
             if issubclass(type(value), base.Task):  # `isinstance` would evaluate lazy objects.
-                _register(value, own[0].options)
+                _declare(value)
+
+
+def _own_backends() -> list[EchoMQBackend]:
+    return [backend for backend in task_backends.all() if isinstance(backend, EchoMQBackend)]
 
 
 def _find_unsent(job_id: JobId) -> JobRecord | None:
@@ -156,12 +187,61 @@ def _minted_at(job_id: JobId) -> datetime:
     return datetime.fromtimestamp(job_id.minted_at_ms / 1000, UTC)
 
 
-def _register(declared: "base.Task[..., Any]", options: Mapping[str, Any]) -> None:
-    existing = _REGISTRATIONS.get(declared.module_path)
-    if existing is None or existing.declared.func is not declared.func:  # The registry rejects a second function.
-        _add_middleware()
-        decorator = get_app().task(**{**options, "name": declared.module_path, "queue": declared.queue_name})
-        _REGISTRATIONS[declared.module_path] = _Registration(declared, decorator(_wrap(declared)))
+def _register(task: "base.Task[..., Any]", backend: EchoMQBackend) -> _Registration:
+    """Return the registration that has the options of this backend."""
+    main = _declare(task)
+    if main.backend == backend.alias:
+        return main
+    existing = _REGISTRATIONS.get(_name_on(backend, task.module_path))
+    if existing is not None and existing.declared is main.declared and existing.backend == backend.alias:
+        return existing
+    return _add_task(main.declared, backend, is_main=False)
+
+
+def _declare(task: "base.Task[..., Any]") -> _Registration:
+    """Register a new task for every echomq backend, and return the registration that has its plain name."""
+    existing = _REGISTRATIONS.get(task.module_path)
+    if existing is not None and existing.declared.func is task.func:  # The registry rejects a second function.
+        return existing
+    _add_middleware()
+    backends = _own_backends()
+    # A task of another kind of backend first arrives from any `using()`, but all processes must give it the same names.
+    home = task_backends[task.backend] if isinstance(task, _TaskWithOptions) else backends[0]
+    main = _add_task(task, home, is_main=True)
+    for backend in backends:
+        if backend.alias != home.alias:
+            with suppress(InvalidTaskError):  # The task may never use this backend. If it does, `_register` raises.
+                _add_task(task, backend, is_main=False)
+    return main
+
+
+def _add_task(declared: "base.Task[..., Any]", backend: BaseTaskBackend, *, is_main: bool) -> _Registration:
+    path = declared.module_path
+    own = dict(declared.own_options) if isinstance(declared, _TaskWithOptions) else {}
+    try:
+        if isinstance(limit := own.get("limit"), Limit):
+            own["limit"] = replace(limit, name=limit.name or path)  # Choosing a backend must not evade the limit.
+        options = MergedOptions(declared.func, own, backend.options, takes_context=declared.takes_context)
+        names = [path, *check_aliases(path, own.get("aliases", ()))]
+        if not is_main:
+            names = [_name_on(backend, name) for name in names]
+        elif len(_own_backends()) > 1:  # Jobs may be waiting since the task was declared for another backend.
+            names += [_name_on(backend, name) for name in names]
+        keeps_queue = is_main or not backend.queues or declared.queue_name in backend.queues
+        queue = declared.queue_name if keeps_queue else min(backend.queues)  # `using()` has to change it as well.
+        identity: dict[str, Any] = {"name": names[0], "aliases": names[1:], "queue": queue}
+        task = get_app().task(**options.for_task | identity)(_wrap(declared))
+    except InvalidTaskError:
+        raise
+    except ValidationError as error:
+        raise InvalidTaskError(path, f"{error} (in `@task`, or in TASKS[{backend.alias!r}]['OPTIONS'])") from error
+    registration = _Registration(declared, backend.alias, options, task)
+    _REGISTRATIONS.update(dict.fromkeys(names, registration))
+    return registration
+
+
+def _name_on(backend: BaseTaskBackend, name: str) -> str:
+    return f"{name}-{re.sub(r'[^A-Za-z0-9_-]', '_', backend.alias)}"
 
 
 def _wrap(declared: "base.Task[..., Any]") -> Callable[..., Any]:

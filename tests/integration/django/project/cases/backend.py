@@ -82,6 +82,12 @@ class BackendTests(TestCase):
         assert len(self.jobs.drain("mail")) == 1
         assert add.get_result(result.id).task.queue_name == "mail"
 
+    def test_backend_and_queue_can_be_chosen_together(self):
+        result = count_notes.using(backend="heavy", queue_name="default").enqueue()  # Async tasks ignore `executor`.
+        self.jobs.drain("default")
+        result.refresh()
+        assert (result.return_value, result.backend) == (0, "heavy")
+
     def test_task_inherits_a_lane_and_passes_it_on(self):
         @app.task(name="start_fan_out")
         def start_fan_out():

@@ -62,6 +62,18 @@ class WorkerTests(unittest.TestCase):
         for handle in tasks.meet.enqueue_many([(), ()]):
             handle.result(100)
 
+    @unittest.skipUnless(standard.ACCEPTS_OPTIONS, "Django 6.0 has no options per task")
+    def test_options_of_a_standard_task_override_those_of_any_backend(self):
+        results = [standard.fail_three_times.using(backend=alias).enqueue() for alias in ("default", "once")]
+        assert [finished(result).attempts for result in results] == [3, 3]
+
+    def test_using_applies_the_options_of_the_backend(self):
+        failed = finished(standard.divide.using(backend="once").enqueue(1, 0))
+        assert (failed.attempts, failed.backend) == (1, "once")
+        in_thread = finished(standard.process_id.using(backend="default").enqueue())
+        assert str(in_thread.return_value) == in_thread.worker_ids[0].rpartition(":")[2]
+        assert finished(standard.elsewhere.using(backend="heavy").enqueue()).return_value == "ran"
+
     def test_standard_tasks(self):
         assert finished(standard.add.using(queue_name="mail").enqueue(1, 2)).return_value == {"sum": [3]}
         assert finished(standard.count_notes.enqueue()).return_value >= 0

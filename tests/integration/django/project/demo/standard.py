@@ -71,6 +71,14 @@ def process_id():
     return os.getpid()
 
 
+ACCEPTS_OPTIONS = django.VERSION[:2] != (6, 0)
+if ACCEPTS_OPTIONS:
+
+    @task(max_attempts=3, backoff=0.01)
+    def fail_three_times():
+        raise KeyError("always")
+
+
 def not_a_task():
     Note.objects.create(text="called")
 

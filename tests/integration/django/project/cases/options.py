@@ -1,0 +1,90 @@
+"""Options per task with `django.tasks`. Run by `manage.py test`."""
+
+import pickle
+from unittest import skipUnless
+
+import django
+from django.test import TestCase
+
+from demo import standard
+from demo.standard import TaskResultStatus, task
+from echomq import Limit, Secret, Unique
+from echomq.contrib.django import app
+from echomq.errors import InvalidTaskError
+from echomq.testing import memory_app
+
+if standard.ACCEPTS_OPTIONS:
+
+    @task(max_attempts=1, aliases=["former.fail"], retry_strategy=lambda *_: None)
+    def fail():
+        raise KeyError("always")
+
+    @task(takes_context=True, unique=Unique(by=["order", "kind"]), tags=["order:{order}", "kind:{kind}"])
+    def notify(context, order, kind="mail", text=""): ...
+
+    @task(limit=Limit(rate="1/h", key="order"))
+    def ship(*, order): ...
+
+    @task(interruptible=False)
+    def thread_only(): ...
+
+
+def plain(order): ...
+
+
+def with_secret(*, code: Secret[str]): ...
+
+
+@skipUnless(standard.ACCEPTS_OPTIONS, "Django 6.0 has no options per task")
+class OptionTests(TestCase):
+    databases = frozenset({"default", "other"})
+
+    def setUp(self):
+        self.jobs = self.enterContext(memory_app(app))
+
+    def test_option_applies_to_the_task_and_its_copies(self):
+        copies = [fail, fail.using(priority=1)]
+        if django.VERSION >= (6, 1):
+            copies.append(pickle.loads(pickle.dumps(fail)))
+        results = [copy.enqueue() for copy in copies]
+        self.jobs.run_for(1, raise_errors=False)
+        for result in results:
+            result.refresh()
+            assert (result.status, result.attempts) == (TaskResultStatus.FAILED, 1)
+
+    def test_job_with_a_former_name_has_a_result(self):
+        for name in ("former.fail", "former.fail-once", "cases.options.fail-default"):
+            job = app.task_by_name(name).enqueue(args=[], kwargs={}, backend="default")
+            self.jobs.drain(raise_errors=False)
+            assert fail.get_result(job.job_id).errors[0].exception_class is KeyError
+
+    def test_unique_and_tags_use_the_parameters_of_the_function(self):
+        first = notify.enqueue(1)
+        notify.using(priority=1).enqueue(kind="mail", order=1, text="again")
+        other = notify.enqueue(2)
+        assert {job.job_id for job in self.jobs.enqueued()} == {first.id, other.id}
+        assert set(app.history().get(first.id).tags) == {"order:1", "kind:mail"}
+
+    def test_limit_applies_to_each_key_over_all_backends(self):
+        results = [ship.enqueue(order=1), ship.using(backend="once").enqueue(order=1), ship.enqueue(order=2)]
+        self.jobs.drain()
+        assert [ship.get_result(result.id).is_finished for result in results] == [True, False, True]
+
+    def test_conflict_with_another_backend_is_raised_when_that_is_chosen(self):
+        with self.assertRaisesMessage(InvalidTaskError, "interruptible"):
+            thread_only.using(backend="heavy")
+
+    def test_wrong_option_names_the_task_and_the_cure(self):
+        for function, options, expected in (
+            (plain, {"max_atempts": 1}, "Did you mean `max_attempts`"),
+            (plain, {"max_attempts": 0}, "max_attempts must"),
+            (plain, {"queue": "mail"}, "Use `queue_name`"),
+            (plain, {"delay": 1}, "run_after"),
+            (plain, {"unique": Unique(by=["id"])}, "(order)"),
+            (plain, {"limit": Limit(concurrency=1, key="order")}, "(*, order)"),
+            (with_secret, {"tags": ["{code}"]}, "not secret"),
+            (with_secret, {"limit": Limit(concurrency=1, key="code")}, "is secret"),
+        ):
+            with self.subTest(options), self.assertRaisesMessage(InvalidTaskError, expected) as raised:
+                task(**options)(function)
+            assert raised.exception.task == f"{__name__}.{function.__name__}"
