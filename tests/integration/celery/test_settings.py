@@ -62,7 +62,9 @@ def test_check_reads_the_command_and_names_the_applications_scheduler(tmp_path: 
     (package := tmp_path / "proj").mkdir()
     (package / "__init__.py").touch()
     (package / "settings.py").write_text(
-        "INSTALLED_APPS = ['django_celery_beat', 'proj']\nECHOMQ = {'ENCRYPTION_KEYS': 'unused'}"
+        "INSTALLED_APPS = ['django_celery_beat', 'proj']\nECHOMQ = {'ENCRYPTION_KEYS': 'unused'}\n"
+        "CACHES = {'default': {'BACKEND': 'django.core.cache.backends.redis.RedisCache',"
+        " 'LOCATION': 'redis://unreachable.invalid:6379/0'}}"
     )
     (package / "celery.py").write_text("from celery import Celery\napp = Celery('proj')")
     (package / "schedulers.py").write_text("class Conditional(Mixin, BaseDatabaseScheduler): ...")
@@ -77,6 +79,7 @@ def test_check_reads_the_command_and_names_the_applications_scheduler(tmp_path: 
     names = {name for row in json.loads(result.stdout)["differences"] for name in row["names"]}
     assert names >= {"proj.schedulers:Conditional", "worker_prefetch_multiplier", "queue shard:1", "ENCRYPTION_KEYS"}
     assert "stored data" in names
+    assert ("CACHES['default']" in names) == broker.startswith("redis:")
     assert result.returncode == code
 
 

@@ -25,7 +25,7 @@ def connections_received(server: RealServer) -> int:
     [
         pytest.param("manage.py test cases.runner --shuffle", marks=pytest.mark.smoke),
         "manage.py test cases.runner --parallel=2",
-        "manage.py test cases.backend --shuffle",
+        "manage.py test cases.backend cases.options --shuffle",
         "manage.py test cases.tracking",
         "manage.py test cases.iteration",
         "-m pytest --ds=settings -p no:randomly -p no:hypothesispytest cases/with_pytest.py",
@@ -200,6 +200,20 @@ def test_checks_report_invalid_tasks_and_the_embedded_server(project: Project) -
     with (project.path / "demo" / "tasks.py").open("a") as file:
         file.write("\n@task\ndef broken(x: 'Later') -> None: ...\n\nLater = Note\n")
     assert re.findall(r"echomq\.[EW]\d+", project.manage("check", "--deploy", code=1)) == ["echomq.E001", "echomq.W001"]
+
+
+def test_checks_warn_about_a_cache_in_the_same_database(project: Project) -> None:
+    project.environ["ECHOMQ_URL"] = "valkey://:TopSecret@host.invalid"
+    backend = "django.core.cache.backends.redis.RedisCache"
+    caches = {
+        alias: {"BACKEND": backend, "LOCATION": f"redis://:TopSecret@host.invalid:6379/{database}"}
+        for database, alias in enumerate(["pages", "default"])
+    }
+    project.configure(CACHES=caches)
+    output = project.manage("check")
+    assert re.findall(r"\(echomq.W002\) (\S+)", output) == ["CACHES['pages']"]
+    assert "LOCATION" in output
+    assert "TopSecret" not in output
 
 
 def test_new_project_completes_a_job_with_at_most_ten_lines(tmp_path: Path, valkey: RealServer) -> None:

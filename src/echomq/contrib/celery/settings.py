@@ -14,6 +14,7 @@ from urllib.parse import urlsplit
 import click
 from celery import Celery, signals
 
+from echomq.contrib._caches import SHARED_CACHE_ADVICE, find_shared_caches
 from echomq.contrib.celery import internals
 from echomq.contrib.celery.beat import worker_scheduler
 from echomq.contrib.celery.broker import get_app, safe_name
@@ -123,6 +124,11 @@ def _unused_django_keys(celery: Celery, _flags: _Flags) -> list[str]:
     return ["ENCRYPTION_KEYS"] if is_set and not _has_keys(celery) else []
 
 
+def _shared_caches(celery: Celery, flags: _Flags) -> Iterable[str]:
+    for url in () if any(_unusable_urls(celery, flags)) else _urls(celery):
+        yield from find_shared_caches(get_app(celery.connection_for_write(url, transport=Transport)))
+
+
 def _unread_tables(celery: Celery, flags: _Flags) -> list[str]:
     """Name the application's own subclasses if it has any, because the base class may not load all of its entries."""
     is_default = (flags.get("scheduler") or celery.conf.beat_scheduler) == internals.SETTING_DEFAULTS["beat_scheduler"]
@@ -225,6 +231,7 @@ DIFFERENCES: Final = (
         'Celery tasks are not encrypted. Set the transport option `app` to "echomq.contrib.django:app".',
         _unused_django_keys,
     ),
+    Difference("A Django cache in the broker's database", "warning", SHARED_CACHE_ADVICE, _shared_caches),
     Difference(
         "`Broadcast` queues",
         "warning",

@@ -7,6 +7,7 @@ from django.core import checks
 from django.utils.module_loading import import_string, module_has_submodule
 
 from echomq.app import state_of
+from echomq.contrib._caches import SHARED_CACHE_ADVICE, find_shared_caches
 from echomq.contrib.django.conf import APP_NAME, get_app, get_settings
 from echomq.errors import ValidationError
 
@@ -31,6 +32,7 @@ class EchoMQConfig(AppConfig):
             if middleware_class not in map(type, state_of(app).middleware):
                 app.add_middleware(middleware_class())
         checks.register(_check_tasks, "echomq")
+        checks.register(_check_caches, "echomq", checks.Tags.caches)
         checks.register(_check_server, "echomq", deploy=True)
 
 
@@ -44,6 +46,11 @@ def _check_tasks(**_: object) -> Iterator[checks.CheckMessage]:
             errors.append(error)
     for message in dict.fromkeys(map(str, errors)):  # A schedule repeats the error of its task.
         yield checks.Error(message, hint="Workers cannot start until this is fixed.", id="echomq.E001")
+
+
+def _check_caches(**_: object) -> Iterator[checks.CheckMessage]:
+    for name in find_shared_caches(get_app()):
+        yield checks.Warning(f"{name} uses the same database as echomq.", hint=SHARED_CACHE_ADVICE, id="echomq.W002")
 
 
 def _check_server(**_: object) -> Iterator[checks.CheckMessage]:
