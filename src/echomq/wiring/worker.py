@@ -169,6 +169,7 @@ class Worker:
         self._weights = None if queues is None else queue_weights(queues)
         self._name = "all queues" if self._weights is None else ", ".join(self._weights)
         self._strict_priority = check_flag("strict_priority", strict_priority)
+        self._compares_priorities = False
         self._job_limit = (
             None if max_jobs is None else JobLimit(max_jobs, partial(self.shut_down, ShutdownPhase.DRAINING))
         )
@@ -608,6 +609,7 @@ class Worker:
             caps=options.queue_concurrency,
             strict=self._strict_priority,
             prefetch=prefetch,
+            compares_priorities=self._compares_priorities,
         )
 
     def _create_reporters(
@@ -681,6 +683,10 @@ class ManagedWorker(Worker):
     def is_stopped_by_operator(self) -> bool:
         """Whether an operator has drained or stopped the worker's latest run."""
         return self._desired.is_ending
+
+    def compare_priorities(self) -> None:
+        """Serve the queue whose next job has the highest priority first. Call this before the worker runs."""
+        self._compares_priorities = True
 
     def inherit_pause(self, previous: Worker) -> None:
         """Start paused if an operator has paused the worker that this one replaces."""

@@ -48,6 +48,7 @@ class ConsumerSet:
         caps: The most slots that some of the queues may use.
         strict: Allocate slots by queue order instead of by weight.
         prefetch: How many jobs may be claimed beyond the slots. By default, none.
+        compares_priorities: Apply the order or the weights only among the queues whose next job is most urgent.
     """
 
     def __init__(
@@ -60,6 +61,7 @@ class ConsumerSet:
         caps: Mapping[str, int],
         strict: bool,
         prefetch: PrefetchLimit | None = None,
+        compares_priorities: bool = False,
     ) -> None:
         self._heartbeat = heartbeat
         self._pool = SlotPool(
@@ -73,6 +75,12 @@ class ConsumerSet:
         self._is_wake_scheduled = False
         self._queues = {name: consume(self._pool, name) for name in weights}
         self.consumers = [consumer for queue in self._queues.values() for consumer in queue.consumers]
+        if compares_priorities and len(weights) > 1:
+            from echomq.engine.worker.fetch.priorities import PriorityReader  # noqa: PLC0415 - few workers need it
+
+            reader = PriorityReader(self._pool, [consumer.queue for consumer in self.consumers])
+            for consumer in self.consumers:
+                consumer.fetcher.priorities = reader
 
     @property
     def running(self) -> int:

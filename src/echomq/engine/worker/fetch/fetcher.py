@@ -18,7 +18,7 @@ from collections.abc import Sequence
 from contextlib import suppress
 from enum import Enum, auto
 from functools import partial
-from typing import Final
+from typing import TYPE_CHECKING, Final
 
 from msgspec import Struct
 
@@ -49,10 +49,14 @@ from echomq.protocol.claim.calls import MAX_PARK_MS, new_claim_id, take
 from echomq.protocol.claim.records import TimeReport
 from echomq.protocol.sizes import MAX_BATCH_SIZE
 
+if TYPE_CHECKING:
+    from echomq.engine.worker.fetch.priorities import PriorityReader
+
 _MAX_BACKOFF_MS: Final = 2_000
 
 # How long a fetch may reserve slots that other queues could use, in case its server has stopped responding.
 _MAX_RESERVATION_S: Final = 0.2
+_MAX_URGENT_RESERVATION_S: Final = 2.0  # With a `PriorityReader`, one slow reply must not let less urgent jobs start.
 
 # How long a queue keeps a wake-up while it waits for its turn.
 _MAX_WAKEUP_HOLD_MS: Final = 50
@@ -90,7 +94,10 @@ class Fetcher(Service):
 
     Attributes:
         status: Shows the other components what the latest fetch found.
+        priorities: Set if the worker compares the priorities of jobs in different queues.
     """
+
+    priorities: "PriorityReader | None" = None
 
     def __init__(
         self,
@@ -292,10 +299,16 @@ class Fetcher(Service):
         if free <= 0:
             return None
         if self._slots.is_full():  # Ask for a share of the slots that become free.
+            if self.priorities is not None:
+                self.priorities.record_full(self._queue.keys.queue)
             self._slots.fetch_finished(is_backlogged=True)
             return None
         is_prefetch = self._slots.is_prefetching()
         size = min(free, MAX_BATCH_SIZE if is_prefetch else self._capacity.max_batch)
+        if self.priorities is not None:
+            size = await self.priorities.limit_fetch(self._queue, self._slots, size)
+            if not size or self.is_stopping:
+                return None
         return await self._fetch(size, is_prefetch=is_prefetch)
 
     async def _fetch(self, size: int, *, is_prefetch: bool) -> _IdleWait | None:
@@ -305,7 +318,8 @@ class Fetcher(Service):
             self._cancel_reservation()
         elif slots.is_shared:
             slots.reserve(size)
-            expiry = asyncio.get_running_loop().call_later(_MAX_RESERVATION_S, self._cancel_reservation)
+            timeout_s = _MAX_RESERVATION_S if self.priorities is None else _MAX_URGENT_RESERVATION_S
+            expiry = asyncio.get_running_loop().call_later(timeout_s, self._cancel_reservation)
         try:
             if not is_prefetch:
                 await self._run_queue.send_acks()

@@ -17,7 +17,7 @@ goes to the others. Like an empty queue, it earns no credit while it is at its c
 
 import asyncio
 import sys
-from collections.abc import Callable, Mapping, Sequence
+from collections.abc import Callable, Collection, Mapping, Sequence
 from dataclasses import dataclass
 from heapq import heapify, heapreplace
 from typing import ClassVar, Final
@@ -88,6 +88,11 @@ class SlotPool:
     """Divides a worker's slots among its queues, each of which takes and returns them through `QueueSlots`. No I/O.
 
     Calls `on_change` whenever slots may have become available to a waiting job or a backlogged queue.
+
+    Attributes:
+        priorities: The priority of each queue's next job, if a `PriorityReader` has compared them. Only the queues
+            with the highest one have a share.
+        claimed_priorities: Their values at each queue's latest fetch, which decide between waiting jobs.
     """
 
     def __init__(
@@ -109,6 +114,8 @@ class SlotPool:
         self._on_change = on_change
         self.prefetch = prefetch or PrefetchLimit()
         self.cached_shares: dict[str, int] | None = None
+        self.priorities: dict[str, int] = {}
+        self.claimed_priorities: dict[str, int] = {}
         self.reserved = 0
         self.waiting = 0
         self.concurrency = concurrency
@@ -131,6 +138,18 @@ class SlotPool:
         self.concurrency = concurrency
         self.cached_shares = None
 
+    def set_priorities(self, priorities: dict[str, int]) -> None:
+        """Replace `priorities`. A queue earns no credit while others are more urgent."""
+        if priorities == self.priorities:
+            return
+        if self.priorities:
+            urgent = _most_urgent(self.priorities, self.priorities)
+            reached = max(self.queues[name].virtual_time for name in urgent)
+            for name in self.priorities.keys() - urgent:
+                self.queues[name].virtual_time = max(self.queues[name].virtual_time, reached)
+        self.priorities = priorities
+        self.offer_slots()
+
     def offer_slots(self) -> None:
         """Report that slots have been returned, if anything is waiting for them."""
         self.cached_shares = None
@@ -146,6 +165,8 @@ class SlotPool:
         ]
         if not names:
             return None
+        if self.claimed_priorities:
+            names = _most_urgent(names, self.claimed_priorities)
         if self._strict or len(names) == 1:
             name = names[0]
         else:
@@ -181,6 +202,10 @@ class SlotPool:
         """Divide `free` slots among the queues in `times`, which maps names to virtual times."""
         if not free or not times:
             return dict.fromkeys(times, 0)
+        if self.priorities and len(urgent := _most_urgent(times, self.priorities)) < len(times):
+            shares = self._divide(free, {name: times[name] for name in urgent})
+            rest = {name: time for name, time in times.items() if name not in urgent}
+            return shares | self._divide(free - sum(shares.values()), rest)
         if self._strict or len(times) == 1:
             shares = dict.fromkeys(times, 0) | {next(iter(times)): free}
         else:
@@ -190,6 +215,11 @@ class SlotPool:
                 others = {name: time for name, time in times.items() if name != capped}
                 return self._divide(free - room, others) | {capped: room}
         return shares
+
+
+def _most_urgent(names: Collection[str], priorities: Mapping[str, int]) -> list[str]:
+    highest = max(priorities.get(name, 0) for name in names)
+    return [name for name in names if priorities.get(name, 0) == highest]
 
 
 def _weighted_shares(weights: dict[str, int], times: dict[str, float], free: int) -> dict[str, int]:

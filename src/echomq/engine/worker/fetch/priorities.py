@@ -1,0 +1,79 @@
+"""Gives a worker's slots to the queues whose next job has the highest priority, as Celery does on Redis.
+
+Queues can be on different servers, so no claim can compare them. While several of them compete for slots, each fetch is
+therefore preceded by a read of their next jobs. An idle worker, and one with a single backlog, reads nothing.
+
+The server chooses between lanes regardless of priorities, so a queue with jobs in lanes ties with the most urgent one.
+"""
+
+import asyncio
+from collections.abc import Sequence
+from operator import itemgetter
+from typing import Final
+
+from echomq.engine.worker.fetch.slots import QueueSlots, SlotPool
+from echomq.engine.worker.job import QueueResources
+from echomq.errors import EchoMQError
+from echomq.protocol.queries.calls import browse, overview
+from echomq.protocol.states import SetName
+from echomq.protocol.validation import MAX_PRIORITY
+
+_READ_TIMEOUT_S: Final = 2
+
+
+class PriorityReader:
+    """Keeps the priorities of a `SlotPool` up to date. `shards` are those of all of its queues."""
+
+    def __init__(self, pool: SlotPool, shards: Sequence[QueueResources]) -> None:
+        self._pool = pool
+        self._shards = shards
+        self._kept_waiting = set(pool.queues)  # The queues that may have a backlog which no fetch has seen.
+        self._failed_at: dict[str, int] = {}  # How many fetches each shard had made when a read of it failed.
+        for state in pool.queues.values():  # Otherwise the first queue to fetch would take every slot.
+            state.is_backlogged = True
+
+    def record_full(self, queue: str) -> None:
+        """Record that a queue has found no slot. In an idle worker, another queue's poll has merely reserved them."""
+        if self._pool.running:
+            self._kept_waiting.add(queue)
+
+    async def limit_fetch(self, own: QueueResources, slots: QueueSlots, size: int) -> int:
+        """Return how many of `size` jobs a shard may claim. If none, the pool offers it slots when it is its turn."""
+        pool, name = self._pool, own.keys.queue
+        others = [each for each in self._shards if each is not own and pool.queues[each.keys.queue].is_backlogged]
+        has_work = self._kept_waiting or any(each.fetch.has_backlog for each in (own, *others))
+        if has_work and any(each.keys.queue != name for each in others):
+            upcoming, *heads = await asyncio.gather(self._read(own, size), *(self._read(each, 1) for each in others))
+            known = [
+                (shard, found[0]) for shard, found in zip((own, *others), (upcoming, *heads), strict=True) if found
+            ]
+            highest = max((priority for _, priority in known), default=0)
+            # A queue gets the highest priority among its shards, which is the last to be inserted.
+            ranks = {shard.keys.queue: priority for shard, priority in sorted(known, key=itemgetter(1))}
+            pool.set_priorities(dict.fromkeys(pool.queues, highest) | ranks)
+            if not pool.queues[name].is_backlogged:
+                slots.fetch_finished(is_backlogged=True)
+            if len(set(upcoming)) > 1:  # The less urgent jobs have to be compared again.
+                size = upcoming.count(upcoming[0])
+            size = min(size, slots.free())
+        else:
+            pool.set_priorities({})
+        if size:
+            self._kept_waiting.discard(name)
+            pool.claimed_priorities[name] = pool.priorities.get(name, -MAX_PRIORITY)
+        else:
+            self._kept_waiting.add(name)
+        return size
+
+    async def _read(self, shard: QueueResources, limit: int) -> list[int]:
+        """Return the priorities of a shard's next jobs, or none if it is empty or has jobs in lanes."""
+        if self._failed_at.get(shard.keys.label) != shard.fetch.fetches:
+            try:
+                async with asyncio.timeout(_READ_TIMEOUT_S):
+                    page = await shard.run(browse, SetName.PENDING, limit=limit, newest_first=False)
+                    priorities = [-int(float(job.score or 0)) for job in page.jobs]
+                    is_ranked = any(priorities) or any(self._pool.priorities.values())
+                    return [] if priorities and is_ranked and (await shard.run(overview)).lanes else priorities
+            except (EchoMQError, TimeoutError):
+                self._failed_at[shard.keys.label] = shard.fetch.fetches
+        return [MAX_PRIORITY]  # Let it fetch, which reports the error and gives up its share.
