@@ -48,6 +48,7 @@ class BrokerOptions(msgspec.Struct, frozen=True, kw_only=True):
     lane: Any = None
     lane_header: str = "echomq_lane"
     master_name: str | None = None
+    priority_steps: Any = (0, 3, 6, 9)
     queue_order_strategy: Any = None
     record_arguments: bool = False
     retention: dict[str, dict[str, Any]] = {}

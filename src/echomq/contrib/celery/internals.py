@@ -18,7 +18,7 @@ from billiard.einfo import ExceptionInfo, ExceptionWithTraceback
 from celery import Celery, Task, _state, signals, states
 from celery.app.defaults import DEFAULTS as SETTING_DEFAULTS
 from celery.beat import ScheduleEntry, Scheduler, Service
-from celery.exceptions import TimeLimitExceeded, WorkerLostError
+from celery.exceptions import Reject, TimeLimitExceeded, WorkerLostError
 from celery.utils.functional import noop
 from celery.utils.imports import load_extension_class_names, symbol_by_name
 from celery.utils.time import rate as parse_rate
@@ -52,6 +52,7 @@ __all__ = [
     "has_strategy",
     "is_broadcast",
     "is_chord_claimed",
+    "is_expected",
     "is_prefork",
     "is_shutting_down",
     "is_terminating",
@@ -355,6 +356,13 @@ def withdraw(request: Request) -> bool:
 def unwrap_exception(info: ExceptionInfo) -> Any:
     """Return the exception that a task has raised."""
     return info.exception.exc if isinstance(info.exception, ExceptionWithTraceback) else info.exception
+
+
+def is_expected(task: Task, info: ExceptionInfo) -> bool:
+    """Return whether a task itself has raised one of the exceptions in its `throws`."""
+    error = unwrap_exception(info)
+    is_own = not info.internal and not isinstance(error, Reject | TimeLimitExceeded | WorkerLostError)
+    return is_own and isinstance(error, task.throws or ())
 
 
 def embedded(request: Request) -> dict[str, Any]:

@@ -10,6 +10,7 @@ arguments, so that the dashboard can hide secrets among them. With `record_argum
 import base64
 import sys
 import traceback
+from bisect import bisect
 from collections.abc import Iterator, Mapping
 from datetime import UTC, datetime
 from functools import lru_cache
@@ -34,6 +35,7 @@ DEDUPLICATION_PROPERTY: Final = "echomq_deduplication"
 
 _ANY_JOB_ID: Final = JobId.parse("JOB00000000000")
 _MAX_PRIORITY: Final = 100
+_MAX_REDIS_PRIORITY: Final = 9
 _LIFTED_HEADERS: Final = {"celery_id": "id", "args": "argsrepr", "kwargs": "kwargsrepr"}
 
 
@@ -41,13 +43,20 @@ def prepare_job(
     app: EchoMQ, queue: str, message: RawMessage, options: BrokerOptions
 ) -> tuple[Task[..., Any], dict[str, str]]:
     """Return the task, with the job's options applied, and the arguments that enqueue a message on a Celery queue."""
-    priority = max(0, min(int(message["properties"].get("priority") or 0), _MAX_PRIORITY))
-    task = _get_task(app, message["headers"]["task"], queue, priority if options.higher_priority_first else -priority)
+    task = _get_task(app, message["headers"]["task"], queue, _job_priority(message, options))
     if job_options := _job_options(message, options):
         task = task.options(**job_options)
     if options.record_arguments:
         message = {**message, "record_arguments": True}
     return task, encode_message(message)
+
+
+def _job_priority(message: RawMessage, options: BrokerOptions) -> int:
+    """Round a message's priority down to one of `priority_steps` as kombu does, unless RabbitMQ's order applies."""
+    priority, steps = max(0, int(message["properties"].get("priority") or 0)), options.priority_steps
+    if options.higher_priority_first:
+        return min(priority, _MAX_PRIORITY)
+    return -min(int(steps[bisect(steps, min(priority, _MAX_REDIS_PRIORITY)) - 1]), _MAX_PRIORITY)
 
 
 @lru_cache(maxsize=1024)

@@ -294,7 +294,8 @@ class _Runner(Middleware):
         except asyncio.CancelledError:
             self._channel.send(Terminate(run.number))
             reply, is_cancelled = await request.wait(), True
-        if reply.outcome is Outcome.REVOKED or (is_cancelled and reply.outcome in (Outcome.SUCCEEDED, Outcome.FAILED)):
+        is_revoked = reply.outcome in (Outcome.REVOKED, Outcome.EXPIRED)
+        if is_revoked or (is_cancelled and reply.outcome in (Outcome.SUCCEEDED, Outcome.FAILED)):
             with suppress(EchoMQError):
                 await self._app.ashared().add_markers(REPORTED, [str(ctx.job_id)])
         return reply
@@ -355,7 +356,7 @@ def _conclude(ctx: Context, reply: Reply) -> None:
         case Outcome.REVOKED:
             raise Cancel("revoked")
         case Outcome.EXPIRED:
-            raise _as_reported(Fail("expired"))
+            raise Cancel("expired")
         case Outcome.CRASHED:
             raise TaskProcessExitedError(str(error))
         case Outcome.UNACKNOWLEDGED | Outcome.NOT_STARTED if error is not None:
@@ -469,6 +470,7 @@ class _Sidecar:
             self._worker = ManagedWorker(
                 self._app, settings.queues, strict_priority=settings.strict_priority, options=options
             )
+            self._worker.compare_priorities()
             if self._retired is not None:
                 self._worker.inherit_pause(self._retired)
             self._runs.add(run := asyncio.create_task(self._run_worker(self._worker)))
