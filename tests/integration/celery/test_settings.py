@@ -9,12 +9,19 @@ from typing import Any
 
 import pytest
 from celery import Celery, Task
+from kombu import Queue
 from kombu.common import Broadcast
 
 from echomq.contrib.celery.settings import DIFFERENCES, check_command, find_problems
 from echomq.errors import ValidationError
 
 ENCRYPTED = {"broker_transport_options": {"encryption_keys": ["k" * 32, "hash:" + "h" * 32]}}
+
+
+@pytest.fixture(autouse=True)
+def _without_shared_tasks(monkeypatch: pytest.MonkeyPatch) -> None:
+    """Celery would add the tasks that other tests have defined to every new application."""
+    monkeypatch.setattr("celery._state._on_app_finalizers", set())
 
 
 def create_app(**settings: Any) -> Celery:
@@ -38,6 +45,8 @@ def test_defaults_make_no_difference() -> None:
     [
         ({"broker_url": "redis+socket:///run/redis.sock"}, "error", "broker_url redis+socket://"),
         ({"broker_transport_options": {"record_arguments": True}}, "note", "record_arguments"),
+        ({"broker_transport_options": {"queue_order_strategy": "proj:Cycle"}}, "warning", "queue_order_strategy"),
+        ({"task_queues": [Queue("brief", expires=60)]}, "warning", "queue brief"),
         ({"task_protocol": 1}, "error", "task_protocol"),
         ({"task_queues": [Broadcast("news")]}, "warning", "queue news"),
         (ENCRYPTED | {"result_backend": "redis://:secret@host"}, "warning", "result_backend redis"),

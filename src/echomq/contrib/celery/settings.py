@@ -1,6 +1,7 @@
 """Finds the Celery settings, flags and features of a deployment that behave differently on echomq.
 
-A test compares the table in docs/reference/celery.md with `DIFFERENCES`.
+A test compares the table in docs/reference/celery.md with `DIFFERENCES`. Another one requires that every option of
+Celery and kombu is named here, unless it is known to be unaffected or is tested beside stock Celery.
 """
 
 import re
@@ -23,7 +24,7 @@ from echomq.errors import ValidationError
 
 _Level = Literal["error", "warning", "note"]
 _Flags = Mapping[str, Any]
-_PREFETCH_FLAGS: Final = {"worker_prefetch_multiplier": "prefetch_multiplier", "worker_eta_task_limit": ""}
+_FLAG_OF_SETTING: Final = {"worker_prefetch_multiplier": "prefetch_multiplier", "worker_state_db": "statedb"}
 _SUBCLASS: Final = re.compile(r"^class (\w+)\([^)]*DatabaseScheduler", re.MULTILINE)
 _MIN_SEND_TIMEOUT_S: Final = 5
 _MAX_LISTED_NAMES: Final = 10
@@ -37,12 +38,14 @@ class Difference(NamedTuple):
         level: An error keeps the worker from starting. A warning needs a decision, and a note does not.
         advice: What happens instead, or what to do.
         find: Returns the names of whatever a deployment uses of it.
+        options: The settings, task options and transport options that the row accounts for.
     """
 
     subject: str
     level: _Level
     advice: str
     find: Callable[[Celery, _Flags], Iterable[str]]
+    options: tuple[str, ...] = ()
 
 
 class Problem(NamedTuple):
@@ -174,11 +177,34 @@ def _broadcast_queues(celery: Celery, _flags: _Flags) -> Iterable[str]:
             yield f"queue {queue.alias or name}"
 
 
-def _prefetch_settings(celery: Celery, flags: _Flags) -> Iterable[str]:
-    for name, flag in _PREFETCH_FLAGS.items():
-        if (flags.get(flag) or celery.conf.get(name)) != internals.SETTING_DEFAULTS.get(name):
-            yield name
-    yield from celery.conf.broker_transport_options.keys() & {"visibility_timeout"}
+def _custom_queue_order(celery: Celery, _flags: _Flags) -> list[str]:
+    strategy = celery.conf.broker_transport_options.get("queue_order_strategy")
+    return [] if strategy in (None, "round_robin", "priority", "sorted") else ["queue_order_strategy"]
+
+
+def _expiring_queues(celery: Celery, _flags: _Flags) -> Iterable[str]:
+    for name, queue in celery.amqp.queues.items():
+        if queue.expires or "x-expires" in (queue.queue_arguments or {}):
+            yield f"queue {name}"
+
+
+def _when_changed(options: tuple[str, ...], level: _Level, advice: str) -> Difference:
+    """Return a row for transport options that are given, and for settings that an application or a task changes."""
+
+    def find(celery: Celery, flags: _Flags) -> Iterable[str]:
+        yield from celery.conf.broker_transport_options.keys() & options
+        for name in internals.SETTING_DEFAULTS.keys() & options:
+            flag = flags.get(_FLAG_OF_SETTING.get(name, ""))
+            if (celery.conf.get(name) if flag is None else flag) != internals.SETTING_DEFAULTS[name]:
+                yield name
+        for attribute, setting in celery.Task.from_config:
+            if setting in options:
+                # Celery replaces the None of `acks_on_failure` and `acks_on_timeout` with True.
+                usual = (None, celery.conf.get(setting), attribute.startswith("acks_on_"))
+                if any(getattr(task, attribute) not in usual for task in celery.tasks.values()):
+                    yield attribute
+
+    return Difference(", ".join(f"`{name}`" for name in options), level, advice, find, options)
 
 
 def _renamed(celery: Celery, flags: _Flags) -> list[str]:
@@ -204,6 +230,7 @@ DIFFERENCES: Final = (
         "error",
         "Remove it, or sending a task raises `InvalidOptionError`. Every worker since Celery 4 reads protocol 2.",
         lambda celery, _: ["task_protocol"] if celery.conf.task_protocol == 1 else [],
+        ("task_protocol",),
     ),
     Difference(
         "A custom `Task.Strategy`, as in celery-batches",
@@ -212,6 +239,7 @@ DIFFERENCES: Final = (
         lambda celery, _: (
             f"Strategy of {name}" for name, task in celery.tasks.items() if internals.has_strategy(task)
         ),
+        ("Strategy",),
     ),
     Difference(
         "django-celery-beat without `beat_scheduler`",
@@ -250,11 +278,72 @@ DIFFERENCES: Final = (
         "A process's first send imports echomq, which can take a second. Set `[celery] operation_timeout` to 10.",
         _short_send_timeout,
     ),
+    _when_changed(
+        ("task_publish_retry", "task_publish_retry_policy"),
+        "warning",
+        "Whatever these say, a send that loses its connection is retried for 20 seconds, without duplicating the task.",
+    ),
+    _when_changed(
+        ("deadletter_queue",),
+        "warning",
+        "A task that cannot be routed does not go there. Sending it raises `LookupError`.",
+    ),
+    _when_changed(
+        ("ack_emulation",),
+        "warning",
+        "Jobs always have leases, so a task with `acks_late` runs again if its worker dies.",
+    ),
+    _when_changed(
+        ("broker_host", "broker_port", "broker_vhost", "broker_user", "broker_password", "broker_failover_strategy"),
+        "warning",
+        "echomq may not apply these. Put the whole address in `broker_url`, and use Sentinel for failover.",
+    ),
+    Difference(
+        "Different `broker_read_url` and `broker_write_url`",
+        "warning",
+        "Both must reach the same primary, because a worker writes to the server from which it takes jobs.",
+        lambda celery, _: (
+            ["broker_read_url", "broker_write_url"] if len({url.partition(";")[0] for url in _urls(celery)}) > 1 else []
+        ),
+        ("broker_read_url", "broker_write_url"),
+    ),
+    Difference(
+        "A class as `queue_order_strategy`",
+        "warning",
+        "It is ignored, and queues take turns. Use `round_robin`, `priority` or `sorted`.",
+        _custom_queue_order,
+    ),
+    Difference(
+        "Queues with `expires`",
+        "warning",
+        "The jobs of an unused queue are kept. Set `expires` on the tasks instead.",
+        _expiring_queues,
+    ),
+    _when_changed(
+        (
+            "worker_consumer",
+            "worker_agent",
+            "worker_pool_start_method",
+            "worker_cancel_long_running_tasks_on_connection_loss",
+            "worker_deduplicate_successful_tasks",
+            "beat_enable_remote_control",
+            "beat_remote_control_max_tick_age",
+            "security_key",
+            "security_key_password",
+            "security_certificate",
+            "security_cert_store",
+            "security_digest",
+            "sentinel_fanout_compat",
+        ),
+        "warning",
+        "These involve parts that echomq replaces, and have not been compared with stock Celery. Try them first.",
+    ),
     Difference(
         "Periodic tasks",
         "note",
         "Workers send periodic tasks while no `celery beat` runs, unless the transport option `beat` is False.",
         _sent_by_workers,
+        ("beat_schedule", "beat_scheduler"),
     ),
     Difference(
         "A scheduler that overrides `tick`, as RedBeat does",
@@ -268,11 +357,110 @@ DIFFERENCES: Final = (
         "The server's certificate is verified. For a self-signed one, set `ssl_ca_certs` or `ssl_cert_reqs=none`.",
         _unverified_tls,
     ),
-    Difference(
-        "`worker_prefetch_multiplier`, `worker_eta_task_limit`, `visibility_timeout`",
+    _when_changed(
+        (
+            "worker_prefetch_multiplier",
+            "worker_eta_task_limit",
+            "worker_enable_prefetch_count_reduction",
+            "visibility_timeout",
+        ),
         "note",
         "Not needed: only very short tasks are prefetched, delayed ones wait on the server, and leases are renewed.",
-        _prefetch_settings,
+    ),
+    _when_changed(
+        (
+            "broker_connection_timeout",
+            "broker_connection_retry",
+            "broker_connection_retry_on_startup",
+            "broker_connection_max_retries",
+            "broker_channel_error_retry",
+            "broker_pool_limit",
+            "broker_pool_acquire_timeout",
+            "socket_timeout",
+            "socket_connect_timeout",
+            "socket_keepalive",
+            "socket_keepalive_options",
+            "retry_on_timeout",
+            "health_check_interval",
+            "reauth_check_interval",
+            "max_connections",
+            "client_name",
+            "min_other_sentinels",
+            "polling_interval",
+            "max_retries",
+            "interval_start",
+            "interval_step",
+            "interval_max",
+            "connect_retries_timeout",
+            "errback",
+            "callback",
+        ),
+        "note",
+        "These only apply to kombu's connections. Tasks use echomq's, which have their own timeouts and retries.",
+    ),
+    _when_changed(
+        ("broker_use_ssl", "master_name", "sentinel_kwargs", "global_keyprefix"),
+        "note",
+        "These also become the URL parameters and the namespace of echomq's connections. Give its tools the same ones.",
+    ),
+    _when_changed(
+        (
+            "sep",
+            "body_encoding",
+            "unacked_key",
+            "unacked_index_key",
+            "unacked_mutex_key",
+            "unacked_mutex_expire",
+            "unacked_restore_limit",
+            "unacked_restore_interval",
+            "unacked_restore_throttle",
+        ),
+        "note",
+        "These do not apply to jobs. Keep them for `echomq celery import` and `export`.",
+    ),
+    _when_changed(
+        (
+            "task_acks_late",
+            "task_reject_on_worker_lost",
+            "task_retry_on_worker_lost",
+            "task_acks_on_failure_or_timeout",
+            "task_acks_on_failure",
+            "task_acks_on_timeout",
+        ),
+        "note",
+        "A dead worker's task returns when its lease expires. Redeliveries end at `max_crashes` or `max_attempts`.",
+    ),
+    _when_changed(
+        ("task_default_rate_limit", "worker_disable_rate_limits"),
+        "note",
+        "A task that exceeds its `rate_limit` waits on the server, where another worker can take it.",
+    ),
+    _when_changed(("worker_state_db",), "note", "Revocations are also stored on the server, and apply to all workers."),
+    _when_changed(
+        ("beat_schedule_filename", "beat_sync_every", "beat_max_loop_interval"),
+        "note",
+        "The schedule is checked at least every 2 seconds. Each run is recorded at once, and not in the schedule file.",
+    ),
+    _when_changed(
+        (
+            "worker_soft_shutdown_timeout",
+            "worker_enable_soft_shutdown_on_idle",
+            "worker_pool_restarts",
+            "worker_pool_putlocks",
+            "worker_autoscaler",
+            "worker_timer",
+            "beat_cron_starting_deadline",
+            "fanout_prefix",
+            "fanout_patterns",
+        ),
+        "note",
+        "Celery still applies these, but their effect has not been compared with stock Celery.",
+    ),
+    Difference(
+        "Priorities together with lanes",
+        "note",
+        "A priority only counts within its lane. A queue with jobs in lanes takes its turn whatever their priorities.",
+        lambda celery, _: celery.conf.broker_transport_options.keys() & {"lane", "lane_header"},
     ),
     Difference(
         "Names of queues and tasks with characters other than letters, digits, `.`, `_` and `-`",

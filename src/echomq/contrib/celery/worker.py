@@ -256,7 +256,8 @@ class WorkerStep(bootsteps.StartStopStep):  # type: ignore[misc]
         if self.enabled and IS_WINDOWS:
             raise ImproperlyConfigured(describe_unsupported("`celery worker` on echomq", "set task_always_eager"))
         worker.echomq_step = self
-        self._problems = find_problems(worker.app, {"scheduler": worker.scheduler}) if self.enabled else []
+        flags = {"scheduler": worker.scheduler, "prefetch_multiplier": worker.prefetch_multiplier}
+        self._problems = find_problems(worker.app, flags | {"statedb": worker.statedb}) if self.enabled else []
         if errors := [str(problem) for problem in self._problems if problem.level == "error"]:
             raise ImproperlyConfigured("\n".join(errors))
 
