@@ -16,7 +16,8 @@ FilterArgument = Annotated[
         help="The jobs to select. STATE is delayed, retrying, sleeping, awaiting_signal, awaiting_children, blocked,"
         " pending, active, dead, cancelled or completed. A"
         " condition is ARGUMENT=VALUE, or NAME:VALUE with one of the names queue, state, task, lane, tag, error, group,"
-        " contains, without, release, worker, external_id, min_age, max_age, min_attempts and max_attempts.",
+        " contains, without, release, worker, external_id, min_age, max_age, since, until, min_attempts and"
+        " max_attempts. Times need a time zone, as in since:2027-03-27T14:05Z or until:2027-03-27T15:10+01:00.",
         show_default=False,
     ),
 ]

@@ -129,7 +129,7 @@ class FakeApp:
             registry=EchoMQ().registry,
             namespace=None,
             command=lambda *_, key: None,
-            now_ms=lambda: 0,
+            now_ms=lambda: self.database.now_ms,
             publishes_events=False,
         )
 

@@ -31,7 +31,7 @@ from echomq.admin.bulk.selection import (
     row_state,
 )
 from echomq.admin.inspection.inspector_aio import AsyncInspector
-from echomq.admin.search.filters import JobFilter
+from echomq.admin.search.filters import JobFilter, fix_window, has_ages
 from echomq.admin.search.results import JobScan, ListedJob
 from echomq.audit.aio import AsyncAuditLog
 from echomq.engine.producer.aio import AsyncJobWriter
@@ -216,11 +216,15 @@ class AsyncBulkRunner:
         report, selected = on_progress or (lambda _: None), _Selected(dict)
         if request.action is BulkAction.MOVE and not dry_run:
             await self._finish_moves(request.jobs)
+        window = None
+        if dry_run and request.filter and has_ages(request.filter):
+            fixed = fix_window(request.filter, await self._sources.now_ms())
+            request, window = replace(request, jobs=fixed), str(JobFilter(since=fixed.since, until=fixed.until))
         rerun, erasure = self._new_rerun(request), ErasurePlan()
         async for progress in self._find(request, selected, rerun, erasure):
             report(progress)
         if dry_run or (progress.selected and confirm is not None and not confirm(progress)):
-            return progress
+            return replace(progress, window=window)
         deletes = request.action in (BulkAction.CANCEL, BulkAction.REMOVE)
         async with self._audit_log.action(f"bulk_{request.action}", **request.audit_target) as action:
             if request.action is BulkAction.ERASE:

@@ -131,6 +131,8 @@ class BulkProgress:
         skipped: The number of matching jobs that were left alone, by reason, such as `{"active": 2}`.
         notes: For a rerun, how far back the history goes and which arguments it lacks. For an erasure, what it
             cannot reach.
+        window: In the result of a dry run whose filter has ages, the period that was counted, as the conditions `since`
+            and `until`. Use them instead of the ages to act on the same period later.
     """
 
     action: BulkAction
@@ -143,6 +145,7 @@ class BulkProgress:
     samples: tuple[ListedJob, ...] = field(default=(), repr=False)
     skipped: Mapping[str, int] = field(default_factory=dict)
     notes: tuple[str, ...] = ()
+    window: str | None = None
 
     @property
     def summary(self) -> str:

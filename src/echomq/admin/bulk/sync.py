@@ -32,7 +32,7 @@ from echomq.admin.bulk.selection import (
     row_state,
 )
 from echomq.admin.inspection.inspector_sync import Inspector
-from echomq.admin.search.filters import JobFilter
+from echomq.admin.search.filters import JobFilter, fix_window, has_ages
 from echomq.admin.search.results import JobScan, ListedJob
 from echomq.audit.sync import AuditLog
 from echomq.engine.producer.sync import SyncJobWriter
@@ -215,11 +215,15 @@ class SyncBulkRunner:
         report, selected = on_progress or (lambda _: None), _Selected(dict)
         if request.action is BulkAction.MOVE and not dry_run:
             self._finish_moves(request.jobs)
+        window = None
+        if dry_run and request.filter and has_ages(request.filter):
+            fixed = fix_window(request.filter, self._sources.now_ms())
+            request, window = replace(request, jobs=fixed), str(JobFilter(since=fixed.since, until=fixed.until))
         rerun, erasure = self._new_rerun(request), ErasurePlan()
         for progress in self._find(request, selected, rerun, erasure):
             report(progress)
         if dry_run or (progress.selected and confirm is not None and not confirm(progress)):
-            return progress
+            return replace(progress, window=window)
         deletes = request.action in (BulkAction.CANCEL, BulkAction.REMOVE)
         with self._audit_log.action(f"bulk_{request.action}", **request.audit_target) as action:
             if request.action is BulkAction.ERASE:

@@ -5,12 +5,14 @@ import math
 import re
 from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from contextlib import suppress
-from dataclasses import dataclass, field
+from dataclasses import dataclass, field, replace
+from datetime import UTC, datetime
 from functools import partial
 from typing import Any, Final, TypeVar
 
 import msgspec
 
+from echomq._utils.clock import from_unix_ms
 from echomq._utils.paths import get_path, parse_path
 from echomq._utils.redaction import REDACTED, Redactor, is_sensitive
 from echomq._utils.text import did_you_mean, format_duration_ms
@@ -41,8 +43,9 @@ _MISSING: Final = object()
 # The conditions that have a single value.
 _TEXTS: Final = ("task", "lane", "contains", "error", "group", "external_id", "without", "release", "worker")
 _AGES: Final = ("min_age", "max_age")
+_TIMES: Final = ("since", "until")
 _COUNTS: Final = ("min_attempts", "max_attempts")
-_SCALARS: Final = (*_TEXTS, *_AGES, *_COUNTS)
+_SCALARS: Final = (*_TEXTS, *_AGES, *_TIMES, *_COUNTS)
 
 
 _STATES: Final[Mapping[str, tuple[JobState, ...]]] = {
@@ -78,6 +81,8 @@ class JobFilter:
         worker: The name, host or `host:pid` of a worker on which any recorded attempt has completed or failed.
         min_age: Only jobs that finished at least this long ago, in seconds or as a timedelta.
         max_age: Only jobs that finished at most this long ago. For unfinished jobs, ages count from the enqueue.
+        since: Only jobs that finished, or else were enqueued, at or after this time. It needs a time zone.
+        until: Only jobs that did so at or before this time.
         min_attempts: Only jobs that have started at least this many attempts.
         max_attempts: Only jobs that have started at most this many.
 
@@ -100,6 +105,8 @@ class JobFilter:
     worker: str | None = None
     min_age: Duration | None = None
     max_age: Duration | None = None
+    since: datetime | None = None
+    until: datetime | None = None
     min_attempts: int | None = None
     max_attempts: int | None = None
 
@@ -118,6 +125,8 @@ class JobFilter:
         for name in _AGES:
             if (value := getattr(self, name)) is not None:
                 store(name, to_ms(name, value) / 1000)
+        for name in _TIMES:
+            store(name, _check_time(name, getattr(self, name)))
         for name in _COUNTS:
             if (value := getattr(self, name)) is not None:
                 check_number(name, value)
@@ -128,6 +137,7 @@ class JobFilter:
 
         `name=value` compares an argument. `name:value` sets the attribute of that name, with `queue`, `state` and `tag`
         in the singular. Those three can be repeated. Put a value in double quotes if it contains spaces.
+        Times are in ISO 8601 with a time zone, as in `since:2027-03-27T14:05Z until:2027-03-27T15:10+01:00`.
 
         Raises:
             ValidationError: The text is not a valid filter.
@@ -155,9 +165,26 @@ class JobFilter:
         terms += (f"{path}={_quote(str(value))}" for path, value in self.args.items())
         for name in _SCALARS:
             if (value := getattr(self, name)) is not None:
-                text = format_duration_ms(to_ms(name, value)) if name in _AGES else str(value)
-                terms.append(f"{name}:{_quote(text)}")
+                terms.append(f"{name}:{_quote(_format_value(name, value))}")
         return " ".join(terms)
+
+
+def has_ages(job_filter: JobFilter) -> bool:
+    """Return whether the period that a filter selects moves with the clock."""
+    return job_filter.min_age is not None or job_filter.max_age is not None
+
+
+def fix_window(job_filter: JobFilter, now_ms: int) -> JobFilter:
+    """Replace a filter's ages with the clock times that they stand for. The window ends at `now_ms` at the latest."""
+    if not has_ages(job_filter):
+        return job_filter
+
+    def ago(age: Duration | None) -> datetime | None:
+        return None if age is None else from_unix_ms(max(now_ms - to_ms("age", age), 0))
+
+    since = max(filter(None, (job_filter.since, ago(job_filter.max_age))), default=None)
+    until = min(filter(None, (job_filter.until, ago(job_filter.min_age or 0))), default=None)
+    return replace(job_filter, min_age=None, max_age=None, since=since, until=until)
 
 
 def mask_filter(text: str) -> str:
@@ -168,6 +195,12 @@ def mask_filter(text: str) -> str:
 def _quote(text: str) -> str:
     """Return a value as it is written in the text of a filter."""
     return text if re.fullmatch(r'[^\s"]+', text) else json.dumps(text, ensure_ascii=False)
+
+
+def _format_value(name: str, value: Any) -> str:
+    if isinstance(value, datetime):
+        return value.replace(tzinfo=None).isoformat(timespec="microseconds").rstrip("0").removesuffix(".") + "Z"
+    return format_duration_ms(to_ms(name, value)) if name in _AGES else str(value)
 
 
 def _split_term(word: str) -> tuple[str, str, str]:
@@ -187,11 +220,31 @@ def _parse_value(name: str, value: str) -> object:
         raise InvalidOptionError("the name of a condition", name, f"one of {', '.join(names)}", hint=hint)
     if name in _AGES:
         return parse_duration_ms(name, value) / 1000
+    if name in _TIMES:
+        return _parse_time(name, value)
     if name in _COUNTS:
         if not re.fullmatch("[0-9]{1,15}", value):
             raise InvalidOptionError(name, value, f"a number, as in {name}:3")
         return int(value)
     return value
+
+
+def _parse_time(name: str, text: str) -> datetime:
+    with suppress(ValueError):
+        moment = datetime.fromisoformat(text.replace(" UTC", "Z"))  # Messages and the dashboard write times that way.
+        if moment.tzinfo is not None:
+            return moment
+    expected = f"a date and time with a time zone, as in {name}:2027-03-27T14:05Z (UTC) or 2027-03-27T15:05+01:00"
+    raise InvalidOptionError(name, text, expected)
+
+
+def _check_time(name: str, value: object) -> datetime | None:
+    if value is None:
+        return None
+    if isinstance(value, datetime) and value.utcoffset() is not None:
+        with suppress(OverflowError):
+            return value.astimezone(UTC)
+    raise InvalidOptionError(name, value, "a datetime with a time zone, such as datetime.now(UTC)")
 
 
 def _parse_state(name: str) -> tuple[JobState, ...]:
@@ -236,6 +289,10 @@ class FilterMatcher:
         min_age, max_age = job_filter.min_age, job_filter.max_age
         self._latest_s = math.inf if min_age is None else (now_ms - to_ms("min_age", min_age)) / 1000
         self._earliest_s = -math.inf if max_age is None else (now_ms - to_ms("max_age", max_age)) / 1000
+        if job_filter.since is not None:
+            self._earliest_s = max(self._earliest_s, job_filter.since.timestamp())
+        if job_filter.until is not None:
+            self._latest_s = min(self._latest_s, job_filter.until.timestamp())
         texts = [*(text for _, text in self._arguments), job_filter.external_id, job_filter.task]
         self.needles = [pair for text in texts if text for pair in _find_needles(text)]
         if job_filter.without and _SAFE_TEXT.fullmatch(job_filter.without):

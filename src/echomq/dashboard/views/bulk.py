@@ -14,6 +14,7 @@ from starlette.routing import Route
 from echomq._utils.clock import from_unix_ms
 from echomq._utils.validation import MAX_SAFE_INTEGER
 from echomq.admin.bulk.selection import BulkAction, BulkPhase, BulkProgress, BulkRequest, parse_selection
+from echomq.admin.search.filters import JobFilter, fix_window
 from echomq.dashboard.web import (
     ActionResult,
     action,
@@ -88,12 +89,15 @@ async def _stop(request: Request, form: FormData) -> ActionResult:
 
 def _parse_request(request: Request, params: Mapping[str, Any]) -> BulkRequest:
     chosen = BulkAction(choice_param(params, "action", list(BulkAction)))
-    text = text_param(params, "q") or ""
+    jobs = parse_selection(chosen, text_param(params, "q") or "")
+    before_ms = int_param(params, "before", minimum=0, maximum=MAX_TIMESTAMP_MS)
+    if isinstance(jobs, JobFilter) and before_ms is not None:  # Ages count from the preview, not from the confirmation.
+        jobs = fix_window(jobs, before_ms)
     return BulkRequest(
         action=chosen,
-        jobs=parse_selection(chosen, text),
+        jobs=jobs,
         limit=int_param(params, "limit", minimum=1, maximum=MAX_SAFE_INTEGER),
-        before=from_unix_ms(int_param(params, "before", minimum=0, maximum=MAX_TIMESTAMP_MS)),
+        before=from_unix_ms(before_ms),
         to=text_param(params, "to") if chosen is BulkAction.MOVE else None,
         reason="requested in the dashboard",
         reset_attempts=text_param(params, "reset_attempts") is not None,

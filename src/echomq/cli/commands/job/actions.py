@@ -286,7 +286,11 @@ def _print_result(app: EchoMQ, request: BulkRequest, result: BulkProgress, *, dr
     record: Record = {"selected": result.selected, "changed": None if dry_run else result.changed}
     if erases and json:
         record = record | {"notes": list(result.notes)}
+    if result.window:
+        record = record | {"window": result.window}
     print_record(record | {"skipped": result.skipped if json else skipped or None}, json=json)
+    if result.window:
+        notice(f"ages move with the clock; to act on the period that was counted, replace them with `{result.window}`")
     is_incomplete = bool(result.skipped) if erases else "encrypted" in result.skipped
     if not isinstance(request.jobs, JobFilter) or (is_incomplete and not dry_run):
         if result.skipped.keys() - {"same_queue"}:  # Such a job is where it should be.
