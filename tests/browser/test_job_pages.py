@@ -294,3 +294,23 @@ def test_rows_stay_in_place_while_the_pointer_aims_at_them(
     expect(page.get_by_role("rowheader")).to_have_text(["small"])
     page.get_by_role("heading", level=1).hover()
     expect(page.get_by_role("rowheader")).to_have_text(["large", "small"])
+
+
+def test_pending_job_is_sent_to_the_front(page: Page, deployment: Deployment, url: str) -> None:
+    jobs = deployment.app.jobs("unserved")
+    *_, urgent = (jobs.enqueue(b"x").job_id for _ in range(3))
+    page.goto(f"{url}/jobs/{urgent}?queue=unserved")
+    press(page, "Run next")
+    expect(page.locator("#flash.good")).to_contain_text(str(urgent))
+    expect(page.locator("main")).to_contain_text("0 jobs ahead")
+
+
+def test_bulk_action_counts_ages_from_its_preview(page: Page, deployment: Deployment, url: str) -> None:
+    jobs = deployment.app.jobs("unserved")
+    previewed_ms = jobs.enqueue(b"x").job_id.minted_at_ms - 3_600_000
+    counted = jobs.enqueue(b"x", job_id=JobId.smallest_at(previewed_ms - 1000)).job_id
+    page.goto(f"{url}/bulk/preview?action=cancel&q=queue:unserved+state:pending+max_age:10m&before={previewed_ms}")
+    expect(page.locator("main")).to_contain_text("since:")
+    press(page, "Cancel 1 job")
+    wait_until(lambda: jobs.get_state(counted) == "absent")
+    assert jobs.counts()["pending"] == 1

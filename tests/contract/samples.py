@@ -39,7 +39,7 @@ from echomq.protocol.enqueue.records import FlowNode
 from echomq.protocol.erasure import calls as erasure
 from echomq.protocol.gates import calls as gates
 from echomq.protocol.gates.records import EndedAttempt, LimiterMode, LimiterRule
-from echomq.protocol.jobs.calls import cancel, promote_now, remove, reprocess, reschedule, update_data
+from echomq.protocol.jobs.calls import cancel, move_to_front, promote_now, remove, reprocess, reschedule, update_data
 from echomq.protocol.keys import QueueKeys
 from echomq.protocol.lanes.calls import (
     depth,
@@ -535,6 +535,7 @@ SAMPLES: Final = (
         "promote", lambda c: (c.seed().scheduled(J1, due=-1, group=RED.encode()).scheduled(J2, due=-1), promote(c.keys))
     ),
     Sample("promote_now", lambda c: (c.seed().scheduled(J1, due=1, group=RED.encode()), promote_now(c.keys, J1))),
+    Sample("move_to_front", lambda c: (c.seed().pending(J1).pending(J2), move_to_front(c.keys, J2, task="send"))),
     Sample("promote_now flat", lambda c: (c.seed().scheduled(J1, due=1), promote_now(c.keys, J1))),
     Sample("reschedule", lambda c: (c.seed().scheduled(J1, due=1), reschedule(c.keys, J1, at_ms=c.body.at_ms(5)))),
     Sample("reap", lambda c: (_child(c, expires=-1).active(J2, 1, expires=-1), reap(c.keys, max_attempts=3))),

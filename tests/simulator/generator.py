@@ -164,7 +164,7 @@ _STATES = {
     "promote_now": _WAITING[:3],
     "reschedule": _WAITING[:3],
     "rerun": ("completed",),
-    "run_now": _WAITING[:2],
+    "run_now": (*_WAITING[:2], "pending"),
     "move": (*_WAITING, "dead"),
     "reassign": ("pending",),
     "signal": ("delayed", "active", "active"),

@@ -198,6 +198,7 @@ class Tour:
         await jobs.reschedule(later, at_ms=1)
         await jobs.promote()
         await jobs.promote_now(soon)
+        await self.bulk.run_now([soon])
         await jobs.cancel(later)
         await jobs.browse("pending")
         await inspector.jobs(f"queue:{queue} state:pending")

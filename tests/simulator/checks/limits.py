@@ -306,13 +306,30 @@ def higher_priorities_go_first(facts: Facts) -> Iterator[str]:
     """Within a lane, also at a limit, the oldest job of the highest priority is next. Limit: shards."""
     for snapshot in facts.snapshots if facts.plan.shards == 1 else ():
         for first, second in combinations([job for job in snapshot.jobs.values() if job.state == "pending"], 2):
-            if (first.queue, first.lane) == (second.queue, second.lane) and first.priority < second.priority:
+            is_inverted = (first.queue, first.lane) == (second.queue, second.lane) and first.priority < second.priority
+            if is_inverted and not any(
+                _was_sent_to_front(job, stay, snapshot.end)
+                for job in facts.jobs.values()
+                if snapshot.jobs.get(job.id) is first
+                for stay in job.stays
+                if stay.end >= snapshot.start
+            ):
                 yield f"job #{first.number} is ahead of #{second.number} at {snapshot.start:.3f}"
     for job in facts.jobs.values():
         for before, stay in pairwise(job.stays):
             for other in _left_waiting(facts, job, before, stay):
+                if other.state == "pending" and _was_sent_to_front(job, before, stay.start):
+                    continue
                 if _rank(facts, other, stay.start) < _rank(facts, stay, stay.start):
                     yield f"{job} overtook the {other.state} {facts.jobs[other.job_id]} at {stay.start:.3f}"
+
+
+def _was_sent_to_front(job: Job, stay: Stay, time: float) -> bool:
+    """Return whether an operator may have sent a job to the front by `time`. That only lasts while it stays pending."""
+    earlier = job.stays[: job.stays.index(stay) + 1]
+    since = max((each.end for each in earlier if each.state != "pending"), default=0)
+    actions = job.underwent(["bulk.run_now"], since, time)
+    return stay.state == "pending" and any(action.event.state == "pending" for action in actions)
 
 
 def _left_waiting(facts: Facts, job: Job, before: Stay, stay: Stay) -> Iterator[Stay]:

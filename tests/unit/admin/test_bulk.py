@@ -5,7 +5,7 @@ from typing import Any
 
 import pytest
 
-from echomq import EchoMQ, JobId, Task
+from echomq import EchoMQ, JobId, Limit, Task
 from echomq.admin.bulk.selection import BulkPhase, BulkProgress
 from echomq.app import state_of
 from echomq.errors import OutcomeUnknownError, ResultNotFoundError, ServerError, ValidationError
@@ -89,7 +89,7 @@ def test_action_changes_the_matching_jobs(
 
 async def test_takes_ids_and_reports_those_that_it_skips(app: EchoMQ, each_state: list[JobId]) -> None:
     result = await app.abulk().run_now([*each_state, JobId.parse("JOB0NgWefAEJfs")])
-    assert (result.changed, result.skipped) == (2, {"dead": 1, "active": 1, "pending": 1, "gone": 1})
+    assert (result.changed, result.skipped) == (3, {"dead": 1, "active": 1, "gone": 1})
 
 
 @pytest.mark.parametrize("action", ["run_now", "cancel", "remove", "move"])
@@ -305,3 +305,33 @@ def test_repeating_an_interrupted_move_runs_each_job_once(
     app.bulk().move("queue:mail state:pending", to="slow")
     memory.drain("mail", "slow")
     assert [app.jobs(queue).counts()["completed"] for queue in ("mail", "slow")] == [0, 1]
+
+
+@pytest.mark.parametrize("queue", ["mail", "wide"])
+def test_pending_jobs_go_to_the_front_in_their_order(app: EchoMQ, send: Task[[int], int], queue: str) -> None:
+    job_ids = [send.options(queue=queue, lane="acme").enqueue(order).job_id for order in (1, 7, 2, 7)]
+    assert app.bulk().run_now(f"queue:{queue} state:pending order=7").changed == 2
+    listed = app.inspector().jobs(f"queue:{queue} state:pending", newest_first=False).jobs
+    assert [job_ids.index(job.record.job_id) for job in listed] == [1, 3, 0, 2]
+
+
+def test_ordered_job_is_not_sent_ahead_of_its_key(app: EchoMQ) -> None:
+    @app.task(name="ship", limit=Limit(ordered=True, key="order"))
+    def ship(order: int) -> int:
+        return order
+
+    ship.enqueue(1)
+    assert app.bulk().run_now([ship.enqueue(1).job_id]).skipped == {"behind_ordered": 1}
+
+
+def test_slow_confirmation_changes_the_jobs_that_were_counted(memory: MemoryApp, send: Task[[int], int]) -> None:
+    memory.enable_expiry()
+    job_ids = [send.enqueue(1).job_id]
+
+    def hesitate(_: BulkProgress) -> bool:
+        memory.clock.advance(3600)
+        job_ids.append(send.enqueue(2).job_id)
+        return True
+
+    memory.app.bulk().cancel("queue:mail max_age:10m", confirm=hesitate)
+    assert states(memory.app, job_ids) == ["absent", "pending"]

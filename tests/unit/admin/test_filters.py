@@ -45,6 +45,9 @@ def test_command_line_names_the_queue_and_state_and_needs_no_inner_quotes() -> N
         ("tsak:x", "`task`"),
         ("state:ded", "`dead`"),
         ("max_age:soon", "5m"),
+        ("since:14:05", "time zone"),
+        ("until:2027-03-27T14:05", "time zone"),
+        ("since:0001-01-01T00:00+01:00", "time zone"),
         ("min_attempts:-1", "min_attempts:3"),
         ("a..b=1", "order.id"),
         ("tag:{x}", "order:12345"),
@@ -80,3 +83,10 @@ def test_declared_tags_are_filled_in_and_precede_those_of_the_call() -> None:
     assert decode_envelope(message.payload())[0].tags == "order:7 by:A__B_ all x"
     with pytest.raises(InvalidOptionError):
         charge.options(tags=["a", "b", "c"])
+
+
+@pytest.mark.parametrize("time", ["2027-03-27T14:00Z", "2027-03-27T15:00+01:00", '"2027-03-27 14:00:00 UTC"'])
+def test_clock_times_are_written_in_utc(time: str) -> None:
+    found = JobFilter.parse(f"since:{time} until:2027-03-27T14:10:00.250Z")
+    assert str(found) == "since:2027-03-27T14:00:00Z until:2027-03-27T14:10:00.25Z"
+    assert JobFilter.parse(str(found)) == found

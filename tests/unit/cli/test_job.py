@@ -25,6 +25,7 @@ from tests.unit.cli.helpers import (
     completed_job,
     dead_job,
     pending_job,
+    take_all,
 )
 
 pytestmark = pytest.mark.usefixtures("app")
@@ -314,3 +315,10 @@ def test_job_whose_move_was_interrupted_cannot_be_retried(app: FakeApp, jobs: Jo
     cli(f"job retry mail {job_id}", code=ExitCode.PRECONDITION_FAILED)
     cli("job move mail pending --to slow --yes")
     assert (jobs.get_state(job_id), app.jobs("slow").counts()["pending"]) == (StoredState.ABSENT, 1)
+
+
+def test_urgent_job_overtakes_a_backlog(jobs: Jobs) -> None:
+    jobs.enqueue_many([b"x"] * 3960)
+    urgent = pending_job(jobs)
+    assert "0 jobs ahead" in cli(f"job run {urgent}").stderr
+    assert str(take_all(jobs)[0].job_id) == urgent

@@ -99,3 +99,19 @@ def test_retry_by_filter_confirms_the_count_and_respects_the_limit(shop: Shop) -
 )
 def test_conflicting_arguments_are_rejected(shop: Shop, command: str) -> None:
     cli(f"job {command}", code=ExitCode.USAGE)
+
+
+@pytest.mark.parametrize("ages", ["max_age:90m", "min_age:30m max_age:90m"])
+def test_window_of_a_dry_run_selects_the_same_jobs_later(shop: Shop, ages: str) -> None:
+    shop.is_down = True
+    shop.test.enable_expiry()
+    earlier = shop.run(shop.charge)
+    shop.test.clock.advance(3600)
+    shop.run(shop.charge)
+    shop.test.clock.advance(3600)
+    counted = cli(f"job remove billing dead {ages} --dry-run --json").data
+    shop.test.clock.advance(60)
+    later = shop.run(shop.charge)
+    shop.test.clock.advance(3600)
+    assert cli(f"job remove billing dead {counted['window']} --yes --json").data["changed"] == counted["selected"] == 1
+    assert column(cli("job list billing dead --json").data["jobs"], "job_id") == [later, earlier]

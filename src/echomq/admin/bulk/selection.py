@@ -48,7 +48,7 @@ class BulkAction(StrEnum):
 _MAX_SAMPLES: Final = 5
 _UNFINISHED: Final = (*SCHEDULED_STATES, JobState.BLOCKED, JobState.PENDING, JobState.ACTIVE)
 _STATES: Final = {
-    BulkAction.RUN: SCHEDULED_STATES,
+    BulkAction.RUN: (JobState.PENDING, *SCHEDULED_STATES),
     BulkAction.RETRY: (JobState.RETRYING, JobState.DEAD, JobState.CANCELLED),
     BulkAction.RERUN: (JobState.COMPLETED,),
     BulkAction.ERASE: LISTED_STATES,
@@ -56,9 +56,11 @@ _STATES: Final = {
     BulkAction.REMOVE: (*_UNFINISHED, JobState.DEAD, JobState.CANCELLED),
     BulkAction.MOVE: (*SCHEDULED_STATES, JobState.BLOCKED, JobState.PENDING, JobState.DEAD, JobState.CANCELLED),
 }
-# Retrying cancelled jobs and deleting unfinished ones have to be asked for. A move reports the jobs that it leaves.
+# Reordering pending jobs, retrying cancelled ones and deleting unfinished ones have to be asked for.
+# A move reports the jobs that it leaves.
 _DEFAULT_STATES: Final = {
     **_STATES,
+    BulkAction.RUN: SCHEDULED_STATES,
     BulkAction.RETRY: (JobState.RETRYING, JobState.DEAD),
     BulkAction.REMOVE: (JobState.DEAD,),
     BulkAction.MOVE: _STATES[BulkAction.REMOVE],
@@ -76,6 +78,9 @@ _SKIP_REASONS: Final = {
     COMPENSATED: "cleaned up, which a retry would not reverse; force it to continue regardless",
     "no_argument": "enqueued without an argument of the filter, whose default may match; select with without:NAME",
     "by_name": "enqueued by name without its task's limit or uniqueness; add error:refused to run regardless",
+    "behind_ordered": "behind an earlier job with the same ordered key, which has to finish or be cancelled first",
+    "behind_blocked": "behind jobs that already wait for a limit or pause of the task; raise the limit, or resume it",
+    "blocked": "blocked by a limit, a pause or an ordered key, which `echomq job why` names",
     "workflow": "part of a workflow",
     "unique": "bound to the queue by a unique key",
     "limited": "bound to the queue by the limit of its task",
@@ -292,6 +297,8 @@ def suitable_actions(job_filter: JobFilter) -> list[BulkAction]:
     states = {*(job_filter.states or LISTED_STATES)}
     redundant = [] if states & {JobState.DEAD, JobState.CANCELLED} else [BulkAction.RETRY, BulkAction.REMOVE]
     redundant += [] if states == {JobState.COMPLETED} else [BulkAction.RERUN]  # It has to be asked for.
+    if states.isdisjoint(SCHEDULED_STATES) and replace(job_filter, queues=(), states=(), lane=None) == JobFilter():
+        redundant.append(BulkAction.RUN)  # All the jobs of a lane have no others to overtake.
     return [action for action in BulkAction if action not in redundant and not states.isdisjoint(action.states)]
 
 

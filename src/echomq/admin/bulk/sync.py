@@ -38,7 +38,7 @@ from echomq.audit.sync import AuditLog
 from echomq.engine.producer.sync import SyncJobWriter
 from echomq.engine.session.runner_sync import SyncSessionRunner
 from echomq.engine.tasks.registry import TaskRegistry
-from echomq.engine.tasks.states import LISTED_STATES
+from echomq.engine.tasks.states import LISTED_STATES, JobState
 from echomq.errors import COMPENSATED, EchoMQError
 from echomq.events.publisher_sync import publish
 from echomq.history.lookup_sync import History
@@ -48,8 +48,8 @@ from echomq.protocol import AlreadyDead, Cancelled, Compensated, Duplicate, Gone
 from echomq.protocol.call import Call
 from echomq.protocol.events import EventType, encode_event
 from echomq.protocol.ids import JobId
-from echomq.protocol.jobs.calls import cancel_in_state, promote_now, remove_in_state, reprocess
-from echomq.protocol.jobs.records import StateChanged
+from echomq.protocol.jobs.calls import cancel_in_state, move_to_front, promote_now, remove_in_state, reprocess
+from echomq.protocol.jobs.records import BehindBlocked, BehindOrdered, StateChanged
 from echomq.protocol.keys import QueueKeys, is_lane_name
 from echomq.protocol.monitoring.calls import read_audit
 from echomq.protocol.moves.calls import Movable, begin_move
@@ -66,6 +66,8 @@ _REASONS: Final[dict[type, str]] = {
     Gone: "gone",
     Duplicate: "replaced",
     Locked: "locked",
+    BehindOrdered: "behind_ordered",
+    BehindBlocked: "behind_blocked",
     Compensated: COMPENSATED,
     **dict.fromkeys((StateChanged, NotDead, NotScheduled, AlreadyDead), LEFT_STATE),
 }
@@ -99,7 +101,11 @@ class Bulk:
         self._runner = runner
 
     def run_now(self, jobs: JobSelection, **options: Unpack[BulkOptions]) -> BulkProgress:
-        """Make delayed and retrying jobs pending immediately."""
+        """Make delayed and retrying jobs pending immediately, and send pending ones to the front of their lane.
+
+        A filter only selects pending jobs if it names that state. They go ahead of every priority, for one claim.
+        Pauses and limits still apply, and a job that its ordered key or its task's limit puts behind others is skipped.
+        """
         return self._start(BulkAction.RUN, jobs, options)
 
     def retry(
@@ -231,7 +237,8 @@ class SyncBulkRunner:
                     report(progress := after_changes(progress, reasons))
             for route, jobs in selected.items():
                 # Workers run meanwhile, so go oldest first. Delete newest first, or a deletion could unblock the next.
-                job_ids = sorted(jobs, reverse=deletes)
+                # Each job that goes to the front overtakes the previous one, so those also go newest first.
+                job_ids = sorted(jobs, reverse=deletes or _moves_to_front(request, route))
                 for start in range(0, len(job_ids), _BATCH_SIZE):
                     batch = {job_id: jobs[job_id] for job_id in job_ids[start : start + _BATCH_SIZE]}
                     reasons = self._change(request, route, batch, rerun)
@@ -353,7 +360,7 @@ class SyncBulkRunner:
             return rerun.enqueue(self._writer, route.source.queue, jobs)
         if request.to is not None:
             return self._move(route, batch, request.to)
-        verdicts = self._runner.run_all([_build_call(request, route, job_id) for job_id in batch])
+        verdicts = self._runner.run_all([_build_call(request, route, *job) for job in batch.items()])
         if self._publishes_events:  # The worker of an active job publishes its own.
             deleted = [verdict.job_id for verdict in verdicts if isinstance(verdict, Cancelled)]
             publish(self._runner, {route.source: [encode_event(EventType.CANCELLED, id_) for id_ in deleted]})
@@ -385,13 +392,21 @@ class SyncBulkRunner:
 
 
 def _needed_for_change(request: BulkRequest, job: JobRecord) -> JobRecord | str | None:
-    """Return the record for a rerun (it may leave the history meanwhile), the lane for a move, and otherwise None."""
+    """Return the record for a rerun (it may leave the history), the lane for a move, or a pending job's task."""
     if request.action is BulkAction.RERUN:
         return job
+    if request.action is BulkAction.RUN and job.state is JobState.PENDING:
+        return job.task
     return job.lane if request.to and job.lane is not None and is_lane_name(job.lane) else None
 
 
-def _build_call(request: BulkRequest, route: _Route, job_id: JobId) -> Call[object]:
+def _moves_to_front(request: BulkRequest, route: _Route) -> bool:
+    return request.action is BulkAction.RUN and route.state is StoredState.PENDING
+
+
+def _build_call(request: BulkRequest, route: _Route, job_id: JobId, kept: JobRecord | str | None) -> Call[object]:
+    if _moves_to_front(request, route):
+        return move_to_front(route.source, job_id, task=kept if isinstance(kept, str) else None)
     if request.action is BulkAction.CANCEL:
         return cancel_in_state(route.source, job_id, route.state, reason=request.reason)
     if request.action is BulkAction.REMOVE:

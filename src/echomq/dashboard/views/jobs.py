@@ -36,8 +36,16 @@ from echomq.protocol import (
     NotScheduled,
 )
 from echomq.protocol.ids import JobId
-from echomq.protocol.jobs.calls import remove_in_state
-from echomq.protocol.jobs.records import Promoted, Removed, Reprocessed, StateChanged
+from echomq.protocol.jobs.calls import move_to_front, remove_in_state
+from echomq.protocol.jobs.records import (
+    BehindBlocked,
+    BehindOrdered,
+    MovedToFront,
+    Promoted,
+    Removed,
+    Reprocessed,
+    StateChanged,
+)
 from echomq.protocol.states import StoredState
 from echomq.protocol.steps.records import SignalSent
 from echomq.queues.base_aio import router_of
@@ -54,6 +62,8 @@ _NO_EFFECT: Final[dict[type, str]] = {
     NotDead: "is not dead; it may have been retried already",
     StateChanged: "is not dead; it may have been retried already",
     NotScheduled: "is not delayed or retrying; it may have started already",
+    BehindOrdered: "is behind an earlier job with the same ordered key, which has to finish or be cancelled first",
+    BehindBlocked: "is behind jobs that already wait for a limit or pause of its task; raise the limit, or resume it",
     JournalFull: "cannot store more signals",
     AlreadyDead: "is already dead or cancelled",
     Locked: "is being moved or is locked; cancel it if it is running, or else try again later",
@@ -140,11 +150,23 @@ async def _retry_job(request: Request, form: FormData) -> ActionResult:
 
 
 async def _run_job(request: Request, form: FormData) -> ActionResult:
-    """Make a delayed or retrying job pending immediately."""
+    """Make a delayed or retrying job pending immediately, or send a pending one to the front of its lane."""
     jobs, job_id = _target(request, form)
+    if form.get("state") == JobState.PENDING:
+        return await _move_to_front(request, jobs, job_id, text_param(form, "task"))
     verdict = await jobs.promote_now(job_id)
     if isinstance(verdict, Promoted):
         return _changed(request, jobs, f"Job {job_id} is queued to run now.")
+    return _no_effect(request, jobs, verdict)
+
+
+async def _move_to_front(request: Request, jobs: AsyncJobs, job_id: JobId, task: str | None) -> ActionResult:
+    call = move_to_front(await router_of(jobs).locate_job(job_id), job_id, task=task)
+    verdict = await state_of(get_app(request)).backend.aio.runner.run(call)
+    if isinstance(verdict, MovedToFront):
+        return _changed(request, jobs, f"Sent job {job_id} to the front. Pauses and limits still apply.")
+    if isinstance(verdict, StateChanged):
+        return _no_effect(request, jobs, verdict, "is no longer pending; it may have started already")
     return _no_effect(request, jobs, verdict)
 
 

@@ -15,10 +15,13 @@ from echomq.protocol.enqueue.records import Duplicate
 from echomq.protocol.ids import JobId
 from echomq.protocol.jobs.records import (
     AlreadyDead,
+    BehindBlocked,
+    BehindOrdered,
     Cancelled,
     CancelRequested,
     Compensated,
     Locked,
+    MovedToFront,
     NotDead,
     NotScheduled,
     Promoted,
@@ -194,6 +197,28 @@ def promote_now(keys: QueueKeys, job_id: JobId) -> Call[Promoted | NotScheduled 
         (job_id,),
         status_decoder(job_id, {b"promoted": Promoted, b"not_scheduled": NotScheduled, b"gone": Gone}),
     )
+
+
+MOVE_TO_FRONT = Transition(
+    name="move_to_front",
+    keys=("job", "base"),
+    args=("id", "task"),
+    idempotent=True,
+)
+
+_FrontVerdict = MovedToFront | BehindOrdered | BehindBlocked | StateChanged | Gone
+_FRONT_VERDICTS: Final[StatusTable[_FrontVerdict]] = {
+    b"first": MovedToFront,
+    b"behind_ordered": BehindOrdered,
+    b"behind_blocked": BehindBlocked,
+    b"state_changed": StateChanged,
+    b"gone": Gone,
+}
+
+
+def move_to_front(keys: QueueKeys, job_id: JobId, *, task: str | None = None) -> Call[_FrontVerdict]:
+    """Put a pending job of `task` ahead of all others in its lane, for one claim. Safe to retry."""
+    return MOVE_TO_FRONT.for_job(keys, job_id, (job_id, (task or "").encode()), status_decoder(job_id, _FRONT_VERDICTS))
 
 
 UPDATE_DATA = Transition(

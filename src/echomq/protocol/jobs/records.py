@@ -11,6 +11,24 @@ class Promoted(Struct, frozen=True):
     job_id: JobId
 
 
+class MovedToFront(Struct, frozen=True):
+    """The job is the next one to be claimed from its lane."""
+
+    job_id: JobId
+
+
+class BehindOrdered(Struct, frozen=True):
+    """The job keeps its place, because an earlier job with its ordered key has to finish first."""
+
+    job_id: JobId
+
+
+class BehindBlocked(Struct, frozen=True):
+    """The job keeps its place, because other jobs already wait for a limit of its task."""
+
+    job_id: JobId
+
+
 class Rescheduled(Struct, frozen=True):
     """The job has a new due time."""
 

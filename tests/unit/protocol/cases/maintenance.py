@@ -4,8 +4,17 @@ from echomq.protocol import AlreadyDead, Cancelled, CancelRequested, Gone, Locke
 from echomq.protocol.call import ErrorReply
 from echomq.protocol.clock.calls import ClockState, check_clock, record_jump, rewind_times
 from echomq.protocol.ids import JobId
-from echomq.protocol.jobs.calls import cancel, promote_now, remove, reprocess, reschedule
-from echomq.protocol.jobs.records import Promoted, Removed, Reprocessed, Rescheduled
+from echomq.protocol.jobs.calls import cancel, move_to_front, promote_now, remove, reprocess, reschedule
+from echomq.protocol.jobs.records import (
+    BehindBlocked,
+    BehindOrdered,
+    MovedToFront,
+    Promoted,
+    Removed,
+    Reprocessed,
+    Rescheduled,
+    StateChanged,
+)
 from echomq.protocol.maintenance.calls import (
     find_due,
     index_lanes,
@@ -49,6 +58,16 @@ CASES: tuple[CallCase, ...] = (
         (BASE, 2),
         (0, PromotedMany(0, more=False)),
         (2, PromotedMany(2, more=True)),
+    ),
+    call_case(
+        move_to_front(KEYS, JOB, task="send"),
+        "$ .",
+        (JOB, b"send"),
+        ([b"first"], MovedToFront(JOB)),
+        ([b"behind_ordered"], BehindOrdered(JOB)),
+        ([b"behind_blocked"], BehindBlocked(JOB)),
+        ([b"state_changed"], StateChanged(JOB)),
+        ([b"gone"], Gone(JOB)),
     ),
     call_case(
         promote_now(KEYS, JOB),

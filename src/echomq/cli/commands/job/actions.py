@@ -7,8 +7,10 @@ from typing import Annotated, Any, Final, assert_never
 import typer
 
 from echomq._utils.errors import InvalidIdError
+from echomq._utils.redaction import Redactor
 from echomq._utils.text import pluralize
 from echomq.admin.bulk.selection import BulkAction, BulkPhase, BulkProgress, BulkRequest, parse_selection
+from echomq.admin.inspection.queues import redact_errors
 from echomq.admin.search.filters import JobFilter
 from echomq.app import EchoMQ, state_of
 from echomq.cli.base import command
@@ -68,7 +70,10 @@ def run(
     namespace: NamespaceOption = None,
     json: JsonOption = False,
 ) -> None:
-    """Run delayed or retrying jobs now."""
+    """Run delayed or retrying jobs now, or send pending ones to the front of their lane.
+
+    A filter only selects pending jobs if it names that state. Pauses, limits and ordered keys still apply.
+    """
     with open_app(url, namespace) as app:
         _apply(app, BulkAction.RUN, jobs, limit=limit, dry_run=dry_run, yes=yes, json=json)
 
@@ -278,6 +283,11 @@ def _apply(
 
         result = state_of(app).backend.sync.bulk_runner().apply(request, dry_run=dry_run, confirm=ask, on_progress=show)
     _print_result(app, request, result, dry_run=dry_run, json=json)
+    if action is BulkAction.RUN and result.changed and _is_one_job(arguments):
+        job = result.samples[0].record
+        if details := app.inspector().job(job.job_id, queue=job.queue):  # A pause or a limit may still hold it back.
+            for reason in redact_errors(details, Redactor()).reasons:
+                notice(reason.message)
 
 
 def _print_result(app: EchoMQ, request: BulkRequest, result: BulkProgress, *, dry_run: bool, json: bool) -> None:

@@ -9,7 +9,11 @@ local function raise_priority(base, id, job, priority)
     return
   end
   redis.call('HSET', base .. 'job:' .. id, 'priority', priority)
-  redis.pcall('ZADD', base .. (job.group and 'g:' .. job.group .. ':pending' or 'pending'), 'XX', 0 - priority, id)
+  local ready_key = base .. (job.group and 'g:' .. job.group .. ':pending' or 'pending')
+  local ready_score = try_read('ZSCORE', ready_key, id)
+  if ready_score and tonumber(ready_score) > 0 - priority then -- move_to_front may have put the job further ahead.
+    redis.call('ZADD', ready_key, 0 - priority, id)
+  end
   local gate = wait_gate(job)
   local score = gate and try_read('ZSCORE', base .. 'gate:waiting:' .. gate, id)
   if score then
