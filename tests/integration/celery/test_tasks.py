@@ -71,6 +71,10 @@ def test_log_hides_the_secrets_in_an_error(project: CeleryProject, worker: Celer
     assert "TopSecret" not in worker.log
 
 
+def test_notes_appear_at_the_default_log_level(worker: CeleryWorker) -> None:
+    worker.wait_for_log("Note: app: If it shards a queue")
+
+
 def test_expired_task_is_revoked(project: CeleryProject) -> None:
     with pytest.raises(TaskRevokedError):
         project.call("shop.add", 2, 3, countdown=0.2, expires=0.1)

@@ -463,6 +463,12 @@ DIFFERENCES: Final = (
         lambda celery, _: celery.conf.broker_transport_options.keys() & {"lane", "lane_header"},
     ),
     Difference(
+        "Priorities together with the transport option `app`",
+        "note",
+        "If it shards a queue, priorities are only exact within a shard, so a less urgent task can start first.",
+        lambda celery, _: ["app"] if celery.conf.broker_transport_options.get("app") else (),
+    ),
+    Difference(
         "Names of queues and tasks with characters other than letters, digits, `.`, `_` and `-`",
         "note",
         "echomq's own tools show them with `_` and a hash.",

@@ -270,8 +270,8 @@ class WorkerStep(bootsteps.StartStopStep):  # type: ignore[misc]
 
     def start(self, worker: Any) -> None:
         """Start the sidecar, which loads while the consumer connects."""
-        for problem in self._problems:
-            _LOG.log(logging.WARNING if problem.level == "warning" else logging.INFO, "%s", problem)
+        for problem in self._problems:  # Celery's default log level would hide anything below a warning.
+            _LOG.warning("%s%s", "Note: " if problem.level == "note" else "", problem)
         self.sidecar = _SidecarProcess(worker)
         self._beat = BackgroundBeat(worker)
         self._beat.keep_running()
