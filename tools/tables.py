@@ -212,6 +212,7 @@ EXTENSION_KEYS = [
     ),
     ("cancels", "channel", "Cancellation requests"),
     ("controls", "channel", "The control id of a worker whose desired state has changed"),
+    ("notices", "channel", "An empty message when [notices](notices.md) begin to wait"),
     ("done:<listener>", "channel", "Result notifications"),
 ]
 INTEROP_KEYS = [

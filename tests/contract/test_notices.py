@@ -54,4 +54,4 @@ def test_only_jobs_that_are_still_held_are_returned(case: Case) -> None:
         case.body.run(run_schedule(case.keys, "s", job_id))
     assert case.keys.pending not in case.body.dump()
     case.body.run(cancel(case.keys, J1))
-    assert case.body.run(take_notices(case.keys, BOTH, limit=9)) == Notices((J2,), (), more=False, has_schedules=True)
+    assert case.body.run(take_notices(case.keys, BOTH, limit=9)) == Notices((J2,), (), more=False)

@@ -1,4 +1,4 @@
-"""Workers with default settings on many queues, in virtual time. Used by `test_fleet.py` and `bench/fleet.py`."""
+"""Workers with default settings on many queues, in virtual time. Used by tests, budgets and `bench/fleet.py`."""
 
 import asyncio
 from collections import Counter
@@ -7,7 +7,7 @@ from contextlib import AbstractContextManager, contextmanager, nullcontext
 from random import Random
 from typing import TypeVar
 
-from echomq import EchoMQ, Limit, Task, Worker, WorkerOptions
+from echomq import EchoMQ, Limit, Middleware, Task, Worker, WorkerOptions
 from tests.simulator.world.kernel import Kernel, Process, current_thread
 from tests.simulator.world.network import Network
 from tests.simulator.world.runtime import deferred_collection, virtual_runtime
@@ -19,7 +19,7 @@ Sleep = Task[[float], None]
 _URL = "unix:///simulated"
 _LATENCY = 0.001
 _MAX_EVENTS = 100_000_000
-_OPTIONS = WorkerOptions(failover_grace=60)  # The default for a server on a network.
+OPTIONS = WorkerOptions(failover_grace=60)  # The default for a server on a network.
 
 
 def create_app(
@@ -36,6 +36,12 @@ def create_app(
 
     app = EchoMQ(url)
     return app, [app.task(name=f"q{index}", queue=f"q{index}", limit=limit)(sleep) for index in range(queues)]
+
+
+def create_worker(app: EchoMQ, *middleware: Middleware) -> Worker:
+    for each in middleware:
+        app.add_middleware(each)
+    return Worker(app, options=OPTIONS)
 
 
 async def produce(tasks: list[Sleep], *, rate: float, seconds: float) -> int:
@@ -88,12 +94,12 @@ class Fleet:
         assert not self._errors, self._errors[0]
         return results[0]
 
-    async def start_workers(self, count: int) -> None:
+    async def start_workers(self, count: int, create: Callable[[EchoMQ], Worker] = create_worker) -> None:
         """Start workers in the course of two seconds, and let them settle."""
 
         def serve() -> None:
             app, _ = create_app(_URL, self._queues, self._record_job, self._limit)
-            asyncio.run(Worker(app, options=_OPTIONS).arun(ctrl_c_raises=False))
+            asyncio.run(create(app).arun(ctrl_c_raises=False))
 
         for _ in range(count):
             self.workers.append(Process(f"worker{len(self.workers)}"))

@@ -4,9 +4,9 @@ import asyncio
 
 import pytest
 
-from echomq import EchoMQ, WorkerOptions
+from echomq import DiscardedJob, EchoMQ, EnqueueRequest, JobId, Middleware, WorkerOptions
 from echomq.wiring.consumers import group_name
-from tests.simulator.fleet import Fleet, run_fleet
+from tests.simulator.fleet import Fleet, create_worker, run_fleet
 
 pytestmark = [pytest.mark.slow, pytest.mark.usefixtures("refreeze_gc")]
 
@@ -93,6 +93,36 @@ def test_schedule_fires_on_time_while_every_slot_is_taken() -> None:
         assert fleet.server.calls["fire_schedule"] == 10
 
     run_fleet(30, scenario)
+
+
+def test_idle_worker_runs_hooks_within_a_second_also_after_a_restart() -> None:
+    seen: list[JobId] = []
+
+    class Hooks(Middleware):
+        def on_enqueue(self, request: EnqueueRequest) -> None:
+            seen.append(request.job_id)
+
+        def on_discard(self, job: DiscardedJob) -> None:
+            seen.append(job.job_id)
+
+    async def scenario(fleet: Fleet) -> None:
+        await fleet.start_workers(1, lambda app: create_worker(app, Hooks()))
+        await asyncio.sleep(100)  # The first subscription to ticks has run out.
+        for index, task in enumerate(fleet.tasks):
+            if index == 2:
+                fleet.restart_server()
+                await asyncio.sleep(5)
+            seen.clear()
+            job = await task.options(delay=HOUR).aenqueue(0)
+            await job.acancel()
+            await asyncio.sleep(1.1)
+            assert seen == [job.job_id]
+            await fleet.app.aschedule(task.name, task.message(0), every=24 * HOUR)
+            await fleet.app.aschedules(task.name).run_now(task.name)
+            await asyncio.sleep(1.1)
+            assert (len(seen), len(fleet.starts)) == (2, index + 1)
+
+    run_fleet(5, scenario)
 
 
 def test_workers_that_differ_in_a_trigger_have_their_own_leaders() -> None:

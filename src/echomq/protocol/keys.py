@@ -234,6 +234,7 @@ class QueueKeys:
         "metrics_failed",
         "metrics_failed_data",
         "namespace",
+        "notices",
         "paused",
         "pending",
         "queue",
@@ -283,6 +284,7 @@ class QueueKeys:
         self.events: bytes = base + b"events"
         self.cancels: bytes = base + b"cancels"
         self.controls: bytes = base + b"controls"
+        self.notices: bytes = base + b"notices"
         self.ring: bytes = base + b"ring"
         self.paused: bytes = base + b"paused"
         self.group_limit: bytes = base + b"glimit"

@@ -542,7 +542,8 @@ class Worker:
         control = RemoteControl(keys, session, status, self._stacks, initial=initial, apply=apply)
         heartbeat.while_blocked = control.serve_while_blocked
         trackers = [consumer.cancellations for consumer in consumers.consumers]
-        await stack.enter_async_context(CancellationListener(trackers, session, control))
+        trackers[0].listeners.append(control)
+        await stack.enter_async_context(CancellationListener(trackers, session))
         marks = MarkWriter(session, options, app.namespace, app.ainspector)
         await stack.enter_async_context(run_reporters([status, marks, *series]))
         await stack.enter_async_context(control)

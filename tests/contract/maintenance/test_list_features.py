@@ -8,6 +8,8 @@ from tests.support.jobs import J1, J2
 
 KEYS_BY_FEATURE = {
     "dead": [b"dead"],
+    "expiries": [b"expiries"],
+    "notices": [b"notices:ticks", b"notices:discards"],
     "unique": [b"unique"],
     "lanes": [b"gactive", b"lanes", b"ring", b"glimit", b"paused"],
     "schedules": [b"schedules", b"repeat"],
@@ -25,6 +27,16 @@ def test_any_key_of_a_feature_lists_it(case: Case, feature: str) -> None:
     for name in KEYS_BY_FEATURE[feature]:
         case.given(case.seed().string(case.keys.base + name, b"of any type"))
         case.assert_no_change(list_features(case.keys), (feature,))
+
+
+@pytest.mark.parametrize(
+    ("name", "hour", "features"),
+    [(b"subscribed:ticks", 1, ()), (b"subscribed:ticks", -1, ("expiries",)), (b"other", 2, ("expiries",))],
+)
+def test_current_subscriptions_need_no_cleanup(case: Case, name: bytes, hour: int, features: tuple[str, ...]) -> None:
+    key = case.keys.base + b"expiries"
+    case.given(case.seed().member(key, b"subscribed:discards", 1).member(key, name, hour))
+    case.assert_no_change(list_features(case.keys), features)
 
 
 def test_find_due_reports_the_earliest_time_of_each_kind(case: Case) -> None:

@@ -45,6 +45,7 @@ FIXED_KEYS = {
     "events": b"events",
     "cancels": b"cancels",
     "controls": b"controls",
+    "notices": b"notices",
     "ring": b"ring",
     "paused": b"paused",
     "group_limit": b"glimit",

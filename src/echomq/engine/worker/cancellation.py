@@ -64,9 +64,13 @@ class CancellationTracker:
 
     A request names the claim that it was made for. A later attempt reads the request from the server, where an
     operator's retry removes it.
+
+    Attributes:
+        listeners: Listen to other channels of the queue. Add them before the `CancellationListener` starts.
     """
 
     def __init__(self, queue: QueueResources, executor: Executor) -> None:
+        self.listeners: list[ChannelListener] = []
         self._queue = queue
         self._executor = executor
         self._loop = asyncio.get_running_loop()
@@ -152,18 +156,12 @@ class CancellationTracker:
 
 
 class CancellationListener(Service):
-    """Subscribes to the cancellation channels of all trackers. Runs for the duration of an `async with` block.
-
-    `control` must belong to the queue of the first tracker, whose connection it shares.
-    """
+    """Subscribes to the cancellation channels of all trackers. Runs for the duration of an `async with` block."""
 
     exit_timeout_ms = 2 * _STOP_TIMEOUT_MS
 
-    def __init__(
-        self, trackers: Iterable[CancellationTracker], session: Session, control: ChannelListener | None = None
-    ) -> None:
+    def __init__(self, trackers: Iterable[CancellationTracker], session: Session) -> None:
         super().__init__("cancellation listener")
-        self._control = control
         self._session = session
         self._owners: dict[CancellationTracker, Address | None] = dict.fromkeys(trackers)
         self._subscribers: dict[tuple[CancellationTracker, ...], _Subscriber] = {}
@@ -186,8 +184,7 @@ class CancellationListener(Service):
                 by_owner.setdefault(owner, []).append(tracker)
             groups = {tuple(trackers) for trackers in by_owner.values()}
             for group in groups - self._subscribers.keys():
-                control = self._control if next(iter(self._owners)) in group else None
-                self._subscribers[group] = _Subscriber(group, self._session, control)
+                self._subscribers[group] = _Subscriber(group, self._session)
                 self._subscribers[group].start()
             for group in self._subscribers.keys() - groups:
                 await stop_services(self._subscribers[group], timeout_ms=_STOP_TIMEOUT_MS)
@@ -206,11 +203,9 @@ class CancellationListener(Service):
 class _Subscriber(Service):
     """Listens for the trackers whose keys are on one primary."""
 
-    def __init__(
-        self, trackers: Sequence[CancellationTracker], session: Session, control: ChannelListener | None
-    ) -> None:
+    def __init__(self, trackers: Sequence[CancellationTracker], session: Session) -> None:
         super().__init__("cancellation subscriber")
-        self._control = control
+        self._listeners = [listener for tracker in trackers for listener in tracker.listeners]
         self._trackers = trackers
         self._session = session
         self._log_throttle = LogThrottle()
@@ -249,8 +244,8 @@ class _Subscriber(Service):
         """Stay subscribed, and poll after each reconnect for requests that were published in between."""
         for tracker in self._trackers:
             pubsub.add_handler(tracker.channel, tracker.handle_message)
-        if self._control is not None:
-            pubsub.add_handler(self._control.channel, self._control.handle_message)
+        for listener in self._listeners:
+            pubsub.add_handler(listener.channel, listener.handle_message)
         disconnected = asyncio.Event()
         pubsub.add_disconnect_handler(disconnected.set)
         polled_generation = 0
@@ -272,8 +267,8 @@ class _Subscriber(Service):
             await self._sleep(_POLL_INTERVAL_MS)
 
     async def _poll(self) -> bool:
-        if self._control is not None:
-            self._control.refresh()
+        for listener in self._listeners:
+            listener.refresh()
         return await self._for_each_tracker(CancellationTracker.poll)
 
     async def _for_each_tracker(self, operation: Callable[[CancellationTracker], Awaitable[None]]) -> bool:

@@ -196,9 +196,10 @@ class QueueConsumer:
         due_work = [work for feature in self._features for work in feature.due_work]
         if (reader := HookRequestReader(queue, self.executor.hooks)).is_enabled:
             hook_requests = HookRequestService(
-                reader, queue.fetch, context, shared.leadership, options.poll_interval_ms
+                reader, queue.keys.notices, context, shared.leadership, options.poll_interval_ms
             )
             self._features.append(hook_requests)
+            self.cancellations.listeners.append(hook_requests)
             due_work = [hook_requests.hold_ticks(work) for work in due_work]
         window = RecoveryWindow(
             options.lease_ms,

@@ -3,9 +3,12 @@
 -- Keys:
 --   base  the queue's key prefix
 -- Reply:
---   `[name, ...]`: any of "dead", "expiries", "gates", "lanes", "moves", "output", "schedules", "tags", "unique" and "workflows", which includes the flow outbox
+--   `[name, ...]`: any of "dead", "expiries", "gates", "lanes", "moves", "notices", "output", "schedules", "tags", "unique" and "workflows", which includes the flow outbox
 --
 -- A feature is in use if any of its keys exists. A queue that uses none costs a single EXISTS.
+-- "expiries" is left out while it only lists current subscriptions to notices, which even an idle worker has.
+--@use now_ms
+--@use try_read
 
 local base = base_key
 local FEATURES = {
@@ -14,12 +17,24 @@ local FEATURES = {
   gates = { base .. 'gates', base .. 'gate_rules' },
   lanes = { base .. 'gactive', base .. 'lanes', base .. 'ring', base .. 'glimit', base .. 'paused' },
   moves = { base .. 'moves' },
+  notices = { base .. 'notices:ticks', base .. 'notices:discards' },
   output = { base .. 'outputs' },
   schedules = { base .. 'schedules', base .. 'repeat' },
   tags = { base .. 'tags:due', base .. 'tags:done' },
   unique = { base .. 'unique' },
   workflows = { base .. 'flow:outbox', base .. 'workflows:busy', base .. 'workflows:targets', base .. 'workflows:due' },
 }
+
+local function has_only_current_subscriptions()
+  local first = try_read('ZRANGE', base .. 'expiries', 0, 2, 'WITHSCORES') or {} -- There are two kinds at most.
+  for at = 1, #first, 2 do
+    if not string.find(first[at], '^subscribed:') then
+      return false
+    end
+  end
+  return #first > 0 and tonumber(first[2]) > now_ms()
+end
+
 local all_keys, names = {}, {}
 for _, keys in pairs(FEATURES) do
   for _, key in ipairs(keys) do
@@ -27,9 +42,13 @@ for _, keys in pairs(FEATURES) do
   end
 end
 local unread_keys = redis.call('EXISTS', unpack(all_keys))
-local ORDER = { 'dead', 'expiries', 'lanes', 'schedules', 'unique', 'output', 'gates', 'workflows', 'tags', 'moves' }
+if unread_keys > 0 and has_only_current_subscriptions() then
+  unread_keys, FEATURES.expiries = unread_keys - 1, nil
+end
+local ORDER =
+  { 'dead', 'expiries', 'lanes', 'schedules', 'unique', 'output', 'gates', 'workflows', 'tags', 'moves', 'notices' }
 for _, name in ipairs(ORDER) do
-  local count = unread_keys > 0 and redis.call('EXISTS', unpack(FEATURES[name])) or 0
+  local count = unread_keys > 0 and FEATURES[name] and redis.call('EXISTS', unpack(FEATURES[name])) or 0
   unread_keys, names[#names + 1] = unread_keys - count, count > 0 and name or nil
 end
 return names

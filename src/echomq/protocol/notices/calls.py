@@ -25,9 +25,9 @@ def take_notices(keys: QueueKeys, subscription: Subscription, *, limit: int) -> 
 
 def _decode_notices(reply: Reply) -> Notices:
     match reply:
-        case [list(ticks), list(entries), int(more), int(has_schedules)]:
+        case [list(ticks), list(entries), int(more)]:
             discards = tuple(filter(None, map(_decode_discard, entries)))
-            return Notices(tuple(map(decode_job_id, ticks)), discards, bool(more), bool(has_schedules))
+            return Notices(tuple(map(decode_job_id, ticks)), discards, bool(more))
     raise MalformedReplyError
 
 

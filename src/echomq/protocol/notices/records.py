@@ -58,10 +58,8 @@ class Notices(Struct, frozen=True):
     Attributes:
         ticks: New jobs of schedules. They are delayed so that the caller can run their enqueue hooks and promote them.
         more: Whether more notices are waiting.
-        has_schedules: Whether the queue has any schedule.
     """
 
     ticks: tuple[JobId, ...]
     discards: tuple[DiscardNotice, ...]
     more: bool
-    has_schedules: bool

@@ -7,7 +7,7 @@
 --   ticks     `1` to subscribe to the jobs of schedules for a minute, or empty
 --   discards  `1` to subscribe to discarded jobs for a week, or empty
 -- Reply:
---   `[[id, ...], [discard, ...], more, schedules]`: `more` is 1 if notices remain, and `schedules` if the queue has any
+--   `[[id, ...], [discard, ...], more]`: `more` is 1 if notices remain
 --
 -- Middleware cannot run when the server itself creates a schedule's job or deletes a job. While there is a
 -- subscription, the server leaves a *notice* instead, and the worker that takes it runs the hooks.
@@ -23,11 +23,11 @@
 local call, count = redis.call, parse_int('limit', limit, 0, 1000)
 local ticks_key, discards_key = base_key .. 'notices:ticks', base_key .. 'notices:discards'
 local schedule_key = base_key .. 'schedule'
-local more = math.max(call('LLEN', ticks_key), call('LLEN', discards_key)) > count
+local longest = math.max(call('LLEN', ticks_key), call('LLEN', discards_key))
 call('GET', base_key .. 'subscribed:ticks') -- type check
 call('GET', base_key .. 'subscribed:discards') -- type check
-local held, discarded = {}, {}
-if count > 0 then
+local now, held, discarded = now_ms(), {}, {}
+if count > 0 and longest > 0 then
   discarded = call('LRANGE', discards_key, 0, count - 1)
   for _, id in ipairs(call('LRANGE', ticks_key, 0, count - 1)) do
     if call('ZSCORE', schedule_key, id) and try_read('HGET', base_key .. 'job:' .. id, 'attempts') == '0' then
@@ -38,16 +38,18 @@ end
 
 -- LTRIM first: it is allowed at maxmemory, and so is every write after the first.
 call('LTRIM', ticks_key, count, -1)
-call('LTRIM', discards_key, count, -1)
+if #discarded > 0 then
+  call('LTRIM', discards_key, count, -1)
+end
 for _, id in ipairs(held) do
-  call('ZADD', schedule_key, hold_until(now_ms()), id)
+  call('ZADD', schedule_key, hold_until(now), id)
 end
 if ticks == '1' then
   call('SET', base_key .. 'subscribed:ticks', '1')
-  delete_at(base_key .. 'subscribed:ticks', now_ms() + 60000)
+  delete_at(base_key .. 'subscribed:ticks', now + 60000)
 end
 if discards == '1' then
   call('SET', base_key .. 'subscribed:discards', '1')
-  delete_at(base_key .. 'subscribed:discards', now_ms() + 604800000)
+  delete_at(base_key .. 'subscribed:discards', now + 604800000)
 end
-return { held, discarded, more and 1 or 0, call('EXISTS', base_key .. 'schedules') }
+return { held, discarded, longest > count and 1 or 0 }

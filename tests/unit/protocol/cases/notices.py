@@ -14,8 +14,8 @@ CASES: tuple[CallCase, ...] = (
         ".",
         (5, b"", b"1"),
         (
-            [[_ID], [_ID + b"\0cancelled\0why\xc3", _ID + b"\0a later reason\0", b"garbage"], 1, 0],
-            Notices((JOB,), (DiscardNotice(JOB, DiscardReason.CANCELLED, "why"),), more=True, has_schedules=False),
+            [[_ID], [_ID + b"\0cancelled\0why\xc3", _ID + b"\0a later reason\0", b"garbage"], 1],
+            Notices((JOB,), (DiscardNotice(JOB, DiscardReason.CANCELLED, "why"),), more=True),
         ),
     ),
 )

@@ -5,6 +5,7 @@ job gets `on_discard`. The job of a schedule, a *tick*, is held back until its e
 `take_notices` call renews the subscription, and with `limit=0` does nothing else. See docs/protocol/notices.md.
 """
 
+import asyncio
 from collections.abc import Awaitable, Callable, Collection
 from functools import partial
 from typing import Final
@@ -17,7 +18,6 @@ from echomq.engine.worker.job import QueueResources
 from echomq.engine.worker.log import LOG
 from echomq.engine.worker.maintenance.leadership import Leadership
 from echomq.engine.worker.service import BatchResult, PeriodicService, ServiceContext
-from echomq.engine.worker.stats import FetchStatus
 from echomq.protocol.ids import JobId
 from echomq.protocol.jobs.calls import promote_now, update_data
 from echomq.protocol.notices.calls import take_notices
@@ -29,6 +29,7 @@ from echomq.serialization.values import decode_stored_arguments
 
 _BATCH_SIZE: Final = 100
 _INTERVAL_MS: Final = 1_000
+_RENEW_AFTER_S: Final = 20  # Every second sweep. The subscription to ticks lasts for a minute.
 
 
 class HookRequestReader:
@@ -36,7 +37,6 @@ class HookRequestReader:
 
     Attributes:
         is_enabled: Whether the middleware has such a hook.
-        expects_requests: Whether requests can arrive while the queue is empty.
     """
 
     def __init__(self, queue: QueueResources, hooks: OutcomeHooks) -> None:
@@ -46,7 +46,6 @@ class HookRequestReader:
         self._subscription = hooks.middleware.subscription
         self.is_enabled = self._subscription.ticks or self._subscription.discards
         self._steps_owed = int(self.is_enabled)  # Reads to make: one now, and one after each `fire` that held jobs.
-        self.expects_requests = self._subscription.discards
 
     @property
     def is_busy(self) -> bool:
@@ -70,7 +69,6 @@ class HookRequestReader:
         settled = self._steps_owed
         try:
             requests = await self._queue.run(take_notices, self._subscription, limit=_BATCH_SIZE)
-            self.expects_requests = self._subscription.discards or requests.has_schedules
             if requests.more:
                 settled = 0
             calls: list[Callable[[], None]] = [partial(self._release_tick, job_id) for job_id in requests.ticks]
@@ -117,24 +115,31 @@ class HookRequestReader:
 
 
 class HookRequestService(Feature):
-    """Polls for hook requests in the background. It only exists if the middleware has a hook for them."""
+    """Takes hook requests in the background. It only exists if the middleware has a hook for them.
+
+    It is a `ChannelListener`, and only reads after the server has announced requests on `channel`. Every worker hears
+    that, so each waits for its next interval instead of reading at once. The leader's sweep finds unannounced requests.
+    """
 
     def __init__(
         self,
         reader: HookRequestReader,
-        fetch: FetchStatus,
+        channel: bytes,
         context: ServiceContext,
         leadership: Leadership,
         poll_interval_ms: int,
     ) -> None:
+        self.channel = channel
         self._reader = reader
+        self._is_announced = False
+        self._renew_at_s = 0.0
         interval_ms = min(_INTERVAL_MS, poll_interval_ms)
         self._service = PeriodicService(
             context,
             "hook requests",
-            reader.step,
+            self._step,
             interval_ms=interval_ms,
-            is_suspended=lambda: fetch.tracks_due_times and not reader.expects_requests,
+            is_suspended=lambda: not self._is_announced,
             min_gap_ms=partial(leadership.gap_ms, interval_ms),
         )
         self._service.trigger()
@@ -145,9 +150,23 @@ class HookRequestService(Feature):
         """Whether requests are likely to be waiting."""
         return self._reader.is_busy
 
+    def handle_message(self, payload: bytes) -> None:
+        """Read at the next interval."""
+        self._is_announced = True
+
+    def refresh(self) -> None:
+        """Read at the next interval, because an announcement may have been missed."""
+        self._is_announced = True
+
+    async def _step(self) -> BatchResult:
+        self._is_announced = False  # The service repeats a step that fails or leaves requests behind.
+        self._renew_at_s = asyncio.get_running_loop().time() + _RENEW_AFTER_S
+        return await self._reader.step()
+
     def sweep(self, in_use: Collection[str]) -> None:
-        """Renew the subscriptions."""
-        self._service.trigger()
+        """Take any requests whose announcement was lost, and renew the subscriptions before they can expire."""
+        if "notices" in in_use or "expiries" in in_use or asyncio.get_running_loop().time() >= self._renew_at_s:
+            self._service.trigger()
 
     def hold_ticks(self, work: DueWork) -> DueWork:
         """Return the same work, but pass the jobs that schedules create through the hooks."""

@@ -7,7 +7,9 @@ local function add_discard(base, id, reason, detail, payload)
     detail = (detail or '') .. '\0'
     detail = string.sub(detail, 1, math.min(string.find(detail, '\0', 1, true) - 1, 8192))
     local length = redis.pcall('RPUSH', key, table.concat({ id, reason, detail, payload or nil }, '\0'))
-    if type(length) == 'number' and length > 100000 then
+    if length == 1 then -- Workers read until the list is empty, so only the first notice is announced.
+      redis.pcall('PUBLISH', base .. 'notices', '')
+    elseif type(length) == 'number' and length > 100000 then
       redis.call('LTRIM', key, -100000, -1)
     end
   end

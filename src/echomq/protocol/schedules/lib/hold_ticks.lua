@@ -16,5 +16,6 @@ local function hold_ticks(base, ids, now)
   end
   call_in_chunks('ZADD', base .. 'schedule', scored)
   call_in_chunks('RPUSH', key, ids)
+  redis.pcall('PUBLISH', base .. 'notices', '')
   return true
 end
