@@ -26,7 +26,7 @@
 #   make docs          build the documentation site into site/
 #   make dist          build and check the sdist and the wheel in dist/ (MODULE=no for the pure wheel)
 #   make generate      regenerate the sync client and the generated documentation
-#   make budgets       check that the cost of a job has not risen (needs valgrind; ARGS=--help)
+#   make budgets       check that the cost of a job or an idle worker has not risen (needs valgrind; ARGS=--help)
 #   make bench         run the benchmarks, and update the comparison in docs/benchmarks.md
 #   make bench-page    only redraw that page's charts and tables from bench/results.json
 

@@ -1,10 +1,12 @@
 """The comparison behind `make budgets`."""
 
+import json
 from collections import Counter
+from pathlib import Path
 
 import pytest
 
-from tools.budgets.compare import Costs, Verdict, compare, update
+from tools.budgets.compare import TOLERANCE, Costs, Verdict, compare, update
 from tools.budgets.measure import summarize
 
 BUDGETS: Costs = {"plain": {"commands": 20, "instructions": 1000}, "lanes": {"commands": 30}}
@@ -44,6 +46,13 @@ def test_instructions_can_be_left_out() -> None:
 def test_update_keeps_the_budgets_that_were_not_measured() -> None:
     updated = update({"plain": {"commands": 25}}, BUDGETS)
     assert updated == {"plain": {"commands": 25, "instructions": 1000}, "lanes": {"commands": 30}}
+
+
+@pytest.mark.parametrize("scenario", ["idle-hooks", "idle-tracing", "idle-celery"])
+def test_idle_worker_may_cost_twice_as_much_as_a_plain_one(scenario: str) -> None:
+    budgets = json.loads((Path(__file__).parents[2] / "tools/budgets/budgets.json").read_text())["costs"]
+    for metric, plain in budgets["idle"].items():
+        assert budgets[scenario][metric] * (1 + TOLERANCE) <= 2 * plain * (1 - TOLERANCE)
 
 
 def test_summary_leaves_out_periodic_work() -> None:

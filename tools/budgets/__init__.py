@@ -1,1 +1,1 @@
-"""Checks the cost of a job against `budgets.json`."""
+"""Checks the cost of a job and of an idle worker against `budgets.json`."""

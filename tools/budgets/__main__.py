@@ -1,4 +1,4 @@
-"""Check the cost of a job against budgets.json, and fail if it has risen by more than 5%. See CONTRIBUTING.md."""
+"""Check the costs in budgets.json, and fail if one has risen by more than 5%. See CONTRIBUTING.md."""
 
 import argparse
 import json
@@ -7,16 +7,18 @@ import sys
 from pathlib import Path
 
 from tools.budgets.compare import Verdict, compare, update
+from tools.budgets.idle import IDLE_SCENARIOS, measure_idle
 from tools.budgets.measure import SCENARIOS, Breakdown, measure
 
 BUDGETS = Path(__file__).with_name("budgets.json")
+ALL_SCENARIOS = (*SCENARIOS, *IDLE_SCENARIOS)
 
 
 def print_breakdown(scenario: str, breakdown: Breakdown) -> None:
     """Print the count of each command and function, sorted by name so that two runs can be compared with diff."""
     for metric, counts in breakdown.items():
         for name, count in counts.items():
-            print(f"{scenario:9}{metric:15}{count:10.2f}  {name}")
+            print(f"{scenario:14}{metric:15}{count:10.2f}  {name}")
         print()
 
 
@@ -26,21 +28,23 @@ def main() -> int:
     parser.add_argument("--update", action="store_true", help="record the measured costs as the new budgets")
     parser.add_argument("--breakdown", action="store_true", help="print the count of each command and function")
     parser.add_argument("--no-callgrind", action="store_true", help="do not count the server's instructions")
-    parser.add_argument("--only", action="append", choices=SCENARIOS, help="measure this scenario (repeatable)")
+    parser.add_argument("--only", action="append", choices=ALL_SCENARIOS, help="measure this scenario (repeatable)")
     options = parser.parse_args()
     use_callgrind = not options.no_callgrind
     if use_callgrind and shutil.which("valgrind") is None:
         parser.error("counting instructions requires valgrind: install it, or pass --no-callgrind")
 
     recorded = json.loads(BUDGETS.read_text())
-    server, breakdowns = measure(options.only or SCENARIOS, use_callgrind=use_callgrind)
+    chosen = options.only or ALL_SCENARIOS
+    server, breakdowns = measure([name for name in chosen if name in SCENARIOS], use_callgrind=use_callgrind)
+    breakdowns |= {name: measure_idle(name) for name in chosen if name in IDLE_SCENARIOS}
     costs = {}
     for scenario, breakdown in breakdowns.items():
         costs[scenario] = {metric: round(sum(counts.values()), 1) for metric, counts in breakdown.items()}
         if options.breakdown:
             print_breakdown(scenario, breakdown)
     is_other_server = use_callgrind and server != recorded["server"]
-    comparisons = compare(costs, recorded["per_job"], with_instructions=use_callgrind and not is_other_server)
+    comparisons = compare(costs, recorded["costs"], with_instructions=use_callgrind and not is_other_server)
     print(*comparisons, sep="\n")
     if is_other_server:
         print(f"Instructions were not compared: their budgets are for {recorded['server']}, and this is {server}.")
@@ -50,7 +54,7 @@ def main() -> int:
             if options.only:
                 parser.error("all budgets must be for the same server: leave out --only, or pass --no-callgrind")
             recorded["server"] = server
-        recorded["per_job"] = update(costs, recorded["per_job"])
+        recorded["costs"] = update(costs, recorded["costs"])
         BUDGETS.write_text(json.dumps(recorded, indent=2) + "\n")
         print(f"Updated {BUDGETS}.")
         return 0

@@ -6,7 +6,7 @@ from enum import Enum
 TOLERANCE = 0.05
 
 Costs = dict[str, dict[str, float]]
-"""The totals per job, by scenario and then by metric."""
+"""The totals per job or per idle minute, by scenario and then by metric."""
 
 
 class Verdict(Enum):
@@ -47,7 +47,7 @@ class Comparison:
     def __str__(self) -> str:
         change = f"{self.cost / self.budget - 1:+.1%}" if self.budget else ""
         figures = f"{self.cost:10,.1f}   budget {self.budget:10,.1f} {change:>7}"
-        return f"{self.scenario:9}{self.metric:15}{figures}  {self.verdict.value}".rstrip()
+        return f"{self.scenario:14}{self.metric:15}{figures}  {self.verdict.value}".rstrip()
 
 
 def compare(costs: Costs, budgets: Costs, *, with_instructions: bool) -> list[Comparison]:

@@ -305,4 +305,5 @@ def measure(scenarios: Sequence[str], *, use_callgrind: bool) -> tuple[str, dict
             meter = Meter(client, dumps)
             threading.setprofile(meter.profile)
             counts = {scenario: measure_scenario(server.url, client, meter, scenario) for scenario in scenarios}
+            threading.setprofile(None)
             return f"{name} {version} on {platform.machine()}", counts
