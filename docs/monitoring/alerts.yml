@@ -97,7 +97,7 @@ groups:
       - alert: EchoMQQueueUnhealthy
         expr: >-
           max by (job, queue, code)
-          (echomq_queue_finding{level="problem", code!~"no_workers|long_wait|outbox_stalled|jobs_failing"})
+          (echomq_queue_finding{level="problem", code!~"no_workers|long_wait|outbox_stalled|jobs_failing|jobs_deferred"})
         for: 5m
         labels: {severity: warning}
         annotations:
@@ -111,6 +111,19 @@ groups:
         labels: {severity: warning}
         annotations:
           summary: "Records of the kind {{ $labels.kind }} may soon be dropped early. See `echomq queue memory`."
+
+  # Evaluated often, so that a bad deploy is reported within a minute. It is silent while any worker can run the jobs.
+  - name: echomq-deploys
+    interval: 10s
+    rules:
+      - alert: EchoMQJobsCannotRun
+        expr: max by (job, queue, task, reason, hint) (echomq_queue_stuck_task)
+        for: 20s
+        labels: {severity: critical}
+        annotations:
+          summary: >-
+            Jobs of {{ $labels.task }} in queue {{ $labels.queue }} cannot run ({{ $labels.reason }}).
+            {{ $labels.hint }}
 
   - name: echomq-workers
     rules:

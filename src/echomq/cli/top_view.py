@@ -1,5 +1,6 @@
 """The screen of `echomq top`: a title, errors and several tables."""
 
+import textwrap
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from contextlib import contextmanager
 from typing import Final
@@ -40,6 +41,9 @@ def live_view() -> Iterator[Callable[[str, Tables, Sequence[str]], None]]:
 def _render(title: str, tables: Tables, errors: Sequence[str], height: int | None) -> Group:
     is_live = height is not None
     parts: list[RenderableType] = [Text(escape(title), "bold", no_wrap=is_live, overflow="ellipsis")]
+    if height is not None:  # A problem ends with its cure, so wrap it, but leave half of the screen to the tables.
+        width = Console().width
+        errors = [line for error in errors for line in textwrap.wrap(escape(error), width)][: height // 2]
     parts += (Text(escape(error), "red", no_wrap=is_live, overflow="ellipsis") for error in errors)
     lines = {name: len(rows) for name, rows in tables.items()}
     if height is not None:  # Each table has a blank line and a header. Short tables leave their share to the others.

@@ -165,6 +165,18 @@ def _dropped_family(groups: Mapping[str, list[QueueReading]]) -> Metric:
     return family
 
 
+def _stuck_tasks_family(groups: Mapping[str, list[QueueReading]]) -> Metric:
+    labels = ["queue", "task", "reason", "hint"]
+    family = GaugeMetricFamily("echomq_queue_stuck_task", "A task with jobs that no worker can run.", labels=labels)
+    for label, queues in groups.items():
+        problems = [found for queue in queues for found in queue.findings if found.is_problem]
+        for values in sorted(
+            {(found.task or "", found.reason, found.hint or "") for found in problems if found.reason}
+        ):
+            family.add_metric([label, *values], 1)
+    return family
+
+
 def _findings_family(groups: Mapping[str, list[QueueReading]]) -> Metric:
     family = GaugeMetricFamily("echomq_queue_finding", "A current health finding.", labels=["queue", "code", "level"])
     for label, queues in groups.items():
@@ -203,6 +215,7 @@ def _queue_families(reading: Reading, max_queues: int) -> Iterator[Metric]:
     yield _retained_family(groups)
     yield _dropped_family(groups)
     yield _findings_family(groups)
+    yield _stuck_tasks_family(groups)
     for metric in _QUEUE_METRICS:
         values = {label: _measure(metric, label, queues) for label, queues in groups.items()}
         yield _per_queue(metric.family, metric.name, metric.description, values)

@@ -29,6 +29,7 @@ from echomq._utils.log_throttle import LogThrottle
 from echomq._utils.platforms import IS_WINDOWS, describe_unsupported
 from echomq._utils.remote_errors import rebuild_exception
 from echomq.engine.session.results.diagnostics import DEADLOCK_CHECK, ResultWait
+from echomq.engine.tasks.defer_reasons import DeferCause, DeferReason
 from echomq.engine.tasks.definition import TaskKind
 from echomq.engine.tasks.registry import TaskRegistry
 from echomq.engine.worker.attempt.expiry import StartDeadline
@@ -354,7 +355,7 @@ class ProcessPool:
         """Have an idle process import the task, or else a new one, and return it."""
         process = idle or await self._spawn() or self._pop_idle()
         if process is None:  # Another worker may have the resources to run the job.
-            raise EndAttempt(DeferAction(_NO_PROCESS_DEFER_MS))
+            raise EndAttempt(DeferAction(_NO_PROCESS_DEFER_MS, cause=DeferCause(DeferReason.NO_PROCESS)))
         try:
             result = await process.exchange(request, _refuse_update)
         except BaseException as error:

@@ -38,6 +38,19 @@ class Wait(Struct, frozen=True):
         """Whether the job, or one of its steps, waits for its backoff."""
         return self.kind in (WaitKind.RETRY, WaitKind.BACKOFF)
 
+    @property
+    def deferrals(self) -> int:
+        """How many workers in a row could not decode the job."""
+        count = self.detail.partition(" ")[0]
+        return int(count) if self.kind is WaitKind.UNKNOWN_TASK and count.isdecimal() else 0
+
+    @property
+    def defer_cause(self) -> str:
+        """Why the last worker could not run the job, or an empty string."""
+        if self.kind is WaitKind.UNKNOWN_TASK:
+            return self.detail.partition(" ")[2]
+        return self.detail if self.kind is WaitKind.DELAY else ""
+
 
 def read_wait(row: Mapping[bytes, bytes]) -> Wait | None:
     """Return why a job waits. If `wait` is missing or outdated, a scheduled job waits for a retry or a delay."""

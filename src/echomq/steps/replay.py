@@ -19,13 +19,13 @@ from echomq._utils.errors import MissingKeyError
 from echomq._utils.text import pluralize
 from echomq.engine.tasks.context import RunningStep
 from echomq.engine.tasks.retry import (
+    AwaitKey,
     DeadLetter,
     Fail,
     RetryPolicy,
     Snooze,
     Suspend,
     decide_retry,
-    defer_for_key,
     find_control_flow,
 )
 from echomq.engine.worker.attempt.state import Event
@@ -344,7 +344,7 @@ class Replay:
 
     def reject(self, error: DecodeError) -> BaseException:
         """End the attempt because of data that cannot be decrypted, which the task must not take for a failure."""
-        return self.interrupt(defer_for_key(error) if isinstance(error, MissingKeyError) else Fail(str(error)))
+        return self.interrupt(AwaitKey(error.key_id) if isinstance(error, MissingKeyError) else Fail(str(error)))
 
     def check_stop(self) -> None:
         """Raise if the attempt is over."""

@@ -618,14 +618,12 @@ class Worker:
     ) -> tuple[StatusReporter, list[SeriesWriter]]:
         app, options, is_raw = self._app, self._options, self._raw_invoker is not None
         queues = [app.ajobs(queue).keys for queue in weights]
-        tasks = [] if is_raw else [task.definition for task in app.registry]
         status = StatusReporter(
             self._state.session,
             options,
             self._stats,
             queues=queues,
-            tasks=None if is_raw else [task.name for task in tasks],
-            aliases=[alias for task in tasks for alias in task.aliases],
+            tasks=None if is_raw else [task.definition for task in app.registry],
             publishes_events=self._state.publishes_events,
             consumers=consumers,
             metrics=list(self._metrics.values()),

@@ -42,6 +42,16 @@ def test_stores_unknown_task_count_with_token(case: Case) -> None:
     case.assert_step(call, Delayed(J1), seed.copy().scheduled(J1, due=1, unspent=1, wait=b"2 unknown 7"))
 
 
+def test_stores_cause_with_or_without_a_count(case: Case) -> None:
+    seed = case.seed().active(J1, 2, expires=1).active(J2, 2, expires=1)
+    case.given(seed)
+    seed = seed.copy().scheduled(J1, due=1, wait=b"2 unknown 1 missing_key key 1a")
+    call = delay(case.keys, J1, Token(2), delay_ms=HOUR, unknown_deferrals=1, cause="missing_key key 1a")
+    case.assert_step(call, Delayed(J1), seed)
+    seed = seed.copy().scheduled(J2, due=1, wait=b"2 delay no_process")
+    case.assert_step(delay(case.keys, J2, Token(2), delay_ms=HOUR, cause="no_process"), Delayed(J2), seed)
+
+
 def test_unknown_task_count_is_written_only_when_given(case: Case) -> None:
     seed = case.seed().active(J1, 2, expires=1).active(J2, 2, expires=1, wait=b"1 unknown 6")
     case.given(seed)

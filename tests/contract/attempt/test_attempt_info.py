@@ -61,6 +61,7 @@ def test_invalid_counters_read_as_zero(case: Case, count: bytes) -> None:
     ("unknown", "expected"),
     [
         (b"4 unknown 3", 3),
+        (b"4 unknown 3 missing_key key 1a", 3),
         (b"3 unknown 3", 0),  # Another attempt ran in between.
         (b"5 unknown 3", 0),
         (b"4 unknown 0", 0),

@@ -212,3 +212,17 @@ tests:
         exp_alerts:
           - exp_labels: {severity: warning, job: often}
             exp_annotations: {summary: "Leases keep expiring, so jobs run again. Workers are being killed or are stalling."}
+
+  - name: jobs that no worker can run raise one alert within a minute
+    interval: 1m
+    input_series:
+      - {series: 'echomq_queue_stuck_task{queue="a", task="t", reason="unknown_task", hint="Deploy it."}', values: 1x10}
+      - {series: 'echomq_queue_finding{queue="a", code="jobs_deferred", level="problem"}', values: 1x10}
+    alert_rule_test:
+      - alertname: EchoMQJobsCannotRun
+        eval_time: 1m
+        exp_alerts:
+          - exp_labels: {severity: critical, queue: a, task: t, reason: unknown_task, hint: Deploy it.}
+            exp_annotations: {summary: Jobs of t in queue a cannot run (unknown_task). Deploy it.}
+      - alertname: EchoMQQueueUnhealthy
+        eval_time: 9m

@@ -267,6 +267,9 @@ async def test_in_process_workers_are_added_up_and_every_metric_is_documented(ap
         while collect(WorkerCollector(*workers)).get("worker_attempts_total") != 10:  # noqa: ASYNC110
             await asyncio.sleep(0.01)
         await state_of(app).session.aio.run(measure_records(app.ajobs("mail").keys, budget=2**20))
+        await app.task_by_name("renamed", queue="mail").aenqueue()
+        while not any(finding.reason for finding in await app.ainspector().health("mail")):  # noqa: ASYNC110
+            await asyncio.sleep(0.05)
         await app.ajobs("mail").pause()
         while (queues := await asyncio.to_thread(read, app)).get("queue_workers") != 2:  # noqa: ASYNC110
             await asyncio.sleep(0.01)

@@ -13,6 +13,7 @@ from unittest import mock
 import pytest
 
 from echomq.engine.session.runner_aio import AsyncSessionRunner
+from echomq.engine.tasks.defer_reasons import DeferCause, DeferReason
 from echomq.engine.worker.attempt.outcome import (
     BuryAction,
     DeferAction,
@@ -320,7 +321,8 @@ class TestSpawnFailure:
             with monkeypatch.context() as patch:
                 patch.setattr(subprocess, "Popen", fail)
                 for _ in range(7):
-                    assert await run(pool, request_for(cpu_tasks.pid)) == DeferAction(5_000)
+                    action = await run(pool, request_for(cpu_tasks.pid))
+                    assert action == DeferAction(5_000, cause=DeferCause(DeferReason.NO_PROCESS))
             assert [record.args for record in caplog.records] == [(OUT_OF_FILES,)] * 3  # Failures 1, 2 and 4.
             assert await get_pid(pool) in pool.pids
 

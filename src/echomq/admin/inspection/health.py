@@ -8,14 +8,18 @@ from msgspec import Struct
 
 from echomq._utils.clock import from_unix_ms
 from echomq._utils.text import format_rough_duration, pluralize
+from echomq.admin.inspection.deferrals import DeferredTask, is_stuck, knows_task
 from echomq.admin.inspection.outliers import find_outliers
 from echomq.admin.inspection.queues import Backlog, JobDetails, QueueInfo
 from echomq.admin.workers.activity import MinuteStats, RunningJob, WorkerInfo
+from echomq.engine.tasks.defer_reasons import DeferCause, DeferReason
 from echomq.history.budget import ServerMemory
 from echomq.limits.reports import LaneLimitInfo, QueueLimitInfo
 from echomq.protocol.ids import JobId
 from echomq.protocol.monitoring.calls import Mark, describe_jump
+from echomq.protocol.queries.records import StoredJob
 from echomq.protocol.schedules.records import StoredSchedule
+from echomq.serialization.envelope import peek_task_name
 
 MAX_WAIT_S: Final = 600
 """A wait or a run that is shorter than this is never reported."""
@@ -24,6 +28,7 @@ RECENT_MINUTES: Final = 5
 
 _MIN_FAILURES: Final = 5
 _FULL_SHARE: Final = 0.95
+_SKIPPED_AFTER_MS: Final = 5_000
 _MIN_SKIPS: Final = 3
 _LOSS_IS_PROBLEM_S: Final = 3_600
 _LOSS_IS_SHOWN_S: Final = 86_400
@@ -37,8 +42,10 @@ class HealthFinding(Struct, frozen=True):
         message: What was found.
         hint: What to do about it, if anything.
         is_problem: False if it may well be intended, such as a pause.
-        job_id: The id of the job that has caused a pause.
+        job_id: The id of the job that has caused a pause, or of one that is deferred.
         worker_id: The `WorkerInfo.id` of a failing worker.
+        task: The task whose jobs are deferred.
+        reason: Why they are, such as `unknown_task`. The monitoring reference lists the reasons.
     """
 
     code: str
@@ -47,6 +54,8 @@ class HealthFinding(Struct, frozen=True):
     is_problem: bool = False
     job_id: str | None = None
     worker_id: str | None = None
+    task: str | None = None
+    reason: str | None = None
 
     @property
     def label(self) -> str:
@@ -64,6 +73,7 @@ class QueueFacts(Struct, frozen=True, kw_only=True):
         recent: The statistics of each of the last `RECENT_MINUTES`.
         longest_runs: The longest run of each task in the last day, in seconds. Only needed if there are `long_jobs`.
         oldest_blocked: The oldest blocked job, if any.
+        deferred: What workers could not run, each with a job that still waits.
     """
 
     info: QueueInfo
@@ -77,6 +87,7 @@ class QueueFacts(Struct, frozen=True, kw_only=True):
     recent: Sequence[MinuteStats]
     longest_runs: Mapping[str, float]
     oldest_blocked: JobDetails | None
+    deferred: Sequence[tuple[DeferredTask, StoredJob]]
 
     @property
     def is_paused(self) -> bool:
@@ -85,22 +96,23 @@ class QueueFacts(Struct, frozen=True, kw_only=True):
 
 
 def assess(facts: QueueFacts) -> list[HealthFinding]:
-    """Return the most serious finding of each code. Problems come first, and causes before their effects."""
+    """Return the most serious finding of each code and task. Problems come first, and causes before their effects."""
     now_ms = int(facts.info.now.timestamp() * 1000)
     findings = [
         *_check_memory(facts.servers),
         *_check_pauses(facts),
         *_check_workers(facts),
+        *_check_deferrals(facts),
         *_check_outliers(facts),
         *_check_jobs(facts),
         *_check_limits(facts),
-        *filter(None, (assess_schedule(facts.info.name, schedule, now_ms) for schedule in facts.schedules)),
+        *_check_schedules(facts, now_ms),
         *_check_losses(facts.marks, now_ms),
         *_check_clock(facts.marks, now_ms),
     ]
-    by_code: dict[str, HealthFinding] = {}
+    by_code: dict[tuple[str | None, ...], HealthFinding] = {}
     for finding in sorted(findings, key=lambda finding: not finding.is_problem):
-        by_code.setdefault(finding.code, finding)
+        by_code.setdefault((finding.code, finding.task, finding.reason), finding)
     return list(by_code.values())
 
 
@@ -111,11 +123,6 @@ def group_findings(by_queue: Mapping[str, Sequence[HealthFinding]]) -> dict[Heal
         for finding in findings:
             grouped.setdefault(finding, []).append(queue)
     return grouped
-
-
-def group_problems(by_queue: Mapping[str, Sequence[HealthFinding]]) -> dict[HealthFinding, list[str]]:
-    """Like `group_findings`, for the problems only."""
-    return {finding: queues for finding, queues in group_findings(by_queue).items() if finding.is_problem}
 
 
 def long_jobs(info: QueueInfo, workers: Sequence[WorkerInfo]) -> list[tuple[RunningJob, WorkerInfo]]:
@@ -226,6 +233,37 @@ def _check_workers(facts: QueueFacts) -> Iterator[HealthFinding]:
     outboxes = [worker.outbox for worker in workers if worker.outbox is not None]
     if any(status.error or status.failed or status.lag > MAX_OUTBOX_LAG_S for status in outboxes):
         yield _problem("outbox_stalled", "Jobs are not leaving the outbox.", "See `echomq doctor`.")
+
+
+def _check_deferrals(facts: QueueFacts) -> Iterator[HealthFinding]:
+    for deferred, job in facts.deferred:
+        task, cause, is_problem = deferred.task, deferred.cause, is_stuck(deferred, job, facts.workers or ())
+        subject, cure = f"Jobs of {task or 'the queue'}", cause.describe_cure(task)
+        if is_problem:
+            message, hint = f"{subject} cannot run, because {cause.describe()}.", f"To fix this, {cure}."
+        else:
+            message = f"{subject} wait for another worker, because {cause.describe()}."
+            hint = f"If this lasts, {cure}."
+        yield HealthFinding(
+            "jobs_deferred", message, hint, is_problem, job_id=str(job.job_id), task=task, reason=cause.reason.code
+        )
+
+
+def _check_schedules(facts: QueueFacts, now_ms: int) -> Iterator[HealthFinding]:
+    for schedule in facts.schedules:
+        task = peek_task_name(schedule.payload) if schedule.state(now_ms - _SKIPPED_AFTER_MS) == "due" else None
+        if (
+            task
+            and facts.workers
+            and schedule.source is None
+            and not any(knows_task(each, task) for each in facts.workers)
+        ):
+            cause = DeferCause(DeferReason.UNKNOWN_TASK)
+            message = f"Schedule {schedule.name} is overdue, because no worker knows its task {task}."
+            hint = f"To fix this, {cause.describe_cure(task)}."
+            yield HealthFinding("schedule_overdue", message, hint, is_problem=True, task=task, reason=cause.reason.code)
+        elif (finding := assess_schedule(facts.info.name, schedule, now_ms)) is not None:
+            yield finding
 
 
 def _check_jobs(facts: QueueFacts) -> Iterator[HealthFinding]:

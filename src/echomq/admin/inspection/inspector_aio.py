@@ -15,6 +15,7 @@ from msgspec.structs import replace
 from echomq._utils.errors import InvalidIdError
 from echomq._utils.redaction import Redactor
 from echomq._utils.validation import check_number
+from echomq.admin.inspection.deferrals import DeferredTask, group_deferrals, is_still_deferred
 from echomq.admin.inspection.health import RECENT_MINUTES, HealthFinding, QueueFacts, assess, long_jobs
 from echomq.admin.inspection.merged_aio import AsyncMergedQueue
 from echomq.admin.inspection.queues import (
@@ -45,6 +46,7 @@ from echomq.protocol.ids import JobId
 from echomq.protocol.keys import LaneName, is_lane_name
 from echomq.protocol.monitoring.calls import Mark
 from echomq.protocol.monitoring.usage import MAX_LANES
+from echomq.protocol.queries.records import StoredJob
 from echomq.protocol.retention.records import QueueMemory
 from echomq.protocol.search.records import ScheduledCounts
 from echomq.protocol.series import MAX_MINUTES
@@ -337,8 +339,23 @@ async def assess_queue(
         recent=await inspector.series(queue, minutes=RECENT_MINUTES),
         longest_runs={each.task: each.run.max for each in tasks if each.run is not None},
         oldest_blocked=await _oldest_blocked(inspector, info) if info.blocked else None,
+        deferred=await _confirm_deferrals(merged, group_deferrals(queue, workers or ())),
     )
     return assess(facts)
+
+
+async def _confirm_deferrals(
+    merged: AsyncMergedQueue, reported: Sequence[DeferredTask]
+) -> list[tuple[DeferredTask, StoredJob]]:
+    """Pair each report with a job that still waits, and drop those whose jobs have run or were removed."""
+    confirmed = []
+    for deferred in reported:
+        for job_id in deferred.job_ids:
+            job = await merged.find_row(JobId.from_server(job_id.encode()))
+            if job is not None and is_still_deferred(deferred, job):
+                confirmed.append((deferred, job))
+                break
+    return confirmed
 
 
 async def _oldest_blocked(inspector: AsyncInspector, info: QueueInfo) -> JobDetails | None:

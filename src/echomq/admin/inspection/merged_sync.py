@@ -31,14 +31,15 @@ from echomq.limits.reports import LaneLimitInfo, QueueLimitInfo
 from echomq.limits.sync import SyncLimitStore
 from echomq.protocol.gates.calls import count_blocked
 from echomq.protocol.gates.records import BlockedJobs
+from echomq.protocol.ids import JobId
 from echomq.protocol.keys import LaneName, QueueKeys, check_lane
 from echomq.protocol.lanes.calls import IDLE_LANES, get_lane, lanes, waiting
 from echomq.protocol.lanes.records import LaneInfo, WaitingLane
 from echomq.protocol.maintenance.records import MiscountedLane
 from echomq.protocol.monitoring.calls import MAX_PERIODS_WITH_ALL_TASKS, read_series
 from echomq.protocol.monitoring.usage import USAGE_MINUTES, UsageSummary, usage_period
-from echomq.protocol.queries.calls import count_lanes_ahead, overview
-from echomq.protocol.queries.records import Overview
+from echomq.protocol.queries.calls import count_lanes_ahead, get_job, overview
+from echomq.protocol.queries.records import Overview, StoredJob
 from echomq.protocol.retention.calls import measure_records
 from echomq.protocol.retention.records import RETAINED_KINDS, QueueMemory
 from echomq.protocol.schedules.calls import list_schedules
@@ -117,6 +118,11 @@ class SyncMergedQueue:
             calls += [count_scheduled(keys, start=start, count=stop - start) for start, stop in pairwise(bounds)]
         counts = run_or_raise(self._runner, calls, pipeline_size=len(shards))
         return ScheduledCounts(*map(sum, zip(*counts, strict=True)))
+
+    def find_row(self, job_id: JobId) -> StoredJob | None:
+        """Return a job's row from whichever shard has it."""
+        rows = run_or_raise(self._runner, [get_job(keys, job_id) for keys in self.list_keys()])
+        return next((row for row in rows if isinstance(row, StoredJob)), None)
 
     def miscounted_lanes(self) -> list[MiscountedLane]:
         """Return lanes whose count of active jobs is wrong, which other client implementations can cause.

@@ -85,7 +85,7 @@ def _add_wait(status: JobStatus, wait: Wait, stored: StoredState) -> JobStatus:
                 awaited_signals=suspension.signals,
                 awaited_workflow=next(iter(suspension.workflows), None),
             )
-        case WaitKind.UNKNOWN_TASK, _ if wait.detail.isdecimal():
-            return replace(status, unknown_task_count=int(wait.detail))
+        case WaitKind.UNKNOWN_TASK | WaitKind.DELAY, _:
+            return replace(status, unknown_task_count=wait.deferrals, defer_cause=wait.defer_cause or None)
         case _:
             return status

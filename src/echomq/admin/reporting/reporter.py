@@ -23,6 +23,7 @@ import msgspec
 
 from echomq._utils.clock import SYSTEM_CLOCK, SYSTEM_RANDOM
 from echomq._utils.errors import NoPermissionError, OutOfMemoryError
+from echomq._utils.introspection import get_signature
 from echomq._utils.log_throttle import LogThrottle
 from echomq.admin.inspection.health import describe_loss
 from echomq.admin.inspection.inspector_aio import AsyncInspector
@@ -30,6 +31,8 @@ from echomq.admin.workers.activity import ReportedJob, WorkerReport
 from echomq.admin.workers.control import DesiredState, ReportedControl
 from echomq.connector.options import format_durability
 from echomq.engine.session.session import Session
+from echomq.engine.tasks.defer_reasons import ReportedDeferral
+from echomq.engine.tasks.definition import TaskDefinition
 from echomq.engine.worker.job import ActiveJob
 from echomq.engine.worker.log import LOG
 from echomq.engine.worker.metrics import QueueMetrics, TaskMetrics
@@ -129,6 +132,9 @@ class Consumers(Protocol):
     def collected_jobs(self) -> Sequence[ActiveJob]:
         """Return the jobs whose batch has not started."""
 
+    def deferrals(self) -> Sequence[ReportedDeferral]:
+        """Return the tasks whose jobs could not run lately."""
+
 
 class Relays(Protocol):
     """What a report shows of a worker's relays."""
@@ -172,8 +178,7 @@ class StatusReporter(Reporter):
         options: The worker's options.
         stats: The worker's counters.
         queues: The queues that the worker consumes.
-        tasks: The names of the worker's tasks, or None for a raw worker.
-        aliases: The former names of these tasks.
+        tasks: The worker's tasks, or None for a raw worker.
         publishes_events: Whether the worker publishes life-cycle events.
         consumers: Provides the jobs, and whether the worker is draining.
         metrics: Provide the outcomes of each task.
@@ -192,8 +197,7 @@ class StatusReporter(Reporter):
         stats: WorkerStats,
         *,
         queues: Sequence[QueueKeys],
-        tasks: Sequence[str] | None,
-        aliases: Sequence[str],
+        tasks: Sequence[TaskDefinition] | None,
         publishes_events: bool,
         consumers: Consumers,
         metrics: Sequence[QueueMetrics],
@@ -218,8 +222,12 @@ class StatusReporter(Reporter):
         self._ttl_ms = options.report_interval_ms * _MISSED_REPORTS
         self._intervals = self._next_registration = self._next_repeat = 0
         self._last_activity: object = None
-        self._task_list = msgspec.json.encode([sorted(tasks or ()), sorted(aliases)])
+        tasks = sorted(tasks or (), key=lambda task: task.name)
+        aliases = sorted(alias for task in tasks for alias in task.aliases)
+        self._task_list = msgspec.json.encode([[task.name for task in tasks], aliases])
         self._digest = hashlib.sha256(self._task_list).hexdigest()[:24]
+        deployed = [_version(), options.release, self._digest, sorted(keyring.key_ids), *map(_describe_task, tasks)]
+        self._fingerprint = hashlib.sha256(msgspec.json.encode(deployed)).hexdigest()[:16]
 
     async def confirm(self, runner: CallRunner, control: ReportedControl, *, is_blocked: bool) -> None:
         """Send a report at once if the applied state is unconfirmed, or from another thread if the loop is blocked."""
@@ -238,7 +246,7 @@ class StatusReporter(Reporter):
                 await self._register_queues()
         self._recent.update(SYSTEM_CLOCK.monotonic_ms())
         report = self._build_report()
-        activity = (report.state, report.completed, report.failed, report.outbox, report.jobs)
+        activity = (report.state, report.completed, report.failed, report.outbox, report.jobs, self._stats.deferred)
         if report.jobs or activity != self._last_activity or self._intervals >= self._next_repeat:
             self._last_activity = None  # The server may store this report even if the call fails.
             await self._store(report, self._session.aio)
@@ -290,6 +298,8 @@ class StatusReporter(Reporter):
             completed=self._stats.completed,
             failed=self._stats.retried + self._stats.dead,
             recent=self._recent.rows,
+            deferrals=tuple(self._consumers.deferrals()),
+            fingerprint=self._fingerprint,
             active=len(running),
             events=self._publishes_events,
             outbox=None if self._outbox is None else self._outbox.status(),
@@ -427,6 +437,12 @@ async def run_reporters(reporters: Sequence[Reporter]) -> AsyncIterator[None]:
         yield
     finally:
         await stop_services(*reporters, timeout_ms=_STOP_TIMEOUT_MS)
+
+
+def _describe_task(task: TaskDefinition) -> object:
+    """Return what decides which jobs a task accepts, as far as it is the same in every process."""
+    parameters = get_signature(task.function).parameters.values()
+    return task.version, [(each.name, each.default is each.empty) for each in parameters]
 
 
 def _describe_job(job: ActiveJob, started_at: float) -> ReportedJob:

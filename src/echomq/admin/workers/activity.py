@@ -67,6 +67,9 @@ class WorkerInfo(Struct, frozen=True, kw_only=True):
         failed: Its attempts that have failed.
         recent: The queue, the task, and the completed and failed attempts of about the last ten minutes, for its 50
             busiest tasks. Empty if `record_metrics` is off.
+        deferrals: What it could not run in the last hour: the queue, the task, the cause, the ids of the latest jobs,
+            and the milliseconds since the last one. `Inspector.health` tells which still matter.
+        fingerprint: Equal for workers with the same echomq version, release, tasks, parameters and encryption keys.
         active: The number of running jobs.
         publishes_events: Whether it publishes the life-cycle events of its jobs.
         durability: The level of its writes, as in `ECHOMQ_DURABILITY`.
@@ -97,6 +100,8 @@ class WorkerInfo(Struct, frozen=True, kw_only=True):
     completed: int
     failed: int
     recent: tuple[tuple[str, str, int, int], ...] = ()
+    deferrals: tuple[tuple[str, str, str, tuple[str, ...], int], ...] = ()
+    fingerprint: str = ""
     active: int
     publishes_events: bool
     durability: str = "memory"
@@ -212,6 +217,8 @@ class WorkerReport(msgspec.Struct, frozen=True, kw_only=True):
     configured_concurrency: int | None = None
     capped_queues: tuple[tuple[str, int, int], ...] = ()
     recent: tuple[tuple[str, str, _Count, _Count], ...] = ()
+    deferrals: tuple[tuple[str, str, str, tuple[str, ...], int], ...] = ()
+    fingerprint: str = ""
     blocked: bool = False
     outbox: OutboxStatus | None = None
 
@@ -264,6 +271,8 @@ def worker_info(
         completed=report.completed,
         failed=report.failed,
         recent=report.recent,
+        deferrals=report.deferrals,
+        fingerprint=report.fingerprint,
         active=report.active,
         publishes_events=report.events,
         durability=report.durability,

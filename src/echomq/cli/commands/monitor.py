@@ -11,7 +11,7 @@ import typer
 
 from echomq._utils.clock import SYSTEM_CLOCK
 from echomq._utils.text import ellipsize, pluralize
-from echomq.admin.inspection.health import HealthFinding, group_problems
+from echomq.admin.inspection.health import HealthFinding, group_findings
 from echomq.admin.inspection.queues import count_by_state
 from echomq.admin.workers.activity import RunningJob, WorkerInfo
 from echomq.app import EchoMQ, state_of
@@ -78,7 +78,8 @@ class _Snapshot:
 
     @property
     def problems(self) -> list[str]:
-        grouped = list(group_problems(self.findings).items())[:_MAX_PROBLEMS]
+        shown = [pair for pair in group_findings(self.findings).items() if pair[0].is_problem or pair[0].reason]
+        grouped = sorted(shown, key=lambda pair: not pair[0].is_problem)[:_MAX_PROBLEMS]
         return [f"{ellipsize(', '.join(queues), 40)}: {finding.message} {finding.hint}" for finding, queues in grouped]
 
     @property

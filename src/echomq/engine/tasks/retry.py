@@ -1,6 +1,5 @@
 """Retry backoff, and the rules that decide whether a failed job runs again."""
 
-import logging
 import math
 from collections.abc import Callable, Iterator, Mapping
 from contextlib import suppress
@@ -158,6 +157,14 @@ class Suspend(Snooze):
         return str(self.wait)
 
 
+class AwaitKey(Snooze):
+    """Leaves a running job to a worker that has an encryption key. To middleware, it is a snooze."""
+
+    def __init__(self, key_id: str) -> None:
+        super().__init__(_MISSING_KEY_DELAY_S)
+        self.key_id = key_id
+
+
 class RateLimited(Snooze):
     """Pause the job's lane on all workers, or its queue if it has no lane, for example after an HTTP 429 response.
 
@@ -308,12 +315,6 @@ def decide_retry(policy: RetryPolicy, error: BaseException, attempt: int) -> Ret
         return Retry(reason=f"could not apply the retry policy: {type(failure).__name__}")
 
 
-def defer_for_key(error: MissingKeyError) -> Snooze:
-    """Leave a running job to a worker that has the key, and say why."""
-    logging.getLogger("echomq.worker").warning("Job cannot continue on this worker: %s", error)
-    return Snooze(_MISSING_KEY_DELAY_S)
-
-
 def find_control_flow(error: BaseException) -> ControlFlow | None:
     """Return the control-flow exception in `error`, unwrapping the groups of one exception that `TaskGroup` raises."""
     for _ in range(_MAX_GROUP_DEPTH):
@@ -334,7 +335,7 @@ def _apply_rules(policy: RetryPolicy, error: BaseException, attempt: int) -> Ret
     if failures := [member for member in _walk_group(error) if isinstance(member, Fail)]:
         return failures[0]
     if isinstance(error, MissingKeyError):
-        return defer_for_key(error)
+        return AwaitKey(error.key_id)
     if isinstance(error, DecodeError | InvalidResultError):
         return Fail(str(error))
     if any(map(_is_lane_deadlock, _walk_group(error))):

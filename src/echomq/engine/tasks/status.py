@@ -9,6 +9,7 @@ import msgspec
 from echomq._utils.clock import format_unix_ms
 from echomq._utils.redaction import ENCRYPTED, redact
 from echomq._utils.text import ellipsize, pluralize
+from echomq.engine.tasks.defer_reasons import DeferCause, DeferReason
 from echomq.engine.tasks.states import JobState, is_stored_as_scheduled
 from echomq.errors import COMPENSATED, UNDO_INCOMPLETE, UNFINISHED_MOVE, ending_detail, is_expiry
 from echomq.protocol.gates.records import Blocker
@@ -89,6 +90,7 @@ class JobStatus:
         error: The error of the last failed attempt.
         cancel_reason: Set, possibly to an empty string, if the job has been asked to stop and has not ended yet.
         unknown_task_count: How many times in a row a worker deferred the job for an unknown task or argument.
+        defer_cause: Why the last worker could not run the job: a code such as `missing_key`, and any details.
         unique_rule: For a unique job, how long it blocks duplicates: `finished`, `started` or `debounce`.
         duplicates: How many enqueues have returned this job instead of creating one.
         follows: The id of an earlier job with the same unique key, beside which this one does not start.
@@ -142,6 +144,7 @@ class JobStatus:
     error: str | None = None
     cancel_reason: str | None = None
     unknown_task_count: int = 0
+    defer_cause: str | None = None
     unique_rule: str | None = None
     duplicates: int = 0
     follows: str | None = None
@@ -465,7 +468,7 @@ def _worker_problems(status: JobStatus) -> Iterator[WaitReason]:
         yield WaitReason("no_worker", f"no worker is consuming {queue}", hint)
     elif status.workers_with_task == 0:
         message = f"no worker of queue {status.queue} knows the task {status.task}"
-        yield WaitReason("unknown_task", message, "import the task in the workers' application and restart them")
+        yield WaitReason("unknown_task", message, DeferCause(DeferReason.UNKNOWN_TASK).describe_cure(status.task))
     elif status.free_slots == 0 and status.paused_workers:
         message = f"no worker of queue {status.queue} has a free slot, with {status.paused_workers:,} of them paused"
         yield WaitReason("workers_paused", message, f"resume them with `echomq workers resume --queue {status.queue}`")
@@ -482,7 +485,12 @@ def _last_attempt(status: JobStatus) -> Iterator[WaitReason]:
         return
     if status.rate_limits:
         yield WaitReason("rate_limited", f"it has raised `RateLimited` {pluralize(status.rate_limits, 'time')}")
-    if status.unknown_task_count:
+    if (cause := DeferCause.decode(status.defer_cause or "")) is not None:
+        times = f" {pluralize(status.unknown_task_count, 'time')}" if status.unknown_task_count else ""
+        has_hint = status.workers_with_task == 0  # See `_worker_problems`.
+        hint = None if has_hint else cause.describe_cure(status.task)
+        yield WaitReason("deferred", f"deferred{times} because {cause.describe()}", hint)
+    elif status.unknown_task_count:  # A custom consumer stores no cause.
         times = pluralize(status.unknown_task_count, "time")
         message = f"deferred {times} because the worker does not know its task, arguments or encryption key"
         yield WaitReason("deferred", message, "deploy the producer's code and keys to the workers")

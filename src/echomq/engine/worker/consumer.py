@@ -151,6 +151,7 @@ class QueueConsumer:
             observers=observers,
             metrics=resources.metrics.get(keys.queue),
         )
+        self.deferrals = recorder.deferrals
         delay = AckDelay(shared.session, keys, queue.fetch, clock)
         self._acker = Acker(
             queue,

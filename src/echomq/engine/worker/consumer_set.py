@@ -4,6 +4,7 @@ import asyncio
 from collections.abc import Callable, Mapping, Sequence
 from typing import Final
 
+from echomq.engine.tasks.defer_reasons import ReportedDeferral
 from echomq.engine.worker.attempt.state import Phase
 from echomq.engine.worker.consumer import QueueConsumer
 from echomq.engine.worker.fetch.prefetch import PrefetchLimit
@@ -100,6 +101,10 @@ class ConsumerSet:
         """Return the jobs whose batch has not started."""
         claimed = (job for consumer in self.consumers for job in consumer.queue.active.snapshot())
         return [job for job in claimed if job.batch is not None and job.batch.phase is Phase.WAITING]
+
+    def deferrals(self) -> list[ReportedDeferral]:
+        """Return the tasks whose jobs could not run lately. Thread-safe."""
+        return [each for consumer in self.consumers for each in consumer.deferrals.report()]
 
     def fail_timed_out(self, key_prefix: bytes, job_id: JobId, token: Token, *, reason: str | None) -> None:
         """Fail an attempt that timed out in another worker process, which the supervisor has replaced."""

@@ -375,7 +375,8 @@ def log_ack(job: ActiveJob, action: AckAction, verdict: Completed | Scheduled | 
     elif isinstance(action, DeferAction) and action.unbatched:
         log_job_event(logging.WARNING, "deferred", job, "Job's batch failed, so it runs once more on its own")
     elif isinstance(action, DeferAction):
-        log_job_event(logging.INFO, "deferred", job, "Job deferred for %gs", action.delay_ms / 1000)
+        level = logging.INFO if action.cause is None else logging.DEBUG  # `DeferralTracker` sums up each cause.
+        log_job_event(level, "deferred", job, "Job deferred for %gs", action.delay_ms / 1000)
     elif isinstance(verdict, Released) and job.stopped_by is Event.CANCEL:
         log_job_event(logging.INFO, "released", job, "Job is cancelled, and ends at its next claim")
     elif isinstance(verdict, Released):

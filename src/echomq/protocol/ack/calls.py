@@ -293,8 +293,8 @@ def release_cut_off(
 DELAY = Transition(
     name="delay",
     keys=("job", "active", "schedule"),
-    args=("id", "token", "mode", "value", "unspent", "unknown", "unstarted", "unbatched", "limited"),
-    optional_args=5,
+    args=("id", "token", "mode", "value", "unspent", "unknown", "unstarted", "unbatched", "limited", "cause"),
+    optional_args=6,
     idempotent=True,
 )
 
@@ -311,6 +311,7 @@ def delay(
     unstarted: bool = False,
     unbatched: bool = False,
     rate_limited: bool = False,
+    cause: str = "",
 ) -> Call[Delayed | Gone | Stale]:
     """End an attempt and schedule the job to run again later.
 
@@ -327,6 +328,7 @@ def delay(
         unstarted: The handler never started, so the attempt is not numbered either. Ignored unless `uncounted`.
         unbatched: The job must run in a batch of its own from now on.
         rate_limited: Add to the job's `rate_limits`.
+        cause: Why the worker cannot run the job: a code in lower case, optionally followed by a space and details.
     """
     mode, value = check_due(delay_ms=delay_ms, at_ms=at_ms)
     unknown: Arg = b""
@@ -337,7 +339,7 @@ def delay(
         check_token(token),
         mode,
         value,
-        *_optional_args(uncounted, unknown, unstarted, unbatched, rate_limited),
+        *_optional_args(uncounted, unknown, unstarted, unbatched, rate_limited, cause.encode(errors="replace")),
     )
     return DELAY.for_job(keys, job_id, args, partial(decode_delay, job_id))
 

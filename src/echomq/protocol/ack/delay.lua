@@ -14,6 +14,7 @@
 --   [unstarted]  1 if the handler never started; requires `unspent`
 --   [unbatched]  1 if the job must not share a batch again
 --   [limited]    1 if a rate limit has refused the job's code; increments `rate_limits`
+--   [cause]      why the worker cannot run the job, for the detail of its wait
 -- Reply:
 --   `1`: scheduled
 --   `EMQSTALE job gone`: the job does not exist
@@ -73,7 +74,10 @@ end
 if unbatched == '1' then
   redis.call('HSET', job_key, 'unbatched', 1)
 end
-defer_job(base, id, due, job.attempts, deferrals and 'unknown' or 'delay', deferrals and format_int(deferrals) or nil,
-  mode == 'in' and value)
+local detail = cause
+if deferrals then
+  detail = format_int(deferrals) .. (cause and ' ' .. cause or '')
+end
+defer_job(base, id, due, job.attempts, deferrals and 'unknown' or 'delay', detail, mode == 'in' and value)
 flush_lanes(base)
 return 1

@@ -30,7 +30,7 @@ end
 
 local function unknown_deferrals(job)
   local reason, times = read_wait(job, format_int((parse_counter(job.attempts) or 0) - 1))
-  return count(reason == 'unknown' and string.match(times, '^%d+$'))
+  return count(reason == 'unknown' and (string.match(times, '^%d+$') or string.match(times, '^(%d+) %l')))
 end
 
 local fields = {

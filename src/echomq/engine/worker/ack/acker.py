@@ -34,6 +34,7 @@ from echomq._utils.event_loop import wait_event
 from echomq._utils.log_throttle import LogThrottle
 from echomq._utils.text import pluralize
 from echomq.engine.worker.ack.confirmation import AckRunner
+from echomq.engine.worker.ack.deferrals import DeferralTracker
 from echomq.engine.worker.ack.delay import MAX_ACK_DELAY_S, AckDelay
 from echomq.engine.worker.ack.history import HistoryWriter
 from echomq.engine.worker.attempt.outcome import (
@@ -495,6 +496,7 @@ async def _send_action(queue: QueueResources, ack: PendingAck, history: HistoryW
                 unstarted=not ack.job.has_started,
                 unbatched=action.unbatched,
                 rate_limited=action.is_rate_limited,
+                cause="" if action.cause is None else action.cause.encode(),
             )
         case BuryAction(error, is_cancelled):
             buried = await queue.run(bury, job_id, token, error=error, cancelled=is_cancelled)
@@ -607,6 +609,7 @@ class AckRecorder:
         self._shutdown_report = report
         self._observers = observers
         self._metrics = metrics
+        self.deferrals = DeferralTracker(queue, clock)
         self._log_throttle = LogThrottle()
 
     def record_completed(self, acks: Sequence[PendingAck]) -> None:
@@ -737,6 +740,8 @@ class AckRecorder:
 
     def _report(self, ack: PendingAck, verdict: Completed | Scheduled | Dead | Delayed | Released) -> None:
         log_ack(ack.job, ack.action, verdict)
+        if isinstance(ack.action, DeferAction) and ack.action.cause is not None:
+            self.deferrals.record(ack.job, ack.action.cause)
         for observer in self._observers:
             observer.job_acknowledged(ack.job, ack.action, verdict)
         if isinstance(verdict, Scheduled | Dead):

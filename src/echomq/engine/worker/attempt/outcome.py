@@ -5,8 +5,11 @@ from typing import Final
 from msgspec import Struct
 
 from echomq._utils.clock import RandomSource
+from echomq._utils.errors import MissingKeyError
 from echomq._utils.text import truncate
+from echomq.engine.tasks.defer_reasons import DeferCause, DeferReason
 from echomq.engine.tasks.retry import (
+    AwaitKey,
     Backoff,
     ControlFlow,
     DeadLetter,
@@ -28,6 +31,7 @@ from echomq.errors import (
 )
 from echomq.protocol import Completion
 from echomq.protocol.steps.records import Suspension
+from echomq.serialization.codecs import UnknownNameError
 
 MAX_UNKNOWN_TASK_ATTEMPTS: Final = 90
 """A job is dead-lettered after this many consecutive claims by workers that lack its task, arguments or key.
@@ -68,6 +72,8 @@ class DeferAction(Struct, frozen=True, tag=True):
     """Whether the job runs in a batch of its own from now on."""
     is_rate_limited: bool = False
     """Whether the task has raised `RateLimited`, which the server counts."""
+    cause: DeferCause | None = None
+    """Why the worker cannot run the job. Every delay that the task has not asked for needs one."""
 
 
 class BlockAction(Struct, frozen=True):
@@ -155,6 +161,8 @@ def action_for_error(
 
 
 def _action_for_snooze(snooze: Snooze, rate_limits: int) -> DeferAction:
+    if isinstance(snooze, AwaitKey):
+        return DeferAction(snooze.delay_ms, cause=DeferCause(DeferReason.MISSING_KEY, f"key {snooze.key_id}"))
     if not isinstance(snooze, RateLimited):
         return DeferAction(snooze.delay_ms)
     if (excess := rate_limits - snooze.max_pauses) < 0:
@@ -205,7 +213,22 @@ def action_for_unknown_task(
     """
     if count >= MAX_UNKNOWN_TASK_ATTEMPTS:
         return BuryAction(f"{error} (deferred {count - 1} times without reaching a worker that can run it)")
-    return DeferAction(_UNKNOWN_TASK_BACKOFF.delay_ms(count, rng), unknown_task_count=count)
+    return DeferAction(_UNKNOWN_TASK_BACKOFF.delay_ms(count, rng), unknown_task_count=count, cause=_find_cause(error))
+
+
+def _find_cause(error: UnknownTaskError | DecodeError) -> DeferCause:
+    if isinstance(error, UnknownTaskError):
+        if error.version is None:
+            return DeferCause(DeferReason.UNKNOWN_TASK)
+        return DeferCause(DeferReason.NEWER_VERSION, f"version {error.version}")
+    if isinstance(error, MissingKeyError):
+        return DeferCause(DeferReason.MISSING_KEY, f"key {error.key_id}")
+    if error.parameter == "$compressed":
+        return DeferCause(DeferReason.NEWER_FORMAT)
+    is_unknown_type = isinstance(error.__context__, UnknownNameError)
+    reason = DeferReason.UNKNOWN_TYPE if is_unknown_type else DeferReason.ARGUMENT_MISMATCH
+    # The error's message may quote a value, so only the name is stored.
+    return DeferCause(reason, f"argument {error.parameter!r}" if error.parameter else "")
 
 
 def _describe_dead_letter(ending: DeadLetter) -> str:

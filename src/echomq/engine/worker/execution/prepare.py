@@ -19,6 +19,7 @@ from typing import Final, Generic, TypeVar
 
 from echomq._utils.clock import SYSTEM_CLOCK
 from echomq._utils.errors import MissingKeyError, SignatureMismatchError
+from echomq.engine.tasks.defer_reasons import DeferCause, DeferReason
 from echomq.engine.tasks.definition import TaskKind
 from echomq.engine.tasks.retry import Backoff
 from echomq.engine.worker.attempt.expiry import StartDeadline
@@ -328,7 +329,6 @@ class JobPreparer:
         job.task_name = peek_task_name(job.payload) or ""
         if not isinstance(error, UnknownTaskError | SignatureMismatchError | MissingKeyError):
             return EndAttempt(BuryAction(str(error)), error)
-        log_job_event(logging.WARNING, "unknown_task", job, "Job cannot run on this worker: %s", error)
         count = 1 if info is None else info.unknown_deferrals + 1
         return EndAttempt(action_for_unknown_task(error, count, self._rng), error)
 
@@ -352,7 +352,9 @@ class JobPreparer:
         if not await self._isolation.acquire(job, drain_timeout_s=2 ** min(claims, _MAX_DRAIN_DOUBLINGS)):
             if self._isolation.is_closed:
                 raise EndAttempt(ReleaseAction())
-            raise EndAttempt(DeferAction(_SUSPECT_BACKOFF.delay_ms(claims, self._rng)))
+            job.task_name = job.task_name or peek_task_name(job.payload) or ""
+            delay_ms = _SUSPECT_BACKOFF.delay_ms(claims, self._rng)
+            raise EndAttempt(DeferAction(delay_ms, cause=DeferCause(DeferReason.CRASH_SUSPECT)))
         job.is_suspect = True
 
 
