@@ -26,6 +26,7 @@ from echomq.engine.worker.attempt.outcome import BuryAction, DeferAction, Releas
 from echomq.engine.worker.attempt.state import Event
 from echomq.engine.worker.job import EarlierAttempts
 from echomq.output.writer import OutputChange
+from echomq.processes.debugging import MAX_DUMP_BYTES
 from echomq.protocol.keys import QueueKeys
 from echomq.protocol.steps.records import NewRecord
 from echomq.steps.replay import JournalReply
@@ -142,7 +143,10 @@ SHARED_STOP_REASON: Final = slice(len(SharedFlag), 2048)
 """The next part of that memory: the event that stops the job, a space and its message."""
 
 SHARED_STACK: Final = slice(SHARED_STOP_REASON.stop, 10_240)
-"""The rest of that memory: the running job's id, a newline and its stack."""
+"""The next part: the running job's id, a newline and its stack."""
+
+SHARED_CRASH_DUMP: Final = slice(SHARED_STACK.stop, SHARED_STACK.stop + MAX_DUMP_BYTES)
+"""The rest of that memory: the stack at a fatal signal, which the process writes through the underlying file."""
 
 
 def write_shared(memory: mmap.mmap, part: slice, text: str) -> None:

@@ -43,7 +43,9 @@ from echomq.engine.worker.log import finish_logging_setup, log_stack
 from echomq.engine.worker.tracebacks import format_thread_stack, user_traceback
 from echomq.errors import InvalidResultError, InvalidTaskError, JobTimeoutError, UnknownTaskError
 from echomq.processes.context import IpcContextBackend
+from echomq.processes.debugging import dump_stack_on_crash, explain_breakpoints
 from echomq.processes.ipc import (
+    SHARED_CRASH_DUMP,
     SHARED_STACK,
     SHARED_STOP_REASON,
     TASK_PROCESS_HOOKS,
@@ -112,7 +114,9 @@ def main(
     # Shutdown signals may reach this process too, but the worker decides how long a job gets to finish.
     handle_signals([*CONTROL_SIGNALS, INTERRUPT_SIGNAL], ignore_signal)
     flags = mmap.mmap(flags_fd, 0)
-    os.close(flags_fd)
+    os.lseek(flags_fd, SHARED_CRASH_DUMP.start, os.SEEK_SET)
+    dump_stack_on_crash(flags_fd)
+    explain_breakpoints()
     handle_signals(STACK_SIGNALS, lambda _: _report_stack(flags))
     unblock_signals()
     _run_setup_hook()

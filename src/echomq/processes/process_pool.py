@@ -41,8 +41,10 @@ from echomq.engine.worker.log import LOG
 from echomq.engine.worker.stats import TASK_PROCESS_BYTES, private_bytes
 from echomq.errors import EchoMQError, InvalidTaskError, TaskProcessExitedError, UsageError
 from echomq.processes import process_main  # Its `INTERRUPT_SIGNAL` cannot be imported on Windows.
+from echomq.processes.debugging import describe_crash
 from echomq.processes.fork_server import UNKNOWN_RETURNCODE, ForkedChild, ForkServer
 from echomq.processes.ipc import (
+    SHARED_CRASH_DUMP,
     SHARED_STACK,
     SHARED_STOP_REASON,
     LoadRequest,
@@ -57,7 +59,7 @@ from echomq.processes.ipc import (
     write_shared,
 )
 from echomq.processes.process_main import PROCESS_MARKER, find_task, main
-from echomq.processes.subprocesses import ChildInterpreter, available_cpus, describe_exit, kill_session
+from echomq.processes.subprocesses import ChildInterpreter, available_cpus, kill_session
 from echomq.protocol.ids import JobId
 
 _StartHandler = Callable[["TaskProcess"], Awaitable[None]]
@@ -486,7 +488,7 @@ class TaskProcess(asyncio.Protocol):
         with contextlib.ExitStack() as stack:
             flags_fd = create_anonymous_file("echomq-task-process")
             stack.callback(os.close, flags_fd)
-            os.ftruncate(flags_fd, SHARED_STACK.stop)
+            os.ftruncate(flags_fd, SHARED_CRASH_DUMP.stop)
             flags = mmap.mmap(flags_fd, 0)
             forked = None if fork_server is None else await fork_server.fork(flags_fd)
             child = forked or ChildInterpreter(
@@ -670,8 +672,7 @@ class TaskProcess(asyncio.Protocol):
         PROGRAMS.record_end()  # The monitor only sees this process's own children.
         if (returncode := self._popen.wait()) == UNKNOWN_RETURNCODE:
             return "it exited"
-        hint = " (possibly out of memory)" if returncode == -signal.SIGKILL else ""
-        return f"it {describe_exit(returncode)}{hint}"
+        return f"it {describe_crash(returncode, read_shared(self.flags, SHARED_CRASH_DUMP))}"
 
 
 async def _wait_or_expire(turn: asyncio.Future[None], deadline: StartDeadline) -> None:

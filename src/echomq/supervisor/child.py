@@ -22,8 +22,9 @@ from echomq.admin.workers.control import DesiredState, ReportedControl
 from echomq.connector.credentials import Credentials
 from echomq.engine.worker.fetch.run_queue import MAX_PENDING_ACKS
 from echomq.engine.worker.fetch.slots import MAX_CONSUMERS
-from echomq.engine.worker.job_table import JobTable, TableField
+from echomq.engine.worker.job_table import JobTable, TableField, create_anonymous_file
 from echomq.engine.worker.shutdown import ShutdownPhase
+from echomq.processes.debugging import MAX_DUMP_BYTES
 from echomq.processes.subprocesses import ChildInterpreter, Launch
 from echomq.protocol.sizes import MAX_BATCH_SIZE
 from echomq.supervisor import process
@@ -125,13 +126,14 @@ class ChildProcess:
         self._table = JobTable.create(capacity + concurrency * MAX_BATCH_SIZE)  # A slot can hold a batch.
         kwargs = {"table_fd": self._table.fd, "lock_fd": lock_fd, "config_json": msgspec.json.encode(config).decode()}
         kwargs["control_json"] = msgspec.json.encode(control).decode()
-        try:
+        with contextlib.ExitStack() as files:
+            files.callback(self._table.close)
+            self._crash_fd = kwargs["crash_fd"] = create_anonymous_file("echomq-crash")
+            files.callback(os.close, self._crash_fd)
             self._interpreter = ChildInterpreter(
-                process.main, "echomq-worker", kwargs, pass_fds=[self._table.fd, lock_fd], launch=launch
+                process.main, "echomq-worker", kwargs, pass_fds=[self._table.fd, lock_fd, self._crash_fd], launch=launch
             )
-        except BaseException:
-            self._table.close()
-            raise
+            self._files = files.pop_all()
         self._popen = self._interpreter.popen
         self.pid = self._popen.pid
 
@@ -229,10 +231,14 @@ class ChildProcess:
         if self._writer is not None and not self._writer.is_closing():
             self._writer.write(encode_frame(message))
 
+    def read_crash_dump(self) -> str:
+        """Return what the exited process has written at a fatal signal, if anything."""
+        return os.pread(self._crash_fd, MAX_DUMP_BYTES, 0).decode(errors="replace")
+
     def close(self) -> None:
         """Free the resources of the exited process."""
         self._interpreter.liveness_pipe.close()
-        self._table.close()
+        self._files.close()
 
     async def watch(self) -> None:
         """Follow the process until it has exited. Kill it if a job blocks it beyond a timeout."""

@@ -37,6 +37,7 @@ from echomq.engine.worker.job_table import NO_POSITION, JobTable, TableField
 from echomq.engine.worker.shutdown import ShutdownPhase
 from echomq.engine.worker.stats import rss_bytes
 from echomq.errors import EchoMQError, InvalidOptionError
+from echomq.processes.debugging import dump_stack_on_crash, explain_breakpoints
 from echomq.processes.fork_server import ForkServer, TaskProcessExit
 from echomq.processes.subprocesses import exit_with_parent, kill_on_hangup
 from echomq.protocol.declarations.calls import declare
@@ -72,7 +73,9 @@ _METRICS_INTERVAL_S: Final = 1.0
 _GC_OBJECTS_PER_SLOT: Final = 20
 
 
-def main(socket_fd: int, liveness_fd: int, table_fd: int, lock_fd: int, config_json: str, control_json: str) -> int:
+def main(
+    socket_fd: int, liveness_fd: int, table_fd: int, lock_fd: int, *, crash_fd: int, config_json: str, control_json: str
+) -> int:
     """Run until shutdown, send the exit report and return the exit code.
 
     Args:
@@ -80,12 +83,15 @@ def main(socket_fd: int, liveness_fd: int, table_fd: int, lock_fd: int, config_j
         liveness_fd: The pipe for `exit_with_parent`.
         table_fd: The file that holds the `JobTable`.
         lock_fd: The file for `Replacement`.
+        crash_fd: The file for `dump_stack_on_crash`.
         config_json: The `RuntimeConfig`.
         control_json: The `ReportedControl` to start with.
     """
     kill_on_hangup(liveness_fd)
     for fd in (socket_fd, table_fd, lock_fd):
         os.set_inheritable(fd, False)  # noqa: FBT003 - positional-only
+    dump_stack_on_crash(crash_fd)
+    explain_breakpoints()
     handle_signals(CONTROL_SIGNALS, ignore_signal)
     signal.signal(signal.SIGTERM, signal.SIG_DFL)  # There is nothing to finish while the application is loading.
     unblock_signals()
@@ -96,7 +102,7 @@ def main(socket_fd: int, liveness_fd: int, table_fd: int, lock_fd: int, config_j
     try:
         app = load_app(config.app)
         if config.preload:
-            fork_server = _start_fork_server(app, config.app, [socket_fd, liveness_fd, table_fd, lock_fd])
+            fork_server = _start_fork_server(app, config.app, [socket_fd, liveness_fd, table_fd, lock_fd, crash_fd])
     except TaskProcessExit:
         raise
     except BaseException as error:

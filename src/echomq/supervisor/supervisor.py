@@ -37,6 +37,7 @@ from echomq.admin.workers.control import DesiredState, ReportedControl
 from echomq.engine.worker.job_table import create_anonymous_file
 from echomq.engine.worker.shutdown import ShutdownPhase
 from echomq.errors import ValidationError
+from echomq.processes.debugging import describe_crash
 from echomq.processes.subprocesses import describe_exit
 from echomq.supervisor.child import ChildProcess, ProcessState
 from echomq.supervisor.config import RuntimeConfig
@@ -225,7 +226,9 @@ class Supervisor:
             await child.watch()
             self._children.remove(child)
             self._metrics.remove(child, child.exit_cause)
-            if child.is_retired and child.has_crashed:
+            if dump := child.read_crash_dump():
+                LOG.error("%s %s", child, describe_crash(child.exit_code, dump))
+            elif child.is_retired and child.has_crashed:
                 LOG.error("%s %s while shutting down", child, describe_exit(child.exit_code))
             if child.watchdog is None:
                 self._collect_report(child)
@@ -241,7 +244,7 @@ class Supervisor:
     async def _recover_jobs(self, child: ChildProcess, watchdog: Watchdog) -> list[TimedOutJob]:
         """Release the jobs that an exited process leaves behind, except for the timed-out ones, which are returned."""
         if child.has_crashed:
-            await watchdog.recover_after_crash()
+            await watchdog.recover_after_crash(child.exit_code, child.read_crash_dump())
             return []
         return await watchdog.recover_jobs()
 

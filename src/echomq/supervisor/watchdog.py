@@ -18,6 +18,7 @@ from echomq.connector.aio.connector import AsyncConnector
 from echomq.engine.worker.job_table import JobTable, RecordState, TableField, TableRecord
 from echomq.engine.worker.leases.heartbeat import renewal_timeout_ms
 from echomq.errors import EchoMQError
+from echomq.processes.debugging import describe_crash
 from echomq.protocol.ack.calls import CutOff, bury, release, release_cut_off, retry
 from echomq.protocol.ack.records import Abandoned, Released
 from echomq.protocol.attempt.calls import extend_many, mark_started
@@ -118,19 +119,23 @@ class Watchdog:
             for record in timed_out
         ]
 
-    async def recover_after_crash(self) -> None:
+    async def recover_after_crash(self, exit_code: int, dump: str) -> None:
         """Requeue the jobs of a crashed process. If only one was running, it is to blame and loses an attempt."""
         records, timed_out = self._table.records(), self._find_timed_out()
         running = [record for record in records if record.state is RecordState.RUNNING]
         records = [record for record in records if record not in timed_out]
         await self._release(timed_out, "timeout")
+        circumstance = "while only this job was running"
+        if len(running) > 1:
+            circumstance = "while several jobs were running, so another job may be the cause"
+        report = f"Worker process {describe_crash(exit_code, dump, circumstance=circumstance)}"
         if len(running) == 1 and running[0] in records:
             records.remove(running[0])
-            await self._charge(running[0])
+            await self._charge(running[0], report)
         elif len(running) > 1:
             job_ids = ", ".join(str(record.job_id) for record in running[:_MAX_LOGGED_JOBS])
             LOG.warning("%d jobs were running when the process crashed, including %s", len(running), job_ids)
-        await self._release(records, "crash")
+        await self._release(records, "crash", report)
 
     async def renew_remaining(self) -> set[tuple[str, bytes]]:
         """After `recover_jobs`, renew the remaining leases and return the attempts that have yet to be failed."""
@@ -163,17 +168,17 @@ class Watchdog:
             self._table.set_lease_deadline(record.position, 0 if record.job_id in rejected else deadline_ms)
         log_throttle.reset()
 
-    async def _charge(self, record: TableRecord) -> None:
+    async def _charge(self, record: TableRecord, report: str) -> None:
         """Let a job's lease expire now. The worker that reaps it applies the limits and runs the failure hooks."""
         LOG.error("Job %s was the only one running when the process crashed", record.job_id)
         keys, attempt = self._keys[record.queue_number], [(record.job_id, record.token)]
         try:
             await self._connector.run(mark_started(keys, attempt))
-            await self._connector.run(extend_many(keys, attempt, lease_ms=1))
+            await self._connector.run(release_cut_off(keys, record.job_id, record.token, "culprit", report=report))
         except EchoMQError as error:
             LOG.error("Failed to record the crash of job %s; it runs after its lease expires: %s", record.job_id, error)
 
-    def _release_call(self, record: TableRecord, cause: CutOff) -> Call[object]:
+    def _release_call(self, record: TableRecord, cause: CutOff, report: str) -> Call[object]:
         """Return the call that ends a lease. A failure that the worker had already seen stands."""
         keys, job_id, token, state = self._keys[record.queue_number], record.job_id, record.token, record.state
         if state is RecordState.DEAD:
@@ -182,12 +187,14 @@ class Watchdog:
             return retry(keys, job_id, token, delay_ms=0, max_attempts=self._max_attempts, error=_ERROR_LOST)
         if state is RecordState.WAITING:
             return release(keys, job_id, token, unstarted=True)
-        return release_cut_off(keys, job_id, token, cause, crashed=cause == "crash" and state is RecordState.RUNNING)
+        if cause == "crash" and state is RecordState.RUNNING:
+            return release_cut_off(keys, job_id, token, cause, crashed=True, report=report)
+        return release_cut_off(keys, job_id, token, cause)
 
-    async def _release(self, records: Sequence[TableRecord], cause: CutOff) -> None:
+    async def _release(self, records: Sequence[TableRecord], cause: CutOff, report: str = "") -> None:
         if not records:
             return
-        calls = [self._release_call(record, cause) for record in records]
+        calls = [self._release_call(record, cause, report) for record in records]
         try:
             verdicts = await self._connector.run_all(calls)
         except EchoMQError as error:

@@ -62,3 +62,25 @@ def test_cause_of_an_earlier_attempt_is_ignored(case: Case) -> None:
 def test_requires_the_current_token(case: Case) -> None:
     case.given(case.seed().active(J1, 2, expires=1))
     case.assert_no_change(release_cut_off(case.keys, J1, Token(1), "timeout"), Stale(J1))
+    case.assert_no_change(release_cut_off(case.keys, J1, Token(1), "culprit", report="SIGSEGV"), Stale(J1))
+
+
+@pytest.mark.parametrize(
+    ("cause", "max_attempts", "max_crashes", "expected"),
+    [("culprit", 5, 2, REQUEUED), ("culprit", 5, 1, DEAD), ("culprit", 1, 2, DEAD), ("crash", 1, 2, DEAD)],
+)
+def test_crash_report_becomes_the_error(
+    case: Case, cause: CutOff, max_attempts: int, max_crashes: int, expected: Reaped
+) -> None:
+    case.given(case.seed().active(J1, 1, expires=1, max_attempts=max_attempts, started=1))
+    assert case.body.run(release_cut_off(case.keys, J1, Token(1), cause, report="SIGSEGV\nstack")) == Abandoned(J1)
+    summary, stack = str(reap_job(case, expected, max_crashes=max_crashes).last_error).splitlines()
+    assert ("SIGSEGV" in summary, stack) == (True, "stack")
+
+
+def test_neighbor_of_a_crash_gets_no_error(case: Case) -> None:
+    case.given(seed := case.seed().active(J1, 1, expires=1))
+    ready = seed.copy().pending(J1, unspent=1, crashes=1, lost=1).queued_wakeups(1)
+    case.assert_step(
+        release_cut_off(case.keys, J1, Token(1), "crash", crashed=True, report="SIGSEGV"), Released(J1), ready
+    )

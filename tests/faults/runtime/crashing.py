@@ -34,6 +34,8 @@ def crash(how: str) -> None:
     resource.setrlimit(resource.RLIMIT_CORE, (0, 0))
     if how == "segfault":
         ctypes.string_at(0)
+    elif how == "abort":
+        os.abort()
     elif how == "exit":
         os._exit(0)
     os.kill(os.getpid(), signal.SIGKILL)
@@ -56,6 +58,11 @@ def crash_in_thread(ctx: Context, how: str) -> None:
 @app.task
 async def crash_in_loop(ctx: Context, how: str) -> None:
     start(ctx)
+    crash(how)
+
+
+@app.task(executor="process")
+def crash_in_process(how: str) -> None:
     crash(how)
 
 

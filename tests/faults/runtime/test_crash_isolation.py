@@ -62,9 +62,32 @@ async def test_only_the_crashing_job_of_ten_is_dead(server: RealServer, tasks: M
     poison = await getattr(tasks, name).aenqueue(how)
     await tasks.in_loop.aenqueue_many([()] * 4)
     async with run_worker(server) as worker:
-        assert "crash limit" in (await failure_of(poison)).error
+        summary, _, stack = (await failure_of(poison)).error.partition("\n")
+        assert "crash limit" in summary
+        assert {"segfault": "SIGSEGV", "exit": "code 0", "kill": "SIGKILL"}[how] in summary
+        assert (f"in {name}" in stack) == (how == "segfault")
         await wait_for_counts(tasks.app.ajobs("default"), completed=9, dead=1, active=0, pending=0, schedule=0)
     assert starts(worker)[poison.job_id] == 3
+
+
+@pytest.mark.parametrize(
+    ("name", "how", "signal_name", "flags"),
+    [
+        ("crash_in_thread", "segfault", "SIGSEGV", []),
+        ("crash_in_process", "abort", "SIGABRT", []),
+        pytest.param("crash_in_loop", "abort", "SIGABRT", [], marks=pytest.mark.extended),
+        pytest.param("crash_in_process", "segfault", "SIGSEGV", ["--preload"], marks=pytest.mark.extended),
+    ],
+)
+async def test_crash_shows_its_signal_and_stack(
+    server: RealServer, tasks: ModuleType, name: str, how: str, signal_name: str, flags: list[str]
+) -> None:
+    poison = await getattr(tasks, name).aenqueue(how)
+    async with run_worker(server, "--max-crashes", "1", *flags) as worker:
+        summary, _, *frames = (await failure_of(poison)).error.splitlines()
+        assert signal_name in summary
+        assert [frame.rpartition(" in ")[2] for frame in frames[:2]] == [name, "crash"]
+        await worker.wait_for_log(frames[1].strip())
 
 
 async def test_crash_spares_jobs_in_every_state_and_keeps_failures_final(

@@ -7,6 +7,7 @@ A task can raise anything, including exceptions with a broken `__str__`, huge me
 import asyncio
 import contextlib
 import os
+import re
 import sys
 import traceback
 from collections.abc import Iterable, Sequence
@@ -21,6 +22,7 @@ from echomq._utils.event_loop import walk_awaits
 from echomq._utils.text import truncate
 from echomq.engine.session import waits
 from echomq.engine.tasks.retry import ControlFlow, Retry
+from echomq.errors import TaskProcessExitedError
 
 _MAX_MESSAGE_LENGTH: Final = 2_000
 _MAX_TYPE_NAME_LENGTH: Final = 300
@@ -36,6 +38,8 @@ _MAX_CACHED_STACKS: Final = 128
 _MAX_NESTED_FRAMES: Final = 3
 _MAX_TRACEBACK_LENGTH: Final = 8_000
 _MAX_STACK_LENGTH: Final = 4_000
+_MAX_CRASH_STACK_LENGTH: Final = 1_700  # It is part of a message.
+_DUMPED_FRAME: Final = re.compile(r'^  File "(.*)", line (\d+) in (.*)$', re.MULTILINE)
 
 _UNQUALIFIED_MODULES: Final = ("builtins", "__main__", "__mp_main__")
 _EXECUTION_DIRS: Final = tuple(
@@ -99,6 +103,17 @@ def format_task_stack(task: "asyncio.Task[Any]") -> str:
     return _format_stack((frame, frame.f_lineno) for _, frame in walk_awaits(task))
 
 
+def format_crash_stack(dump: str) -> str:
+    """Like `format_thread_stack`, for the output of `faulthandler`. It has neither source code nor values."""
+    found = reversed(_DUMPED_FRAME.findall(dump))
+    frames = _user_frames([traceback.FrameSummary(file, int(line), name, line="") for file, line, name in found])
+    lines = [f'  File "{frame.filename}", line {frame.lineno}, in {frame.name}' for frame in frames]
+    while len(text := "\n".join(lines)) > _MAX_CRASH_STACK_LENGTH:
+        middle = len(lines) // 2  # Keep both the task's own line and the line that has crashed.
+        lines[middle - 1 : middle + 1] = ["  ..."]
+    return text
+
+
 def _format_stack(frames: Iterable[tuple[FrameType, int]]) -> str:
     stack = traceback.StackSummary.extract(frames, lookup_lines=False)
     return "".join(traceback.format_list(_user_frames(stack)[-_MAX_FRAMES:]))[-_MAX_STACK_LENGTH:].rstrip()
@@ -134,6 +149,8 @@ def _list_members(error: BaseException) -> tuple[BaseException, ...]:
 
 
 def _format_error(error: BaseException) -> str:
+    if type(error) is TaskProcessExitedError:  # The message has the task's stack. The traceback is the worker's.
+        return _summary(error)
     members = _list_members(error)
     cause = error.__cause__ or (None if error.__suppress_context__ else error.__context__)
     summary = _summary(error) + _preview_members(members)

@@ -239,8 +239,8 @@ def _decode_bury(job_id: JobId, reply: Reply) -> Dead | Scheduled | Gone | Stale
 RELEASE = Transition(
     name="release",
     keys=("active", "job", "base"),
-    args=("id", "token", "unstarted", "crashed", "held_ms", "limited", "cut_off"),
-    optional_args=5,
+    args=("id", "token", "unstarted", "crashed", "held_ms", "limited", "cut_off", "crash_report"),
+    optional_args=6,
     idempotent=True,
 )
 
@@ -271,21 +271,23 @@ def release(
     )
 
 
-CutOff = Literal["shutdown", "crash", "timeout"]
-"""What kept a worker from acknowledging a handler that it had called."""
+CutOff = Literal["shutdown", "crash", "culprit", "timeout"]
+"""What kept a worker from acknowledging a handler that it had called. `culprit` is a crash that the job has caused."""
 
 
 def release_cut_off(
-    keys: QueueKeys, job_id: JobId, token: Token, cause: CutOff, *, crashed: bool = False
+    keys: QueueKeys, job_id: JobId, token: Token, cause: CutOff, *, crashed: bool = False, report: str = ""
 ) -> Call[Released | Abandoned | Stale | Gone]:
     """Like `release`, for a handler that has ended without an acknowledgement, usually along with its process.
 
-    The attempt is `Abandoned` instead if it has timed out, or if the job must not start twice. Safe to retry.
+    The attempt is `Abandoned` instead if it has timed out or caused a crash, or if the job must not start twice.
+    `report` then becomes part of its error. It is not encrypted, so it must not contain a job's data. Safe to retry.
     """
+    crash_report = truncate_utf8("report", report, MAX_ERROR_BYTES)
     return RELEASE.for_job(
         keys,
         job_id,
-        (job_id, check_token(token), *_optional_args(b"", crashed, b"", b"", cause.encode())),
+        (job_id, check_token(token), *_optional_args(b"", crashed, b"", b"", cause.encode(), crash_report)),
         status_decoder(job_id, {b"released": Released, b"abandoned": Abandoned, b"stale": Stale, b"gone": Gone}),
     )
 

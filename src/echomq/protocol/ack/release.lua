@@ -11,7 +11,8 @@
 --   [crashed]    1 if it was one of several jobs that were running when their process crashed; increments `crashes`
 --   [held_ms]    time since the claim, to return the rate limit permits of a job that never started
 --   [limited]    1 if a rate limit has refused the job's code; increments `rate_limits`
---   [cut_off]    `shutdown`, `crash` or `timeout`, if that kept the worker from acknowledging a handler that it had called
+--   [cut_off]    why a called handler was not acknowledged: `shutdown`, `timeout`, `crash`, or `culprit` for its own crash
+--   [crash_report]  with `cut_off`, the signal and stack of a crash, for the error of an attempt that has to count
 -- Reply:
 --   `["released"]`: the job is ready
 --   `["abandoned"]`: with `cut_off`, the attempt has to count, so its lease has been set to expire now
@@ -24,6 +25,7 @@
 --
 -- An attempt that was cut off has to count if it has timed out, or if the job must not start twice. It is left to `reap`,
 -- whose caller can run the job's hooks. A cancelled job is released regardless, because its next claim ends it.
+-- The attempt of a `culprit` always counts.
 --@use load_attempt
 --@use end_lease
 --@use or_raise
@@ -60,13 +62,14 @@ end
 if cut_off and cut_off ~= '' then
   --@use has_used_only_start
   --@use now_ms
-  if cut_off ~= 'shutdown' and cut_off ~= 'crash' and cut_off ~= 'timeout' then
-    return redis.error_reply('ERR cut_off must be shutdown, crash or timeout')
+  if cut_off ~= 'shutdown' and cut_off ~= 'crash' and cut_off ~= 'culprit' and cut_off ~= 'timeout' then
+    return redis.error_reply('ERR cut_off must be shutdown, crash, culprit or timeout')
   end
   local is_cancelled = job.cancel and not is_undoing(job) -- A cancellation does not stop undos.
-  if not is_cancelled and (cut_off == 'timeout' or has_used_only_start(job)) then
+  if cut_off == 'culprit' or (not is_cancelled and (cut_off == 'timeout' or has_used_only_start(job))) then
+    local suffix = crash_report and crash_report ~= '' and ' ' .. crash_report or ''
     redis.call('HDEL', job_key, 'prefetched') -- This comes first, because it is allowed at maxmemory.
-    redis.call('HSET', job_key, 'cut_off', job.attempts .. ' ' .. cut_off)
+    redis.call('HSET', job_key, 'cut_off', job.attempts .. ' ' .. cut_off .. suffix)
     redis.call('ZADD', active_key, now_ms(), id)
     return { 'abandoned' }
   end

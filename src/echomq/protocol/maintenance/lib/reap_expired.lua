@@ -31,20 +31,24 @@ local function is_provisional_claim(row)
 end
 
 local TIMED_OUT = 'JobTimeoutError: Job timed out, and was still running when its worker stopped'
-local INTERRUPTIONS = { shutdown = 'its worker was shut down', crash = 'its worker crashed' }
+local INTERRUPTIONS = { shutdown = 'its worker was shut down', crash = 'its worker crashed', culprit = 'its worker crashed' }
 
+-- Return what has cut off the current attempt, and the supervisor's report if it has seen a crash.
 local function read_cut_off(row)
-  local token, cause = string.match(row.cut_off or '', '^(%d+) (%l+)$')
-  return token == row.attempts and cause
+  local token, cause, report = string.match(row.cut_off or '', '^(%d+) (%l+) ?(.*)$')
+  if token == row.attempts then
+    return cause, report ~= '' and report
+  end
 end
 
 local function plan_recovery(base, id, row, default_limit, crash_limit, now)
   local job_key, group = base .. 'job:' .. id, row.group or nil
   local job = { id = id, key = job_key, group = group, row = row }
+  job.cut_off, job.crash_report = read_cut_off(row)
   local exhausted, corruption = attempts_exhausted(job_key, row.attempts, row.unspent, row.max_attempts, default_limit)
   if is_provisional_claim(row) and not corruption then
     exhausted, job.uncounted = false, parse_counter(row.unspent or '0') + 1
-  elseif read_cut_off(row) == 'timeout' then
+  elseif job.cut_off == 'timeout' then
     job.has_timed_out = true
   elseif crash_limit and not corruption then
     job.crashes = (parse_counter(row.crashes or '0') or 0) + 1
@@ -71,10 +75,15 @@ local function describe(job)
   if job.has_timed_out then
     return final_error(job.row, TIMED_OUT)
   elseif has_used_only_start(job.row) then
-    local event = INTERRUPTIONS[read_cut_off(job.row)] or 'its worker crashed or lost its lease'
+    local event = INTERRUPTIONS[job.cut_off] or 'its worker crashed or lost its lease'
     return 'interrupted: ' .. event .. ' after the job had started, and max_attempts=1 allows no second start'
+      .. (job.crash_report and '. ' .. job.crash_report or '')
   end
   local cause = job.at_crash_limit and 'the crash limit is reached' or 'no attempt is left'
+  if job.crash_report then
+    local summary, stack = string.match(job.crash_report, '^([^\n]*)(.*)$')
+    return final_error(job.row, summary .. ', and ' .. cause .. stack)
+  end
   return final_error(job.row, 'lease lapsed on attempt ' .. job.attempts .. ', and ' .. cause)
 end
 
@@ -139,6 +148,9 @@ local function reap_expired(base, active_key, max_count, default_limit, only_gro
         redis.call('HSET', job.key, 'last_error', TIMED_OUT)
       elseif job.crashes then
         redis.call('HSET', job.key, 'crashes', job.crashes)
+        if job.crash_report then
+          redis.call('HSET', job.key, 'last_error', job.crash_report)
+        end
       end
     end
   end
