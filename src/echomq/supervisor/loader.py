@@ -64,9 +64,14 @@ def import_target(target: str) -> object:
         ) from None
 
 
+def is_celery_app(app: object) -> bool:
+    """Return whether an object is a Celery application, without importing Celery."""
+    return any(cls.__module__ == "celery.app.base" for cls in app.__class__.__mro__)  # `type` would stop at a proxy.
+
+
 def _check_app(target: str, app: object) -> EchoMQ:
     module_name = target.partition(":")[0]
-    if any(cls.__module__ == "celery.app.base" for cls in app.__class__.__mro__):  # `type` would stop at a proxy.
+    if is_celery_app(app):
         raise InvalidAppError(target, f"it is a Celery application; run `celery -A {target} worker` instead")
     if not isinstance(app, EchoMQ):
         hint = _suggest(sys.modules[module_name])

@@ -44,6 +44,15 @@ async def limited(server: RealServer, monkeypatch: pytest.MonkeyPatch) -> AsyncI
 
 
 @pytest.fixture
+async def debugged(server: RealServer, monkeypatch: pytest.MonkeyPatch) -> AsyncIterator[ModuleType]:
+    """The same for the `debugged` module, with encryption."""
+    monkeypatch.setenv("ECHOMQ_ENCRYPTION_KEYS", f"{bytes(range(32)).hex()},hash:{bytes(range(32, 64)).hex()}")
+    monkeypatch.setenv("PYTHONBREAKPOINT", "")
+    async with _open_module("debugged", server, monkeypatch) as module:
+        yield module
+
+
+@pytest.fixture
 def gate(tmp_path: Path) -> Path:
     """A file that lets waiting tasks finish once it is created."""
     return tmp_path / "gate"

@@ -1,20 +1,32 @@
-"""`--single-process`, for debuggers and coverage tools."""
+"""Debuggers and coverage tools: `--single-process`, `echomq job debug`, and breakpoints in a default worker."""
 
 import asyncio
 import inspect
 import os
+import subprocess
 import sys
+from contextlib import AbstractAsyncContextManager
 from pathlib import Path
 from types import ModuleType
+from typing import Any
 
 import coverage
 import pytest
 
-from tests.faults.runtime.helpers import ROOT, SIGNALLED, WAIT_TIMEOUT_S
+from echomq import JobFailedError
+from echomq.cli.exit_codes import ExitCode
+from echomq.workflows import chain
+from tests.faults.runtime.helpers import ROOT, SIGNALLED, WAIT_TIMEOUT_S, WorkerCommand, start_worker
+from tests.support.connection import execute
+from tests.support.search import find_jobs
 from tests.support.servers import RealServer
+from tests.support.workers import wait_for_counts
+
+pytestmark = pytest.mark.slow
+
+DEBUGGED = "tests.faults.runtime.debugged:app"
 
 
-@pytest.mark.slow
 async def test_debugger_reads_stdin_and_coverage_is_collected(
     server: RealServer, signalled: ModuleType, tmp_path: Path
 ) -> None:
@@ -43,3 +55,87 @@ async def test_debugger_reads_stdin_and_coverage_is_collected(
     data.read()
     source = inspect.getsource(signalled).splitlines()
     assert source.index("    return os.getpid()") + 1 in (data.lines(str(signalled.__file__)) or [])
+
+
+def run_worker(server: RealServer, **environ: Any) -> AbstractAsyncContextManager[WorkerCommand]:
+    environ["ECHOMQ_ENCRYPTION_KEYS"] = os.environ["ECHOMQ_ENCRYPTION_KEYS"]
+    return start_worker(server.url, app=DEBUGGED, **environ)
+
+
+def dump_job(server: RealServer, job_id: str) -> dict[object, object]:
+    """Return the values of all keys that belong to a job."""
+    keys = execute(server, "KEYS", f"*{job_id}*")
+    assert keys
+    return {key: execute(server, "HGETALL" if key.endswith(f"job:{job_id}".encode()) else "DUMP", key) for key in keys}
+
+
+def debug_job(server: RealServer, job_id: str, *flags: str, stdin: str = "", code: int = 0) -> str:
+    """Run `echomq job debug`, check that it warns first and leaves the job alone, and return its output."""
+    before = dump_job(server, job_id)
+    result = subprocess.run(
+        [sys.executable, "-m", "echomq", "job", "debug", job_id, "--app", DEBUGGED, *flags],
+        cwd=ROOT,
+        input=stdin,
+        stdout=subprocess.PIPE,
+        stderr=subprocess.STDOUT,
+        text=True,
+        timeout=WAIT_TIMEOUT_S,
+        check=False,
+    )
+    assert result.returncode == code, result.stdout
+    assert "side effects are real" in result.stdout.splitlines()[0]
+    assert dump_job(server, job_id) == before
+    return result.stdout
+
+
+async def test_breakpoint_in_a_worker_names_the_command_that_debugs_the_job(
+    server: RealServer, debugged: ModuleType
+) -> None:
+    tasks = (debugged.in_thread, debugged.in_loop, debugged.in_process, debugged.in_batch)
+    jobs = [await task.aenqueue(debugged.Order(21)) for task in tasks]
+    async with run_worker(server) as worker:
+        for job in jobs:
+            with pytest.raises(JobFailedError, match=f"echomq job debug {job.job_id}") as raised:
+                await job.aresult(timeout=WAIT_TIMEOUT_S)
+            assert raised.value.attempts == 1
+            await worker.wait_for_log(f"echomq job debug {job.job_id}")
+    for job in jobs:
+        output = debug_job(server, job.job_id, "--yes", stdin="p order\ncontinue\n")
+        assert "Order(total=21)" in output
+        assert "returned 21" in output
+
+
+async def test_worker_keeps_a_remote_debugger(server: RealServer, debugged: ModuleType) -> None:
+    job = await debugged.in_thread.aenqueue(debugged.Order(21))
+    async with run_worker(server, PYTHONBREAKPOINT=f"{debugged.__name__}.remote_debugger") as worker:
+        assert await job.aresult(timeout=WAIT_TIMEOUT_S) == 21
+        await worker.wait_for_output("attached")
+
+
+async def test_job_debug_uses_stored_inputs_and_steps_unless_they_were_undone(
+    server: RealServer, debugged: ModuleType
+) -> None:
+    await chain(debugged.create_order.node(), debugged.ship.node()).aenqueue()
+    undone = await debugged.compensate.aenqueue()
+    async with run_worker(server):
+        await wait_for_counts(debugged.app.ajobs("default"), dead=2)
+    (node,) = await asyncio.to_thread(find_jobs, debugged.app, f"state:dead task:{debugged.ship.name}")
+    assert "Order(total=21) and Order(total=21) charged by the worker" in debug_job(server, node.job_id, "--yes")
+    assert "undo its steps" in debug_job(server, undone.job_id, "--yes", code=ExitCode.FAILED)
+
+
+async def test_job_debug_asks_first_and_opens_the_debugger_at_the_error(
+    server: RealServer, debugged: ModuleType
+) -> None:
+    job = await debugged.divide.aenqueue(debugged.Order(21))
+    assert "ZeroDivisionError" not in debug_job(server, job.job_id, code=ExitCode.NOT_CONFIRMED)
+    output = debug_job(server, job.job_id, "--yes", "--pdb", stdin="p order\ncontinue\n", code=ExitCode.FAILED)
+    assert "ZeroDivisionError" in output
+    assert "Order(total=21)" in output
+
+
+@pytest.mark.parametrize(("what", "code"), [("child", ExitCode.FAILED), ("sleep", ExitCode.PRECONDITION_FAILED)])
+async def test_job_debug_stops_at_a_wait(server: RealServer, debugged: ModuleType, what: str, code: int) -> None:
+    job = await debugged.wait.aenqueue(what)
+    assert "only a worker" in debug_job(server, job.job_id, "--yes", code=code).lower()
+    await wait_for_counts(debugged.app.ajobs("default"), pending=1)

@@ -1,7 +1,10 @@
 """Producers, workers and the CLI under the rules that `echomq acl` prints."""
 
 import asyncio
+import os
 import signal
+import subprocess
+import sys
 from collections.abc import Iterator
 from contextlib import ExitStack, aclosing
 from dataclasses import dataclass
@@ -17,7 +20,7 @@ from echomq.limits.options import LaneLimitOptions
 from echomq.protocol.call import ErrorReply
 from echomq.protocol.keys import MAX_SHARDS, QueueKeys
 from echomq.protocol.states import CountName
-from tests.faults.runtime.helpers import start_worker
+from tests.faults.runtime.helpers import ROOT, start_worker
 from tests.integration.acl.tasks import create_app
 from tests.support.acl import SERVER_NAME
 from tests.support.cli import ROOT_COMMAND, cli
@@ -108,10 +111,14 @@ async def produce(app: EchoMQ) -> str:
     return str(failed.job_id)
 
 
-def administer(url: str, dead_id: str) -> None:
+def administer(url: str, dead_id: str, shards: int) -> None:
     """Run every command that manages jobs."""
     environ = {"ECHOMQ_URL": url, "ECHOMQ_NAMESPACE": "shop"}
     job_id, other_id = (cli("job add mail x --lane acme --json", **environ).data["job_id"] for _ in range(2))  # type: ignore[arg-type]
+    debug = [sys.executable, "-m", "echomq", "job", "debug", dead_id, "--app=tests.integration.acl.tasks:app", "--yes"]
+    env = {**os.environ, **environ, "SHARDS": str(shards)}
+    debugged = subprocess.run(debug, cwd=ROOT, env=env, capture_output=True, timeout=WAIT_TIMEOUT_S, check=False)
+    assert b"raise ValueError" in debugged.stderr
     lines = f"""
         job add mail x --delay 1h; job show {job_id}; job show --logs {job_id}; job list mail completed
         job why {job_id}; job errors mail; job list --count mail; job signal {other_id} go
@@ -141,7 +148,7 @@ def administer(url: str, dead_id: str) -> None:
         cli(command, **environ)  # type: ignore[arg-type]
     groups = ("queue", "job", "lane", "task", "schedule")
     expected = {(group, name) for group in groups for name in ROOT_COMMAND.commands[group].commands}
-    assert {tuple(command.split()[:2]) for command in commands} == expected
+    assert {tuple(command.split()[:2]) for command in [*commands, "job debug"]} == expected
 
 
 @pytest.mark.slow
@@ -155,7 +162,7 @@ async def test_roles_do_their_work_without_a_denial(site: Site) -> None:
             dead_id = await produce(app)
             worker.signal(signal.SIGTERM)
             assert await worker.exit_code() == 0
-    administer(site.url("admin"), dead_id)
+    administer(site.url("admin"), dead_id, shards)
     for role in ROLES:
         report = cli(f"doctor --url {site.url(role)} --namespace shop --queue mail --role {role} --json", code=None)
         assert {check["level"] for check in report.data["checks"] if check["check"] == "permissions"} == {"ok"}

@@ -155,6 +155,7 @@ def run_every_command(url: str, queues: list[str], move_slot: Callable[[bytes], 
     run(f"queue obliterate {queue} --yes")
     assert [row["queue"] for row in run("queue list")["queues"]] == queues[:-1]
 
+    used.append("job debug")  # It needs an application. The test of the ACL roles runs it on a cluster.
     assert {name for name in command_names() if name.split()[0] not in WITHOUT_SERVER | TESTED_SEPARATELY} == set(used)
 
 

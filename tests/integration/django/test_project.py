@@ -87,6 +87,14 @@ def test_single_process_worker_can_be_measured_by_coverage(project: Project, val
     project.python("-m", "coverage", "report", "--fail-under=100")
 
 
+def test_job_debug_runs_a_django_task_that_uses_the_database(project: Project, valkey: RealServer) -> None:
+    valkey.execute("FLUSHALL")
+    project.manage("migrate", "--run-syncdb", "--skip-checks", "--database=other")
+    job_id = project.shell("from demo.standard import fan_out; print(fan_out.enqueue().id)")
+    assert "returned None" in project.manage("echomq", "job", "debug", job_id, "--yes")
+    valkey.execute("FLUSHALL")
+
+
 @pytest.mark.parametrize("source", ["setting", pytest.param("variable", marks=pytest.mark.extended)])
 def test_commands_use_the_credentials_callback_of_the_project(
     project: Project, valkey: RealServer, source: str

@@ -29,8 +29,8 @@ def walk(path: str, node: Any) -> Iterator[tuple[str, Any]]:
 COMMANDS = dict(walk("echomq", ROOT_COMMAND))
 
 
-def test_there_are_at_most_60_commands() -> None:
-    assert len(COMMANDS) <= 60, "add an option to an existing command instead"
+def test_there_are_at_most_61_commands() -> None:
+    assert len(COMMANDS) <= 61, "add an option to an existing command instead"
 
 
 @pytest.mark.parametrize("path", COMMANDS)
@@ -53,11 +53,13 @@ def test_only_settings_have_an_environment_variable(path: str) -> None:
         flag = parameter.opts[0]
         if flag.startswith("--") and not parameter.hidden:
             is_setting = path in ("echomq server", "echomq worker") or flag in ("--url", "--namespace", "--json")
-            is_setting |= path.startswith("echomq outbox") and flag == "--app"  # It stands in for --url.
+            is_setting |= (
+                path.startswith(("echomq outbox", "echomq job debug")) and flag == "--app"
+            )  # In place of --url.
             assert parameter.envvar == ("ECHOMQ_" + flag[2:].replace("-", "_").upper() if is_setting else None)
 
 
-@pytest.mark.parametrize("path", sorted(COMMANDS.keys() - {"echomq server", "echomq worker"}))
+@pytest.mark.parametrize("path", sorted(COMMANDS.keys() - {"echomq server", "echomq worker", "echomq job debug"}))
 def test_supports_json_output(path: str) -> None:
     assert any("--json" in parameter.opts for parameter in COMMANDS[path].params)
 

@@ -45,6 +45,7 @@ __all__ = [
     "counts_chord_successes_once",
     "current_request",
     "embedded",
+    "enter_task",
     "entry_now",
     "extend_listing",
     "find_task",
@@ -600,3 +601,9 @@ class RedisBroker:
         """Delete a reserved message."""
         index = self.prefix + self._channel.unacked_index_key
         self.client.pipeline().hdel(self.unacked_key, tag).zrem(index, tag).execute()
+
+
+def enter_task(task: Task, request: dict[str, Any]) -> None:
+    """Make a task and its request the current ones of this thread, as a worker does before it calls the task."""
+    task.push_request(**request)
+    _state.push_current_task(task)

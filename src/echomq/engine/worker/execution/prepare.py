@@ -40,6 +40,7 @@ from echomq.errors import DecodeError, EchoMQError, UnknownTaskError
 from echomq.protocol.attempt.calls import mark_started
 from echomq.protocol.attempt.records import AttemptInfo
 from echomq.protocol.ids import JobId
+from echomq.protocol.keys import QueueKeys
 from echomq.protocol.limits.calls import reserve_start
 from echomq.protocol.queries.calls import get_job
 from echomq.protocol.queries.records import StoredJob
@@ -318,8 +319,8 @@ class JobPreparer:
             call = get_job(self._queue.keys, job.job_id).from_primary()
             row = await retry_request(job, "load the tick", lambda: self._queue.runner.run(call))
             if isinstance(row, StoredJob) and row.tick_ms is not None:
-                if envelope.scheduled and not row.is_manual:
-                    job.tick = f"{self._queue.keys.namespace or ''}\n{job.queue}\n{row.schedule}\n{row.tick_ms}"
+                if envelope.scheduled:
+                    job.tick = identify_tick(self._queue.keys, row)
                 if envelope.expires_in_ms is not None:
                     return row.tick_ms + envelope.expires_in_ms
         return envelope.expires_at
@@ -430,12 +431,19 @@ async def retry_request(job: ActiveJob, description: str, request: Callable[[], 
         await asyncio.sleep(_RETRY_DELAY_S)
 
 
+def identify_tick(keys: QueueKeys, row: StoredJob) -> str | None:
+    """Return the `ActiveJob.tick` of a job, or None unless a schedule has fired it."""
+    if row.tick_ms is None or row.is_manual:
+        return None
+    return f"{keys.namespace or ''}\n{keys.queue}\n{row.schedule}\n{row.tick_ms}"
+
+
 def _delays_start(job: ActiveJob) -> bool:
     return any(attachment.delays_start for attachment in job.attachments)
 
 
 def _last_error(info: AttemptInfo) -> str | None:
-    """Return why the job last failed. A crash stores no error."""
+    """Return why the job last failed. A crash that nobody saw stores no error."""
     return info.last_error or ("its worker crashed or lost the lease" if info.crashes else None)
 
 

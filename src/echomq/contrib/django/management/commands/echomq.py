@@ -45,17 +45,18 @@ class Command(BaseCommand):
         parser.add_argument("--pythonpath")
         parser.add_argument("--skip-checks", action="store_true")
         django_options, arguments = parser.parse_known_args(arguments)
+        is_job_debug = command == "job" and arguments[:1] == ["debug"]
         if command == "worker":
             if not django_options.skip_checks:
                 self.check()
             environ, arguments = _worker_environ(), [_TARGET, *arguments]
-        elif command == "outbox":
+        elif command == "outbox" or is_job_debug:
             environ = _worker_environ() | {"ECHOMQ_APP": _TARGET}
         else:
             environ = _server_environ()
         os.environ.update(environ)
         is_single_process = "--single-process" in arguments or "ECHOMQ_SINGLE_PROCESS" in os.environ
-        if IS_WINDOWS or (command == "worker" and is_single_process):
+        if IS_WINDOWS or is_job_debug or (command == "worker" and is_single_process):
             # Windows cannot replace a process. Elsewhere, a debugger or coverage tool is attached to this one.
             sys.argv[1:] = [command, *arguments]
             runpy.run_module("echomq", run_name="__main__")

@@ -1,0 +1,287 @@
+"""Runs a stored job's call in the calling thread, for `echomq job debug`.
+
+The call passes through a worker's decoding, dependencies, `around` middleware and step replay. The job is never
+claimed, and whatever the task writes to it through its `Context` stays in memory.
+"""
+
+import asyncio
+import threading
+from collections.abc import Callable, Iterator, Mapping
+from contextlib import AsyncExitStack, contextmanager
+from contextvars import Context as Variables
+from contextvars import copy_context
+from functools import partial
+from typing import Any, NamedTuple, NoReturn
+
+from msgspec.structs import replace
+
+from echomq._utils.clock import SYSTEM_CLOCK
+from echomq._utils.event_loop import new_event_loop
+from echomq.app import EchoMQ, state_of
+from echomq.engine.tasks.batch import ITEM_PARAMETER, BatchItem
+from echomq.engine.tasks.context import Context
+from echomq.engine.tasks.definition import TaskKind
+from echomq.engine.tasks.retry import Fail, Retry
+from echomq.engine.worker.attempt.state import Event
+from echomq.engine.worker.execution.dependencies import enter_lifespans
+from echomq.engine.worker.execution.hooks import ProcessHooks
+from echomq.engine.worker.execution.invoke import BatchInvoker, Invoker, MiddlewareChain, TaskResolver
+from echomq.engine.worker.execution.prepare import identify_tick
+from echomq.engine.worker.job import CURRENT_JOB, ActiveBatch, ActiveJob, EarlierAttempts
+from echomq.engine.worker.log import finish_logging_setup
+from echomq.engine.worker.options import WorkerOptions
+from echomq.errors import EchoMQError
+from echomq.history.record import JobRecord
+from echomq.output.writer import OutputChange
+from echomq.protocol.keys import QueueKeys
+from echomq.protocol.queries.records import StoredJob
+from echomq.protocol.records import Token
+from echomq.protocol.states import StoredState
+from echomq.protocol.steps.calls import load_journal
+from echomq.protocol.steps.records import Journal, NewRecord, Record, RecordKind
+from echomq.serialization.encryption import check_decrypted
+from echomq.serialization.envelope import peek_node_link
+from echomq.steps.aio import AsyncStepRunner
+from echomq.steps.attempt import StepBackend
+from echomq.steps.sync import SyncStepRunner
+from echomq.workflows.queue_sync import Workflows, pin_for_job
+from echomq.workflows.submission_sync import load_inputs
+
+
+class Outcome(NamedTuple):
+    """What a call has returned or raised."""
+
+    value: object = None
+    error: BaseException | None = None
+
+
+@contextmanager
+def run_in_foreground(app: EchoMQ, record: JobRecord, on_output: Callable[[str], None]) -> Iterator[Outcome]:
+    """Call a job's task. The lifespans stay open during the block, so that a debugger can use their resources.
+
+    Args:
+        app: The application that has the task.
+        record: The job, with its payload.
+        on_output: Receives a line for each progress report, log line and emitted value.
+
+    Raises:
+        EchoMQError: The job cannot be decoded, or its steps cannot be replayed.
+    """
+    job, keys, journal = _load(app, record)
+    with asyncio.Runner(loop_factory=new_event_loop) as runner, _open_resources(app, runner) as (resources, variables):
+        resolver = TaskResolver(app.registry, resources)
+        job.set_request(variables.run(resolver.decode, job.payload))
+        job.max_attempts = job.max_attempts or WorkerOptions().max_attempts
+        job.timeout_ms = None  # A debugger can take any time.
+        invoker = resolver.invokers[job.task_name]
+        backend = _MemoryBackend(app, keys, journal, {} if invoker.kind is TaskKind.PROCESS else resources, on_output)
+        call = _Call(job, invoker, MiddlewareChain(state_of(app).middleware), backend)
+        if invoker.is_async:
+            outcome = runner.run(call.arun(), context=variables)
+        else:
+            with _run_loop_in_thread(runner.get_loop()):
+                outcome = variables.run(call.run)
+        yield outcome
+
+
+def _load(app: EchoMQ, record: JobRecord) -> tuple[ActiveJob, QueueKeys, Journal]:
+    """Return the next attempt of a waiting job or the latest of any other, with the keys of its shard and its steps."""
+    runner, jobs = state_of(app).backend.sync.runner, app.jobs(record.queue)
+    job = ActiveJob(record.job_id, Token(max(record.attempt_count, 1)), record.payload, record.lane, record.queue)
+    if job.payload and (link := peek_node_link(job.payload)) is not None and link.inputs:
+        workflows = pin_for_job(Workflows(link.queue, runner), QueueKeys(link.queue, app.namespace, link.shard))
+        job.payload = load_inputs(workflows, job.payload, link)
+    for shard in jobs.shards():
+        if isinstance(row := shard.get_job(job.job_id), StoredJob):
+            break
+    else:  # It has completed, so it starts from the beginning.
+        return job, jobs.keys, Journal()
+
+    is_waiting = row.state not in (StoredState.DEAD, StoredState.ACTIVE)
+    job.token = Token(max(row.attempts + is_waiting, row.uncounted + 1))
+    job.earlier, job.max_attempts = EarlierAttempts(row.unstarted_claims, row.uncounted), row.max_attempts
+    job.checkpoint_data = row.checkpoint and check_decrypted(record.task, row.checkpoint, "checkpoint")
+    job.tick = identify_tick(shard.keys, row)
+    journal = runner.run(load_journal(shard.keys, job.job_id))
+    if journal.stage or (journal.outstanding and b"ending" in row.extra):
+        raise EchoMQError(f"Cannot run job {job.job_id}: it has begun to undo its steps, so their results are invalid")
+    # As after a manual retry, a step that has ended the job or waits for its next attempt is called at once.
+    steps = [
+        replace(step, due_ms=journal.now_ms) if step.kind is RecordKind.RETRYING else step for step in journal.steps
+    ]
+    return (
+        job,
+        shard.keys,
+        replace(journal, steps=tuple(steps), revivals=journal.revivals + (row.state is StoredState.DEAD)),
+    )
+
+
+@contextmanager
+def _open_resources(app: EchoMQ, runner: asyncio.Runner) -> Iterator[tuple[Mapping[type, object], Variables]]:
+    """Start up as a worker does, and yield the lifespans' resources and context variables."""
+    state, loop = state_of(app), runner.get_loop()
+    opened, finished = loop.create_future(), asyncio.Event()
+
+    async def hold_open() -> None:  # A lifespan may have to exit in the asyncio task that has entered it.
+        async with app, ProcessHooks(state.middleware), AsyncExitStack() as stack:
+            stack.enter_context(state.backend.sessions.keep_open())
+            opened.set_result((await enter_lifespans(state.lifespans, stack), copy_context()))
+            await finished.wait()
+
+    holder = loop.create_task(hold_open())
+    runner.run(asyncio.wait([opened, holder], return_when=asyncio.FIRST_COMPLETED))
+    if holder.done():
+        holder.result()
+    try:
+        finish_logging_setup()
+        yield opened.result()
+    finally:
+        finished.set()
+        loop.run_until_complete(holder)
+
+
+@contextmanager
+def _run_loop_in_thread(loop: asyncio.AbstractEventLoop) -> Iterator[None]:
+    """Keep async resources working while a sync task has the main thread, where Ctrl-C reaches it."""
+    thread = threading.Thread(target=loop.run_forever, name="echomq-lifespans", daemon=True)
+    asyncio.set_event_loop(None)  # As in a worker, the task's thread has no loop.
+    thread.start()
+    try:
+        yield
+    finally:
+        loop.call_soon_threadsafe(loop.stop)
+        thread.join()
+
+
+class _Call:
+    """One call of a decoded job's task. A batch task gets a batch of that one job."""
+
+    def __init__(
+        self, job: ActiveJob, invoker: Invoker, middleware: MiddlewareChain, backend: "_MemoryBackend"
+    ) -> None:
+        self._job = self._unit = job
+        self._invoker = invoker
+        self._middleware = middleware
+        self._backend = backend
+        self._item: BatchItem[Any, Any] | None = None
+        if isinstance(invoker, BatchInvoker):
+            assert job.request is not None
+            self._unit = batch = ActiveBatch.of(job)
+            self._item = BatchItem(getattr(job.request.arguments, ITEM_PARAMETER), Context(job, backend))
+            batch.jobs[job] = self._item
+            batch.seal()
+
+    def run(self) -> Outcome:
+        self._unit.thread_id = threading.get_ident()
+        try:
+            return Outcome(self._middleware.call_sync(self._invoker, self._unit, self._start(), self._check_result))
+        except BaseException as error:
+            return Outcome(error=self._backend.conclude(self._unit, error))
+
+    async def arun(self) -> Outcome:
+        unit, backend = self._unit, self._backend
+        task = unit.asyncio_task = asyncio.current_task()
+        try:
+            return Outcome(
+                await self._middleware.call_async(self._invoker, unit, self._start(), backend, self._check_result)
+            )
+        except BaseException as error:
+            if isinstance(error, asyncio.CancelledError) and task is not None and task.cancelling():  # Ctrl-C.
+                raise
+            return Outcome(error=await backend.aconclude(unit, error))
+
+    def _start(self) -> Context:
+        CURRENT_JOB.set(self._unit)
+        for each in (self._job, self._unit):
+            each.apply(Event.ASSIGN_SLOT)
+            each.started_at = SYSTEM_CLOCK.monotonic()
+        self._unit.start()
+        return Context(self._unit, self._backend)
+
+    def _check_result(self, value: object) -> object:
+        """Return the job's result, or raise the error with which a worker would fail it."""
+        if (item := self._item) is not None:
+            if item.error is not None:
+                raise item.error
+            if isinstance(self._invoker, BatchInvoker) and self._invoker.needs_results and not item.is_completed:
+                raise Retry(reason="the batch task reported no outcome for this job")
+            value = item.result
+        self._job.return_completes()
+        self._invoker.encode_result(self._job, value)
+        return value
+
+
+class _MemoryBackend(StepBackend):
+    """A `Context` backend that works on a copy of the job's journal, and passes its output to a callback."""
+
+    _always_loads_journal = True
+    stopping = False
+
+    def __init__(
+        self,
+        app: EchoMQ,
+        keys: QueueKeys,
+        journal: Journal,
+        lifespan_resources: Mapping[type, object],
+        on_output: Callable[[str], None],
+    ) -> None:
+        super().__init__(state_of(app).backend.workflow_backend, keys, WorkerOptions().backoff)
+        self.lifespan_resources = lifespan_resources
+        self._journal = journal
+        self._steps = {step.name: step for step in journal.steps}
+        self._clock_offset_ms = (
+            journal.now_ms or int(SYSTEM_CLOCK.now().timestamp() * 1000)
+        ) - SYSTEM_CLOCK.monotonic_ms()
+        self._on_output = on_output
+
+    def steps(self, job: ActiveJob) -> SyncStepRunner:
+        children: Any = _ReadOnlyWorkflows(self._workflow_backend.children(self.keys, job.job_id))
+        return SyncStepRunner(self._replay(job), partial(self.request_journal, job), lambda: children, lambda: False)
+
+    def asteps(self, job: ActiveJob) -> AsyncStepRunner:
+        children: Any = _ReadOnlyWorkflows(self._workflow_backend.achildren(self.keys, job.job_id))
+        return AsyncStepRunner(self._replay(job), partial(self.arequest_journal, job), lambda: children, lambda: False)
+
+    def update(self, _job: ActiveJob, data: bytes) -> None:
+        self._on_output(f"progress: {data.decode()}")
+
+    async def aupdate(self, job: ActiveJob, data: bytes) -> None:
+        self.update(job, data)
+
+    def emit(self, job: ActiveJob, type_name: str, value: object) -> None:
+        self._chunk(job, type_name, value)  # Raises if a worker could not encode the value.
+        self._on_output(f"{type_name}: {value}")
+
+    async def aemit(self, job: ActiveJob, type_name: str, value: object) -> None:
+        self.emit(job, type_name, value)
+
+    def _change_output(self, job: ActiveJob, change: OutputChange) -> None:
+        """Do nothing, because printed output cannot be superseded."""
+
+    def request_journal(self, job: ActiveJob, record: NewRecord | None) -> Journal:
+        now_ms, reply = SYSTEM_CLOCK.monotonic_ms() + self._clock_offset_ms, Journal()
+        with self._lock:
+            if record is None:
+                reply = replace(self._journal, now_ms=now_ms, steps=tuple(self._steps.values()))
+            elif record.kind not in (RecordKind.CHECKPOINT, RecordKind.STAGE):
+                number = self._steps[record.name].number if record.name in self._steps else len(self._steps) + 1
+                due_ms = record.due_ms if record.delay_ms is None else now_ms + record.delay_ms
+                step = Record(record.name, number, record.kind, now_ms, due_ms, record.value, revival=record.revival)
+                self._steps[step.name], reply = step, Journal(now_ms, (step,))
+        self._record_journal(job, record, reply)
+        return reply
+
+    async def arequest_journal(self, job: ActiveJob, record: NewRecord | None) -> Journal:
+        return self.request_journal(job, record)
+
+
+class _ReadOnlyWorkflows:
+    """Lets `ctx.wait_for` read the result of a child workflow, through a sync or an async client."""
+
+    def __init__(self, children: Any) -> None:
+        self.get, self.result = children.get, children.result
+
+    def draft(self, _workflow: object) -> NoReturn:
+        raise Fail("Only a worker can start or retry the workflow of `ctx.wait_for`, because that changes the job")
+
+    retry = draft
