@@ -306,10 +306,11 @@ def _describe_unfinished(status: JobStatus) -> WaitReason:
         lane = "" if status.lane is None else f" in lane {status.lane}"
         ahead = "" if status.ahead is None else f" with {pluralize(status.ahead, 'job')} ahead"
         message = f"pending{lane}{f' at priority {status.priority}' if status.priority else ''}{ahead}"
+        hint = f"if it is urgent, send it to the front with `echomq job run {status.job_id}`"
         if status.higher_priority:
-            hint = "new jobs with a higher priority also run first; add workers if they keep arriving"
+            hint = f"new jobs with a higher priority also run first, so add workers if they keep arriving; {hint}"
             return WaitReason("lower_priority", f"{message}, {status.higher_priority} with a higher priority", hint)
-        return WaitReason("jobs_ahead" if status.ahead else "ready", message)
+        return WaitReason("jobs_ahead", message, hint) if status.ahead else WaitReason("ready", message)
     if is_scheduled(status):
         message = f"{status.state.replace('_', ' ')}, due {format_unix_ms(status.due_at_ms)}"
         if overdue_s is not None:
