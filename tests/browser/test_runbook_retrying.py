@@ -27,6 +27,6 @@ def test_runs_retrying_jobs_in_three_clicks(page: Page, app: EchoMQ, dashboard: 
     check_page(page, "preview")
     page.get_by_role("button", name="Run 5,000 jobs now").click()
 
-    expect(page.get_by_role("heading", name="Ran 5,000 jobs")).to_be_visible()
+    expect(page.get_by_role("heading", name="Brought forward 5,000 jobs")).to_be_visible()
     check_page(page, "done")
     assert (jobs.counts()["pending"], jobs.counts()["scheduled"]) == (5000, 1)

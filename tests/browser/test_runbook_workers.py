@@ -29,6 +29,13 @@ def test_see_what_a_stuck_worker_is_doing(page: Page, main: Locator, deployment:
     check_page(page)
 
 
+def test_see_which_tasks_a_worker_knows(page: Page, main: Locator) -> None:
+    main.get_by_role("rowheader").get_by_role("link").click()
+    main.locator("#details summary").click()
+    expect(main.locator("#details").get_by_text("import_catalog")).to_be_visible()
+    check_page(page)
+
+
 def test_drain_a_worker(page: Page, main: Locator, deployment: Deployment) -> None:
     main.get_by_role("button", name="Drain").click()
     page.get_by_role("dialog").get_by_role("button", name="Drain").click()

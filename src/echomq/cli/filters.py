@@ -17,7 +17,8 @@ FilterArgument = Annotated[
         " pending, active, dead, cancelled or completed. A"
         " condition is ARGUMENT=VALUE, or NAME:VALUE with one of the names queue, state, task, lane, tag, error, group,"
         " contains, without, release, worker, external_id, min_age, max_age, since, until, min_attempts and"
-        " max_attempts. Times need a time zone, as in since:2027-03-27T14:05Z or until:2027-03-27T15:10+01:00.",
+        " max_attempts. Ages and times refer to when a job finished, or else to when it was enqueued. Times need a"
+        " time zone, as in since:2027-03-27T14:05Z or until:2027-03-27T15:10+01:00.",
         show_default=False,
     ),
 ]

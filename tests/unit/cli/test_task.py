@@ -26,6 +26,10 @@ def test(monkeypatch: pytest.MonkeyPatch) -> Iterator[MemoryApp]:
         yield test
 
 
+def test_empty_list_says_where_all_tasks_are(test: MemoryApp) -> None:
+    assert "workers list" in cli("task list").stderr
+
+
 def test_one_command_stops_a_task_while_the_rest_of_its_queue_runs(test: MemoryApp) -> None:
     assert cli("queue pause mail --task invoice --json").data["paused"]
     assert {attempt.task for attempt in test.drain()} == {"greet"}

@@ -66,7 +66,7 @@ _DEFAULT_STATES: Final = {
     BulkAction.MOVE: _STATES[BulkAction.REMOVE],
 }
 _PAST_TENSE: Final = dict(
-    zip(BulkAction, ("Ran", "Retried", "Cancelled", "Deleted", "Moved", "Reran", "Erased"), strict=True)
+    zip(BulkAction, ("Brought forward", "Retried", "Cancelled", "Deleted", "Moved", "Reran", "Erased"), strict=True)
 )
 _SKIP_REASONS: Final = {
     LEFT_STATE: "no longer in the state that matched",

@@ -30,6 +30,8 @@ def list_tasks(
         queues = app.inspector().queues() if queue is None else [queue]
         rows = [_row(name, info, json=json) for name in queues for info in app.jobs(name).get_task_limits()]
     print_table("tasks", rows, {}, json=json)
+    if not rows and not json:
+        notice("no task is paused or limited; `echomq workers list --json` shows the tasks that each worker knows")
 
 
 def pause(app: EchoMQ, queue: str, task: str, *, json: bool) -> None:
