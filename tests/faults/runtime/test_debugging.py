@@ -63,10 +63,10 @@ def run_worker(server: RealServer, **environ: Any) -> AbstractAsyncContextManage
 
 
 def dump_job(server: RealServer, job_id: str) -> dict[object, object]:
-    """Return the values of all keys that belong to a job."""
+    """Return the values of all keys that belong to a job. Reading a hash can reorder its `DUMP`."""
     keys = execute(server, "KEYS", f"*{job_id}*")
     assert keys
-    return {key: execute(server, "HGETALL" if key.endswith(f"job:{job_id}".encode()) else "DUMP", key) for key in keys}
+    return {key: execute(server, "HGETALL" if execute(server, "TYPE", key) == b"hash" else "DUMP", key) for key in keys}
 
 
 def debug_job(server: RealServer, job_id: str, *flags: str, stdin: str = "", code: int = 0) -> str:

@@ -320,5 +320,5 @@ def test_job_whose_move_was_interrupted_cannot_be_retried(app: FakeApp, jobs: Jo
 def test_urgent_job_overtakes_a_backlog(jobs: Jobs) -> None:
     jobs.enqueue_many([b"x"] * 3960)
     urgent = pending_job(jobs)
-    assert "0 jobs ahead" in cli(f"job run {urgent}").stderr
+    assert "with 0 jobs ahead" in cli(f"job run {urgent}").stderr
     assert str(take_all(jobs)[0].job_id) == urgent
