@@ -170,9 +170,8 @@ def _stuck_tasks_family(groups: Mapping[str, list[QueueReading]]) -> Metric:
     family = GaugeMetricFamily("echomq_queue_stuck_task", "A task with jobs that no worker can run.", labels=labels)
     for label, queues in groups.items():
         problems = [found for queue in queues for found in queue.findings if found.is_problem]
-        for values in sorted(
-            {(found.task or "", found.reason, found.hint or "") for found in problems if found.reason}
-        ):
+        stuck = {(found.task or "", found.reason, found.hint or "") for found in problems if found.reason}
+        for values in sorted(stuck):
             family.add_metric([label, *values], 1)
     return family
 

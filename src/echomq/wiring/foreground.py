@@ -109,11 +109,8 @@ def _load(app: EchoMQ, record: JobRecord) -> tuple[ActiveJob, QueueKeys, Journal
     steps = [
         replace(step, due_ms=journal.now_ms) if step.kind is RecordKind.RETRYING else step for step in journal.steps
     ]
-    return (
-        job,
-        shard.keys,
-        replace(journal, steps=tuple(steps), revivals=journal.revivals + (row.state is StoredState.DEAD)),
-    )
+    revivals = journal.revivals + (row.state is StoredState.DEAD)
+    return job, shard.keys, replace(journal, steps=tuple(steps), revivals=revivals)
 
 
 @contextmanager
@@ -229,9 +226,8 @@ class _MemoryBackend(StepBackend):
         self.lifespan_resources = lifespan_resources
         self._journal = journal
         self._steps = {step.name: step for step in journal.steps}
-        self._clock_offset_ms = (
-            journal.now_ms or int(SYSTEM_CLOCK.now().timestamp() * 1000)
-        ) - SYSTEM_CLOCK.monotonic_ms()
+        now_ms = journal.now_ms or int(SYSTEM_CLOCK.time() * 1000)
+        self._clock_offset_ms = now_ms - SYSTEM_CLOCK.monotonic_ms()
         self._on_output = on_output
 
     def steps(self, job: ActiveJob) -> SyncStepRunner:

@@ -53,9 +53,8 @@ def test_only_settings_have_an_environment_variable(path: str) -> None:
         flag = parameter.opts[0]
         if flag.startswith("--") and not parameter.hidden:
             is_setting = path in ("echomq server", "echomq worker") or flag in ("--url", "--namespace", "--json")
-            is_setting |= (
-                path.startswith(("echomq outbox", "echomq job debug")) and flag == "--app"
-            )  # In place of --url.
+            has_app_instead_of_url = path.startswith(("echomq outbox", "echomq job debug"))
+            is_setting |= has_app_instead_of_url and flag == "--app"
             assert parameter.envvar == ("ECHOMQ_" + flag[2:].replace("-", "_").upper() if is_setting else None)
 
 

@@ -78,6 +78,7 @@ class _Snapshot:
 
     @property
     def problems(self) -> list[str]:
+        # Deferred jobs have a `reason`, and are shown even while they are only a note.
         shown = [pair for pair in group_findings(self.findings).items() if pair[0].is_problem or pair[0].reason]
         grouped = sorted(shown, key=lambda pair: not pair[0].is_problem)[:_MAX_PROBLEMS]
         return [f"{ellipsize(', '.join(queues), 40)}: {finding.message} {finding.hint}" for finding, queues in grouped]

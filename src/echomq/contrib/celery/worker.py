@@ -256,8 +256,12 @@ class WorkerStep(bootsteps.StartStopStep):  # type: ignore[misc]
         if self.enabled and IS_WINDOWS:
             raise ImproperlyConfigured(describe_unsupported("`celery worker` on echomq", "set task_always_eager"))
         worker.echomq_step = self
-        flags = {"scheduler": worker.scheduler, "prefetch_multiplier": worker.prefetch_multiplier}
-        self._problems = find_problems(worker.app, flags | {"statedb": worker.statedb}) if self.enabled else []
+        flags = {
+            "scheduler": worker.scheduler,
+            "prefetch_multiplier": worker.prefetch_multiplier,
+            "statedb": worker.statedb,
+        }
+        self._problems = find_problems(worker.app, flags) if self.enabled else []
         if errors := [str(problem) for problem in self._problems if problem.level == "error"]:
             raise ImproperlyConfigured("\n".join(errors))
 

@@ -8,7 +8,6 @@ The server chooses between lanes regardless of priorities, so a queue with jobs 
 
 import asyncio
 from collections.abc import Sequence
-from operator import itemgetter
 from typing import Final
 
 from echomq.engine.worker.fetch.slots import QueueSlots, SlotPool
@@ -43,14 +42,7 @@ class PriorityReader:
         others = [each for each in self._shards if each is not own and pool.queues[each.keys.queue].is_backlogged]
         has_work = self._kept_waiting or any(each.fetch.has_backlog for each in (own, *others))
         if has_work and any(each.keys.queue != name for each in others):
-            upcoming, *heads = await asyncio.gather(self._read(own, size), *(self._read(each, 1) for each in others))
-            known = [
-                (shard, found[0]) for shard, found in zip((own, *others), (upcoming, *heads), strict=True) if found
-            ]
-            highest = max((priority for _, priority in known), default=0)
-            # A queue gets the highest priority among its shards, which is the last to be inserted.
-            ranks = {shard.keys.queue: priority for shard, priority in sorted(known, key=itemgetter(1))}
-            pool.set_priorities(dict.fromkeys(pool.queues, highest) | ranks)
+            upcoming = await self._update_priorities(own, others, size)
             if not pool.queues[name].is_backlogged:
                 slots.fetch_finished(is_backlogged=True)
             if len(set(upcoming)) > 1:  # The less urgent jobs have to be compared again.
@@ -64,6 +56,17 @@ class PriorityReader:
         else:
             self._kept_waiting.add(name)
         return size
+
+    async def _update_priorities(self, own: QueueResources, others: Sequence[QueueResources], size: int) -> list[int]:
+        """Rank each queue by its most urgent shard, and return the priorities of the next `size` jobs of `own`."""
+        upcoming, *heads = await asyncio.gather(self._read(own, size), *(self._read(each, 1) for each in others))
+        by_queue: dict[str, int] = {}
+        for shard, found in zip((own, *others), (upcoming, *heads), strict=True):
+            if found:
+                by_queue[shard.keys.queue] = max(found[0], by_queue.get(shard.keys.queue, found[0]))
+        highest = max(by_queue.values(), default=0)
+        self._pool.set_priorities(dict.fromkeys(self._pool.queues, highest) | by_queue)
+        return upcoming
 
     async def _read(self, shard: QueueResources, limit: int) -> list[int]:
         """Return the priorities of a shard's next jobs, or none if it is empty or has jobs in lanes."""
