@@ -40,7 +40,7 @@ class Wait(Struct, frozen=True):
 
     @property
     def deferrals(self) -> int:
-        """How many workers in a row could not decode the job."""
+        """How many times in a row a worker could not decode the job."""
         count = self.detail.partition(" ")[0]
         return int(count) if self.kind is WaitKind.UNKNOWN_TASK and count.isdecimal() else 0
 

@@ -1,4 +1,4 @@
-"""Tells jobs that no worker can run from those that have only met the wrong worker during a deploy. No I/O.
+"""Distinguishes jobs that no worker can run from those that have only met the wrong worker during a deploy. No I/O.
 
 Workers report what they have deferred, with a few job ids. A report only counts while one of those jobs still waits.
 """
@@ -20,7 +20,7 @@ _MAX_OVERLAP_DEFERRALS: Final = 20
 
 
 class DeferredTask(NamedTuple):
-    """The reports of several workers about one task and reason. `age_ms` is that of the latest deferral."""
+    """The reports of several workers about one task and reason. `age_ms` counts from the latest deferral."""
 
     task: str
     cause: DeferCause

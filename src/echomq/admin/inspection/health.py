@@ -45,7 +45,7 @@ class HealthFinding(Struct, frozen=True):
         job_id: The id of the job that has caused a pause, or of one that is deferred.
         worker_id: The `WorkerInfo.id` of a failing worker.
         task: The task whose jobs are deferred.
-        reason: Why they are, such as `unknown_task`. The monitoring reference lists the reasons.
+        reason: Why the jobs are deferred, such as `unknown_task`. The monitoring reference lists the reasons.
     """
 
     code: str

@@ -82,7 +82,7 @@ class JobFilter:
         min_age: Only jobs that finished at least this long ago, in seconds or as a timedelta.
         max_age: Only jobs that finished at most this long ago. For unfinished jobs, ages count from the enqueue.
         since: Only jobs that finished, or else were enqueued, at or after this time. It needs a time zone.
-        until: Only jobs that did so at or before this time.
+        until: Only jobs that finished, or else were enqueued, at or before this time.
         min_attempts: Only jobs that have started at least this many attempts.
         max_attempts: Only jobs that have started at most this many.
 

@@ -207,7 +207,7 @@ def _to_reply(delivery: _Delivery, request: Request, state: str, info: Any) -> R
         delay_s = error.when.timestamp() - time.time() if isinstance(error.when, datetime) else error.when
         cause = capture_exception(error.exc) if isinstance(error.exc, BaseException) else None
         return reply(Outcome.RETRIED, cause, max(float(delay_s or 0), 0), must_not_repeat=not task.acks_late)
-    if internals.is_expected(task, info):  # Celery has given the caller the error, and nobody has to look into it.
+    if internals.is_expected(task, info):  # Complete the job, since Celery has given the caller the error.
         return reply(must_not_repeat=True)
     return reply(_classify_failure(delivery, request, info), _capture_failure(info))
 

@@ -52,7 +52,7 @@ class MergedOptions:
         self._function = function
         self._signature = inspect.Signature(list(get_signature(function).parameters.values())[takes_context:])
         options = dict(defaults)
-        if "timeout" in own:  # This rule and the next are those of `task_defaults`.
+        if "timeout" in own:  # As with `task_defaults`, drop the defaults that cannot apply to this task.
             options.pop("hard_timeout", None)
         if inspect.iscoroutinefunction(function):
             options.pop("executor", None)

@@ -66,7 +66,7 @@ class CancellationTracker:
     operator's retry removes it.
 
     Attributes:
-        listeners: Listen to other channels of the queue. Add them before the `CancellationListener` starts.
+        listeners: The listeners of the queue's other channels. Add them before the `CancellationListener` starts.
     """
 
     def __init__(self, queue: QueueResources, executor: Executor) -> None:

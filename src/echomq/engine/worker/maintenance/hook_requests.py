@@ -117,8 +117,9 @@ class HookRequestReader:
 class HookRequestService(Feature):
     """Takes hook requests in the background. It only exists if the middleware has a hook for them.
 
-    It is a `ChannelListener`, and only reads after the server has announced requests on `channel`. Every worker hears
-    that, so each waits for its next interval instead of reading at once. The leader's sweep finds unannounced requests.
+    It is a `ChannelListener`, and only reads after the server has announced requests on `channel`. Every worker
+    receives the announcement, so each waits for its next interval instead of reading at once. The leader's sweep finds
+    unannounced requests.
     """
 
     def __init__(
@@ -165,6 +166,7 @@ class HookRequestService(Feature):
 
     def sweep(self, in_use: Collection[str]) -> None:
         """Take any requests whose announcement was lost, and renew the subscriptions before they can expire."""
+        # "expiries" can mean that a subscription has run out early, as after a jump of the server's clock.
         if "notices" in in_use or "expiries" in in_use or asyncio.get_running_loop().time() >= self._renew_at_s:
             self._service.trigger()
 
