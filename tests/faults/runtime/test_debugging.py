@@ -62,11 +62,18 @@ def run_worker(server: RealServer, **environ: Any) -> AbstractAsyncContextManage
     return start_worker(server.url, app=DEBUGGED, **environ)
 
 
+def dump_key(server: RealServer, key: bytes) -> object:
+    if execute(server, "TYPE", key) != b"hash":
+        return execute(server, "DUMP", key)
+    fields = execute(server, "HGETALL", key)  # A read can advance rehashing, which changes their order.
+    return dict(zip(fields[::2], fields[1::2], strict=True))
+
+
 def dump_job(server: RealServer, job_id: str) -> dict[object, object]:
-    """Return the values of all keys that belong to a job. Reading a hash can reorder its `DUMP`."""
+    """Return the values of all keys that belong to a job."""
     keys = execute(server, "KEYS", f"*{job_id}*")
     assert keys
-    return {key: execute(server, "HGETALL" if execute(server, "TYPE", key) == b"hash" else "DUMP", key) for key in keys}
+    return {key: dump_key(server, key) for key in keys}
 
 
 def debug_job(server: RealServer, job_id: str, *flags: str, stdin: str = "", code: int = 0) -> str:
