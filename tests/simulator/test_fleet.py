@@ -5,8 +5,10 @@ import asyncio
 import pytest
 
 from echomq import DiscardedJob, EchoMQ, EnqueueRequest, JobId, Middleware, WorkerOptions
+from echomq.engine.worker.fetch.slots import MAX_QUEUES
 from echomq.wiring.consumers import group_name
 from tests.simulator.fleet import Fleet, create_worker, run_fleet
+from tools.budgets import idle
 
 pytestmark = [pytest.mark.slow, pytest.mark.usefixtures("refreeze_gc")]
 
@@ -107,7 +109,7 @@ def test_idle_worker_runs_hooks_within_a_second_also_after_a_restart() -> None:
 
     async def scenario(fleet: Fleet) -> None:
         await fleet.start_workers(1, lambda app: create_worker(app, Hooks()))
-        await asyncio.sleep(100)  # The first subscription to ticks has run out.
+        await asyncio.sleep(160)  # The first subscription to ticks has run out.
         for index, task in enumerate(fleet.tasks):
             if index == 2:
                 fleet.restart_server()
@@ -123,6 +125,13 @@ def test_idle_worker_runs_hooks_within_a_second_also_after_a_restart() -> None:
             assert (len(seen), len(fleet.starts)) == (2, index + 1)
 
     run_fleet(5, scenario)
+
+
+@pytest.mark.extended
+def test_hooks_at_most_double_the_idle_cost_of_the_most_queues(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(idle, "QUEUES", MAX_QUEUES)
+    plain, hooks = (sum(idle.measure_idle(name)["commands"].values()) for name in ("idle", "idle-hooks"))
+    assert hooks <= 2 * plain
 
 
 def test_workers_that_differ_in_a_trigger_have_their_own_leaders() -> None:

@@ -4,7 +4,7 @@
 --   base      the queue's key prefix
 -- Args:
 --   limit     maximum notices of each kind, 0 to 1000
---   ticks     `1` to subscribe to the jobs of schedules for a minute, or empty
+--   ticks     `1` to subscribe to the jobs of schedules for two minutes, or empty
 --   discards  `1` to subscribe to discarded jobs for a week, or empty
 -- Reply:
 --   `[[id, ...], [discard, ...], more]`: `more` is 1 if notices remain
@@ -46,7 +46,7 @@ for _, id in ipairs(held) do
 end
 if ticks == '1' then
   call('SET', base_key .. 'subscribed:ticks', '1')
-  delete_at(base_key .. 'subscribed:ticks', now + 60000)
+  delete_at(base_key .. 'subscribed:ticks', now + 120000)
 end
 if discards == '1' then
   call('SET', base_key .. 'subscribed:discards', '1')

@@ -29,7 +29,7 @@ from echomq.serialization.values import decode_stored_arguments
 
 _BATCH_SIZE: Final = 100
 _INTERVAL_MS: Final = 1_000
-_RENEW_AFTER_S: Final = 20  # Every second sweep. The subscription to ticks lasts for a minute.
+_RENEW_AFTER_S: Final = 50  # Every fourth sweep. The subscription to ticks lasts for two minutes.
 
 
 class HookRequestReader:
