@@ -89,7 +89,7 @@ def test_corrupt_lane_counts_as_empty(case: Case) -> None:
         .live_lanes(RED, BLUE)
     )
     case.given(seed)
-    case.assert_no_change(waiting(case.keys), WaitingJobs(1, None, lanes=2))
+    case.assert_no_change(waiting(case.keys), WaitingJobs(1, None, lanes=2, corrupt_key=case.keys.lane(RED).decode()))
 
 
 def test_corrupt_index_counts_as_empty(case: Case) -> None:

@@ -51,6 +51,11 @@ class Channel(enum.Enum):
     MAIL = "mail"
 
 
+class NewChannel(enum.Enum):
+    MAIL = "mail"
+    FAX = "fax"
+
+
 def notify(channel: Channel = Channel.MAIL) -> None:
     pass
 
@@ -174,6 +179,32 @@ def test_rolling_deploy_is_no_problem(app: EchoMQ, old_name: str) -> None:
             assert alerts(app) == []
         proceed.set()
         job.result(60)
+
+
+def test_rolling_deploy_of_an_enum_member_is_no_problem(app: EchoMQ) -> None:
+    def notify_anywhere(channel: NewChannel = NewChannel.MAIL) -> None:
+        pass
+
+    app.task(name=TASK)(notify)
+    with EchoMQ(app.server, queue="mail") as new, worker(app):
+        new.task(name=TASK)(notify_anywhere).enqueue(NewChannel.FAX)
+        wait_until(lambda: [it.is_problem for it in findings(app)] == [True])
+        app.jobs("mail").pause()
+        with worker(new):
+            wait_until(lambda: [it.is_problem for it in findings(app)] == [False])
+
+
+def test_lane_that_claims_skip_is_a_problem(app: EchoMQ, own_server: RealServer) -> None:
+    task, key = app.task(name=TASK)(notify), app.jobs("mail").keys.lane("acme").decode()
+    task.options(lane="acme").enqueue()
+    own_server.execute("SET", key, "overwritten")
+    with worker(app):
+        task.options(lane="other").enqueue().result(60)
+        assert [it.code for it in app.inspector().health("mail") if it.is_problem] == ["lane_corrupt"]
+        assert key in cli("doctor", code=1).stdout
+        own_server.execute("DEL", key)
+        task.options(lane="acme").enqueue().result(60)
+        assert not any(it.is_problem for it in app.inspector().health("mail"))
 
 
 def test_one_job_is_a_problem_before_it_has_met_all_equal_workers(app: EchoMQ) -> None:

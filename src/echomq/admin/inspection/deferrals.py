@@ -73,4 +73,8 @@ def _may_run(worker: WorkerInfo, deferred: DeferredTask) -> bool:
         return False
     if deferred.cause.reason is DeferReason.NO_PROCESS:  # This depends on the machine, and not on what is deployed.
         return all(worker.id != other.id for other in deferred.workers)
+    # A fingerprint does not cover types, so without a release, any worker that has started later may have new ones.
+    is_newer = all(worker.started_at > other.started_at for other in deferred.workers)
+    if deferred.cause.reason is DeferReason.UNKNOWN_TYPE and worker.release is None and is_newer:
+        return True
     return all(worker.fingerprint != other.fingerprint for other in deferred.workers)

@@ -183,6 +183,7 @@ class SyncMergedQueue:
         ready = {keys: part.pending + part.due + part.expired + part.due_maintenance for keys, part in parts.items()}
         since_ms = earliest(part.since_ms for part in parts.values())
         in_lanes = paused = scanned = 0
+        corrupt_key: str | None = None
         ranked: list[WaitingLane] = []
         cursors: dict[QueueKeys, bytes | None] = {keys: None for keys, part in parts.items() if part.lanes}
         while True:
@@ -193,6 +194,7 @@ class SyncMergedQueue:
                 in_lanes += batch.count
                 paused += batch.paused
                 scanned += batch.lanes
+                corrupt_key = corrupt_key or batch.corrupt_key
                 ready[keys] += batch.count - batch.paused - batch.limited
                 since_ms = earliest([since_ms, batch.since_ms])
                 ranked += (lane for lane in batch.top if lane.info.depth)
@@ -212,6 +214,7 @@ class SyncMergedQueue:
                 largest_lanes=tuple(lane_stats(lane, now_ms) for lane in largest),
                 slowest_lanes=tuple(lane_stats(lane, now_ms) for lane in slowest),
                 is_complete=not cursors,
+                corrupt_key=corrupt_key,
             )
             if not cursors:
                 return

@@ -158,6 +158,7 @@ class Backlog(Struct, frozen=True, kw_only=True):
         largest_lanes: Up to 100 lanes with the most pending jobs, largest first.
         slowest_lanes: Up to 100 lanes with the longest `oldest_wait`, longest first.
         is_complete: Whether all lanes have been read.
+        corrupt_key: The key of a lane that has the wrong type, if there is one. Workers skip such a lane.
     """
 
     pending: int
@@ -170,6 +171,7 @@ class Backlog(Struct, frozen=True, kw_only=True):
     largest_lanes: tuple[LaneStats, ...]
     slowest_lanes: tuple[LaneStats, ...]
     is_complete: bool
+    corrupt_key: str | None = None
 
     @property
     def is_all_in_paused_lanes(self) -> bool:

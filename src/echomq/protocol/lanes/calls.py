@@ -154,10 +154,20 @@ def _check_after(after: bytes | None) -> bytes:
 
 def _decode_waiting(reply: Reply) -> WaitingJobs:
     match reply:
-        case [b"waiting", int(count), after, int(examined), int(paused), since, list(top), int(limited)] if count >= 0:
+        case [b"waiting", int(count), after, int(examined), int(paused), since, list(top), int(limited), *rest] if (
+            count >= 0 and len(rest) <= 1
+        ):
+            key = decode_bytes(rest[0]).decode(errors="replace") if rest else None
             described = tuple(map(_decode_waiting_lane, top))
             return WaitingJobs(
-                count, decode_bytes(after) or None, examined, paused, decode_optional_int(since), described, limited
+                count,
+                decode_bytes(after) or None,
+                examined,
+                paused,
+                decode_optional_int(since),
+                described,
+                limited,
+                key,
             )
         case _:
             raise MalformedReplyError

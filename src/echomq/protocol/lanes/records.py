@@ -82,6 +82,7 @@ class WaitingJobs(Struct, frozen=True):
         top: The largest lanes and those that have waited longest, in byte order.
         limited: The part of `count` outside paused lanes that the lanes' rate limits and timed pauses do not let start
             within a second. It never includes the first job of a lane.
+        corrupt_key: The key of a lane that has the wrong type.
     """
 
     count: int
@@ -91,3 +92,4 @@ class WaitingJobs(Struct, frozen=True):
     since_ms: int | None = None
     top: tuple[WaitingLane, ...] = ()
     limited: int = 0
+    corrupt_key: str | None = None

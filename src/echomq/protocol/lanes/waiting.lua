@@ -15,7 +15,7 @@
 -- not let start within a second. It never includes the first job of a lane.
 --
 -- A lane is `[group, depth, in_flight, limit, weight, paused, oldest id, since]`, in byte order. Unset values are empty
--- strings and corrupt keys count as empty.
+-- strings and corrupt keys count as empty. If any lane's key has the wrong type, one such key is appended to the reply.
 --@use parse_limit
 --@use parse_counter
 --@use try_read
@@ -33,10 +33,13 @@ end
 local paused = try_read('SMISMEMBER', base_key .. 'paused', unpack(groups)) or {}
 local limits = load_lane_limits(base_key)
 local jobs, paused_jobs, limited_jobs, earliest = 0, 0, 0, math.huge
-local depths, times, heads = {}, {}, {}
+local depths, times, heads, corrupt_key = {}, {}, {}, nil
 for i = 1, #groups do
   local lane_key = base_key .. 'g:' .. groups[i] .. ':pending'
-  local depth, since = try_read('ZCARD', lane_key) or 0, nil
+  local depth, since = try_read('ZCARD', lane_key), nil
+  if not depth then
+    depth, corrupt_key = 0, lane_key
+  end
   if depth > 0 and top_count > 0 then
     since, heads[i] = ready_since(base_key, lane_key, math.min(depth, 5))
   end
@@ -95,4 +98,4 @@ if top_count > 0 then
 end
 local next_after = #groups == max_count and groups[max_count] or ''
 local since = earliest < math.huge and earliest or ''
-return { 'waiting', jobs, next_after, #groups, paused_jobs, since, described, limited_jobs }
+return { 'waiting', jobs, next_after, #groups, paused_jobs, since, described, limited_jobs, corrupt_key }
