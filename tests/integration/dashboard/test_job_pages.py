@@ -436,6 +436,14 @@ async def test_job_action_takes_effect_once(
     assert await jobs.get_state(job_id) is expected
 
 
+async def test_run_now_overtakes_a_backlog(app: EchoMQ, client: httpx.AsyncClient) -> None:
+    await app.ajobs("mail").enqueue(payload())
+    job_id = (await app.ajobs("mail").enqueue_in(payload(), delay_ms=600_000)).job_id
+    await (await visit(client, f"/jobs/{job_id}")).click("Run now")
+    listed = await app.ainspector().jobs("queue:mail state:pending", newest_first=False)
+    assert listed.jobs[0].record.job_id == job_id
+
+
 async def test_delete_keeps_a_job_that_was_retried_meanwhile(app: EchoMQ, client: httpx.AsyncClient) -> None:
     (job_id,) = await add_dead(app, "ValueError")
     page = await visit(client, f"/jobs/{job_id}")

@@ -315,6 +315,16 @@ def test_pending_jobs_go_to_the_front_in_their_order(app: EchoMQ, send: Task[[in
     assert [job_ids.index(job.record.job_id) for job in listed] == [1, 3, 0, 2]
 
 
+@pytest.mark.parametrize(("by_id", "order"), [(True, [1, 2, 0]), (False, [0, 1, 2])])
+def test_delayed_jobs_overtake_a_backlog_if_given_by_id(
+    app: EchoMQ, send: Task[[int], int], by_id: bool, order: list[int]
+) -> None:
+    job_ids = [send.enqueue(0).job_id, *(send.options(delay=3600).enqueue(number).job_id for number in (1, 2))]
+    assert app.bulk().run_now(job_ids[1:] if by_id else "queue:mail").changed == 2
+    listed = app.inspector().jobs("queue:mail state:pending", newest_first=False).jobs
+    assert [job_ids.index(job.record.job_id) for job in listed] == order
+
+
 def test_ordered_job_is_not_sent_ahead_of_its_key(app: EchoMQ) -> None:
     @app.task(name="ship", limit=Limit(ordered=True, key="order"))
     def ship(order: int) -> int:

@@ -38,7 +38,7 @@ from echomq.audit.sync import AuditLog
 from echomq.engine.producer.sync import SyncJobWriter
 from echomq.engine.session.runner_sync import SyncSessionRunner
 from echomq.engine.tasks.registry import TaskRegistry
-from echomq.engine.tasks.states import LISTED_STATES, JobState
+from echomq.engine.tasks.states import LISTED_STATES
 from echomq.errors import COMPENSATED, EchoMQError
 from echomq.events.publisher_sync import publish
 from echomq.history.lookup_sync import History
@@ -103,7 +103,8 @@ class Bulk:
     def run_now(self, jobs: JobSelection, **options: Unpack[BulkOptions]) -> BulkProgress:
         """Make delayed and retrying jobs pending immediately, and send pending ones to the front of their lane.
 
-        A filter only selects pending jobs if it names that state. They go ahead of every priority, for one claim.
+        A delayed or retrying job goes to the front too if it is given by id. A filter only selects pending jobs if it
+        names that state. Jobs at the front are ahead of every priority, for one claim.
         Pauses and limits still apply, and a job that its ordered key or its task's limit puts behind others is skipped.
         """
         return self._start(BulkAction.RUN, jobs, options)
@@ -361,6 +362,10 @@ class SyncBulkRunner:
         if request.to is not None:
             return self._move(route, batch, request.to)
         verdicts = self._runner.run_all([_build_call(request, route, *job) for job in batch.items()])
+        if request.action is BulkAction.RUN and request.filter is None and not _moves_to_front(request, route):
+            # These jobs have changed even if they cannot overtake, or if a worker has claimed them already.
+            pending = _Route(route.source, StoredState.PENDING)
+            self._change(request, pending, dict(reversed(batch.items())), rerun)
         if self._publishes_events:  # The worker of an active job publishes its own.
             deleted = [verdict.job_id for verdict in verdicts if isinstance(verdict, Cancelled)]
             publish(self._runner, {route.source: [encode_event(EventType.CANCELLED, id_) for id_ in deleted]})
@@ -392,10 +397,10 @@ class SyncBulkRunner:
 
 
 def _needed_for_change(request: BulkRequest, job: JobRecord) -> JobRecord | str | None:
-    """Return the record for a rerun (it may leave the history), the lane for a move, or a pending job's task."""
+    """Return the record for a rerun (it may leave the history), the lane for a move, or the task for a run."""
     if request.action is BulkAction.RERUN:
         return job
-    if request.action is BulkAction.RUN and job.state is JobState.PENDING:
+    if request.action is BulkAction.RUN:
         return job.task
     return job.lane if request.to and job.lane is not None and is_lane_name(job.lane) else None
 

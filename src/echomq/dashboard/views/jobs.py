@@ -150,12 +150,13 @@ async def _retry_job(request: Request, form: FormData) -> ActionResult:
 
 
 async def _run_job(request: Request, form: FormData) -> ActionResult:
-    """Make a delayed or retrying job pending immediately, or send a pending one to the front of its lane."""
+    """Send a job to the front of its lane. A delayed or retrying one becomes pending first."""
     jobs, job_id = _target(request, form)
     if form.get("state") == JobState.PENDING:
         return await _move_to_front(request, jobs, job_id, text_param(form, "task"))
     verdict = await jobs.promote_now(job_id)
     if isinstance(verdict, Promoted):
+        await _move_to_front(request, jobs, job_id, task=None)  # The job has changed even if it cannot overtake.
         return _changed(request, jobs, f"Job {job_id} is queued to run now.")
     return _no_effect(request, jobs, verdict)
 
