@@ -127,7 +127,9 @@ def _describe_missing_module(name: str) -> str:
 
 
 def _suggest(module: ModuleType, attribute: str = "") -> str:
-    if apps := [f"{module.__name__}:{name}" for name, value in vars(module).items() if isinstance(value, EchoMQ)]:
+    names = [name for name, value in vars(module).items() if isinstance(value, EchoMQ)]
+    names = names or [name for name, value in vars(module).items() if is_celery_app(value)]
+    if apps := [f"{module.__name__}:{name}" for name in names]:
         return f" (did you mean {' or '.join(apps[:3])}?)"
     if hint := _closest(attribute, vars(module)):
         return hint

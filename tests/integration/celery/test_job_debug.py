@@ -1,9 +1,14 @@
 """`echomq job debug` with a Celery application."""
 
+import sys
 from decimal import Decimal
+from types import ModuleType
 
 import pytest
+from celery import Celery
 
+from echomq._utils.errors import InvalidAppError
+from echomq.supervisor.loader import import_target
 from tests.support.celery import celery_project
 from tests.support.search import find_jobs
 from tests.support.servers import RealServer
@@ -19,4 +24,14 @@ def test_task_gets_its_request_and_changes_neither_job_nor_result(server: RealSe
         with project.run("-m", "echomq", "job", "debug", "celery", result.id, "--app", "debugged:app", "--yes") as run:
             assert run.process.wait(WAIT_TIMEOUT_S) == 1
             assert f"ValueError: {result.id} got Decimal('5')" in run.log
+            assert "The next charge is PENDING" in run.log
         assert (find_jobs(project.mq, "queue:celery"), result.state) == ([job], "PENDING")
+
+
+def test_module_without_an_attribute_gets_a_suggestion(monkeypatch: pytest.MonkeyPatch) -> None:
+    module = ModuleType("proj")
+    vars(module)["celery_app"] = Celery(set_as_current=False)
+    monkeypatch.setitem(sys.modules, "proj", module)
+    monkeypatch.setattr(sys, "path", [*sys.path])
+    with pytest.raises(InvalidAppError, match="did you mean proj:celery_app"):
+        import_target("proj")

@@ -7,7 +7,6 @@ from typing import Any, NoReturn
 
 from celery import Celery, signals, states
 from celery.app.trace import setup_worker_optimizations
-from celery.backends.base import DisabledBackend
 from kombu import Message
 from kombu.exceptions import KombuError
 from kombu.serialization import prepare_accept_content
@@ -43,11 +42,24 @@ def prepare_call(celery: Celery, payload: bytes | None) -> Callable[[], object]:
         args, kwargs, _canvas = message.decode()
     except KombuError as error:
         raise DecodeError(task.name, str(error)) from error
-    task.backend, task.replace, task.add_to_chord = DisabledBackend(celery), _refuse, _refuse
+    task.replace = task.add_to_chord = _refuse
+    _protect_result(task, headers["id"])
     request = headers | {name: properties.get(name) for name in ("delivery_info", "correlation_id", "reply_to")}
     # With `called_directly`, `self.retry()` raises its exception instead of sending a message.
     request |= {"args": args, "kwargs": kwargs, "hostname": socket.gethostname(), "called_directly": True}
     return partial(_call, task, request | {"properties": properties})
+
+
+def _protect_result(task: Any, own_id: str) -> None:
+    """Drop writes to the call's own state. The task still needs its backend, as for the results of calls to itself."""
+    backend = task.backend
+    store = backend.store_result
+
+    def store_result(task_id: str, result: object, *args: object, **kwargs: object) -> object:
+        return result if task_id == own_id else store(task_id, result, *args, **kwargs)
+
+    backend.store_result = store_result
+    task.backend = backend  # Otherwise, each thread of the task would get a new backend.
 
 
 def _call(task: Any, request: dict[str, Any]) -> object:

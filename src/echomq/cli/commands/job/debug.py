@@ -15,6 +15,7 @@ from echomq.cli.options import JobArgument, YesOption
 from echomq.cli.output import confirm, notice, print_lines
 from echomq.engine.tasks.retry import Snooze, Suspend, unwrap_step_error
 from echomq.engine.tasks.states import JobState
+from echomq.engine.worker.log import finish_logging_setup
 from echomq.engine.worker.tracebacks import user_traceback
 from echomq.serialization.envelope import find_undecrypted, is_unauthenticated
 from echomq.supervisor.loader import import_target, is_celery_app, load_app
@@ -63,6 +64,7 @@ def _run_celery_task(celery: Any, target: list[str], *, yes: bool) -> Outcome:
 
     job = _select_job(migration.find_app(celery), target, is_celery=True, yes=yes)
     call = foreground.prepare_call(celery, job.payload)
+    finish_logging_setup()
     try:
         return Outcome(call())
     except Exception as error:
