@@ -68,8 +68,8 @@ def _replace_set_trace(pdb: Any) -> None:
             raise UsageError(f"{_NO_TERMINAL}. Start the worker with --single-process.")
         else:
             raise Fail(
-                f"{_NO_TERMINAL}. Debug with `echomq job debug {job_id} --app MODULE:APP`,"
-                " or start the worker with --single-process."
+                f"{_NO_TERMINAL}. Debug with `echomq job debug {job_id} --app MODULE:APP`"
+                " (with Django's `manage.py echomq`, omit --app), or start the worker with --single-process."
             )
 
     pdb.set_trace = set_trace
