@@ -22,13 +22,16 @@ class MutableTaskRegistry(TaskRegistry[Task[..., Any]]):
 
     Attributes:
         on_replace: Called with the declaration of a task that was redefined, that task and its replacement.
+        possibly_unused: The names of tasks that an integration has registered in case a caller selects them. Workers
+            start no task processes for them in advance.
     """
 
-    __slots__ = ("_modules", "_queues", "_references", "on_replace")
+    __slots__ = ("_modules", "_queues", "_references", "on_replace", "possibly_unused")
 
     def __init__(self, defaults: TaskDefaults | None = None, keyring: Keyring = NO_KEYS) -> None:
         super().__init__(defaults, keyring)
         self.on_replace: Callable[[Declaration, Task[..., Any], Task[..., Any]], None] = lambda *_: None
+        self.possibly_unused: set[str] = set()
         self._modules: dict[str, str] = {}  # The name under which each file was imported.
         self._references: dict[tuple[str, str, int], TaskDefinition] = {}
         self._queues: set[str] = set()

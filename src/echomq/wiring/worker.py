@@ -475,6 +475,7 @@ class Worker:
         options, middleware = self._options, resources.middleware.origins(*TASK_PROCESS_HOOKS)
         defaults = RetryDefaults(options.max_attempts, options.backoff)
         tasks = [task.definition for task in self._app.registry if task.definition.queue in weights]
+        tasks = [task for task in tasks if task.name not in self._state.registry.possibly_unused]
         if loads := [
             LoadRequest.for_task(task, defaults, middleware) for task in tasks if task.kind is TaskKind.PROCESS
         ]:

@@ -87,6 +87,22 @@ def test_single_process_worker_can_be_measured_by_coverage(project: Project, val
     project.python("-m", "coverage", "report", "--fail-under=100")
 
 
+def test_task_processes_that_only_using_needs_start_on_demand(project: Project, valkey: RealServer) -> None:
+    valkey.execute("FLUSHALL")
+    project.manage("migrate", "--run-syncdb", "--skip-checks", "--database=other")
+    with (project.path / "demo" / "hooks.py").open("a") as hooks:
+        hooks.write("\n    def on_process_start(self):\n        print('new process', flush=True)\n")
+    with (project.path / "settings.py").open("a") as settings:
+        settings.write("TASKS['heavy']['QUEUES'] = ['default', 'mail']\n")
+    with (project.path / "demo" / "standard.py").open("a") as tasks:
+        tasks.write("@task(queue_name='mail')\ndef render():\n    pass\n")
+    project.configure(ECHOMQ={"MIDDLEWARE": ["demo.hooks.Stamp"]})
+    project.shell("from demo.standard import render; render.using(backend='heavy').enqueue()")
+    output = project.manage("echomq", "worker", "--burst", "--queues=mail", "--process-pool-size=3")
+    assert "1 completed" in output
+    assert output.count("new process") == 2  # The worker process, and a task process for the one job.
+
+
 def test_job_debug_runs_a_django_task_that_uses_the_database(project: Project, valkey: RealServer) -> None:
     valkey.execute("FLUSHALL")
     project.manage("migrate", "--run-syncdb", "--skip-checks", "--database=other")

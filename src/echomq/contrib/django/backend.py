@@ -92,6 +92,7 @@ class EchoMQBackend(BaseTaskBackend):
     """
 
     task_class = _TaskWithOptions
+    """The class that Django's `@task` creates. Internal."""
     supports_defer = True
     supports_async_task = True
     supports_get_result = True
@@ -235,6 +236,8 @@ def _add_task(declared: "base.Task[..., Any]", backend: BaseTaskBackend, *, is_m
         raise
     except ValidationError as error:
         raise InvalidTaskError(path, f"{error} (in `@task`, or in TASKS[{backend.alias!r}]['OPTIONS'])") from error
+    if not is_main:
+        state_of(get_app()).registry.possibly_unused.add(task.name)
     registration = _Registration(declared, backend.alias, options, task)
     _REGISTRATIONS.update(dict.fromkeys(names, registration))
     return registration
