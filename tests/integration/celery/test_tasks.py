@@ -75,6 +75,12 @@ def test_notes_appear_at_the_default_log_level(worker: CeleryWorker) -> None:
     worker.wait_for_log("Note: app: If it shards a queue")
 
 
+def test_delayed_task_can_be_run_now(project: CeleryProject) -> None:
+    result = project.celery.send_task("shop.add", (2, 3), countdown=3600)
+    assert project.mq.bulk().run_now(f"queue:celery external_id:{result.id}").changed == 1
+    wait_until(result.successful)
+
+
 def test_expired_task_is_revoked(project: CeleryProject) -> None:
     with pytest.raises(TaskRevokedError):
         project.call("shop.add", 2, 3, countdown=0.2, expires=0.1)

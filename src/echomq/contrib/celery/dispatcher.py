@@ -10,7 +10,7 @@ import time
 from collections.abc import Callable
 from contextlib import suppress
 from dataclasses import dataclass
-from datetime import datetime
+from datetime import UTC, datetime, timedelta
 from functools import partial
 from typing import Any, Final
 
@@ -37,13 +37,15 @@ from echomq._utils.remote_errors import ExceptionInfo, capture_exception
 from echomq.contrib.celery import internals
 from echomq.contrib.celery.internals import Request
 from echomq.contrib.celery.ipc import Outcome, Reply, Report, Run
-from echomq.contrib.celery.jobs import decode_message
+from echomq.contrib.celery.jobs import decode_message, read_eta
 
 _LOG: Final = logging.getLogger("echomq.celery")
 _UNREADABLE: Final = (ContentDisallowed, DecodeError, InvalidTaskError)
 _UNAVAILABLE: Final = (OperationalError, BackendError, RedisError, EchoMQError)
 _CAUSE: Final = re.compile(r"^([\w.]+)(?:: (.*))?\n\n(?:The above exception was|During handling of)", re.MULTILINE)
 _POLL_INTERVAL_S: Final = 0.2
+_MAX_CLOCK_SKEW: Final = timedelta(seconds=5)
+"""Celery still waits for an ETA that is this close, so that a task does not start early by the worker's clock."""
 
 
 @dataclass(slots=True)
@@ -120,6 +122,9 @@ class Dispatcher:
     def _start(self, run: Run, delivery: _Delivery) -> None:
         consumer, raw = self._consumer, decode_message(run.arguments)
         raw["properties"].setdefault("delivery_info", {})["redelivered"] = run.is_redelivered
+        if (eta := read_eta(raw)) and eta - (now := datetime.now(UTC)) > _MAX_CLOCK_SKEW:
+            # An operator has run the job early. Celery would keep it, and its slot, until the original time.
+            raw["headers"]["eta"] = now.isoformat()
         message = internals.build_message(consumer, raw)
         message.on_echomq_request = partial(self._watch, delivery)
         try:

@@ -74,14 +74,21 @@ def _job_options(message: RawMessage, options: BrokerOptions) -> EnqueueOptions:
         job["lane"] = lane
     if tags := headers.get("echomq_tags"):
         job["tags"] = tags
-    if eta := headers.get("eta"):
-        at = datetime.fromisoformat(eta) if isinstance(eta, str) else eta
-        job["at"] = at if at.tzinfo else at.replace(tzinfo=UTC)
+    if eta := read_eta(message):
+        job["at"] = eta
     if (retries := headers.get("retries")) and headers["task"] != CHORD_POLLER:
         job["last_error"], job["headers"] = _describe_current_error(), {"earlier-attempts": str(retries)}
     if deduplication := message["properties"].get(DEDUPLICATION_PROPERTY):
         job["unique_key"], job["unique"] = deduplication[0], Unique(period=deduplication[1])
     return job
+
+
+def read_eta(message: RawMessage) -> datetime | None:
+    """Return the time for which a message was sent, if it has an `eta` or a `countdown`."""
+    if not (eta := message["headers"].get("eta")):
+        return None
+    at: datetime = datetime.fromisoformat(eta) if isinstance(eta, str) else eta
+    return at if at.tzinfo else at.replace(tzinfo=UTC)
 
 
 def _describe_current_error() -> str:
