@@ -70,7 +70,7 @@ def run(
     namespace: NamespaceOption = None,
     json: JsonOption = False,
 ) -> None:
-    """Run delayed or retrying jobs now, or send pending ones to the front of their lane.
+    """Run waiting jobs now, or send them to the front of their lane.
 
     A filter only selects pending jobs if it names that state. Pauses, limits and ordered keys still apply.
     """
