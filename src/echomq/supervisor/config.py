@@ -11,6 +11,7 @@ from echomq.engine.worker.fetch.slots import check_weights
 from echomq.engine.worker.options import WorkerOptions
 from echomq.engine.worker.shutdown import ShutdownPhase
 from echomq.errors import InvalidOptionError, ValidationError
+from echomq.processes.subprocesses import available_cpus
 from echomq.protocol.keys import check_queue
 from echomq.supervisor.log_config import LogFormat
 
@@ -96,6 +97,20 @@ class RuntimeConfig:
         """Return the liveness threshold for a worker whose poll interval is multiplied by `poll_scale`."""
         poll_ms = poll_scale * self.options.poll_interval_ms
         return round(max(self.health_stall * 1000, poll_ms * _MIN_STALL_POLL_INTERVALS))
+
+
+def parse_processes(text: str, *, single_process: bool) -> int:
+    """Parse the value of `--processes`. `auto` is as many as can run at once, which is one without a supervisor.
+
+    Raises:
+        InvalidOptionError: The value is neither an integer nor `auto`.
+    """
+    if text.strip().lower() == "auto":
+        return 1 if single_process else min(available_cpus(), _MAX_PROCESSES)
+    try:
+        return int(text)
+    except ValueError:
+        raise InvalidOptionError("--processes", text, "an integer or auto") from None
 
 
 def parse_queues(text: str) -> dict[str, int]:

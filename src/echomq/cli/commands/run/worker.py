@@ -9,7 +9,7 @@ from echomq.cli.base import require_extra, run_command
 from echomq.cli.exit_codes import ExitCode
 from echomq.cli.output import notice
 from echomq.engine.worker.options import WorkerOptions
-from echomq.supervisor.config import RuntimeConfig, parse_queue_concurrency, parse_queues, parse_size
+from echomq.supervisor.config import RuntimeConfig, parse_processes, parse_queue_concurrency, parse_queues, parse_size
 from echomq.supervisor.log_config import LEVELS, LogFormat
 from echomq.supervisor.main import run_single_process, run_supervisor
 
@@ -79,9 +79,12 @@ def worker(
         ),
     ] = _DEFAULTS.max_prefetch,
     processes: Annotated[
-        int,
-        typer.Option(envvar="ECHOMQ_PROCESSES", help="Number of worker processes."),
-    ] = 1,
+        str,
+        typer.Option(
+            envvar="ECHOMQ_PROCESSES",
+            help="Number of worker processes, or `auto` for one per CPU that the container may use.",
+        ),
+    ] = "1",
     single_process: Annotated[
         bool,
         typer.Option(
@@ -283,7 +286,7 @@ def worker(
             process_pool_size=process_pool_size,
             max_jobs_per_child=max_jobs_per_child,
         ),
-        processes=processes,
+        processes=parse_processes(processes, single_process=single_process or IS_WINDOWS),
         single_process=single_process or IS_WINDOWS,
         preload=preload,
         burst=burst,
