@@ -2,6 +2,7 @@
 
 import contextlib
 import importlib
+import math
 import operator
 import pkgutil
 import sys
@@ -30,6 +31,18 @@ _INTERNAL_FRAMES: Final = (
 )
 _PACKAGE_DIR: Final = str(Path(__file__).parents[1])
 _MAX_LISTED_NAMES: Final = 10
+_PYTHON_SWITCH_INTERVAL_S: Final = 0.005
+SWITCH_INTERVAL_S: Final = 0.001  # Shorter intervals cost CPU-bound jobs too much of their throughput.
+
+
+def shorten_switch_interval() -> None:
+    """Keep a busy thread from stalling the others, which wait this long for the GIL after each blocking call.
+
+    Call it before `load_app`, so that the application can set its own value. A value that is already set stays,
+    because `manage.py echomq worker --single-process` has imported the project by now.
+    """
+    if math.isclose(sys.getswitchinterval(), _PYTHON_SWITCH_INTERVAL_S):
+        sys.setswitchinterval(SWITCH_INTERVAL_S)
 
 
 def load_app(target: str) -> EchoMQ:

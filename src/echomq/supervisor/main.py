@@ -27,7 +27,7 @@ from echomq.processes.subprocesses import exec_interpreter
 from echomq.supervisor.burst import stop_when_idle
 from echomq.supervisor.config import RuntimeConfig
 from echomq.supervisor.exit import ExitReason, ExitReport, WorkerExitCode, format_exit_report, report_fatal_error
-from echomq.supervisor.loader import load_app, select_queues
+from echomq.supervisor.loader import load_app, select_queues, shorten_switch_interval
 from echomq.supervisor.log_config import LOG, LogFormat, configure_logging
 from echomq.supervisor.metrics import MetricsRenderer
 from echomq.supervisor.monitors import run_monitors
@@ -74,6 +74,7 @@ def run_single_process(config: RuntimeConfig) -> int:
     if isinstance(sys.stdout, io.TextIOWrapper):
         sys.stdout.reconfigure(line_buffering=True)
     unblock_signals()
+    shorten_switch_interval()
     app = load_app(config.app)
     _survive_stray_signals()
     worker = CommandLineWorker(app, select_queues(app, config.queues), config, None)

@@ -57,7 +57,7 @@ from echomq.supervisor.control import (
 )
 from echomq.supervisor.exit import REASON_STUCK, ExitReason, ForceExitTimer, WorkerExitCode, report_fatal_error
 from echomq.supervisor.health import HealthMonitor
-from echomq.supervisor.loader import load_app, select_queues
+from echomq.supervisor.loader import load_app, select_queues, shorten_switch_interval
 from echomq.supervisor.log_config import LOG, configure_logging
 from echomq.supervisor.metrics_report import MetricsReport
 from echomq.supervisor.monitors import Monitor, enforce_memory_limit, run_monitors
@@ -97,6 +97,7 @@ def main(
     unblock_signals()
     config = msgspec.json.decode(config_json, type=RuntimeConfig)
     configure_logging(config.log_format, config.log_level, log_completed=config.log_completed, with_pid=True)
+    shorten_switch_interval()
     fork_server, started_at = None, SYSTEM_CLOCK.monotonic()
     app: EchoMQ | BaseException  # An error waits for the control channel, which a fork must not inherit.
     try:
