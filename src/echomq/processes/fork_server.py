@@ -242,5 +242,9 @@ def _report(status_fd: int, pid: int, returncode: int) -> None:
 def _is_running(pid: int) -> bool:
     try:
         return psutil.Process(pid).status() != psutil.STATUS_ZOMBIE
-    except psutil.NoSuchProcess:
-        return False
+    except Exception:  # It has exited, or /proc is restricted.
+        try:
+            os.kill(pid, 0)
+        except OSError:
+            return False
+        return True

@@ -431,7 +431,10 @@ class ProcessPool:
             await asyncio.sleep(min(max(_MIN_MEMORY_PAUSE_S, pause_s), _MAX_MEMORY_PAUSE_S))
 
     async def _measure_memory(self) -> None:
-        sizes = await run_in_thread(partial(private_bytes, self.pids))
+        try:
+            sizes = await run_in_thread(partial(private_bytes, self.pids))
+        except RuntimeError:  # The system refuses to start a thread.
+            return
         TASK_PROCESS_BYTES.update((pid, sizes[pid]) for pid in self.pids if pid in sizes)
 
     def _discard(self, process: "TaskProcess") -> None:

@@ -172,7 +172,7 @@ def kill_session(leader: int) -> None:
 def _session_members(leader: int) -> set[int]:
     try:
         pids = psutil.pids()
-    except OSError:  # /proc is not mounted, or the worker is out of file descriptors.
+    except Exception:  # /proc is empty or not mounted, or the worker is out of file descriptors.
         return set()
     return {pid for pid in pids if _session_id(pid) == leader}
 
@@ -237,24 +237,33 @@ def _after_fork_in_child() -> None:
 register_at_fork(before=_before_fork, after_in_parent=_restore_signal_mask, after_in_child=_after_fork_in_child)
 
 
+def allowed_cpus() -> set[int]:
+    """Return the CPUs in the affinity mask, or all of them if the system does not tell."""
+    if hasattr(os, "sched_getaffinity"):
+        with contextlib.suppress(OSError):
+            return os.sched_getaffinity(0)
+    return set(range(os.cpu_count() or 1))
+
+
 def available_cpus(root: Path = Path("/")) -> int:
     """Return the number of CPUs that the affinity mask and the quotas allow, rounded up. Tests replace `root`."""
-    count = len(os.sched_getaffinity(0)) if hasattr(os, "sched_getaffinity") else os.cpu_count() or 1
+    count = len(allowed_cpus())
     for directory in _list_cgroups(root):
         for names in (["cpu.max"], ["cpu.cfs_quota_us", "cpu.cfs_period_us"]):  # Versions 2 and 1.
             with contextlib.suppress(OSError, ValueError):  # Without a limit, the quota is "max" or -1.
                 quota, period = (int(word) for name in names for word in (directory / name).read_text().split())
-                if quota > 0:
+                if quota > 0 and period > 0:
                     count = min(count, math.ceil(quota / period))
     return count
 
 
 def _list_cgroups(root: Path) -> Iterator[Path]:
     """Yield this process's control groups and their ancestors. A container may have its own group at the top."""
-    with contextlib.suppress(OSError):
+    with contextlib.suppress(OSError, ValueError):
         for line in (root / "proc/self/cgroup").read_text().splitlines():
             _, controllers, path = line.split(":", 2)
             if not controllers or "cpu" in controllers.split(","):
                 group = PurePosixPath(path.lstrip("/"))
                 for ancestor in (group, *group.parents):
-                    yield root / "sys/fs/cgroup" / ("cpu" if controllers else "") / ancestor
+                    for mount in ("cpu", controllers) if controllers else ("",):
+                        yield root / "sys/fs/cgroup" / mount / ancestor

@@ -145,7 +145,10 @@ def _start_fork_server(app: EchoMQ, target: str, private_fds: Sequence[int]) -> 
     ProcessHooks(state_of(app).middleware).close_connections()
     server = ForkServer(target, private_fds)
     # Counted afterwards, because libraries that are prepared for a fork, such as OpenBLAS, stop their threads for it.
-    if count := psutil.Process().num_threads() - 1:
+    count = threading.active_count() - 1
+    with contextlib.suppress(Exception):  # /proc may be restricted.
+        count = psutil.Process().num_threads() - 1
+    if count > 0:
         names = [thread.name for thread in threading.enumerate() if thread is not threading.current_thread()]
         LOG.warning(
             "The import has started threads that the task processes of --preload will lack: %s."

@@ -228,7 +228,7 @@ def is_suspended(pid: int) -> bool:
     """Return whether a process has been stopped by a signal."""
     try:
         return psutil.Process(pid).status() == psutil.STATUS_STOPPED
-    except (OSError, psutil.Error):
+    except Exception:  # It has exited, or /proc is restricted.
         return False
 
 

@@ -14,6 +14,9 @@ V1 = "5:cpuset:/other\n4:cpu,cpuacct:/docker/a\n0::/\n"
     ("membership", "files", "expected"),
     [
         (None, {}, 8),
+        ("malformed\n", {}, 8),
+        ("0::/\n", {"cpu.max": "100000 0"}, 8),
+        (V1, {"cpu,cpuacct/cpu.cfs_quota_us": "300000", "cpu,cpuacct/cpu.cfs_period_us": "100000"}, 3),
         ("0::/\n", {"cpu.max": "max 100000"}, 8),
         ("0::/\n", {"cpu.max": "150000 100000"}, 2),
         ("0::/\n", {"cpu.max": "1000 100000"}, 1),

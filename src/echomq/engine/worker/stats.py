@@ -136,7 +136,7 @@ def rss_bytes() -> int:
     """Return the resident memory of this process and its task processes, or 0 if it cannot be read."""
     try:
         return psutil.Process().memory_info().rss + sum(TASK_PROCESS_BYTES.copy().values())
-    except (OSError, psutil.Error):  # for example, a job has used up all file descriptors
+    except Exception:  # With a restricted or emulated /proc, psutil also raises errors other than its own.
         return 0
 
 
@@ -144,9 +144,9 @@ def private_bytes(pids: Sequence[int]) -> dict[int, int]:
     """Return the resident memory that each process does not share, so that a preloaded model is counted once. Slow."""
     sizes = {}
     for pid in pids:
-        with contextlib.suppress(OSError, psutil.Error):  # It has exited.
+        with contextlib.suppress(Exception):  # It has exited, or /proc is restricted.
             try:
                 sizes[pid] = psutil.Process(pid).memory_full_info().uss
-            except psutil.AccessDenied:  # On macOS, only root may ask.
+            except Exception:  # On macOS, only root may ask. Some Linux kernels and sandboxes have no `smaps`.
                 sizes[pid] = psutil.Process(pid).memory_info().rss
     return sizes
