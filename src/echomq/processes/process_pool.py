@@ -59,7 +59,7 @@ from echomq.processes.ipc import (
     write_shared,
 )
 from echomq.processes.process_main import PROCESS_MARKER, find_task, main
-from echomq.processes.subprocesses import ChildInterpreter, available_cpus, kill_session
+from echomq.processes.subprocesses import ChildInterpreter, Launch, available_cpus, current_directory, kill_session
 from echomq.protocol.ids import JobId
 
 _StartHandler = Callable[["TaskProcess"], Awaitable[None]]
@@ -117,7 +117,8 @@ class ProcessPool:
 
     A process is replaced after `max_jobs` jobs, and if a job is interrupted or closes a standard stream. It is a
     fresh interpreter that imports `app_target`, a `module:attribute`, unless `fork_server` can fork it. `setup_s` is
-    how long the import and the start hooks took in the worker.
+    how long the import and the start hooks took in the worker. `on_directory_lost` is called when a process cannot
+    start because the working directory has been deleted, and no other has taken its place.
 
     Attributes:
         has_short_jobs: Whether the latest job was short enough for others to be prefetched.
@@ -131,6 +132,7 @@ class ProcessPool:
         fork_server: ForkServer | None = None,
         setup_s: float = 0.0,
         max_jobs: int | None = None,
+        on_directory_lost: Callable[[], None] | None = None,
     ) -> None:
         self.size = size
         self.has_short_jobs = False
@@ -138,6 +140,8 @@ class ProcessPool:
         self._fork_server = fork_server
         self._setup_s = setup_s * max(1, size / available_cpus())
         self._max_jobs = max_jobs
+        self._directory = current_directory()
+        self._on_directory_lost = on_directory_lost
         self._min_size = 0
         self._loads: Sequence[LoadRequest] = ()
         self._starting: set[asyncio.Task[Exception | None]] = set()  # Processes that no job has asked for.
@@ -407,14 +411,22 @@ class ProcessPool:
             await asyncio.wait(self._exiting, return_when=asyncio.FIRST_COMPLETED)
         if self._is_closed:
             raise asyncio.CancelledError("the worker has stopped")
+        cwd = None if current_directory() else self._directory  # A deployment may have deleted and recreated it.
         try:
-            process = await TaskProcess.start(self._app_target, fork_server=self._fork_server, setup_s=self._setup_s)
+            process = await TaskProcess.start(
+                self._app_target, fork_server=self._fork_server, setup_s=self._setup_s, cwd=cwd
+            )
         except OSError as error:
+            hint = "Check the limits on open files, processes and memory (`ulimit -a`)."
+            if cwd is not None and error.filename == cwd:
+                hint = "The working directory has been deleted."
+                if self._on_directory_lost is not None:
+                    self._on_directory_lost()
             if self._log_throttle.should_log(str(error)):
                 LOG.error(
-                    "Failed to start a task process: %s. Jobs that need one are deferred without using an"
-                    " attempt. Check the limits on open files, processes and memory (`ulimit -a`).",
+                    "Failed to start a task process: %s. Jobs that need one are deferred without using an attempt. %s",
                     error,
+                    hint,
                 )
             await asyncio.sleep(_SPAWN_RETRY_DELAY_S)
             return None
@@ -480,7 +492,9 @@ class TaskProcess(asyncio.Protocol):
         self._is_importing = False
 
     @classmethod
-    async def start(cls, app_target: str | None, *, fork_server: ForkServer | None, setup_s: float) -> Self:
+    async def start(
+        cls, app_target: str | None, *, fork_server: ForkServer | None, setup_s: float, cwd: str | None
+    ) -> Self:
         """Start a process. Raises `OSError` if the system is out of resources."""
         main_module = sys.modules["__main__"]
         kwargs = {
@@ -495,7 +509,7 @@ class TaskProcess(asyncio.Protocol):
             flags = mmap.mmap(flags_fd, 0)
             forked = None if fork_server is None else await fork_server.fork(flags_fd)
             child = forked or ChildInterpreter(
-                main, PROCESS_MARKER, {**kwargs, "flags_fd": flags_fd}, pass_fds=[flags_fd]
+                main, PROCESS_MARKER, {**kwargs, "flags_fd": flags_fd}, pass_fds=[flags_fd], launch=Launch(cwd=cwd)
             )
         with contextlib.ExitStack() as on_failure:
             on_failure.enter_context(child.socket)

@@ -50,6 +50,21 @@ class Launch(NamedTuple):
 _INHERITED: Final = Launch()
 
 
+def current_directory() -> str | None:
+    """Return the working directory, or None if it has been deleted, even if another one now has its path."""
+    try:
+        return str(Path.cwd())
+    except OSError:
+        return None
+
+
+def require_directory() -> str:
+    """Return the working directory, or raise a `FileNotFoundError` that names it."""
+    if (directory := current_directory()) is None:
+        raise FileNotFoundError(f"The working directory has been deleted: {os.environ.get('PWD', 'unknown path')}")
+    return directory
+
+
 class ChildInterpreter:
     """A fresh Python process with this one's import path and flags, in its own session.
 

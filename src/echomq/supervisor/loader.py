@@ -19,6 +19,7 @@ from echomq.app import EchoMQ, state_of
 from echomq.engine.tasks.context import Lifespan
 from echomq.engine.worker.execution import dependencies
 from echomq.errors import EchoMQError, ValidationError
+from echomq.processes.subprocesses import require_directory
 from echomq.supervisor.log_config import LOG
 
 _INTERNAL_FRAMES: Final = (
@@ -63,7 +64,7 @@ def import_target(target: str) -> object:
     module_name, _, attribute = target.partition(":")
     if not all(part.isidentifier() for part in module_name.split(".")):
         raise InvalidAppError(target, "expected an import path such as package.module:app")
-    if (cwd := str(Path.cwd())) not in sys.path:
+    if (cwd := require_directory()) not in sys.path:
         sys.path.insert(0, cwd)
     with _report_import_errors(target, module_name):
         module = importlib.import_module(module_name)

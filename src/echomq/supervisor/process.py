@@ -190,6 +190,7 @@ class _WorkerProcess:
             import_s,
             on_started=self._report_ready,
             on_stuck=self._retire_when_replaced,
+            on_directory_lost=partial(self._retire, "the working directory has been deleted"),
             control=control,
             on_control=channel.send,
             replacement=replacement,

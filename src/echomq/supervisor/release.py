@@ -13,7 +13,7 @@ from collections.abc import Mapping
 from pathlib import Path
 from typing import Final
 
-from echomq.processes.subprocesses import Launch
+from echomq.processes.subprocesses import Launch, current_directory, require_directory
 
 _PATH_VARIABLES: Final = ("PWD", "PATH", "PYTHONPATH", "VIRTUAL_ENV")
 
@@ -23,6 +23,7 @@ class ReleaseLocator:
 
     def __init__(self, environ: Mapping[str, str]) -> None:
         self._environ = environ
+        self._directory = require_directory()
         self._links: dict[Path, Path] = {}  # Innermost first.
         directory = Path(environ.get("PWD", ""))
         with contextlib.suppress(OSError):
@@ -35,7 +36,8 @@ class ReleaseLocator:
     def locate(self) -> Launch:
         """Return how to start a process in the current release."""
         if not self._links:
-            return Launch(self._environ)
+            # A directory that was deleted or moved away is entered by its path. Inheriting needs no permission.
+            return Launch(self._environ, None if current_directory() == self._directory else self._directory)
         targets = {link: Path(os.path.realpath(link)) for link in self._links}
 
         def move(entry: str) -> str:

@@ -38,7 +38,7 @@ from echomq.engine.worker.job_table import create_anonymous_file
 from echomq.engine.worker.shutdown import ShutdownPhase
 from echomq.errors import ValidationError
 from echomq.processes.debugging import describe_crash
-from echomq.processes.subprocesses import describe_exit
+from echomq.processes.subprocesses import current_directory, describe_exit
 from echomq.supervisor.child import ChildProcess, ProcessState
 from echomq.supervisor.config import RuntimeConfig
 from echomq.supervisor.control import Handover, TimedOutJob
@@ -52,6 +52,7 @@ from echomq.supervisor.watchdog import Watchdog
 
 _INITIAL_RESTART_DELAY_MS: Final = 1_000
 _MAX_RESTART_DELAY_MS: Final = 30_000
+_MAX_FAILED_STARTS: Final = 6  # In a row. The delays between them add up to about half a minute.
 _MAX_REAPED_PER_SIGNAL: Final = 1_000
 _POLL_INTERVAL_S: Final = 0.1
 _HANDOVER_TIMEOUT_S: Final = 60.0  # If no process fails them in this time, timed-out jobs are left to the reaper.
@@ -84,6 +85,7 @@ class Supervisor:
         self._children: set[ChildProcess] = set()
         self._timed_out: dict[TimedOutJob, ChildProcess | None] = {}  # With the process that was asked to fail each.
         self._desired = dict.fromkeys(range(1, config.processes + 1), DesiredState())
+        self._failed_starts = dict.fromkeys(self._desired, 0)
         self._stopping = asyncio.Event()
         self._out_of_time = asyncio.Event()
         self._is_quiet = False  # Set by SIGTSTP: finish the running jobs, start no more, and wait to be stopped.
@@ -158,7 +160,7 @@ class Supervisor:
                     listener=self,
                 )
             except OSError as error:
-                await self._delay_restart(f"Worker process {number} failed to start ({error})", backoff, wakeup)
+                await self._retry_start(number, f"Worker process {number} failed to start ({error})", backoff, wakeup)
                 continue
             self._children.add(child)  # Before any await, or `_reap` could mistake it for an orphan.
             supervising = asyncio.create_task(self._supervise(child))
@@ -272,6 +274,7 @@ class Supervisor:
     def handle_ready(self, child: ChildProcess) -> None:
         """Implement `ChildListener`."""
         self._has_started = True
+        self._failed_starts[child.number] = 0
         for predecessor in self._draining(child.number):
             if predecessor is not child:
                 predecessor.shut_down(ShutdownPhase.DRAINING)
@@ -296,11 +299,25 @@ class Supervisor:
                 LOG.error("%s %s during startup", child, describe_exit(code))
             self._exit_code = WorkerExitCode.USAGE if code == WorkerExitCode.USAGE else WorkerExitCode.FAILED
             self._stop("startup failed")
+        elif has_failed_to_start:
+            await self._retry_start(child.number, f"{child} {describe_exit(code)}", backoff, wakeup)
         elif child.was_healthy:
             backoff.reset()
             LOG.info("%s %s; restarting now", child, describe_exit(code))
         else:
             await self._delay_restart(f"{child} {describe_exit(code)}", backoff, wakeup)
+
+    async def _retry_start(self, number: int, failure: str, backoff: ExponentialBackoff, wakeup: asyncio.Event) -> None:
+        """Wait for the next attempt to start a process, or give up, so that the process manager notices."""
+        if not (self._config.reload or self._draining(number)):  # A predecessor may hold a port until it exits.
+            self._failed_starts[number] += 1
+        if self._failed_starts[number] < _MAX_FAILED_STARTS:
+            await self._delay_restart(failure, backoff, wakeup)
+            return
+        directory = self._release.locate().cwd or current_directory()
+        LOG.error("%s; shutting down after %d failed starts in %s", failure, _MAX_FAILED_STARTS, directory)
+        self._exit_code = WorkerExitCode.FAILED
+        self._stop(f"cannot start a worker process in {directory}")
 
     async def _delay_restart(self, failure: str, backoff: ExponentialBackoff, wakeup: asyncio.Event) -> None:
         if self._config.reload:
@@ -338,8 +355,18 @@ class Supervisor:
         LOG.info("Watching %s for code changes", directory)
         try:
             async for changes in awatch(
-                directory, watch_filter=PythonFilter(), stop_event=self._stopping, ignore_permission_denied=True
+                directory,
+                watch_filter=PythonFilter(),
+                stop_event=self._stopping,
+                ignore_permission_denied=True,
+                yield_on_timeout=True,
             ):
+                if current_directory() != str(directory):  # The watch does not extend to a new one at the same path.
+                    LOG.error("Shutting down: the watched directory %s has been deleted or moved", directory)
+                    self._exit_code = WorkerExitCode.FAILED
+                    self._stop("file watcher failed")
+                if not changes or self._stopping.is_set():
+                    continue
                 LOG.info("%s changed; reloading", min(path for _, path in changes))
                 self._shut_down_processes(ShutdownPhase.GRACEFUL)
         except (OSError, RuntimeError):

@@ -95,6 +95,7 @@ class Supervision:
         import_s: How long the import took.
         on_started: Awaited when the lifespans and task processes are ready, before the first fetch.
         on_stuck: Called when a handler is still running in this process after its hard timeout.
+        on_directory_lost: Called when no task process can start, because the working directory is gone.
         replacement: Used when a job has to run alone for long. If None, the other jobs wait for it.
         control: The control id that this process shares with those that it replaces, and their desired state.
         on_control: Called with each new desired state, from any thread.
@@ -106,6 +107,7 @@ class Supervision:
     import_s: float
     on_started: Callable[[], Awaitable[None]]
     on_stuck: Callable[[], None]
+    on_directory_lost: Callable[[], None]
     control: ReportedControl
     on_control: Callable[[DesiredState], None]
     replacement: Replacement | None = None
@@ -442,6 +444,7 @@ class Worker:
             options.process_pool_size or available_cpus(),
             app_target=locate_app(app) if self._supervision is None else self._supervision.app_target,
             fork_server=None if self._supervision is None else self._supervision.fork_server,
+            on_directory_lost=None if self._supervision is None else self._supervision.on_directory_lost,
             setup_s=setup_s,
             max_jobs=options.max_jobs_per_child,
         )
