@@ -181,6 +181,7 @@ class Worker:
         self._clock = clock
         self._rng = rng
         self._supervision: Supervision | None = None  # Set by the subclass that `echomq worker` runs.
+        self._is_saturated = False  # Likewise.
         self._raw_invoker: RawInvoker | None = None
         self._shutdown_callbacks: list[Callable[[ShutdownPhase], None]] = []
         self._stats = WorkerStats()
@@ -632,6 +633,7 @@ class Worker:
             consumers=consumers,
             metrics=list(self._metrics.values()),
             keyring=app.registry.keyring,
+            is_saturated=lambda: self._is_saturated,
             outbox=relays,
         )
         recorded = queues if options.record_metrics else []

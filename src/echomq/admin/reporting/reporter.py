@@ -183,6 +183,7 @@ class StatusReporter(Reporter):
         consumers: Provides the jobs, and whether the worker is draining.
         metrics: Provide the outcomes of each task.
         keyring: Counts the plain data that was read.
+        is_saturated: Provides `WorkerInfo.is_saturated`.
         outbox: Provides the state of the transactional outbox.
 
     Attributes:
@@ -202,6 +203,7 @@ class StatusReporter(Reporter):
         consumers: Consumers,
         metrics: Sequence[QueueMetrics],
         keyring: Keyring,
+        is_saturated: Callable[[], bool],
         outbox: Relays | None = None,
     ) -> None:
         super().__init__("worker report", session, options)
@@ -213,6 +215,7 @@ class StatusReporter(Reporter):
         self._consumers = consumers
         self._recent = RecentOutcomes(metrics, SYSTEM_CLOCK.monotonic_ms())
         self._keyring = keyring
+        self._is_saturated = is_saturated
         self._outbox = outbox
         self._host = socket.gethostname()
         self.id = f"{self._host}:{os.getpid()}:{SYSTEM_RANDOM.token_hex(3)}"
@@ -295,6 +298,7 @@ class StatusReporter(Reporter):
             unencrypted=self._keyring.plain_reads,
             durability=format_durability(self._session.durability),
             rss_bytes=rss_bytes(),
+            saturated=self._is_saturated(),
             completed=self._stats.completed,
             failed=self._stats.retried + self._stats.dead,
             recent=self._recent.rows,

@@ -14,6 +14,9 @@ from echomq.transactions.table import OutboxStatus
 
 WorkerState = Literal["running", "paused", "draining", "stopping", "unresponsive"]
 
+SATURATION_SYMPTOM: Final = "keeps one core busy while jobs wait and other cores are available"
+SATURATION_HINT: Final = 'Start the worker with `--processes auto`, or give CPU-bound tasks `executor="process"`.'
+
 
 class RunningJob(Struct, frozen=True, kw_only=True):
     """A job that a worker was running when it last reported.
@@ -63,6 +66,7 @@ class WorkerInfo(Struct, frozen=True, kw_only=True):
         last_seen_at: When the server received this report.
         unencrypted: Plain jobs, results, steps and signals that it has read although it expects encryption.
         rss_bytes: The resident memory of the process and its task processes.
+        is_saturated: Whether it has lately kept one core busy while jobs waited and other cores were available.
         completed: Jobs that it has completed.
         failed: Its attempts that have failed.
         recent: The queue, the task, and the completed and failed attempts of about the last ten minutes, for its 50
@@ -97,6 +101,7 @@ class WorkerInfo(Struct, frozen=True, kw_only=True):
     last_seen_at: datetime
     unencrypted: int = 0
     rss_bytes: int
+    is_saturated: bool = False
     completed: int
     failed: int
     recent: tuple[tuple[str, str, int, int], ...] = ()
@@ -220,6 +225,7 @@ class WorkerReport(msgspec.Struct, frozen=True, kw_only=True):
     deferrals: tuple[tuple[str, str, str, tuple[str, ...], int], ...] = ()
     fingerprint: str = ""
     blocked: bool = False
+    saturated: bool = False
     outbox: OutboxStatus | None = None
 
 
@@ -268,6 +274,7 @@ def worker_info(
         last_seen_at=_to_datetime(expires_at_ms - report.ttl_ms),
         unencrypted=report.unencrypted,
         rss_bytes=report.rss_bytes,
+        is_saturated=report.saturated,
         completed=report.completed,
         failed=report.failed,
         recent=report.recent,
