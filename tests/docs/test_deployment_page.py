@@ -95,7 +95,9 @@ def test_manifests_are_consistent() -> None:
     assert options["health_host"] == "0.0.0.0"
     assert all(probe["timeoutSeconds"] > _HEALTH_TIMEOUT_S for probe in PROBES)
     limit = parse_size("limit", CONTAINER["resources"]["limits"]["memory"].removesuffix("i"))
-    assert options["processes"] * parse_size("--max-memory", options["max_memory"]) < limit
+    assert options["processes"] == "auto"
+    processes = int(CONTAINER["resources"]["limits"]["cpu"]) * (1 + options["max_draining"])
+    assert processes * parse_size("--max-memory", options["max_memory"]) < limit
     labels = DEPLOYMENT["spec"]["template"]["metadata"]["labels"]
     assert DEPLOYMENT["spec"]["selector"] == BUDGET["spec"]["selector"] == {"matchLabels": labels}
 
@@ -131,6 +133,7 @@ async def test_only_readiness_depends_on_the_server(server: RealServer) -> None:
     port = free_port()
     environ = {variable["name"]: variable["value"] for variable in CONTAINER["env"] if "value" in variable}
     arguments = [*CONTAINER["args"], f"--health-port={port}", "--health-host=127.0.0.1"]
+    arguments.append(f"--processes={CONTAINER['resources']['limits']['cpu']}")  # What `auto` means in the pod.
     server.stop()
     async with start_worker(server.url, *arguments, **environ) as worker:
         await worker.wait_for_log("Starting without a server connection")
