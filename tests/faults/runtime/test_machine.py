@@ -1,0 +1,199 @@
+"""A worker and its machine: the CPUs, the switch interval, a restricted /proc and a folder that disappears."""
+
+import asyncio
+import contextlib
+import os
+import shutil
+import signal
+import subprocess
+import sys
+from pathlib import Path
+from types import ModuleType
+
+import httpx
+import pytest
+
+from echomq.dashboard import Dashboard
+from echomq.processes.subprocesses import allowed_cpus, available_cpus
+from echomq.supervisor.loader import SWITCH_INTERVAL_S
+from tests.faults.runtime.helpers import WorkerCommand, children_of, start_worker
+from tests.support.servers import RealServer
+from tests.support.workers import eventually
+
+pytestmark = pytest.mark.slow
+
+APP = """
+import os, sys, time, psutil
+from echomq import EchoMQ
+
+app = EchoMQ()
+{setup}
+
+@app.task(name={name!r}, queue="mail", executor={executor!r})
+def greet(name: str) -> None:
+    os.write(1, f"{{name}} in {{os.getcwd()}} with {{sys.getswitchinterval():g}}\\n".encode())
+    while name == "slow" and not os.path.exists("gate"):
+        time.sleep(0.01)
+"""
+NO_STATISTICS = """
+def fail(*args, **kwargs):
+    raise IndexError
+psutil.Process = psutil.pids = psutil.cpu_times = fail
+"""
+# The machine that runs the tests has no cores to spare.
+ONE_BUSY_CORE_OF_TWO = """
+from echomq.supervisor import saturation
+saturation._WINDOW_S, saturation._LOG_INTERVAL_MS = 0.1, 200
+saturation.available_cpus = lambda: 2
+saturation.read_cpu_times = lambda: saturation.CpuTimes(*[time.monotonic()] * 3)
+"""
+
+
+class Project:
+    """An application in a folder of its own, which runs the jobs of `shop.greet`."""
+
+    def __init__(self, folder: Path, server: RealServer, shop: ModuleType) -> None:
+        self.folder, self.url, self.greet = folder, server.url, shop.greet
+
+    def write(self, setup: str = "", *, executor: str = "thread") -> None:
+        self.folder.resolve().mkdir(exist_ok=True)
+        (self.folder / "placed.py").write_text(APP.format(setup=setup, name=self.greet.name, executor=executor))
+
+    def start(self, *flags: str) -> contextlib.AbstractAsyncContextManager[WorkerCommand]:
+        return start_worker(self.url, *flags, app="placed:app", cwd=self.folder, PWD=str(self.folder))
+
+    async def run(self, worker: WorkerCommand, name: str) -> str:
+        await self.greet.aenqueue(name)
+        return await worker.wait_for_output(f"{name} in ")
+
+
+@pytest.fixture
+def project(tmp_path: Path, server: RealServer, shop: ModuleType) -> Project:
+    return Project(tmp_path / "project", server, shop)
+
+
+@pytest.mark.skipif(shutil.which("taskset") is None, reason="needs taskset")
+async def test_auto_starts_one_worker_process_and_one_task_process_per_cpu(project: Project) -> None:
+    project.write(executor="process")
+    count = min(2, available_cpus())
+    async with start_worker(
+        project.url,
+        app="placed:app",
+        cwd=project.folder,
+        wrapper=("taskset", "-c", ",".join(map(str, sorted(allowed_cpus())[:count]))),
+        ECHOMQ_PROCESSES="auto",
+        ECHOMQ_PROCESS_POOL_SIZE="",
+    ) as worker:
+        await worker.wait_for_log(") started", times=count)
+        assert [len(children_of(pid)) for pid in children_of(worker.pid)] == [1] * count
+
+
+@pytest.mark.parametrize(
+    ("flag", "setup", "expected"),
+    [
+        ("--single-process", "", SWITCH_INTERVAL_S),
+        ("--preload", "", SWITCH_INTERVAL_S),
+        ("--processes=1", "sys.setswitchinterval(0.005)", 0.005),
+    ],
+)
+async def test_switch_interval_is_short_unless_the_application_sets_it(
+    project: Project, flag: str, setup: str, expected: float
+) -> None:
+    project.write(setup)
+    async with project.start(flag) as worker:
+        assert float((await project.run(worker, "Ada")).split()[-1]) == expected
+
+
+async def test_saturation_is_a_note_in_the_log_the_doctor_and_the_dashboard(project: Project, shop: ModuleType) -> None:
+    async def is_saturated(*, expected: bool) -> bool:
+        return [each.is_saturated for each in await shop.app.ainspector().workers()] == [expected]
+
+    async def read_pages() -> list[str]:
+        transport = httpx.ASGITransport(Dashboard(shop.app, auth="none"))
+        async with httpx.AsyncClient(transport=transport, base_url="http://localhost") as client:
+            return [(await client.get(path)).text for path in ("/", "/queues/mail")]
+
+    project.write(ONE_BUSY_CORE_OF_TWO)
+    async with project.start("--concurrency=1", "--max-prefetch=0", "--report-interval=0.5") as worker:
+        await project.run(worker, "slow")
+        await project.greet.aenqueue("waiting")
+        await worker.wait_for_log("--processes auto", times=2)
+        await eventually(lambda: is_saturated(expected=True))
+        findings = await shop.app.ainspector().health("mail")
+        assert ("worker_saturated", False) in [(each.code, each.is_problem) for each in findings]
+        command = [sys.executable, "-m", "echomq", "doctor", "--json", "--url", project.url]
+        doctor = await asyncio.to_thread(subprocess.run, command, capture_output=True, text=True, check=False)
+        for text in (doctor.stdout, *await read_pages()):
+            assert "--processes auto" in text
+        assert len(children_of(worker.pid)) == 1
+
+        (project.folder / "gate").touch()
+        await eventually(lambda: is_saturated(expected=False))
+
+
+@pytest.mark.parametrize(
+    ("setup", "flag"),
+    [
+        pytest.param("del psutil.Process.memory_full_info", "--processes=1", id="no smaps"),
+        pytest.param(NO_STATISTICS, "--preload", id="no statistics"),
+    ],
+)
+async def test_unreadable_statistics_do_not_stop_a_worker(project: Project, setup: str, flag: str) -> None:
+    project.write(setup, executor="process")
+    async with project.start(flag, "--max-memory=4G") as worker:
+        await project.run(worker, "Ada")
+        worker.signal(signal.SIGTERM)
+        assert await worker.exit_code() == 0
+    assert not any("Traceback" in line for line in worker.log)
+
+
+@pytest.mark.parametrize("is_moved", [False, pytest.param(True, marks=pytest.mark.extended)])
+async def test_replacement_starts_in_the_recreated_folder(project: Project, *, is_moved: bool) -> None:
+    project.write()
+    async with project.start() as worker:
+        await worker.wait_for_log(") started")
+        old = project.folder.rename(project.folder.with_name("old"))
+        if not is_moved:
+            shutil.rmtree(old)
+        project.write()
+        worker.signal(signal.SIGUSR2)
+        await worker.wait_for_output("Worker stopped")
+        assert f"in {project.folder} with {SWITCH_INTERVAL_S:g}" in await project.run(worker, "Ada")
+
+
+@pytest.mark.parametrize("release", ["1", "2"], ids=["recreated", "link switched"])
+async def test_process_tasks_run_after_their_folder_is_deleted(project: Project, tmp_path: Path, release: str) -> None:
+    project.folder.symlink_to(tmp_path / "1")
+    project.write(executor="process")
+    async with project.start() as worker:
+        await worker.wait_for_log(") started")
+        shutil.rmtree(tmp_path / "1")
+        project.folder.unlink()
+        project.folder.symlink_to(tmp_path / release)
+        project.write(executor="process")
+        os.kill(children_of(children_of(worker.pid)[0])[0], signal.SIGKILL)
+        assert f"in {tmp_path / release} with" in await project.run(worker, "Ada")
+
+
+@pytest.mark.parametrize("is_recreated", [False, pytest.param(True, marks=pytest.mark.extended)])
+async def test_exits_with_the_path_if_replacements_keep_failing(project: Project, *, is_recreated: bool) -> None:
+    project.write()
+    async with project.start("--max-draining=0") as worker:
+        await worker.wait_for_log(") started")
+        shutil.rmtree(project.folder)
+        if is_recreated:
+            project.write("os._exit(1)")
+        for failures in range(1, 7):
+            worker.signal(signal.SIGUSR2)  # It also cuts the delay short.
+            await worker.wait_for_log(" ERROR ", times=failures)
+        assert await worker.exit_code() == 1
+    assert str(project.folder) in worker.out[-1]
+
+
+async def test_reload_exits_with_the_path_if_its_folder_is_deleted(project: Project) -> None:
+    project.write()
+    async with project.start("--reload") as worker:
+        await worker.wait_for_log(") started")
+        shutil.rmtree(project.folder)
+        assert await worker.exit_code() != 0
+    assert any(f"{project.folder} has been deleted" in line for line in worker.log)
