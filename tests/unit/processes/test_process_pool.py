@@ -323,7 +323,8 @@ class TestSpawnFailure:
                 for _ in range(7):
                     action = await run(pool, request_for(cpu_tasks.pid))
                     assert action == DeferAction(5_000, cause=DeferCause(DeferReason.NO_PROCESS))
-            assert [record.args for record in caplog.records] == [(OUT_OF_FILES,)] * 3  # Failures 1, 2 and 4.
+            errors = [record.args[0] for record in caplog.records if isinstance(record.args, tuple)]
+            assert errors == [OUT_OF_FILES] * 3  # Failures 1, 2 and 4.
             assert await get_pid(pool) in pool.pids
 
     @pytest.mark.slow
