@@ -24,6 +24,7 @@ from echomq.engine.tasks.definition import TaskKind
 from echomq.engine.tasks.registry import TaskRequest
 from echomq.engine.tasks.retry import DeadLetter, find_control_flow
 from echomq.engine.worker.attempt.expiry import StartDeadline
+from echomq.engine.worker.attempt.lease import Lease
 from echomq.engine.worker.attempt.outcome import (
     AckAction,
     BuryAction,
@@ -33,7 +34,7 @@ from echomq.engine.worker.attempt.outcome import (
     dictates_action,
 )
 from echomq.engine.worker.attempt.state import AttemptState, Effect, Event, Phase, StopReason
-from echomq.engine.worker.job_table import NO_POSITION, JobTable, RecordState
+from echomq.engine.worker.job_table import JobTable, RecordState
 from echomq.engine.worker.stats import FetchStatus
 from echomq.errors import DecodeError, JobTimeoutError, is_expiry
 from echomq.protocol import Claimed, Corrupt, Gone
@@ -61,68 +62,6 @@ class JobProcess(Protocol):
 
     def interrupt(self, reason: StopReason) -> None:
         """Raise the exception for a reason to stop in the task. Only the first call has an effect."""
-
-
-class Lease(msgspec.Struct, eq=False, gc=False):
-    """The part of an attempt that is shared with the heartbeat thread and with a supervisor.
-
-    Attributes:
-        deadline_ms: The expiry on the local monotonic clock. It is measured from before the request, so it is never
-            later than the server's.
-        grace_ms: How long the job may continue after `deadline_ms`, in case the server is failing over.
-        is_provisional: Whether the server has yet to be told of the start. Until then, an expiry costs the job nothing.
-        received_at: When the claim's reply arrived, in `time.monotonic` seconds. None if another process claimed it.
-        migrating_until_ms: Extends `deadline_ms` while a slot migration prevents both renewing and reaping.
-        lost_reason: Why this worker no longer holds the lease. Any thread may set it, and the heartbeat then stops
-            the job.
-        table: A supervisor's table, while the job has a record in it.
-        position: The position of that record.
-    """
-
-    deadline_ms: int = 0
-    grace_ms: int = 0
-    is_provisional: bool = False
-    received_at: float | None = None
-    migrating_until_ms: int = 0
-    lost_reason: str | None = None
-    table: JobTable | None = None
-    position: int = NO_POSITION
-
-    def is_valid(self, now_ms: int) -> bool:
-        """Return whether the lease is presumed valid. A supervisor may have renewed it while this process stalled."""
-        now_ms -= self.grace_ms
-        if now_ms < self.deadline_ms or now_ms < self.migrating_until_ms:
-            return True
-        return (table := self.table) is not None and now_ms < table.lease_deadline_ms(self.position)
-
-    def is_lost(self, now_ms: int) -> bool:
-        """Return whether the lease is known to be lost, or has run out."""
-        return self.lost_reason is not None or not self.is_valid(now_ms)
-
-    def held_ms(self) -> int | None:
-        """Return the time since the claim, if it is known."""
-        return None if self.received_at is None else math.ceil((SYSTEM_CLOCK.monotonic() - self.received_at) * 1000)
-
-    def record_renewal(self, deadline_ms: int) -> None:
-        """Set the new deadline."""
-        self.deadline_ms = deadline_ms
-        if (table := self.table) is not None:
-            table.set_lease_deadline(self.position, deadline_ms)
-
-    def reject_update(self) -> None:
-        """Record that the server has rejected the fencing token."""
-        if self.lost_reason is None:
-            self.lost_reason = "the server rejected an update because the job was removed or claimed again"
-
-    def record_state(self, state: RecordState) -> None:
-        """Record what the job is doing, in case the process crashes."""
-        if (table := self.table) is not None:
-            table.states[self.position] = state
-
-    def record_migration(self, until_ms: int) -> None:
-        """Record that a renewal was rejected by a slot migration, whose duration does not count against the grace."""
-        if self.grace_ms:
-            self.migrating_until_ms = until_ms
 
 
 class Attachment:

@@ -28,11 +28,12 @@ from echomq._utils.errors import UnconfirmedError
 from echomq._utils.log_throttle import LogThrottle
 from echomq.connector.aio.long_poll import SERVER_TIMER_RESOLUTION_MS
 from echomq.engine.session.session import Session
+from echomq.engine.worker.attempt.lease import Lease
 from echomq.engine.worker.feature import FetchCondition
 from echomq.engine.worker.fetch.idle import NOT_WOKEN, DueTimer, HeldWakeups, IdleWaiter, parse_wakeup_count
 from echomq.engine.worker.fetch.run_queue import RunQueue
 from echomq.engine.worker.fetch.wakeups import SharedWakeups
-from echomq.engine.worker.job import ActiveJob, Lease, QueueResources
+from echomq.engine.worker.job import ActiveJob, QueueResources
 from echomq.engine.worker.leases.heartbeat import failover_grace_ms
 from echomq.engine.worker.log import LOG
 from echomq.engine.worker.maintenance.maintenance import Maintenance

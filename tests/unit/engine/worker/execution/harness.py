@@ -11,6 +11,7 @@ import pytest
 
 from echomq import Backoff, Context, EchoMQ, JobId, Middleware, Task, WorkerOptions
 from echomq.app import state_of
+from echomq.engine.worker.attempt.lease import Lease
 from echomq.engine.worker.attempt.outcome import (
     AckAction,
 )
@@ -19,7 +20,7 @@ from echomq.engine.worker.execution.features import WorkerResources
 from echomq.engine.worker.execution.invoke import RawHandler, RawInvoker, TaskResolver
 from echomq.engine.worker.execution.isolation import Isolation
 from echomq.engine.worker.execution.thread_pool import ThreadPool
-from echomq.engine.worker.job import ActiveJob, Lease, QueueResources
+from echomq.engine.worker.job import ActiveJob, QueueResources
 from echomq.engine.worker.stats import WorkerStats
 from echomq.processes.process_pool import ProcessPool
 from echomq.protocol import Completion

@@ -11,10 +11,11 @@ from unittest.mock import Mock
 import pytest
 
 from echomq import JobId
+from echomq.engine.worker.attempt.lease import Lease
 from echomq.engine.worker.attempt.outcome import DeferAction, ReleaseAction, RetryAction
 from echomq.engine.worker.attempt.state import Event
 from echomq.engine.worker.execution import executor, isolation, prepare
-from echomq.engine.worker.job import ActiveJob, Lease
+from echomq.engine.worker.job import ActiveJob
 from echomq.engine.worker.job_table import create_anonymous_file
 from echomq.errors import DisconnectedError
 from echomq.protocol import Completion
