@@ -2,6 +2,7 @@
 #
 #   make demo          process thousands of real files with two workers, killing one of them
 #   make test          lint, type-check and run the fast tests against the built wheel
+#   make pytest        run selected tests on the source tree, without rebuilding the wheel (ARGS=tests/unit)
 #   make types         type-check the tests and tools too
 #   make test-slow     run the tests that start processes or take long
 #   make test-servers  run the server-dependent tests on other Valkey and Redis versions
@@ -53,6 +54,7 @@ COMPILE_TESTS := $(BIN)/pytest --collect-only -o python_functions= -o python_cla
 # Named after the interpreter, so that the environment is recreated when PYTHON changes.
 CREATED := $(VENV)/created-by-$(subst /,-,$(PYTHON))
 DEV := $(VENV)/installed $(VENV)/group-dev
+EDITING := $(if $(wildcard $(VENV)/installed),,$(VENV)/installed) $(VENV)/group-dev
 SLOW := $(DEV) $(VENV)/group-models
 # Without cached bytecode, every test process compiles the test modules again.
 unexport PYTHONDONTWRITEBYTECODE
@@ -88,8 +90,10 @@ lint: $(DEV)
 types: $(DEV)
 	$(BIN)/mypy src tests tools
 
-pytest: $(SLOW)
-	$(BIN)/python $(PYTEST) $(ARGS)
+# Runs on the source tree. The wheel only supplies the command and the metadata, so an outdated one will do.
+pytest: $(EDITING)
+	-@$(MAKE) --silent -C module
+	PYTHONPATH="$(CURDIR)/src" $(BIN)/python $(PYTEST) $(ARGS)
 
 test-servers: $(DEV)
 	$(BIN)/python -m tools.server_matrix $(ARGS)
@@ -199,8 +203,8 @@ ifeq ($(shell uname) $(MODULE),Linux require)
 endif
 	$(BIN)/twine check --strict dist/*
 
-generate: $(DEV)
-	for name in $(GENERATORS); do $(BIN)/python tools/$$name.py || exit 1; done
+generate: $(EDITING)
+	for name in $(GENERATORS); do PYTHONPATH="$(CURDIR)/src" $(BIN)/python tools/$$name.py || exit 1; done
 
 budgets: $(DEV)
 	$(BIN)/python -m tools.budgets $(ARGS)
