@@ -42,6 +42,7 @@ CELERY ?= 5.4
 MODULE := require
 WINDOWS_PYTHON ?= 3.12
 WINDOWS := build/windows-$(WINDOWS_PYTHON)
+RELEASE := build/release
 BIN := $(VENV)/bin
 UV_VERSION := 0.13.15
 INSTALL := $(BIN)/uv pip install --quiet --python $(BIN)/python
@@ -194,14 +195,20 @@ docs: $(VENV)/group-docs
 
 # The wheel is built from the sdist, so both hold only tracked files.
 # auditwheel checks which glibc symbols the native module uses before it applies the manylinux tag.
-dist: $(VENV)/group-release
+dist: $(RELEASE)/installed
 	rm -rf dist
-	ECHOMQ_BUILD_MODULE=$(MODULE) ECHOMQ_BUILD_ASSETS=require $(BIN)/python -m build --no-isolation
+	ECHOMQ_BUILD_MODULE=$(MODULE) ECHOMQ_BUILD_ASSETS=require $(RELEASE)/bin/python -m build --no-isolation
 ifeq ($(shell uname) $(MODULE),Linux require)
-	PATH="$(abspath $(BIN)):$$PATH" auditwheel repair --wheel-dir dist dist/*-linux_*.whl
+	PATH="$(abspath $(RELEASE)/bin):$$PATH" auditwheel repair --wheel-dir dist dist/*-linux_*.whl
 	rm dist/*-linux_*.whl
 endif
-	$(BIN)/twine check --strict dist/*
+	$(RELEASE)/bin/twine check --strict dist/*
+
+# The release has its own environment, so that only pinned packages take part in the build.
+$(RELEASE)/installed: $(BIN)/uv tools/release-requirements.txt
+	$(BIN)/uv venv --quiet --clear --python $(BIN)/python $(RELEASE)
+	$(BIN)/uv pip sync --quiet --python $(RELEASE) --only-binary :all: tools/release-requirements.txt
+	@touch $@
 
 generate: $(EDITING)
 	for name in $(GENERATORS); do PYTHONPATH="$(CURDIR)/src" $(BIN)/python tools/$$name.py || exit 1; done
