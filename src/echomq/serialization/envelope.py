@@ -212,7 +212,28 @@ def decompress_payload(payload: bytes | None) -> bytes | None:
         return payload
 
 
-_READABLE_FIELDS: Final = frozenset(Envelope.__struct_encode_fields__) - {"args", "headers", "unauthenticated"}
+_READABLE_FIELDS: Final = frozenset(
+    {
+        TAGS_FIELD,
+        "task",
+        "encrypted",
+        "v",
+        "by_name",
+        "compression",
+        "expires_at",
+        "scheduled",
+        "expires_in_ms",
+        "timeout_ms",
+        "grace_ms",
+        "max_attempts",
+        "priority",
+        "delay_ms",
+        "due_at",
+        "secrets",
+        "workflow",
+    }
+)
+"""The fields that stay in plain text with encryption on. Any other field, including a new one, is encrypted."""
 
 
 def _payload_field(envelope: Envelope, encoding: Encoding) -> bytes:

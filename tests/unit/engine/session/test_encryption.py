@@ -19,6 +19,8 @@ from echomq.protocol.output.calls import read_output
 from echomq.serialization.durable import signal_from_json
 from echomq.serialization.encryption import Keyring
 from echomq.serialization.envelope import (
+    _READABLE_FIELDS,
+    Envelope,
     EnvelopeWriter,
     NodeLink,
     decode_envelope,
@@ -111,6 +113,11 @@ def test_any_payload_survives_and_names_its_missing_key(payload: bytes) -> None:
     error = find_undecrypted(decrypt_payload(Keyring.from_setting([OTHER, HASH], {}), encrypted, JOB))
     assert isinstance(error, MissingKeyError)
     assert error.key_id == KEYRING.key_ids[0]
+
+
+def test_every_envelope_field_is_readable_or_private_on_purpose() -> None:
+    # A private field is stored as null beside the ciphertext, so its type has to allow that.
+    assert set(Envelope.__struct_encode_fields__) ^ _READABLE_FIELDS == {"args", "headers", "unauthenticated"}
 
 
 def test_every_argument_that_can_hold_data_is_encrypted() -> None:
