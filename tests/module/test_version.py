@@ -1,10 +1,13 @@
 """The module's version changes with its code and with the scripts that it mirrors."""
 
+import asyncio
+import logging
 import shutil
 from pathlib import Path
 
 import pytest
 
+from echomq import EchoMQ
 from echomq.connector.dispatch import MODULE_VERSION
 from echomq.connector.options import ConnectionOptions
 from echomq.connector.sync.connector import SyncConnector
@@ -63,3 +66,19 @@ def test_client_only_uses_a_module_of_its_own_version(
     with SyncConnector(ConnectionOptions(url=server.url)) as client:
         assert client.run(enqueue(keys, J1, b"x")) == Enqueued(J1)
     assert ("cmdstat_EMQ.ENQUEUE" in repr(connection.execute("INFO", "commandstats"))) == (offset == 0)
+
+
+@pytest.mark.parametrize("offset", [0, 1], ids=["same", "other"])
+async def test_process_warns_once_about_a_module_of_another_version(
+    server: RealServer, monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture, offset: int
+) -> None:
+    monkeypatch.setattr("echomq.connector.dispatch.MODULE_VERSION", MODULE_VERSION + offset)
+    monkeypatch.setattr("echomq.connector.dispatch._reported_versions", {})
+
+    for _ in range(2):
+        async with EchoMQ(server.url) as app:
+            await app.ajobs("mail").enqueue(b"x")
+            await asyncio.to_thread(app.jobs("mail").enqueue, b"x")
+
+    logged = [(record.levelno, record.args) for record in caplog.records if record.module == "dispatch"]
+    assert logged == ([(logging.WARNING, (MODULE_VERSION, MODULE_VERSION + offset))] if offset else [])

@@ -227,6 +227,8 @@ _COMMAND_UNAVAILABLE: Final = re.compile(
 _DECLINE_TTL_S: Final = 60.0
 _MAX_DECLINED: Final = 10_000
 
+_reported_versions: Final[dict[int, object]] = {}
+
 
 class ModuleDispatcher:
     """Uses native commands if HELLO listed the module, and Lua otherwise.
@@ -246,6 +248,8 @@ class ModuleDispatcher:
         """Enable the native commands if the right version of the module is loaded."""
         self._lua.on_handshake(info)
         self._native = NATIVE_COMMANDS if info.module_version == MODULE_VERSION else frozenset()
+        if info.module_version is not None and info.module_version != MODULE_VERSION:
+            _warn_of_module_version(info.module_version)
 
     def prepare(self, transition: Transition) -> bytes | None:
         """Return SCRIPT LOAD if the transition runs in Lua, or has just missed its script, and is not loaded."""
@@ -291,6 +295,18 @@ class ModuleDispatcher:
         is_repeated = scope in self._declined  # The first EVAL has cached the script for the rest of a pipeline.
         self._declined[scope] = SYSTEM_CLOCK.monotonic() + _DECLINE_TTL_S
         return self._lua.encode(call, with_source=not is_repeated)
+
+
+def _warn_of_module_version(version: int) -> None:
+    """Warn once per process and version, however many connections are opened."""
+    this_call = object()
+    if _reported_versions.setdefault(version, this_call) is this_call:  # Atomic, because threads connect at once.
+        _log.warning(
+            "The server has version %d of the native module, but this release needs version %d, so it uses the slower"
+            " Lua scripts. Replace the module with the one at `echomq module path`.",
+            version,
+            MODULE_VERSION,
+        )
 
 
 def _decline_scope(call: AnyCall) -> tuple[str, bytes]:
