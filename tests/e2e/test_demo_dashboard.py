@@ -65,6 +65,8 @@ def test_runs_workload_until_interrupted_and_leaves_nothing_behind(tmp_path: Pat
             wait_until(lambda: any(minute.completed for minute in app.inspector().series()))
             wait_until(lambda: app.workflows("media").list(state=WorkflowState.FAILED).workflows)
             assert app.lanes("webhooks").get("megamart").limit == 2
+            tasks = {"orders.charge_card", "orders.reserve_stock", "emails.send_receipt"}
+            wait_until(lambda: tasks <= {job.task for job in find_jobs(app, "order_id=48210")})
         assert httpx.get(urls["url"], timeout=WAIT_TIMEOUT_S, trust_env=False).status_code == 200
 
         process.send_signal(signal.SIGINT)

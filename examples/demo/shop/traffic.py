@@ -44,10 +44,10 @@ class Traffic:
             self._order(country="BR")
         for _ in range(5):
             self._order(domain="exmaple.com")
-        self._enqueue("media.launch_catalog", "fox-books", "legacy-products.csv", 300)
-        self._enqueue("media.launch_catalog", "evergreen", "spring-catalog.csv", 6000)
+        self._enqueue("media.launch_catalog", "fox-books", filename="legacy-products.csv", rows=300)
+        self._enqueue("media.launch_catalog", "evergreen", filename="spring-catalog.csv", rows=6000)
         for tenant in _TENANTS[:4]:
-            self._enqueue("reports.build_sales_report", tenant, "last-month")
+            self._enqueue("reports.build_sales_report", tenant, period="last-month")
 
     def tick(self, second: int) -> None:
         """Enqueue the jobs of one second, counted from the start."""
@@ -60,14 +60,15 @@ class Traffic:
         if rng.random() < 0.15:
             tenant = self._tenant()
             for _ in range(rng.randint(3, 12)):
-                self._enqueue("media.resize_image", tenant, f"{tenant}/products/{next(self._ids)}.jpg", [320, 1280])
+                path = f"{tenant}/products/{next(self._ids)}.jpg"
+                self._enqueue("media.resize_image", tenant, path=path, widths=[320, 1280])
         if second % 8 == 0:
-            self._enqueue("returns.refund", None, next(self._ids))
+            self._enqueue("returns.refund", None, order_id=next(self._ids))
         if second % 45 == 30:
             name = "legacy-products.csv" if rng.random() < 0.15 else "products.csv"
-            self._enqueue("media.launch_catalog", self._tenant(), name, rng.randint(30, 70) * 100)
+            self._enqueue("media.launch_catalog", self._tenant(), filename=name, rows=rng.randint(30, 70) * 100)
         if second % 30 == 29:
-            self._enqueue("reports.build_sales_report", self._tenant(), "last-month")
+            self._enqueue("reports.build_sales_report", self._tenant(), period="last-month")
         if second % _BURST_INTERVAL_S == 0:  # Builds up a backlog, from which the small tenants emerge first.
             deliver = self._app.task_by_name("webhooks.deliver", queue="webhooks")
             for tenant, share in zip(_TENANTS, _TENANT_SHARES, strict=True):
@@ -79,16 +80,17 @@ class Traffic:
         to = f"{rng.choice(_CUSTOMERS)}@{domain}"
         amount, card = f"{rng.uniform(8, 240):.2f}", f"tok_{rng.randbytes(6).hex()}"
         skus = [f"SKU-{rng.randrange(1000, 9999)}" for _ in range(rng.randint(1, 4))]
-        self._enqueue("orders.charge_card", None, order_id, amount, country, card_token=card)
-        self._enqueue("orders.reserve_stock", None, order_id, skus)
-        self._enqueue("emails.send_receipt", tenant, order_id, to)
-        self._enqueue("webhooks.deliver", tenant, "order.paid", {"order_id": order_id})
+        self._enqueue("orders.charge_card", None, order_id=order_id, amount=amount, country=country, card_token=card)
+        self._enqueue("orders.reserve_stock", None, order_id=order_id, skus=skus)
+        self._enqueue("emails.send_receipt", tenant, order_id=order_id, to=to)
+        self._enqueue("webhooks.deliver", tenant, event="order.paid", body={"order_id": order_id})
         if rng.random() < 0.2:
-            self._enqueue("emails.request_review", tenant, order_id, to, delay=rng.uniform(60, 600))
+            self._enqueue("emails.request_review", tenant, order_id=order_id, to=to, delay=rng.uniform(60, 600))
 
     def _tenant(self) -> str:
         return self._rng.choices(_TENANTS, _TENANT_SHARES)[0]
 
-    def _enqueue(self, name: str, lane: str | None, *args: Any, delay: float | None = None, **kwargs: Any) -> None:
+    def _enqueue(self, name: str, lane: str | None, *, delay: float | None = None, **kwargs: Any) -> None:
+        # A task that is only known by name has no signature, so only keywords give a search the arguments' names.
         task = self._app.task_by_name(name, queue=name.partition(".")[0])
-        task.options(lane=lane, delay=delay).enqueue(*args, **kwargs)
+        task.options(lane=lane, delay=delay).enqueue(**kwargs)
