@@ -6,7 +6,7 @@
 #   make types         type-check the tests and tools too
 #   make test-slow     run the tests that start processes or take long
 #   make test-servers  run the server-dependent tests on other Valkey and Redis versions
-#   make test-browser  run the dashboard tests in Chromium, which must be installed
+#   make test-browser  run the tests of the dashboard and the site in Chromium, which must be installed
 #   make test-postgres run the Django tests that need PostgreSQL, which must be installed
 #   make test-databases run the outbox tests on PostgreSQL and MariaDB, which must be installed
 #   make test-prometheus run the tests that need Prometheus and promtool, which must be installed
@@ -55,7 +55,7 @@ COMPILE_TESTS := $(BIN)/pytest --collect-only -o python_functions= -o python_cla
 # Named after the interpreter, so that the environment is recreated when PYTHON changes.
 CREATED := $(VENV)/created-by-$(subst /,-,$(PYTHON))
 DEV := $(VENV)/installed $(VENV)/group-dev
-EDITING := $(if $(wildcard $(VENV)/installed),,$(VENV)/installed) $(VENV)/group-dev
+EDITING := $(VENV)/installed-once $(VENV)/group-dev
 SLOW := $(DEV) $(VENV)/group-models
 # Without cached bytecode, every test process compiles the test modules again.
 unexport PYTHONDONTWRITEBYTECODE
@@ -100,7 +100,7 @@ test-servers: $(DEV)
 	$(BIN)/python -m tools.server_matrix $(ARGS)
 
 # One browser per core: unlike the other tests, these rarely wait.
-test-browser: $(DEV)
+test-browser: $(DEV) $(VENV)/group-docs
 	PYTEST_XDIST_AUTO_NUM_WORKERS=$(CORES) $(BIN)/python $(PYTEST) --browser tests/browser $(ARGS)
 
 test-postgres: $(DEV)
@@ -242,6 +242,10 @@ $(BIN)/uv: $(CREATED)
 $(VENV)/group-dev: INSTALL += --requirements pyproject.toml --extra all
 $(VENV)/group-%: $(BIN)/uv pyproject.toml
 	$(INSTALL) --group $*
+	@touch $@
+
+$(VENV)/installed-once: $(BIN)/uv pyproject.toml package-lock.json
+	$(MAKE) $(VENV)/installed
 	@touch $@
 
 # Not an editable install: the tests should see exactly what the wheel contains.

@@ -8,6 +8,7 @@ import time
 from collections import Counter
 from collections.abc import Callable, Iterator
 from contextlib import closing, contextmanager, suppress
+from importlib.util import find_spec
 from pathlib import Path
 
 import psutil
@@ -17,7 +18,7 @@ from echomq import EchoMQ
 from tests.docs.pages import ROOT, environment, page
 from tests.support.servers import valkey_server
 
-pytestmark = [pytest.mark.slow, pytest.mark.skipif(sys.version_info >= (3, 15), reason="the libraries have no wheels")]
+pytestmark = [pytest.mark.slow, pytest.mark.skipif(not find_spec("pydantic_ai"), reason="needs the models group")]
 
 # Logs the calls of both models and of the tools. The one in HANG_AT hangs after its effect, so it is never stored.
 HARNESS = """

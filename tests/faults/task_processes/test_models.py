@@ -1,7 +1,7 @@
 """Tasks with a timeout that use NumPy, XGBoost and onnxruntime. They need the `models` dependency group."""
 
-import sys
 from collections.abc import AsyncIterator
+from importlib.util import find_spec
 from typing import Any
 
 import psutil
@@ -11,7 +11,7 @@ from echomq import EchoMQ
 from tests.faults.runtime.helpers import WAIT_TIMEOUT_S, start_worker
 from tests.support.servers import RealServer
 
-pytestmark = [pytest.mark.slow, pytest.mark.skipif(sys.version_info >= (3, 15), reason="the libraries have no wheels")]
+pytestmark = [pytest.mark.slow, pytest.mark.skipif(not find_spec("xgboost"), reason="needs the models group")]
 
 APP = "tests.faults.task_processes.models:app"
 
