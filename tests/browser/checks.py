@@ -55,10 +55,10 @@ new MutationObserver(() => {
 }).observe(document, {childList: true, subtree: true, attributeFilter: ["data-injected"]});
 """
 # Colors are only final once transitions have ended.
-_RUN_AXE: Final = """async () => {
+_RUN_AXE: Final = """async (options) => {
   const transitions = document.getAnimations().filter((animation) => animation instanceof CSSTransition);
   transitions.forEach((transition) => transition.finish());
-  return (await axe.run(document, {preload: false, resultTypes: ["violations"]})).violations;
+  return (await axe.run(document, {preload: false, resultTypes: ["violations"], ...options})).violations;
 }"""
 # Charts are resized by an observer, which runs after the next layout.
 _NEXT_PAINT: Final = "new Promise((resolve) => requestAnimationFrame(() => requestAnimationFrame(resolve)))"
@@ -124,6 +124,13 @@ def assert_accessible(page: Page) -> None:
                 for node in violation["nodes"][:5]
             ]
     assert not problems, f"accessibility violations at {page.url}:\n" + "\n".join(problems)
+
+
+def find_low_contrast(page: Page) -> list[str]:
+    """Return the text that fails axe-core's check of contrast in the current color scheme."""
+    page.evaluate(_axe_source())
+    violations = page.evaluate(_RUN_AXE, {"runOnly": ["color-contrast"]})
+    return [f"{node['html'][:200]}: {node['failureSummary']}" for each in violations for node in each["nodes"]]
 
 
 def assert_fits_phone(page: Page) -> None:
