@@ -208,7 +208,7 @@ class EchoMQ:
             Defaults to `ECHOMQ_NAMESPACE`. An empty string means no namespace.
         shards: The number of shards (1 to 192) of each queue that is spread over the nodes of a cluster, such as
             `{"emails": 12}`. It must match the count on the server. Tools that run no jobs can pass "stored" to adopt
-            the server's counts.
+            the server's counts. Sharding is provisional.
         history: Whether workers record completed jobs in the history. `retention` sets its limits.
         retention: The retention policy of each queue, such as `{"payments": {"failed": "forever"}}`. The name `*` sets
             defaults for all queues. See `echomq.tasks.RetentionOptions`.
@@ -648,6 +648,8 @@ class EchoMQ:
     def jobs(self, queue: str) -> Jobs:
         """Return the low-level client for the jobs in `queue`. Does not contact the server.
 
+        Its calls beyond the base protocol are provisional.
+
         The client is thread-safe.
         """
         return self._state.backend.sync.jobs(queue)
@@ -717,6 +719,8 @@ class EchoMQ:
     def lanes(self, queue: str) -> Lanes:
         """Return the client for the lanes of `queue`. Does not contact the server.
 
+        Its calls beyond the base protocol are provisional.
+
         The client is thread-safe.
         """
         return self._state.backend.sync.lanes(queue)
@@ -733,7 +737,7 @@ class EchoMQ:
         return self._state.backend.sync.shared
 
     def ashared(self) -> AsyncSharedState:
-        """Asynchronous version of `shared`."""
+        """Asynchronous version of `shared`. Provisional."""
         return self._state.backend.aio.shared
 
     def audit_log(self) -> AuditLog:
@@ -762,14 +766,14 @@ class EchoMQ:
         return self._state.backend.workflow_backend.handle(JobId.parse(workflow_id), home)
 
     def workflows(self, queue: str) -> Workflows:
-        """Return the low-level client for the workflows stored on `queue`. Does not contact the server.
+        """Return the low-level client for the workflows stored on `queue`. Does not contact the server. Provisional.
 
         The client is thread-safe.
         """
         return self._state.backend.sync.workflows(queue)
 
     def aworkflows(self, queue: str) -> AsyncWorkflows:
-        """Asynchronous version of `workflows`."""
+        """Asynchronous version of `workflows`. Provisional."""
         return self._state.backend.aio.workflows(queue)
 
     def inspector(self) -> Inspector:
@@ -795,14 +799,14 @@ class EchoMQ:
         return self._state.backend.aio.workers()
 
     def schedules(self, queue: str) -> Schedules:
-        """Return the client for the schedules of `queue`. Does not contact the server.
+        """Return the client for the schedules of `queue`. Does not contact the server. Provisional.
 
         The client is thread-safe.
         """
         return self._state.backend.sync.schedules(queue)
 
     def aschedules(self, queue: str) -> AsyncSchedules:
-        """Asynchronous version of `schedules`."""
+        """Asynchronous version of `schedules`. Provisional."""
         return self._state.backend.aio.schedules(queue)
 
     @blocking

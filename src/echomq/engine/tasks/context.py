@@ -506,6 +506,7 @@ class Context:
             undo: Is called with the step's result if the step has finished, and the job then fails for good or is
                 cancelled. It may be async. Undos run newest first, each like a step with the same retry options, and
                 the job is dead afterwards. Its first parameter must not have a default, and any others must.
+                Undos in concurrent branches are provisional.
             irreversible: Once the step has finished, those that finished before it are no longer undone.
 
         Raises:
