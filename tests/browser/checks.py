@@ -21,6 +21,7 @@ __all__ = [
     "assert_accessible",
     "assert_fits_phone",
     "check_page",
+    "find_low_contrast",
     "save_screenshots",
 ]
 

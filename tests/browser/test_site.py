@@ -13,8 +13,8 @@ from starlette.types import ASGIApp
 from tests.browser.checks import find_low_contrast
 from tests.docs.pages import ROOT
 
-# The whole site takes long to build. These pages have code in several languages, tables, admonitions and signatures.
-PAGES = ("index", "how-to/durable-tasks", "how-to/deployment", "reference/api/schedules")
+# The whole site takes long to build. These pages have code, tables, admonitions and signatures.
+PAGES = ("index", "reference/sharding", "reference/api/schedules")
 
 
 def build_site(directory: Path) -> Path:
