@@ -1,7 +1,8 @@
 """The application object.
 
 Defining an application and its tasks does not import the clients, and with them asyncio and the connectors. Many
-processes import task modules without ever contacting the server, so that happens on first use.
+processes import task modules without ever contacting the server, so that happens on first use. A synchronous
+enqueue imports only some of the clients (see `wiring/enqueue.py`).
 """
 
 from __future__ import annotations
@@ -78,6 +79,7 @@ if TYPE_CHECKING:
     from echomq.schedules.aio import AsyncSchedules
     from echomq.schedules.sync import Schedules
     from echomq.wiring.backend import ClientBackend
+    from echomq.wiring.enqueue import EnqueueBackend
     from echomq.workflows.handle import WorkflowHandle
     from echomq.workflows.queue_aio import AsyncWorkflows
     from echomq.workflows.queue_sync import Workflows
@@ -93,15 +95,16 @@ import_before_fork("echomq.wiring.backend")
 
 
 class _LazyBackend:
-    """Stands in for the backend of tasks that are defined before it exists."""
+    """Stands in for the backend of tasks and job handles that are created before it exists."""
 
-    def __init__(self, load: Callable[[], TaskBackend]) -> None:
-        self._load = load
+    def __init__(self, state: AppState) -> None:
+        self._state = state
 
     def __getattr__(self, name: str) -> Any:
         if name.startswith("_"):  # Lookups by `copy` and `inspect` must not load the backend.
             raise AttributeError(name)
-        value = vars(self)[name] = getattr(self._load(), name)  # Later lookups bypass this method.
+        backend = self._state.enqueue_backend if name in ("guard", "producer") else self._state.backend
+        value = vars(self)[name] = getattr(backend, name)  # Later lookups bypass this method.
         return value
 
 
@@ -119,7 +122,7 @@ class AppState:
 
     def __init__(
         self,
-        create_backend: Callable[[], ClientBackend],
+        create_enqueue_backend: Callable[[], EnqueueBackend],
         registry: MutableTaskRegistry,
         periodic_registry: PeriodicRegistry,
         *,
@@ -134,17 +137,31 @@ class AppState:
         self.retention = retention
         self.publishes_events = publishes_events
         self.existing_backend: ClientBackend | None = None
-        self._create_backend = create_backend
+        self._enqueue_backend: EnqueueBackend | None = None
+        self._create_enqueue_backend = create_enqueue_backend
         self._backend_lock = ForkSafeLock()
         self.records_history = history
         self._lifespans: list[tuple[Lifespan, Declaration]] = []
 
     @property
+    def enqueue_backend(self) -> EnqueueBackend:
+        """The sessions and the synchronous producer, created on first use."""
+        if self._enqueue_backend is None:
+            with self._backend_lock:
+                self._enqueue_backend = self._enqueue_backend or self._create_enqueue_backend()
+        return self._enqueue_backend
+
+    @property
     def backend(self) -> ClientBackend:
         """The sessions, clients and outbox, created on first use."""
         if self.existing_backend is None:
+            base = self.enqueue_backend
             with self._backend_lock:
-                self.existing_backend = self.existing_backend or self._create_backend()
+                from echomq.wiring.backend import ClientBackend  # noqa: PLC0415 - see the module docstring
+
+                self.existing_backend = self.existing_backend or ClientBackend(
+                    base.sessions, base.settings, base.counts, base
+                )
         return self.existing_backend
 
     @property
@@ -293,11 +310,11 @@ class EchoMQ:
         self._registry = MutableTaskRegistry(task_defaults, Keyring.from_setting(encryption_keys, environ))
         self._limit_declarations: dict[str, Declaration] = {}
 
-        def create_backend() -> ClientBackend:
+        def create_enqueue_backend() -> EnqueueBackend:
             from echomq.engine.session.connections import ServerAddress  # noqa: PLC0415
             from echomq.engine.session.session import SessionManager, WritePolicy  # noqa: PLC0415
             from echomq.sharding.counts import ShardCounts  # noqa: PLC0415
-            from echomq.wiring.backend import ClientBackend  # noqa: PLC0415 - see the module docstring
+            from echomq.wiring.enqueue import EnqueueBackend  # noqa: PLC0415 - see the module docstring
             from echomq.wiring.settings import ClientSettings  # noqa: PLC0415
 
             sessions = SessionManager(
@@ -314,21 +331,22 @@ class EchoMQ:
                 max_payload_bytes=max_payload_bytes,
                 publishes_events=publishes_events,
             )
-            return ClientBackend(sessions, settings, ShardCounts(sessions, self._shards or {}))
+            return EnqueueBackend(sessions, settings, ShardCounts(sessions, self._shards or {}), backend)
 
         periodic_registry = PeriodicRegistry(
             self._declared_shards, lambda: bool(self._state.middleware.outbox_databases)
         )
         self._registry.on_replace = periodic_registry.replace_task
         self._state = AppState(
-            create_backend,
+            create_enqueue_backend,
             self._registry,
             periodic_registry,
             history=history,
             retention=check_policies({} if retention is None else retention),
             publishes_events=publishes_events,
         )
-        self._task_backend = backend = cast("TaskBackend", _LazyBackend(lambda: self._state.backend))
+        backend = cast("ClientBackend", _LazyBackend(self._state))
+        self._task_backend: TaskBackend = backend
         self._default_queue = queue
         self._task = TaskDecorator(self._registry, backend, {"queue": check_queue(queue)})
         self._batch_task = BatchTaskDecorator(self._registry, backend, {"queue": queue})
@@ -846,7 +864,7 @@ class EchoMQ:
     @blocking
     def close(self) -> None:
         """Wait for in-flight calls and close all connections, even inside a `with app:` scope. Idempotent."""
-        self._state.backend.sessions.close()
+        self._state.enqueue_backend.sessions.close()
 
     async def aclose(self) -> None:
         """Asynchronous version of `close`."""

@@ -11,7 +11,7 @@ from contextlib import aclosing, suppress
 from functools import partial
 from typing import Any
 
-from echomq._utils.blocking import BlockingCallGuard, blocking_client
+from echomq._utils.blocking import blocking_client
 from echomq._utils.clock import SYSTEM_CLOCK
 from echomq._utils.interrupts import limit_wait
 from echomq.admin.bulk.aio import AsyncBulk
@@ -37,7 +37,7 @@ from echomq.engine.session.results.diagnostics import (
 from echomq.engine.session.session import SessionManager
 from echomq.engine.tasks.chunk import Chunk
 from echomq.engine.tasks.handle import JobHandle
-from echomq.engine.tasks.status import JobChanged, JobEvent, JobStatus
+from echomq.engine.tasks.status import JobChanged, JobEvent
 from echomq.errors import EchoMQError
 from echomq.events.job_stream import astream_events, stream_events
 from echomq.events.subscription import AsyncSubscription, Subscription
@@ -63,6 +63,8 @@ from echomq.transactions.relay import Relay
 from echomq.transactions.sender import RowSender
 from echomq.wiring.clients_aio import AsyncClients
 from echomq.wiring.clients_sync import SyncClients
+from echomq.wiring.enqueue import EnqueueBackend
+from echomq.wiring.enqueue_aio import AsyncEnqueueClients
 from echomq.wiring.settings import ClientSettings
 from echomq.workflows.backend import ClientWorkflowBackend
 from echomq.workflows.handle import WorkflowHandle, WorkflowStatus
@@ -71,7 +73,7 @@ from echomq.workflows.queue_sync import Workflows
 
 
 class ClientBackend:
-    """Implements `TaskBackend` and `HandleBackend`.
+    """Implements `TaskBackend` and `HandleBackend`, on top of the `EnqueueBackend` in `base` or a new one.
 
     Attributes:
         sync: The synchronous clients of the application.
@@ -80,17 +82,33 @@ class ClientBackend:
         deferred_workflows: Its workflows that wait for a commit.
     """
 
-    def __init__(self, sessions: SessionManager, settings: ClientSettings, counts: ShardCounts) -> None:
+    def __init__(
+        self,
+        sessions: SessionManager,
+        settings: ClientSettings,
+        counts: ShardCounts,
+        base: EnqueueBackend | None = None,
+    ) -> None:
+        base = base or EnqueueBackend(sessions, settings, counts, self)
         self._counts = counts
         self.middleware = settings.middleware
         self.sessions = sessions
         self.settings = settings
-        self.guard = BlockingCallGuard()
+        self.guard = base.guard
         self._diagnostics = WaitDiagnostics()
-        self.deferred_jobs = DeferredSends[JobStatus]()
+        self.deferred_jobs = base.deferred_jobs
         self.deferred_workflows = DeferredSends[WorkflowStatus]()
-        self.sync = SyncClients(sessions, settings, counts, self)
-        self.aio = AsyncClients(sessions, settings, counts, self)
+        self.sync = SyncClients(sessions, settings, base.clients, self)
+        async_base = AsyncEnqueueClients(
+            sessions,
+            settings,
+            counts,
+            self,
+            deferred=base.deferred_jobs,
+            send_deferred=base.send_deferred,
+            get_outbox=self.get_outbox,
+        )
+        self.aio = AsyncClients(sessions, settings, async_base, self)
         self.producer, self.aproducer = self.sync.producer, self.aio.producer
         self.workflow_backend = ClientWorkflowBackend(
             self.sync.graphs,

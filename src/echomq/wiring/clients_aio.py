@@ -18,12 +18,8 @@ from echomq.admin.workers.activity import WorkerInfo
 from echomq.admin.workers.activity_aio import AsyncActivityReader, read_marks, read_namespaces
 from echomq.admin.workers.control_aio import AsyncWorkers
 from echomq.audit.aio import AsyncAuditLog, record_action
-from echomq.engine.producer.aio import AsyncJobWriter, AsyncProducer
-from echomq.engine.producer.minter_aio import AsyncMinter
-from echomq.engine.session.connections import AsyncConnectionManager
+from echomq.engine.producer.aio import AsyncJobWriter
 from echomq.engine.session.results.common import TerminalState
-from echomq.engine.session.retry_aio import AsyncWriteHooks
-from echomq.engine.session.runner_aio import AsyncSessionRunner
 from echomq.engine.session.session import SessionManager
 from echomq.engine.tasks.definition import TaskDefinition, define_reference
 from echomq.engine.tasks.handle import JobHandle, unwrap_result
@@ -31,13 +27,9 @@ from echomq.engine.tasks.message import Message
 from echomq.engine.tasks.states import JobState
 from echomq.engine.tasks.status import JobStatus
 from echomq.errors import EchoMQError, ResultNotFoundError, ResultTimeoutError, WorkflowNotFoundError
-from echomq.events.publisher_aio import publish_enqueued
 from echomq.history.budget import ServerMemory
 from echomq.history.lookup_aio import AsyncHistory, find_completed
-from echomq.history.retention_aio import AsyncRetention
-from echomq.limits.aio import AsyncLimitDeclarer
 from echomq.limits.options import check_placement
-from echomq.limits.references_aio import AsyncReferenceChecker
 from echomq.output.aio import AsyncOutputReader, AsyncWorkflowOutputReader, read_stored_output
 from echomq.output.snapshot import StoredOutput
 from echomq.protocol import Deferred, Finished, Gone
@@ -56,14 +48,12 @@ from echomq.queues.moves_aio import describe_move, find_copy
 from echomq.schedules.aio import AsyncSchedules, apply_schedule_change, register_schedules
 from echomq.schedules.firing_aio import AsyncScheduleFirer
 from echomq.serialization.envelope import check_task
-from echomq.sharding.counts import ShardCounts
-from echomq.sharding.directory_aio import AsyncShardDirectory, list_stored_keys
 from echomq.transactions.aio import AsyncChangeDeferrer
-from echomq.transactions.deferral_aio import AsyncJobDeferrer
 from echomq.transactions.deferred import DeferredSends
 from echomq.transactions.requests_aio import AsyncJobRequests, AsyncRequestBackend, check_applied
 from echomq.transactions.rows import Action, Change, encode_schedule
 from echomq.transactions.selection import check_beside_outbox
+from echomq.wiring.enqueue_aio import AsyncEnqueueClients, create_retention
 from echomq.wiring.settings import ClientSettings
 from echomq.workflows.handle import WorkflowHandle, WorkflowStatus
 from echomq.workflows.queue_aio import AsyncWorkflows
@@ -83,15 +73,16 @@ class AsyncClients:
     """The clients of an application, which share one runner and one shard directory."""
 
     def __init__(
-        self, sessions: SessionManager, settings: ClientSettings, counts: ShardCounts, backend: _Backend
+        self, sessions: SessionManager, settings: ClientSettings, base: AsyncEnqueueClients, backend: _Backend
     ) -> None:
         self._sessions = sessions
         self._settings = settings
         self._backend = backend
         namespace, max_payload_bytes = sessions.namespace, settings.max_payload_bytes
-        self.runner = runner = AsyncSessionRunner(sessions, AsyncWriteHooks(counts.list_checks, _make_room))
-        self.directory = directory = AsyncShardDirectory(runner, counts, namespace=namespace)
-        publish = partial(publish_enqueued, runner) if settings.publishes_events else None
+        self.runner = runner = base.runner
+        self.directory = directory = base.directory
+        self.limits, self.references, self.producer = base.limits, base.references, base.producer
+        minter, publish = base.producer.minter, base.publish_enqueued
         self.jobs = partial(
             AsyncJobs,
             runner=runner,
@@ -121,38 +112,9 @@ class AsyncClients:
         self._status_reader = AsyncStatusReader(
             runner, lambda channel: runner.command("PUBSUB", "NUMSUB", channel, key=channel), sessions.describe_server
         )
-        self.limits = AsyncLimitDeclarer(
-            runner, directory, settings.declared_limits, lambda: sessions.current.limits_due_at
-        )
-        self.references = AsyncReferenceChecker(runner, sessions.namespace, lambda: sessions.current.references_due_at)
-        minter = AsyncMinter(runner, sessions.node_id_lease)
         self._writer = AsyncJobWriter(runner, minter, publish)
         self.create_firer = partial(
             AsyncScheduleFirer, runner=runner, minter=minter, publishes_events=settings.publishes_events
-        )
-        deferrer = AsyncJobDeferrer(
-            settings.middleware,
-            minter,
-            backend,
-            partial(self._send_deferred, lambda sync: sync.producer.send),
-            router=directory,
-            references=self.references,
-            deferred=backend.deferred_jobs,
-            get_outbox=backend.get_outbox,
-            max_payload_bytes=max_payload_bytes,
-        )
-        self.producer = AsyncProducer(
-            sessions,
-            runner,
-            minter,
-            settings.middleware,
-            backend,
-            router=directory,
-            deferrer=deferrer,
-            declarer=self.limits,
-            check_references=self.references.check,
-            publish_enqueued=publish,
-            max_payload_bytes=max_payload_bytes,
         )
         self._changes = AsyncChangeDeferrer(
             settings.middleware,
@@ -430,12 +392,3 @@ class AsyncClients:
         """A running workflow has the row of a job, so the result waiters can wait for it."""
         row = JobHandle[Any](workflow_id, self._workflow_row(queue), backend=self._backend)
         return await self._backend.await_finished(row, timeout_ms)
-
-
-def create_retention(connections: AsyncConnectionManager, namespace: str | None) -> AsyncRetention:
-    """Return the requests behind the retention budget, for every shard in a namespace."""
-    return AsyncRetention(connections, partial(list_stored_keys, connections, namespace))
-
-
-async def _make_room(connections: AsyncConnectionManager, keys: QueueKeys) -> bool:
-    return await create_retention(connections, keys.namespace).make_room(keys.base)

@@ -19,12 +19,8 @@ from echomq.admin.workers.activity import WorkerInfo
 from echomq.admin.workers.activity_sync import SyncActivityReader, read_marks, read_namespaces
 from echomq.admin.workers.control_sync import Workers
 from echomq.audit.sync import AuditLog, record_action
-from echomq.engine.producer.minter_sync import SyncMinter
-from echomq.engine.producer.sync import SyncJobWriter, SyncProducer
-from echomq.engine.session.connections import SyncConnectionManager
+from echomq.engine.producer.sync import SyncJobWriter
 from echomq.engine.session.results.common import TerminalState
-from echomq.engine.session.retry_sync import SyncWriteHooks
-from echomq.engine.session.runner_sync import SyncSessionRunner
 from echomq.engine.session.session import SessionManager
 from echomq.engine.tasks.definition import TaskDefinition, define_reference
 from echomq.engine.tasks.handle import JobHandle, unwrap_result
@@ -32,13 +28,9 @@ from echomq.engine.tasks.message import Message
 from echomq.engine.tasks.states import JobState
 from echomq.engine.tasks.status import JobStatus
 from echomq.errors import EchoMQError, ResultNotFoundError, ResultTimeoutError, WorkflowNotFoundError
-from echomq.events.publisher_sync import publish_enqueued
 from echomq.history.budget import ServerMemory
 from echomq.history.lookup_sync import History, find_completed
-from echomq.history.retention_sync import SyncRetention
 from echomq.limits.options import check_placement
-from echomq.limits.references_sync import SyncReferenceChecker
-from echomq.limits.sync import SyncLimitDeclarer
 from echomq.output.snapshot import StoredOutput
 from echomq.output.sync import SyncOutputReader, SyncWorkflowOutputReader, read_stored_output
 from echomq.protocol import Deferred, Finished, Gone
@@ -57,14 +49,12 @@ from echomq.queues.moves_sync import describe_move, find_copy
 from echomq.schedules.firing_sync import SyncScheduleFirer
 from echomq.schedules.sync import Schedules, apply_schedule_change, register_schedules
 from echomq.serialization.envelope import check_task
-from echomq.sharding.counts import ShardCounts
-from echomq.sharding.directory_sync import SyncShardDirectory, list_stored_keys
-from echomq.transactions.deferral_sync import SyncJobDeferrer
 from echomq.transactions.deferred import DeferredSends
 from echomq.transactions.requests_sync import SyncJobRequests, SyncRequestBackend, check_applied
 from echomq.transactions.rows import Action, Change, encode_schedule
 from echomq.transactions.selection import check_beside_outbox
 from echomq.transactions.sync import SyncChangeDeferrer
+from echomq.wiring.enqueue_sync import SyncEnqueueClients, create_retention
 from echomq.wiring.settings import ClientSettings
 from echomq.workflows.handle import WorkflowHandle, WorkflowStatus
 from echomq.workflows.queue_sync import Workflows
@@ -84,15 +74,16 @@ class SyncClients:
     """The clients of an application, which share one runner and one shard directory."""
 
     def __init__(
-        self, sessions: SessionManager, settings: ClientSettings, counts: ShardCounts, backend: _Backend
+        self, sessions: SessionManager, settings: ClientSettings, base: SyncEnqueueClients, backend: _Backend
     ) -> None:
         self._sessions = sessions
         self._settings = settings
         self._backend = backend
         namespace, max_payload_bytes = sessions.namespace, settings.max_payload_bytes
-        self.runner = runner = SyncSessionRunner(sessions, SyncWriteHooks(counts.list_checks, _make_room))
-        self.directory = directory = SyncShardDirectory(runner, counts, namespace=namespace)
-        publish = partial(publish_enqueued, runner) if settings.publishes_events else None
+        self.runner = runner = base.runner
+        self.directory = directory = base.directory
+        self.limits, self.references, self.producer = base.limits, base.references, base.producer
+        minter, publish = base.producer.minter, base.publish_enqueued
         self.jobs = partial(
             Jobs,
             runner=runner,
@@ -122,38 +113,9 @@ class SyncClients:
         self._status_reader = SyncStatusReader(
             runner, lambda channel: runner.command("PUBSUB", "NUMSUB", channel, key=channel), sessions.describe_server
         )
-        self.limits = SyncLimitDeclarer(
-            runner, directory, settings.declared_limits, lambda: sessions.current.limits_due_at
-        )
-        self.references = SyncReferenceChecker(runner, sessions.namespace, lambda: sessions.current.references_due_at)
-        minter = SyncMinter(runner, sessions.node_id_lease)
         self._writer = SyncJobWriter(runner, minter, publish)
         self.create_firer = partial(
             SyncScheduleFirer, runner=runner, minter=minter, publishes_events=settings.publishes_events
-        )
-        deferrer = SyncJobDeferrer(
-            settings.middleware,
-            minter,
-            backend,
-            partial(self._send_deferred, lambda sync: sync.producer.send),
-            router=directory,
-            references=self.references,
-            deferred=backend.deferred_jobs,
-            get_outbox=backend.get_outbox,
-            max_payload_bytes=max_payload_bytes,
-        )
-        self.producer = SyncProducer(
-            sessions,
-            runner,
-            minter,
-            settings.middleware,
-            backend,
-            router=directory,
-            deferrer=deferrer,
-            declarer=self.limits,
-            check_references=self.references.check,
-            publish_enqueued=publish,
-            max_payload_bytes=max_payload_bytes,
         )
         self._changes = SyncChangeDeferrer(
             settings.middleware,
@@ -429,12 +391,3 @@ class SyncClients:
         """A running workflow has the row of a job, so the result waiters can wait for it."""
         row = JobHandle[Any](workflow_id, self._workflow_row(queue), backend=self._backend)
         return self._backend.wait_finished(row, timeout_ms)
-
-
-def create_retention(connections: SyncConnectionManager, namespace: str | None) -> SyncRetention:
-    """Return the requests behind the retention budget, for every shard in a namespace."""
-    return SyncRetention(connections, partial(list_stored_keys, connections, namespace))
-
-
-def _make_room(connections: SyncConnectionManager, keys: QueueKeys) -> bool:
-    return create_retention(connections, keys.namespace).make_room(keys.base)

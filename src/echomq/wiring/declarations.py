@@ -34,7 +34,7 @@ from echomq.protocol.keys import QueueKeys
 from echomq.schedules.declarations import DeclaredSchedule, declare_schedule, reconcile_schedules
 from echomq.schedules.decorators import PeriodicTask
 from echomq.schedules.scheduler import ScheduleFilter
-from echomq.wiring.clients_aio import create_retention
+from echomq.wiring.enqueue_aio import create_retention
 
 _INTERVAL_MS: Final = 5_000
 _TTL_MS: Final = 15_000

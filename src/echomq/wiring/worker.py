@@ -68,7 +68,6 @@ from echomq.processes.process_pool import ProcessPool, check_process_tasks, loca
 from echomq.processes.subprocesses import available_cpus, default_signals_in_forks
 from echomq.protocol.keys import check_queue
 from echomq.transactions.worker import OutboxRelays
-from echomq.wiring.clients_aio import create_retention
 from echomq.wiring.consumers import (
     ConsumerFactory,
     check_capped_queues,
@@ -80,6 +79,7 @@ from echomq.wiring.consumers import (
 )
 from echomq.wiring.deadlock import DeadlockDetector
 from echomq.wiring.declarations import Declarations
+from echomq.wiring.enqueue_aio import create_retention
 
 _DEFAULT_OPTIONS: Final = WorkerOptions()
 

@@ -22,7 +22,7 @@ from echomq.protocol.retention.records import RetentionPolicy
 from echomq.protocol.workflows.calls import sweep_workflows
 from echomq.queues.purge_sync import shrink
 from echomq.testing import memory_app
-from echomq.wiring.clients_aio import create_retention
+from echomq.wiring.enqueue_aio import create_retention
 from echomq.workflows import chain
 from tests.support.servers import RealServer, valkey_server
 from tests.support.workers import eventually, running_worker, wait_for_counts

@@ -19,7 +19,7 @@ from echomq.protocol.keys import QueueKeys
 from echomq.protocol.monitoring.calls import record_series
 from echomq.protocol.retention.records import RETAINED_KINDS, Dropped, QueueMemory
 from echomq.testing import memory_app
-from echomq.wiring.clients_aio import create_retention
+from echomq.wiring.enqueue_aio import create_retention
 from tests.support.cli import cli
 from tests.support.servers import RealServer, valkey_server
 from tests.support.topologies import wait_until

@@ -43,6 +43,25 @@ def test_defining_tasks_imports_neither_client_nor_worker(server: RealServer) ->
     }
 
 
+def test_sync_enqueue_imports_no_other_clients(server: RealServer) -> None:
+    modules = run(server, APP, "ping.enqueue(); ping.enqueue_many([ping.message(2)]); app.close()")
+    assert not modules & {"echomq.wiring.backend", "echomq.admin", "echomq.workflows"}
+
+
+@pytest.mark.parametrize("first_use", ["app.open()", "asyncio.run(ping.aenqueue())"])
+def test_long_lived_producer_imports_all_clients_at_once(server: RealServer, first_use: str) -> None:
+    program = f"""
+        import asyncio
+        {first_use}
+        imported = set(sys.modules)
+        asyncio.run(ping.enqueue().astatus())
+        app.inspector().queues()
+        app.bulk()
+        assert not [name for name in set(sys.modules) - imported if name.startswith("echomq")]
+    """
+    run(server, APP, program)
+
+
 def test_producer_does_not_import_worker(server: RealServer) -> None:
     program = """
         import asyncio, echomq.contrib.sentry, echomq.observability.opentelemetry, echomq.workflows
@@ -83,24 +102,25 @@ def test_threads_that_race_to_first_use_share_one_session(server: RealServer) ->
     run(server, APP, program)
 
 
-def test_child_forked_during_first_use_can_enqueue(server: RealServer) -> None:
-    program = """
+@pytest.mark.parametrize("module", ["echomq.engine.session.session", "echomq.wiring.clients_sync"])
+def test_child_forked_during_first_use_can_enqueue(server: RealServer, module: str) -> None:
+    program = f"""
         import signal, warnings
         warnings.simplefilter("ignore", DeprecationWarning)
         importing, forking = threading.Event(), threading.Event()
 
         def pause_import(event, args):
-            if event == "import" and args[0] == "echomq.engine.session.session":
+            if event == "import" and args[0] == {module!r}:
                 importing.set()
                 forking.wait()
 
         sys.addaudithook(pause_import)
         os.register_at_fork(before=forking.set)
-        threading.Thread(target=ping.enqueue).start()
+        threading.Thread(target=lambda: ping.enqueue().status()).start()
         importing.wait()
         if (pid := os.fork()) == 0:
             signal.alarm(30)
-            ping.enqueue()
+            ping.enqueue().status()
             os._exit(0)
         assert os.waitpid(pid, 0)[1] == 0
     """

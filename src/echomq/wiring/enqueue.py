@@ -1,0 +1,51 @@
+"""The part of an application's backend that a synchronous enqueue needs.
+
+A script or a command often enqueues a job and exits, so imports take most of its time. Any other use of the application
+imports `backend.py`, and with it all clients at once. So a process that has opened the application, runs a worker or
+has made an async call imports no client later, when that could stall its event loop or read the files of a new deploy.
+"""
+
+from typing import Any, Protocol
+
+from echomq._utils.blocking import BlockingCallGuard
+from echomq._utils.interrupts import shield
+from echomq.engine.session.session import SessionManager
+from echomq.engine.tasks.handle import HandleBackend
+from echomq.engine.tasks.status import JobStatus
+from echomq.sharding.counts import ShardCounts
+from echomq.transactions.deferred import DeferredSends, Outbox
+from echomq.wiring.enqueue_sync import SyncEnqueueClients
+from echomq.wiring.settings import ClientSettings
+
+
+class _Backend(HandleBackend, Protocol):
+    """`ClientBackend`, or a stand-in that creates it when an attribute is read."""
+
+    def get_outbox(self) -> Outbox | None: ...
+
+
+class EnqueueBackend:
+    """The sessions and the synchronous producer of an application."""
+
+    def __init__(
+        self, sessions: SessionManager, settings: ClientSettings, counts: ShardCounts, backend: _Backend
+    ) -> None:
+        self.sessions = sessions
+        self.settings = settings
+        self.counts = counts
+        self.guard = BlockingCallGuard()
+        self.deferred_jobs = DeferredSends[JobStatus]()
+        self.clients = SyncEnqueueClients(
+            sessions,
+            settings,
+            counts,
+            backend,
+            deferred=self.deferred_jobs,
+            send_deferred=self.send_deferred,
+            get_outbox=lambda: backend.get_outbox() if settings.middleware.outbox_databases else None,
+        )
+        self.producer = self.clients.producer
+
+    def send_deferred(self, *arguments: Any) -> Any:
+        """Send jobs after a commit. Commit callbacks are sync, even for `aenqueue`."""
+        return shield(self.producer.send)(*arguments)

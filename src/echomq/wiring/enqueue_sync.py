@@ -1,0 +1,92 @@
+# Generated from enqueue_aio.py by tools/generate_sync.py. Do not edit.
+"""Create the clients that an enqueue needs. The other clients of an application build on them."""
+
+from collections.abc import Callable
+from functools import partial
+from typing import Any
+
+from echomq.engine.producer.minter_sync import SyncMinter
+from echomq.engine.producer.sync import SyncProducer
+from echomq.engine.session.connections import SyncConnectionManager
+from echomq.engine.session.retry_sync import SyncWriteHooks
+from echomq.engine.session.runner_sync import SyncSessionRunner
+from echomq.engine.session.session import SessionManager
+from echomq.engine.tasks.handle import HandleBackend
+from echomq.engine.tasks.status import JobStatus
+from echomq.events.publisher_sync import publish_enqueued
+from echomq.history.retention_sync import SyncRetention
+from echomq.limits.references_sync import SyncReferenceChecker
+from echomq.limits.sync import SyncLimitDeclarer
+from echomq.protocol.keys import QueueKeys
+from echomq.sharding.counts import ShardCounts
+from echomq.sharding.directory_sync import SyncShardDirectory, list_stored_keys
+from echomq.transactions.deferral_sync import SyncJobDeferrer
+from echomq.transactions.deferred import DeferredSends, Outbox
+from echomq.wiring.settings import ClientSettings
+
+
+class SyncEnqueueClients:
+    """The producer of an application and its parts.
+
+    Args:
+        sessions: The application's sessions.
+        settings: Its settings.
+        counts: The shard counts of its queues.
+        backend: Serves the job handles that the producer returns.
+        deferred: The jobs that wait for a commit.
+        send_deferred: Sends such jobs after the commit.
+        get_outbox: Returns the transactional outbox, if any.
+    """
+
+    def __init__(
+        self,
+        sessions: SessionManager,
+        settings: ClientSettings,
+        counts: ShardCounts,
+        backend: HandleBackend,
+        *,
+        deferred: DeferredSends[JobStatus],
+        send_deferred: Callable[..., Any],
+        get_outbox: Callable[[], Outbox | None],
+    ) -> None:
+        self.runner = runner = SyncSessionRunner(sessions, SyncWriteHooks(counts.list_checks, _make_room))
+        self.directory = directory = SyncShardDirectory(runner, counts, namespace=sessions.namespace)
+        self.publish_enqueued = publish = partial(publish_enqueued, runner) if settings.publishes_events else None
+        self.limits = SyncLimitDeclarer(
+            runner, directory, settings.declared_limits, lambda: sessions.current.limits_due_at
+        )
+        self.references = SyncReferenceChecker(runner, sessions.namespace, lambda: sessions.current.references_due_at)
+        minter = SyncMinter(runner, sessions.node_id_lease)
+        deferrer = SyncJobDeferrer(
+            settings.middleware,
+            minter,
+            backend,
+            send_deferred,
+            router=directory,
+            references=self.references,
+            deferred=deferred,
+            get_outbox=get_outbox,
+            max_payload_bytes=settings.max_payload_bytes,
+        )
+        self.producer = SyncProducer(
+            sessions,
+            runner,
+            minter,
+            settings.middleware,
+            backend,
+            router=directory,
+            deferrer=deferrer,
+            declarer=self.limits,
+            check_references=self.references.check,
+            publish_enqueued=publish,
+            max_payload_bytes=settings.max_payload_bytes,
+        )
+
+
+def create_retention(connections: SyncConnectionManager, namespace: str | None) -> SyncRetention:
+    """Return the requests behind the retention budget, for every shard in a namespace."""
+    return SyncRetention(connections, partial(list_stored_keys, connections, namespace))
+
+
+def _make_room(connections: SyncConnectionManager, keys: QueueKeys) -> bool:
+    return create_retention(connections, keys.namespace).make_room(keys.base)
