@@ -70,6 +70,7 @@ def _edit_script(path: str, check: str, replacement: str) -> None:
     read = scripts._read
     edited = _replace(read(path), check, replacement)
     scripts._read = lambda name: edited if name == path else read(name)  # type: ignore[assignment]
+    scripts._parse.cache_clear()
     scripts.load_script.cache_clear()
 
 

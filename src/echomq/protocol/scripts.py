@@ -34,7 +34,9 @@ from msgspec import Struct
 from echomq.protocol.call import Transition
 
 _ROOT = Path(__file__).parent
-_USE = re.compile(r"^ *--@use (\w+)\s*$")
+_WRAPPED = "--@wrapped\n"
+_DIRECTIVE = re.compile(r"^(?: *--@use (\w+) *|--@wrapped)\n", re.MULTILINE)
+_INDENT = re.compile(r"^(?=.) *", re.MULTILINE)
 _ERROR_LINE = re.compile(r"(?:user_script|user_function):(\d+)")
 
 WORKER_COMMANDS = {
@@ -57,6 +59,17 @@ class Script(Struct, frozen=True):
     origins: tuple[str, ...]
 
 
+class _Excerpt(Struct, frozen=True):
+    """Consecutive lines of a file, each with its newline. Assembling line by line would delay a worker's first job."""
+
+    text: str
+    origins: tuple[str, ...]
+
+
+def _create_excerpt(path: str, first_line: int, text: str) -> _Excerpt:
+    return _Excerpt(text, tuple([f"{path}:{first_line + index}" for index in range(text.count("\n"))]))
+
+
 @cache
 def load_script(transition: Transition, *, standalone: bool = False) -> Script:
     """Assemble a transition's script.
@@ -68,27 +81,35 @@ def load_script(transition: Transition, *, standalone: bool = False) -> Script:
     Raises:
         LookupError: A Lua file is missing.
     """
-    lines = _prologue(transition)
-    number = len(lines)
-    origins = [f"{transition.name} (prologue):{index + 1}" for index in range(number)]
+    excerpts = _assemble(transition, standalone=standalone)
+    text = _join(excerpts).removesuffix("\n").encode()
+    sha1 = hashlib.sha1(text, usedforsecurity=False).hexdigest().encode()
+    return Script(text, sha1, tuple([origin for each in excerpts for origin in each.origins]))
+
+
+def _assemble(transition: Transition, *, standalone: bool) -> list[_Excerpt]:
+    excerpts = [_generate(transition, "\n".join(_prologue(transition)))]
     if not standalone:
-        _append_file("lib/check_slot_stable.lua", lines, origins, seen=set())
-        lines.append("do local rejection = check_slot_stable(KEYS[1]) if rejection then return rejection end end")
-        origins.append(f"{transition.name} (prologue):{number + 1}")
-    body_at = len(lines)
-    _append_file(f"{transition.name}.lua", lines, origins, seen=set())
+        _append_file("lib/check_slot_stable.lua", excerpts, seen=set())
+        call = "do local rejection = check_slot_stable(KEYS[1]) if rejection then return rejection end end"
+        excerpts.append(_generate(transition, call, len(excerpts[0].origins) + 1))
+    body: list[_Excerpt] = []
+    _append_file(f"{transition.name}.lua", body, seen=set())
     for inner in transition.wraps:
-        at, script = lines.index("--@wrapped"), load_script(inner, standalone=True)
-        lines[at:at] = [f"function wrapped.{inner.name}(KEYS, ARGV)", *script.text.decode().split("\n"), "end"]
-        generated = f"{inner.name} (prologue):1"
-        origins[at:at] = [generated, *script.origins, generated]
-    if check := _permission_check("\n".join(lines[body_at:])):
-        lines.insert(body_at, check)
-        origins.insert(body_at, f"{transition.name} (prologue):{body_at + 1}")
-    text = "\n".join(lines).encode()
-    return Script(
-        text=text, sha1=hashlib.sha1(text, usedforsecurity=False).hexdigest().encode(), origins=tuple(origins)
-    )
+        at = [each.text for each in body].index(_WRAPPED)
+        header = _generate(inner, f"function wrapped.{inner.name}(KEYS, ARGV)")
+        body[at:at] = [header, *_assemble(inner, standalone=True), _generate(inner, "end")]
+    if check := _permission_check(_join(body)):
+        excerpts.append(_generate(transition, check, _join(excerpts).count("\n") + 1))
+    return excerpts + body
+
+
+def _generate(transition: Transition, code: str, first_line: int = 1) -> _Excerpt:
+    return _create_excerpt(f"{transition.name} (prologue)", first_line, f"{code}\n")
+
+
+def _join(excerpts: list[_Excerpt]) -> str:
+    return "".join([each.text for each in excerpts])
 
 
 def locate_error(transition: Transition, message: str, *, standalone: bool = False) -> str | None:
@@ -146,22 +167,37 @@ def _range_conditions(count: str, minimum: int, maximum: int | None) -> list[str
     return too_few if maximum is None else [*too_few, f"{count} > {maximum}"]
 
 
-def _append_file(path: str, lines: list[str], origins: list[str], *, seen: set[str]) -> None:
+def _append_file(path: str, excerpts: list[_Excerpt], *, seen: set[str]) -> None:
     if path in seen:
         return
     seen.add(path)
     scopes = [(0, seen)]  # The indentation of each open block that has includes, and the files in scope there.
-    for number, line in enumerate(_read(path).splitlines(), start=1):
-        indent = len(line) - len(line.lstrip())
-        while line and indent < scopes[-1][0]:
+    for excerpt, indent, fragment in _parse(path):
+        while indent is not None and indent < scopes[-1][0]:
             scopes.pop()
-        if include := _USE.match(line):
-            if indent > scopes[-1][0]:
-                scopes.append((indent, set(scopes[-1][1])))
-            _append_file(f"lib/{include.group(1)}.lua", lines, origins, seen=scopes[-1][1])
-        else:
-            lines.append(line)
-            origins.append(f"{path}:{number}")
+        if fragment is None:
+            excerpts.append(excerpt)
+            continue
+        if indent and indent > scopes[-1][0]:
+            scopes.append((indent, set(scopes[-1][1])))
+        _append_file(f"lib/{fragment}.lua", excerpts, seen=scopes[-1][1])
+
+
+@cache
+def _parse(path: str) -> list[tuple[_Excerpt, int | None, str | None]]:
+    """Split a file at its directives. Return each part, its least indentation, and the fragment that it includes."""
+    source = _read(path).removesuffix("\n") + "\n"
+    ends: list[tuple[int, str | None]] = []
+    for directive in _DIRECTIVE.finditer(source):
+        ends += [(directive.start(), None), (directive.end(), directive[1])]
+    parts, start, line = [], 0, 1
+    for end, fragment in [*ends, (len(source), None)]:
+        if text := source[start:end]:
+            parts.append(
+                (_create_excerpt(path, line, text), min(map(len, _INDENT.findall(text)), default=None), fragment)
+            )
+        start, line = end, line + text.count("\n")
+    return parts
 
 
 @cache
