@@ -6,7 +6,6 @@ cluster nodes. Each has its own loop, so that a failed node does not hold up the
 
 import hashlib
 import heapq
-import importlib.metadata
 import logging
 import os
 import platform
@@ -15,7 +14,7 @@ from abc import abstractmethod
 from collections import deque
 from collections.abc import AsyncIterator, Callable, Sequence
 from contextlib import asynccontextmanager, suppress
-from functools import cache, partial
+from functools import partial
 from operator import sub
 from typing import Final, Protocol, TypeVar
 
@@ -25,6 +24,7 @@ from echomq._utils.clock import SYSTEM_CLOCK, SYSTEM_RANDOM
 from echomq._utils.errors import NoPermissionError, OutOfMemoryError
 from echomq._utils.introspection import get_signature
 from echomq._utils.log_throttle import LogThrottle
+from echomq._utils.version import VERSION
 from echomq.admin.inspection.health import describe_loss
 from echomq.admin.inspection.inspector_aio import AsyncInspector
 from echomq.admin.workers.activity import ReportedJob, WorkerReport
@@ -229,7 +229,7 @@ class StatusReporter(Reporter):
         aliases = sorted(alias for task in tasks for alias in task.aliases)
         self._task_list = msgspec.json.encode([[task.name for task in tasks], aliases])
         self._digest = hashlib.sha256(self._task_list).hexdigest()[:24]
-        deployed = [_version(), options.release, self._digest, sorted(keyring.key_ids), *map(_describe_task, tasks)]
+        deployed = [VERSION, options.release, self._digest, sorted(keyring.key_ids), *map(_describe_task, tasks)]
         self._fingerprint = hashlib.sha256(msgspec.json.encode(deployed)).hexdigest()[:16]
 
     async def confirm(self, runner: CallRunner, control: ReportedControl, *, is_blocked: bool) -> None:
@@ -279,7 +279,7 @@ class StatusReporter(Reporter):
             release=self._options.release,
             host=self._host,
             pid=os.getpid(),
-            version=_version(),
+            version=VERSION,
             python=platform.python_version(),
             queues=tuple(keys.queue for keys in self._queues),
             tasks=self._digest,
@@ -465,11 +465,3 @@ def _to_row(task: TaskMetrics) -> list[int]:
 
 def _to_microseconds(seconds: float) -> int:
     return round(seconds * 1e6)
-
-
-@cache
-def _version() -> str:
-    try:
-        return importlib.metadata.version("echomq")
-    except importlib.metadata.PackageNotFoundError:  # It is vendored, or frozen into an executable.
-        return "unknown"

@@ -1,0 +1,5 @@
+"""The version of the running code. Asking `importlib.metadata` would add to every worker's start time and memory."""
+
+from typing import Final
+
+VERSION: Final = "0.1.0"  # A test compares it with pyproject.toml.
