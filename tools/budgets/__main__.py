@@ -8,14 +8,15 @@ from pathlib import Path
 
 from tools.budgets.compare import Verdict, compare, update
 from tools.budgets.idle import IDLE_SCENARIOS, measure_idle
+from tools.budgets.imports import IMPORTS_SCENARIO, measure_imports
 from tools.budgets.measure import SCENARIOS, Breakdown, measure
 
 BUDGETS = Path(__file__).with_name("budgets.json")
-ALL_SCENARIOS = (*SCENARIOS, *IDLE_SCENARIOS)
+ALL_SCENARIOS = (*SCENARIOS, *IDLE_SCENARIOS, IMPORTS_SCENARIO)
 
 
 def print_breakdown(scenario: str, breakdown: Breakdown) -> None:
-    """Print the count of each command and function, sorted by name so that two runs can be compared with diff."""
+    """Print the count of each command, function or module, sorted so that two runs can be compared with diff."""
     for metric, counts in breakdown.items():
         for name, count in counts.items():
             print(f"{scenario:14}{metric:15}{count:10.2f}  {name}")
@@ -38,6 +39,8 @@ def main() -> int:
     chosen = options.only or ALL_SCENARIOS
     server, breakdowns = measure([name for name in chosen if name in SCENARIOS], use_callgrind=use_callgrind)
     breakdowns |= {name: measure_idle(name) for name in chosen if name in IDLE_SCENARIOS}
+    if IMPORTS_SCENARIO in chosen:
+        breakdowns[IMPORTS_SCENARIO] = measure_imports()
     costs = {}
     for scenario, breakdown in breakdowns.items():
         costs[scenario] = {metric: round(sum(counts.values()), 1) for metric, counts in breakdown.items()}

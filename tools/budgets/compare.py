@@ -6,7 +6,7 @@ from enum import Enum
 TOLERANCE = 0.05
 
 Costs = dict[str, dict[str, float]]
-"""The totals per job or per idle minute, by scenario and then by metric."""
+"""The totals per job, per idle minute or per process, by scenario and then by metric."""
 
 
 class Verdict(Enum):
