@@ -84,15 +84,14 @@ def sync_noop(user_id: int, subject: str) -> None: ...
 async def async_noop(user_id: int, subject: str) -> None: ...
 
 if __name__ == "__main__":  # What `echomq worker` runs. It has no flag for `record_metrics`.
-    from echomq.cli import metrics_supervisor
+    from echomq.cli.commands.run.worker import run_supervisor
     from echomq.supervisor.config import RuntimeConfig
-    from echomq.supervisor.main import main, run_supervisor
 
     port = int(os.environ["PORT"]) or None
     tuning = {"concurrency": 1000} if os.environ["KIND"] == "async" else {}
     options = WorkerOptions(record_metrics=port is not None, **tuning)
     config = RuntimeConfig(app="tasks:app", options=options, metrics_port=port, log_completed=False, log_level="error")
-    run_supervisor(config, main if port is None else metrics_supervisor.main)
+    run_supervisor(config)
 """
 
 # A separate process, so that the latencies do not include waiting for the benchmark's own interpreter.

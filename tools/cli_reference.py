@@ -14,7 +14,7 @@ from typing import Any
 
 import typer
 
-from echomq.cli.app import app
+from echomq.cli.app import create_app
 
 PAGE = Path(__file__).resolve().parents[1] / "docs" / "reference" / "cli.md"
 HEADER = """\
@@ -50,7 +50,7 @@ the data. Listings set `is_complete` to `false` if there are more entries.
 
 def render() -> str:
     """Return the content of the page."""
-    root: Any = typer.main.get_command(app)  # Its class differs between Typer versions.
+    root: Any = typer.main.get_command(create_app())  # Its class differs between Typer versions.
     blocks = [block for name, command in root.commands.items() for block in render_command(["echomq", name], command)]
     return "\n\n".join([HEADER, *blocks]) + "\n"
 

@@ -10,10 +10,6 @@ See docs/reference/stability.md for what is public.
 from typing import TYPE_CHECKING
 
 from echomq._utils.lazy import lazy_exports
-from echomq.app import EchoMQ
-from echomq.connector.options import ConnectionOptions, Durability
-from echomq.engine.tasks.options.limit import Limit, Rate
-from echomq.engine.tasks.states import JobState
 from echomq.errors import (
     ConnectionFailedError,
     EchoMQError,
@@ -26,42 +22,74 @@ from echomq.errors import (
     ResultNotFoundError,
     ResultTimeoutError,
 )
-from echomq.protocol.ids import JobId
-from echomq.protocol.timing.misfire import MisfirePolicy
-from echomq.protocol.timing.triggers import Cron, Every
-from echomq.serialization.secrets import Secret
-from echomq.tasks import (
-    Backoff,
-    BatchItem,
-    Context,
-    Depends,
-    DiscardedJob,
-    DiscardReason,
-    EnqueueRequest,
-    Fail,
-    JobHandle,
-    Message,
-    Middleware,
-    RateLimited,
-    Retry,
-    Signal,
-    Snooze,
-    Task,
-    Unique,
-)
 
+# Importing any module of the package runs this file, and the command and the supervisor need few of these.
 if TYPE_CHECKING:
     from echomq.admin.search.filters import JobFilter
+    from echomq.app import EchoMQ
+    from echomq.connector.options import ConnectionOptions, Durability
+    from echomq.engine.tasks.options.limit import Limit, Rate
+    from echomq.engine.tasks.states import JobState
     from echomq.engine.tasks.status import JobStatus
     from echomq.history.record import JobRecord
+    from echomq.protocol.ids import JobId
+    from echomq.protocol.timing.misfire import MisfirePolicy
+    from echomq.protocol.timing.triggers import Cron, Every
+    from echomq.serialization.secrets import Secret
+    from echomq.tasks import (
+        Backoff,
+        BatchItem,
+        Context,
+        Depends,
+        DiscardedJob,
+        DiscardReason,
+        EnqueueRequest,
+        Fail,
+        JobHandle,
+        Message,
+        Middleware,
+        RateLimited,
+        Retry,
+        Signal,
+        Snooze,
+        Task,
+        Unique,
+    )
     from echomq.worker import ShutdownReport, Worker, WorkerOptions, current_job
 else:
     __getattr__, __dir__ = lazy_exports(
         __name__,
         {
             "echomq.admin.search.filters": ["JobFilter"],
-            "echomq.history.record": ["JobRecord"],
+            "echomq.app": ["EchoMQ"],
+            "echomq.connector.options": ["ConnectionOptions", "Durability"],
+            "echomq.engine.tasks.options.limit": ["Limit", "Rate"],
+            "echomq.engine.tasks.states": ["JobState"],
             "echomq.engine.tasks.status": ["JobStatus"],
+            "echomq.history.record": ["JobRecord"],
+            "echomq.protocol.ids": ["JobId"],
+            "echomq.protocol.timing.misfire": ["MisfirePolicy"],
+            "echomq.protocol.timing.triggers": ["Cron", "Every"],
+            "echomq.serialization.secrets": ["Secret"],
+            "echomq.tasks": [
+                "Backoff",
+                "BatchItem",
+                "Context",
+                "Depends",
+                "DiscardedJob",
+                "DiscardReason",
+                "EnqueueRequest",
+                "Fail",
+                "JobHandle",
+                "Message",
+                "Middleware",
+                "RateLimited",
+                "Retry",
+                "Signal",
+                "Snooze",
+                "Task",
+                "Unique",
+            ],
             "echomq.worker": ["ShutdownReport", "Worker", "WorkerOptions", "current_job"],
         },
     )

@@ -17,6 +17,9 @@ from functools import partial
 from pathlib import Path
 from typing import TYPE_CHECKING, Any, Literal, Self, TypeVar, Unpack, cast
 
+# With these loaded, a later `from echomq import Retry` reads no file, which is safe during a deployment or a fork.
+import echomq.engine.tasks.states
+import echomq.tasks  # noqa: F401
 from echomq._utils.blocking import blocking
 from echomq._utils.declaration import Declaration
 from echomq._utils.lazy import import_before_fork

@@ -13,22 +13,23 @@ import time
 from collections.abc import Callable, Iterator, Sequence
 from functools import partial
 from pathlib import Path
+from pkgutil import resolve_name
 from typing import Any, Literal
 
 import psutil
 
+from echomq.cli.commands.run import worker as worker_command
 from echomq.cli.main import run
 from echomq.errors import EchoMQError
 from echomq.protocol import sizes
 from echomq.sharding.router_sync import SyncQueueRouter
-from echomq.supervisor import main as runtime
 from echomq.workflows import Workflow
 from tests.chaos.application import FIRST_WITH_STEPS, PAUSED_LANE, Application, Settings
 from tests.chaos.history import Accepted, Rejected, Submitted, Submitting
 from tests.chaos.outbox import Outbox
 
 _FORK_SERVER = multiprocessing.get_context("forkserver")
-_FORK_SERVER.set_forkserver_preload([__name__, "echomq.cli.app"])
+_FORK_SERVER.set_forkserver_preload([__name__, "echomq.cli.app", "echomq.supervisor.main"])
 _ASYNC_CALLERS = 4
 _SYNC_CALLERS = 2
 _PAUSE_S = 0.05
@@ -99,7 +100,7 @@ def _run_worker_command(log: Path, arguments: Sequence[str], environment: dict[s
     if source:
         os.environ["PYTHONPATH"] = str(source.absolute())
         os.execv(sys.executable, [sys.executable, "-m", *sys.argv])
-    vars(runtime)["exec_interpreter"] = lambda entry_point, kwargs: os._exit(entry_point(**kwargs))
+    vars(worker_command)["exec_interpreter"] = lambda name, kwargs: os._exit(resolve_name(name)(**kwargs))
     run()
 
 

@@ -5,7 +5,7 @@ import asyncio
 import pytest
 
 from echomq import DiscardedJob, EchoMQ, EnqueueRequest, JobId, Middleware, WorkerOptions
-from echomq.engine.worker.fetch.slots import MAX_QUEUES
+from echomq.engine.worker.options import MAX_QUEUES
 from echomq.wiring.consumers import group_name
 from tests.simulator.fleet import Fleet, create_worker, run_fleet
 from tools.budgets import idle

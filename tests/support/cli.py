@@ -13,9 +13,9 @@ from unittest import mock
 import pytest
 import typer
 
-from echomq.cli.app import app
+from echomq.cli.app import create_app
 
-ROOT_COMMAND: Any = typer.main.get_command(app)  # Its class differs between Typer versions.
+ROOT_COMMAND: Any = typer.main.get_command(create_app())  # Its class differs between Typer versions.
 
 
 class FakeTerminal(io.StringIO):

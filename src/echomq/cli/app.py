@@ -1,47 +1,61 @@
 """The root Typer application."""
 
-from typing import Annotated
+from importlib import import_module
+from typing import Annotated, Final
 
 import typer
 
 from echomq.cli.base import command, format_examples, run_command
-from echomq.cli.commands import (
-    acl,
-    audit,
-    celery,
-    doctor,
-    events,
-    info,
-    job,
-    lane,
-    monitor,
-    outbox,
-    queue,
-    schedule,
-    task,
-    workers,
-    workflow,
-)
-from echomq.cli.commands.run import dashboard, exporter, server, tour, worker
 
-app = typer.Typer(
-    name="echomq",
-    help="Run workers and manage the queues, jobs and schedules of echomq, a job queue on Valkey.",
-    epilog=format_examples(["echomq worker tasks:app", "echomq queue counts mail"]),
-    no_args_is_help=True,
-    rich_markup_mode=None,
-    pretty_exceptions_enable=False,
-    add_completion=False,
-    context_settings={"help_option_names": ["-h", "--help"]},
-)
+# The module in `echomq.cli.commands` of each command. It has `EXAMPLES` and a function with the command's name.
+_COMMANDS: Final = {
+    "worker": "run.worker",
+    "top": "monitor",
+    "dashboard": "run.dashboard",
+    "exporter": "run.exporter",
+    "server": "run.server",
+    "doctor": "doctor",
+    "events": "events",
+    "audit": "audit",
+    "tour": "run.tour",
+    "acl": "acl",
+}
+# Each of these has a module of the same name, with a `group` of subcommands.
+_GROUPS: Final = ("workers", "queue", "job", "lane", "task", "schedule", "workflow", "outbox", "celery", "module")
+
+
+def create_app(first_argument: str | None = None) -> typer.Typer:
+    """Create the application, importing only the commands that a command line with this first argument needs."""
+    app = typer.Typer(
+        name="echomq",
+        help="Run workers and manage the queues, jobs and schedules of echomq, a job queue on Valkey.",
+        epilog=format_examples(["echomq worker tasks:app", "echomq queue counts mail"]),
+        no_args_is_help=True,
+        rich_markup_mode=None,
+        pretty_exceptions_enable=False,
+        add_completion=False,
+        context_settings={"help_option_names": ["-h", "--help"]},
+    )
+    app.callback()(_global_options)
+    names = [*_COMMANDS, *_GROUPS]
+    if first_argument in (*names, "--version"):  # Anything else prints the help or suggests a command.
+        names = [name for name in names if name == first_argument]
+    for name in names:
+        module = import_module(f"echomq.cli.commands.{_COMMANDS.get(name, name)}")
+        if name in _GROUPS:
+            app.add_typer(module.group)
+        else:
+            command(app, examples=module.EXAMPLES)(getattr(module, name))
+    return app
 
 
 def _handle_version_flag(requested: bool) -> None:  # noqa: FBT001 - Typer callback signature
     if requested:
-        raise typer.Exit(run_command(info.print_versions))
+        from echomq.cli.commands.version import print_versions  # noqa: PLC0415 - slow to import
+
+        raise typer.Exit(run_command(print_versions))
 
 
-@app.callback()
 def _global_options(
     *,
     version: Annotated[
@@ -55,25 +69,3 @@ def _global_options(
     ] = False,
 ) -> None:
     pass
-
-
-command(app, examples=worker.EXAMPLES)(worker.worker)
-command(app, examples=monitor.TOP_EXAMPLES)(monitor.top)
-command(app, examples=dashboard.EXAMPLES)(dashboard.dashboard)
-command(app, examples=exporter.EXAMPLES)(exporter.exporter)
-command(app, examples=server.EXAMPLES)(server.server)
-command(app, examples=doctor.EXAMPLES)(doctor.doctor)
-command(app, examples=events.EXAMPLES)(events.events)
-command(app, examples=audit.EXAMPLES)(audit.audit)
-command(app, examples=tour.EXAMPLES)(tour.tour)
-command(app, examples=acl.EXAMPLES)(acl.acl)
-app.add_typer(workers.group)
-app.add_typer(queue.group)
-app.add_typer(job.group)
-app.add_typer(lane.group)
-app.add_typer(task.group)
-app.add_typer(schedule.group)
-app.add_typer(workflow.group)
-app.add_typer(outbox.group)
-app.add_typer(celery.group)
-app.add_typer(info.module_group)

@@ -1,11 +1,10 @@
-"""The entry point of the `echomq` command. It must be importable without the `cli` extra."""
+"""The entry point of the `echomq` command."""
 
 import contextlib
 import io
 import os
 import re
 import sys
-from importlib.util import find_spec
 from itertools import pairwise
 from pathlib import Path
 from typing import Final
@@ -15,7 +14,6 @@ from echomq._utils.signals import block_signals
 from echomq.cli.exit_codes import ExitCode
 from echomq.cli.output import notice, output_failure
 
-_REQUIRED_MODULES: Final = ("typer", "rich", "pythonjsonlogger")
 _SERVER_URL: Final = re.compile(r"(redis|valkey|unix)[\w+]*://.*(@|password=)", re.IGNORECASE)
 
 
@@ -23,13 +21,6 @@ def run() -> None:
     """Run the command given in `sys.argv` and exit."""
     if IS_WINDOWS:
         _use_utf8_output()
-    if missing := [name for name in _REQUIRED_MODULES if find_spec(name) is None]:
-        print(
-            f'echomq: the command requires the "cli" extra (missing: {", ".join(missing)}).'
-            " Install it with: pip install typer rich python-json-logger",
-            file=sys.stderr,
-        )
-        sys.exit(ExitCode.FAILED)
     if any(_SERVER_URL.match(argument) and option != "--url" for option, argument in pairwise(sys.argv)):
         notice("pass the server URL with --url or ECHOMQ_URL")  # A usage error would quote it, with its password.
         sys.exit(ExitCode.USAGE)
@@ -38,8 +29,9 @@ def run() -> None:
     try:
         # A worker acts on an early signal once it has its handlers. As PID 1, it would otherwise never see it.
         with block_signals() if sys.argv[1:2] == ["worker"] else contextlib.nullcontext():
-            from echomq.cli.app import app  # noqa: PLC0415 - requires the extra
+            from echomq.cli.app import create_app  # noqa: PLC0415 - a signal may arrive during the import
 
+            app = create_app(*sys.argv[1:2])
             app(windows_expand_args=False)  # Click would expand `*`, `~` and variables in JSON and filters.
     except KeyboardInterrupt:  # Ctrl-C during startup, before a command can handle it.
         sys.exit(ExitCode.INTERRUPTED)

@@ -26,7 +26,7 @@ import psutil
 from echomq._utils.clock import SYSTEM_CLOCK
 from echomq._utils.signals import block_signals
 from echomq.processes import process_main
-from echomq.processes.subprocesses import kill_session, open_child_channels
+from echomq.processes.subprocesses import SETUP_HOOK_VARIABLE, kill_session, open_child_channels
 
 UNKNOWN_RETURNCODE: Final = 256
 """Stands for the return code of a process that is running, or that has outlived the server."""
@@ -212,7 +212,7 @@ class _Server:
             os.close(fd)
         if (numpy_random := sys.modules.get("numpy.random")) is not None:
             numpy_random.seed()  # Unlike `random`, it would repeat its numbers in every process.
-        os.environ.pop(process_main.SETUP_HOOK_VARIABLE, None)  # It would undo the application's logging setup.
+        os.environ.pop(SETUP_HOOK_VARIABLE, None)  # It would undo the application's logging setup.
         process_main.main(socket_fd, liveness_fd, flags_fd=flags_fd, app_target=self._app_target)
         gc.unfreeze()  # Frozen objects, such as a file with buffered data, would not be finalized.
         raise TaskProcessExit

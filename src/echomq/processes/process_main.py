@@ -59,7 +59,12 @@ from echomq.processes.ipc import (
     read_shared,
     write_shared,
 )
-from echomq.processes.subprocesses import default_signals_in_forks, exit_with_parent, kill_own_group
+from echomq.processes.subprocesses import (
+    SETUP_HOOK_VARIABLE,
+    default_signals_in_forks,
+    exit_with_parent,
+    kill_own_group,
+)
 from echomq.protocol.ids import JobId
 from echomq.protocol.keys import QueueKeys
 from echomq.protocol.records import Token
@@ -68,9 +73,6 @@ from echomq.task_api.task import Task, backend_of
 
 PROCESS_MARKER: Final = "echomq-process"
 """A command-line argument that identifies task processes that are not forks, for example in `ps`."""
-
-SETUP_HOOK_VARIABLE: Final = "ECHOMQ_TASK_PROCESS_SETUP"
-"""An environment variable naming a `module:function` to call at startup. `echomq worker` sets up logging with it."""
 
 MAIN_MODULE_NAME: Final = "__mp_main__"
 """The name under which the worker's main script is imported, so that its `__main__` block does not run."""

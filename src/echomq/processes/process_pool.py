@@ -509,7 +509,11 @@ class TaskProcess(asyncio.Protocol):
             flags = mmap.mmap(flags_fd, 0)
             forked = None if fork_server is None else await fork_server.fork(flags_fd)
             child = forked or ChildInterpreter(
-                main, PROCESS_MARKER, {**kwargs, "flags_fd": flags_fd}, pass_fds=[flags_fd], launch=Launch(cwd=cwd)
+                f"{main.__module__}:main",
+                PROCESS_MARKER,
+                {**kwargs, "flags_fd": flags_fd},
+                pass_fds=[flags_fd],
+                launch=Launch(cwd=cwd),
             )
         with contextlib.ExitStack() as on_failure:
             on_failure.enter_context(child.socket)

@@ -9,7 +9,7 @@ import socket
 import subprocess
 import sys
 import threading
-from collections.abc import Callable, Iterator, Mapping, Sequence
+from collections.abc import Iterator, Mapping, Sequence
 from pathlib import Path, PurePosixPath
 from typing import IO, Any, Final, NamedTuple, NoReturn
 
@@ -21,13 +21,18 @@ from echomq._utils.signals import CONTROL_SIGNALS, block_signals
 if sys.platform != "win32":
     import fcntl
 
+SETUP_HOOK_VARIABLE: Final = "ECHOMQ_TASK_PROCESS_SETUP"
+"""An environment variable naming a `module:function` to call at startup. `echomq worker` sets up logging with it."""
+
 _MAX_KILL_PASSES: Final = 20
 _BOOTSTRAP_VARIABLE: Final = "ECHOMQ_BOOTSTRAP"
 _BOOTSTRAP: Final = (
-    f"import json, os, sys; path, sys.argv[:], kwargs = json.loads(os.environ.pop('{_BOOTSTRAP_VARIABLE}'));"
+    f"import gc, json, os, sys; path, sys.argv[:], kwargs = json.loads(os.environ.pop('{_BOOTSTRAP_VARIABLE}'));"
     " sys.path[:] = dict.fromkeys(each for entry in path for each in (sys.path if entry is None else [entry]));"
     " sys.stdout and sys.stdout.reconfigure(line_buffering=True);"  # As in a terminal, also for a file or a pipe.
-    " from {module} import {function}; sys.exit({function}(**kwargs))"
+    # Collections would take a tenth of the import's time. Unfreezing puts its objects in the oldest generation.
+    " collects = gc.isenabled(); gc.disable(); from {module} import {function};"
+    " gc.freeze(); gc.unfreeze(); collects and gc.enable(); sys.exit({function}(**kwargs))"
 )
 
 
@@ -71,7 +76,7 @@ class ChildInterpreter:
     It has no controlling terminal, so a program that prompts for input fails instead of suspending the process group.
 
     Args:
-        entry_point: A module-level function for the process to call with `socket_fd`, `liveness_fd` and `kwargs`. It
+        entry_point: The `module:function` for the process to call with `socket_fd`, `liveness_fd` and `kwargs`. It
             should pass `liveness_fd` to `exit_with_parent`, install its signal handlers and call `unblock_signals`.
         title: A command-line argument that identifies the process, for example in `ps`.
         kwargs: JSON-serializable arguments.
@@ -89,7 +94,7 @@ class ChildInterpreter:
 
     def __init__(
         self,
-        entry_point: Callable[..., object],
+        entry_point: str,
         title: str,
         kwargs: Mapping[str, object],
         *,
@@ -124,17 +129,16 @@ def open_child_channels(
     return sock, pipe, {"socket_fd": child_socket.fileno(), "liveness_fd": read_fd}
 
 
-def exec_interpreter(entry_point: Callable[..., object], kwargs: Mapping[str, object]) -> NoReturn:
-    """Replace this process with a fresh interpreter that calls a function. `ps` still shows the original arguments."""
+def exec_interpreter(entry_point: str, kwargs: Mapping[str, object]) -> NoReturn:
+    """Replace this process with a fresh interpreter that calls `module:function`. `ps` shows the same arguments."""
     command, environ = _bootstrap(entry_point, kwargs, _INHERITED)
     os.execve(sys.executable, [*command, *sys.orig_argv[1:]], environ)  # noqa: S606
 
 
-def _bootstrap(
-    entry_point: Callable[..., object], kwargs: Mapping[str, object], launch: Launch
-) -> tuple[list[str], dict[str, str]]:
+def _bootstrap(entry_point: str, kwargs: Mapping[str, object], launch: Launch) -> tuple[list[str], dict[str, str]]:
     """Return the command and environment variables that make a new interpreter call a function."""
-    code = _BOOTSTRAP.format(module=entry_point.__module__, function=entry_point.__name__)
+    module, function = entry_point.split(":")
+    code = _BOOTSTRAP.format(module=module, function=function)
     flags = subprocess._args_from_interpreter_flags()  # type: ignore[attr-defined]  # noqa: SLF001 - as in multiprocessing
     if getattr(sys.__stdout__, "write_through", False):
         flags.append("-u")

@@ -22,47 +22,87 @@ Terms (see also `docs/architecture.md`):
 * `claim` leases one job from the flat set. `take`, which workers use, leases a batch from the lanes and the flat set.
 """
 
-from echomq.protocol.ack.records import Completed, Completion, Dead
-from echomq.protocol.claim.records import Claimed, Empty, Taken
-from echomq.protocol.enqueue.records import (
-    Children,
-    Duplicate,
-    Enqueued,
-    FlowJob,
-    NewJob,
-    Scheduled,
-    UniqueKey,
-    UniqueRule,
-)
-from echomq.protocol.ids import JobId
-from echomq.protocol.jobs.records import (
-    AlreadyDead,
-    Cancelled,
-    CancelRequested,
-    Compensated,
-    Locked,
-    NotDead,
-    NotScheduled,
-)
-from echomq.protocol.lanes.records import (
-    AlreadyInLane,
-    NotInLane,
-)
-from echomq.protocol.outbox.records import Deferred
-from echomq.protocol.queues.records import (
-    HasActiveJobs,
-    MoreToObliterate,
-    NotPaused,
-)
-from echomq.protocol.records import Absent, Corrupt, Gone, Paused, Stale
-from echomq.protocol.results.records import Failed, Finished, Waiting
-from echomq.protocol.schedules.records import (
-    NewSchedule,
-    ScheduleGone,
-)
-from echomq.protocol.states import StoredState
-from echomq.protocol.steps.records import JournalFull
-from echomq.protocol.timing import Cron, DstFoldPolicy, DstGapPolicy, Every, MisfireMode, MisfirePolicy
+from typing import TYPE_CHECKING
+
+from echomq._utils.lazy import lazy_exports
+
+if TYPE_CHECKING:
+    from echomq.protocol.ack.records import Completed, Completion, Dead
+    from echomq.protocol.claim.records import Claimed, Empty, Taken
+    from echomq.protocol.enqueue.records import (
+        Children,
+        Duplicate,
+        Enqueued,
+        FlowJob,
+        NewJob,
+        Scheduled,
+        UniqueKey,
+        UniqueRule,
+    )
+    from echomq.protocol.ids import JobId
+    from echomq.protocol.jobs.records import (
+        AlreadyDead,
+        Cancelled,
+        CancelRequested,
+        Compensated,
+        Locked,
+        NotDead,
+        NotScheduled,
+    )
+    from echomq.protocol.lanes.records import AlreadyInLane, NotInLane
+    from echomq.protocol.outbox.records import Deferred
+    from echomq.protocol.queues.records import HasActiveJobs, MoreToObliterate, NotPaused
+    from echomq.protocol.records import Absent, Corrupt, Gone, Paused, Stale
+    from echomq.protocol.results.records import Failed, Finished, Waiting
+    from echomq.protocol.schedules.records import NewSchedule, ScheduleGone
+    from echomq.protocol.states import StoredState
+    from echomq.protocol.steps.records import JournalFull
+    from echomq.protocol.timing import Cron, DstFoldPolicy, DstGapPolicy, Every, MisfireMode, MisfirePolicy
+else:
+    __getattr__, __dir__ = lazy_exports(
+        __name__,
+        {
+            "echomq.protocol.ack.records": ["Completed", "Completion", "Dead"],
+            "echomq.protocol.claim.records": ["Claimed", "Empty", "Taken"],
+            "echomq.protocol.enqueue.records": [
+                "Children",
+                "Duplicate",
+                "Enqueued",
+                "FlowJob",
+                "NewJob",
+                "Scheduled",
+                "UniqueKey",
+                "UniqueRule",
+            ],
+            "echomq.protocol.ids": ["JobId"],
+            "echomq.protocol.jobs.records": [
+                "AlreadyDead",
+                "Cancelled",
+                "CancelRequested",
+                "Compensated",
+                "Locked",
+                "NotDead",
+                "NotScheduled",
+            ],
+            "echomq.protocol.lanes.records": ["AlreadyInLane", "NotInLane"],
+            "echomq.protocol.outbox.records": ["Deferred"],
+            "echomq.protocol.queues.records": ["HasActiveJobs", "MoreToObliterate", "NotPaused"],
+            "echomq.protocol.records": ["Absent", "Corrupt", "Gone", "Paused", "Stale"],
+            "echomq.protocol.results.records": ["Failed", "Finished", "Waiting"],
+            "echomq.protocol.schedules.records": ["NewSchedule", "ScheduleGone"],
+            "echomq.protocol.states": ["StoredState"],
+            "echomq.protocol.steps.records": ["JournalFull"],
+            "echomq.protocol.timing": [
+                "Cron",
+                "DstFoldPolicy",
+                "DstGapPolicy",
+                "Every",
+                "MisfireMode",
+                "MisfirePolicy",
+            ],
+        },
+    )
+    del TYPE_CHECKING, lazy_exports
 
 __all__ = [
     "Absent",

@@ -1,4 +1,4 @@
 """The process around a `Worker`, as run by `echomq worker`: signals, supervision, health checks and logging.
 
-Start reading at `supervisor`. This package requires the `cli` extra.
+Start reading at `supervisor`.
 """

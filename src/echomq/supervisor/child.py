@@ -20,14 +20,13 @@ from echomq._utils.event_loop import in_background
 from echomq._utils.framing import RECV_BYTES, FrameBuffer, encode_frame
 from echomq.admin.workers.control import DesiredState, ReportedControl
 from echomq.connector.credentials import Credentials
-from echomq.engine.worker.fetch.run_queue import MAX_PENDING_ACKS
 from echomq.engine.worker.fetch.slots import MAX_CONSUMERS
 from echomq.engine.worker.job_table import JobTable, TableField, create_anonymous_file
+from echomq.engine.worker.options import MAX_PENDING_ACKS
 from echomq.engine.worker.shutdown import ShutdownPhase
 from echomq.processes.debugging import MAX_DUMP_BYTES
 from echomq.processes.subprocesses import ChildInterpreter, Launch
 from echomq.protocol.sizes import MAX_BATCH_SIZE
-from echomq.supervisor import process
 from echomq.supervisor.config import RuntimeConfig
 from echomq.supervisor.control import (
     CredentialsUpdate,
@@ -44,6 +43,7 @@ from echomq.supervisor.log_config import LOG
 from echomq.supervisor.metrics_report import ExitCause, MetricsReport
 from echomq.supervisor.watchdog import Watchdog, is_suspended
 
+_ENTRY_POINT: Final = "echomq.supervisor.process:main"  # Importing it would load a whole worker into the supervisor.
 _HEALTHY_UPTIME_S: Final = 60.0  # A crash after this much uptime resets the backoff.
 _HEALTH_TIMEOUT_S: Final = 2.0
 _POLL_INTERVAL_S: Final = 0.1
@@ -131,7 +131,7 @@ class ChildProcess:
             self._crash_fd = kwargs["crash_fd"] = create_anonymous_file("echomq-crash")
             files.callback(os.close, self._crash_fd)
             self._interpreter = ChildInterpreter(
-                process.main, "echomq-worker", kwargs, pass_fds=[self._table.fd, lock_fd, self._crash_fd], launch=launch
+                _ENTRY_POINT, "echomq-worker", kwargs, pass_fds=[self._table.fd, lock_fd, self._crash_fd], launch=launch
             )
             self._files = files.pop_all()
         self._popen = self._interpreter.popen

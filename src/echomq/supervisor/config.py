@@ -3,17 +3,18 @@
 import re
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, field
+from enum import StrEnum
 from typing import Final
 
 from echomq._utils.platforms import IS_WINDOWS, describe_unsupported
 from echomq._utils.validation import check_number, to_ms
-from echomq.engine.worker.fetch.slots import check_weights
-from echomq.engine.worker.options import WorkerOptions
+from echomq.engine.worker.options import WorkerOptions, check_weights
 from echomq.engine.worker.shutdown import ShutdownPhase
 from echomq.errors import InvalidOptionError, ValidationError
 from echomq.processes.subprocesses import available_cpus
 from echomq.protocol.keys import check_queue
-from echomq.supervisor.log_config import LogFormat
+
+LEVELS: Final = ("debug", "info", "warning", "error", "critical")
 
 _MAX_PROCESSES: Final = 256
 _MIN_STALL_MS: Final = 5_000
@@ -22,6 +23,14 @@ _CLEANUP_MARGIN_S: Final = 5.0  # For the final acknowledgements, lifespans and 
 _KILL_MARGIN_S: Final = 1.0  # Lets a process that forces its own exit report first.
 _RELEASE_MARGIN_S: Final = 1.5  # For the supervisor to release the jobs of a killed process.
 _SIZE: Final = re.compile(r"(\d{1,12})\s*([KMGT]?)(?:i?B)?", re.IGNORECASE)
+
+
+class LogFormat(StrEnum):
+    """The log format. `NONE` leaves the logging configuration to the application."""
+
+    TEXT = "text"
+    JSON = "json"
+    NONE = "none"
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)

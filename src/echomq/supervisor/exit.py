@@ -11,7 +11,7 @@ from collections.abc import Callable, Mapping, Sequence
 from dataclasses import asdict, fields
 from enum import Enum, IntEnum
 from queue import Empty, SimpleQueue
-from typing import Final, NoReturn, Self
+from typing import TYPE_CHECKING, Final, NoReturn, Self
 
 import msgspec
 
@@ -22,8 +22,11 @@ from echomq.engine.worker.stats import WorkerStats
 from echomq.errors import ValidationError
 from echomq.supervisor.config import RuntimeConfig
 from echomq.supervisor.log_config import LOG
-from echomq.supervisor.worker import CommandLineWorker
-from echomq.wiring.worker import Worker
+
+if TYPE_CHECKING:  # The supervisor imports this module, but runs no jobs.
+    from echomq.supervisor.worker import CommandLineWorker
+    from echomq.wiring.worker import Worker
+
 
 REASON_SIGNAL: Final = "signal received"
 REASON_IDLE: Final = "no jobs left"
@@ -68,7 +71,7 @@ class LeftReason(Enum):
 class ExitReason:
     """Records the first reason for stopping a worker, and the matching exit code."""
 
-    def __init__(self, worker: CommandLineWorker) -> None:
+    def __init__(self, worker: "CommandLineWorker") -> None:
         self._worker = worker
         self.message = REASON_SIGNAL
         self.code = WorkerExitCode.OK
@@ -210,7 +213,7 @@ class ForceExitTimer:
         """Set a deadline. The earliest one wins. Safe to call from any thread or from a signal handler."""
         self._deadlines.put(SYSTEM_CLOCK.monotonic() + seconds)
 
-    def limit_worker_shutdown(self, worker: Worker, config: RuntimeConfig) -> None:
+    def limit_worker_shutdown(self, worker: "Worker", config: RuntimeConfig) -> None:
         """Set a deadline whenever the worker enters a shutdown phase that has one."""
 
         def on_phase(phase: ShutdownPhase) -> None:

@@ -3,7 +3,6 @@
 import logging
 import os
 from datetime import datetime
-from enum import StrEnum
 from typing import Any, Final
 
 import msgspec
@@ -21,24 +20,16 @@ from echomq.engine.worker.log import (
     start_logging_setup,
 )
 from echomq.errors import InvalidOptionError
-from echomq.processes.process_main import SETUP_HOOK_VARIABLE
+from echomq.processes.subprocesses import SETUP_HOOK_VARIABLE
+from echomq.supervisor.config import LEVELS, LogFormat
 
 LOG: Final = logging.getLogger("echomq.runtime")
 
-LEVELS: Final = ("debug", "info", "warning", "error", "critical")
 
 _SETTINGS_VARIABLE: Final = "ECHOMQ_TASK_PROCESS_LOG"
 _MAX_EXTRA_LENGTH: Final = 10_000
 _MAX_EXTRA_DEPTH: Final = 5
 _UNTRUNCATED_FIELDS: Final = ("message", "exc_info", "stack_info")
-
-
-class LogFormat(StrEnum):
-    """The log format. `NONE` leaves the logging configuration to the application."""
-
-    TEXT = "text"
-    JSON = "json"
-    NONE = "none"
 
 
 def configure_logging(log_format: LogFormat, level: str, *, log_completed: bool, with_pid: bool = False) -> None:

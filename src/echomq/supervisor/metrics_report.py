@@ -4,14 +4,17 @@ from collections import Counter, defaultdict
 from collections.abc import Hashable, Iterable
 from dataclasses import asdict, replace
 from enum import StrEnum
-from typing import Final, Self
+from typing import TYPE_CHECKING, Final, Self
 
 import msgspec
 
 from echomq.engine.worker.metrics import Histogram, TaskMetrics
 from echomq.engine.worker.stats import WorkerStats, rss_bytes
 from echomq.protocol.series import BUCKET_BOUNDS, MAX_TASKS, OTHER_TASKS
-from echomq.wiring.worker import Worker
+
+if TYPE_CHECKING:  # The supervisor imports this module, but runs no jobs.
+    from echomq.wiring.worker import Worker
+
 
 _EMPTY: Final = Histogram((0,) * (len(BUCKET_BOUNDS) + 1), 0.0)
 
@@ -46,7 +49,7 @@ class MetricsReport(msgspec.Struct, frozen=True, kw_only=True, tag=True):
     exits: dict[ExitCause, int] = {}
 
     @classmethod
-    def from_workers(cls, *workers: Worker, declared: Iterable[tuple[str, str]] = ()) -> Self:
+    def from_workers(cls, *workers: "Worker", declared: Iterable[tuple[str, str]] = ()) -> Self:
         """Report on workers of this process. Thread-safe.
 
         Args:

@@ -56,11 +56,10 @@ from echomq.supervisor.control import (
     WorkerReady,
 )
 from echomq.supervisor.exit import REASON_STUCK, ExitReason, ForceExitTimer, WorkerExitCode, report_fatal_error
-from echomq.supervisor.health import HealthMonitor
 from echomq.supervisor.loader import load_app, select_queues, shorten_switch_interval
 from echomq.supervisor.log_config import LOG, configure_logging
 from echomq.supervisor.metrics_report import MetricsReport
-from echomq.supervisor.monitors import Monitor, enforce_memory_limit, run_monitors
+from echomq.supervisor.monitors import HealthMonitor, Monitor, enforce_memory_limit, run_monitors
 from echomq.supervisor.saturation import report_saturation
 from echomq.supervisor.watchdog import is_suspended
 from echomq.supervisor.worker import CommandLineWorker

@@ -16,7 +16,7 @@ from echomq._utils.log_throttle import LogThrottle
 from echomq._utils.text import pluralize
 from echomq.connector.aio.connector import AsyncConnector
 from echomq.engine.worker.job_table import JobTable, RecordState, TableField, TableRecord
-from echomq.engine.worker.leases.heartbeat import renewal_timeout_ms
+from echomq.engine.worker.options import renewal_timeout_ms
 from echomq.errors import EchoMQError
 from echomq.processes.debugging import describe_crash
 from echomq.protocol.ack.calls import CutOff, bury, release, release_cut_off, retry

@@ -1,7 +1,6 @@
 """Conventions that all commands follow, and the mapping from errors to exit codes."""
 
 import signal
-import tomllib
 from collections.abc import Iterator
 from importlib import metadata
 from pathlib import Path
@@ -10,7 +9,6 @@ from unittest import mock
 
 import pytest
 
-from echomq.cli import main
 from echomq.cli.base import run_command
 from echomq.cli.exit_codes import ExitCode
 from echomq.engine.worker.options import WorkerOptions
@@ -63,24 +61,6 @@ def test_supports_json_output(path: str) -> None:
     assert any("--json" in parameter.opts for parameter in COMMANDS[path].params)
 
 
-@pytest.mark.parametrize("missing", [["rich"], ["typer", "rich"]])
-def test_missing_extra_lists_packages_to_install(
-    monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str], missing: list[str]
-) -> None:
-    monkeypatch.setattr(main, "find_spec", lambda name: None if name in missing else object())
-    project = tomllib.loads((Path(__file__).parents[3] / "pyproject.toml").read_text("utf-8"))["project"]
-
-    with pytest.raises(SystemExit) as exit_info:
-        main.run()
-
-    assert exit_info.value.code == ExitCode.FAILED
-    problem, _, packages = capsys.readouterr().err.partition("pip install ")
-    assert f"missing: {', '.join(missing)}" in problem
-    assert set(packages.split()) == {
-        requirement.partition(">=")[0] for requirement in project["optional-dependencies"]["cli"]
-    }
-
-
 def test_version_lists_dependencies_without_connecting() -> None:
     versions = dict(line[:2] for line in cli("--version", ECHOMQ_URL="unix:///nonexistent").words)
     for name in ("echomq", "hiredis", "msgspec", "typer", "rich"):
@@ -93,10 +73,10 @@ def test_commands_do_not_use_a_forbidden_embedded_server(monkeypatch: pytest.Mon
 
 
 def test_module_path() -> None:
-    with mock.patch("echomq.cli.commands.info.module_path", return_value=Path("/lib/emq.so")):
+    with mock.patch("echomq.cli.commands.module.module_path", return_value=Path("/lib/emq.so")):
         assert cli("module path").stdout == "/lib/emq.so\n"
         assert cli("module path --json").data == {"path": "/lib/emq.so"}
-    with mock.patch("echomq.cli.commands.info.module_path", return_value=None):
+    with mock.patch("echomq.cli.commands.module.module_path", return_value=None):
         assert "C compiler" in cli("module path", code=ExitCode.PRECONDITION_FAILED).stderr
 
 

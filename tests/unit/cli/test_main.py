@@ -9,6 +9,6 @@ from echomq.cli.main import run
 
 
 def test_ctrl_c_during_startup_exits_without_traceback() -> None:
-    with patch("echomq.cli.app.app", side_effect=KeyboardInterrupt), pytest.raises(SystemExit) as raised:
+    with patch("echomq.cli.app.create_app", side_effect=KeyboardInterrupt), pytest.raises(SystemExit) as raised:
         run()
     assert raised.value.code == ExitCode.INTERRUPTED

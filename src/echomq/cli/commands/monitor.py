@@ -28,7 +28,7 @@ from echomq.cli.output import (
 )
 from echomq.errors import EchoMQError, ValidationError
 
-TOP_EXAMPLES: Final = ["echomq top", "echomq top mail reports --once"]
+EXAMPLES: Final = ["echomq top", "echomq top mail reports --once"]
 
 _MAX_PROBLEMS: Final = 5
 _REST_FACTOR: Final = 3  # Reading a queue with very many lanes takes at most a quarter of the time.

@@ -30,6 +30,7 @@ from echomq.engine.tasks.definition import TaskDefinition
 from echomq.engine.worker.ack.acker import Acker, AckRecorder, PendingAck
 from echomq.engine.worker.ack.delay import AckDelay
 from echomq.engine.worker.ack.history import HistoryWriter, StorageMeter
+from echomq.engine.worker.ack.report import ShutdownReportBuilder
 from echomq.engine.worker.attempt.outcome import AckAction
 from echomq.engine.worker.attempt.state import Event, Phase
 from echomq.engine.worker.cancellation import CancellationTracker
@@ -54,7 +55,7 @@ from echomq.engine.worker.service import (
     stop_services,
     wait_for_first_crash,
 )
-from echomq.engine.worker.shutdown import ShutdownPhase, ShutdownReport, ShutdownReportBuilder
+from echomq.engine.worker.shutdown import ShutdownPhase, ShutdownReport
 from echomq.engine.worker.stats import ConsumerHealth
 from echomq.protocol import Completion
 from echomq.protocol.ids import JobId

@@ -5,13 +5,14 @@ from collections.abc import Callable, Mapping, Sequence
 from typing import Final
 
 from echomq.engine.tasks.defer_reasons import ReportedDeferral
+from echomq.engine.worker.ack.report import log_report, merge_reports
 from echomq.engine.worker.attempt.state import Phase
 from echomq.engine.worker.consumer import QueueConsumer
 from echomq.engine.worker.fetch.prefetch import PrefetchLimit
 from echomq.engine.worker.fetch.slots import SlotPool
 from echomq.engine.worker.job import ActiveJob
 from echomq.engine.worker.leases.heartbeat import Heartbeat
-from echomq.engine.worker.shutdown import ShutdownPhase, ShutdownReport, log_report, merge_reports
+from echomq.engine.worker.shutdown import ShutdownPhase, ShutdownReport
 from echomq.engine.worker.stats import ConsumerHealth
 from echomq.protocol.ids import JobId
 from echomq.protocol.records import Token

@@ -9,21 +9,16 @@ from collections.abc import Awaitable, Callable, Collection, Iterable, Mapping, 
 from contextvars import ContextVar
 from dataclasses import dataclass, field
 from datetime import UTC, datetime
-from typing import Any, Concatenate, Final, NamedTuple, ParamSpec, Protocol, Self, TypeVar
+from typing import TYPE_CHECKING, Any, Concatenate, Final, NamedTuple, ParamSpec, Protocol, Self, TypeVar
 
 import msgspec
 
 from echomq._utils.clock import SYSTEM_CLOCK
 from echomq._utils.interrupts import Interrupt
 from echomq._utils.redaction import NO_SECRETS, SecretValues
-from echomq.engine.session.runner_aio import AsyncCallRunner
-from echomq.engine.session.runner_sync import SyncCallRunner
 from echomq.engine.tasks import context
-from echomq.engine.tasks.batch import BatchItem
 from echomq.engine.tasks.definition import TaskKind
-from echomq.engine.tasks.registry import TaskRequest
 from echomq.engine.tasks.retry import DeadLetter, find_control_flow
-from echomq.engine.worker.attempt.expiry import StartDeadline
 from echomq.engine.worker.attempt.lease import Lease
 from echomq.engine.worker.attempt.outcome import (
     AckAction,
@@ -48,6 +43,14 @@ from echomq.protocol.sizes import MAX_BATCH_SIZE, MAX_PAYLOAD_BYTES
 from echomq.serialization.encryption import NO_KEYS, Keyring
 from echomq.serialization.envelope import decode_envelope
 from echomq.serialization.secrets import list_parts, read_secrets
+
+if TYPE_CHECKING:  # The supervisor imports this module, but runs no jobs.
+    from echomq.engine.session.runner_aio import AsyncCallRunner
+    from echomq.engine.session.runner_sync import SyncCallRunner
+    from echomq.engine.tasks.batch import BatchItem
+    from echomq.engine.tasks.registry import TaskRequest
+    from echomq.engine.worker.attempt.expiry import StartDeadline
+
 
 A = TypeVar("A", bound="Attachment")
 P = ParamSpec("P")
@@ -170,7 +173,7 @@ class ActiveJob(AttemptState):
     task_name: str = ""
     ciphertext: tuple[bytes, bytes] | None = None
     """The payload as it was decrypted, and as it had arrived. They are one object if nothing has changed."""
-    request: TaskRequest | None = None
+    request: "TaskRequest | None" = None
     """The decoded payload. None for raw handlers."""
     tick: str | None = None
     """Identifies the schedule and the time that it was due, if one has fired the job."""
@@ -181,7 +184,7 @@ class ActiveJob(AttemptState):
     """Whether the task has set `interruptible`."""
     checkpoint_data: bytes | None = None
     has_saved_checkpoint: bool = False
-    start_deadline: StartDeadline | None = None
+    start_deadline: "StartDeadline | None" = None
     attachments: list[Attachment] = field(default_factory=list)
     """The features that this attempt uses. It only grows, so any thread may append to it or iterate over it."""
     is_suspect: bool = False
@@ -237,7 +240,7 @@ class ActiveJob(AttemptState):
         lane = "" if self.lane is None else f" in lane {self.lane}"
         return f"{self.job_id} attempt {self.attempt}{lane}"
 
-    def set_request(self, request: TaskRequest | None) -> None:
+    def set_request(self, request: "TaskRequest | None") -> None:
         """Take over the decoded payload. An attempt limit that the server has stored takes precedence."""
         if request is not None:
             self.request, self.task_name, self.timeout_ms = request, request.definition.name, request.timeout_ms
@@ -265,7 +268,7 @@ class ActiveJob(AttemptState):
         return self.max_attempts is not None and self.counted_attempts >= self.max_attempts
 
     @property
-    def missed_deadline(self) -> StartDeadline | None:
+    def missed_deadline(self) -> "StartDeadline | None":
         """The job's start deadline, if that has passed."""
         return self.start_deadline if self.start_deadline is not None and self.start_deadline.has_passed() else None
 
@@ -494,7 +497,7 @@ class ActiveBatch(ActiveJob):
     first job, and the lane and headers that all of its jobs share.
     """
 
-    jobs: dict[ActiveJob, BatchItem[Any, Any] | None] = field(default_factory=dict)
+    jobs: "dict[ActiveJob, BatchItem[Any, Any] | None]" = field(default_factory=dict)
     """The jobs in the order in which they joined. Each gets its item when the batch starts."""
     has_returned: bool = False
     """Whether the task's function has returned normally. Dependencies and middleware can still fail after that."""
@@ -640,8 +643,8 @@ class QueueResources:
     """The keys, connections and state shared by all jobs of one queue."""
 
     keys: QueueKeys
-    runner: AsyncCallRunner
-    sync_runner: SyncCallRunner
+    runner: "AsyncCallRunner"
+    sync_runner: "SyncCallRunner"
     active: ActiveJobSet = field(default_factory=ActiveJobSet)
     fetch: FetchStatus = field(default_factory=FetchStatus)
     keyring: Keyring = NO_KEYS

@@ -9,9 +9,16 @@ from typing import Final
 from echomq._utils.validation import MAX_CONCURRENCY, Duration, check_flag, check_number, check_type, to_ms
 from echomq.engine.tasks.retry import Backoff
 from echomq.errors import InvalidOptionError
+from echomq.protocol.keys import check_queue
 from echomq.protocol.sizes import MAX_BATCH_SIZE
 from echomq.protocol.validation import MAX_LEASE_MS
 
+MAX_QUEUES: Final = 64
+MAX_QUEUE_WEIGHT: Final = 1_000
+MAX_PENDING_ACKS: Final = 2_000
+"""Fetching pauses when the number of pending acknowledgements and hooks exceeds the concurrency by this much."""
+
+_MAX_RENEWAL_TIMEOUT_MS: Final = 5_000
 _MAX_REPORT_INTERVAL_MS: Final = 300_000
 _MIN_DURATIONS_MS: Final = {
     "lease": 300,
@@ -160,3 +167,24 @@ def _check_release(release: str) -> str | None:
     if not isinstance(release, str) or not _RELEASE.fullmatch(release):
         raise InvalidOptionError("release", release, "up to 64 printable ASCII characters")
     return release or None
+
+
+def check_weights(weights: Mapping[str, int]) -> dict[str, int]:
+    """Validate a mapping from queue name to weight and return a copy in the same order.
+
+    Raises:
+        InvalidNameError: A queue name is invalid.
+        InvalidOptionError: A weight or the number of queues is out of range.
+    """
+    checked = {
+        check_queue(queue): check_number(f"the weight of {queue}", weight, minimum=1, maximum=MAX_QUEUE_WEIGHT)
+        for queue, weight in weights.items()
+    }
+    if not 0 < len(checked) <= MAX_QUEUES:
+        raise InvalidOptionError("queues", list(weights)[:5], f"a list of 1 to {MAX_QUEUES} queues")
+    return checked
+
+
+def renewal_timeout_ms(lease_ms: int) -> int:
+    """Return a reply timeout that leaves time for a second try before the lease expires."""
+    return min(lease_ms // 3, _MAX_RENEWAL_TIMEOUT_MS)

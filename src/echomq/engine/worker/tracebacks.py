@@ -20,7 +20,6 @@ from typing import Any, Final
 from echomq._utils import interrupts, signals
 from echomq._utils.event_loop import walk_awaits
 from echomq._utils.text import truncate
-from echomq.engine.session import waits
 from echomq.engine.tasks.retry import ControlFlow, Retry
 from echomq.errors import TaskProcessExitedError
 
@@ -45,7 +44,11 @@ _UNQUALIFIED_MODULES: Final = ("builtins", "__main__", "__mp_main__")
 _EXECUTION_DIRS: Final = tuple(
     f"{Path(__file__).parents[2] / name}{os.sep}" for name in ("engine/worker/execution", "processes", "steps")
 )
-_EXECUTION_FILES: Final = (contextlib.__file__, interrupts.__file__, waits.__file__)
+_EXECUTION_FILES: Final = (
+    contextlib.__file__,
+    interrupts.__file__,
+    str(Path(__file__).parents[1] / "session" / "waits.py"),
+)
 
 
 class _FormattedStack(traceback.StackSummary):

@@ -1,27 +1,12 @@
 """`echomq job debug`, which calls a stored job's task in the foreground."""
 
-import faulthandler
-import traceback
-from bdb import BdbQuit
-from typing import Annotated, Any
+from typing import Annotated
 
 import typer
 
-from echomq.app import EchoMQ
 from echomq.cli.base import command
-from echomq.cli.commands.job.common import find_job, group, resolve_target
-from echomq.cli.exit_codes import CommandError, ExitCode
+from echomq.cli.commands.job.common import group
 from echomq.cli.options import JobArgument, YesOption
-from echomq.cli.output import confirm, notice, print_lines
-from echomq.engine.tasks.retry import Snooze, Suspend, unwrap_step_error
-from echomq.engine.tasks.states import JobState
-from echomq.engine.worker.log import finish_logging_setup
-from echomq.engine.worker.tracebacks import user_traceback
-from echomq.serialization.envelope import find_undecrypted, is_unauthenticated
-from echomq.supervisor.loader import import_target, is_celery_app, load_app
-from echomq.supervisor.log_config import LogFormat, configure_logging
-from echomq.tasks import JobRecord
-from echomq.wiring.foreground import Outcome, run_in_foreground
 
 
 @command(
@@ -48,64 +33,6 @@ def debug(
     Its side effects are real, including the jobs that it enqueues. The stored job does not change, so a worker may
     still run it. Timeouts, limits and retries do not apply.
     """
-    configure_logging(LogFormat.TEXT, "info", log_completed=False)
-    faulthandler.enable(file=2)
-    if is_celery_app(loaded := import_target(app_target)):
-        _report(_run_celery_task(loaded, target, yes=yes), post_mortem=post_mortem)
-        return
-    with load_app(app_target) as app:
-        job = _select_job(app, target, is_celery=False, yes=yes)
-        with run_in_foreground(app, job, lambda line: print_lines([line])) as outcome:
-            _report(outcome, post_mortem=post_mortem)
+    from echomq.cli.commands.job.foreground import debug_job  # noqa: PLC0415 - slow to import
 
-
-def _run_celery_task(celery: Any, target: list[str], *, yes: bool) -> Outcome:
-    from echomq.contrib.celery import foreground, migration  # noqa: PLC0415 - requires the extra
-
-    job = _select_job(migration.find_app(celery), target, is_celery=True, yes=yes)
-    call = foreground.prepare_call(celery, job.payload)
-    finish_logging_setup()
-    try:
-        return Outcome(call())
-    except Exception as error:
-        return Outcome(error=error)
-
-
-def _select_job(app: EchoMQ, target: list[str], *, is_celery: bool, yes: bool) -> JobRecord:
-    """Find the job, check that its call can be run, and have the user agree."""
-    job = find_job(app, *resolve_target(app, target)).record
-    if job.payload is None or (is_celery and job.state is JobState.COMPLETED):
-        raise CommandError(f"job {job.job_id} is {job.state}, and its arguments are not stored")
-    if undecrypted := find_undecrypted(job.payload):
-        raise undecrypted
-    if app.registry.keyring.expects_encryption and is_unauthenticated(job.payload):
-        raise CommandError(f"job {job.job_id} is not encrypted, so it may be forged; to run it, add `none` to the keys")
-    if is_celery != (job.external_id is not None):
-        kind = "EchoMQ" if is_celery else "Celery"
-        raise CommandError(f"job {job.job_id} needs its {kind} application as --app", ExitCode.USAGE)
-    is_finished = job.state in (JobState.DEAD, JobState.COMPLETED, JobState.CANCELLED)
-    notice(
-        f"the task's side effects are real. Job {job.job_id} on {app.server} is {job.state} and will not be changed"
-        f"{'' if is_finished else ', so a worker may run it too'}"
-    )
-    confirm(f"run {job.task!r} in this process", yes=yes)
-    return job
-
-
-def _report(outcome: Outcome, *, post_mortem: bool) -> None:
-    if outcome.error is None:
-        print_lines([f"returned {outcome.value!r}"])
-        return
-    error = unwrap_step_error(outcome.error) or outcome.error
-    if isinstance(error, KeyboardInterrupt | BdbQuit):
-        raise KeyboardInterrupt
-    if isinstance(error, Snooze):
-        reason = f"waits at step {error.wait.step!r}" if isinstance(error, Suspend) else "has asked to run later"
-        raise CommandError(f"the task {reason}, and only a worker can continue it")
-    trace = user_traceback(error.__traceback__)
-    traceback.print_exception(type(error), error, trace)
-    if post_mortem and trace is not None:
-        import pdb  # noqa: PLC0415 - no other command needs it
-
-        pdb.post_mortem(trace)
-    raise CommandError("the task failed; the stored job is unchanged", ExitCode.FAILED)
+    debug_job(target, app_target, post_mortem=post_mortem, yes=yes)

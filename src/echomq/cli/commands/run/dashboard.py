@@ -58,7 +58,7 @@ def dashboard(
     Prints its URL and runs until SIGTERM or Ctrl-C. To require a password, set ECHOMQ_DASHBOARD_PASSWORD. Actions are
     logged to stderr.
     """
-    require_extra("dashboard")
+    require_extra("dashboard", without_url=url is None)
     from echomq.dashboard import BasicAuth, Dashboard, server  # noqa: PLC0415 - requires the extra
 
     password = os.environ.get(_PASSWORD_VARIABLE)

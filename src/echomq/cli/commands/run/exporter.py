@@ -46,7 +46,7 @@ def exporter(
     Needs neither the application nor a running worker, and keeps running while the server is unreachable. Stop it with
     SIGTERM or Ctrl-C. Requires the `prometheus` extra.
     """
-    require_extra("prometheus")
+    require_extra("prometheus", without_url=url is None)
     from prometheus_client import CollectorRegistry, generate_latest  # noqa: PLC0415 - requires the extra
 
     from echomq.observability.prometheus import QueueCollector  # noqa: PLC0415 - requires the extra

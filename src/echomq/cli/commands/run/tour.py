@@ -34,7 +34,7 @@ def tour(
     Runs real transitions and shows each call, its Lua script, and the keys before and after. Every chapter uses a
     temporary queue and deletes it. Listens on 127.0.0.1 until SIGTERM or Ctrl-C.
     """
-    require_extra("dashboard")
+    require_extra("dashboard", without_url=url is None)
     from echomq.dashboard import server  # noqa: PLC0415 - requires the extra
     from echomq.dashboard.tour import Tour  # noqa: PLC0415
 

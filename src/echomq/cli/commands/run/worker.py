@@ -1,7 +1,8 @@
 """The `echomq worker` command. It builds a `RuntimeConfig` and hands it to `echomq.supervisor`."""
 
-from typing import Annotated, Final
+from typing import Annotated, Final, NoReturn
 
+import msgspec
 import typer
 
 from echomq._utils.platforms import IS_WINDOWS
@@ -9,9 +10,16 @@ from echomq.cli.base import require_extra, run_command
 from echomq.cli.exit_codes import ExitCode
 from echomq.cli.output import notice
 from echomq.engine.worker.options import WorkerOptions
-from echomq.supervisor.config import RuntimeConfig, parse_processes, parse_queue_concurrency, parse_queues, parse_size
-from echomq.supervisor.log_config import LEVELS, LogFormat
-from echomq.supervisor.main import run_single_process, run_supervisor
+from echomq.processes.subprocesses import exec_interpreter
+from echomq.supervisor.config import (
+    LEVELS,
+    LogFormat,
+    RuntimeConfig,
+    parse_processes,
+    parse_queue_concurrency,
+    parse_queues,
+    parse_size,
+)
 
 EXAMPLES: Final = (
     "echomq worker myapp.tasks:app --concurrency 100",
@@ -310,10 +318,19 @@ def worker(
             " timeout; use WSL for a supervised worker"
         )
     if config.single_process:
-        return run_command(lambda: run_single_process(config))
-    if metrics_port is None:
-        return run_command(lambda: run_supervisor(config))
-    require_extra("prometheus", needed_by="--metrics-port")
-    from echomq.cli import metrics_supervisor  # noqa: PLC0415 - requires the extra
+        from echomq.supervisor.single_process import run_single_process  # noqa: PLC0415 - imports a whole worker
 
-    return run_command(lambda: run_supervisor(config, metrics_supervisor.main))
+        return run_command(lambda: run_single_process(config))
+    return run_command(lambda: run_supervisor(config))
+
+
+def run_supervisor(config: RuntimeConfig) -> NoReturn:
+    """Turn this process into the supervisor.
+
+    It starts over in a fresh interpreter, which frees the command line libraries and whatever `manage.py` has imported.
+    """
+    entry_point = "echomq.supervisor.main:main"
+    if config.metrics_port is not None:
+        require_extra("prometheus", needed_by="--metrics-port")
+        entry_point = "echomq.cli.metrics_supervisor:main"
+    exec_interpreter(entry_point, {"config_json": msgspec.json.encode(config).decode()})

@@ -37,6 +37,7 @@ from echomq.engine.worker.ack.confirmation import AckRunner
 from echomq.engine.worker.ack.deferrals import DeferralTracker
 from echomq.engine.worker.ack.delay import MAX_ACK_DELAY_S, AckDelay
 from echomq.engine.worker.ack.history import HistoryWriter
+from echomq.engine.worker.ack.report import ShutdownReportBuilder
 from echomq.engine.worker.attempt.outcome import (
     AckAction,
     BlockAction,
@@ -52,7 +53,6 @@ from echomq.engine.worker.log import LOG, log_ack, log_completed_jobs, log_job_e
 from echomq.engine.worker.metrics import QueueMetrics
 from echomq.engine.worker.options import WorkerOptions
 from echomq.engine.worker.service import MAX_OUTAGE_BACKOFF_MS, BatchCounter, Service
-from echomq.engine.worker.shutdown import ShutdownReportBuilder
 from echomq.engine.worker.stats import WorkerStats
 from echomq.errors import (
     ConnectionFailedError,

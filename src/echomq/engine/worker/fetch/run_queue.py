@@ -33,11 +33,9 @@ from echomq.engine.worker.fetch.start_order import StartOrder, find_long_backlog
 from echomq.engine.worker.fetch.successors import MAX_WAIT_S, HeldSlots
 from echomq.engine.worker.job import ActiveJob, QueueResources
 from echomq.engine.worker.log import LOG
+from echomq.engine.worker.options import MAX_PENDING_ACKS
 from echomq.protocol import Completion
 from echomq.protocol.sizes import MAX_BATCH_SIZE
-
-MAX_PENDING_ACKS: Final = 2_000
-"""Fetching pauses when the number of pending acknowledgements and hooks exceeds the concurrency by this much."""
 
 _CHECK_INTERVAL_S: Final = 0.1
 _MAX_CHECKS: Final = 3

@@ -23,14 +23,11 @@ from heapq import heapify, heapreplace
 from typing import ClassVar, Final
 
 from echomq._utils.event_loop import wait_event
-from echomq._utils.validation import check_number
 from echomq.engine.worker.fetch.prefetch import PrefetchLimit
+from echomq.engine.worker.options import check_weights
 from echomq.errors import InvalidOptionError
-from echomq.protocol.keys import check_queue
 from echomq.protocol.sizes import MAX_BATCH_SIZE
 
-MAX_QUEUES: Final = 64
-MAX_QUEUE_WEIGHT: Final = 1_000
 MAX_CONSUMERS: Final = 512
 """In a cluster, an idle worker has a connection for each consumer."""
 
@@ -47,22 +44,6 @@ def queue_weights(queues: str | Sequence[str] | Mapping[str, int]) -> dict[str, 
     if len(set(queues)) < len(queues):
         raise InvalidOptionError("queues", list(queues), "unique")
     return check_weights(dict.fromkeys(queues, 1))
-
-
-def check_weights(weights: Mapping[str, int]) -> dict[str, int]:
-    """Validate a mapping from queue name to weight and return a copy in the same order.
-
-    Raises:
-        InvalidNameError: A queue name is invalid.
-        InvalidOptionError: A weight or the number of queues is out of range.
-    """
-    checked = {
-        check_queue(queue): check_number(f"the weight of {queue}", weight, minimum=1, maximum=MAX_QUEUE_WEIGHT)
-        for queue, weight in weights.items()
-    }
-    if not 0 < len(checked) <= MAX_QUEUES:
-        raise InvalidOptionError("queues", list(weights)[:5], f"a list of 1 to {MAX_QUEUES} queues")
-    return checked
 
 
 @dataclass(slots=True)

@@ -25,7 +25,7 @@ from echomq.connector.aio.connector import AsyncConnector
 from echomq.engine.session.session import Session
 from echomq.engine.worker.job import ActiveJob, ActiveJobSet
 from echomq.engine.worker.log import LOG
-from echomq.engine.worker.options import WorkerOptions
+from echomq.engine.worker.options import WorkerOptions, renewal_timeout_ms
 from echomq.engine.worker.service import Service
 from echomq.engine.worker.stats import WorkerStats
 from echomq.engine.worker.tracebacks import format_thread_stack
@@ -37,7 +37,6 @@ from echomq.protocol.queues.calls import is_paused
 from echomq.protocol.sizes import MAX_BATCH_SIZE
 
 _MAX_TICK_MS: Final = 500
-_MAX_REPLY_TIMEOUT_MS: Final = 5_000
 _MIN_BLOCKED_MS: Final = 2_000
 
 _MAX_LOGGED_JOBS: Final = 10
@@ -49,11 +48,6 @@ def failover_grace_ms(options: WorkerOptions, session: Session) -> int:
     if options.failover_grace_ms is not None:
         return options.failover_grace_ms
     return _DEFAULT_FAILOVER_GRACE_MS if session.can_fail_over else 0
-
-
-def renewal_timeout_ms(lease_ms: int) -> int:
-    """Return a reply timeout that leaves time for a second try before the lease expires."""
-    return min(lease_ms // 3, _MAX_REPLY_TIMEOUT_MS)
 
 
 @dataclass(frozen=True, slots=True, eq=False)

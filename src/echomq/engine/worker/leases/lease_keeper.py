@@ -15,7 +15,7 @@ from echomq._utils.clock import Clock
 from echomq.connector.aio.connector import AsyncConnector
 from echomq.engine.worker.attempt.state import Event
 from echomq.engine.worker.job import ActiveJob
-from echomq.engine.worker.leases.heartbeat import renewal_timeout_ms
+from echomq.engine.worker.options import renewal_timeout_ms
 from echomq.errors import EchoMQError
 from echomq.protocol.ack.calls import CutOff, release_cut_off
 from echomq.protocol.attempt.calls import extend_many

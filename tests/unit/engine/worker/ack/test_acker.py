@@ -12,6 +12,7 @@ import pytest
 from echomq._utils.errors import WrongTypeError
 from echomq.engine.worker.ack.acker import MAX_ACK_BATCH_BYTES, Acker, AckRecorder, AckVerdict, PendingAck
 from echomq.engine.worker.ack.delay import AckDelay
+from echomq.engine.worker.ack.report import ShutdownReportBuilder
 from echomq.engine.worker.attempt.outcome import (
     AckAction,
     BlockAction,
@@ -22,7 +23,7 @@ from echomq.engine.worker.attempt.outcome import (
 )
 from echomq.engine.worker.job import ActiveJob, ActiveJobSet, QueueResources
 from echomq.engine.worker.options import WorkerOptions
-from echomq.engine.worker.shutdown import ShutdownReport, ShutdownReportBuilder
+from echomq.engine.worker.shutdown import ShutdownReport
 from echomq.engine.worker.stats import WorkerStats
 from echomq.errors import DisconnectedError, EchoMQError, OutcomeUnknownError, ServerError
 from echomq.history.worker import create_history_writer

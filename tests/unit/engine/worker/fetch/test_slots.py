@@ -6,7 +6,8 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from echomq.engine.worker.fetch.slots import QueueSlots, SlotPool, check_weights
+from echomq.engine.worker.fetch.slots import QueueSlots, SlotPool
+from echomq.engine.worker.options import check_weights
 from echomq.errors import InvalidNameError, InvalidOptionError
 from echomq.sharding.worker import ShardRotation, ShardSlots
 from tests.support.fakes import FakeClock
