@@ -620,6 +620,8 @@ class Facts:
         verdicts = self._apply_cancellation(run, self._apply_timeout(run, self._own_verdicts(run)))
         if "dead" in verdicts and self.stored_verdicts(run) == {"undo"}:  # `undos_run_exactly_when_due` knows if so.
             verdicts = verdicts - {"dead"} | {"undo"}
+        if run.outcome == "interrupted" and self._has_finished_undos(run):  # Another attempt would have nothing to do.
+            verdicts |= {"cancelled" if self._is_undone_on_request(run) else "dead"}
         is_given_up = run.end > self.given_up_at(run)  # Limit: threads.
         must_count = self.starts_once(run) or self.has_outlasted_timeout(run)
         if not self.is_acknowledged(run) or (is_given_up and must_count):  # Limit: worker faults.
@@ -652,6 +654,11 @@ class Facts:
 
     def _apply_shutdown(self, run: Run, verdicts: set[Verdict]) -> set[Verdict]:
         return self._overrule(run, verdicts, {self._shutdown_verdict(run)}, self.shutdown_deadline(run))
+
+    def _has_finished_undos(self, run: Run) -> bool:
+        claim = self.claim_of(run)
+        after = claim and self.jobs[run.job_id].stay_after(claim)
+        return run.is_undoing and after is not None and not after.has_undos
 
     def _is_undone_on_request(self, run: Run) -> bool:
         """Return whether a run has finished the undos of a cancellation. If any are left, the job has failed."""
