@@ -85,6 +85,7 @@ def test_async_function_has_the_name_of_its_sync_twin_with_a_prefix() -> None:
 
 
 def test_async_client_has_a_sync_twin_that_rejects_await() -> None:
+    importlib.import_module("echomq.wiring.backend")  # It adds the guards, before an application returns any client.
     for name in (name for name in client.__all__ if name.startswith("Async")):
         twin = getattr(client, name.removeprefix("Async"))
         for method, _ in inspect.getmembers(getattr(client, name), inspect.iscoroutinefunction):
