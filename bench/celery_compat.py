@@ -73,7 +73,7 @@ def main() -> None:
 
 def _measure(part: Part, rounds: int) -> list[list[dict[str, float]]]:
     """Return the samples of each round, in the order of `TRANSPORTS`."""
-    own, installations = install(QUEUES["echomq"], Path()), {}
+    own, installations = install(replace(QUEUES["echomq"], packages=()), Path()), {}
     for name, transport in TRANSPORTS.items():
         QUEUES[name] = replace(
             QUEUES["celery"],
@@ -81,7 +81,7 @@ def _measure(part: Part, rounds: int) -> list[list[dict[str, float]]]:
             unfinished=unfinished_jobs("celery") if transport else QUEUES["celery"].unfinished,
         )
         environ = {**own.environ, "BENCH_TRANSPORT": transport, "BENCH_MEGABYTES": str(part.megabytes)}
-        installations[name] = replace(own, producer=(*own.producer[:-1], "celery_on_echomq"), environ=environ)
+        installations[name] = replace(own, application="celery_on_echomq", environ=environ)
     setups = tuple(Setup(name, "steady", workers=4) if part.method == "steady" else Setup(name) for name in TRANSPORTS)
     with Bench(Scenario("Celery", part.method, setups), installations, seconds=0, jobs=part.jobs, timeout=120) as bench:
         # The workers alternate, so that a change in the machine's speed affects both.

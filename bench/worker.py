@@ -2,13 +2,12 @@
 
     python bench/worker.py [--json] [--only SCENARIO...] [--queues NAME...] [--rounds N] [--save FILE]
 
-docs/benchmarks.md describes the method. The first run installs the other queues. One that cannot be installed, fails or
+docs/benchmarks.md describes the method. The first run installs the queues. One that cannot be installed, fails or
 hangs is reported, and the run continues without it.
 """
 
 import argparse
 import datetime
-import itertools
 import json
 import os
 import platform
@@ -17,7 +16,6 @@ import signal
 import subprocess
 import sys
 import time
-from contextlib import ExitStack
 from pathlib import Path
 
 sys.path.insert(0, str(Path(__file__).resolve().parent.parent))
@@ -44,23 +42,20 @@ def main() -> None:
             results.versions[queue] = f"{found.version} on {found.runtime}"
         except UnavailableError as error:
             missing[queue] = f"not installed: {error}"
-    for group in options.only:
+    today = datetime.datetime.now(datetime.UTC).date().isoformat()
+    for name in (name for group in options.only for name in GROUPS.get(group, [group])):
         started = time.monotonic()
-        scenarios = {
-            name: [
-                Row(setup, error=missing.get(setup.queue))
-                for setup in SCENARIOS[name].setups
-                if setup.queue in options.queues and re.search(options.match, f"{name} {label(setup)}")
-            ]
-            for name in GROUPS.get(group, [group])
-        }
-        _run_scenarios(scenarios, installations, options)
-        for name, rows in scenarios.items():
-            print(name)
-            for row in rows:
-                medians = "  ".join(f"{key} {row[key]:,.{0 if row[key] >= 100 else 2}f}" for key in row.samples)
-                print(f"  {label(row.setup):50} {row.error or medians}")
-            results.merge(name, rows)
+        rows = [
+            Row(setup, error=missing.get(setup.queue), date=today)
+            for setup in SCENARIOS[name].setups
+            if setup.queue in options.queues and re.search(options.match, f"{name} {label(setup)}")
+        ]
+        _run_scenario(name, rows, installations, options)
+        print(name)
+        for row in rows:
+            medians = "  ".join(f"{key} {row[key]:,.{0 if row[key] >= 100 else 2}f}" for key in row.samples)
+            print(f"  {label(row.setup):50} {row.error or medians}")
+        results.merge(name, rows)
         print(f"({time.monotonic() - started:.0f} s)", flush=True)
         if options.save:
             results.save(options.save)
@@ -75,13 +70,13 @@ def _parse_arguments() -> argparse.Namespace:
         "--only",
         nargs="+",
         choices=[*SCENARIOS, *GROUPS],
-        default=["steady", *(name for name in SCENARIOS if name not in GROUPS["steady"])],
+        default=["published"],
         help="the scenarios to run; " + "; ".join(f"`{name}` stands for {', '.join(GROUPS[name])}" for name in GROUPS),
     )
     parser.add_argument("--queues", nargs="+", choices=QUEUES, default=list(QUEUES), help="the queues to run")
     parser.add_argument("--match", default="", help="a regular expression that selects rows by scenario and label")
     parser.add_argument("--rounds", type=int, help="the number of rounds, instead of each scenario's own")
-    parser.add_argument("--seconds", type=float, default=0.8, help="the intended length of a timed run")
+    parser.add_argument("--seconds", type=float, default=0.8, help="the intended length of a run of no-op jobs")
     parser.add_argument("--jobs", type=int, help="use this many jobs per run instead, to try the benchmark out")
     parser.add_argument("--timeout", type=float, default=30.0, help="seconds until a queue counts as hanging")
     parser.add_argument("--save", type=Path, help="merge the results into this file after each scenario")
@@ -89,21 +84,19 @@ def _parse_arguments() -> argparse.Namespace:
     return parser.parse_args()
 
 
-def _run_scenarios(
-    scenarios: dict[str, list[Row]], installations: dict[str, Installation], options: argparse.Namespace
+def _run_scenario(
+    name: str, rows: list[Row], installations: dict[str, Installation], options: argparse.Namespace
 ) -> None:
     """Fill in the rows. They alternate within each round, so that a change in the machine's speed affects all."""
     settings = {"seconds": options.seconds, "jobs": options.jobs, "timeout": options.timeout}
-    with ExitStack() as stack:
-        benches = {name: stack.enter_context(Bench(SCENARIOS[name], installations, **settings)) for name in scenarios}
-        rounds = {name: SCENARIOS[name].rounds for name in scenarios}
-        rounds |= {name: options.rounds for name, count in rounds.items() if options.rounds and count > 1}
-        for number, name in itertools.product(range(max(rounds.values())), scenarios):
-            for row in scenarios[name]:
-                if row.error or number >= rounds[name]:
+    scenario = SCENARIOS[name]
+    with Bench(scenario, installations, **settings) as bench:
+        for _ in range(options.rounds if options.rounds and scenario.rounds > 1 else scenario.rounds):
+            for row in rows:
+                if row.error:
                     continue
                 try:
-                    for metric, value in benches[name].measure(row.setup).items():
+                    for metric, value in bench.measure(row.setup).items():
                         row.samples.setdefault(metric, []).append(round(value, 3))
                 except Exception as error:  # One broken queue must not end the run.
                     row.error = str(error).partition("\n")[0] or type(error).__name__
@@ -116,7 +109,6 @@ def _describe_machine() -> dict[str, str]:
     banner = subprocess.check_output([server_binary(), "-v"], text=True)
     server, version = re.findall(r"(\w+) server v=(\S+)", banner)[0]
     return {
-        "date": datetime.datetime.now(datetime.UTC).date().isoformat(),
         "cpu": f"{os.cpu_count()} cores ({model[1] if model else platform.machine()})",
         "system": platform.system(),
         "server": f"{server} {version}",

@@ -8,7 +8,6 @@ import shlex
 import signal
 import statistics
 import subprocess
-import sys
 import tempfile
 import time
 from collections.abc import Callable, Iterable, Iterator, Mapping
@@ -21,23 +20,22 @@ from typing import Any
 import psutil
 from redis import Redis
 
-from comparison.queues import QUEUES, Installation
-from comparison.scenarios import RECOMMENDED_SERVER, Scenario, Setup
-from echomq import EchoMQ
+from comparison.queues import QUEUES, RECOMMENDED_FLAGS, Installation
+from comparison.scenarios import PAYLOAD_BYTES, RECOMMENDED_SERVER, Scenario, Setup
 from echomq.protocol.retention.records import HistoryLimits
+from tests.support.postgres import postgres_cluster
 from tests.support.servers import built_module, valkey_server
 from tests.support.topologies import wait_until
 
 BENCH = Path(__file__).resolve().parent.parent
 WARM_UP = 0.2  # The share of a run's jobs that is not timed.
 POLL_S = 0.004
-PROXY_OVERHEAD_MS = 0.15
-LATENCY_JOBS = 110
-LATENCY_WARM_UP_JOBS = 10
+COOL_DOWN = 0.15  # The share of real jobs at the end of a run that is not timed.
+NEIGHBOR_JOBS = 29
+STARTUP_JOBS = 3
+SETTLE_S = 1
 MEMORY_JOBS = 3_000
-MAX_ENQUEUE_JOBS = 5_000
-BACKLOG_JOBS = 40_000
-REFILL_JOBS = 250
+ENQUEUE_JOBS = 1_000
 STEADY_WARM_UP_S = 1
 STEADY_S = 4
 STEADY_POLL_S = 0.05  # Frequent polling would compete with the workers.
@@ -56,7 +54,6 @@ class MeasurementError(Exception):
 class _Server:
     client: Redis
     url: str
-    worker_url: str
     directory: Path
 
     def cpu_s(self) -> float:
@@ -80,7 +77,6 @@ class _Snapshot:
 
     path: Path
     jobs: int
-    server_us: float
 
 
 @dataclass(frozen=True)
@@ -97,6 +93,9 @@ class _Worker:
             with suppress(psutil.NoSuchProcess):
                 total += sum(process.cpu_times()[:4])  # Includes children that have exited.
         return total
+
+    def memory_bytes(self) -> int:
+        return sum(process.memory_full_info().pss for process in self.tree())
 
     def error(self, problem: str) -> MeasurementError:
         return MeasurementError(f"the worker {problem}\n{self.log.read_text(errors='replace')[-1500:]}")
@@ -132,19 +131,62 @@ class Bench(ExitStack):
         self._installations = installations
         self._seconds = seconds
         self._jobs = jobs
-        self._queue_names = ["default", *(f"queue{number}" for number in range(1, scenario.queues))]
         self._timeout = timeout
         self._directory = Path(self.enter_context(tempfile.TemporaryDirectory(prefix="emq-bench-")))
-        self._servers: dict[tuple[str, int], _Server] = {}
+        self._servers: dict[str, _Server] = {}
         self._snapshots: dict[Setup, _Snapshot] = {}
-        self._tunings: dict[Setup, int] = {}
+        self._started_queues: set[str] = set()
+        self._database_environ: dict[str, str] = {}
 
     def measure(self, setup: Setup) -> Sample:
         """Measure one configuration once."""
-        key = (setup.server, setup.waiting)
-        if key not in self._servers:
-            self._servers[key] = self._start_server(setup.server)
-        return getattr(self, f"_measure_{self._scenario.method}")(setup, self._servers[key])
+        if self._scenario.has_database and not self._database_environ:
+            database = self.enter_context(postgres_cluster())
+            database.query((BENCH / "work" / "shop.sql").read_text())
+            self._database_environ = database.environ
+        if setup.server not in self._servers:
+            self._servers[setup.server] = self._start_server(setup.server)
+        return getattr(self, f"_measure_{self._scenario.method}")(setup, self._servers[setup.server])
+
+    def _measure_work(self, setup: Setup, server: _Server) -> Sample:
+        """Time the middle of a backlog, so that as many jobs are half done when the clock starts as when it stops."""
+        if setup not in self._snapshots:
+            self._save_backlog(setup, server, self._jobs or self._scenario.jobs_per_core * psutil.cpu_count())
+        sample, ends = self._drain(setup, server)
+        first, last = int(len(ends) * WARM_UP), int(len(ends) * (1 - COOL_DOWN))
+        return {**sample, "rate": (last - first) * 1e9 / (ends[last] - ends[first])}
+
+    def _measure_neighbor(self, setup: Setup, server: _Server) -> Sample:
+        """Time short jobs beside a long one. Only some share its process, so a median would jump between two values."""
+        server.client.flushall()
+        self._reset_times(NEIGHBOR_JOBS)
+        with self._idle_workers(setup, server):
+            alone, beside = self._produce(setup, server, "neighbor", NEIGHBOR_JOBS)
+        return {"mean_ms": statistics.mean(beside), "max_ms": max(beside), "alone_ms": statistics.median(alone)}
+
+    def _measure_startup(self, setup: Setup, server: _Server) -> Sample:
+        """Time new producers and a new worker, and measure the worker's memory once it is idle."""
+        if setup.queue not in self._started_queues:
+            self._started_queues.add(setup.queue)
+            self._measure_startup(setup, server)  # Caches the bytecode, the files and the server's scripts.
+        server.client.flushall()
+        times, producer_ms = self._reset_times(STARTUP_JOBS), []
+        application = self._installations[setup.queue].application
+        for number in range(STARTUP_JOBS):
+            launched = time.monotonic_ns()
+            self._run_python(setup, server, "-c", f"from peers.{application} import send; send('{number}')")
+            producer_ms.append((time.monotonic_ns() - launched) / 1e6)
+        launched = time.monotonic_ns()
+        with self._worker(setup, server) as worker:
+            self._wait_for_jobs(worker, setup, server, times)
+            time.sleep(SETTLE_S)
+            self._wait_until_quiet([worker])
+            return {
+                "first_job_ms": (min(times) - launched) / 1e6,
+                "idle_mb": worker.memory_bytes() / 1e6,
+                "producer_ms": statistics.median(producer_ms),
+                "processes": len(worker.tree()),
+            }
 
     def _measure_steady(self, setup: Setup, server: _Server) -> Sample:
         """Measure the cost of jobs that arrive one at a time, including their enqueue and the workers' idle cost."""
@@ -208,37 +250,31 @@ class Bench(ExitStack):
         }
 
     def _measure_drain(self, setup: Setup, server: _Server) -> Sample:
-        """Time a worker on a backlog. The first round also chooses the job count and the tuning."""
+        """Time a worker on a backlog. The first round also chooses the job count."""
         if setup in self._snapshots:
-            return self._drain(setup, server)
-        speed = _guess_speed(setup, self._scenario)
+            return self._drain(setup, server)[0]
+        speed = QUEUES[setup.queue].speed / (8 if setup.task == "io" else 1)
         self._save_backlog(setup, server, self._job_count(speed))
-        trials = []
-        for candidate in range(len(QUEUES[setup.queue].tuning[setup.task]) if setup.settings == "tuned" else 1):
-            self._tunings[setup] = candidate
-            trials.append(self._drain(setup, server))
-        sample = max(trials, key=lambda trial: trial["rate"])
-        self._tunings[setup] = trials.index(sample)
+        sample, _ = self._drain(setup, server)
         while self._job_count(sample["rate"]) > 2 * sample["jobs"]:
             self._save_backlog(setup, server, self._job_count(sample["rate"]))
-            sample = self._drain(setup, server)
+            sample, _ = self._drain(setup, server)
         if self._job_count(sample["rate"]) < sample["jobs"] / 3:
             self._save_backlog(setup, server, self._job_count(sample["rate"]))
         return sample
 
     def _job_count(self, speed: float) -> int:
-        return self._jobs or min(self._scenario.max_jobs, math.ceil(speed * self._seconds / (1 - WARM_UP)))
+        return self._jobs or math.ceil(speed * self._seconds / (1 - WARM_UP))
 
     def _save_backlog(self, setup: Setup, server: _Server, jobs: int) -> None:
         server.client.flushall()
-        before = server.cpu_s()
         self._produce(setup, server, "fill", jobs)
-        server_us = (server.cpu_s() - before) * 1e6 / jobs
         server.client.save()
         path = (server.directory / "dump.rdb").rename(self._directory / f"{self._scenario.setups.index(setup)}.rdb")
-        self._snapshots[setup] = _Snapshot(path, jobs, server_us)
+        self._snapshots[setup] = _Snapshot(path, jobs)
 
-    def _drain(self, setup: Setup, server: _Server) -> Sample:
+    def _drain(self, setup: Setup, server: _Server) -> tuple[Sample, list[int]]:
+        """Run the saved backlog. Also return the times that the jobs recorded, in ascending order."""
         snapshot, unfinished = self._snapshots[setup], QUEUES[setup.queue].unfinished
         (server.directory / "dump.rdb").unlink(missing_ok=True)
         (server.directory / "dump.rdb").hardlink_to(snapshot.path)
@@ -253,19 +289,13 @@ class Bench(ExitStack):
             ended = time.monotonic_ns()
             worker_s, server_s = worker.cpu_s() - worker_s, server.cpu_s() - server_s
         sampled_jobs = max(1, sum(ran > sampled for ran in times))
-        return {
+        sample = {
             "rate": (snapshot.jobs - skipped) * 1e9 / (ended - sorted(times)[skipped]),
             "worker_us": worker_s * 1e6 / sampled_jobs,
             "server_us": server_s * 1e6 / sampled_jobs,
-            "enqueue_server_us": snapshot.server_us,
             "jobs": snapshot.jobs,
-            "tuning": self._tunings.get(setup, 0),
-            **(
-                {"added_rtt_ms": _ping_ms(server.worker_url) - _ping_ms(server.url)}
-                if setup.server == "distant"
-                else {}
-            ),
         }
+        return sample, sorted(times)
 
     def _measure_launch(self, setup: Setup, server: _Server) -> Sample:
         """Measure the time from a worker's launch to its first job, and its proportional memory after some more."""
@@ -275,16 +305,8 @@ class Bench(ExitStack):
         launched = time.monotonic_ns()
         with self._worker(setup, server) as worker:
             self._wait_for_jobs(worker, setup, server, times)
-            memory = sum(process.memory_full_info().pss for process in worker.tree())
+            memory = worker.memory_bytes()
         return {"first_job_ms": (min(times) - launched) / 1e6, "worker_mib": memory / 1024**2}
-
-    def _measure_latency(self, setup: Setup, server: _Server) -> Sample:
-        server.client.flushall()
-        times = self._reset_times(LATENCY_JOBS)
-        with self._worker(setup, server) as worker:
-            sent = self._produce(setup, server, "trickle", LATENCY_JOBS)
-            self._wait_for_jobs(worker, setup, server, times)
-        return _latencies(sent[LATENCY_WARM_UP_JOBS:], times[LATENCY_WARM_UP_JOBS:])
 
     def _measure_memory(self, setup: Setup, server: _Server) -> Sample:
         """Measure what deleting the jobs frees, which excludes cached scripts and connection buffers."""
@@ -298,36 +320,7 @@ class Bench(ExitStack):
 
     def _measure_enqueue(self, setup: Setup, server: _Server) -> Sample:
         server.client.flushall()
-        jobs = min(MAX_ENQUEUE_JOBS, 200 + QUEUES[setup.queue].speed[1] // 8)
-        return self._produce(setup, server, "rates", self._jobs or jobs)
-
-    def _measure_backlog(self, setup: Setup, server: _Server) -> Sample:
-        """Measure echomq's CPU time per job while replacing the jobs that it takes, which keeps the backlog's size."""
-        jobs = self._jobs or BACKLOG_JOBS
-        waiting = min(setup.waiting, 20 * self._jobs) if self._jobs else setup.waiting
-        arguments = ("0" * self._scenario.payload_bytes,)
-        self._reset_times(1)
-        with EchoMQ(server.url) as app:
-            task = app.task_by_name("work")
-
-            def refill() -> int:
-                """Restore the backlog, and return the number of jobs completed so far."""
-                while (missing := waiting - server.client.zcard("emq:{default}:pending")) >= REFILL_JOBS:
-                    task.enqueue_many([arguments] * min(missing, 10_000))
-                    if missing < 10_000:
-                        break
-                return int(server.client.hget("emq:{default}:metrics:completed", "count") or 0)
-
-            first = refill()
-            with self._worker(setup, server) as worker:
-                self._wait(worker, lambda: refill() >= first + jobs * WARM_UP, "start")
-                started, worker_s, server_s = refill(), worker.cpu_s(), server.cpu_s()
-                self._wait(worker, lambda: refill() >= started + jobs, "run enough jobs")
-                done, worker_s, server_s = refill() - started, worker.cpu_s() - worker_s, server.cpu_s() - server_s
-                worker.process.terminate()  # Releases its jobs before the next round.
-                worker.process.wait(self._timeout)
-        worker_us, server_us = worker_s * 1e6 / done, server_s * 1e6 / done
-        return {"cpu_us": worker_us + server_us, "worker_us": worker_us, "server_us": server_us, "jobs": waiting}
+        return self._produce(setup, server, "rates", self._jobs or ENQUEUE_JOBS)
 
     def _start_server(self, kind: str) -> _Server:
         arguments = RECOMMENDED_SERVER if kind == "recommended" else ()
@@ -340,20 +333,9 @@ class Bench(ExitStack):
         if self._scenario.is_production:
             self.enter_context(valkey_server("--replicaof", "127.0.0.1", str(server.port), tcp=True))
             wait_until(lambda: b"state=online" in server.execute("INFO", "replication"), "the replica")
-        url = worker_url = f"redis://127.0.0.1:{server.port}"
-        if kind == "distant":
-            command = [
-                sys.executable,
-                "-m",
-                "comparison.proxy",
-                str(server.port),
-                str(self._scenario.round_trip_ms - PROXY_OVERHEAD_MS),
-            ]
-            proxy = self.enter_context(subprocess.Popen(command, cwd=BENCH, stdout=subprocess.PIPE))
-            self.callback(proxy.kill)
-            worker_url = f"redis://127.0.0.1:{int(proxy.stdout.readline())}"
+        url = f"redis://127.0.0.1:{server.port}"
         client = Redis.from_url(url, decode_responses=True, socket_timeout=self._timeout)
-        return _Server(self.enter_context(client), url, worker_url, server.directory)
+        return _Server(self.enter_context(client), url, server.directory)
 
     def _reset_times(self, jobs: int) -> memoryview:
         """Create the file in which each job records when it ran. See `peers.workload`."""
@@ -370,22 +352,23 @@ class Bench(ExitStack):
         return {
             **inherited,
             **self._installations[setup.queue].environ,
-            **(QUEUES[setup.queue].tuned_environ if setup.settings == "tuned" else {}),
+            **self._database_environ,
             "PYTHONPATH": os.pathsep.join(filter(None, (str(BENCH), os.environ.get("PYTHONPATH")))),
-            "RQ_REDIS_URL": url,
             "BENCH_URL": url,
             "BENCH_TASK": setup.task,
             "BENCH_RESULT": "done" if self._scenario.returns_value else "",
-            "BENCH_RAISES": "1" if self._scenario.raises else "",
             "BENCH_LANES": str(setup.lanes),
-            "BENCH_QUEUES": " ".join(self._queue_names),
-            "BENCH_SETTINGS": setup.settings,
+            "BENCH_SWITCH_MS": str(setup.switch_ms),
             "BENCH_TIMES": str(self._directory / "times"),
         }
 
     def _produce(self, setup: Setup, server: _Server, role: str, jobs: int) -> Any:
-        numbers = (jobs, self._scenario.payload_bytes, self._scenario.rate)
-        command = [*self._installations[setup.queue].producer, role, *map(str, numbers)]
+        arguments = (self._installations[setup.queue].application, role, jobs, PAYLOAD_BYTES, self._scenario.rate)
+        output = self._run_python(setup, server, "-m", "peers.producer", *map(str, arguments))
+        return json.loads(output.splitlines()[-1])
+
+    def _run_python(self, setup: Setup, server: _Server, *arguments: str) -> str:
+        command = [self._installations[setup.queue].python, *arguments]
         environ = self._environ(setup, server.url)
         try:
             result = subprocess.run(
@@ -395,7 +378,7 @@ class Bench(ExitStack):
             raise MeasurementError(f"the producer did not finish in {self._timeout:g} s") from error
         if result.returncode:
             raise MeasurementError(f"the producer failed\n{result.stderr[-1500:]}")
-        return json.loads(result.stdout.splitlines()[-1])
+        return result.stdout
 
     @contextmanager
     def _idle_workers(self, setup: Setup, server: _Server) -> Iterator[list[_Worker]]:
@@ -404,13 +387,7 @@ class Bench(ExitStack):
             workers = [stack.enter_context(self._worker(setup, server, number)) for number in range(setup.workers)]
             for worker in workers:
                 self._wait(worker, worker.is_connected, "connect", QUIET_S)
-
-            def is_quiet() -> bool:
-                before = sum(worker.cpu_s() for worker in workers)
-                time.sleep(QUIET_S)
-                return sum(worker.cpu_s() for worker in workers) - before < QUIET_S / 5
-
-            self._wait(workers[0], is_quiet, "become idle")
+            self._wait_until_quiet(workers)
             yield workers
             for worker in workers:
                 if worker.process.poll() is not None:
@@ -420,11 +397,11 @@ class Bench(ExitStack):
     def _worker(self, setup: Setup, server: _Server, number: int = 0) -> Iterator[_Worker]:
         """Run a worker by its own command, with its output going to a file."""
         queue, log = QUEUES[setup.queue], self._directory / f"worker-{number}.log"
-        tuning = queue.tuning[setup.task][self._tunings.get(setup, 0)] if setup.settings == "tuned" else ""
+        flags = RECOMMENDED_FLAGS if setup.settings == "recommended" else ""
         if setup.task == "steady":
-            tuning = queue.steady.format(number=number, queues=",".join(self._queue_names))
-        command = shlex.split(f"{queue.command} {tuning}")
-        environ = self._environ(setup, server.worker_url)
+            flags = queue.steady.format(number=number)
+        command = shlex.split(f"{queue.command} {flags}")
+        environ = self._environ(setup, server.url)
         with log.open("wb") as file:
             process = psutil.Popen(
                 command, cwd=BENCH, env=environ, stdin=subprocess.DEVNULL, stdout=file, stderr=file, process_group=0
@@ -442,10 +419,17 @@ class Bench(ExitStack):
                 os.killpg(process.pid, signal.SIGKILL)  # Reaches the children of a worker that has crashed.
             process.wait()
 
+    def _wait_until_quiet(self, workers: list[_Worker]) -> None:
+        def is_quiet() -> bool:
+            before = sum(worker.cpu_s() for worker in workers)
+            time.sleep(QUIET_S)
+            return sum(worker.cpu_s() for worker in workers) - before < QUIET_S / 5
+
+        self._wait(workers[0], is_quiet, "become idle")
+
     def _wait_for_jobs(self, worker: _Worker, setup: Setup, server: _Server, times: memoryview) -> None:
         self._wait(worker, lambda: times[-1] and all(times), "run every job")
-        if not self._scenario.raises:
-            self._wait(worker, lambda: not QUEUES[setup.queue].unfinished(server.client), "acknowledge every job")
+        self._wait(worker, lambda: not QUEUES[setup.queue].unfinished(server.client), "acknowledge every job")
 
     def _wait(self, worker: _Worker, condition: Callable[[], object], goal: str, poll_s: float = POLL_S) -> None:
         deadline = time.monotonic() + self._timeout
@@ -456,24 +440,6 @@ class Bench(ExitStack):
             time.sleep(poll_s)
 
 
-def _guess_speed(setup: Setup, scenario: Scenario) -> float:
-    speed = min(QUEUES[setup.queue].speed[setup.settings == "tuned"], scenario.max_speed)
-    # Without much concurrency or batching, waiting rather than CPU time sets the limit.
-    is_waiting = setup.task == "io" or setup.server == "distant"
-    return speed / 8 if is_waiting and (setup.settings == "default" or speed < 10_000) else speed
-
-
 def _latencies(sent_ns: Iterable[int], started_ns: Iterable[int]) -> Sample:
     ms = [(started - sent) / 1e6 for sent, started in zip(sent_ns, started_ns, strict=True)]
     return {"p50_ms": statistics.median(ms), "p99_ms": statistics.quantiles(ms, n=100, method="inclusive")[-1]}
-
-
-def _ping_ms(url: str) -> float:
-    """Return the median round trip time."""
-    with Redis.from_url(url) as client:
-        samples = []
-        for _ in range(30):
-            started = time.perf_counter()
-            client.ping()
-            samples.append(time.perf_counter() - started)
-    return statistics.median(samples) * 1000

@@ -15,9 +15,9 @@ from typing import Any
 
 from comparison.capacity import capacity_blocks
 from comparison.markdown import number, table
-from comparison.queues import QUEUES
-from comparison.results import Results, Row, summarize
-from comparison.scenarios import SCENARIOS
+from comparison.queues import QUEUES, RECOMMENDED_FLAGS
+from comparison.results import TARGETS, Results, Row
+from comparison.scenarios import GROUPS, SCENARIOS
 
 ROOT = Path(__file__).resolve().parents[2]
 RESULTS = ROOT / "bench" / "results.json"
@@ -41,6 +41,12 @@ class Metric:
 
 
 _CPU = (Metric("worker_us", "Worker CPU per job, µs"), Metric("server_us", "Server CPU per job, µs"))
+_RATE = Metric("rate", "Jobs per second", is_rate=True, is_ranked=True)
+_MEAN = Metric("mean_ms", "Mean, ms", is_ranked=True)
+_SLOWEST = Metric("max_ms", "Slowest job, ms", is_ranked=True)
+_FIRST_JOB = Metric("first_job_ms", "Command to first job, ms", is_ranked=True)
+_IDLE_MEMORY = Metric("idle_mb", "Idle memory, MB", is_ranked=True)
+_PRODUCER = Metric("producer_ms", "Import and enqueue, ms", is_ranked=True)
 # The first metric of each method of measurement orders the table and is drawn.
 METRICS = {
     "steady": (
@@ -54,41 +60,42 @@ METRICS = {
         Metric("commands", "Commands per worker per second", is_ranked=True),
         Metric("monthly_millions", "Millions per 30 days"),
     ),
-    "drain": (
-        Metric("rate", "Jobs per second", is_rate=True, is_ranked=True),
-        *_CPU,
-        Metric("added_rtt_ms", "Added round trip, ms"),
-    ),
-    "latency": (Metric("p50_ms", "Median, ms", is_ranked=True), Metric("p99_ms", "99th percentile, ms")),
+    "drain": (_RATE, *_CPU),
+    "work": (_RATE, *_CPU),
+    "neighbor": (_MEAN, _SLOWEST, Metric("alone_ms", "Without the long job, ms")),
+    "startup": (_FIRST_JOB, _IDLE_MEMORY, _PRODUCER),
     "memory": (Metric("bytes", "Bytes per job", is_ranked=True),),
     "enqueue": (
         Metric("single", "Jobs per second, one at a time", is_rate=True, is_ranked=True),
         Metric("bulk", "Jobs per second, in bulk", is_rate=True, is_ranked=True),
     ),
-    "backlog": (Metric("cpu_us", "CPU per job, µs"), *_CPU),
 }
-TABLE_ONLY = (
-    "steady-1000",
-    "steady-16",
-    "steady-queues",
-    "steady-result",
-    "steady-network",
-    "idle",
-    "lanes",
-    "backlog",
+# The rows of the table that the README leads with: the scenario, the metric and the heading.
+SUMMARY = (
+    ("highlight", _RATE, "Pure Python (Pygments), jobs/s"),
+    ("thumbnail", _RATE, "Thumbnails (Pillow), jobs/s"),
+    ("django", _RATE, "Django with PostgreSQL and a template, jobs/s"),
+    ("neighbor", _MEAN, "20 queries beside a long pure-Python job, mean ms"),
+    ("neighbor", _SLOWEST, "The slowest of those jobs, ms"),
+    ("startup", _FIRST_JOB, "From the command to the end of the first job, ms"),
+    ("startup", _IDLE_MEMORY, "Memory of an idle worker, MB"),
+    ("startup", _PRODUCER, "A new interpreter imports the tasks and enqueues, ms"),
 )
-PUBLISHED = [name for name, scenario in SCENARIOS.items() if scenario.method in METRICS and name != "capacity"]
+OWN_HEADINGS = {"default": "echomq", "recommended": f"echomq `{RECOMMENDED_FLAGS}`"}
+CHARTED = ("highlight", "thumbnail", "django", "steady-200", "defaults")
+PUBLISHED = [name for name in GROUPS["published"] if name != "capacity"]
 
 
 def main() -> None:
     """Update or check the pages."""
     results, is_check = Results.load(RESULTS), "--check" in sys.argv
     blocks = {
-        **_summary_blocks(results),
+        "summary": _summary(results),
+        "targets": table(("Measurement", "Target", *OWN_HEADINGS.values(), "Result"), _targets(results)),
+        "overhead": _overhead(results),
         "losses": table(("Scenario", "Configuration", "echomq", "Ahead of it"), _losses(results)),
-        "machine": "Measured on {date} on {system} with {cpu} and {server}.".format(**results.machine),
+        "machine": _machine(results),
         "queues": _queues(results),
-        "commands": table(("Queue", "Worker command", "Added when tuned, or in the steady state"), _commands()),
         **{name: _scenario(results, name) for name in PUBLISHED},
         **capacity_blocks(results),
     }
@@ -99,32 +106,25 @@ def main() -> None:
             path.write_text(new, "utf-8")
         elif new != old:
             sys.exit(f"{path.name} does not match {RESULTS.name}; run `make bench-page`")
-    for name in PUBLISHED:
-        if not is_check and name not in TABLE_ONLY and results.rows(name):
+    for name in CHARTED:
+        if not is_check and results.rows(name):
             _draw(results, name)
 
 
-def _summary_blocks(results: Results) -> dict[str, str]:
-    """Compare default settings in the steady state and on a backlog, without the module."""
-    columns = [("steady-200", metric) for metric in METRICS["steady"] if metric.is_ranked]
-    columns.append(("defaults", Metric("rate", "Draining a backlog, jobs per second", is_rate=True)))
-    queues = [row.setup.queue for row in results.rows("steady-200", server="plain", lanes=0)]
-    cells = {queue: [f"**{queue}**" if queue == "echomq" else QUEUES[queue].title] for queue in queues}
-    verdicts = []
-    for name, metric in columns:
-        rows = {queue: results.rows(name, queue=queue, server="plain", lanes=0)[0] for queue in queues}
-        for queue, row in rows.items():
-            cells[queue].append(f"{number(row[metric.key])} ({_range(row, metric)})")
-        ours = rows.pop("echomq")
-        verdicts.append(f"- {metric.heading.partition(',')[0]}: echomq is {_verdict(ours, [*rows.values()], metric)}.")
-    introduction = (
-        f"Default settings, no server module, {results.machine['cpu'].partition(' (')[0]}. "
-        "The first three figures show the **steady state**: four workers, and 200 jobs\n"
-        "per second that arrive one at a time and take 20 ms. For the last, one worker drains a backlog of no-op "
-        "sync jobs.\nValues are medians, with the range of the rounds. cauli has a Rust core."
-    )
-    figures = table(("Queue", *(metric.heading for _, metric in columns)), cells.values(), is_numeric=True)
-    text = f"{introduction}\n\n{figures}"
+def _summary(results: Results) -> str:
+    """Compare the queues on real work, and mark each value of echomq that another queue beats."""
+    lines = []
+    for name, metric, heading in SUMMARY:
+        rows = results.rows(name)
+        if len(rows) < len(SCENARIOS[name].setups):
+            sys.exit(f"{RESULTS.name} lacks a row of the scenario {name!r}; measure it again")
+        lines.append((heading, *(_summary_cell(row, rows, metric) for row in rows)))
+    peers = [QUEUES[row.setup.queue].title for row in results.rows("highlight") if row.is_peer]
+    text = (
+        f"Real work on {results.machine['cpu'].partition(' (')[0]}, with each queue's default worker command, and with "
+        "the flag that we recommend for production.\nDramatiq and Celery start a process per core by default, and "
+        "echomq starts one. **Bold marks where echomq loses**,\nwith its ratio to the better of the other two.\n\n"
+    ) + table(("Measurement", *OWN_HEADINGS.values(), *peers), lines, is_numeric=True)
     is_provisional = any(
         len(samples) < min(MIN_ROUNDS, SCENARIOS[name].rounds)
         for name in PUBLISHED
@@ -133,7 +133,50 @@ def _summary_blocks(results: Results) -> dict[str, str]:
     )
     if is_provisional:
         text += "\n\n**These figures are provisional: they come from a trial run.**"
-    return {"summary": text, "ratios": "\n".join(verdicts)}
+    return text
+
+
+def _summary_cell(row: Row, rows: list[Row], metric: Metric) -> str:
+    best = max((peer for peer in rows if peer.is_peer), key=lambda peer: _lead(peer, row, metric))
+    if row.is_peer or _lead(best, row, metric) <= 1:
+        return number(row[metric.key])
+    return f"**{number(row[metric.key])}** ({number(row[metric.key] / best[metric.key])}×)"
+
+
+def _targets(results: Results) -> Iterator[tuple[str, ...]]:
+    headings = {(name, metric.key): heading for name, metric, heading in SUMMARY}
+    for target in TARGETS:
+        ratios = {settings: target.ratio(results, settings) for settings in OWN_HEADINGS}
+        bound = "At least" if target.metric == "rate" else "At most"
+        peer = QUEUES[target.peers[0]].title if len(target.peers) == 1 else "the best"
+        yield (
+            headings[target.scenario, target.metric].rpartition(",")[0],
+            f"{bound} {target.limit}× {peer}, with {target.settings} settings",
+            *(f"{ratio:.2f}×" for ratio in ratios.values()),
+            "Met" if target.is_met(ratios[target.settings]) else "**Missed**",
+        )
+
+
+def _overhead(results: Results) -> str:
+    """Compare default settings in the steady state and on a backlog, without the module."""
+    items = [("steady-200", metric, metric.heading) for metric in METRICS["steady"] if metric.is_ranked]
+    items.append(("defaults", _RATE, "Draining a backlog, jobs per second"))
+    lines = ["Jobs that only sleep or do nothing show echomq's own overhead. cauli has a Rust core.\n"]
+    for name, metric, heading in items:
+        [ours] = results.rows(name, queue="echomq", server="plain")
+        verdict = _verdict(ours, [row for row in results.rows(name) if row.is_peer], metric)
+        title, _, unit = heading.partition(", ")
+        lines.append(f"- {title}: {number(ours[metric.key])} {unit}, {verdict}.")
+    return "\n".join(lines)
+
+
+def _machine(results: Results) -> str:
+    dates = {name: min(row.date for row in results.scenarios[name]) for name in PUBLISHED}
+    latest = max(dates.values())
+    text = "Measured on {date} on {system} with {cpu} and {server}.".format(date=latest, **results.machine)
+    if older := [f"*{SCENARIOS[name].title}* ({date})" for name, date in dates.items() if date < latest]:
+        text += f"\nThese tables are from an earlier build, and possibly another host: {'; '.join(older)}."
+    return text
 
 
 def _verdict(ours: Row, peers: list[Row], metric: Metric) -> str:
@@ -183,8 +226,7 @@ def _losses(results: Results) -> Iterator[tuple[str, ...]]:
 
 def _is_rival(row: Row, ours: Row) -> bool:
     server = "plain" if ours.setup.server == "module" else ours.setup.server
-    is_alike = (row.setup.settings, row.setup.workers) == (ours.setup.settings, ours.setup.workers)
-    return row.is_peer and is_alike and row.setup.server == server
+    return row.is_peer and row.setup.server == server
 
 
 def _lead(row: Row, ours: Row, metric: Metric) -> float:
@@ -194,28 +236,18 @@ def _lead(row: Row, ours: Row, metric: Metric) -> float:
 
 def _queues(results: Results) -> str:
     return table(
-        ("Queue", "Version", "Default settings", "Delivery"),
+        ("Queue", "Version", "Worker command", "Default settings", "Delivery"),
         (
             (
                 queue.title,
-                results.versions.get(name, "Not installed") if name != "bare" else "",
+                results.versions.get(name, "Not installed"),
+                f"`{queue.command}`",
                 queue.defaults,
                 queue.guarantee,
             )
             for name, queue in QUEUES.items()
         ),
     )
-
-
-def _commands() -> Iterator[tuple[str, ...]]:
-    for queue in QUEUES.values():
-        tasks: dict[str, list[str]] = {}
-        for task, candidates in queue.tuning.items():
-            tasks.setdefault("` or `".join(candidates), []).append(task)
-        changes = [f"{', '.join(names)}: `{arguments}`" for arguments, names in tasks.items() if arguments]
-        changes += [f"steady state: `{queue.steady}`"] if queue.steady else []
-        changes += [f"`{variable}={value}`" for variable, value in queue.tuned_environ.items()]
-        yield queue.title, f"`{queue.command}`", "<br>".join(filter(None, (*changes, queue.tuned_application)))
 
 
 def _scenario(results: Results, name: str) -> str:
@@ -234,13 +266,9 @@ def _scenario(results: Results, name: str) -> str:
             )
             for row in rows
         )
-        if name not in TABLE_ONLY:
+        if name in CHARTED:
             parts.append(f"![Bar chart of the table below: {SCENARIOS[name].title}]({CHARTS}/{name}.svg)")
         parts.append(table((SCENARIOS[name].title, *headings), cells, is_numeric=True))
-    if name == "backlog" and (growth := summarize(results)["backlog_growth"]):
-        parts.append(f"The highest cost is {growth:.2f} times the cost with the smallest backlog.")
-    if name == "steady-16" and (growth := summarize(results)["steady_16_vs_4_workers"]):
-        parts.append(f"Without the idle cost, echomq's server CPU is {growth:.2f} times that with 4 workers.")
     required = MIN_RATE_SHARE * SCENARIOS[name].rate if SCENARIOS[name].method == "steady" else None
     if slow := [row for row in rows if required and row["rate"] < required]:
         rates = "; ".join(f"{_label(row, everyone)} reached {number(row['rate'])} jobs per second" for row in slow)
@@ -260,20 +288,12 @@ def _label(row: Row, rows: list[Row]) -> str:
     """Name a row by its queue, and by what distinguishes it from the scenario's other rows."""
     setup = row.setup
     words = [QUEUES[setup.queue].title]
-    if len({other.setup.task for other in rows if other.setup.queue == setup.queue}) > 1:
-        words.append(setup.task)
     if len({other.setup.settings for other in rows if other.setup.queue == setup.queue}) > 1:
         words.append(setup.settings)
     if setup.queue == "echomq" and any(other.setup.server == "module" for other in rows):
         words.append("module" if setup.server == "module" else "Lua")
     if any(other.setup.server == "recommended" for other in rows):
         words.append("recommended server" if setup.server == "recommended" else "default server")
-    if setup.lanes and any(not other.setup.lanes for other in rows if other.setup.queue == setup.queue):
-        words.append(f"{setup.lanes:,} lanes")
-    if len({other.setup.workers for other in rows}) > 1:
-        words.append(f"{setup.workers} workers")
-    if setup.waiting:
-        words.append(f"{setup.waiting:,} waiting")
     return ", ".join(words)
 
 
@@ -283,9 +303,7 @@ def _draw(results: Results, name: str) -> None:
     scenario = SCENARIOS[name]
     metrics = METRICS[scenario.method]
     metrics = [metric for metric in metrics if metric.is_ranked] if scenario.method == "steady" else metrics[:1]
-    rows = [row for row in _ranked(results, name) if row.setup.queue != "bare"]
-    if scenario.method == "memory":  # The table has the other rows.
-        rows = [row for row in rows if row.setup.server == "recommended" or row.setup.queue == "echomq"]
+    rows = _ranked(results, name)
     labels = [_label(row, results.scenarios[name]) for row in rows]
     plt.switch_backend("svg")
     plt.rcParams.update({"svg.fonttype": "none", "svg.hashsalt": "echomq", "text.color": TEXT_COLOR})

@@ -7,8 +7,7 @@ from dataclasses import asdict, dataclass, field
 from pathlib import Path
 from typing import Any, Self
 
-from comparison.queues import QUEUES
-from comparison.scenarios import BACKLOGS, SCENARIOS, Setup
+from comparison.scenarios import SCENARIOS, Setup
 
 
 @dataclass
@@ -18,6 +17,7 @@ class Row:
     setup: Setup
     samples: dict[str, list[float]] = field(default_factory=dict)
     error: str | None = None
+    date: str = ""
 
     def __getitem__(self, metric: str) -> float:
         return statistics.median(self.samples[metric])
@@ -25,7 +25,7 @@ class Row:
     @property
     def is_peer(self) -> bool:
         """Whether this is another job queue."""
-        return self.setup.queue not in ("echomq", "bare")
+        return self.setup.queue != "echomq"
 
 
 @dataclass
@@ -42,14 +42,16 @@ class Results:
         data = json.loads(path.read_text("utf-8"))
         results = cls(data["machine"], data["versions"])
         for row in data["rows"]:
-            scenario, samples, error = row.pop("scenario"), row.pop("samples"), row.pop("error")
-            results.scenarios.setdefault(scenario, []).append(Row(Setup(**row), samples, error))
+            scenario, samples, error, date = map(row.pop, ("scenario", "samples", "error", "date"))
+            results.scenarios.setdefault(scenario, []).append(Row(Setup(**row), samples, error, date))
         return results
 
     def save(self, path: Path) -> None:
         """Write JSON with one line per row."""
         rows = ",\n".join(
-            json.dumps({"scenario": name, **asdict(row.setup), "samples": row.samples, "error": row.error})
+            json.dumps(
+                {"scenario": name, **asdict(row.setup), "samples": row.samples, "error": row.error, "date": row.date}
+            )
             for name in SCENARIOS
             for row in self.scenarios.get(name, ())
         )
@@ -66,100 +68,62 @@ class Results:
         rows = self.scenarios.get(name, ())
         return [row for row in rows if not row.error and fields.items() <= asdict(row.setup).items()]
 
-    def value(self, name: str, metric: str, queue: str = "echomq", **fields: object) -> float | None:
-        """Return the largest value among the matching rows, or None if none was measured."""
-        return max((row[metric] for row in self.rows(name, queue=queue, **fields)), default=None)
 
-    def peer_values(self, name: str, metric: str, *, without: str = "") -> list[float]:
-        """Return the values of the other job queues."""
-        return [row[metric] for row in self.rows(name) if row.is_peer and row.setup.queue != without]
+@dataclass(frozen=True)
+class Target:
+    """A goal for the ratio of echomq's value to the best value among `peers`. It is a minimum for a rate."""
+
+    scenario: str
+    metric: str
+    limit: float
+    settings: str = "default"
+    peers: tuple[str, ...] = ("dramatiq",)
+
+    def ratio(self, results: Results, settings: str) -> float | None:
+        """Return the ratio of the medians, or None if a row is missing."""
+        ours = results.rows(self.scenario, queue="echomq", settings=settings)
+        theirs = [row[self.metric] for peer in self.peers for row in results.rows(self.scenario, queue=peer)]
+        if not ours or len(theirs) < len(self.peers):
+            return None
+        return ours[0][self.metric] / (max(theirs) if self.metric == "rate" else min(theirs))
+
+    def is_met(self, ratio: float) -> bool:
+        """Return whether a ratio reaches the goal."""
+        return ratio >= self.limit if self.metric == "rate" else ratio <= self.limit
+
+
+TARGETS = (
+    Target("highlight", "rate", 0.95, "recommended", ("dramatiq", "celery")),
+    Target("neighbor", "mean_ms", 0.25),
+    Target("neighbor", "max_ms", 0.25),
+    Target("startup", "first_job_ms", 3),
+    Target("startup", "idle_mb", 1.2),
+    Target("startup", "producer_ms", 1.1),
+)
 
 
 def summarize(results: Results) -> dict[str, Any]:
-    """Return echomq's main figures and its ratios to other queues. What was not measured is None."""
-    value = results.value
-
-    def best(name: str, metric: str, without: str = "") -> float | None:
-        pick = min if metric.endswith(("_ms", "_us")) else max
-        return pick(results.peer_values(name, metric, without=without), default=None)
-
-    def server_us(server: str) -> float | None:
-        rows = results.rows("async", queue="echomq", server=server)
-        return rows[0]["enqueue_server_us"] + rows[0]["server_us"] if rows else None
-
-    def steady(metric: str, server: str = "plain", lanes: int = 0) -> float | None:
-        return _ratio(value("steady-200", metric, server=server, lanes=lanes), best("steady-200", metric))
-
-    def worker_vs_dramatiq(name: str) -> float | None:
-        return _ratio(value(name, "worker_us", server="plain", lanes=0), value(name, "worker_us", "dramatiq"))
-
-    def net_server_us(name: str, workers: int) -> float | None:
-        total, idle = value(name, "server_us", server="plain", lanes=0), value("idle", "server_us", workers=workers)
-        return total - idle * workers / SCENARIOS[name].rate if total and idle is not None else None
-
-    module, lua = value("async", "rate", server="module"), value("async", "rate", server="plain")
-    python = max(filter(None, (best("async", "rate", "bullmq"), best("sync", "rate"))), default=None)
-    own = _figures(results, "echomq", server="module")
-    summary = {
-        "sync_vs_best": _ratio(value("sync", "rate", server="module"), best("sync", "rate")),
-        "async_vs_best": _ratio(module, best("async", "rate")),
-        "defaults_vs_dramatiq": _ratio(value("defaults", "rate"), value("defaults", "rate", "dramatiq")),
-        "lanes_vs_dramatiq": _ratio(value("lanes", "rate"), value("lanes", "rate", "dramatiq")),
-        "latency_vs_best": _ratio(value("latency", "p50_ms", task="async", server="plain"), best("latency", "p50_ms")),
-        "memory_vs_dramatiq": _ratio(
-            value("memory", "bytes", server="recommended"), value("memory", "bytes", "dramatiq", server="recommended")
-        ),
-        "process_vs_celery": _ratio(value("process", "rate", settings="default"), value("process", "rate", "celery")),
-        "backlog_growth": _ratio(value("backlog", "cpu_us"), value("backlog", "cpu_us", waiting=BACKLOGS[0])),
-        "drain_module": module,
-        "drain_lua": lua,
-        "drain_defaults": value("defaults", "rate"),
-        **{key: own[key] for key in ("bulk", "single", "idle_p50_ms", "idle_p99_ms")},
-        "server_cpu_us": server_us("module"),
-        "server_cpu_lua_us": server_us("plain"),
-        "worker_cpu_us": value("async", "worker_us", server="module"),
-        "bare_list": _figures(results, "bare"),
-        "peers": {name: _figures(results, name) for name in QUEUES if name not in ("echomq", "bare")},
-        "ratio_python": _ratio(module, python),
-        "ratio_python_lua": _ratio(lua, python),
-        "ratio_bulk": _ratio(own["bulk"], best("enqueue", "bulk")),
-        "ratio_single": _ratio(own["single"], best("enqueue", "single")),
-        "ratio_node": _ratio(module, value("async", "rate", "bullmq")),
-        "failures": {
-            f"{name}: {label(row.setup)}": row.error
-            for name, rows in results.scenarios.items()
-            for row in rows
-            if row.error
-        },
-        "idle_server_us": value("idle", "server_us", workers=16),
-        "idle_commands": value("idle", "commands", workers=16),
-        "steady_16_vs_4_workers": _ratio(net_server_us("steady-16", 16), net_server_us("steady-200", 4)),
-        "steady_server": steady("server_us"),
-        "steady_server_lanes": steady("server_us", lanes=100),
-        "steady_server_module": steady("server_us", server="module"),
-        "steady_worker": steady("worker_us"),
-        "steady_worker_vs_dramatiq": worker_vs_dramatiq("steady-200"),
-        "failure_worker_vs_dramatiq": worker_vs_dramatiq("steady-failure"),
-        "steady_latency": steady("p50_ms"),
+    """Return the ratios of the targets that were measured, and the rows that failed."""
+    summary: dict[str, Any] = {
+        f"{target.scenario}_{target.metric}": {
+            "ratio": round(ratio, 3),
+            "target": target.limit,
+            "met": target.is_met(ratio),
+        }
+        for target in TARGETS
+        if (ratio := target.ratio(results, target.settings))
     }
-    return json.loads(json.dumps(summary), parse_float=lambda text: round(float(text), 3))
+    summary["failures"] = {
+        f"{name}: {label(row.setup)}": row.error
+        for name, rows in results.scenarios.items()
+        for row in rows
+        if row.error
+    }
+    return summary
 
 
 def label(setup: Setup) -> str:
     """Describe a configuration in full, for the terminal."""
-    counts = (f"{name}={count}" for name in ("waiting", "lanes", "workers") if (count := getattr(setup, name)) > 1)
-    return " ".join((setup.queue, setup.task, setup.settings, setup.server, *counts))
-
-
-def _figures(results: Results, queue: str, **fields: object) -> dict[str, float | None]:
-    """Return a queue's figures with tuned settings."""
-    rates = (results.value(name, "rate", queue, **fields) for name in ("sync", "async"))
-    return {
-        "drain": max(filter(None, rates), default=None),
-        **{metric: results.value("enqueue", metric, queue, **fields) for metric in ("bulk", "single")},
-        **{f"idle_{metric}": results.value("latency", metric, queue, **fields) for metric in ("p50_ms", "p99_ms")},
-    }
-
-
-def _ratio(ours: float | None, theirs: float | None) -> float | None:
-    return ours / theirs if ours and theirs else None
+    counts = (f"{name}={count}" for name in ("lanes", "workers") if (count := getattr(setup, name)) > 1)
+    interval = [f"switch={setup.switch_ms}ms"] if setup.switch_ms else []
+    return " ".join((setup.queue, setup.task, setup.settings, setup.server, *counts, *interval))

@@ -5,8 +5,7 @@ its task and defines:
 
 - `send(payload)`, which enqueues one job and waits for the reply.
 - `send_many(payloads)`, if the queue has a bulk API.
-- `connect()`, an async context manager, if the two functions above are async.
-- `senders`, if it takes part in the steady state: a function like `send` for each queue or lane.
+- `senders`, if it has lanes: a function like `send` for each lane.
 
 The modules `*_workflows` belong to `bench/workflows.py`.
 """

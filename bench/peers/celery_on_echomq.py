@@ -2,9 +2,9 @@
 
 import os
 
-from peers.celery import app, send, senders
+from peers.celery import app, send
 
-__all__ = ["app", "send", "senders"]
+__all__ = ["app", "send"]
 
 app.conf.broker_transport = os.environ["BENCH_TRANSPORT"] or None
 # Objects that the garbage collector tracks, like those of a large code base. Each takes about 1 kB.

@@ -1,15 +1,11 @@
-"""echomq. Tuning happens on the command line only."""
+"""echomq."""
 
-from echomq import Backoff, EchoMQ
-from peers.workload import BACKOFF_S, DIGITS, FUNCTION, LANES, QUEUE_NAMES, RAISES, TASK, URL
+from echomq import EchoMQ
+from peers.workload import DIGITS, FUNCTION, LANES, URL
 
 app = EchoMQ(URL)
-options = {"executor": "process"} if TASK == "process" else {}
-if RAISES:
-    options["backoff"] = Backoff(initial=BACKOFF_S, maximum=BACKOFF_S)
-work = app.task(name="work", **options)(FUNCTION)
+work = app.task(name="work")(FUNCTION)
 send = work.enqueue
-senders = [app.task(name=name, queue=name)(FUNCTION).enqueue for name in QUEUE_NAMES[1:]] + [send]
 if LANES:
     senders = [work.options(lane=lane).enqueue for lane in range(LANES)]
 

@@ -4,33 +4,30 @@ A payload starts with the job's number. The task writes the time into that slot 
 that the job ran, works across threads and processes without a lock, and costs less than a microsecond.
 """
 
+import importlib
 import mmap
 import os
+import sys
 import time
 from pathlib import Path
 
 URL = os.environ["BENCH_URL"]
 TASK = os.environ["BENCH_TASK"]
 LANES = int(os.environ["BENCH_LANES"])
-IS_TUNED = os.environ["BENCH_SETTINGS"] == "tuned"
-QUEUE_NAMES = os.environ["BENCH_QUEUES"].split()
 DIGITS = 8
 IO_S = 0.01
 STEADY_S = 0.02
 STEADY_RESULT = os.environ.get("BENCH_RESULT") or None
-RAISES = bool(os.environ.get("BENCH_RAISES"))
-BACKOFF_S = 3600  # No retry becomes due during a run.
+LONG_JOB = 8  # The number of the long job in the `neighbor` scenario. The jobs before it run alone.
+
+if switch_ms := float(os.environ["BENCH_SWITCH_MS"]):
+    sys.setswitchinterval(switch_ms / 1000)
 
 with Path(os.environ["BENCH_TIMES"]).open("r+b") as file:
     times = memoryview(mmap.mmap(file.fileno(), 0)).cast("q")
 
 
 def run(payload: str) -> None:
-    """Record the call."""
-    times[int(payload[:DIGITS])] = time.monotonic_ns()
-
-
-async def run_async(payload: str) -> None:
     """Record the call."""
     times[int(payload[:DIGITS])] = time.monotonic_ns()
 
@@ -45,22 +42,33 @@ def run_steady(payload):
     """Record the start, and wait as if for a few queries. Like most tasks, this one has no annotations."""
     run(payload)
     time.sleep(STEADY_S)
-    if RAISES:
-        raise ConnectionError(f"Cannot charge order {payload[:DIGITS]}: the gateway did not answer")
     return STEADY_RESULT
 
 
-def run_with_result(payload: str) -> int:
-    """Record the call and return a value to store."""
+def run_work(payload: str) -> None:
+    """Do real work, and record its end."""
+    work.run()
     run(payload)
-    return len(payload)
 
 
-FUNCTION = {
-    "sync": run,
-    "process": run,
-    "async": run_async,
-    "io": run_io,
-    "result": run_with_result,
-    "steady": run_steady,
-}[TASK]
+def run_neighbor(payload: str) -> None:
+    """Record how long the queries take. The long job instead computes until the last job has ended."""
+    number = int(payload[:DIGITS])
+    if number == LONG_JOB:
+        run(payload)
+        while not times[-1]:
+            highlight.run()
+    else:
+        times[number] = queries.run()
+
+
+# An application imports only the libraries that its task uses.
+if TASK == "neighbor":
+    from work import highlight, queries
+
+    FUNCTION = run_neighbor
+elif TASK in ("highlight", "thumbnail", "receipt"):
+    work = importlib.import_module(f"work.{TASK}")
+    FUNCTION = run_work
+else:
+    FUNCTION = {"sync": run, "io": run_io, "steady": run_steady}[TASK]
