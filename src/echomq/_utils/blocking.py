@@ -58,12 +58,12 @@ def blocking_wait(method: F) -> F:
 
 def blocking_client(client: type, async_client: type, factory: str, *, runs: bool = True) -> None:
     """Apply `blocking` to each method that is a coroutine in `async_client`, which `app.<factory>` returns."""
-    for name, _ in inspect.getmembers(async_client, inspect.iscoroutinefunction):
-        if not name.startswith("_") and hasattr(client, name):
+    for name in (name for name in dir(async_client) if not name.startswith("_")):
+        method = getattr(async_client, name)
+        if inspect.iscoroutinefunction(method) and hasattr(client, name):
             advice = f"Use the client that `app.{factory}(...)` returns instead."
             setattr(client, name, _reject_await(getattr(client, name), advice, runs=runs))
-    for name, _ in inspect.getmembers(async_client, inspect.isasyncgenfunction):
-        if not name.startswith("_"):
+        elif inspect.isasyncgenfunction(method):
             setattr(client, name, shielded_iterator(getattr(client, name)))
 
 
