@@ -84,9 +84,10 @@ def test_one_message_names_all_that_is_missing(plain: Path, command: str, packag
     [
         ("from echomq.cli.app import create_app; create_app('worker')", {"echomq.app", "asyncio"}),
         ("from echomq.cli.app import create_app; create_app('job')", {"echomq.supervisor"}),
+        ("import echomq.supervisor.launcher", {"echomq.engine", "asyncio", "msgspec"}),
         ("import echomq.supervisor.main", {"echomq.app", "echomq.engine.session", "typer"}),
     ],
-    ids=["worker command", "job command", "supervisor"],
+    ids=["worker command", "job command", "launcher", "supervisor"],
 )
 def test_unused_parts_are_not_imported(plain: Path, program: str, unused: set[str]) -> None:
     assert not unused & set(run(plain, "-c", f"{program}; import sys; print(*sys.modules)").split())

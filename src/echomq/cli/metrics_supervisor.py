@@ -9,14 +9,15 @@ from prometheus_client.multiprocess import MultiProcessCollector
 from prometheus_client.registry import Collector
 
 from echomq.observability.prometheus import worker_families
+from echomq.supervisor.launcher import Launcher
 from echomq.supervisor.log_config import LOG
 from echomq.supervisor.main import main as supervise
 from echomq.supervisor.metrics_report import MetricsReport
 
 
-def main(config_json: str) -> int:
+def main(launcher: Launcher) -> int:
     """Run the supervisor and return its exit code."""
-    return supervise(config_json, render_metrics=_render)
+    return supervise(launcher, render_metrics=_render)
 
 
 def _render(report: MetricsReport) -> bytes:

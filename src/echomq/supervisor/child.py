@@ -25,7 +25,6 @@ from echomq.engine.worker.job_table import JobTable, TableField, create_anonymou
 from echomq.engine.worker.options import MAX_PENDING_ACKS
 from echomq.engine.worker.shutdown import ShutdownPhase
 from echomq.processes.debugging import MAX_DUMP_BYTES
-from echomq.processes.subprocesses import ChildInterpreter, Launch
 from echomq.protocol.sizes import MAX_BATCH_SIZE
 from echomq.supervisor.config import RuntimeConfig
 from echomq.supervisor.control import (
@@ -39,11 +38,11 @@ from echomq.supervisor.control import (
 )
 from echomq.supervisor.exit import REASON_STUCK, ExitReport, WorkerExitCode
 from echomq.supervisor.health import HealthReport
+from echomq.supervisor.launcher import Launcher, ProcessFiles
 from echomq.supervisor.log_config import LOG
 from echomq.supervisor.metrics_report import ExitCause, MetricsReport
 from echomq.supervisor.watchdog import Watchdog, is_suspended
 
-_ENTRY_POINT: Final = "echomq.supervisor.process:main"  # Importing it would load a whole worker into the supervisor.
 _HEALTHY_UPTIME_S: Final = 60.0  # A crash after this much uptime resets the backoff.
 _HEALTH_TIMEOUT_S: Final = 2.0
 _POLL_INTERVAL_S: Final = 0.1
@@ -102,7 +101,7 @@ class ChildProcess:
         self,
         number: int,
         config: RuntimeConfig,
-        launch: Launch,
+        launcher: Launcher,
         *,
         lock_fd: int,
         control: ReportedControl,
@@ -124,15 +123,14 @@ class ChildProcess:
         concurrency = config.options.concurrency
         capacity = 2 * MAX_CONSUMERS * (MAX_PENDING_ACKS + 2 * concurrency)
         self._table = JobTable.create(capacity + concurrency * MAX_BATCH_SIZE)  # A slot can hold a batch.
-        kwargs = {"table_fd": self._table.fd, "lock_fd": lock_fd, "config_json": msgspec.json.encode(config).decode()}
-        kwargs["control_json"] = msgspec.json.encode(control).decode()
         with contextlib.ExitStack() as files:
             files.callback(self._table.close)
-            self._crash_fd = kwargs["crash_fd"] = create_anonymous_file("echomq-crash")
+            self._crash_fd = create_anonymous_file("echomq-crash")
             files.callback(os.close, self._crash_fd)
-            self._interpreter = ChildInterpreter(
-                _ENTRY_POINT, "echomq-worker", kwargs, pass_fds=[self._table.fd, lock_fd, self._crash_fd], launch=launch
-            )
+            control_fd = create_anonymous_file("echomq-control")
+            files.callback(os.close, control_fd)
+            os.pwrite(control_fd, msgspec.json.encode(control), 0)
+            self._interpreter = launcher.launch(ProcessFiles(self._table.fd, lock_fd, self._crash_fd, control_fd))
             self._files = files.pop_all()
         self._popen = self._interpreter.popen
         self.pid = self._popen.pid

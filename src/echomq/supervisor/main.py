@@ -1,4 +1,4 @@
-"""The entry point of the supervisor.
+"""Runs the supervisor, once `launcher` has started the first interpreter.
 
 It imports everything at the start, because a deployment may replace or delete the files while it runs. That must not
 include `EchoMQ` or `Worker`, which would delay the first worker process and take up memory.
@@ -6,8 +6,6 @@ include `EchoMQ` or `Worker`, which would delay the first worker process and tak
 
 import asyncio
 import faulthandler
-import gc
-import os
 import signal
 import sys
 from typing import Final
@@ -22,6 +20,7 @@ from echomq._utils.signals import (
 from echomq.errors import EchoMQError
 from echomq.supervisor.config import LogFormat, RuntimeConfig
 from echomq.supervisor.exit import ExitReport, format_exit_report, report_fatal_error
+from echomq.supervisor.launcher import Launcher
 from echomq.supervisor.log_config import LOG, configure_logging
 from echomq.supervisor.metrics import MetricsRenderer
 from echomq.supervisor.supervisor import Supervisor
@@ -32,15 +31,14 @@ _STRAY_SIGNALS: Final = find_signals(
 )
 
 
-def main(config_json: str, render_metrics: MetricsRenderer | None = None) -> int:
+def main(launcher: Launcher, render_metrics: MetricsRenderer | None = None) -> int:
     """Supervise worker processes until shutdown, print the exit report and return the exit code."""
-    gc.freeze()  # Collecting the imported modules would only delay the exit. No application code runs here.
-    _reserve_standard_fds()
-    config = msgspec.json.decode(config_json, type=RuntimeConfig)
+    config = msgspec.json.decode(launcher.config_json, type=RuntimeConfig)
     try:
         configure_logging(config.log_format, config.log_level, log_completed=config.log_completed, with_pid=True)
         survive_stray_signals()
-        return asyncio.run(Supervisor(config, lambda report: print_report(report, config), render_metrics).run())
+        supervisor = Supervisor(config, launcher, lambda report: print_report(report, config), render_metrics)
+        return asyncio.run(supervisor.run())
     except (EchoMQError, OSError) as error:
         return report_fatal_error(error)
 
@@ -67,12 +65,3 @@ def print_report(report: ExitReport, config: RuntimeConfig) -> None:
         else:
             return
     LOG.warning("Cannot print the exit report (%s): %s", problem, " ".join(lines))
-
-
-def _reserve_standard_fds() -> None:
-    """Open the null device in place of closed standard streams, so that no socket receives their output."""
-    for fd in range(3):
-        try:
-            os.fstat(fd)
-        except OSError:  # `open` uses the lowest free descriptor.
-            os.set_inheritable(os.open(os.devnull, os.O_RDWR), True)  # noqa: FBT003 - positional-only

@@ -56,6 +56,7 @@ from echomq.supervisor.control import (
     WorkerReady,
 )
 from echomq.supervisor.exit import REASON_STUCK, ExitReason, ForceExitTimer, WorkerExitCode, report_fatal_error
+from echomq.supervisor.launcher import receive_files
 from echomq.supervisor.loader import load_app, select_queues, shorten_switch_interval
 from echomq.supervisor.log_config import LOG, configure_logging
 from echomq.supervisor.metrics_report import MetricsReport
@@ -73,23 +74,20 @@ _METRICS_INTERVAL_S: Final = 1.0
 _GC_OBJECTS_PER_SLOT: Final = 20
 
 
-def main(
-    socket_fd: int, liveness_fd: int, table_fd: int, lock_fd: int, *, crash_fd: int, config_json: str, control_json: str
-) -> int:
+def main(socket_fd: int, liveness_fd: int, config_json: str) -> int:
     """Run until shutdown, send the exit report and return the exit code.
 
     Args:
         socket_fd: The control channel.
         liveness_fd: The pipe for `exit_with_parent`.
-        table_fd: The file that holds the `JobTable`.
-        lock_fd: The file for `Replacement`.
-        crash_fd: The file for `dump_stack_on_crash`.
         config_json: The `RuntimeConfig`.
-        control_json: The `ReportedControl` to start with.
     """
     kill_on_hangup(liveness_fd)
-    for fd in (socket_fd, table_fd, lock_fd):
-        os.set_inheritable(fd, False)  # noqa: FBT003 - positional-only
+    if (files := receive_files(socket_fd)) is None:
+        return WorkerExitCode.FAILED
+    table_fd, lock_fd, crash_fd, control_fd = files
+    with os.fdopen(control_fd, "rb") as file:
+        control = msgspec.json.decode(file.read(), type=ReportedControl)
     dump_stack_on_crash(crash_fd)
     explain_breakpoints()
     handle_signals(CONTROL_SIGNALS, ignore_signal)
@@ -115,7 +113,6 @@ def main(
     try:
         if isinstance(app, BaseException):
             raise app  # noqa: TRY301 - it is reported like any later error
-        control = msgspec.json.decode(control_json, type=ReportedControl)
         code = _WorkerProcess(
             config,
             timer,

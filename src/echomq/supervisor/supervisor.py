@@ -44,10 +44,10 @@ from echomq.supervisor.config import RuntimeConfig
 from echomq.supervisor.control import Handover, TimedOutJob
 from echomq.supervisor.exit import REASON_OPERATOR, REASON_SIGNAL, ExitReport, WorkerExitCode
 from echomq.supervisor.health import HealthReport, serve_health
+from echomq.supervisor.launcher import Launcher
 from echomq.supervisor.log_config import LOG
 from echomq.supervisor.metrics import MetricsRenderer, serve_metrics
 from echomq.supervisor.metrics_report import MetricsAggregator, MetricsReport
-from echomq.supervisor.release import ReleaseLocator
 from echomq.supervisor.watchdog import Watchdog
 
 _INITIAL_RESTART_DELAY_MS: Final = 1_000
@@ -63,6 +63,7 @@ class Supervisor:
 
     Args:
         config: The settings.
+        launcher: Starts the processes.
         on_report: Receives the report of each process that is replaced, and finally the combined report.
         render_metrics: Formats the metrics of all processes. Required for `config.metrics_port`.
 
@@ -73,12 +74,14 @@ class Supervisor:
     def __init__(
         self,
         config: RuntimeConfig,
+        launcher: Launcher,
         on_report: Callable[[ExitReport], None],
         render_metrics: MetricsRenderer | None = None,
     ) -> None:
         if config.reload and find_spec("watchfiles") is None:
             raise ValidationError('--reload requires the "reload" extra. Install it with: pip install watchfiles')
         self._config = config
+        self._launcher = launcher
         self._on_report = on_report
         self._render_metrics = render_metrics
         self._metrics = MetricsAggregator()
@@ -95,8 +98,6 @@ class Supervisor:
         self._exit_code = WorkerExitCode.OK
         self._total = ExitReport()
         self._has_started = False
-        # Bytecode caches use one-second timestamps, so they could hide a quick edit.
-        self._release = ReleaseLocator({**os.environ, "PYTHONDONTWRITEBYTECODE": "1"} if config.reload else os.environ)
 
     async def run(self) -> WorkerExitCode:
         """Run until all processes have exited for good. Call this once, from the main thread."""
@@ -154,7 +155,7 @@ class Supervisor:
                 child = ChildProcess(
                     number,
                     self._config,
-                    self._release.locate(),
+                    self._launcher,
                     lock_fd=lock_fd,
                     control=ReportedControl(control_id, self._desired[number]),
                     listener=self,
@@ -314,7 +315,7 @@ class Supervisor:
         if self._failed_starts[number] < _MAX_FAILED_STARTS:
             await self._delay_restart(failure, backoff, wakeup)
             return
-        directory = self._release.locate().cwd or current_directory()
+        directory = self._launcher.release.locate().cwd or current_directory()
         LOG.error("%s; shutting down after %d failed starts in %s", failure, _MAX_FAILED_STARTS, directory)
         self._exit_code = WorkerExitCode.FAILED
         self._stop(f"cannot start a worker process in {directory}")

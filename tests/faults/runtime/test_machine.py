@@ -5,12 +5,14 @@ import contextlib
 import os
 import shutil
 import signal
+import socket
 import subprocess
 import sys
 from pathlib import Path
 from types import ModuleType
 
 import httpx
+import psutil
 import pytest
 
 from echomq.dashboard import Dashboard
@@ -102,6 +104,15 @@ async def test_switch_interval_is_short_unless_the_application_sets_it(
     project.write(setup)
     async with project.start(flag) as worker:
         assert float((await project.run(worker, "Ada")).split()[-1]) == expected
+
+
+async def test_supervisor_that_fails_to_start_loads_no_application_and_leaves_no_process(project: Project) -> None:
+    project.write("open('loaded', 'w').close()")
+    with socket.create_server(("127.0.0.1", 0)) as taken:
+        async with project.start(f"--health-port={taken.getsockname()[1]}") as worker:
+            assert await worker.exit_code() != 0
+            assert str(project.folder) not in [each.info["cwd"] for each in psutil.process_iter(["cwd"])]
+    assert not (project.folder / "loaded").exists()
 
 
 async def test_saturation_is_a_note_in_the_log_the_doctor_and_the_dashboard(project: Project, shop: ModuleType) -> None:

@@ -13,6 +13,7 @@ from echomq.cli.commands.run.worker import worker
 from echomq.engine.worker.shutdown import ShutdownPhase
 from echomq.errors import InvalidNameError, InvalidOptionError, ValidationError
 from echomq.supervisor.config import RuntimeConfig, parse_queue_concurrency, parse_queues, parse_size
+from echomq.supervisor.launcher import Launcher
 from echomq.supervisor.supervisor import Supervisor
 
 
@@ -76,7 +77,7 @@ def test_tuning_flags_reach_the_worker_and_its_liveness_check(monkeypatch: pytes
 def test_reload_requires_watchfiles(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setitem(sys.modules, "watchfiles", None)
     with pytest.raises(ValidationError, match="pip install watchfiles"):
-        Supervisor(RuntimeConfig(app="x:y", reload=True), print)
+        Supervisor(RuntimeConfig(app="x:y", reload=True), Launcher("{}", reload=True), print)
 
 
 def test_default_shutdown_ends_before_the_usual_sigkill() -> None:

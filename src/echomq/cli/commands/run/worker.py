@@ -10,7 +10,7 @@ from echomq.cli.base import require_extra, run_command
 from echomq.cli.exit_codes import ExitCode
 from echomq.cli.output import notice
 from echomq.engine.worker.options import WorkerOptions
-from echomq.processes.subprocesses import exec_interpreter
+from echomq.processes.subprocesses import exec_interpreter, require_directory
 from echomq.supervisor.config import (
     LEVELS,
     LogFormat,
@@ -329,8 +329,10 @@ def run_supervisor(config: RuntimeConfig) -> NoReturn:
 
     It starts over in a fresh interpreter, which frees the command line libraries and whatever `manage.py` has imported.
     """
-    entry_point = "echomq.supervisor.main:main"
+    require_directory()  # The launcher needs it, and cannot report errors.
+    supervisor = "echomq.supervisor.main:main"
     if config.metrics_port is not None:
         require_extra("prometheus", needed_by="--metrics-port")
-        entry_point = "echomq.cli.metrics_supervisor:main"
-    exec_interpreter(entry_point, {"config_json": msgspec.json.encode(config).decode()})
+        supervisor = "echomq.cli.metrics_supervisor:main"
+    kwargs = {"supervisor": supervisor, "config_json": msgspec.json.encode(config).decode(), "reload": config.reload}
+    exec_interpreter("echomq.supervisor.launcher:main", kwargs)

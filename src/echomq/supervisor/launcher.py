@@ -1,0 +1,107 @@
+"""Starts the interpreters of worker processes, the first one before the supervisor itself is imported.
+
+The two imports then run side by side, so this module must import little. A worker process does not load the application
+until the supervisor has sent it its files, so starting one early has no other effect.
+"""
+
+import contextlib
+import gc
+import os
+import pkgutil
+import socket
+from typing import Final, NamedTuple
+
+from echomq.processes.subprocesses import ChildInterpreter
+from echomq.supervisor.release import ReleaseLocator
+
+_ENTRY_POINT: Final = "echomq.supervisor.process:main"
+
+
+class ProcessFiles(NamedTuple):
+    """The file descriptors that a worker process gets from the supervisor.
+
+    Attributes:
+        table: Holds the `JobTable`.
+        lock: The file for `Replacement`.
+        crash: The file for `dump_stack_on_crash`.
+        control: Holds the `ReportedControl` to start with, as JSON.
+    """
+
+    table: int
+    lock: int
+    crash: int
+    control: int
+
+
+def receive_files(socket_fd: int) -> ProcessFiles | None:
+    """In a worker process, wait for `Launcher.launch`. Return None if the supervisor exits first."""
+    with socket.socket(fileno=os.dup(socket_fd)) as channel:
+        _, fds, *_ = socket.recv_fds(channel, 1, len(ProcessFiles._fields))
+    for fd in (socket_fd, *fds):
+        os.set_inheritable(fd, False)  # noqa: FBT003 - positional-only
+    return ProcessFiles(*fds) if fds else None
+
+
+class Launcher:
+    """Starts worker processes in the current release.
+
+    Attributes:
+        config_json: The `RuntimeConfig`.
+        release: Finds the current release.
+    """
+
+    def __init__(self, config_json: str, *, reload: bool) -> None:
+        self.config_json = config_json
+        # Bytecode caches use one-second timestamps, so they could hide a quick edit.
+        self.release = ReleaseLocator({**os.environ, "PYTHONDONTWRITEBYTECODE": "1"} if reload else os.environ)
+        self._waiting: ChildInterpreter | None = None
+
+    def start_early(self) -> None:
+        """Start the interpreter for the next `launch`, which tries again and reports the error if this fails."""
+        with contextlib.suppress(OSError):
+            self._waiting = self._start_interpreter()
+
+    def launch(self, files: ProcessFiles) -> ChildInterpreter:
+        """Have a new process load the application. Raises `OSError` if it cannot be started."""
+        interpreter, self._waiting = self._waiting or self._start_interpreter(), None
+        try:
+            socket.send_fds(interpreter.socket, [b"\0"], files)
+        except OSError:
+            _discard(interpreter)
+            raise
+        return interpreter
+
+    def close(self) -> None:
+        """End the interpreter that was started early, if it was never launched."""
+        if self._waiting is not None:
+            _discard(self._waiting)
+
+    def _start_interpreter(self) -> ChildInterpreter:
+        kwargs = {"config_json": self.config_json}
+        return ChildInterpreter(_ENTRY_POINT, "echomq-worker", kwargs, launch=self.release.locate())
+
+
+def _discard(interpreter: ChildInterpreter) -> None:
+    with interpreter.popen, interpreter.socket, interpreter.liveness_pipe:
+        interpreter.popen.kill()
+
+
+def main(supervisor: str, config_json: str, *, reload: bool) -> int:
+    """Start the first interpreter, and pass the `Launcher` to the `module:function` that runs the supervisor."""
+    _reserve_standard_fds()
+    with contextlib.closing(Launcher(config_json, reload=reload)) as launcher:
+        launcher.start_early()
+        gc.disable()  # Collecting the imported modules would only delay the start and the exit.
+        supervise = pkgutil.resolve_name(supervisor)
+        gc.freeze()
+        gc.enable()
+        return int(supervise(launcher))
+
+
+def _reserve_standard_fds() -> None:
+    """Open the null device in place of closed standard streams, so that no socket receives their output."""
+    for fd in range(3):
+        try:
+            os.fstat(fd)
+        except OSError:  # `open` uses the lowest free descriptor.
+            os.set_inheritable(os.open(os.devnull, os.O_RDWR), True)  # noqa: FBT003 - positional-only
