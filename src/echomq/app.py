@@ -751,14 +751,14 @@ class EchoMQ:
         return self._state.backend.aio.lanes(queue)
 
     def shared(self) -> SharedState:
-        """Return the client for shared markers, rate limits and elections. Provisional.
+        """Return the client for shared markers, rate limits and elections.
 
         The client is thread-safe, and getting it does not contact the server.
         """
         return self._state.backend.sync.shared
 
     def ashared(self) -> AsyncSharedState:
-        """Asynchronous version of `shared`. Provisional."""
+        """Asynchronous version of `shared`."""
         return self._state.backend.aio.shared
 
     def audit_log(self) -> AuditLog:
@@ -787,14 +787,14 @@ class EchoMQ:
         return self._state.backend.workflow_backend.handle(JobId.parse(workflow_id), home)
 
     def workflows(self, queue: str) -> Workflows:
-        """Return the low-level client for the workflows stored on `queue`. Does not contact the server. Provisional.
+        """Return the low-level client for the workflows stored on `queue`. Does not contact the server.
 
         The client is thread-safe.
         """
         return self._state.backend.sync.workflows(queue)
 
     def aworkflows(self, queue: str) -> AsyncWorkflows:
-        """Asynchronous version of `workflows`. Provisional."""
+        """Asynchronous version of `workflows`."""
         return self._state.backend.aio.workflows(queue)
 
     def inspector(self) -> Inspector:
@@ -820,14 +820,14 @@ class EchoMQ:
         return self._state.backend.aio.workers()
 
     def schedules(self, queue: str) -> Schedules:
-        """Return the client for the schedules of `queue`. Does not contact the server. Provisional.
+        """Return the client for the schedules of `queue`. Does not contact the server.
 
         The client is thread-safe.
         """
         return self._state.backend.sync.schedules(queue)
 
     def aschedules(self, queue: str) -> AsyncSchedules:
-        """Asynchronous version of `schedules`. Provisional."""
+        """Asynchronous version of `schedules`."""
         return self._state.backend.aio.schedules(queue)
 
     @blocking

@@ -156,6 +156,8 @@ class ServerError(EchoMQError):
         is_server_wide: The error describes the state of the server or the user, rather than a particular job.
     """
 
+    code: str
+
     is_server_wide = False
     advice = "Unless the reply names an invalid argument or key, check the job with `get_state` before retrying."
 
@@ -298,6 +300,8 @@ class PartialEnqueueError(EchoMQError):
         cause: The error that interrupted the operation.
     """
 
+    remaining: list[Any]
+
     def __init__(self, results: Sequence[Any], remaining: Sequence[Any], cause: EchoMQError) -> None:
         super().__init__(
             f"Only {len(results) - len(remaining)} of {len(results)} jobs are confirmed as enqueued. It is safe to"
@@ -429,6 +433,8 @@ class JobCancelledError(EchoMQError):
         reason: The reason that was passed to `cancel`, which may be empty.
     """
 
+    reason: str
+
     def __init__(self, job_id: str, task: str, reason: str) -> None:
         super().__init__(f"Job {job_id} ({task}) was cancelled: {reason or 'no reason given':.2000}")
         self.job_id = job_id
@@ -443,6 +449,9 @@ class JobFailedError(EchoMQError):
         error: The stored error of the last attempt, including the traceback.
         attempts: The number of attempts made.
     """
+
+    error: str
+    attempts: int
 
     def __init__(self, job_id: str, task: str, error: str, attempts: int) -> None:
         if is_expiry(error):
@@ -478,6 +487,10 @@ class WorkflowFailedError(EchoMQError):
         error: The last error of that node, including the traceback, or None.
     """
 
+    job_id: str | None
+    task: str | None
+    error: str | None
+
     def __init__(
         self, workflow_id: str, job_id: str | None = None, task: str | None = None, error: str | None = None
     ) -> None:
@@ -507,6 +520,8 @@ class ResultTimeoutError(EchoMQError, TimeoutError):
     Attributes:
         reason: A description of what the job is waiting for.
     """
+
+    reason: str
 
     def __init__(self, job_id: str, task: str, timeout_ms: int, reason: str) -> None:
         super().__init__(f"Job {job_id} ({task}) did not finish within {timeout_ms / 1000:g}s: {reason}")

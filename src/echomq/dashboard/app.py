@@ -47,6 +47,8 @@ class Dashboard:
         ValidationError: `auth` is missing, or an argument is invalid.
     """
 
+    wsgi: WsgiAdapter
+
     def __init__(
         self,
         app: EchoMQ,

@@ -57,6 +57,10 @@ class BasicAuth:
     Wrong passwords are logged to `echomq.audit`. After ten, an address gets one try every two seconds, and status 429
     in between. A browser that has signed in has its own allowance, so others at its address cannot lock it out.
 
+    Args:
+        username: The name to sign in with, which also appears in the audit log.
+        password: That user's password.
+
     Raises:
         ValidationError: The username or password is empty, or the username contains a colon.
     """

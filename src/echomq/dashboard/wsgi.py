@@ -55,7 +55,7 @@ class WsgiAdapter:
         return [response.body]
 
     def handle(self, scope: Scope, body: bytes) -> BufferedResponse:
-        """Run one request and wait for its response."""
+        """Run one request and wait for its response. Internal."""
         with self._lock:
             if (thread := self._threads.get(os.getpid())) is None:
                 thread = self._threads[os.getpid()] = LoopThread("echomq-dashboard")

@@ -40,6 +40,8 @@ class AppUnderTest:
         app: The application.
     """
 
+    app: EchoMQ
+
     _tolerance_ms = 1_000
 
     def __init__(self, app: EchoMQ, clock: Clock, rng: RandomSource) -> None:
@@ -214,6 +216,8 @@ class MemoryApp(AppUnderTest):
     Attributes:
         clock: The simulated server clock.
     """
+
+    clock: ManualClock
 
     _tolerance_ms = 5  # Id timestamps run ahead of the clock when many ids are minted in one millisecond.
 

@@ -44,6 +44,8 @@ class BatchItem(Generic[T, R]):
         error: The exception passed to `set_exception`, or the `Retry` or `Fail` that was requested.
     """
 
+    value: T
+
     __slots__ = ("_context", "error", "is_completed", "result", "value")
 
     if not TYPE_CHECKING:

@@ -75,6 +75,12 @@ class EnqueueRequest:
         schedule: The name of the schedule that created the job, if any.
     """
 
+    job_id: JobId
+    task: str
+    queue: str
+    lane: str | None
+    headers: dict[str, str]
+
     __slots__ = (
         "_decode_arguments",
         "_deferral",
@@ -104,7 +110,7 @@ class EnqueueRequest:
         self.task = task
         self.queue = queue
         self.lane = lane
-        self.headers: dict[str, str] = dict(headers or ())
+        self.headers = dict(headers or ())
         self._on_commit = on_commit
         self._ignores_on_commit = True
         self.schedule = schedule
