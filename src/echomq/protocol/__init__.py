@@ -56,7 +56,7 @@ if TYPE_CHECKING:
     from echomq.protocol.results.records import Failed, Finished, Waiting
     from echomq.protocol.schedules.records import NewSchedule, ScheduleGone
     from echomq.protocol.states import StoredState
-    from echomq.protocol.steps.records import JournalFull
+    from echomq.protocol.steps.records import JournalFull, SignalSent
     from echomq.protocol.timing import Cron, DstFoldPolicy, DstGapPolicy, Every, MisfireMode, MisfirePolicy
 else:
     __getattr__, __dir__ = lazy_exports(
@@ -91,7 +91,7 @@ else:
             "echomq.protocol.results.records": ["Failed", "Finished", "Waiting"],
             "echomq.protocol.schedules.records": ["NewSchedule", "ScheduleGone"],
             "echomq.protocol.states": ["StoredState"],
-            "echomq.protocol.steps.records": ["JournalFull"],
+            "echomq.protocol.steps.records": ["JournalFull", "SignalSent"],
             "echomq.protocol.timing": [
                 "Cron",
                 "DstFoldPolicy",
@@ -145,6 +145,7 @@ __all__ = [
     "Paused",
     "ScheduleGone",
     "Scheduled",
+    "SignalSent",
     "Stale",
     "StoredState",
     "Taken",
