@@ -71,8 +71,13 @@ def test_log_hides_the_secrets_in_an_error(project: CeleryProject, worker: Celer
     assert "TopSecret" not in worker.log
 
 
-def test_notes_appear_at_the_default_log_level(worker: CeleryWorker) -> None:
+def test_only_notes_about_settings_appear_at_the_default_log_level(
+    project: CeleryProject, worker: CeleryWorker
+) -> None:
+    project.call("shop.add", 2, 3)  # The worker logs all notes before it takes a job.
     worker.wait_for_log("Note: app: If it shards a queue")
+    assert "Note: stored data" not in worker.log
+    assert "LLEN" not in worker.log
 
 
 def test_delayed_task_can_be_run_now(project: CeleryProject) -> None:

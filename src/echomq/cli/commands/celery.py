@@ -62,7 +62,8 @@ def check(
     with redirect_stdout(sys.stderr):
         problems = check_command(command_line)
     if json:
-        print_table("differences", [problem._asdict() for problem in problems], {}, json=True)
+        rows = [{"level": problem.level, "names": problem.names, "advice": problem.advice} for problem in problems]
+        print_table("differences", rows, {}, json=True)
     else:
         typer.echo("\n".join(f"{problem.level}: {problem}" for problem in problems))
     if any(problem.level == "error" for problem in problems):

@@ -39,6 +39,7 @@ class Difference(NamedTuple):
         advice: What happens instead, or what to do.
         find: Returns the names of whatever a deployment uses of it.
         options: The settings, task options and transport options that the row accounts for.
+        always_applies: Whether every deployment has this difference, so that no change of settings removes it.
     """
 
     subject: str
@@ -46,6 +47,7 @@ class Difference(NamedTuple):
     advice: str
     find: Callable[[Celery, _Flags], Iterable[str]]
     options: tuple[str, ...] = ()
+    always_applies: bool = False
 
 
 class Problem(NamedTuple):
@@ -54,6 +56,7 @@ class Problem(NamedTuple):
     level: _Level
     names: list[str]
     advice: str
+    always_applies: bool = False
 
     def __str__(self) -> str:
         more = len(self.names) - _MAX_LISTED_NAMES
@@ -67,7 +70,9 @@ def find_problems(celery: Celery, flags: _Flags) -> list[Problem]:
         celery: An application whose tasks have been imported.
         flags: The parsed flags of `celery worker`.
     """
-    found = [Problem(row.level, sorted(set(row.find(celery, flags))), row.advice) for row in DIFFERENCES]
+    found = [
+        Problem(row.level, sorted(set(row.find(celery, flags))), row.advice, row.always_applies) for row in DIFFERENCES
+    ]
     return [problem for problem in found if problem.names]
 
 
@@ -486,11 +491,13 @@ DIFFERENCES: Final = (
         "A failed task keeps its whole message and its error, whatever `argsrepr` or `ignore_result` say. "
         "A successful one leaves its name, id, lane, tags and times. Results are only in Celery's own backend.",
         lambda _celery, _flags: ["stored data"],
+        always_applies=True,
     ),
     Difference(
         "The length of a queue",
         "note",
         "`LLEN` stays 0, also in Flower. Point autoscalers and alerts at `echomq exporter` instead.",
         lambda celery, flags: (f"queue {name}" for name in flags.get("queues") or celery.amqp.queues),
+        always_applies=True,
     ),
 )

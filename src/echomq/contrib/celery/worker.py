@@ -274,8 +274,10 @@ class WorkerStep(bootsteps.StartStopStep):  # type: ignore[misc]
 
     def start(self, worker: Any) -> None:
         """Start the sidecar, which loads while the consumer connects."""
-        for problem in self._problems:  # Celery's default log level would hide anything below a warning.
-            _LOG.warning("%s%s", "Note: " if problem.level == "note" else "", problem)
+        for problem in self._problems:
+            # Celery's default log level hides INFO, so notes about this deployment's own settings are warnings.
+            level = logging.INFO if problem.always_applies else logging.WARNING
+            _LOG.log(level, "%s%s", "Note: " if problem.level == "note" else "", problem)
         self.sidecar = _SidecarProcess(worker)
         self._beat = BackgroundBeat(worker)
         self._beat.keep_running()
