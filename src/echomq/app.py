@@ -258,7 +258,9 @@ class EchoMQ:
         InvalidNameError: The queue name or namespace is invalid.
     """
 
-    if not TYPE_CHECKING:  # Celery's names, which type checkers should still report as missing.
+    if not TYPE_CHECKING:  # Other queues' names, which type checkers should still report as missing.
+        enqueue = AttributeHint("`task.enqueue(...)` on a function that is decorated with `@app.task`")
+        fetch_job = AttributeHint("`task.handle(job_id)`")
         send_task = AttributeHint("`app.task_by_name(name).enqueue(...)`")
         signature = AttributeHint("`app.task_by_name(name).message(...)`")
         autodiscover_tasks = AttributeHint("`app.discover(package, ...)`")

@@ -123,6 +123,10 @@ class Task(Generic[P, R]):
     def __repr__(self) -> str:
         return f"Task({self.name!r}, queue={self.definition.queue!r})"
 
+    def __reduce__(self) -> str:
+        """Pickle the task by its import path and copy it as itself, like the function that it replaces."""
+        return getattr(self, "__qualname__", self.name)
+
     @property
     def name(self) -> str:
         """The name that identifies the task in job payloads."""

@@ -1,7 +1,7 @@
 """`JobHandle`: wait for, inspect or cancel an enqueued job."""
 
 from collections.abc import AsyncGenerator, Awaitable, Callable, Generator
-from typing import TYPE_CHECKING, Any, Generic, Protocol, Self, TypeVar, assert_never, cast
+from typing import TYPE_CHECKING, Any, Generic, NoReturn, Protocol, Self, TypeVar, assert_never, cast
 
 import msgspec
 
@@ -56,9 +56,11 @@ class JobHandle(msgspec.Struct, Generic[R], frozen=True, eq=False, gc=False, rep
     if not TYPE_CHECKING:  # Other queues' names, which type checkers should still report as missing.
         get = AttributeHint("`job.result()` or `await job.aresult()`")
         get_result = AttributeHint("`job.result()` or `await job.aresult()`")
+        return_value = AttributeHint("`job.result()` or `await job.aresult()`")
         id = AttributeHint("`job.job_id`")
         state = AttributeHint("`job.status().state` or `(await job.astatus()).state`")
         ready = AttributeHint("`job.status().state` or `(await job.astatus()).state`")
+        get_status = AttributeHint("`job.status().state` or `(await job.astatus()).state`")
         revoke = AttributeHint("`job.cancel()` or `await job.acancel()`")
 
     @property
@@ -204,6 +206,9 @@ class JobHandle(msgspec.Struct, Generic[R], frozen=True, eq=False, gc=False, rep
 
     def __deepcopy__(self, memo: object) -> Self:
         return self  # It only refers to the job, and connections cannot be copied.
+
+    def __reduce__(self) -> NoReturn:
+        raise TypeError("Cannot pickle a JobHandle. Store `job.job_id`, and restore it with `task.handle(job_id)`.")
 
     def __eq__(self, other: object) -> bool:
         if not isinstance(other, JobHandle):

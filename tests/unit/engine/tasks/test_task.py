@@ -1,7 +1,9 @@
 """Enqueueing through `Task`, with a fake backend."""
 
 import asyncio
+import copy
 import inspect
+import pickle
 from collections.abc import Coroutine
 from datetime import UTC, datetime, timedelta
 from types import CoroutineType
@@ -23,6 +25,11 @@ OTHER_ID = JobId.from_snowflake(8)
 async def welcome(user_id: int, subject: str = "") -> str:
     """Greet."""
     return f"welcome {user_id}"
+
+
+@make_app().task
+def double(number: int) -> int:
+    return 2 * number
 
 
 async def test_enqueue() -> None:
@@ -338,3 +345,29 @@ def test_celery_attribute_error_names_the_equivalent(name: str, equivalent: str)
     app = EchoMQ()
     with pytest.raises(AttributeError, match=equivalent):
         getattr(app if "task" in name else app.task(welcome), name)
+
+
+def test_task_is_pickled_and_copied_like_a_function() -> None:
+    assert pickle.loads(pickle.dumps(double)) is double
+    assert copy.deepcopy({"callback": double})["callback"] is double
+
+
+def test_pickling_or_copying_a_task_never_drops_its_options() -> None:
+    delayed = double.options(delay=60)
+    assert copy.deepcopy(delayed).overrides == {"delay": 60}
+    with pytest.raises(pickle.PicklingError):
+        pickle.dumps(delayed)
+
+
+def test_pickling_a_handle_suggests_its_id() -> None:
+    handle = make_app().task(welcome).enqueue(1)
+    assert copy.copy(handle) == copy.deepcopy(handle) == handle
+    with pytest.raises(TypeError, match="job_id"):
+        pickle.dumps(handle)
+
+
+def test_rq_methods_suggest_replacements() -> None:
+    app, handle = EchoMQ("valkey://localhost"), make_app().task(welcome).enqueue(1)
+    for owner, name in [(app, "enqueue"), (app, "fetch_job"), (handle, "get_status"), (handle, "return_value")]:
+        with pytest.raises(AttributeError, match="Use `"):
+            getattr(owner, name)
