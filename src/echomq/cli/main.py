@@ -24,6 +24,9 @@ def run() -> None:
     if any(_SERVER_URL.match(argument) and option != "--url" for option, argument in pairwise(sys.argv)):
         notice("pass the server URL with --url or ECHOMQ_URL")  # A usage error would quote it, with its password.
         sys.exit(ExitCode.USAGE)
+    if hint := _find_celery_hint(sys.argv[1:]):
+        notice(hint)
+        sys.exit(ExitCode.USAGE)
     if os.environ.get("ECHOMQ_CREDENTIALS"):
         sys.path.append(str(Path.cwd()))  # The callback is usually part of the application.
     try:
@@ -39,6 +42,17 @@ def run() -> None:
         failure = output_failure(error)
         notice(str(failure))
         sys.exit(failure.code)
+
+
+def _find_celery_hint(arguments: list[str]) -> str | None:
+    """Return what to type instead of a command line that is written as for `celery`."""
+    match arguments:
+        case ["beat", *_] | ["-A" | "--app", _, "beat", *_]:
+            return "there is no beat command, because `echomq worker` also runs the schedules"
+        case ["-A" | "--app", *_] | ["worker", "-A" | "--app", *_]:
+            return "name the application after the command, as in `echomq worker tasks:app`"
+        case _:
+            return None
 
 
 def _use_utf8_output() -> None:
