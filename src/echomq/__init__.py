@@ -25,6 +25,7 @@ from echomq.errors import (
 
 # Importing any module of the package runs this file, and the command and the supervisor need few of these.
 if TYPE_CHECKING:
+    from echomq._utils.version import __version__ as __version__
     from echomq.admin.search.filters import JobFilter
     from echomq.app import EchoMQ
     from echomq.connector.options import ConnectionOptions, Durability
@@ -60,6 +61,7 @@ else:
     __getattr__, __dir__ = lazy_exports(
         __name__,
         {
+            "echomq._utils.version": ["__version__"],
             "echomq.admin.search.filters": ["JobFilter"],
             "echomq.app": ["EchoMQ"],
             "echomq.connector.options": ["ConnectionOptions", "Durability"],

@@ -2,4 +2,4 @@
 
 from typing import Final
 
-VERSION: Final = "0.1.0"  # A test compares it with pyproject.toml.
+__version__: Final = "0.1.0"  # A test compares it with pyproject.toml.

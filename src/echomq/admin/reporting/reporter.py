@@ -24,7 +24,7 @@ from echomq._utils.clock import SYSTEM_CLOCK, SYSTEM_RANDOM
 from echomq._utils.errors import NoPermissionError, OutOfMemoryError
 from echomq._utils.introspection import get_signature
 from echomq._utils.log_throttle import LogThrottle
-from echomq._utils.version import VERSION
+from echomq._utils.version import __version__
 from echomq.admin.inspection.health import describe_loss
 from echomq.admin.inspection.inspector_aio import AsyncInspector
 from echomq.admin.workers.activity import ReportedJob, WorkerReport
@@ -229,7 +229,7 @@ class StatusReporter(Reporter):
         aliases = sorted(alias for task in tasks for alias in task.aliases)
         self._task_list = msgspec.json.encode([[task.name for task in tasks], aliases])
         self._digest = hashlib.sha256(self._task_list).hexdigest()[:24]
-        deployed = [VERSION, options.release, self._digest, sorted(keyring.key_ids), *map(_describe_task, tasks)]
+        deployed = [__version__, options.release, self._digest, sorted(keyring.key_ids), *map(_describe_task, tasks)]
         self._fingerprint = hashlib.sha256(msgspec.json.encode(deployed)).hexdigest()[:16]
 
     async def confirm(self, runner: CallRunner, control: ReportedControl, *, is_blocked: bool) -> None:
@@ -279,7 +279,7 @@ class StatusReporter(Reporter):
             release=self._options.release,
             host=self._host,
             pid=os.getpid(),
-            version=VERSION,
+            version=__version__,
             python=platform.python_version(),
             queues=tuple(keys.queue for keys in self._queues),
             tasks=self._digest,
