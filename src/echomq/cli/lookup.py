@@ -17,7 +17,7 @@ from echomq.cli.exit_codes import CommandError
 from echomq.cli.output import notice
 from echomq.connector.options import DURABILITY_VARIABLE, Durability, DurabilityLevel, select_durability
 from echomq.engine.tasks.states import LISTED_STATES
-from echomq.errors import EchoMQError
+from echomq.errors import EchoMQError, ValidationError
 from echomq.protocol.ids import JobId
 from echomq.protocol.lanes.records import LaneInfo
 
@@ -45,6 +45,18 @@ def open_app(
             app = stack.enter_context(create_app(durability=durability).open())
         with acting_as(Actor.local("cli")):
             yield app
+
+
+def select_app(target: str | None, url: str | None, namespace: str | None) -> EchoMQ:
+    """Return the application of a command with an optional APP, without connecting, as the server may be down."""
+    if target is None:
+        return EchoMQ(url, namespace=namespace)
+    for option, value, variable in (("--url", url, "ECHOMQ_URL"), ("--namespace", namespace, "ECHOMQ_NAMESPACE")):
+        if value and value != os.environ.get(variable):
+            raise ValidationError(f"{option} cannot be combined with APP, which has its own")
+    from echomq.supervisor.loader import load_app  # noqa: PLC0415 - most commands load no application
+
+    return load_app(target)
 
 
 def _find_workers_durability(app: EchoMQ) -> Durability:

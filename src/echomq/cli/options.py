@@ -21,6 +21,10 @@ JobArgument = Annotated[
     ),
 ]
 
+AppArgument = Annotated[
+    str | None,
+    typer.Argument(metavar="[APP]", help="Use the server and namespace of this application, as module:attribute."),
+]
 UrlOption = Annotated[
     str | None,
     typer.Option(

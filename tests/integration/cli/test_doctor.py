@@ -81,6 +81,25 @@ def location(url: str) -> ServerLocation:
     return ServerLocation(name="test server", address=parse_endpoint(url).seeds[0])
 
 
+def test_checks_the_server_and_settings_of_an_application(healthy_server: RealServer) -> None:
+    with EchoMQ(healthy_server.url, namespace="shop") as producer:
+        producer.task_by_name("send", queue="mail").enqueue()
+    with restricted_user(healthy_server) as url:
+        set_acl(healthy_server, "+@all", "~*", "&*")
+        app = EchoMQ(
+            url.replace(f"clerk:{PASSWORD}@", ""),
+            credentials=lambda: ("clerk", PASSWORD),
+            namespace="shop",
+            durability="replicated",
+        )
+        with mock.patch("echomq.supervisor.loader.load_app", return_value=app):
+            result = cli("doctor shop:app --json", code=1, ECHOMQ_URL="unix:///nonexistent")
+    messages = {check["check"]: check["message"] for check in result.data["checks"]}
+    assert "clerk" in messages["permissions"]
+    assert "1 replica" in messages["durability"]
+    assert "mail" in messages["health"]
+
+
 def test_server_with_module(module_server: RealServer) -> None:
     findings = run_doctor(module_server.url)
     for check in ("dispatch", "permissions", "version", "role"):

@@ -141,13 +141,19 @@ def test_worker_has_short_flags() -> None:
         ("worker --url=valkey://host", "set ECHOMQ_URL"),
         ("worker jobs:app --metrics-port 70000", "--metrics-port"),
         ("worker jobs:app --metrics-port 9000 --health-port 9000", "different from --health-port"),
-        ("doctor --url https://x", "valkey://"),
-        ("doctor --url valkey://h:notaport", "port"),
+        ("doctor jobs:app --url valkey://host", "cannot be combined with APP"),
         ("doctor --queue 'a b'", "queue name"),
     ],
 )
 def test_usage_errors(command_line: str, message: str) -> None:
     result = cli(command_line, code=ExitCode.USAGE)
+    assert message in result.stderr
+    assert result.stdout == ""
+
+
+@pytest.mark.parametrize(("url", "message"), [("https://x", "valkey://"), ("valkey://h:notaport", "port")])
+def test_doctor_rejects_an_invalid_url(url: str, message: str) -> None:
+    result = cli(f"doctor --url {url}", code=ExitCode.USAGE)
     assert message in result.stderr
     assert result.stdout == ""
 

@@ -1,7 +1,6 @@
 """The `echomq doctor` command."""
 
 import contextlib
-import os
 import textwrap
 from collections import Counter
 from collections.abc import Iterator, Sequence
@@ -12,7 +11,7 @@ from typing import Annotated, Final
 import typer
 
 from echomq._utils.text import pluralize
-from echomq.app import EchoMQ
+from echomq.app import EchoMQ, state_of
 from echomq.cli.doctor.collect import collect_snapshot
 from echomq.cli.doctor.deployment import collect_deployment
 from echomq.cli.doctor.diagnose import diagnose
@@ -27,22 +26,21 @@ from echomq.cli.doctor.queue_checks import (
 from echomq.cli.doctor.server_checks import connection_failure
 from echomq.cli.doctor.snapshot import Finding, Level, ServerLocation
 from echomq.cli.exit_codes import ExitCode
-from echomq.cli.options import JsonOption, NamespaceOption, UrlOption
+from echomq.cli.lookup import select_app
+from echomq.cli.options import AppArgument, JsonOption, NamespaceOption, UrlOption
 from echomq.cli.output import notice, print_json, print_lines, terminal_width
 from echomq.cli.permissions import Role
 from echomq.connector.address import parse_endpoint
-from echomq.connector.credentials import select_callback
-from echomq.connector.options import ConnectionOptions, select_durability
 from echomq.connector.sync.connector import SyncConnector
-from echomq.engine.session.connections import ServerAddress
 from echomq.errors import EchoMQError, ValidationError
 from echomq.protocol.keys import QueueKeys, check_namespace
 
-EXAMPLES: Final = ("echomq doctor", "echomq doctor --url valkey://10.0.0.5 --json | jq .problems")
+EXAMPLES: Final = ("echomq doctor tasks:app", "echomq doctor --url valkey://10.0.0.5 --json | jq .problems")
 _MIN_MESSAGE_WIDTH: Final = 40
 
 
 def doctor(
+    target: AppArgument = None,
     *,
     queue: Annotated[
         str | None, typer.Option(metavar="NAME", help="Check the permissions and lanes of this queue.")
@@ -61,13 +59,13 @@ def doctor(
     namespace = check_namespace(namespace)
     if queue is not None:
         QueueKeys(queue, namespace)  # Validates the name before connecting.
-    with contextlib.closing(ServerAddress.select(url, environ=os.environ)) as address:
-        server = str(address)
-        findings = _run_checks(address, queue, namespace, role, is_embedded=url is None)
+    with contextlib.closing(select_app(target, url, namespace)) as selected:
+        server = selected.server
+        findings = _run_checks(selected, queue, role)
         if can_read_queues(findings):
             with (
                 contextlib.suppress(EchoMQError),
-                contextlib.closing(EchoMQ(url, namespace=namespace, shards="stored")) as app,
+                contextlib.closing(_create_operator_app(selected)) as app,
             ):
                 findings += check_lane_counts(app, queue)
                 findings += check_schedules(app, queue)
@@ -86,22 +84,25 @@ def doctor(
     return ExitCode.FAILED if problems else ExitCode.OK
 
 
-def _run_checks(
-    address: ServerAddress, queue: str | None, namespace: str | None, role: Role, *, is_embedded: bool
-) -> list[Finding]:
-    server = str(address)
+def _create_operator_app(app: EchoMQ) -> EchoMQ:
+    """Return an application on the same server that can read every queue, whichever shards `app` declares."""
+    session = state_of(app).session
+    connection = replace(session.options, url=session.address.resolve())
+    return EchoMQ(connection=connection, namespace=app.namespace or "", shards="stored")
+
+
+def _run_checks(app: EchoMQ, queue: str | None, role: Role) -> list[Finding]:
+    session, server = state_of(app).session, app.server
+    is_embedded = session.address.url is None
     try:
-        url = address.resolve()
+        url = session.address.resolve()
         # Accept any protocol version, so that a mismatch becomes a finding instead of failing the handshake.
-        callback = None if is_embedded else select_callback(None, os.environ)
-        with SyncConnector.connect(
-            ConnectionOptions(url=url, credentials=callback, accepted_versions=("*",))
-        ) as connector:
+        with SyncConnector.connect(replace(session.options, url=url, accepted_versions=("*",))) as connector:
             endpoint = parse_endpoint(url)
             location = ServerLocation(name=server, address=endpoint.seeds[0], is_embedded=is_embedded)
-            collect = partial(collect_snapshot, queue=queue, namespace=namespace, role=role)
+            collect = partial(collect_snapshot, queue=queue, namespace=app.namespace, role=role)
             deployment = collect_deployment(connector, endpoint, location, collect)
-            return diagnose(replace(deployment, durability=select_durability(os.environ)))
+            return diagnose(replace(deployment, durability=session.durability))
     except ValidationError:
         raise
     except EchoMQError as error:

@@ -136,7 +136,7 @@ class DeploymentSnapshot:
         unreachable: The errors of the other primaries.
         version_owner: The primary that stores the protocol version.
         sentinels: The sentinels in the URL.
-        durability: The level that `ECHOMQ_DURABILITY` asks for.
+        durability: The level that the application or `ECHOMQ_DURABILITY` asks for.
     """
 
     primaries: Mapping[str, ServerSnapshot]

@@ -9,12 +9,11 @@ from typing import Annotated, Final
 import typer
 
 from echomq._utils.redaction import import_hook
-from echomq.app import EchoMQ
 from echomq.cli.base import require_extra
-from echomq.cli.options import JsonOption, NamespaceOption, UrlOption
+from echomq.cli.lookup import select_app
+from echomq.cli.options import AppArgument, JsonOption, NamespaceOption, UrlOption
 from echomq.cli.output import notice, print_url
 from echomq.errors import InvalidOptionError, ValidationError
-from echomq.supervisor.loader import load_app
 
 EXAMPLES: Final = ("echomq dashboard", "echomq dashboard shop.tasks:app --read-only --port 9000")
 
@@ -23,10 +22,7 @@ _PREFIX: Final = re.compile(r"(/[\w~-][\w.~-]*)*", re.ASCII)
 
 
 def dashboard(
-    target: Annotated[
-        str | None,
-        typer.Argument(metavar="[APP]", help="Use the server and namespace of this application, as module:attribute."),
-    ] = None,
+    target: AppArgument = None,
     *,
     host: Annotated[
         str, typer.Option(metavar="ADDRESS", help="Address to listen on. Any but loopback needs a password.")
@@ -69,7 +65,7 @@ def dashboard(
     if _PREFIX.fullmatch(prefix := prefix.rstrip("/")) is None:
         raise InvalidOptionError("--prefix", prefix, "a path such as /echomq")
 
-    with closing(_select_app(target, url, namespace)) as app, server.listen(host, port) as listener:
+    with closing(select_app(target, url, namespace)) as app, server.listen(host, port) as listener:
         is_loopback = server.is_loopback(listener)
         if password is None and not no_auth and (allowed_host or not is_loopback):
             option = "--allowed-host" if is_loopback else f"--host {host}"
@@ -92,16 +88,6 @@ def dashboard(
             print_url(f"{server.local_url(listener)}{prefix}/", json=json)
 
         server.serve(server.mount(site, prefix), listener, announce)
-
-
-def _select_app(target: str | None, url: str | None, namespace: str | None) -> EchoMQ:
-    """Return the application without connecting, so that the dashboard also starts during an outage."""
-    if target is None:
-        return EchoMQ(url, namespace=namespace)
-    for option, value, variable in (("--url", url, "ECHOMQ_URL"), ("--namespace", namespace, "ECHOMQ_NAMESPACE")):
-        if value and value != os.environ.get(variable):
-            raise ValidationError(f"{option} cannot be combined with APP, which has its own")
-    return load_app(target)
 
 
 def _configure_logging() -> None:
