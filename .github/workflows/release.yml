@@ -28,7 +28,8 @@ jobs:
           fail() { echo "::error::$1"; exit 1; }
           version="${GITHUB_REF_NAME#v}"
           git merge-base --is-ancestor HEAD origin/main || fail "Tag a commit that is on main."
-          grep -qxF "version = \"$version\"" pyproject.toml || fail "Set the version in pyproject.toml to $version."
+          file=src/echomq/_utils/version.py
+          grep -qxF "__version__ = \"$version\"" "$file" || fail "Set the version in $file to $version."
           grep -q "^## $version ([0-9-]*)$" CHANGELOG.md || fail "Give $version a dated section in CHANGELOG.md."
 
   test:

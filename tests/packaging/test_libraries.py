@@ -67,8 +67,9 @@ class Handler(BaseHTTPRequestHandler):
 def tree(tmp_path: Path) -> Path:
     """The build configuration, with an empty package."""
     tree = tmp_path / "tree"
-    (tree / "src/echomq").mkdir(parents=True)
+    (tree / "src/echomq/_utils").mkdir(parents=True)
     (tree / "src/echomq/__init__.py").touch()
+    shutil.copy(ROOT / "src/echomq/_utils/version.py", tree / "src/echomq/_utils")
     for name in (".gitignore", "pyproject.toml", "hatch_build.py", "README.md", "LICENSE"):
         shutil.copy(ROOT / name, tree)
     return tree
@@ -141,7 +142,7 @@ def test_stray_files_are_not_packed(tree: Path) -> None:
     [path] = WheelBuilder(str(tree)).build(versions=["standard"])
     with zipfile.ZipFile(path) as wheel:
         packed = {Path(name).name for name in wheel.namelist() if name.startswith("echomq/")}
-    assert packed == {"__init__.py", "new.py", "why_not.txt", *FILES}
+    assert packed == {"__init__.py", "version.py", "new.py", "why_not.txt", *FILES}
 
 
 def test_sdist_is_refused_if_tracked_files_are_unknown(tree: Path) -> None:
