@@ -106,6 +106,7 @@ class _LazyBackend:
     def __getattr__(self, name: str) -> Any:
         if name.startswith("_"):  # Lookups by `copy` and `inspect` must not load the backend.
             raise AttributeError(name)
+        # A synchronous enqueue reads only these two attributes, so it does not import the other clients.
         backend = self._state.enqueue_backend if name in ("guard", "producer") else self._state.backend
         value = vars(self)[name] = getattr(backend, name)  # Later lookups bypass this method.
         return value
@@ -162,9 +163,7 @@ class AppState:
             with self._backend_lock:
                 from echomq.wiring.backend import ClientBackend  # noqa: PLC0415 - see the module docstring
 
-                self.existing_backend = self.existing_backend or ClientBackend(
-                    base.sessions, base.settings, base.counts, base
-                )
+                self.existing_backend = self.existing_backend or ClientBackend(base)
         return self.existing_backend
 
     @property

@@ -34,7 +34,6 @@ from echomq.engine.session.results.diagnostics import (
     WaitDiagnostics,
     describe_lookup_error,
 )
-from echomq.engine.session.session import SessionManager
 from echomq.engine.tasks.chunk import Chunk
 from echomq.engine.tasks.handle import JobHandle
 from echomq.engine.tasks.status import JobChanged, JobEvent
@@ -65,7 +64,6 @@ from echomq.wiring.clients_aio import AsyncClients
 from echomq.wiring.clients_sync import SyncClients
 from echomq.wiring.enqueue import EnqueueBackend
 from echomq.wiring.enqueue_aio import AsyncEnqueueClients
-from echomq.wiring.settings import ClientSettings
 from echomq.workflows.backend import ClientWorkflowBackend
 from echomq.workflows.handle import WorkflowHandle, WorkflowStatus
 from echomq.workflows.queue_aio import AsyncWorkflows
@@ -73,7 +71,11 @@ from echomq.workflows.queue_sync import Workflows
 
 
 class ClientBackend:
-    """Implements `TaskBackend` and `HandleBackend`, on top of the `EnqueueBackend` in `base` or a new one.
+    """Implements `TaskBackend` and `HandleBackend`.
+
+    Args:
+        base: Provides the sessions, the settings and the synchronous producer.
+        counts: Replaces the shard counts of `base`. The backend then has a producer of its own.
 
     Attributes:
         sync: The synchronous clients of the application.
@@ -82,15 +84,11 @@ class ClientBackend:
         deferred_workflows: Its workflows that wait for a commit.
     """
 
-    def __init__(
-        self,
-        sessions: SessionManager,
-        settings: ClientSettings,
-        counts: ShardCounts,
-        base: EnqueueBackend | None = None,
-    ) -> None:
-        base = base or EnqueueBackend(sessions, settings, counts, self)
-        self._counts = counts
+    def __init__(self, base: EnqueueBackend, counts: ShardCounts | None = None) -> None:
+        sessions, settings = base.sessions, base.settings
+        if counts is not None:
+            base = EnqueueBackend(sessions, settings, counts, self)
+        self._base = base
         self.middleware = settings.middleware
         self.sessions = sessions
         self.settings = settings
@@ -102,7 +100,7 @@ class ClientBackend:
         async_base = AsyncEnqueueClients(
             sessions,
             settings,
-            counts,
+            base.counts,
             self,
             deferred=base.deferred_jobs,
             send_deferred=base.send_deferred,
@@ -139,7 +137,7 @@ class ClientBackend:
 
     def with_stored_shards(self) -> "ClientBackend":
         """Return a backend that shares this one's connections but follows the server's shard counts."""
-        return ClientBackend(self.sessions, self.settings, RecentShardCounts(self.sessions, self._counts))
+        return ClientBackend(self._base, RecentShardCounts(self.sessions, self._base.counts))
 
     def get_outbox(self) -> OutboxProducer | None:
         """Return the transactional outbox, if any. Tests have none: a row left behind would run on the real server."""
