@@ -35,7 +35,8 @@ from echomq.protocol.call import Transition
 
 _ROOT = Path(__file__).parent
 _WRAPPED = "--@wrapped\n"
-_DIRECTIVE = re.compile(r"^(?: *--@use (\w+) *|--@wrapped)\n", re.MULTILINE)
+_DIRECTIVE = re.compile(r"^( *--@use \w+ *\n|--@wrapped\n)", re.MULTILINE)
+_USE = re.compile(r" *--@use (\w+) *\n")
 _INDENT = re.compile(r"^(?=.) *", re.MULTILINE)
 _ERROR_LINE = re.compile(r"(?:user_script|user_function):(\d+)")
 
@@ -185,18 +186,14 @@ def _append_file(path: str, excerpts: list[_Excerpt], *, seen: set[str]) -> None
 
 @cache
 def _parse(path: str) -> list[tuple[_Excerpt, int | None, str | None]]:
-    """Split a file at its directives. Return each part, its least indentation, and the fragment that it includes."""
+    """Split a file at its directives. Return each part, its minimum indentation, and the fragment that it includes."""
     source = _read(path).removesuffix("\n") + "\n"
-    ends: list[tuple[int, str | None]] = []
-    for directive in _DIRECTIVE.finditer(source):
-        ends += [(directive.start(), None), (directive.end(), directive[1])]
-    parts, start, line = [], 0, 1
-    for end, fragment in [*ends, (len(source), None)]:
-        if text := source[start:end]:
-            parts.append(
-                (_create_excerpt(path, line, text), min(map(len, _INDENT.findall(text)), default=None), fragment)
-            )
-        start, line = end, line + text.count("\n")
+    parts, line = [], 1
+    for text in filter(None, _DIRECTIVE.split(source)):
+        indent = min(map(len, _INDENT.findall(text)), default=None)
+        include = _USE.fullmatch(text)
+        parts.append((_create_excerpt(path, line, text), indent, include[1] if include else None))
+        line += text.count("\n")
     return parts
 
 
