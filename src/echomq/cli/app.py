@@ -37,9 +37,12 @@ def create_app(first_argument: str | None = None) -> typer.Typer:
         context_settings={"help_option_names": ["-h", "--help"]},
     )
     app.callback()(_global_options)
-    names = [*_COMMANDS, *_GROUPS]
-    if first_argument in (*names, "--version"):  # Anything else prints the help or suggests a command.
-        names = [name for name in names if name == first_argument]
+    if first_argument in _COMMANDS or first_argument in _GROUPS:
+        names = [first_argument]
+    elif first_argument == "--version":
+        names = []
+    else:  # The help lists all commands, and a typo gets a suggestion.
+        names = [*_COMMANDS, *_GROUPS]
     for name in names:
         module = import_module(f"echomq.cli.commands.{_COMMANDS.get(name, name)}")
         if name in _GROUPS:

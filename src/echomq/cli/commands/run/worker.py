@@ -274,6 +274,7 @@ def worker(
 
     The server URL and namespace come from the application, which reads ECHOMQ_URL and ECHOMQ_NAMESPACE by default.
     """
+    is_unsupervised = single_process or IS_WINDOWS
     config = RuntimeConfig(
         app=app,
         queues=None if queues is None else parse_queues(queues),
@@ -294,8 +295,8 @@ def worker(
             process_pool_size=process_pool_size,
             max_jobs_per_child=max_jobs_per_child,
         ),
-        processes=parse_processes(processes, single_process=single_process or IS_WINDOWS),
-        single_process=single_process or IS_WINDOWS,
+        processes=parse_processes(processes, single_process=is_unsupervised),
+        single_process=is_unsupervised,
         preload=preload,
         burst=burst,
         reload=reload,
