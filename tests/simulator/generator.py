@@ -267,7 +267,7 @@ def _add_threads(plan: Plan, random: Random) -> None:
 
 
 def _add_interruptible(plan: Plan, random: Random) -> None:
-    """Make half of the `def` tasks interruptible, in each release anew."""
+    """Make half of the `def` tasks interruptible, chosen separately for each release."""
     for options in (*plan.tasks.values(), *(event.options for event in plan.events)):
         if SYNC in options and random.random() < 0.5:
             options["interruptible"] = True

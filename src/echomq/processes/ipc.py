@@ -150,7 +150,7 @@ SHARED_CRASH_DUMP: Final = slice(SHARED_STACK.stop, SHARED_STACK.stop + MAX_DUMP
 
 
 def write_shared(memory: mmap.mmap, part: slice, text: str) -> None:
-    """Store as much of a text as fits in a part of the shared memory."""
+    """Store as much of a string as fits in a part of the shared memory."""
     size = part.stop - part.start
     memory[part] = text.encode(errors="replace")[:size].ljust(size, b"\0")
 

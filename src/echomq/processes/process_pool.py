@@ -445,7 +445,7 @@ class ProcessPool:
     async def _measure_memory(self) -> None:
         try:
             sizes = await run_in_thread(partial(private_bytes, self.pids))
-        except RuntimeError:  # The system refuses to start a thread.
+        except RuntimeError:  # The system cannot start another thread.
             return
         TASK_PROCESS_BYTES.update((pid, sizes[pid]) for pid in self.pids if pid in sizes)
 

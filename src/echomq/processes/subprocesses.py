@@ -22,7 +22,7 @@ if sys.platform != "win32":
     import fcntl
 
 SETUP_HOOK_VARIABLE: Final = "ECHOMQ_TASK_PROCESS_SETUP"
-"""An environment variable naming a `module:function` to call at startup. `echomq worker` sets up logging with it."""
+"""An environment variable naming a `module:function` that a task process calls at startup, to set up logging."""
 
 _MAX_KILL_PASSES: Final = 20
 _BOOTSTRAP_VARIABLE: Final = "ECHOMQ_BOOTSTRAP"
@@ -257,7 +257,7 @@ register_at_fork(before=_before_fork, after_in_parent=_restore_signal_mask, afte
 
 
 def allowed_cpus() -> set[int]:
-    """Return the CPUs in the affinity mask, or all of them if the system does not tell."""
+    """Return the CPUs in the affinity mask, or all of them if the mask cannot be read."""
     if hasattr(os, "sched_getaffinity"):
         with contextlib.suppress(OSError):
             return os.sched_getaffinity(0)

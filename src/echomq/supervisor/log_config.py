@@ -25,7 +25,6 @@ from echomq.supervisor.config import LEVELS, LogFormat
 
 LOG: Final = logging.getLogger("echomq.runtime")
 
-
 _SETTINGS_VARIABLE: Final = "ECHOMQ_TASK_PROCESS_LOG"
 _MAX_EXTRA_LENGTH: Final = 10_000
 _MAX_EXTRA_DEPTH: Final = 5

@@ -181,7 +181,7 @@ class Worker:
         self._clock = clock
         self._rng = rng
         self._supervision: Supervision | None = None  # Set by the subclass that `echomq worker` runs.
-        self._is_saturated = False  # Likewise.
+        self._is_saturated = False  # Set by the same subclass.
         self._raw_invoker: RawInvoker | None = None
         self._shutdown_callbacks: list[Callable[[ShutdownPhase], None]] = []
         self._stats = WorkerStats()

@@ -98,7 +98,7 @@ def test_job_of_a_hook_keeps_the_lane_until_it_is_sent(family: Family) -> None:
     family.test.assert_enqueued_once(child.options(lane="acme"))
 
 
-def test_unique_job_is_deduplicated_whoever_enqueues_it(family: Family) -> None:
+def test_unique_job_is_deduplicated_across_producers(family: Family) -> None:
     child = family.child(unique=True)
     child.options(delay=60).enqueue()
     family.run(lambda _: child.options(delay=60).enqueue(), "acme", "bolt")
@@ -123,7 +123,7 @@ def test_limited_job_is_not_refused_or_reordered(family: Family, queue: str, lim
 
 @pytest.mark.parametrize("start", ["enqueue", "enqueue_many"])
 @pytest.mark.parametrize(("queue", "expected"), [("default", "acme"), ("sharded", None)])
-def test_job_id_is_idempotent_whoever_enqueues_it(family: Family, start: str, queue: str, expected: str | None) -> None:
+def test_job_id_is_idempotent_across_producers(family: Family, start: str, queue: str, expected: str | None) -> None:
     child = family.child(queue=queue)
     job_id = family.app.task_by_name("other", queue="other").options(delay=60).enqueue().job_id
     named = child.options(job_id=job_id, delay=60)

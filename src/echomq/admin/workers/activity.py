@@ -72,7 +72,7 @@ class WorkerInfo(Struct, frozen=True, kw_only=True):
         recent: The queue, the task, and the completed and failed attempts of about the last ten minutes, for its 50
             busiest tasks. Empty if `record_metrics` is off.
         deferrals: What it could not run in the last hour: the queue, the task, the cause, the ids of the latest jobs,
-            and the milliseconds since the last one. `Inspector.health` tells which still matter.
+            and the milliseconds since the last one. `Inspector.health` reports those that still apply.
         fingerprint: Equal for workers with the same echomq version, release, tasks, parameters and encryption keys.
         active: The number of running jobs.
         publishes_events: Whether it publishes the life-cycle events of its jobs.

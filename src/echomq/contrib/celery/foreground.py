@@ -42,7 +42,7 @@ def prepare_call(celery: Celery, payload: bytes | None) -> Callable[[], object]:
         args, kwargs, _canvas = message.decode()
     except KombuError as error:
         raise DecodeError(task.name, str(error)) from error
-    task.replace = task.add_to_chord = _refuse
+    task.replace = task.add_to_chord = _reject
     _protect_result(task, headers["id"])
     request = headers | {name: properties.get(name) for name in ("delivery_info", "correlation_id", "reply_to")}
     # With `called_directly`, `self.retry()` raises its exception instead of sending a message.
@@ -77,5 +77,5 @@ def _call(task: Any, request: dict[str, Any]) -> object:
     return value
 
 
-def _refuse(*_args: object, **_kwargs: object) -> NoReturn:
+def _reject(*_args: object, **_kwargs: object) -> NoReturn:
     raise UsageError("Only a worker can replace a task or add to its chord, because that changes the task's result")

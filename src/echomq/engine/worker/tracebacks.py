@@ -47,7 +47,7 @@ _EXECUTION_DIRS: Final = tuple(
 _EXECUTION_FILES: Final = (
     contextlib.__file__,
     interrupts.__file__,
-    str(Path(__file__).parents[1] / "session" / "waits.py"),
+    str(Path(__file__).parents[1] / "session" / "waits.py"),  # The supervisor must not import the session package.
 )
 
 

@@ -53,7 +53,7 @@ class DeferralTracker:
             entry.unlogged, entry.next_log_ms = 0, now_ms + _LOG_INTERVAL_MS
 
     def report(self) -> list[ReportedDeferral]:
-        """Return the latest causes. The rows of their jobs tell a reader whether they still apply. Thread-safe."""
+        """Return the latest causes. The rows of their jobs show whether they still apply. Thread-safe."""
         now_ms = self._clock.monotonic_ms()
         return [
             ReportedDeferral(self._queue, task, entry.cause.encode(), entry.job_ids, now_ms - entry.last_ms)

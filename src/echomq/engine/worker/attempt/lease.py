@@ -15,7 +15,7 @@ class Lease(msgspec.Struct, eq=False, gc=False):
         deadline_ms: The expiry on the local monotonic clock. It is measured from before the request, so it is never
             later than the server's.
         grace_ms: How long the job may continue after `deadline_ms`, in case the server is failing over.
-        is_provisional: Whether the server has yet to be told of the start. Until then, an expiry costs the job nothing.
+        is_provisional: Whether the server has yet to record the start. Until then, an expiry costs the job nothing.
         received_at: When the claim's reply arrived, in `time.monotonic` seconds. None if another process claimed it.
         migrating_until_ms: Extends `deadline_ms` while a slot migration prevents both renewing and reaping.
         lost_reason: Why this worker no longer holds the lease. Any thread may set it, and the heartbeat then stops
