@@ -21,6 +21,8 @@ from kombu.transport import redis, virtual
 
 from echomq.contrib.celery.settings import DIFFERENCES, find_problems
 
+pytestmark = pytest.mark.usefixtures("without_shared_tasks")
+
 UNAFFECTED = {
     "Only the result backend reads them, which the switch does not replace.": """
         arangodb_backend_settings azureblockblob_base_path azureblockblob_connection_timeout
@@ -110,12 +112,6 @@ SETTING_OF = dict(Task.from_config) | {
     "delivery_mode": "task_default_delivery_mode",
     "Strategy": "Strategy",
 }
-
-
-@pytest.fixture(autouse=True)
-def _without_shared_tasks(monkeypatch: pytest.MonkeyPatch) -> None:
-    """Celery would add the tasks that other tests have defined to every new application."""
-    monkeypatch.setattr("celery._state._on_app_finalizers", set())
 
 
 def task_options() -> set[str]:

@@ -15,13 +15,9 @@ from kombu.common import Broadcast
 from echomq.contrib.celery.settings import DIFFERENCES, check_command, find_problems
 from echomq.errors import ValidationError
 
+pytestmark = pytest.mark.usefixtures("without_shared_tasks")
+
 ENCRYPTED = {"broker_transport_options": {"encryption_keys": ["k" * 32, "hash:" + "h" * 32]}}
-
-
-@pytest.fixture(autouse=True)
-def _without_shared_tasks(monkeypatch: pytest.MonkeyPatch) -> None:
-    """Celery would add the tasks that other tests have defined to every new application."""
-    monkeypatch.setattr("celery._state._on_app_finalizers", set())
 
 
 def create_app(**settings: Any) -> Celery:
