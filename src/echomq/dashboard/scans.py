@@ -134,7 +134,7 @@ class Scans:
         scan.task.add_done_callback(lambda _: first_batch.set())
         scan.task.add_done_callback(self._tasks.discard)
         self._tasks.add(scan.task)
-        allow_abandoning(scan.task)  # A mounted dashboard is not told when its host shuts down.
+        allow_abandoning(scan.task)  # A mounted dashboard is not notified when its host shuts down.
 
     async def _run(self, key: Hashable, scan: _Scan[T], start: Callable[[], AsyncIterator[T]]) -> None:
         batches, busy_s, started_at = 0, 0.0, self._clock()

@@ -21,7 +21,7 @@ from echomq.contrib.celery.jobs import decode_message
 EXPORTED: Final = "exported to another broker"
 """The reason with which `migration.py` cancels a job that it has copied. Its task is not reported as revoked."""
 REPORTED: Final = "celery.revoked.reported"
-"""The set of markers for the jobs whose revocation Celery has been told of."""
+"""The set of markers for the jobs whose revocation has been reported to Celery."""
 
 _REVOKED: Final = "celery.revoked"
 _FLAGS: Final = "celery.flags"

@@ -46,7 +46,7 @@ class AckDelay:
         """Return whether an acknowledgement may be delayed, and count it if it is a candidate.
 
         A candidate is a success without a result in an idle queue. Its lease must be provisional, which means that the
-        server has not been told of the start, and would not count a crash against the job.
+        server has not recorded the start, and would not count a crash against the job.
         """
         if not (self._fetch.is_idle and type(action) is Completion and job.lease.is_provisional):
             return False
