@@ -115,3 +115,10 @@ def test_window_of_a_dry_run_selects_the_same_jobs_later(shop: Shop, ages: str) 
     shop.test.clock.advance(3600)
     assert cli(f"job remove billing dead {counted['window']} --yes --json").data["changed"] == counted["selected"] == 1
     assert column(cli("job list billing dead --json").data["jobs"], "job_id") == [later, earlier]
+
+
+def test_dry_run_has_no_window_if_ages_and_times_do_not_overlap(shop: Shop) -> None:
+    shop.is_down = True
+    shop.run(shop.charge)
+    counted = cli("job remove billing dead max_age:1h until:2001-01-01T00:00Z --dry-run --json").data
+    assert (counted["selected"], counted.get("window")) == (0, None)

@@ -226,7 +226,8 @@ class AsyncBulkRunner:
         window = None
         if dry_run and request.filter and has_ages(request.filter):
             fixed = fix_window(request.filter, await self._sources.now_ms())
-            request, window = replace(request, jobs=fixed), str(JobFilter(since=fixed.since, until=fixed.until))
+            request = replace(request, jobs=fixed)
+            window = None if has_ages(fixed) else str(JobFilter(since=fixed.since, until=fixed.until))
         rerun, erasure = self._new_rerun(request), ErasurePlan()
         async for progress in self._find(request, selected, rerun, erasure):
             report(progress)

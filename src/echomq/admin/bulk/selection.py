@@ -137,7 +137,7 @@ class BulkProgress:
         notes: For a rerun, how far back the history goes and which arguments it lacks. For an erasure, what it
             cannot reach.
         window: In the result of a dry run whose filter has ages, the period that was counted, as the conditions `since`
-            and `until`. Use them instead of the ages to act on the same period later.
+            and `until`. Use them instead of the ages to act on the same period later. None if the period is empty.
     """
 
     action: BulkAction

@@ -87,7 +87,8 @@ class JobFilter:
         max_attempts: Only jobs that have started at most this many.
 
     Raises:
-        ValidationError: A condition is invalid, or names an argument whose value is hidden.
+        ValidationError: A condition is invalid or names an argument whose value is hidden, or a range is reversed,
+            as when `since` is later than `until`.
     """
 
     queues: Sequence[str] = ()
@@ -130,6 +131,8 @@ class JobFilter:
         for name in _COUNTS:
             if (value := getattr(self, name)) is not None:
                 check_number(name, value)
+        for lower, upper in (_AGES, _TIMES, _COUNTS):
+            _check_range(self, lower, upper)
 
     @classmethod
     def parse(cls, text: "str | JobFilter") -> "JobFilter":
@@ -175,7 +178,10 @@ def has_ages(job_filter: JobFilter) -> bool:
 
 
 def fix_window(job_filter: JobFilter, now_ms: int) -> JobFilter:
-    """Replace a filter's ages with the clock times that they stand for. The window ends at `now_ms` at the latest."""
+    """Replace a filter's ages with the clock times that they stand for. The window ends at `now_ms` at the latest.
+
+    If the ages do not overlap the filter's own clock times, there is no window, and the filter is returned unchanged.
+    """
     if not has_ages(job_filter):
         return job_filter
 
@@ -184,6 +190,8 @@ def fix_window(job_filter: JobFilter, now_ms: int) -> JobFilter:
 
     since = max(filter(None, (job_filter.since, ago(job_filter.max_age))), default=None)
     until = min(filter(None, (job_filter.until, ago(job_filter.min_age or 0))), default=None)
+    if since and until and since > until:
+        return job_filter
     return replace(job_filter, min_age=None, max_age=None, since=since, until=until)
 
 
@@ -245,6 +253,14 @@ def _check_time(name: str, value: object) -> datetime | None:
         with suppress(OverflowError):
             return value.astimezone(UTC)
     raise InvalidOptionError(name, value, "a datetime with a time zone, such as datetime.now(UTC)")
+
+
+def _check_range(job_filter: JobFilter, lower: str, upper: str) -> None:
+    start, end = getattr(job_filter, lower), getattr(job_filter, upper)
+    if start is not None and end is not None and start > end:
+        expected = f"{'no later than' if lower in _TIMES else 'at most'} {upper} ({_format_value(upper, end)})"
+        hint = "No job can match both. Are the two values swapped?"
+        raise InvalidOptionError(lower, _format_value(lower, start), expected, hint=hint)
 
 
 def _parse_state(name: str) -> tuple[JobState, ...]:
