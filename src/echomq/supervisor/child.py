@@ -94,6 +94,7 @@ class ChildProcess:
 
     Attributes:
         report: What the process reported when it exited.
+        has_reported_error: Whether the process ends because of an exception, such as one from a lifespan.
         watchdog: Present once the process has started.
     """
 
@@ -115,7 +116,7 @@ class ChildProcess:
         self._state = self._last_live_state = ProcessState.STARTING
         self._reached = {state: asyncio.Event() for state in ProcessState}
         self._ready_at = 0.0
-        self._has_failed = False
+        self.has_reported_error = False
         self._credentials: Credentials | None = None
         self._health_reply: asyncio.Future[HealthReport] | None = None
         self._writer: asyncio.StreamWriter | None = None
@@ -174,7 +175,8 @@ class ChildProcess:
     @property
     def has_finished_burst(self) -> bool:
         """Whether the exited process must not be replaced. A burst ends at an error, which could repeat forever."""
-        has_finished = self._has_failed or (self.report is not None and self.exit_code != WorkerExitCode.LIMIT_REACHED)
+        has_ended_itself = self.report is not None and self.exit_code != WorkerExitCode.LIMIT_REACHED
+        has_finished = self.has_reported_error or has_ended_itself
         return self._config.burst and has_finished and self._last_live_state is ProcessState.SERVING
 
     @property
@@ -345,7 +347,7 @@ class ChildProcess:
             case MetricsReport() as metrics:
                 self._listener.handle_metrics(self, metrics)
             case WorkerFailed():
-                self._has_failed = True
+                self.has_reported_error = True
             case ExitReport() as report:
                 self.report = report
             case HealthReport() as health if self._health_reply is not None and not self._health_reply.done():

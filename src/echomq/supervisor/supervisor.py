@@ -97,7 +97,7 @@ class Supervisor:
         self._reason: str | None = None  # Stays None if the processes end a burst by themselves.
         self._exit_code = WorkerExitCode.OK
         self._total = ExitReport()
-        self._has_started = False
+        self._started: set[int] = set()  # The numbers of the processes that have ever been ready.
 
     async def run(self) -> WorkerExitCode:
         """Run until all processes have exited for good. Call this once, from the main thread."""
@@ -126,7 +126,7 @@ class Supervisor:
                 for signum in signums:
                     loop.remove_signal_handler(signum)
                     signal.signal(signum, signal.SIG_IGN)
-        if self._has_started:
+        if self._started:
             self._on_report(self._final_report())
         return self._exit_code or (WorkerExitCode.OK if self._total.is_clean else WorkerExitCode.FAILED)
 
@@ -274,8 +274,8 @@ class Supervisor:
 
     def handle_ready(self, child: ChildProcess) -> None:
         """Implement `ChildListener`."""
-        self._has_started = True
-        self._failed_starts[child.number] = 0
+        self._started.add(child.number)
+        self._failed_starts = dict.fromkeys(self._desired, 0)
         for predecessor in self._draining(child.number):
             if predecessor is not child:
                 predecessor.shut_down(ShutdownPhase.DRAINING)
@@ -292,15 +292,16 @@ class Supervisor:
     async def _handle_exit(self, child: ChildProcess, backoff: ExponentialBackoff, wakeup: asyncio.Event) -> None:
         """Decide whether and when to replace a process that exited by itself."""
         code = child.exit_code
-        is_invalid = code == WorkerExitCode.USAGE and not self._draining(child.number)  # That one may hold a port.
+        is_replacement = child.number in self._started
+        is_invalid = code == WorkerExitCode.USAGE and not (is_replacement and self._has_working_process())
         has_failed_to_start = not child.has_started and code != -signal.SIGTERM
-        if has_failed_to_start and not self._config.reload and (is_invalid or not self._has_started):
+        if has_failed_to_start and not self._config.reload and (is_invalid or not self._started):
             # A replacement would fail in the same way. Exiting lets a deployment notice.
             if code < 0:
                 LOG.error("%s %s during startup", child, describe_exit(code))
             self._exit_code = WorkerExitCode.USAGE if code == WorkerExitCode.USAGE else WorkerExitCode.FAILED
             self._stop("startup failed")
-        elif has_failed_to_start:
+        elif has_failed_to_start and not child.has_reported_error:  # An error may be an outage, which can last long.
             await self._retry_start(child.number, f"{child} {describe_exit(code)}", backoff, wakeup)
         elif child.was_healthy:
             backoff.reset()
@@ -308,9 +309,13 @@ class Supervisor:
         else:
             await self._delay_restart(f"{child} {describe_exit(code)}", backoff, wakeup)
 
+    def _has_working_process(self) -> bool:
+        """Return whether a process serves or drains. It may hold a port or the memory that a new one needs."""
+        return any(child.has_started and child.state is not ProcessState.EXITED for child in self._children)
+
     async def _retry_start(self, number: int, failure: str, backoff: ExponentialBackoff, wakeup: asyncio.Event) -> None:
         """Wait for the next attempt to start a process, or give up, so that the process manager notices."""
-        if not (self._config.reload or self._draining(number)):  # A predecessor may hold a port until it exits.
+        if not (self._config.reload or self._has_working_process()):
             self._failed_starts[number] += 1
         if self._failed_starts[number] < _MAX_FAILED_STARTS:
             await self._delay_restart(failure, backoff, wakeup)
@@ -401,7 +406,7 @@ class Supervisor:
             self._is_quiet |= signum is signal.SIGTSTP
             action = "starting no more jobs" if self._is_quiet else "replacing the worker processes"
             self._shut_down_processes(ShutdownPhase.DRAINING)
-        if self._has_started:
+        if self._started:
             LOG.info("Received %s; %s", signum.name, action)
 
     def _stop(self, reason: str, phase: ShutdownPhase = ShutdownPhase.GRACEFUL) -> None:
