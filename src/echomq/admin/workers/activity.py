@@ -15,7 +15,10 @@ from echomq.transactions.table import OutboxStatus
 WorkerState = Literal["running", "paused", "draining", "stopping", "unresponsive"]
 
 SATURATION_SYMPTOM: Final = "keeps one core busy while jobs wait and other cores are available"
-SATURATION_HINT: Final = 'Start the worker with `--processes auto`, or give CPU-bound tasks `executor="process"`.'
+SATURATION_HINT: Final = (
+    'Start the worker with `--processes auto`, or give CPU-bound tasks `executor="process"`.'
+    " Each process loads its own copy of your models, also on a GPU."
+)
 
 
 class RunningJob(Struct, frozen=True, kw_only=True):
