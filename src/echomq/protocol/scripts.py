@@ -88,6 +88,12 @@ def load_script(transition: Transition, *, standalone: bool = False) -> Script:
     return Script(text, sha1, tuple([origin for each in excerpts for origin in each.origins]))
 
 
+def preload_sources() -> None:
+    """Read all Lua files now. A deployment may replace or delete them before a long-lived process first needs one."""
+    for path in _index():
+        _read(path)
+
+
 def _assemble(transition: Transition, *, standalone: bool) -> list[_Excerpt]:
     excerpts = [_generate(transition, "\n".join(_prologue(transition)))]
     if not standalone:
@@ -205,6 +211,7 @@ def _index() -> dict[str, Path]:
     return bodies | {f"lib/{path.name}": path for path in fragments}
 
 
+@cache
 def _read(path: str) -> str:
     # Avoid importlib.resources: it takes import locks, which can deadlock in a child forked from a threaded process.
     try:

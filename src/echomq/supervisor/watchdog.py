@@ -19,15 +19,17 @@ from echomq.engine.worker.job_table import JobTable, RecordState, TableField, Ta
 from echomq.engine.worker.options import renewal_timeout_ms
 from echomq.errors import EchoMQError
 from echomq.processes.debugging import describe_crash
-from echomq.protocol.ack.calls import CutOff, bury, release, release_cut_off, retry
+from echomq.protocol.ack.calls import RELEASE, RETRY, CutOff, bury, release, release_cut_off, retry
 from echomq.protocol.ack.records import Abandoned, Released
-from echomq.protocol.attempt.calls import extend_many, mark_started
+from echomq.protocol.attempt.calls import EXTEND_MANY, MARK_STARTED, extend_many, mark_started
 from echomq.protocol.call import Call
 from echomq.protocol.keys import QueueKeys
+from echomq.protocol.scripts import load_script
 from echomq.protocol.sizes import MAX_BATCH_SIZE
 from echomq.supervisor.control import TimedOutJob, WorkerReady
 from echomq.supervisor.log_config import LOG
 
+_TRANSITIONS: Final = (EXTEND_MANY, MARK_STARTED, RELEASE, RETRY)  # All that this module sends.
 _MAX_TICK_MS: Final = 250
 _MAX_LOGGED_JOBS: Final = 10
 _UNRESPONSIVE_MS: Final = 2_000
@@ -71,6 +73,8 @@ class Watchdog:
 
         The process's own heartbeat renews them after a third, so this has nothing to do unless that is stalled.
         """
+        for transition in _TRANSITIONS:  # A deployment may replace or delete the files before they are needed.
+            load_script(transition)
         renewals: dict[int, asyncio.Task[None]] = {}  # One per queue, so that a failed cluster node delays no other.
         async with asyncio.TaskGroup() as group:
             while True:

@@ -67,6 +67,7 @@ from echomq.processes.process_main import is_task_process
 from echomq.processes.process_pool import ProcessPool, check_process_tasks, locate_app
 from echomq.processes.subprocesses import available_cpus, default_signals_in_forks
 from echomq.protocol.keys import check_queue
+from echomq.protocol.scripts import preload_sources
 from echomq.transactions.worker import OutboxRelays
 from echomq.wiring.consumers import (
     ConsumerFactory,
@@ -166,6 +167,7 @@ class Worker:
         if max_jobs is not None:
             check_number("max_jobs", max_jobs, minimum=1)
         Redactor()  # Reject an invalid ECHOMQ_REDACT now, instead of when a job fails.
+        preload_sources()
         self._app = app
         self._state = state_of(app)
         self._weights = None if queues is None else queue_weights(queues)
