@@ -15,10 +15,11 @@ import httpx
 import psutil
 import pytest
 
+from echomq import JobState
 from echomq.dashboard import Dashboard
 from echomq.processes.subprocesses import allowed_cpus, available_cpus
 from echomq.supervisor.loader import SWITCH_INTERVAL_S
-from tests.faults.runtime.helpers import WorkerCommand, children_of, start_worker
+from tests.faults.runtime.helpers import ROOT, WorkerCommand, children_of, start_worker
 from tests.support.servers import RealServer
 from tests.support.workers import eventually
 
@@ -49,6 +50,20 @@ saturation._WINDOW_S, saturation._LOG_INTERVAL_MS = 0.1, 200
 saturation.available_cpus = lambda: 2
 saturation.read_cpu_times = lambda: saturation.CpuTimes(*[time.monotonic()] * 3)
 """
+FAILING_LIFESPAN = """
+@app.lifespan
+def connect():
+    if os.path.exists("outage"):
+        raise RuntimeError("The database is down")
+    yield
+"""
+SHORT_RESTART_DELAYS = """
+import sys
+if "-c" in sys.orig_argv and "placed:app" in sys.orig_argv:  # Only in the supervisor.
+    from echomq.supervisor import supervisor
+    supervisor._INITIAL_RESTART_DELAY_MS = supervisor._MAX_RESTART_DELAY_MS = 10
+    supervisor._MAX_FAILED_STARTS = 2
+"""
 
 
 class Project:
@@ -61,8 +76,10 @@ class Project:
         self.folder.resolve().mkdir(exist_ok=True)
         (self.folder / "placed.py").write_text(APP.format(setup=setup, name=self.greet.name, executor=executor))
 
-    def start(self, *flags: str) -> contextlib.AbstractAsyncContextManager[WorkerCommand]:
-        return start_worker(self.url, *flags, app="placed:app", cwd=self.folder, PWD=str(self.folder))
+    def start(self, *flags: str, **environ: str) -> contextlib.AbstractAsyncContextManager[WorkerCommand]:
+        return start_worker(
+            self.url, *flags, app="placed:app", cwd=self.folder, wrapper=(), PWD=str(self.folder), **environ
+        )
 
     async def run(self, worker: WorkerCommand, name: str) -> str:
         await self.greet.aenqueue(name)
@@ -199,6 +216,55 @@ async def test_exits_with_the_path_if_replacements_keep_failing(project: Project
             await worker.wait_for_log(" ERROR ", times=failures)
         assert await worker.exit_code() == 1
     assert str(project.folder) in worker.out[-1]
+
+
+@pytest.mark.parametrize(
+    ("setup", "processes"),
+    [
+        pytest.param(FAILING_LIFESPAN, 1, id="lifespan"),
+        pytest.param("if os.path.exists('outage'): os.kill(os.getpid(), 9)", 2, id="killed beside a sibling"),
+        pytest.param("assert not os.path.exists('outage')", 2, id="import beside a sibling"),
+    ],
+)
+async def test_replacement_outlasts_an_outage(project: Project, tmp_path: Path, setup: str, processes: int) -> None:
+    project.write(setup)
+    (tmp_path / "sitecustomize.py").write_text(SHORT_RESTART_DELAYS)
+    path = os.pathsep.join([str(tmp_path), str(ROOT / "src")])
+    async with project.start(f"--processes={processes}", PYTHONPATH=path) as worker:
+        await worker.wait_for_log(") started", times=processes)
+        (project.folder / "outage").touch()
+        replaced, *siblings = children_of(worker.pid)
+        os.kill(replaced, signal.SIGKILL)
+        await worker.wait_for_log("restarting in 0.0s", times=3)
+        (project.folder / "outage").unlink()
+        await worker.wait_for_log(") started", times=processes + 1)
+        await project.run(worker, "Ada")
+        assert set(siblings) < set(children_of(worker.pid))
+
+
+@pytest.mark.parametrize("signum", [signal.SIGTERM, signal.SIGKILL], ids=["shutdown", "crash"])
+async def test_job_is_released_after_the_installed_package_is_deleted(
+    project: Project, tmp_path: Path, signum: signal.Signals
+) -> None:
+    installed = tmp_path / "installed"
+    installed.symlink_to(ROOT / "src")
+    project.write("assert not os.path.exists('deployed')")  # No replacement may take the job.
+    async with project.start("--shutdown-timeout=0.1", "--lease=300", PYTHONPATH=str(installed)) as worker:
+        job = await project.greet.aenqueue("slow")
+        await project.greet.aenqueue("slow")  # A job that runs alone is blamed for a crash instead.
+        await worker.wait_for_output("slow in ", times=2)
+        worker.signal(signal.SIGUSR1)  # The supervisor answers once it has finished its own startup.
+        await worker.wait_for_log("Received SIGUSR1")
+        installed.unlink()
+        (project.folder / "deployed").touch()
+        if signum is signal.SIGKILL:
+            os.kill(children_of(worker.pid)[0], signum)
+            await worker.wait_for_log("; restarting")
+        else:
+            worker.signal(signum)
+            await worker.exit_code()
+    assert (await job.astatus()).state is not JobState.ACTIVE
+    assert not any("Lua file" in line for line in worker.log)
 
 
 async def test_reload_exits_with_the_path_if_its_folder_is_deleted(project: Project) -> None:
