@@ -28,7 +28,7 @@ class CpuTimes(NamedTuple):
     Attributes:
         elapsed: The monotonic clock.
         used: The CPU time of this process.
-        idle: The idle time of the CPUs that it may run on, or 0 if the system does not tell, as in some sandboxes.
+        idle: The idle time of the CPUs that it may run on, which some sandboxes always report as 0.
     """
 
     elapsed: float
@@ -75,8 +75,8 @@ async def _keeps_jobs_waiting(app: EchoMQ, worker: CommandLineWorker) -> bool:
     consumers = worker.health()
     if any(consumer.has_backlog for consumer in consumers):
         return True
-    for consumer in consumers:
-        # Without a free slot, it does not fetch, so only the server knows whether jobs have arrived.
-        if not consumer.has_capacity and (await app.ainspector().backlog(consumer.queue)).runnable:
+    # Without a free slot, a consumer does not fetch, so only the server knows whether jobs have arrived.
+    for queue in {consumer.queue for consumer in consumers if not consumer.has_capacity}:
+        if (await app.ainspector().backlog(queue)).runnable:
             return True
     return False
