@@ -11,7 +11,6 @@ from typing import Final, NoReturn, TypeVar
 import typer
 
 from echomq._utils.platforms import IS_WINDOWS
-from echomq._utils.redaction import redact
 from echomq.cli.exit_codes import CommandError, ExitCode
 from echomq.cli.output import discard_stdout, notice
 from echomq.errors import EchoMQError, OutcomeUnknownError, ValidationError
@@ -99,6 +98,8 @@ def run_command(function: Callable[[], int | None]) -> int:
         discard_stdout()
         return ExitCode.BROKEN_PIPE
     except (EchoMQError, OSError) as error:  # An unexpected reply is quoted, and can contain a job's data.
+        from echomq._utils.redaction import redact  # noqa: PLC0415 - slow to import
+
         message, code = redact(str(error)), ExitCode.FAILED
     except KeyboardInterrupt:
         message, code = "interrupted", ExitCode.INTERRUPTED

@@ -13,8 +13,6 @@ from collections.abc import Iterator, Mapping, Sequence
 from pathlib import Path, PurePosixPath
 from typing import IO, Any, Final, NamedTuple, NoReturn
 
-import psutil
-
 from echomq._utils.platforms import register_at_fork
 from echomq._utils.signals import CONTROL_SIGNALS, block_signals
 
@@ -189,6 +187,8 @@ def kill_session(leader: int) -> None:
 
 
 def _session_members(leader: int) -> set[int]:
+    import psutil  # noqa: PLC0415 - a worker has it loaded, and it would delay the command and the launcher
+
     try:
         pids = psutil.pids()
     except Exception:  # /proc is empty or not mounted, or the worker is out of file descriptors.
