@@ -102,6 +102,7 @@ _DETAILS = {
 }
 _SWITCH = {
     "switch-highlight": _with_intervals(_REAL["highlight"], Setup("echomq", "highlight", "recommended")),
+    "switch-default": _with_intervals(_REAL["highlight"], Setup("echomq", "highlight")),
     # With one process, every short job shares the interpreter with the long job.
     "switch-neighbor": _with_intervals(_REAL["neighbor"], Setup("echomq", "neighbor")),
 }
