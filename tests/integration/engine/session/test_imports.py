@@ -62,9 +62,9 @@ def test_long_lived_producer_imports_all_clients_at_once(server: RealServer, fir
     run(server, APP, program)
 
 
-def test_packages_behind_the_top_level_names_do_not_import_their_modules(server: RealServer) -> None:
+def test_packages_that_a_producer_loads_do_not_import_their_modules(server: RealServer) -> None:
     """Otherwise, a thread that imports such a package can deadlock with one that imports its module."""
-    modules = run(server, "import sys; from echomq import EchoMQ")
+    modules = run(server, "import sys, echomq.app, echomq.wiring.backend")
     packages = {name.rpartition(".")[0] for name in modules if name.startswith("echomq.")}
     added = run(server, f"import sys, {', '.join(packages)}") - run(server, "import sys, echomq")
     assert {name for name in added if name.startswith("echomq.")} <= packages
