@@ -11,7 +11,7 @@ from typing import Annotated, Final
 import typer
 
 from echomq._utils.text import pluralize
-from echomq.app import EchoMQ, state_of
+from echomq.app import EchoMQ, state_of, with_stored_shards
 from echomq.cli.doctor.collect import collect_snapshot
 from echomq.cli.doctor.deployment import collect_deployment
 from echomq.cli.doctor.diagnose import diagnose
@@ -63,10 +63,8 @@ def doctor(
         server = selected.server
         findings = _run_checks(selected, queue, role)
         if can_read_queues(findings):
-            with (
-                contextlib.suppress(EchoMQError),
-                contextlib.closing(_create_operator_app(selected)) as app,
-            ):
+            app = with_stored_shards(selected)
+            with contextlib.suppress(EchoMQError):
                 findings += check_lane_counts(app, queue)
                 findings += check_schedules(app, queue)
                 findings += check_outbox(app)
@@ -82,13 +80,6 @@ def doctor(
         print_lines(_format_findings(findings, terminal_width()))
         notice(f"{pluralize(problems, 'problem')}, {pluralize(notes, 'note')}")
     return ExitCode.FAILED if problems else ExitCode.OK
-
-
-def _create_operator_app(app: EchoMQ) -> EchoMQ:
-    """Return an application on the same server that can read every queue, whichever shards `app` declares."""
-    session = state_of(app).session
-    connection = replace(session.options, url=session.address.resolve())
-    return EchoMQ(connection=connection, namespace=app.namespace or "", shards="stored")
 
 
 def _run_checks(app: EchoMQ, queue: str | None, role: Role) -> list[Finding]:
