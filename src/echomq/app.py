@@ -43,8 +43,8 @@ from echomq.protocol.keys import MAX_SHARDS, QueueKeys, check_namespace, check_q
 from echomq.protocol.retention.records import RetentionPolicy
 from echomq.protocol.schedules.records import ScheduleRegistered
 from echomq.protocol.sizes import MAX_PAYLOAD_BYTES
-from echomq.protocol.timing import DEFAULT_MISFIRE_POLICY, DstFoldPolicy, DstGapPolicy, MisfirePolicy
-from echomq.protocol.timing.triggers import Trigger
+from echomq.protocol.timing.misfire import DEFAULT_MISFIRE_POLICY, MisfirePolicy
+from echomq.protocol.timing.triggers import DstFoldPolicy, DstGapPolicy, Trigger
 from echomq.schedules.decorators import (
     PeriodicRegistry,
     ScheduleDecorator,

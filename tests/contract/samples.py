@@ -157,7 +157,8 @@ from echomq.protocol.shared.calls import add_markers, campaign, get_election, ge
 from echomq.protocol.states import CountName, SetName, StoredState
 from echomq.protocol.steps.calls import load_journal, save_step, send_signal, suspend
 from echomq.protocol.steps.records import NewRecord, RecordKind, Suspension
-from echomq.protocol.timing import Every, FiringPlan, MisfirePolicy
+from echomq.protocol.timing.misfire import FiringPlan, MisfirePolicy
+from echomq.protocol.timing.triggers import Every
 from echomq.protocol.workflows import calls as workflows
 from echomq.protocol.workflows.records import InstructionBatch, WorkflowState
 from tests.support.body import Body

@@ -19,7 +19,7 @@ from echomq.protocol.queries.records import Position, StoredJob
 from echomq.protocol.records import Token
 from echomq.protocol.schedules.calls import register_schedule, run_schedule
 from echomq.protocol.states import SetName
-from echomq.protocol.timing import Every
+from echomq.protocol.timing.triggers import Every
 from tests.contract.claim.helpers import run_take, take_jobs
 from tests.property.invariants import QueueView
 from tests.property.take_oracle import check_take

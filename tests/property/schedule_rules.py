@@ -26,7 +26,8 @@ from echomq.protocol.schedules.calls import (
     run_schedule,
 )
 from echomq.protocol.schedules.records import ScheduleFired
-from echomq.protocol.timing import Cron, Every, FiringPlan, MisfirePolicy
+from echomq.protocol.timing.misfire import FiringPlan, MisfirePolicy
+from echomq.protocol.timing.triggers import Cron, Every
 from tests.property.invariants import QueueView
 from tests.property.lane_rules import LaneRules
 from tests.property.machine import GROUPS, POOL, run_or_reject

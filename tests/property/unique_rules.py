@@ -13,7 +13,7 @@ from echomq.protocol.ids import JobId
 from echomq.protocol.jobs.calls import PROMOTE_NOW
 from echomq.protocol.maintenance.calls import PROMOTE
 from echomq.protocol.schedules.calls import register_schedule
-from echomq.protocol.timing import Every
+from echomq.protocol.timing.triggers import Every
 from echomq.protocol.waits import WaitKind, read_wait
 from tests.property.invariants import QueueView
 from tests.property.machine import GROUPS, POOL, Machine

@@ -57,7 +57,8 @@ if TYPE_CHECKING:
     from echomq.protocol.schedules.records import NewSchedule, ScheduleGone
     from echomq.protocol.states import StoredState
     from echomq.protocol.steps.records import JournalFull, SignalSent
-    from echomq.protocol.timing import Cron, DstFoldPolicy, DstGapPolicy, Every, MisfireMode, MisfirePolicy
+    from echomq.protocol.timing.misfire import MisfireMode, MisfirePolicy
+    from echomq.protocol.timing.triggers import Cron, DstFoldPolicy, DstGapPolicy, Every
 else:
     __getattr__, __dir__ = lazy_exports(
         __name__,
@@ -92,14 +93,8 @@ else:
             "echomq.protocol.schedules.records": ["NewSchedule", "ScheduleGone"],
             "echomq.protocol.states": ["StoredState"],
             "echomq.protocol.steps.records": ["JournalFull", "SignalSent"],
-            "echomq.protocol.timing": [
-                "Cron",
-                "DstFoldPolicy",
-                "DstGapPolicy",
-                "Every",
-                "MisfireMode",
-                "MisfirePolicy",
-            ],
+            "echomq.protocol.timing.misfire": ["MisfireMode", "MisfirePolicy"],
+            "echomq.protocol.timing.triggers": ["Cron", "DstFoldPolicy", "DstGapPolicy", "Every"],
         },
     )
     del TYPE_CHECKING, lazy_exports

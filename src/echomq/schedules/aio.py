@@ -42,7 +42,8 @@ from echomq.protocol.schedules.records import (
     StoredSchedule,
 )
 from echomq.protocol.sizes import MAX_BATCH_SIZE, check_size
-from echomq.protocol.timing import DEFAULT_MISFIRE_POLICY, MisfirePolicy, Trigger
+from echomq.protocol.timing.misfire import DEFAULT_MISFIRE_POLICY, MisfirePolicy
+from echomq.protocol.timing.triggers import Trigger
 from echomq.queues.base_aio import AsyncQueueBase, router_of
 from echomq.queues.jobs_aio import AsyncJobs
 from echomq.schedules.firing_aio import AsyncScheduleFirer

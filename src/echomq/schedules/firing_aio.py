@@ -33,7 +33,8 @@ from echomq.protocol.schedules.records import (
     StoredSchedule,
 )
 from echomq.protocol.sizes import MAX_BATCH_SIZE
-from echomq.protocol.timing import Cron, FiringPlan, plan_firing
+from echomq.protocol.timing.misfire import FiringPlan, plan_firing
+from echomq.protocol.timing.triggers import Cron
 
 
 class AsyncScheduleFirer:

@@ -43,7 +43,8 @@ from echomq.protocol.schedules.records import (
     StoredSchedule,
 )
 from echomq.protocol.sizes import MAX_BATCH_SIZE, check_size
-from echomq.protocol.timing import DEFAULT_MISFIRE_POLICY, MisfirePolicy, Trigger
+from echomq.protocol.timing.misfire import DEFAULT_MISFIRE_POLICY, MisfirePolicy
+from echomq.protocol.timing.triggers import Trigger
 from echomq.queues.base_sync import SyncQueueBase, router_of
 from echomq.queues.jobs_sync import Jobs
 from echomq.schedules.firing_sync import SyncScheduleFirer

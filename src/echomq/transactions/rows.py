@@ -24,7 +24,7 @@ from echomq.protocol.ids import JobId
 from echomq.protocol.keys import DATA_VERSION, QueueKeys, lane_name, split_pair
 from echomq.protocol.outbox.calls import store_call
 from echomq.protocol.outbox.records import StoredCall
-from echomq.protocol.timing import Cron, Every
+from echomq.protocol.timing.triggers import Cron, Every
 from echomq.serialization.encryption import NO_OWNER, Keyring, check_decrypted
 
 _Route = Callable[[str, NewJob], QueueKeys]

@@ -2,7 +2,8 @@
 
 from echomq.protocol.schedules.calls import due_schedules
 from echomq.protocol.schedules.records import DueSchedule, DueSchedules, ScheduleCursor
-from echomq.protocol.timing import Cron, DstFoldPolicy, DstGapPolicy, Every, MisfirePolicy
+from echomq.protocol.timing.misfire import MisfirePolicy
+from echomq.protocol.timing.triggers import Cron, DstFoldPolicy, DstGapPolicy, Every
 from tests.support.case import Case
 from tests.support.state import HOUR, NEVER
 

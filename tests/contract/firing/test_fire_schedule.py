@@ -11,7 +11,7 @@ from echomq.protocol.call import Arg, Call, ErrorReply
 from echomq.protocol.ids import JobId
 from echomq.protocol.schedules.calls import fire_schedule, register_schedule, remove_schedule, rewind_schedule
 from echomq.protocol.schedules.records import Occurrence, OccurrenceOutcome, ScheduleEarly, ScheduleFired, ScheduleMoved
-from echomq.protocol.timing import FiringPlan
+from echomq.protocol.timing.misfire import FiringPlan
 from tests.contract.schedules.test_register_schedule import hourly
 from tests.support.case import Case
 from tests.support.jobs import J1, J2, J3, J4, J5, J6, RED

@@ -12,7 +12,7 @@ from echomq.protocol.schedules.calls import (
     register_schedule,
 )
 from echomq.protocol.schedules.records import ScheduleChange, ScheduleRegistered, ScheduleVersion, StoredSchedule
-from echomq.protocol.timing import Every
+from echomq.protocol.timing.triggers import Every
 from tests.support.case import Case
 from tests.support.state import HOUR
 

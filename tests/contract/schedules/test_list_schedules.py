@@ -4,7 +4,8 @@ from echomq.protocol import ScheduleGone
 from echomq.protocol.call import Arg
 from echomq.protocol.schedules.calls import get_schedule, list_schedules
 from echomq.protocol.schedules.records import SchedulePage, StoredSchedule
-from echomq.protocol.timing import Cron, Every, MisfirePolicy
+from echomq.protocol.timing.misfire import MisfirePolicy
+from echomq.protocol.timing.triggers import Cron, Every
 from tests.support.case import Case
 from tests.support.jobs import J1
 from tests.support.state import HOUR, NEVER

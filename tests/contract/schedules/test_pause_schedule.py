@@ -9,7 +9,7 @@ from echomq.protocol import Duplicate, ScheduleGone
 from echomq.protocol.call import Call
 from echomq.protocol.schedules.calls import pause_schedule, resume_schedule, run_schedule
 from echomq.protocol.schedules.records import Occurrence, SchedulePaused, ScheduleResumed, StaleReferenceTime
-from echomq.protocol.timing import Cron
+from echomq.protocol.timing.triggers import Cron
 from tests.support.case import Case, with_args
 from tests.support.jobs import J1, J2, J3, RED
 from tests.support.state import HOUR, NEVER

@@ -15,7 +15,8 @@ from echomq.protocol.schedules.records import (
     ScheduleResumed,
     StaleReferenceTime,
 )
-from echomq.protocol.timing import Cron, DstFoldPolicy, DstGapPolicy, Every, MisfirePolicy
+from echomq.protocol.timing.misfire import MisfirePolicy
+from echomq.protocol.timing.triggers import Cron, DstFoldPolicy, DstGapPolicy, Every
 from tests.support.case import Case, with_args
 from tests.support.jobs import J1, RED
 from tests.support.state import HOUR, NEVER

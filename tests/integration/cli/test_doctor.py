@@ -21,7 +21,7 @@ from echomq.connector.sync.connector import SyncConnector
 from echomq.embedded.binaries import module_path
 from echomq.protocol import NewSchedule
 from echomq.protocol.keys import QueueKeys
-from echomq.protocol.timing import Every
+from echomq.protocol.timing.triggers import Every
 from tests.support.acl import role_rules
 from tests.support.cli import cli
 from tests.support.connection import execute

@@ -29,7 +29,7 @@ from echomq.protocol.records import Token
 from echomq.protocol.results.calls import read_history, save_failures, watch_many
 from echomq.protocol.steps.calls import load_journal, save_step, suspend
 from echomq.protocol.steps.records import NewRecord, RecordKind, Suspension
-from echomq.protocol.timing import Every
+from echomq.protocol.timing.triggers import Every
 from echomq.protocol.workflows.calls import start_child
 from echomq.protocol.workflows.records import NewNode, NodeJob
 from echomq.queues.advance_aio import AsyncFlowAdvancer

@@ -15,7 +15,7 @@ from echomq import EchoMQ, Fail, Worker, WorkerOptions
 from echomq.clock.worker import Reading, find_earlier_run, measure_jump, measure_unrecorded_jump
 from echomq.protocol.clock.calls import ClockState
 from echomq.protocol.schedules.records import StoredSchedule
-from echomq.protocol.timing import Every
+from echomq.protocol.timing.triggers import Every
 from tests.support import servers
 from tests.support.cli import cli
 from tests.support.topologies import wait_until

@@ -33,7 +33,7 @@ from echomq.protocol.schedules.records import (
     ScheduleResumed,
     StoredSchedule,
 )
-from echomq.protocol.timing import plan_firing
+from echomq.protocol.timing.misfire import plan_firing
 from echomq.schedules.firing_sync import SyncScheduleFirer
 from echomq.schedules.sync import Schedules
 from tests.support.fakes import OfflineLease

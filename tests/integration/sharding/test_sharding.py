@@ -32,7 +32,7 @@ from echomq.protocol.keys import QueueKeys
 from echomq.protocol.lanes.records import Reassigned
 from echomq.protocol.queries.records import StoredJob
 from echomq.protocol.queues.records import Obliterated
-from echomq.protocol.timing import Every
+from echomq.protocol.timing.triggers import Every
 from echomq.sharding.layout import job_shard
 from echomq.testing import memory_app, server_app
 from tests.support.cli import cli

@@ -11,7 +11,7 @@ from echomq.errors import InvalidOptionError
 from echomq.protocol import Taken
 from echomq.protocol.ids import JobId
 from echomq.protocol.records import Token
-from echomq.protocol.timing import Every
+from echomq.protocol.timing.triggers import Every
 from echomq.tasks import JobRecord
 from echomq.testing import MemoryApp, memory_app
 

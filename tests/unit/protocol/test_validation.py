@@ -54,7 +54,8 @@ from echomq.protocol.sizes import MAX_BATCH_SIZE
 from echomq.protocol.states import SetName
 from echomq.protocol.steps.calls import save_step
 from echomq.protocol.steps.records import NewRecord, RecordKind
-from echomq.protocol.timing import Cron, Every, FiringPlan
+from echomq.protocol.timing.misfire import FiringPlan
+from echomq.protocol.timing.triggers import Cron, Every
 from echomq.protocol.validation import (
     MAX_ATTEMPTS_LIMIT,
     MAX_CHECKPOINT_BYTES,

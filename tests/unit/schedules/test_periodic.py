@@ -11,7 +11,8 @@ import pytest
 from echomq import EchoMQ
 from echomq.app import state_of
 from echomq.errors import InvalidArgumentsError, InvalidNameError, InvalidOptionError, InvalidTaskError
-from echomq.protocol.timing import Cron, DstFoldPolicy, DstGapPolicy, Every, MisfirePolicy
+from echomq.protocol.timing.misfire import MisfirePolicy
+from echomq.protocol.timing.triggers import Cron, DstFoldPolicy, DstGapPolicy, Every
 from echomq.schedules.decorators import build_schedule, build_trigger
 from echomq.tasks import Context, Task
 

@@ -52,7 +52,8 @@ from echomq.protocol.schedules.records import (
     StoredSchedule,
 )
 from echomq.protocol.sizes import MAX_BATCH_SIZE
-from echomq.protocol.timing import Cron, Every, FiringPlan, MisfireMode, MisfirePolicy, Trigger
+from echomq.protocol.timing.misfire import FiringPlan, MisfireMode, MisfirePolicy
+from echomq.protocol.timing.triggers import Cron, Every, Trigger
 from echomq.protocol.validation import (
     MAX_TIMESTAMP_MS,
     check_batch,

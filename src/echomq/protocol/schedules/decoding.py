@@ -14,7 +14,8 @@ from echomq.protocol.decoding import (
 from echomq.protocol.enqueue.records import UniqueKey, UniqueRule
 from echomq.protocol.ids import JobId
 from echomq.protocol.schedules.records import StoredSchedule
-from echomq.protocol.timing import Cron, DstFoldPolicy, DstGapPolicy, Every, MisfireMode, MisfirePolicy, Trigger
+from echomq.protocol.timing.misfire import MisfireMode, MisfirePolicy
+from echomq.protocol.timing.triggers import Cron, DstFoldPolicy, DstGapPolicy, Every, Trigger
 
 
 def decode_next_run(reply: Reply) -> int | None:

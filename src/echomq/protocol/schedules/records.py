@@ -13,7 +13,8 @@ from echomq._utils.validation import check_flag, check_type
 from echomq.errors import ServerError
 from echomq.protocol.enqueue.records import UniqueKey
 from echomq.protocol.ids import JobId
-from echomq.protocol.timing import DEFAULT_MISFIRE_POLICY, MisfirePolicy, Trigger
+from echomq.protocol.timing.misfire import DEFAULT_MISFIRE_POLICY, MisfirePolicy
+from echomq.protocol.timing.triggers import Trigger
 
 _MAX_COUNTED_SKIPS: Final = 100
 _OVERDUE_AFTER_MS: Final = 60_000

@@ -16,7 +16,7 @@ from echomq.app import state_of
 from echomq.engine.worker.maintenance.maintenance import warn_about_eviction
 from echomq.errors import DisconnectedError, HandshakeError, InvalidOptionError, ProtocolVersionError
 from echomq.protocol import NewSchedule
-from echomq.protocol.timing import Cron
+from echomq.protocol.timing.triggers import Cron
 from tests.faults.embedded.harness import StateDir
 from tests.support.errors import raises
 from tests.support.servers import valkey_server

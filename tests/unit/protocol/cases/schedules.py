@@ -35,7 +35,8 @@ from echomq.protocol.schedules.records import (
     StaleReferenceTime,
     StoredSchedule,
 )
-from echomq.protocol.timing import Cron, DstFoldPolicy, DstGapPolicy, Every, FiringPlan, MisfirePolicy
+from echomq.protocol.timing.misfire import FiringPlan, MisfirePolicy
+from echomq.protocol.timing.triggers import Cron, DstFoldPolicy, DstGapPolicy, Every
 from tests.unit.protocol.cases.base import JOB, KEYS, OTHER_JOB, CallCase, call_case
 
 __all__ = ["CASES"]

@@ -8,7 +8,7 @@ import pytest
 from hypothesis import example, given, settings
 from hypothesis import strategies as st
 
-from echomq.protocol.timing import Cron, DstFoldPolicy, DstGapPolicy
+from echomq.protocol.timing.triggers import Cron, DstFoldPolicy, DstGapPolicy
 from tests.unit.protocol.timing.oracle import Expression, Field, expressions, minute_by_minute
 
 HOUR_MS = 3_600_000

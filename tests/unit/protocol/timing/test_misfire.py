@@ -8,8 +8,8 @@ from hypothesis import given, settings
 from hypothesis import strategies as st
 
 from echomq.errors import InvalidOptionError
-from echomq.protocol.timing import Cron, Every, FiringPlan, MisfireMode, MisfirePolicy, plan_firing
-from echomq.protocol.timing.misfire import MAX_COUNTED_TICKS
+from echomq.protocol.timing.misfire import MAX_COUNTED_TICKS, FiringPlan, MisfireMode, MisfirePolicy, plan_firing
+from echomq.protocol.timing.triggers import Cron, Every
 
 MINUTE, HOUR, DAY = 60_000, 3_600_000, 86_400_000
 policies = st.one_of(

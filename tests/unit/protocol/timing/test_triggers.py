@@ -9,7 +9,7 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from echomq.errors import InvalidOptionError
-from echomq.protocol.timing import MAX_PERIOD_MS, Cron, DstFoldPolicy, DstGapPolicy, Every
+from echomq.protocol.timing.triggers import MAX_PERIOD_MS, Cron, DstFoldPolicy, DstGapPolicy, Every
 
 NOW = 1_790_000_000_123
 
