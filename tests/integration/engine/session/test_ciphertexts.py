@@ -176,7 +176,7 @@ def test_move_of_a_partly_encrypted_job_does_not_begin_without_the_key(clinic: C
 
 
 @pytest.mark.parametrize("action", ["move", "rerun"])
-async def test_operator_is_told_to_set_the_keys(clinic: Clinic, server: RealServer, action: str) -> None:
+async def test_error_explains_how_to_set_the_keys(clinic: Clinic, server: RealServer, action: str) -> None:
     await asyncio.to_thread(clinic.echo.enqueue, SECRET)
     if action == "rerun":
         await asyncio.to_thread(clinic.run, 1)
