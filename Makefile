@@ -127,8 +127,10 @@ django6-env:
 	python="$(or $(DJANGO6_PYTHON),$$(tools/find_python.sh))" && \
 		$(MAKE) build/django6/installed build/django6/group-django6 VENV=build/django6 PYTHON="$$python"
 
+# That Python also has other bytecode and another way to trace a thread, on which stopping a job depends.
 test-django6: django6-env
-	build/django6/bin/python $(PYTEST) --postgres tests/integration/django -k "not outages" $(ARGS)
+	build/django6/bin/python $(PYTEST) --postgres tests/integration/django tests/unit/utils/test_safe_points.py \
+		-k "not outages" $(ARGS)
 
 # Only the package's own requirements are lowered. They use deprecated parts of their newer dependencies.
 test-lowest: $(BIN)/uv

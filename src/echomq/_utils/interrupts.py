@@ -1,25 +1,30 @@
-"""Stops a sync job by raising an exception in its thread, but only while that thread is in the application's code.
+"""Stops a sync job by raising an exception in its thread, at a point where that harms no other job.
 
-The interpreter can deliver such an exception between any two instructions, which would leave a connection in the middle
-of a reply, or a step without its record. Every boundary is therefore marked:
+The thread raises the exception itself. Once a stop is requested, `frame_tracer.py` has it check its position before
+each instruction, until it reaches one that `safe_points.py` accepts. Some code is marked, and has no such points:
 
 - An `interruptible` function belongs to the application: a task, or the function of a step.
-- A `shielded` function is echomq code that a task calls. An exception that is due meanwhile is raised on its return.
-- A shielded function that can wait for long calls `limit_wait`, which raises the exception at that safe point.
+- A `shielded` function is echomq code that a task calls. If it can wait for long, it calls `limit_wait`, which raises.
+- An import, and a commit that `protect_commits` has named, are never cut short, not even in `limit_wait`.
 
 Outside an `Interrupt` block, none of these has any effect.
 """
 
 import functools
-import logging
+import inspect
 import sys
 import threading
 import traceback
-from collections.abc import Callable, Generator, Iterator
+from collections.abc import Callable, Generator, Iterator, Sequence
 from contextlib import suppress
-from typing import Any, Final, Self, TypeVar, cast
+from enum import Enum, auto
+from itertools import takewhile
+from types import CodeType, FrameType
+from typing import Any, Final, NoReturn, Self, TypeVar, cast
 
 from echomq._utils.clock import SYSTEM_CLOCK
+from echomq._utils.frame_tracer import FrameTracer, stack_from, stack_of
+from echomq._utils.safe_points import Region, SafePointFinder, is_application, site_of
 
 F = TypeVar("F", bound=Callable[..., Any])
 T = TypeVar("T")
@@ -28,118 +33,206 @@ _OVERDUE_WAIT_S: Final = 0.01
 """How long `limit_wait` allows between the deadline and the request, which comes from another thread or process."""
 _MAX_WAIT_S: Final = 0.25
 """How long a shielded wait can take to notice a request that has no deadline, such as a cancellation."""
+_MAX_LIBRARY_WAIT_S: Final = 0.5
+"""How long a library's function gets to return. It gets at most a quarter of the time that the job has to exit."""
+_SAMPLES_PER_WAIT: Final = 10
+_MIN_POLL_INTERVAL_S: Final = 0.005
 
 _BY_THREAD: Final[dict[int, "Interrupt"]] = {}
+_COMMITS: Final[list[CodeType]] = []
+_IS_EXITING: Final = threading.Event()
 
 
 def _do_nothing() -> None: ...
 
 
+class _State(Enum):
+    IDLE = auto()
+    DUE = auto()  # The thread has yet to reach a safe point.
+    RAISED = auto()  # The exception is on its way. It is due again if a library swallows or replaces it.
+    DONE = auto()
+
+
 class Interrupt:
-    """A context manager, within which one exception can be raised in the thread that has entered it.
+    """A context manager, within which the thread that has entered it can be stopped once.
 
     Args:
         deadline: When the job times out, on the monotonic clock. Infinite if it has no timeout.
-        on_raise: Called just before the exception is raised, possibly in another thread.
+        on_raise: Called just before the exception is raised.
+        package: The top-level package of the task, which is not a library even if it is installed.
     """
 
-    __slots__ = ("_due", "_error", "_is_allowed", "_lock", "_on_raise", "_thread_id", "deadline", "has_raised")
+    _tracer: FrameTracer  # Set on entry.
 
-    def __init__(self, deadline: float, on_raise: Callable[[], object] = _do_nothing) -> None:
+    def __init__(self, deadline: float, on_raise: Callable[[], object] = _do_nothing, package: str = "") -> None:
         self.deadline = deadline
-        self._on_raise = on_raise
         self.has_raised = False
-        self._due: BaseException | None = None
+        self._on_raise = on_raise
+        self._package = package
+        self._state = _State.IDLE
         self._error: BaseException | None = None
+        self._finder: SafePointFinder | None = None
         self._is_allowed = False
         self._thread_id = 0
         self._lock = threading.RLock()  # A signal handler may call `request`.
 
     def __enter__(self) -> Self:
+        self._tracer = FrameTracer()
         self._thread_id = threading.get_ident()
         _BY_THREAD[self._thread_id] = self
         return self
 
     def __exit__(self, *_exc_info: object) -> None:
         _BY_THREAD.pop(self._thread_id, None)
-        self._set_allowed(is_allowed=False)
+        self._finish()
         error, self._error, self._on_raise = self._error, None, _do_nothing  # Both can refer to the job.
         if self.has_raised and error is not None:
-            _clear_frames(error)
-            _release_logging_locks()
+            _trim_traceback(error)
 
-    def request(self, error: BaseException) -> None:
-        """Have `error` raised as soon as the thread is in an interruptible function. Later requests are ignored.
+    def request(self, error: BaseException, grace_s: float | None = None) -> None:
+        """Have `error` raised at the thread's next safe point. Later requests are ignored.
 
-        From another thread, that has to wait for the end of a blocking call. A signal handler ends the call.
+        A signal handler in that thread needs no safe point, and ends a blocking call. It is for a task process, which
+        has no other jobs and is replaced afterwards.
+
+        Args:
+            error: The exception.
+            grace_s: How long the job has to exit, if that is known.
         """
+        max_wait_s = _MAX_LIBRARY_WAIT_S if grace_s is None else min(_MAX_LIBRARY_WAIT_S, grace_s / 4)
         with self._lock:
-            if self.has_raised or self._due is not None:
+            if self._state is not _State.IDLE:
                 return
-            self._error = error
-            if not self._is_allowed:
-                self._due = error
-                return
-            if not isinstance(sys.unraisablehook, _UnraisableHook):
-                sys.unraisablehook = _UnraisableHook(sys.unraisablehook)
-            self.has_raised = True
-            self._on_raise()
-            if self._thread_id == threading.get_ident():
-                raise error
-            # The interpreter only takes a class, which it calls in the thread. Under a debugger it does so twice.
-            set_async_exception(self._thread_id, type("Interrupted", (BaseException,), {"__new__": lambda *_: error}))
-
-    def repeat(self, error: BaseException | None) -> bool:
-        """Request the exception again after Python has ignored it, as in `__del__`. Return False for any other."""
-        if error is None or error is not self._error:
-            return False
-        with self._lock:  # Sent from this thread, it would land in the hook.
-            threading.Timer(_OVERDUE_WAIT_S, self.request, [error]).start()
-            self.has_raised = False
-        return True
+            self._error, self._finder = error, SafePointFinder(self._package, max_wait_s)
+            self._state = _State.DUE
+            if self._is_allowed and self._thread_id == threading.get_ident():
+                self.raise_if_due()
+            self._note_position(error)
+            self._sample()
+        self._start_sampling(max(max_wait_s / _SAMPLES_PER_WAIT, _MIN_POLL_INTERVAL_S))
 
     def call(self, is_interruptible: bool, function: Callable[..., T], /, *args: Any, **kwargs: Any) -> T:  # noqa: FBT001
         """Call a function with interruptions allowed or not, and then restore the previous setting."""
         __tracebackhide__ = True
         was_allowed = self._is_allowed
         try:
-            self._set_allowed(is_allowed=is_interruptible)
-            return function(*args, **kwargs)
-        finally:  # The exception may cut this short, but then there is no second one to keep out.
-            self._set_allowed(is_allowed=was_allowed)
+            self._is_allowed = is_interruptible
+            if not is_interruptible:
+                return function(*args, **kwargs)
+            self.raise_if_due()
+            result = function(*args, **kwargs)
+            self.raise_if_due()
+            return result
+        finally:
+            self._is_allowed = was_allowed
+            if is_interruptible and self._state is _State.RAISED:
+                self._finish()  # A step turns the exception into another one on purpose.
+            elif was_allowed and self._state is _State.DUE:
+                self._sample()
 
     def raise_if_due(self) -> None:
-        """Raise the exception of a request that has come while the thread was shielded."""
+        """Raise the exception here if it has been requested, unless the thread is in an import or a commit."""
         __tracebackhide__ = True
-        with self._lock:
-            error, self._due = self._due, None
-            self.has_raised |= error is not None
-        if error is not None:
-            self._on_raise()
-            raise error
+        if self._state is _State.DUE:
+            stack = _inside_job(stack_from(inspect.currentframe()))
+            if not any(map(_is_protected, stack)):
+                self._raise(stack)
 
-    def _set_allowed(self, *, is_allowed: bool) -> None:
+    def _raise(self, stack: Sequence[FrameType]) -> NoReturn:
         __tracebackhide__ = True
+        assert self._error is not None
         with self._lock:
-            self._is_allowed = is_allowed
-        # An exception that is on its way arrives at the start of the next function, and so cannot pass this point.
-        (self.raise_if_due if is_allowed else _do_nothing)()
+            self._state, self.has_raised = _State.RAISED, True
+            self._tracer.watch([frame for frame in stack if is_application(frame, self._package)], self._on_instruction)
+        self._on_raise()
+        raise self._error.with_traceback(None)
+
+    def _finish(self) -> None:
+        with self._lock:
+            self._state, self._finder = _State.DONE, None
+            self._tracer.close()
+
+    def _on_instruction(self, frame: FrameType) -> None:
+        __tracebackhide__ = True
+        if self._state is _State.RAISED:
+            site = site_of(frame)
+            if site.ends_handler and sys.exception() is self._error:
+                self._finish()  # The application has caught it, and may take its time to clean up.
+            elif site.is_safe_point and site.region is Region.BODY:
+                self._state = _State.DUE
+        if self._state is _State.DUE and self._is_allowed and self._finder is not None:
+            stack = [*takewhile(lambda each: each.f_code is not _BOUNDARY, stack_from(frame))]
+            if self._finder.is_safe(stack):
+                self.raise_if_due()
+
+    def _start_sampling(self, interval_s: float) -> None:
+        def keep_sampling() -> None:
+            sampled_at = SYSTEM_CLOCK.monotonic()
+            while self._state is not _State.DONE:
+                SYSTEM_CLOCK.sleep(interval_s)
+                previous, sampled_at = sampled_at, SYSTEM_CLOCK.monotonic()
+                # If the whole process was held up, the thread has not had that time.
+                self._sample(min(sampled_at - previous, interval_s * _SAMPLES_PER_WAIT / 2))
+
+        with suppress(RuntimeError):  # No thread is available. The first sample already covers the application's code.
+            threading.Thread(target=keep_sampling, name="echomq-stop", daemon=True).start()
+
+    def _sample(self, elapsed_s: float = 0) -> None:
+        """Trace the frames that may reach a safe point. Tracing is slow, so leave out those of an import or commit."""
+        with self._lock:
+            if self._state is _State.DUE and self._finder and (stack := _inside_job(stack_of(self._thread_id))):
+                outside = [*takewhile(lambda frame: not _is_protected(frame), reversed(stack))][::-1]
+                frames = self._finder.sample(outside, elapsed_s)
+                self._tracer.watch([frame for frame in frames if frame.f_code is not _BOUNDARY], self._on_instruction)
+
+    def _note_position(self, error: BaseException) -> None:
+        """Name the call that is taking the time, because the traceback will show the one after it."""
+        for frame in _inside_job(stack_of(self._thread_id)):
+            if is_application(frame, self._package):
+                place = f'"{frame.f_code.co_filename}", line {frame.f_lineno}, in {frame.f_code.co_name}'
+                error.add_note(f"When it was told to stop, the task was at {place}")
+                return
 
 
-class _UnraisableHook:
-    """Recovers an exception that has landed in `__del__` or in a weak reference's callback, which cannot raise."""
+_BOUNDARY: Final = Interrupt.call.__code__
 
-    def __init__(self, previous: "Callable[[sys.UnraisableHookArgs], object]") -> None:
-        self._previous = previous
 
-    def __call__(self, unraisable: "sys.UnraisableHookArgs") -> None:
-        interrupt = _BY_THREAD.get(threading.get_ident())
-        if interrupt is None or not interrupt.repeat(unraisable.exc_value):
-            self._previous(unraisable)
+def _inside_job(stack: list[FrameType]) -> list[FrameType]:
+    """Return the part of a stack that the outermost `Interrupt.call` has called."""
+    return stack[: max((index for index, frame in enumerate(stack) if frame.f_code is _BOUNDARY), default=0)]
+
+
+def _is_protected(frame: FrameType) -> bool:
+    return frame.f_code in _COMMITS or frame.f_code.co_filename.startswith("<frozen importlib.")
+
+
+def protect_commits(*functions: Callable[..., object]) -> None:
+    """Name a library's functions that commit a transaction and then send its jobs, so that a stop waits for them."""
+    _COMMITS.extend(inspect.unwrap(function).__code__ for function in functions)
+
+
+def wait_for_commits(timeout_s: float) -> None:
+    """Wait until no thread is in a commit, just before the process exits without waiting for its threads."""
+    _IS_EXITING.set()
+    deadline = SYSTEM_CLOCK.monotonic() + timeout_s
+    while _COMMITS and SYSTEM_CLOCK.monotonic() < deadline:
+        SYSTEM_CLOCK.sleep(_MIN_POLL_INTERVAL_S)
+        if not any(_is_committing(thread.ident or 0) for thread in threading.enumerate()):
+            return
+
+
+def block_if_exiting() -> None:
+    """Keep the calling thread from starting more database work once `wait_for_commits` has been called."""
+    if _IS_EXITING.is_set() and not _is_committing(threading.get_ident()):
+        threading.Event().wait()
+
+
+def _is_committing(thread_id: int) -> bool:
+    return any(frame.f_code in _COMMITS for frame in stack_of(thread_id))
 
 
 def interruptible(function: F) -> F:
-    """Wrap a function of the application, so that its job can be interrupted anywhere in it."""
+    """Wrap a function of the application, so that its job can be interrupted in it."""
 
     def wrapper(*args: Any, **kwargs: Any) -> Any:
         __tracebackhide__ = True
@@ -188,13 +281,6 @@ def limit_wait(seconds: float) -> float:
     return min(seconds, _MAX_WAIT_S, max(interrupt.deadline - SYSTEM_CLOCK.monotonic(), _OVERDUE_WAIT_S))
 
 
-def set_async_exception(thread_id: int, exception_type: type[BaseException]) -> None:
-    """Make the interpreter raise an exception in a thread, as soon as that executes Python code."""
-    import ctypes  # noqa: PLC0415 - only needed once a job is interrupted
-
-    ctypes.pythonapi.PyThreadState_SetAsyncExc(ctypes.c_ulong(thread_id), ctypes.py_object(exception_type))
-
-
 def _iterate_shielded(items: Iterator[T]) -> Generator[T, None, None]:
     end = cast("T", object())
     try:
@@ -205,22 +291,14 @@ def _iterate_shielded(items: Iterator[T]) -> Generator[T, None, None]:
             shield(items.close)()
 
 
-def _clear_frames(error: BaseException) -> None:
-    """Drop the local variables that an exception's traceback refers to. Its files and line numbers remain.
+def _trim_traceback(error: BaseException) -> None:
+    """Drop the tracer's frames from a traceback, and the local variables of the others.
 
-    The exception may have landed between a `@contextmanager` generator and its `with` block. That generator then holds
-    its lock until it is freed, and the worker may need the same lock to log the error.
+    Those variables may hold a pooled connection, or a suspended generator with a lock, until they are freed.
     """
-    traceback.clear_frames(error.__traceback__)
-    for frame, _ in traceback.walk_tb(error.__traceback__):
-        frame.f_locals  # noqa: B018 - before Python 3.13, this refreshes the copy that an error tracker has made
-
-
-def _release_logging_locks() -> None:
-    """Before Python 3.13, an exception can leave a lock of `logging` held, which would block every other thread."""
-    internals: Any = logging
-    handlers = [reference() for reference in list(internals._handlerList)]  # noqa: SLF001 - there is no public list
-    for lock in (internals._lock, *(handler and handler.lock for handler in handlers)):  # noqa: SLF001
-        with suppress(RuntimeError):  # This thread does not hold it.
-            while isinstance(lock, type(threading.RLock())):
-                lock.release()
+    traceback.clear_frames(trace := error.__traceback__)
+    while trace is not None:
+        trace.tb_frame.f_locals  # noqa: B018 - before Python 3.13, this refreshes the copy of an error tracker
+        if trace.tb_next is not None and trace.tb_next.tb_frame.f_globals.get("__name__") == FrameTracer.__module__:
+            trace.tb_next = None
+        trace = trace.tb_next

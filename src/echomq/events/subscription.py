@@ -250,11 +250,7 @@ class Subscription(_Subscription):
 
     def __enter__(self) -> Self:
         if self._pubsub is None:
-            try:
-                self._connect()
-            except BaseException:  # A job's timeout is only raised once the connection is open.
-                self.close()
-                raise
+            self._connect()
         return self
 
     def __exit__(self, *exc_info: object) -> None:

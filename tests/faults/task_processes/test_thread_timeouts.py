@@ -1,5 +1,6 @@
 """Under `echomq worker`, a timeout leaves a sync task where it is, and stops it there."""
 
+from importlib.util import find_spec
 from pathlib import Path
 from types import ModuleType
 from typing import Any
@@ -76,3 +77,24 @@ async def test_blocked_thread_is_replaced_when_processes_cannot_overlap(server: 
     async with start_worker(server.url, "--max-draining", "0", app=APP):
         with pytest.raises(JobFailedError, match="was replaced"):
             await job.aresult(timeout=WAIT_TIMEOUT_S)
+
+
+@pytest.mark.skipif(find_spec("pandas") is None, reason="needs the models group")
+async def test_timeout_in_an_import_or_a_library_leaves_the_process_usable(
+    server: RealServer, tasks: ModuleType
+) -> None:
+    async with start_worker(server.url, app=APP) as worker:
+        for task in (tasks.use_pandas.options(timeout=0.3), tasks.compute_in_a_library):
+            with pytest.raises(JobFailedError, match="JobTimeoutError"):
+                await (await task.aenqueue()).aresult(timeout=WAIT_TIMEOUT_S)
+        assert await (await tasks.use_pandas.aenqueue()).aresult(timeout=WAIT_TIMEOUT_S) == 3
+    assert sum(") started" in line for line in worker.log) == 1
+
+
+async def test_import_that_never_ends_gets_its_process_replaced(
+    server: RealServer, tasks: ModuleType, tmp_path: Path
+) -> None:
+    (module := tmp_path / "endless.py").write_text("import time\nwhile True: time.sleep(0.01)")
+    async with start_worker(server.url, app=APP):
+        with pytest.raises(JobFailedError, match="was replaced"):
+            await (await tasks.import_module.aenqueue(str(module))).aresult(timeout=WAIT_TIMEOUT_S)

@@ -1,10 +1,13 @@
 """Sync tasks that share module state or outlast their timeout. `TIMEOUT` is the default timeout, if it is set."""
 
 import contextlib
+import importlib
 import itertools
 import os
 import random
 import socket
+import statistics
+import sys
 import threading
 import time
 from collections.abc import AsyncIterator
@@ -110,3 +113,25 @@ def receive() -> None:
     os.write(1, f"receiving {os.getpid()}\n".encode())
     connection, _peer = socket.socketpair()
     connection.recv(1)
+
+
+@app.task(cancel_timeout=3600, max_attempts=1)
+def use_pandas(ctx: Context) -> int:
+    def wait_for_timeout(event: str, arguments: tuple[object, ...]) -> None:
+        while event == "import" and arguments[0] == "pandas.core.frame" and not ctx.cancelled:
+            time.sleep(0.01)
+
+    if ctx.timeout is not None:
+        sys.addaudithook(wait_for_timeout)
+    return int(importlib.import_module("pandas").DataFrame({"a": [1, 2]})["a"].sum())
+
+
+@app.task(timeout=0.05, cancel_timeout=3600, max_attempts=1)
+def compute_in_a_library() -> None:
+    statistics.mean(itertools.count())
+
+
+@app.task(timeout=0.5, hard_timeout=1, max_attempts=1)
+def import_module(path: str) -> None:
+    sys.path.append(str(Path(path).parent))
+    importlib.import_module(Path(path).stem)

@@ -80,7 +80,7 @@ class Thread(greenlet):  # type: ignore[misc]
         self.process = process
         self.ident = 0
         self.is_daemon = False
-        self.async_exception: type[BaseException] | None = None
+        self.after_wait: Callable[[], None] = lambda: None
         self.exited = WaitQueue()
         self._function = function
         self._turn = 0  # Invalidates the timer and the wake-ups of an earlier wait.
@@ -88,7 +88,7 @@ class Thread(greenlet):  # type: ignore[misc]
     def block(self, timeout: float | None) -> None:
         """Let other threads run until `wake` or the timeout.
 
-        As in Python, an `async_exception` does not end the wait. It is raised afterwards, whatever the caller is.
+        As in Python, a stop does not end the wait. `after_wait` may raise its exception, whatever the caller is.
         """
         kernel = self.kernel
         if kernel.is_closed:
@@ -107,11 +107,11 @@ class Thread(greenlet):  # type: ignore[misc]
             asyncio._set_running_loop(loop)
             if task:
                 asyncio._enter_task(task.get_loop(), task)
-        if self.async_exception is not None:
-            error = self.async_exception()  # The class may return an instance of another one
-            self.async_exception = None
+        try:
+            self.after_wait()
+        except BaseException as error:
             kernel.on_async_exception(error)
-            raise error
+            raise
 
     def wake(self) -> None:
         self.kernel.call_at(self.kernel.now, self._resume, self._turn)

@@ -25,6 +25,7 @@ from greenlet import getcurrent
 import echomq
 from echomq._utils import interrupts
 from echomq._utils.clock import use_sources
+from echomq._utils.frame_tracer import FrameTracer
 from echomq.connector.aio.connection import AsyncConnection
 from echomq.connector.sync import connection as sync_connection
 from echomq.engine.worker.ack.acker import PendingAck
@@ -212,8 +213,17 @@ def _replacements(network: Network) -> list[tuple[object, str, Callable[..., obj
     def join(thread: threading.Thread, timeout: float | None = None) -> None:
         threads[thread].exited.wait_for(lambda: threads[thread].dead, timeout)
 
-    def set_async_exception(thread_id: int, exception_type: type[BaseException]) -> None:
-        network.kernel.threads[thread_id - 1].async_exception = exception_type
+    def watch_for_safe_point(interrupt: interrupts.Interrupt) -> None:
+        """A greenlet cannot be traced on its own. Its safe points are the ends of its waits and of shielded calls."""
+
+        def check() -> None:
+            if interrupt._is_allowed:
+                interrupt.raise_if_due()
+
+        if interrupt._thread_id == current_thread().ident:
+            check()
+        elif interrupt._thread_id:
+            network.kernel.threads[interrupt._thread_id - 1].after_wait = check
 
     def run(coroutine: Any) -> object:
         return EventLoop(network).run_until_complete(coroutine)
@@ -228,7 +238,9 @@ def _replacements(network: Network) -> list[tuple[object, str, Callable[..., obj
         (threading, "current_thread", lambda: objects.get(current_thread(), threading.main_thread())),
         (queue, "SimpleQueue", _SimpleQueue),
         (asyncio, "run", run),
-        (interrupts, "set_async_exception", set_async_exception),
+        (interrupts.Interrupt, "_sample", watch_for_safe_point),
+        (interrupts.Interrupt, "_start_sampling", lambda *_: None),
+        (FrameTracer, "watch", lambda *_: None),
         (secrets, "token_bytes", Random(0).randbytes),  # The nonces of encrypted values.
         (os, "getpid", lambda: 1),
         (socket, "gethostname", lambda: current_thread().process.name),

@@ -1,17 +1,16 @@
 """Where an exception that is requested for a thread lands."""
 
-import logging
 import signal
 import sys
 import threading
 import time
-from collections.abc import Callable, Iterator
+from collections.abc import Iterator
 from concurrent.futures import ThreadPoolExecutor
 from typing import Any
 
 import pytest
 
-from echomq._utils.interrupts import Interrupt, interruptible, limit_wait, shielded, shielded_iterator
+from echomq._utils.interrupts import Interrupt, interruptible, limit_wait, protect_commits, shielded, shielded_iterator
 
 
 class Requested(BaseException):
@@ -108,12 +107,16 @@ def test_iterator_is_shielded_and_closed() -> None:
         finally:
             events.append("closed")
 
+    def task() -> None:
+        for item in produce():
+            events.append(item)  # noqa: PERF402 - `extend` would be one call, which a stop lets finish
+
     with Interrupt(0) as interrupt, pytest.raises(Requested):
-        interruptible(lambda: events.extend(produce()))()
+        interruptible(task)()
     assert events == [1, "produced", "closed"]
 
 
-def test_exception_that_a_finalizer_has_swallowed_is_raised_again() -> None:
+def test_exception_is_not_lost_in_a_finalizer() -> None:
     class Finalized:
         def __del__(self) -> None:
             request_from_another_thread(interrupt)
@@ -145,17 +148,20 @@ def test_signal_handler_ends_a_blocking_call(request: pytest.FixtureRequest) -> 
         interruptible(time.sleep)(3600)
 
 
-def test_lock_of_a_log_handler_is_not_left_held() -> None:
-    handler = logging.StreamHandler()
-    assert handler.lock is not None
-    try_acquire: Callable[..., bool] = handler.lock.acquire
+def test_signal_handler_waits_for_a_commit_and_its_waits() -> None:
+    events: list[str] = []
 
-    def log() -> None:
-        handler.acquire()
+    def commit() -> None:
         interrupt.request(Requested())
+        limit_wait(1)
+        events.append("sent")
 
+    @interruptible
+    def task() -> None:
+        commit()
+        events.append("went on")
+
+    protect_commits(commit)
     with Interrupt(0) as interrupt, pytest.raises(Requested):
-        interruptible(log)()
-    with ThreadPoolExecutor(1) as pool:
-        assert pool.submit(try_acquire, blocking=False).result()
-        pool.submit(handler.release).result()
+        task()
+    assert events == ["sent"]

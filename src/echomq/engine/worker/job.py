@@ -204,6 +204,8 @@ class ActiveJob(AttemptState):
     """Set once the handler is running in a subprocess."""
     is_spared: bool = False
     """Whether a stop has let the handler run on, because it resists cancellation or outlives its lease."""
+    open_commits: int = 0
+    """The commits in progress that other jobs are waiting for. An async handler is only cancelled after them."""
 
     # What its code has done.
     started_at: float | None = None
@@ -437,14 +439,16 @@ class ActiveJob(AttemptState):
     def allow_interrupt(self) -> Interrupt:
         """Return the block in which the calling thread runs a sync handler that can be interrupted."""
         assert self.started_at is not None
-        self.interrupt = Interrupt(self.started_at + (self.timeout or math.inf), self.observe_abort)
+        module = "" if self.request is None else getattr(self.request.definition.function, "__module__", None) or ""
+        deadline = self.started_at + (self.timeout or math.inf)
+        self.interrupt = Interrupt(deadline, self.observe_abort, package=module.partition(".")[0])
         return self.interrupt
 
-    def interrupt_thread(self, reason: StopReason) -> None:
+    def interrupt_thread(self, reason: StopReason, grace_s: float | None = None) -> None:
         """Raise the exception for a reason to stop in a sync handler, unless it has had one. See `allow_interrupt`."""
         assert self.interrupt is not None
         error_class = JobTimeoutError if reason.event is Event.TIME_OUT else asyncio.CancelledError
-        self.interrupt.request(error_class(reason.message))
+        self.interrupt.request(error_class(reason.message), grace_s)
 
     def stop_without_executor(self, reason: StopReason) -> None:
         """Record a reason to stop and interrupt the sync handler, in a task process or a test."""

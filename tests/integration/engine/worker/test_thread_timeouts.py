@@ -68,9 +68,13 @@ async def test_timeout_while_subscribing_closes_the_connection(
         interrupt.request(TimeoutError())
         return [QueueKeys(name)]
 
+    def subscribe() -> None:
+        with subscription:
+            pytest.fail("The task went on")
+
     monkeypatch.setattr(subscription, "_list_keys", list_keys)
     with pytest.raises(TimeoutError), interrupt:
-        interrupts.interruptible(subscription.__enter__)()
+        interrupts.interruptible(subscribe)()
     assert not subscription.is_connected
 
 

@@ -55,6 +55,7 @@ _TIME_SLICE_S: Final = 0.05
 _JOBS_PER_EXTRA_CLAIM: Final = 10
 _LATE_REPORT_INTERVAL_S: Final = 2.0
 _CANCEL_RECHECK_MS: Final = 1_000
+_COMMIT_RECHECK_S: Final = 0.002
 
 
 class JobOwner(Protocol):
@@ -540,16 +541,23 @@ class Executor:
         """Raise an exception in a thread, a coroutine or a task process, even if it has been spared so far."""
         job.is_spared = False
         if job.asyncio_task is None:
-            job.interrupt_thread(reason)
+            grace_ms = self._grace_ms(job) if reason.event is Event.TIME_OUT else self._cancel_timeout_ms(job)
+            job.interrupt_thread(reason, grace_ms / 1000)
         elif job.process is None:
-            job.has_seen_stop = True
-            job.asyncio_task.cancel(job.stop_message)
+            self._cancel_after_commits(job)
         elif reason.event is not Event.TIME_OUT:
             job.has_seen_stop = True
             job.process.interrupt(reason)
             self._kill_timeouts.add(job, self._cancel_timeout_ms(job))
         elif self._grace_ms(job):  # Otherwise the process is about to be killed, in the middle of its cleanup.
             job.process.interrupt(reason)
+
+    def _cancel_after_commits(self, job: ActiveJob) -> None:
+        if job.asyncio_task is not None and job.open_commits:
+            self._loop.call_later(_COMMIT_RECHECK_S, self._cancel_after_commits, job)
+        elif job.asyncio_task is not None:
+            job.has_seen_stop = True
+            job.asyncio_task.cancel(job.stop_message)
 
     @staticmethod
     def _kill_process(job: ActiveJob) -> None:
