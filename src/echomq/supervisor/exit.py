@@ -16,6 +16,7 @@ from typing import TYPE_CHECKING, Final, NoReturn, Self
 import msgspec
 
 from echomq._utils.clock import SYSTEM_CLOCK
+from echomq._utils.interrupts import wait_for_commits
 from echomq._utils.text import pluralize
 from echomq.engine.worker.shutdown import ShutdownPhase, ShutdownReport
 from echomq.engine.worker.stats import WorkerStats
@@ -38,6 +39,7 @@ _INTERPRETER_TIMEOUT_S: Final = 10.0
 _IMMEDIATE_INTERPRETER_TIMEOUT_S: Final = 2.0
 _CLEANUP_TIMEOUT_S: Final = 12.0  # For closing lifespans and pools, unless an earlier deadline applies.
 _FLUSH_TIMEOUT_S: Final = 2.0  # Writing blocks if nothing reads the other end of the pipe.
+_COMMIT_TIMEOUT_S: Final = 2.0
 _MAX_LISTED_NAMES: Final = 10
 _MAX_STACK_FRAMES: Final = 12
 
@@ -241,6 +243,10 @@ class ForceExitTimer:
             "Forcing exit without running atexit hooks. Still running: %s", ", ".join(blockers[:_MAX_LISTED_NAMES])
         )
         _flush_output()
+        self._exit()
+
+    def _exit(self) -> NoReturn:
+        wait_for_commits(_COMMIT_TIMEOUT_S)
         os._exit(self._code)
 
     def _run(self) -> None:
@@ -250,7 +256,7 @@ class ForceExitTimer:
                 deadline = min(deadline, self._deadlines.get(timeout=max(0.0, deadline - SYSTEM_CLOCK.monotonic())))
         self._timed_out.set()
         self._reporter.join(_FLUSH_TIMEOUT_S)
-        os._exit(self._code)
+        self._exit()
 
     def _report_timeout(self) -> None:
         self._timed_out.wait()

@@ -6,7 +6,9 @@ from dataclasses import replace
 from typing import Any, Final
 
 from echomq.app import EchoMQ, state_of
+from echomq.engine.session.session import keep_sessions_open
 from echomq.engine.worker.job import ActiveJob
+from echomq.engine.worker.shutdown import ShutdownReport
 from echomq.processes.subprocesses import available_cpus
 from echomq.protocol.ids import JobId
 from echomq.protocol.records import Token
@@ -39,6 +41,13 @@ class CommandLineWorker(ManagedWorker):
             use_subprocesses=not config.single_process,
         )
         self._supervision = supervision
+
+    async def arun(self, *, ctrl_c_raises: bool = True) -> ShutdownReport:
+        """Run the worker. If it leaves threads behind, keep the application open for the jobs of their commits."""
+        report = await super().arun(ctrl_c_raises=ctrl_c_raises)
+        if report.still_running:
+            keep_sessions_open()
+        return report
 
     @property
     def reached_max_jobs(self) -> bool:

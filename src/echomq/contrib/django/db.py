@@ -20,7 +20,7 @@ from django.db.backends.base.base import BaseDatabaseWrapper
 from django.db.backends.signals import connection_created
 
 from echomq._utils.clock import SYSTEM_CLOCK
-from echomq._utils.interrupts import shielded
+from echomq._utils.interrupts import block_if_exiting, protect_commits, shielded
 from echomq.app import EchoMQ, state_of
 from echomq.contrib.django.isolation import is_under_test
 from echomq.engine.tasks.context import Context
@@ -45,6 +45,8 @@ _IS_IN_JOB: Final = ContextVar("echomq_is_in_job", default=False)
 
 _POOL_CHECK_INTERVAL_S: Final = 1.0
 _pool_checked_at: Final[dict[str, float]] = {}
+
+protect_commits(transaction.Atomic.__exit__)
 
 
 class DatabaseMiddleware(Middleware, TransactionSource):
@@ -179,6 +181,7 @@ def _has_changes(connection: BaseDatabaseWrapper) -> bool:
 
 def _record_write(execute: Callable[..., Any], sql: Any, params: Any, many: bool, context: dict[str, Any]) -> Any:  # noqa: FBT001
     """Mark the first write of a transaction with a callback, which Django drops again if that is rolled back."""
+    block_if_exiting()
     connection = context["connection"]
     is_relevant = (_IS_IN_JOB.get() or _is_secondary_request(connection)) and _will_commit(connection)
     if is_relevant and not _has_changes(connection) and is_write(str(sql)):

@@ -15,18 +15,20 @@ from functools import partial
 from typing import TYPE_CHECKING, Any, Final, NamedTuple, cast
 from weakref import WeakKeyDictionary, WeakSet, ref
 
-from sqlalchemy import Connection, Engine, event
+from sqlalchemy import Connection, Engine, Transaction, event
 from sqlalchemy.exc import DBAPIError, UnboundExecutionError
 from sqlalchemy.orm import ORMExecuteState, Session, SessionTransaction, SessionTransactionOrigin
 from sqlalchemy.util import await_only
 
 from echomq._utils.event_loop import run_in_thread, running_task
-from echomq._utils.interrupts import shielded
+from echomq._utils.interrupts import block_if_exiting, protect_commits, shielded
 from echomq.app import EchoMQ, state_of
 from echomq.contrib.sqlalchemy.outbox import execute
+from echomq.engine.tasks.context import CURRENT_JOB
 from echomq.transactions.selection import is_write
 
 if TYPE_CHECKING:
+    from echomq.engine.worker.job import ActiveJob
     from echomq.transactions.deferred import DeferredSend
 
 
@@ -39,6 +41,8 @@ _JUST_COMMITTED: Final = "echomq.just_committed"
 _LOCK: Final = re.compile(r"\bfor\s+(?:no\s+)?(?:key\s+)?(?:update|share)\b|\bshare\s+mode\b|_xact_lock", re.IGNORECASE)
 
 _log: Final = logging.getLogger("echomq.sqlalchemy")
+
+protect_commits(SessionTransaction.commit, Transaction.commit)
 
 
 class Binding(NamedTuple):
@@ -69,12 +73,14 @@ class Tracked(ABC):
     """
 
     def __init__(self) -> None:
+        block_if_exiting()
         self.is_open = True
         self.has_written = False
         self.has_locked = False
         self.sends: list[_Send] = []
         self._savepoints: list[int] = []
         self._stored = 0
+        self._committing_job: ActiveJob | None = None
         self._tasks = WeakSet[asyncio.Task[Any]]()
 
     @property
@@ -139,6 +145,9 @@ class Tracked(ABC):
 
     def store(self) -> None:
         """Insert the rows of the outbox. The transaction is about to commit."""
+        if self.sends and self._committing_job is None and (job := CURRENT_JOB.get()) is not None:
+            self._committing_job = job
+            job.open_commits += 1
         sends, self._stored = self.sends[self._stored :], len(self.sends)
         for binding in dict.fromkeys(send.binding for send in sends):
             if binding.has_outbox and (producer := state_of(binding.app).backend.get_outbox()) is not None:
@@ -148,6 +157,9 @@ class Tracked(ABC):
     def end(self, *, is_committed: bool) -> None:
         """Send the waiting calls after a commit, or drop them after a rollback."""
         sends, self.sends, self.is_open = self.sends, [], False
+        job, self._committing_job = self._committing_job, None
+        if job is not None:
+            job.open_commits -= 1
         if sends and is_committed:
             send_all = partial(_send_all, [send.function for send in sends])
             if sends[0].binding.engine.dialect.is_async:

@@ -57,7 +57,7 @@ _keep_open = False
 
 
 def keep_sessions_open() -> None:
-    """Stop `with app:` from closing any application in this process. Used by processes that run job after job."""
+    """Stop `with app:` from closing any application in this process. Its tasks may still need it."""
     global _keep_open  # noqa: PLW0603 - process-wide by design
     _keep_open = True
 
