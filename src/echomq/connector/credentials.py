@@ -66,11 +66,15 @@ def select_callback(value: CredentialsCallback | str | None, environ: Mapping[st
     return ImportedCallback(value)
 
 
-def fetch_credentials(callback: CredentialsCallback) -> Credentials:
-    """Call the callback, which may block. Raises `CredentialsError` if it fails or returns something else."""
+def fetch_credentials(callback: CredentialsCallback, *, catch: type[BaseException] = Exception) -> Credentials:
+    """Call the callback, which may block. Raises `CredentialsError` if it fails or returns something else.
+
+    In a thread of its own, where nothing like Ctrl-C arrives, `catch` everything. A `SystemExit` would otherwise end
+    the event loop that waits for it.
+    """
     try:
         result = cast("object", callback())
-    except Exception as error:
+    except catch as error:
         problem = _describe_failure(error)
     else:
         match result:
@@ -85,7 +89,7 @@ def fetch_credentials(callback: CredentialsCallback) -> Credentials:
     raise CredentialsError(f"The credentials callback {problem}.")
 
 
-def _describe_failure(error: Exception) -> str:
+def _describe_failure(error: BaseException) -> str:
     frames = [frame for frame in traceback.extract_tb(error.__traceback__) if frame.filename != __file__]
     if frames and frames[0].filename == pkgutil.__file__:
         return f"cannot be imported ({type(error).__name__}). Check its path, and that its module is on PYTHONPATH"

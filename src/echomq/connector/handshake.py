@@ -54,11 +54,11 @@ class HandshakeSettings:
         """The AUTH command for these credentials."""
         return (b"AUTH", *(() if self.username is None else (self.username,)), self.password or b"")
 
-    def with_current_credentials(self) -> "HandshakeSettings":
+    def with_current_credentials(self, *, catch: type[BaseException] = Exception) -> "HandshakeSettings":
         """Apply the result of the callback, if one is used. May block. Raises `CredentialsError`."""
         if self.options.credentials is None or self.is_sentinel:
             return self
-        credentials = fetch_credentials(self.options.credentials)
+        credentials = fetch_credentials(self.options.credentials, catch=catch)
         username = self.username if credentials.username is None else credentials.username.encode()
         return replace(self, username=username, password=credentials.password.encode())
 

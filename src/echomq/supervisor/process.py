@@ -279,7 +279,9 @@ class _WorkerProcess:
         if options.credentials is not None:
             with contextlib.suppress(CredentialsError, TimeoutError):
                 async with asyncio.timeout(options.connect_timeout_s):
-                    credentials = await run_in_thread(partial(fetch_credentials, options.credentials))
+                    credentials = await run_in_thread(
+                        partial(fetch_credentials, options.credentials, catch=BaseException)
+                    )
                 self._channel.send(CredentialsUpdate(credentials))
                 return True
         return False

@@ -101,7 +101,7 @@ class _RelayThread(threading.Thread):
             is_outdated = SYSTEM_CLOCK.monotonic() - self._read_at > _STATUS_INTERVAL_S
             if self._status is None or self._status.error or is_outdated:
                 self._status, self._read_at = self._relay.status(), SYSTEM_CLOCK.monotonic()
-        except Exception as error:  # Each driver has its own exceptions.
+        except BaseException as error:  # Drivers, and the application's code that they call, can raise anything.
             reason = ellipsize(redact(f"{type(error).__name__}: {error}").partition("\n")[0], _MAX_ERROR_LENGTH)
             self._status, self._read_at = OutboxStatus(error=reason), SYSTEM_CLOCK.monotonic()
             LOG.log(self._log_throttle.level(reason), "Failed to use the outbox table, retrying: %s", reason)

@@ -343,7 +343,7 @@ async def _with_current_credentials(settings: HandshakeSettings) -> HandshakeSet
     timeout_s = settings.options.connect_timeout_s
     try:
         async with asyncio.timeout(timeout_s):
-            return await run_in_thread(settings.with_current_credentials)
+            return await run_in_thread(lambda: settings.with_current_credentials(catch=BaseException))
     except TimeoutError:
         raise CredentialsError(f"The credentials callback did not return within {timeout_s:g}s.") from None
 

@@ -433,12 +433,12 @@ class MiddlewareStack:
                 stack.enter_context(middleware.around_send([request]))
             yield
 
-    def run_discard_hooks(self, job: DiscardedJob) -> None:
-        """Run `on_discard` in this thread, and log its exceptions."""
+    def run_discard_hooks(self, job: DiscardedJob, *, catch: type[BaseException] = Exception) -> None:
+        """Run `on_discard` in this thread, and log its exceptions. A worker's own threads `catch` all of them."""
         for hook in reversed(self.hooks("on_discard")):
             try:
                 hook(job)
-            except Exception:
+            except catch:
                 _log.exception("Ignoring an exception from %s for job %s", hook.__qualname__, job.job_id)
 
     @contextmanager

@@ -73,7 +73,7 @@ class HookRequestReader:
                 settled = 0
             calls: list[Callable[[], None]] = [partial(self._release_tick, job_id) for job_id in requests.ticks]
             discarded = [DiscardedJob(it.job_id, it.reason, it.detail, payload=it.payload) for it in requests.discards]
-            calls += [partial(self._middleware.run_discard_hooks, job) for job in discarded]
+            calls += [partial(self._middleware.run_discard_hooks, job, catch=BaseException) for job in discarded]
             if calls:
                 await self._hooks.run_in_thread(calls)
         finally:
@@ -87,7 +87,7 @@ class HookRequestReader:
         if peek_task_name(row.payload) is not None:
             try:
                 self._send_through_hooks(row)
-            except Exception:  # There is no caller to tell, and a broken hook must not stop the schedule.
+            except BaseException:  # There is no caller to tell, and a broken hook must not stop the schedule.
                 LOG.exception("Ignoring an exception from the enqueue hooks of %s (schedule %s)", job_id, row.schedule)
             else:
                 return
