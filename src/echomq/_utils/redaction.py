@@ -264,7 +264,9 @@ class Redactor:
             if self._secrets:
                 values = {name: self._secrets.hide(value) for name, value in values.items()}
             return redact({**(values if self._hook is None else self._hook(task, _copy(values)))})
-        except Exception as error:
+        except KeyboardInterrupt:
+            raise
+        except BaseException as error:
             # The message could quote the data.
             _log.error("Hiding all data of a job of task %r: redaction raised %s", task, type(error).__name__)
             return dict.fromkeys(values, REDACTED)
@@ -311,6 +313,11 @@ class HeuristicLogFilter(logging.Filter):
 
     def _hide(self, text: str) -> str:
         return redact_for_log(text)
+
+
+def has_default_hook() -> bool:
+    """Return whether a `Redactor` that is given no hook calls one of the application."""
+    return bool(os.environ.get(_HOOK_VARIABLE))
 
 
 def import_hook(option: str, path: str) -> RedactHook:

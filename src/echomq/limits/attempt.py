@@ -68,6 +68,11 @@ class LimitedAttempt(Attachment):
         self.limiters = limiters
         self._checker = checker
         self._request = request
+        self._declared_cost: int | ValidationError
+        try:  # It can be a property, so read it in the thread that has decoded the job.
+            self._declared_cost = request.definition.cost(request.codec, request.arguments)
+        except ValidationError as error:
+            self._declared_cost = error
 
     async def after_decode(self, job: ActiveJob) -> None:
         """Sample the unique key."""
@@ -88,10 +93,9 @@ class LimitedAttempt(Attachment):
         """Return the job's cost, or dead-letter it. Its producer may not have known the cost or the current quota."""
         if job.earlier.ending is not None:  # It only runs its undos.
             return 0
-        try:
-            return self._request.definition.cost(self._request.codec, self._request.arguments)
-        except ValidationError as error:
-            raise EndAttempt(BuryAction(str(error)), error) from None
+        if isinstance(cost := self._declared_cost, ValidationError):
+            raise EndAttempt(BuryAction(str(cost)), cost)
+        return cost
 
     def after_ack(self, job: ActiveJob, action: AckAction) -> None:
         """Report the worker time, and unblock the jobs that follow."""

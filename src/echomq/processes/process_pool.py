@@ -394,7 +394,7 @@ class ProcessPool:
         if result.failure is not None:
             if result.has_ended_program:
                 PROGRAMS.record_end()
-            raise EndAttempt(result.failure, None if result.error is None else rebuild_exception(result.error))
+            raise EndAttempt(result.failure, result.error)
 
     def _pop_idle(self) -> "TaskProcess | None":
         while self._idle:

@@ -124,7 +124,7 @@ _READERS: Final[dict[str, tuple[type, Callable[[Any], object]]]] = {
     UNCHECKED_TAG: (object, lambda value: value),
     "model": (list, lambda pair: ModelFields(*pair)),
 }
-_BUILT_IN_CLASSES: Final = SCALAR_TYPES | {
+BUILT_IN_CLASSES: Final = SCALAR_TYPES | {
     *(object, list, dict, tuple, set, frozenset, bytes),
     *(UUID, datetime, date, time, timedelta, Decimal, Path, PurePath, JobId),
 }
@@ -165,7 +165,7 @@ class TypeRegistry:
         taken = {
             name: self.by_name[name].cls for name, old in self._declarations.items() if not declaration.replaces(old)
         }
-        if not isinstance(cls, type) or cls in _BUILT_IN_CLASSES or cls in taken.values():
+        if not isinstance(cls, type) or cls in BUILT_IN_CLASSES or cls in taken.values():
             raise InvalidOptionError("cls", cls, "a class that is neither built in nor already registered")
         if encode is not None or decode is not None or not has_structure(cls):
             for option, function in (("encode", encode), ("decode", decode)):
@@ -184,7 +184,7 @@ class TypeRegistry:
     def can_restore(self, cls: type) -> bool:
         """Return whether instances of a class come back equal without an annotation."""
         is_scalar = issubclass(cls, str | int | float | PurePath)
-        return is_scalar or cls in _BUILT_IN_CLASSES or self.find(cls) is not None
+        return is_scalar or cls in BUILT_IN_CLASSES or self.find(cls) is not None
 
     def find(self, cls: object) -> RegisteredType | None:
         """Return the registration of a class or of its nearest registered base."""

@@ -73,6 +73,7 @@ class ValueCodec:
     """Encodes and decodes the values of one annotation. All methods raise `InvalidValueError`.
 
     Attributes:
+        has_classes: Whether the annotation contains a class such as a record, an enum or a model.
         hint: The annotation in the form that msgspec understands.
         may_have_slow_keys: Whether msgspec could build a set or dict that `KeyChecker` has to check first.
     """
@@ -83,7 +84,6 @@ class ValueCodec:
         "_decode_untyped",
         "_dicts_as_records",
         "_encode",
-        "_has_classes",
         "_has_custom",
         "_has_dicts",
         "_has_iterables",
@@ -92,6 +92,7 @@ class ValueCodec:
         "_needs_inspection",
         "_packer",
         "_types",
+        "has_classes",
         "hint",
         "may_have_slow_keys",
     )
@@ -122,7 +123,7 @@ class ValueCodec:
         has_any_keys = encoding == "msgpack" and (self._is_untyped or bool(custom))
         self.may_have_slow_keys = has_any_keys or self._key_checker.has_typed_keys
         self._has_custom = bool(custom)
-        self._has_classes = bool(classes)
+        self.has_classes = bool(classes)
         self._has_iterables = bool(custom) or any(
             isinstance(part, info.CollectionType | info.TupleType | info.DictType) for part in parts
         )
@@ -130,12 +131,12 @@ class ValueCodec:
     @property
     def may_need_tags(self) -> bool:
         """Whether `needs_tags` can be true for some value, now or once another class is registered."""
-        return self._needs_inspection or self._has_classes
+        return self._needs_inspection or self.has_classes
 
     @property
     def accepts_objects(self) -> bool:
         """Whether msgspec could mistake a tagged value for a dict or record instead of rejecting it."""
-        return self._is_untyped or self._has_classes or self._has_dicts
+        return self._is_untyped or self.has_classes or self._has_dicts
 
     def may_use_custom_encoder(self, encoded: bytes) -> bool:
         """Return whether a registered type or a model's serializer may have written a value in this data."""
@@ -143,7 +144,7 @@ class ValueCodec:
 
     def needs_tags(self, value: object) -> bool:
         """Return whether a value needs tags to keep something that `==` ignores, such as the name of its time zone."""
-        is_inspected = self._needs_inspection or (self._has_classes and bool(self._types.by_class))
+        is_inspected = self._needs_inspection or (self.has_classes and bool(self._types.by_class))
         return is_inspected and self._packer.needs_tags(value)
 
     def encode(self, value: object, *, with_tags: bool = False) -> bytes:

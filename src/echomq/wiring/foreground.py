@@ -180,12 +180,15 @@ class _Call:
         task = unit.asyncio_task = asyncio.current_task()
         try:
             return Outcome(
-                await self._middleware.call_async(self._invoker, unit, self._start(), backend, self._check_result)
+                await self._middleware.call_async(self._invoker, unit, self._start(), backend, self._acheck_result)
             )
         except BaseException as error:
             if isinstance(error, asyncio.CancelledError) and task is not None and task.cancelling():  # Ctrl-C.
                 raise
             return Outcome(error=await backend.aconclude(unit, error))
+
+    async def _acheck_result(self, value: object) -> object:
+        return self._check_result(value)
 
     def _start(self) -> Context:
         CURRENT_JOB.set(self._unit)

@@ -443,6 +443,8 @@ class Worker:
         stack.callback(threads.close)
         hook_threads = ThreadPool(options.concurrency, "echomq-hook")
         stack.callback(hook_threads.close)
+        callback_threads = ThreadPool(options.concurrency, "echomq-callback")
+        stack.callback(callback_threads.close)
         processes = ProcessPool(
             options.process_pool_size or available_cpus(),
             app_target=locate_app(app) if self._supervision is None else self._supervision.app_target,
@@ -469,6 +471,7 @@ class Worker:
             middleware=middleware,
             metrics=self._metrics,
             hook_threads=hook_threads,
+            callback_threads=callback_threads,
             isolation=Isolation(None if self._supervision is None else self._supervision.replacement),
             on_stuck=None if self._supervision is None else self._supervision.on_stuck,
             on_interrupt=self._handle_interrupt if ctrl_c_raises and is_main_thread else None,
@@ -535,8 +538,9 @@ class Worker:
         def set_capacity(concurrency: int, is_paused: bool) -> None:  # noqa: FBT001 - called by the event loop
             state = "paused" if is_paused else "fetching"
             LOG.info("An operator has changed this worker: %s, concurrency %d", state, concurrency)
-            hook_threads = resources.hook_threads or resources.threads
-            resources.threads.size = hook_threads.size = deadlocks.concurrency = concurrency
+            for pool in filter(None, (resources.threads, resources.hook_threads, resources.callback_threads)):
+                pool.size = concurrency
+            deadlocks.concurrency = concurrency
             consumers.set_capacity(concurrency, is_paused=is_paused)
 
         relays = await stack.enter_async_context(OutboxRelays(self._state.backend.create_relays(), self._rng))

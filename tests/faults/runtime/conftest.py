@@ -53,6 +53,13 @@ async def debugged(server: RealServer, monkeypatch: pytest.MonkeyPatch) -> Async
 
 
 @pytest.fixture
+async def callbacks(server: RealServer, monkeypatch: pytest.MonkeyPatch) -> AsyncIterator[ModuleType]:
+    """The same for the `callbacks` module."""
+    async with _open_module("callbacks", server, monkeypatch) as module:
+        yield module
+
+
+@pytest.fixture
 def gate(tmp_path: Path) -> Path:
     """A file that lets waiting tasks finish once it is created."""
     return tmp_path / "gate"

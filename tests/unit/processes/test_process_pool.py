@@ -12,6 +12,7 @@ from unittest import mock
 
 import pytest
 
+from echomq._utils.remote_errors import ExceptionInfo, rebuild_exception
 from echomq.engine.session.runner_aio import AsyncSessionRunner
 from echomq.engine.tasks.defer_reasons import DeferCause, DeferReason
 from echomq.engine.worker.attempt.outcome import (
@@ -302,7 +303,8 @@ class TestCrashes:
         async with open_pool() as pool:
             with pytest.raises(EndAttempt) as raised:
                 await pool.run(request, on_started=on_started, on_update=mock.AsyncMock())
-        assert isinstance(raised.value.error, JobTimeoutError)
+        assert isinstance(raised.value.error, ExceptionInfo)
+        assert isinstance(rebuild_exception(raised.value.error), JobTimeoutError)
 
 
 class TestSpawnFailure:

@@ -65,6 +65,7 @@ class ArgumentCodec:
     """Encodes and decodes the arguments of one task. With `warn`, it accepts values of the wrong type.
 
     Attributes:
+        has_classes: Whether an annotation contains a class such as a record, an enum or a model.
         injected: The parameters that the worker supplies.
     """
 
@@ -92,6 +93,7 @@ class ArgumentCodec:
         "_untyped",
         "_var_keyword",
         "_var_positional",
+        "has_classes",
         "injected",
     )
 
@@ -125,6 +127,7 @@ class ArgumentCodec:
         self._split_map = make_decoder(encoding, dict[str, Raw])
         self._split_array = make_decoder(encoding, list[Raw])
         self._inspected = [item for item in self._codecs.items() if item[1].may_need_tags]
+        self.has_classes = any(codec.has_classes for codec in self._codecs.values())
         self._accepts_objects = any(codec.accepts_objects for codec in self._codecs.values())
         self._may_have_slow_keys = any(codec.may_have_slow_keys for codec in self._codecs.values())
         self._reserved = frozenset([*signature.supplied, *(param.name for param in self.injected)])

@@ -3,7 +3,7 @@
 import importlib
 import pkgutil
 import sys
-from collections.abc import Iterable, Iterator, Mapping
+from collections.abc import Callable, Iterable, Iterator, Mapping
 from typing import TYPE_CHECKING, Any, Final, Generic, Protocol, TypeVar
 
 import msgspec
@@ -21,6 +21,10 @@ from echomq.serialization.tags import TypeRegistry
 
 # These import test libraries or run a program.
 _SKIPPED: Final = frozenset({"tests", "test", "conftest", "migrations", "__main__"})
+
+
+ArgumentsCheck = Callable[[str, int, bytes | msgspec.Raw], None]
+"""Gets the task name, version and stored arguments unless those are plain data. It can raise to prevent decoding."""
 
 
 class TaskRequest(msgspec.Struct, frozen=True):
@@ -127,7 +131,7 @@ class TaskRegistry(Generic[Task_co]):
             import_task_modules(*entry)
             self._packages = [other for other in self._packages if other != entry]
 
-    def decode(self, payload: bytes | None) -> TaskRequest:
+    def decode(self, payload: bytes | None, check: ArgumentsCheck | None = None) -> TaskRequest:
         """Decode and validate a payload, upgrading it if it has an older version.
 
         Raises:
@@ -140,6 +144,8 @@ class TaskRegistry(Generic[Task_co]):
         definition = self.get(envelope.task).definition
         codec = definition.schema.codec if encoding == definition.encoding else definition.schema.arguments(encoding)
         arguments = envelope.arguments(encoding)
+        if check is not None and (codec.has_classes or self.types.by_name or envelope.v != definition.version):
+            check(definition.name, envelope.v, arguments)
         if envelope.v != definition.version:
             # The arguments of a newer version may not decode here, but that must not dead-letter the job.
             untyped = {} if envelope.v > definition.version else codec.decode_untyped(arguments)

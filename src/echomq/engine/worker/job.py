@@ -175,6 +175,8 @@ class ActiveJob(AttemptState):
     """The payload as it was decrypted, and as it had arrived. They are one object if nothing has changed."""
     request: "TaskRequest | None" = None
     """The decoded payload. None for raw handlers."""
+    has_callbacks: bool = False
+    """Whether decoding the payload runs the application's code, and so needs a thread."""
     tick: str | None = None
     """Identifies the schedule and the time that it was due, if one has fired the job."""
     earlier: EarlierAttempts = _FIRST_ATTEMPT
@@ -197,7 +199,7 @@ class ActiveJob(AttemptState):
     # Where the job's code is running.
     asyncio_task: asyncio.Task[None] | None = None
     thread_id: int = 0
-    """The thread that is decoding the payload or running a sync handler, or 0."""
+    """The thread that is running a sync handler, that of the event loop while it decodes the payload, or 0."""
     interrupt: Interrupt | None = None
     """Raises an exception in that thread. Set if a sync handler has a timeout or is interruptible."""
     process: JobProcess | None = None
@@ -232,6 +234,7 @@ class ActiveJob(AttemptState):
     """What the result or the exception calls for. None until the handler has exited."""
     _state: dict[str, Any] | None = None
     _secrets: SecretValues | None = None
+    _secret_parts: list[object] | None = None
 
     @classmethod
     def from_claim(cls, claimed: Claimed, *, deadline_ms: int, queue: str = "") -> Self:
@@ -304,8 +307,21 @@ class ActiveJob(AttemptState):
             self._secrets = secrets
         return secrets
 
+    def spell_secrets(self) -> None:
+        """Convert the decoded secrets to text now, so that the event loop never has to call their `__str__`."""
+        assert self.request is not None
+        parts = read_secrets(self.payload, self.request.definition.secret_paths)[1]
+        try:
+            for part in self._list_secrets():
+                with contextlib.suppress(Exception):
+                    parts.append(part if isinstance(part, bytes | bytearray | bool | None) else str(part))
+        finally:
+            self._secret_parts = parts
+
     def _list_secrets(self) -> list[object]:
         """Return the values both as they are stored and as the task receives them."""
+        if self._secret_parts is not None:
+            return self._secret_parts
         if (request := self.request) is None:
             return read_secrets(self.payload)[1]
         if not (request.definition.secret_paths or request.envelope.secrets):
@@ -321,7 +337,7 @@ class ActiveJob(AttemptState):
 
     @property
     def is_decoding(self) -> bool:
-        """Whether the event loop is decoding the payload, which may run user code outside of any asyncio task."""
+        """Whether the event loop is decoding the payload, which it may do outside of any asyncio task."""
         return bool(self.thread_id) and not self.has_started
 
     @property

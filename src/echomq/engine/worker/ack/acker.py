@@ -19,9 +19,10 @@ the lease ends or the worker stops.
 import asyncio
 import logging
 from collections import deque
-from collections.abc import Awaitable, Sequence
+from collections.abc import Awaitable, Callable, Sequence
 from contextlib import suppress
 from dataclasses import replace
+from functools import partial
 from math import inf
 from typing import Final, Protocol, assert_never
 
@@ -587,6 +588,7 @@ class AckRecorder:
         report: Receives the verdicts during a shutdown.
         observers: The features to tell of each outcome.
         metrics: Receives the finished attempts, unless metrics are off.
+        log_failure: Calls the function that logs a failed job, either at once or in a thread.
     """
 
     def __init__(
@@ -600,7 +602,9 @@ class AckRecorder:
         report: ShutdownReportBuilder,
         observers: Sequence[Feature] = (),
         metrics: QueueMetrics | None = None,
+        log_failure: Callable[[ActiveJob, Callable[[ActiveJob], None]], None] = lambda job, log: log(job),
     ) -> None:
+        self._log_failure = log_failure
         self._queue = queue
         self._active = active
         self._stats = stats
@@ -664,7 +668,7 @@ class AckRecorder:
 
     def record_reaped(self, job: ActiveJob, action: BuryAction) -> None:
         """Record that the reaper has dead-lettered a job."""
-        log_ack(job, action, Dead(job.job_id))
+        self._log_failure(job, partial(log_ack, action=action, verdict=Dead(job.job_id)))
         self._record_failed(job, action, is_dead=True)
 
     def record_send_failure(self, batch: Sequence[PendingAck], error: EchoMQError) -> None:
@@ -739,7 +743,10 @@ class AckRecorder:
             log_job_event(logging.WARNING, "stale", job, "Acknowledgement ignored: %s", reason)
 
     def _report(self, ack: PendingAck, verdict: Completed | Scheduled | Dead | Delayed | Released) -> None:
-        log_ack(ack.job, ack.action, verdict)
+        if isinstance(verdict, Scheduled | Dead):
+            self._log_failure(ack.job, partial(log_ack, action=ack.action, verdict=verdict))
+        else:
+            log_ack(ack.job, ack.action, verdict)
         if isinstance(ack.action, DeferAction) and ack.action.cause is not None:
             self.deferrals.record(ack.job, ack.action.cause)
         for observer in self._observers:

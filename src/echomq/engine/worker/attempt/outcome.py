@@ -1,6 +1,6 @@
 """Decides how a finished attempt is acknowledged. Nothing here performs I/O."""
 
-from typing import Final
+from typing import TYPE_CHECKING, Final
 
 from msgspec import Struct
 
@@ -32,6 +32,9 @@ from echomq.errors import (
 from echomq.protocol import Completion
 from echomq.protocol.steps.records import Suspension
 from echomq.serialization.codecs import UnknownNameError
+
+if TYPE_CHECKING:
+    from echomq._utils.remote_errors import ExceptionInfo
 
 MAX_UNKNOWN_TASK_ATTEMPTS: Final = 90
 """A job is dead-lettered after this many consecutive claims by workers that lack its task, arguments or key.
@@ -101,10 +104,10 @@ AckAction = Completion | RetryAction | DeferAction | BlockAction | BuryAction | 
 class EndAttempt(ControlFlow):
     """Raised inside the worker to end an attempt with a given action, bypassing the retry policy.
 
-    `error` is the exception that led to the action, if there is one.
+    `error` is the exception that led to the action, if there is one, or its description from a task process.
     """
 
-    def __init__(self, action: AckAction, error: BaseException | None = None) -> None:
+    def __init__(self, action: AckAction, error: "BaseException | ExceptionInfo | None" = None) -> None:
         super().__init__(action)
         self.action = action
         self.error = error

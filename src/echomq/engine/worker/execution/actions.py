@@ -13,6 +13,7 @@ from typing import Any, Final
 from msgspec.structs import replace
 
 from echomq._utils.clock import RandomSource
+from echomq._utils.remote_errors import ExceptionInfo, rebuild_exception
 from echomq.engine.tasks.batch import BatchItem
 from echomq.engine.tasks.retry import Retry, RetryPolicy, unwrap_step_error
 from echomq.engine.worker.attempt.outcome import (
@@ -28,6 +29,7 @@ from echomq.engine.worker.attempt.outcome import (
     dictates_action,
 )
 from echomq.engine.worker.attempt.state import Event, Phase
+from echomq.engine.worker.execution.callbacks import error_has_callbacks
 from echomq.engine.worker.execution.invoke import BatchInvoker, Invoker
 from echomq.engine.worker.job import ActiveBatch, ActiveJob
 from echomq.engine.worker.options import WorkerOptions
@@ -90,6 +92,16 @@ def _hide_secrets(job: ActiveJob, action: AckAction) -> AckAction:
     return action
 
 
+def failure_has_callbacks(job: ActiveJob, error: BaseException | None = None) -> bool:
+    """Return whether choosing the action for an exception, or else for the job's stop, runs the application's code."""
+    if type(error) is EndAttempt:
+        return error_has_callbacks(error.error)
+    if (error is None or job.has_obeyed_stop(error)) and _overrule(job, _Ending.FAILED) is not None:
+        return False
+    has_strategy = job.request is not None and job.request.definition.policy.retry_strategy is not None
+    return has_strategy or error_has_callbacks(error)
+
+
 class ActionChooser:
     """Applies a worker's retry settings. Does no I/O, and may be called from a job's thread.
 
@@ -149,7 +161,7 @@ class ActionChooser:
     def for_exception(self, job: ActiveJob, error: BaseException) -> AckAction:
         """Return the action for any exception that ended a job's preparation or execution."""
         if type(error) is EndAttempt:
-            job.error = error.error
+            job.error = rebuild_exception(error.error) if isinstance(error.error, ExceptionInfo) else error.error
             return _hide_secrets(job, error.action) if job.has_started else error.action  # From a task process.
         if not issubclass(type(error), asyncio.CancelledError):
             return self.for_error(job, error)
@@ -171,6 +183,8 @@ class ActionChooser:
         # An error during preparation did not come from the task, so the task's rules do not apply.
         request = None if job.phase in (Phase.WAITING, Phase.STARTING) else job.request
         policy = _DEFAULT_POLICY if request is None else request.definition.policy
+        if job.started_at is not None and not job.has_started:  # It timed out waiting for a thread, and ends at once.
+            policy = replace(policy, retry_strategy=None)
         action: AckAction = action_for_error(
             error,
             policy,

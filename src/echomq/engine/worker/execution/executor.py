@@ -23,8 +23,9 @@ from collections.abc import Callable, Sequence
 from contextlib import nullcontext
 from contextvars import copy_context
 from functools import partial
+from itertools import starmap
 from threading import Lock, get_ident
-from typing import Final, Protocol, cast
+from typing import Final, Protocol, TypeVar, cast
 
 from echomq._utils.clock import SYSTEM_CLOCK
 from echomq._utils.event_loop import create_lazy_task
@@ -33,9 +34,9 @@ from echomq.engine.tasks.context import Context
 from echomq.engine.tasks.definition import TaskKind
 from echomq.engine.worker.attempt.outcome import AckAction, EndAttempt, ReleaseAction, describe_timeout
 from echomq.engine.worker.attempt.state import Effect, Event, Phase, StopReason
-from echomq.engine.worker.execution.actions import ActionChooser
+from echomq.engine.worker.execution.actions import ActionChooser, failure_has_callbacks
 from echomq.engine.worker.execution.features import AttemptFeatures, WorkerResources
-from echomq.engine.worker.execution.hooks import EncodedResult, OutcomeHooks
+from echomq.engine.worker.execution.hooks import CallbackRunner, EncodedResult, OutcomeHooks
 from echomq.engine.worker.execution.invoke import Invoker, MiddlewareChain
 from echomq.engine.worker.execution.prepare import JobPreparer
 from echomq.engine.worker.execution.programs import PROGRAMS
@@ -46,6 +47,8 @@ from echomq.engine.worker.job_table import RecordState
 from echomq.engine.worker.log import log_job_event
 from echomq.engine.worker.tracebacks import format_thread_stack
 from echomq.protocol import Completion
+
+T = TypeVar("T")
 
 _ASSIGN_SLOT, _EXIT = Event.ASSIGN_SLOT, Event.EXIT  # Looking up an enum member is slow in Python 3.11.
 _THREAD = TaskKind.THREAD
@@ -86,6 +89,7 @@ class Executor:
         features: The entry points of the features that a running job can use.
         preparer: Decodes the jobs.
         actions: Chooses their actions.
+        callbacks: Runs the parts of both that involve the application's code.
         hooks: The hooks for outcomes, which are dispatched after a job has been acknowledged.
     """
 
@@ -100,12 +104,21 @@ class Executor:
         self.running: dict[ActiveJob, None] = {}
         self.stuck: set[ActiveJob] = set()
         self.awaiting_process: set[ActiveJob] = set()
-        self.preparer = JobPreparer(resources, queue, features)
         self.actions = ActionChooser(resources.options, resources.rng)
+        self.callbacks = CallbackRunner(resources.middleware, resources.callback_threads or resources.threads)
+        # A job that counts as preparing can hold back the next fetch (see `process_fetch_limit`).
+        self.preparer = JobPreparer(
+            resources, queue, features, self.actions, self.callbacks, on_slow_decode=self._end_preparation
+        )
         self.features = features
         self._backend = features.backend
         self._processes = features.processes
-        self.hooks = OutcomeHooks(resources.middleware, self._backend, resources.hook_threads or resources.threads)
+        self.hooks = OutcomeHooks(
+            resources.middleware,
+            self._backend,
+            resources.hook_threads or resources.threads,
+            may_receive_ctrl_c=resources.on_interrupt is not None,
+        )
         self._resources = resources
         self._queue = queue
         self._metrics = resources.metrics.get(queue.keys.queue)
@@ -169,7 +182,8 @@ class Executor:
     def fail(self, job: ActiveJob, error: BaseException) -> None:
         """End a job whose preparation or handler has raised. Does nothing if it has already finished."""
         if job.phase is not Phase.FINISHED:
-            self._exit_or_hold(job, self.actions.for_exception(job, error))
+            choose = partial(self.actions.for_exception, job, error)
+            self._choose(job, choose, self._exit_or_hold, in_thread=failure_has_callbacks(job, error))
 
     def announce_shutdown(self) -> None:
         """Set `Context.stopping`."""
@@ -229,7 +243,7 @@ class Executor:
         jobs, self._new_jobs = self._new_jobs, []
         if self._late_report_timer is None:
             self._report_late_starts(set())
-        time_slice_end = SYSTEM_CLOCK.monotonic() + _TIME_SLICE_S  # Decoding can be slow, and may run user code.
+        time_slice_end = SYSTEM_CLOCK.monotonic() + _TIME_SLICE_S  # Decoding can be slow.
         for job in jobs:
             if (suspect := self._resources.isolation.suspect) is not None and suspect.batch is not job:
                 self.stop(job, Event.RELEASE, "another job has to run alone")
@@ -284,11 +298,11 @@ class Executor:
                 context = Context(job, self._backend)
                 try:
                     if self._middleware.has_async_hooks:
-                        encode = partial(self.actions.for_result, job, invoker)
+                        encode = partial(self._encode_result, job, invoker)
                         action = await self._middleware.call_async(invoker, job, context, self._backend, encode)
                     else:
                         value = await invoker.call_async(job, context, self._backend)
-                        action = self.actions.for_result(job, invoker, value)
+                        action = await self._encode_result(job, invoker, value)
                 except BaseException as error:
                     self._fail_on_loop(job, await self._backend.aconclude(job, error))
                     return
@@ -304,6 +318,15 @@ class Executor:
             (self._fail_on_loop if invoker is None or invoker.is_async else self.fail)(job, error)
         else:
             self._exit(job, action)
+
+    async def _encode_result(self, job: ActiveJob, invoker: Invoker, value: object) -> AckAction:
+        if value is not None and self._result_has_callbacks(job, invoker, value):
+            return await self.callbacks.run(job, partial(self.actions.for_result, job, invoker, value))
+        return self.actions.for_result(job, invoker, value)
+
+    def _result_has_callbacks(self, job: ActiveJob, invoker: Invoker, value: object) -> bool:
+        callbacks = self._resources.resolver.callbacks.get(job.task_name)
+        return callbacks is not None and invoker.stores_result(job) and callbacks.in_result(value)
 
     def _fail_on_loop(self, job: ActiveJob, error: BaseException) -> None:
         # The attempt fails even if this was Ctrl-C. Otherwise a job that always raises KeyboardInterrupt would stop
@@ -376,6 +399,12 @@ class Executor:
             for member in job.members:
                 observer.job_started(member)
 
+    def _stop_timer(self, job: ActiveJob) -> None:
+        if job.timeout_ms is not None and not self._timeouts.discard(job, job.timeout_ms):
+            self._hard_timeouts.discard(job, self._grace_ms(job))
+        if job not in self.stuck:  # Otherwise a supervisor may have to recover it.
+            job.set_hard_deadline(0)
+
     def _submit_to_thread(self, job: ActiveJob, invoker: Invoker) -> None:
         self._end_preparation(job)
         self._start_timer(job, needs_loop=False)
@@ -442,6 +471,28 @@ class Executor:
         for effect in effects:
             self._effects[effect](job)
 
+    def _choose(
+        self, job: ActiveJob, choose: Callable[[], T], then: Callable[[ActiveJob, T], None], *, in_thread: bool
+    ) -> None:
+        """Call `choose` for a job whose handler has exited, and pass the result to `then` on the event loop.
+
+        While that takes place in a thread, the job keeps its slot and its lease. A stop is recorded, and `_exit`
+        applies it, but there is nothing left to interrupt or to time.
+        """
+        if not (in_thread and job.has_started):
+            then(job, choose())
+            return
+
+        def on_done(result: T | BaseException) -> None:
+            if isinstance(result, BaseException):
+                raise result  # A bug: `ActionChooser` catches what the application raises.
+            then(job, result)
+
+        job.asyncio_task = job.process = None
+        job.is_interruptible = job.is_spared = False
+        self._stop_timer(job)
+        self.callbacks.submit(job, choose, on_done)
+
     def _exit_or_hold(self, job: ActiveJob, action: AckAction) -> None:
         """Like `_exit`, but release a job that failed because the shutdown signal has ended its external program."""
         error, started_at = job.error, job.started_at or 0.0
@@ -456,22 +507,25 @@ class Executor:
         def end_hold(_task: object) -> None:
             if job.stopped_by is Event.RELEASE:
                 self._exit(job, ReleaseAction())
+            elif job.stop_reason is None:
+                self._exit(job, action)
             else:
-                self._exit(job, action if job.stop_reason is None else self.actions.for_error(job, error))
+                choose = partial(self.actions.for_error, job, error)
+                self._choose(job, choose, self._exit, in_thread=failure_has_callbacks(job, error))
 
         job.process = None  # The task process may already be running another job.
         job.asyncio_task = self._loop.create_task(hold())  # Any stop cancels it, like a handler.
         job.asyncio_task.add_done_callback(end_hold)
 
-    def _exit(self, job: ActiveJob, action: AckAction) -> None:
-        """Finish a job whose handler has exited with `action`, or whose preparation has failed."""
-        if job in self.stuck:
-            if job in self.running and job.stopped_by is not Event.CANCEL:  # A cancellation has its own log line.
-                log_job_event(logging.WARNING, "unstuck", job, "Stuck job returned; its result is discarded")
-            action = self.actions.for_stuck(job, action)
-        if type(job) is ActiveBatch:
-            self._exit_members(job, action)
-        elif job.stop_reason is not None:
+    def _exit(self, job: ActiveJob, action: AckAction, *, is_revised: bool = False) -> None:
+        """Finish a job whose handler has exited with `action`, or whose preparation has failed.
+
+        The action of a stuck job or a batch is revised first, which may take a thread, and then comes back here.
+        """
+        if not is_revised and (job in self.stuck or type(job) is ActiveBatch):
+            (self._exit_stuck if job in self.stuck else self._exit_batch)(job, action)
+            return
+        if job.stop_reason is not None and type(job) is not ActiveBatch:
             action = self.actions.apply_stop(job, action)
         if job.start_deadline is not None and not job.may_need_cleanup:  # A finished step lifts the deadline.
             action = job.start_deadline.limit_delay(action)
@@ -481,13 +535,35 @@ class Executor:
         for effect in job.apply(_EXIT):  # No thread can be about to start the job.
             self._effects[effect](job)
 
-    def _exit_members(self, batch: ActiveBatch, action: AckAction) -> None:
+    def _exit_stuck(self, job: ActiveJob, action: AckAction) -> None:
+        if job in self.running and job.stopped_by is not Event.CANCEL:  # A cancellation has its own log line.
+            log_job_event(logging.WARNING, "unstuck", job, "Stuck job returned; its result is discarded")
+        then = self._exit_batch if type(job) is ActiveBatch else partial(self._exit, is_revised=True)
+        self._choose(job, partial(self.actions.for_stuck, job, action), then, in_thread=failure_has_callbacks(job))
+
+    def _exit_batch(self, batch: ActiveJob, action: AckAction) -> None:
+        assert isinstance(batch, ActiveBatch)
         invoker = self._resources.resolver.batch_invokers[batch.task_name]
-        for job, item in list(batch.jobs.items()):
-            if job.phase is not Phase.FINISHED:
-                if batch.state:
-                    job.state.update({**batch.state, **job.state})
-                self._exit(job, action if item is None else self.actions.for_item(job, item, batch, invoker, action))
+        items = {job: item for job, item in batch.jobs.items() if item is not None and job.phase is not Phase.FINISHED}
+
+        def has_callbacks(job: ActiveJob, item: BatchItem[object, object]) -> bool:
+            error = batch.error if item.error is None else item.error
+            if (error is not None or job.has_timed_out) and failure_has_callbacks(job, error):
+                return True
+            return item.result is not None and self._result_has_callbacks(job, invoker, item.result)
+
+        def choose() -> dict[ActiveJob, AckAction]:
+            return {job: self.actions.for_item(job, item, batch, invoker, action) for job, item in items.items()}
+
+        def finish(_batch: ActiveJob, actions: dict[ActiveJob, AckAction]) -> None:
+            for job in batch.members:
+                if job.phase is not Phase.FINISHED:
+                    if batch.state:
+                        job.state.update({**batch.state, **job.state})
+                    self._exit(job, actions.get(job, action))
+            self._exit(batch, action, is_revised=True)
+
+        self._choose(batch, choose, finish, in_thread=any(starmap(has_callbacks, items.items())))
 
     def _handle_timeout(self, job: ActiveJob, timeout_ms: int) -> None:
         if job in self.running:
@@ -611,10 +687,7 @@ class Executor:
             self._metrics.record_worker_time(job)
         job.asyncio_task = None  # Break the reference cycle through CURRENT_JOB.
         if job.timeout_ms is not None:
-            if not self._timeouts.discard(job, job.timeout_ms):
-                self._hard_timeouts.discard(job, self._grace_ms(job))
-            if job not in self.stuck:  # Otherwise a supervisor may have to recover it.
-                job.set_hard_deadline(0)
+            self._stop_timer(job)
         if job.stop_reason is not None:
             self._cancel_timeouts.discard(job, self._cancel_timeout_ms(job))
             self._kill_timeouts.discard(job, self._cancel_timeout_ms(job))

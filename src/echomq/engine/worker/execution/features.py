@@ -69,7 +69,7 @@ class AttemptFeatures:
         process_backend: Serves a process task that runs in a thread. It must not see more than in a subprocess.
         processes: If None, process tasks run in threads.
         attach_workflow_node: Called, before it is decoded, for a job that is part of a workflow.
-        attach_limits: Called for a decoded job whose task is unique or may be limited. Idempotent.
+        attach_limits: Called for a decoded job whose task is unique or may be limited, in any thread. Idempotent.
         may_block: Returns whether a limit may refuse the job with this payload, so that `max_jobs` counts it later.
         end_steps: Called for a job with steps that has failed for good or was cancelled. Returns whether it has undos.
         resume_output: Called at the start of a job whose earlier attempts have used `ctx.emit`, with their state.
@@ -103,6 +103,8 @@ class WorkerResources:
     """Receives the attempts, by queue. Empty if metrics are off."""
     hook_threads: ThreadPool | None = None
     """Runs sync outcome hooks, which do not occupy a slot. If None, they use `threads`."""
+    callback_threads: ThreadPool | None = None
+    """Runs what `callbacks.py` keeps off the event loop, which must not wait for hooks. If None, it uses `threads`."""
     isolation: Isolation = field(default_factory=Isolation)
     on_stuck: Callable[[], None] | None = None
     """Has this process replaced. Called when a handler is still running in it at its hard timeout."""

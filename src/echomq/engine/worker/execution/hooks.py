@@ -5,23 +5,28 @@ left, and it accepts one acknowledgement per attempt, so a hook runs once howeve
 """
 
 import asyncio
+import copy
 import inspect
 from collections.abc import Callable, Coroutine, Sequence
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import suppress
 from contextvars import copy_context
 from functools import partial
-from typing import Any, NamedTuple
+from typing import Any, NamedTuple, TypeVar
 
+from echomq._utils.redaction import has_default_hook
 from echomq.engine.tasks.context import Context, ContextBackend
 from echomq.engine.tasks.middleware import DiscardedJob, MiddlewareStack
 from echomq.engine.worker.attempt.outcome import AckAction, BuryAction, RetryAction
+from echomq.engine.worker.execution.callbacks import error_has_callbacks
 from echomq.engine.worker.execution.thread_pool import ThreadPool
 from echomq.engine.worker.job import CURRENT_JOB, ActiveJob, has_only_expired
 from echomq.engine.worker.log import LOG
 from echomq.engine.worker.tracebacks import user_traceback
 from echomq.errors import DecodeError, JobFailedError, ending_detail
 from echomq.protocol.notices.records import DiscardReason
+
+T = TypeVar("T")
 
 _Hook = Callable[..., Any]
 
@@ -30,6 +35,29 @@ class EncodedResult(NamedTuple):
     """The return value of a process task, which is only decoded if a hook needs it."""
 
     data: bytes | None
+
+
+class CallbackRunner:
+    """Does a part of a job's work in a thread, because it runs the application's code (see `callbacks.py`)."""
+
+    def __init__(self, middleware: MiddlewareStack, threads: ThreadPool) -> None:
+        self._after_hooks = middleware.hooks("after_hooks")[::-1]
+        self._threads = threads
+
+    async def run(self, job: ActiveJob, function: Callable[[], T]) -> T:
+        """Return the function's result. Cancelling the caller does not stop a function that is running."""
+        return await self._threads.run(partial(self._call, job, function))
+
+    def submit(self, job: ActiveJob, function: Callable[[], T], on_done: Callable[[T | BaseException], None]) -> None:
+        """Like `run`, but pass the result or the exception to `on_done`, on the event loop."""
+        self._threads.submit(lambda _: self._call(job, function), None, lambda _, result: on_done(result))
+
+    def _call(self, job: ActiveJob, function: Callable[[], T]) -> T:
+        CURRENT_JOB.set(job)
+        try:
+            return function()
+        finally:
+            _call_all(self._after_hooks)
 
 
 class OutcomeHooks:
@@ -41,7 +69,10 @@ class OutcomeHooks:
         needs_results: Whether there is an `on_success` hook.
     """
 
-    def __init__(self, middleware: MiddlewareStack, backend: ContextBackend, threads: ThreadPool) -> None:
+    def __init__(
+        self, middleware: MiddlewareStack, backend: ContextBackend, threads: ThreadPool, *, may_receive_ctrl_c: bool
+    ) -> None:
+        self._may_receive_ctrl_c = may_receive_ctrl_c
         self.middleware = middleware
         self.pending: set[asyncio.Task[None]] = set()
         self._on_success = middleware.hooks("on_success")[::-1]
@@ -56,9 +87,15 @@ class OutcomeHooks:
 
     def dispatch_success(self, jobs: Sequence[ActiveJob]) -> list[asyncio.Task[None]]:
         """Start the hooks for jobs whose completion the server has accepted, if there are any."""
-        if not (hooks := self._on_success):
-            return []
-        return [self._start(self._run(hooks, job, Context(job, self._backend), _result_of(job))) for job in jobs]
+        return [self._start(self._run_success(job)) for job in jobs] if self._on_success else []
+
+    def dispatch_log(self, job: ActiveJob, log: Callable[[ActiveJob], None]) -> asyncio.Task[None] | None:
+        """Log a failure. If that runs a `__str__` or a redaction hook of the application, start it like a hook."""
+        if has_default_hook() or error_has_callbacks(job.error):
+            # The job is about to drop its error. It is not made the current job, because the record is the worker's.
+            return self._start(self._threads.run(partial(self._call_sync_hooks, [log], copy.copy(job))))
+        log(job)
+        return None
 
     def dispatch_failure(self, job: ActiveJob, action: AckAction, *, is_dead: bool) -> asyncio.Task[None] | None:
         """Start the hooks for a job that the server has retried or dead-lettered, if there are any."""
@@ -98,16 +135,24 @@ class OutcomeHooks:
         task.add_done_callback(self.pending.discard)
         return task
 
+    async def _run_success(self, job: ActiveJob) -> None:
+        result = job.result
+        if type(result) is EncodedResult:
+            result = await CallbackRunner(self.middleware, self._threads).run(job, partial(_decode_result, job, result))
+        await self._run(self._on_success, job, Context(job, self._backend), result)
+
     async def _run(self, hooks: Sequence[_Hook], job: ActiveJob, *args: object) -> None:
         CURRENT_JOB.set(job)
         sync_hooks = [hook for hook in hooks if not inspect.iscoroutinefunction(hook)]
         for hook in filter(inspect.iscoroutinefunction, hooks):
             try:
                 await hook(*args)
-            except (asyncio.CancelledError, KeyboardInterrupt):
+            except asyncio.CancelledError:
                 raise
             except BaseException as hook_error:
-                _log_hook_error(hook, hook_error)
+                if issubclass(type(hook_error), KeyboardInterrupt) and self._may_receive_ctrl_c:
+                    raise
+                sync_hooks.insert(0, partial(_log_hook_error, hook, hook_error))  # That calls its `__str__`.
         if sync_hooks:
             await self._threads.run(partial(self._call_sync_hooks, sync_hooks, *args))
 
@@ -116,12 +161,14 @@ class OutcomeHooks:
         _call_all(self._after_hooks)
 
 
-def _result_of(job: ActiveJob) -> object:
-    if type(job.result) is not EncodedResult:
-        return job.result
-    if job.result.data is not None and job.request is not None:
-        with suppress(DecodeError):  # The value could not be encoded, which the task process has logged.
-            return job.request.definition.schema.results.decode(job.result.data)
+def _decode_result(job: ActiveJob, result: EncodedResult) -> object:
+    if result.data is not None and job.request is not None:
+        decode = job.request.definition.schema.results.decode
+        try:
+            with suppress(DecodeError):  # The value could not be encoded, which the task process has logged.
+                return decode(result.data)
+        except BaseException as error:
+            _log_hook_error(decode, error)
     return None
 
 
@@ -166,7 +213,7 @@ def _call_all(hooks: Sequence[_Hook], *args: object) -> None:
             _log_hook_error(hook, error)
 
 
-def _log_hook_error(hook: _Hook, error: BaseException) -> None:
+def _log_hook_error(hook: _Hook, error: BaseException, *_hook_args: object) -> None:
     trace = error.__traceback__
     exc_info = (type(error), error, user_traceback(trace and trace.tb_next))
     job = CURRENT_JOB.get()

@@ -19,6 +19,7 @@ from echomq.engine.tasks.context import Context, ContextBackend, Dependency, enc
 from echomq.engine.tasks.definition import TaskDefinition, TaskKind
 from echomq.engine.tasks.middleware import MiddlewareStack
 from echomq.engine.tasks.registry import TaskRegistry, TaskRequest
+from echomq.engine.worker.execution.callbacks import TaskCallbacks
 from echomq.engine.worker.execution.dependencies import Injector
 from echomq.engine.worker.job import ActiveBatch, ActiveJob
 from echomq.engine.worker.log import LOG
@@ -65,8 +66,10 @@ class Resolver(Protocol):
     """The invokers by `ActiveJob.task_name`."""
     batch_invokers: Mapping[str, "BatchInvoker"]
     """The invokers of the batch tasks, by name and alias."""
-    decode: Callable[[bytes | None], TaskRequest | None]
-    """Decodes a payload unless the handler takes it as it is. Raises `DecodeError` or `UnknownTaskError`."""
+    callbacks: Mapping[str, TaskCallbacks]
+    """Where each task's arguments and results involve the application's code."""
+    decode: Callable[..., TaskRequest | None]
+    """`TaskRegistry.decode`, or a function that returns None if the handler takes the payload as it is."""
 
 
 class TaskResolver:
@@ -85,7 +88,8 @@ class TaskResolver:
         *,
         late_middleware: Sequence[str] = (),
     ) -> None:
-        self.decode: Callable[[bytes | None], TaskRequest | None] = registry.decode
+        self.decode: Callable[..., TaskRequest | None] = registry.decode
+        self.callbacks: Mapping[str, TaskCallbacks] = {task.name: TaskCallbacks(task.definition) for task in registry}
         self.invokers: Mapping[str, Invoker] = {
             task.name: (TaskInvoker if task.definition.batch is None else BatchInvoker)(
                 task.definition, Injector(task.definition, lifespan_resources, registry.dependency_overrides)
@@ -230,7 +234,8 @@ class RawInvoker:
         self.is_async = is_async_callable(handler)
         self.kind = TaskKind.COROUTINE if self.is_async else TaskKind.THREAD
         self.result_ttl_ms = result_ttl_ms
-        self.decode: Callable[[bytes | None], TaskRequest | None] = lambda _payload: None
+        self.decode: Callable[..., TaskRequest | None] = lambda *_: None
+        self.callbacks: Mapping[str, TaskCallbacks] = {}
         self.invokers: Mapping[str, Invoker] = {"": self}
         self.batch_invokers: Mapping[str, BatchInvoker] = {}
         self._handler: Callable[[Context], Any] = handler
@@ -289,7 +294,7 @@ class MiddlewareChain:
         job: ActiveJob,
         context: Context,
         backend: ContextBackend,
-        encode: Callable[[object], T],
+        encode: Callable[[object], Awaitable[T]],
     ) -> T:
         """Call an async handler."""
         results: list[T] = []
@@ -300,8 +305,8 @@ class MiddlewareChain:
                     await stack.enter_async_context(manager)
                 else:
                     stack.enter_context(manager)
-            results.append(encode(await invoker.call_async(job, context, backend)))
-        return results[0] if results else encode(None)
+            results.append(await encode(await invoker.call_async(job, context, backend)))
+        return results[0] if results else await encode(None)
 
 
 async def _call_wrapper(wrapper: Callable[..., object], /, *args: object, **kwargs: object) -> object:

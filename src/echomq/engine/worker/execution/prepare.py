@@ -17,6 +17,8 @@ from functools import partial
 from threading import get_ident
 from typing import Final, Generic, TypeVar
 
+from msgspec import Raw
+
 from echomq._utils.clock import SYSTEM_CLOCK
 from echomq._utils.errors import MissingKeyError, SignatureMismatchError
 from echomq.engine.tasks.defer_reasons import DeferCause, DeferReason
@@ -31,7 +33,9 @@ from echomq.engine.worker.attempt.outcome import (
     action_for_cancellation,
     action_for_unknown_task,
 )
+from echomq.engine.worker.execution.actions import ActionChooser
 from echomq.engine.worker.execution.features import AttemptFeatures, WorkerResources
+from echomq.engine.worker.execution.hooks import CallbackRunner
 from echomq.engine.worker.execution.invoke import Invoker
 from echomq.engine.worker.job import ActiveJob, EarlierAttempts, QueueResources
 from echomq.engine.worker.job_table import RecordState
@@ -59,6 +63,7 @@ T = TypeVar("T")
 
 _RUNNING, _WAITING = RecordState.RUNNING, RecordState.WAITING  # Looking up an enum member is slow in Python 3.11.
 _RETRY_DELAY_S: Final = 0.2
+_SLOW_DECODE_S: Final = 0.1
 _MAX_START_DELAY_S: Final = 0.05
 """How long the rate limit permit of a claim is valid. Prefetched jobs normally start well within this time."""
 _UNLIMITED_TTL_S: Final = 10
@@ -70,10 +75,29 @@ _MAX_UNSTARTED_CLAIMS: Final = 10
 """After this many unexplained claims without a start, decoding the job may be what crashes its workers."""
 
 
-class JobPreparer:
-    """Performs the steps between claiming a job and calling its handler, for one queue."""
+class _NeedsThreadError(Exception):
+    """The arguments cannot be decoded on the event loop."""
 
-    def __init__(self, resources: WorkerResources, queue: QueueResources, features: AttemptFeatures) -> None:
+
+class JobPreparer:
+    """Performs the steps between claiming a job and calling its handler, for one queue.
+
+    `on_slow_decode` is called with a job whose callbacks keep it from starting soon.
+    """
+
+    def __init__(
+        self,
+        resources: WorkerResources,
+        queue: QueueResources,
+        features: AttemptFeatures,
+        actions: ActionChooser,
+        callbacks: CallbackRunner,
+        *,
+        on_slow_decode: Callable[[ActiveJob], None],
+    ) -> None:
+        self._actions = actions
+        self._callbacks = callbacks
+        self._on_slow_decode = on_slow_decode
         self._resolver = resources.resolver
         self._queue = queue
         self._features = features
@@ -96,7 +120,7 @@ class JobPreparer:
             self._features.attach_workflow_node(job, link)
         if job.token != 1 or job.job_id in self._queue.lost_handlers or (job.attachments and _delays_start(job)):
             return None
-        invoker = self._decode(job, None)
+        invoker = None if job.has_callbacks else self._decode(job, None)
         if job.request is None:
             return invoker
         envelope = job.request.envelope
@@ -129,7 +153,7 @@ class JobPreparer:
                 await attachment.before_decode(job)
             except DecodeError as error:
                 raise self._reject(job, error, info) from None
-        invoker = self._decode(job, info)
+        invoker = (None if job.has_callbacks else self._decode(job, info)) or await self._decode_in_thread(job, info)
         for attachment in job.attachments:
             await attachment.after_decode(job)
         expires_at_ms = await self._load_tick(job)
@@ -239,21 +263,55 @@ class JobPreparer:
                 self._features.attach_workflow_node(job, link)
             for attachment in job.attachments:
                 await attachment.before_decode(job)
+            try:
+                job.set_request(self._resolver.decode(job.payload, self._refuse_callbacks))
+            except _NeedsThreadError:
+                await self._callbacks.run(job, partial(self._decode_inherited, job))
+
+    def _decode_inherited(self, job: ActiveJob) -> None:
+        with contextlib.suppress(BaseException):  # The attempt has to be failed, if need be by the default policy.
             job.set_request(self._resolver.decode(job.payload))
+            job.spell_secrets()
 
     def close(self) -> None:
         """Cancel requests that are still in flight."""
         self._info_loader.close()
         self._start_reporter.close()
 
-    def _decode(self, job: ActiveJob, info: AttemptInfo | None) -> Invoker:
-        """Decode the payload, which may run user code."""
-        job.thread_id = get_ident()
+    def _refuse_callbacks(self, task: str, version: int, arguments: bytes | Raw) -> None:
+        if self._resolver.callbacks[task].in_arguments(version, arguments):
+            raise _NeedsThreadError
+
+    async def _decode_in_thread(self, job: ActiveJob, info: AttemptInfo | None) -> Invoker:
+        def decode() -> Invoker:
+            try:
+                invoker = self._decode(job, info)
+            except BaseException as error:  # Formatting it is the application's code too.
+                raise EndAttempt(self._actions.for_exception(job, error), job.error) from None
+            assert invoker is not None
+            return invoker
+
+        timer = asyncio.get_running_loop().call_later(_SLOW_DECODE_S, self._on_slow_decode, job)
+        try:
+            return await self._callbacks.run(job, decode)
+        finally:
+            timer.cancel()
+
+    def _decode(self, job: ActiveJob, info: AttemptInfo | None) -> Invoker | None:
+        """Decode the payload, and derive from the arguments all that the worker needs of them.
+
+        If that would run the application's code, set `has_callbacks` and return None. Then call this again in a thread.
+        """
         job.lease.record_state(_RUNNING)
         try:
             if job.ciphertext is not None:
                 self._check_authentic(job)
-            job.set_request(job.request or self._resolver.decode(job.payload))
+            if job.has_callbacks:
+                job.set_request(self._resolver.decode(job.payload))
+                job.spell_secrets()
+            else:
+                job.thread_id = get_ident()
+                job.set_request(job.request or self._resolver.decode(job.payload, self._refuse_callbacks))
             if job.request is None and (undecrypted := find_undecrypted(job.payload)):
                 raise undecrypted
             if info is not None:
@@ -263,6 +321,9 @@ class JobPreparer:
             task = None if job.request is None else job.request.definition
             if task is not None and (task.limit is not None or task.unique is not None or self._fetch.ruled_tasks):
                 self._features.attach_limits(job)
+        except _NeedsThreadError:
+            job.has_callbacks = True
+            return None
         except (UnknownTaskError, DecodeError) as error:
             raise self._reject(job, error, info) from None
         finally:

@@ -8,12 +8,14 @@ import asyncio
 import contextlib
 from collections.abc import Sequence
 from contextvars import copy_context
+from functools import partial
 from typing import Final
 
 from echomq._utils.clock import Clock
 from echomq.engine.worker.ack.acker import Acker, PendingAck
 from echomq.engine.worker.attempt.outcome import AckAction, BuryAction, EndAttempt, describe_timeout
 from echomq.engine.worker.attempt.state import Event
+from echomq.engine.worker.execution.actions import failure_has_callbacks
 from echomq.engine.worker.execution.executor import Executor
 from echomq.engine.worker.feature import Feature
 from echomq.engine.worker.job import ActiveJob, EarlierAttempts, QueueResources
@@ -115,6 +117,7 @@ class JobRecovery:
             # There is nothing to dequeue or clean up in this process, so the effects do not apply.
             job.apply(Event.TIME_OUT, message)
             job.forced_replacement = reason is None
-            action = self._executor.actions.for_stop(job)
+            choose = partial(self._executor.actions.for_stop, job)
+            action = await self._executor.callbacks.run(job, choose) if failure_has_callbacks(job) else choose()
         job.lease.deadline_ms = self._clock.monotonic_ms() + self._options.lease_ms
         self._acker.add(PendingAck(job, action), is_last=True)

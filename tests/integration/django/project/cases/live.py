@@ -30,6 +30,10 @@ class WorkerTests(unittest.TestCase):
             pids.append(pid)
         assert pids[0] == pids[1] != pids[2]
 
+    def test_decode_function_can_use_models(self):
+        note = Note.objects.create(text="decoded")
+        assert tasks.read.enqueue(tasks.Loaded(note)).result(100) == "decoded"
+
     def test_every_job_starts_with_a_fresh_context(self):
         assert [handle.result(100) for handle in tasks.enqueue_swaps()] == [tasks.FRESH_CONTEXT] * 12
 

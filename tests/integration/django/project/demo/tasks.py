@@ -2,6 +2,7 @@ import asyncio
 import os
 import threading
 from contextvars import ContextVar
+from dataclasses import dataclass
 
 from asgiref.local import Local
 from asgiref.sync import sync_to_async
@@ -39,6 +40,19 @@ async def write_async(ctx: Context, text: str) -> tuple[int, int]:
 @app.batch_task(max_size=3, max_wait=3600)
 def write_many(items: list[BatchItem[str]]) -> None:
     Note.objects.bulk_create(Note(text=item.value) for item in items)
+
+
+@dataclass
+class Loaded:
+    note: Note
+
+
+app.register_type(Loaded, encode=lambda loaded: loaded.note.pk, decode=lambda pk: Loaded(Note.objects.get(pk=pk)))
+
+
+@task
+def read(loaded: Loaded) -> str:
+    return loaded.note.text
 
 
 @task(on_commit=False)

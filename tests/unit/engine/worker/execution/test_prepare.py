@@ -173,7 +173,7 @@ async def test_base_exception_in_upgrade_fails_attempt(harness: ExecutorHarness,
     action = await harness.run_payload(b'{"task":"upgraded","args":{"n":1}}')
     assert isinstance(action, RetryAction)
     assert type(error).__name__ in action.error
-    assert harness.interrupts == ([error] if isinstance(error, KeyboardInterrupt) else [])
+    assert harness.interrupts == []  # In a thread, it cannot have been Ctrl-C.
 
 
 async def test_decoding_failure_does_not_affect_other_retries_in_batch(

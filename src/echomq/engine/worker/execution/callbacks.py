@@ -1,0 +1,150 @@
+"""Keeps the application's code off the event loop while a job is decoded, and while its outcome is worked out.
+
+A *callback* is code that runs as a side effect of that work: a validator, a `decode` function, a retry strategy or an
+exception's `__str__`. The functions here tell from the classes involved, without calling them, whether there may be
+one. Only then does the work move to a thread, which costs more than a short job does.
+
+See "Where the application's code runs" in docs/architecture.md.
+"""
+
+import inspect
+from collections.abc import Callable, Iterable, Iterator
+from enum import Enum
+from functools import cached_property, lru_cache
+from types import FunctionType
+from typing import Any, Final, get_origin
+
+from msgspec import NODEFAULT, Raw
+from msgspec.inspect import CustomType, type_info
+
+from echomq._utils.introspection import find_loaded_class
+from echomq._utils.remote_errors import ExceptionInfo
+from echomq.engine.tasks.definition import TaskDefinition
+from echomq.engine.tasks.retry import DeadLetter, Suspend
+from echomq.serialization.codecs import SCALAR_TYPES
+from echomq.serialization.hints import OneOf, adapt_hint, walk_types
+from echomq.serialization.models import is_pydantic_model
+from echomq.serialization.roundtrip import field_names
+from echomq.serialization.tags import BUILT_IN_CLASSES, TypeRegistry, find_tag, has_structure
+
+_CODEC_METHODS: Final = ("__post_init__", "__attrs_post_init__", "__setattr__", "__eq__", "__hash__", "_missing_")
+_TEXT_METHODS: Final = ("__str__", "__repr__", "__getattr__")
+_COLLECTIONS: Final = (list, tuple, set, frozenset)
+_PLAIN_FACTORIES: Final = (NODEFAULT, dict, *_COLLECTIONS)
+_MAX_PARTS: Final = 1_000
+"""A value with more containers and objects than this is assumed to have callbacks. A thread adds little to its cost."""
+
+
+class TaskCallbacks:
+    """Tells whether converting the arguments or the result of one task may run the application's code."""
+
+    def __init__(self, definition: TaskDefinition) -> None:
+        self._definition = definition
+        self._types = definition.schema.types
+
+    @cached_property
+    def _in_parameters(self) -> bool:
+        signature, limit = self._definition.schema.signature, self._definition.limit
+        # The worker also reads the attributes that a limit names, and the text of each secret.
+        paths = () if limit is None else (*limit.paths, (limit.cost or "").split("."))
+        names = (*_CODEC_METHODS, *(name for path in paths for name in path[1:]))
+        if signature.secret_names:
+            names += (*_TEXT_METHODS, "get_secret_value")
+        return any(_hint_has_callbacks(each.hint, self._types, names) for each in signature.parameters)
+
+    @cached_property
+    def _in_return_type(self) -> bool:
+        return _hint_has_callbacks(self._definition.schema.signature.returns, self._types, _CODEC_METHODS)
+
+    def in_arguments(self, version: int, encoded: bytes | Raw) -> bool:
+        """Return whether stored arguments need an upgrade, have a validator or may contain a registered type."""
+        if self._in_parameters or version < self._definition.version:
+            return True
+        if not (self._types.by_name and find_tag(encoded)):
+            return False
+        data = bytes(encoded)
+        return any(name.encode() in data for name in self._types.by_name)
+
+    def in_result(self, value: object) -> bool:
+        """Return whether encoding a return value, and decoding it again to check it, may run a callback."""
+        return self._in_return_type or (
+            type(value) not in SCALAR_TYPES and _contains_callbacks(value, self._split_result)
+        )
+
+    def _split_result(self, value: Any) -> Iterable[object] | None:
+        cls = type(value)
+        if not has_structure(cls) or _class_has_callbacks(cls, self._types, _CODEC_METHODS):
+            return None
+        return value if isinstance(value, tuple) else [getattr(value, name, None) for name in field_names(value) or ()]
+
+
+def error_has_callbacks(error: BaseException | ExceptionInfo | None) -> bool:
+    """Return whether formatting an exception, with its arguments, causes and members, may run a callback."""
+    return _contains_callbacks(error, _split_error)
+
+
+def _split_error(error: Any) -> Iterable[object] | None:
+    cls: type = type(error)
+    if cls is ExceptionInfo:
+        original = find_loaded_class(*error.classes[0])
+        return None if original and _defines(original, _TEXT_METHODS) else (error.cause, *error.members)
+    if _defines(cls, _TEXT_METHODS) or not issubclass(cls, BaseException):
+        return None
+    return (*error.args, error.__cause__, error.__context__, error.error if cls in (Suspend, DeadLetter) else None)
+
+
+def _contains_callbacks(value: object, split: Callable[[Any], Iterable[object] | None]) -> bool:
+    """Search nested data. `split` returns the parts of an object that is not built in, or None if it has a callback."""
+    pending: list[Any] = [value]
+    for _ in range(_MAX_PARTS):
+        cls = type(part := pending.pop())
+        try:
+            if cls in BUILT_IN_CLASSES:
+                parts = (*part, *part.values()) if cls is dict else part if cls in _COLLECTIONS else ()
+            elif (parts := split(part)) is None:
+                return True
+            if not SCALAR_TYPES.issuperset(map(type, parts)):
+                pending += [each for each in parts if type(each) not in SCALAR_TYPES]
+        except BaseException:  # Only the application's code can have raised.
+            return True
+        if not pending:
+            return False
+    return True
+
+
+def _hint_has_callbacks(hint: object, types: TypeRegistry, names: tuple[str, ...]) -> bool:
+    try:
+        return any(_check_hint(adapt_hint(hint, types), types, names))
+    except Exception:  # msgspec rejects a class that only its registered `decode` function can read.
+        return True
+
+
+def _check_hint(hint: object, types: TypeRegistry, names: tuple[str, ...]) -> Iterator[bool]:
+    for part in walk_types(type_info(hint)):
+        cls: Any = getattr(part, "cls", object)
+        if isinstance(cls, OneOf):
+            for member in cls.members:
+                yield from _check_hint(member, types, names)
+        elif cls not in BUILT_IN_CLASSES:
+            yield isinstance(part, CustomType) or _class_has_callbacks(get_origin(cls) or cls, types, names)
+            yield any(field.default_factory not in _PLAIN_FACTORIES for field in getattr(part, "fields", ()))
+
+
+def _class_has_callbacks(cls: type, types: TypeRegistry, names: tuple[str, ...]) -> bool:
+    has_validators = is_pydantic_model(cls) or hasattr(cls, "__attrs_attrs__")
+    return has_validators or types.find(cls) is not None or _defines(cls, names)
+
+
+@lru_cache(maxsize=1024)
+def _defines(cls: type, names: tuple[str, ...]) -> bool:
+    """Return whether one of these attributes is a property, or a method that is neither generated nor echomq's."""
+    for name in names:
+        attribute = inspect.getattr_static(cls, name, None)
+        function = getattr(attribute, "__func__", attribute)
+        if isinstance(attribute, property | cached_property) or (
+            isinstance(function, FunctionType)
+            and function.__code__.co_filename != "<string>"
+            and (function.__module__ or "").partition(".")[0] not in ("echomq", Enum.__module__)
+        ):
+            return True
+    return False
