@@ -20,6 +20,7 @@ from celery import bootsteps
 from celery.exceptions import ImproperlyConfigured, WorkerShutdown
 from kombu.utils.url import maybe_sanitize_url, parse_url
 
+from echomq._utils.error_guard import ErrorGuard
 from echomq._utils.framing import RECV_BYTES, FrameBuffer, encode_frame
 from echomq._utils.platforms import IS_WINDOWS, describe_unsupported
 from echomq._utils.redaction import HeuristicLogFilter
@@ -48,6 +49,7 @@ from echomq.contrib.celery.settings import find_problems
 from echomq.contrib.celery.transport import Transport, pass_on_lanes
 
 _LOG: Final = logging.getLogger("echomq.celery")
+_LOG_GUARD: Final = ErrorGuard("a log handler")
 _REDACT_FILTER: Final = HeuristicLogFilter()
 _SIDECAR_CODE: Final = (
     "import sys; sys.path[:] = sys.argv[5:]; from echomq.contrib.celery.sidecar import main;"
@@ -225,7 +227,8 @@ class _SidecarProcess:
             case Resize(concurrency):
                 self._resize(concurrency)
             case Log(logger, level, text):
-                logging.getLogger(logger).log(level, "%s", text)
+                with _LOG_GUARD:
+                    logging.getLogger(logger).log(level, "%s", text)
             case Ready():
                 self._is_ready = True
 
