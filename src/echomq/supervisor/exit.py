@@ -18,6 +18,7 @@ import msgspec
 from echomq._utils.clock import SYSTEM_CLOCK
 from echomq._utils.interrupts import wait_for_commits
 from echomq._utils.text import pluralize
+from echomq.engine.worker.log_delivery import flush_before_exit
 from echomq.engine.worker.shutdown import ShutdownPhase, ShutdownReport
 from echomq.engine.worker.stats import WorkerStats
 from echomq.errors import ValidationError
@@ -279,4 +280,5 @@ def _flush_output() -> None:
     if sys.stdout is not None:
         with contextlib.suppress(OSError, ValueError):
             sys.stdout.flush()
+    flush_before_exit()
     logging.shutdown()

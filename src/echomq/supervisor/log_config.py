@@ -15,10 +15,10 @@ from echomq.engine.worker.log import (
     DefaultHandler,
     TextLogFormatter,
     current_secrets,
-    guard_agent_handlers,
     is_job_event,
     start_logging_setup,
 )
+from echomq.engine.worker.log_delivery import guard_handlers
 from echomq.errors import InvalidOptionError
 from echomq.processes.subprocesses import SETUP_HOOK_VARIABLE
 from echomq.supervisor.config import LEVELS, LogFormat
@@ -32,7 +32,7 @@ _UNTRUNCATED_FIELDS: Final = ("message", "exc_info", "stack_info")
 
 
 def configure_logging(log_format: LogFormat, level: str, *, log_completed: bool, with_pid: bool = False) -> None:
-    """Send log records to stderr, unless the application configures a handler for them.
+    """Send log records to stderr, unless the application configures a console handler for them.
 
     Call this before importing the application, so that the application can override it. The worker calls
     `finish_logging_setup` afterwards.
@@ -48,7 +48,7 @@ def configure_logging(log_format: LogFormat, level: str, *, log_completed: bool,
     """
     if level not in LEVELS:
         raise InvalidOptionError("--log-level", level, f"one of {', '.join(LEVELS)}")
-    guard_agent_handlers()
+    guard_handlers()
     os.environ.pop(SETUP_HOOK_VARIABLE, None)
     if log_format is LogFormat.NONE:
         return

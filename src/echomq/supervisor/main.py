@@ -13,6 +13,7 @@ from typing import Final
 import msgspec
 
 from echomq._utils.signals import find_signals, handle_signals, select_unhandled
+from echomq.engine.worker.log_delivery import start_queueing
 from echomq.errors import EchoMQError
 from echomq.supervisor.config import LogFormat, RuntimeConfig
 from echomq.supervisor.exit import ExitReport, format_exit_report, report_fatal_error
@@ -32,6 +33,7 @@ def main(launcher: Launcher, render_metrics: MetricsRenderer | None = None) -> i
     config = msgspec.json.decode(launcher.config_json, type=RuntimeConfig)
     try:
         configure_logging(config.log_format, config.log_level, log_completed=config.log_completed, with_pid=True)
+        start_queueing()
         survive_stray_signals()
         supervisor = Supervisor(config, launcher, lambda report: print_report(report, config), render_metrics)
         return asyncio.run(supervisor.run())

@@ -34,6 +34,7 @@ from echomq.engine.worker.execution.hooks import ProcessHooks
 from echomq.engine.worker.execution.isolation import Replacement
 from echomq.engine.worker.execution.programs import PROGRAMS
 from echomq.engine.worker.job_table import NO_POSITION, JobTable, TableField
+from echomq.engine.worker.log_delivery import start_queueing
 from echomq.engine.worker.shutdown import ShutdownPhase
 from echomq.engine.worker.stats import rss_bytes
 from echomq.errors import EchoMQError, InvalidOptionError
@@ -109,6 +110,7 @@ def main(socket_fd: int, liveness_fd: int, config_json: str) -> int:
     timer, channel = ForceExitTimer(), ControlChannel(socket_fd)
     exit_with_parent(liveness_fd)  # This and the timer start threads, so they have to follow the fork.
     timer.start()
+    start_queueing()
     code: int = WorkerExitCode.FAILED
     try:
         if isinstance(app, BaseException):

@@ -14,6 +14,7 @@ from echomq._utils.signals import (
     unblock_signals,
 )
 from echomq.engine.worker.execution.programs import PROGRAMS
+from echomq.engine.worker.log_delivery import start_queueing
 from echomq.engine.worker.shutdown import ShutdownPhase
 from echomq.supervisor.burst import stop_when_idle
 from echomq.supervisor.config import RuntimeConfig
@@ -37,6 +38,7 @@ def run_single_process(config: RuntimeConfig) -> int:
     unblock_signals()
     shorten_switch_interval()
     app = load_app(config.app)
+    start_queueing()
     survive_stray_signals()
     worker = CommandLineWorker(app, select_queues(app, config.queues), config, None)
     reason = ExitReason(worker)

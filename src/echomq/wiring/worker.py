@@ -2,6 +2,7 @@
 
 import asyncio
 import contextlib
+import math
 import signal
 import sys
 import threading
@@ -52,6 +53,7 @@ from echomq.engine.worker.fetch.wakeups import SharedWakeups
 from echomq.engine.worker.job_table import JobTable
 from echomq.engine.worker.leases.heartbeat import Heartbeat
 from echomq.engine.worker.log import LOG, enable_loggers, finish_logging_setup
+from echomq.engine.worker.log_delivery import flush_records, queue_records
 from echomq.engine.worker.maintenance.leadership import Leadership
 from echomq.engine.worker.maintenance.maintenance import warn_about_eviction
 from echomq.engine.worker.metrics import QueueMetrics, TaskMetrics
@@ -190,6 +192,7 @@ class Worker:
         self._metrics: dict[str, QueueMetrics] = {}
         self._report = ShutdownReport()
         self._phase: ShutdownPhase | None = None
+        self._flush_deadline = math.inf  # For queued log records, on the event loop's clock.
         self._phase_lock = threading.RLock()  # Reentrant for signal handlers.
         self._desired = self._initial_state = DesiredState()
         # Set only while the worker is running.
@@ -323,6 +326,7 @@ class Worker:
             raise already_running_error(self._name)
         self._loop = asyncio.get_running_loop()
         self._desired = self._initial_state
+        self._flush_deadline = math.inf
         try:
             if self._raw_invoker is None:
                 _check_tasks(self._app, checks_imports=self._use_subprocesses and self._supervision is None)
@@ -344,6 +348,8 @@ class Worker:
                 log_start(self._app, weights, self.concurrency, is_raw=self._raw_invoker is not None)
                 self._report = await self._consumers.run()
                 self._consumers = None  # Makes the final report available even if the cleanup hangs.
+                self._limit_flush()
+                await flush_records(lambda: self._flush_deadline)  # Handlers may need the lifespans.
                 if self._error is not None:
                     raise self._error
             return self._report
@@ -427,6 +433,7 @@ class Worker:
         stack.enter_context(default_signals_in_forks())
         enable_loggers()
         middleware = self._state.middleware if self._raw_invoker is None else MiddlewareStack()
+        await stack.enter_async_context(queue_records(middleware.hooks("after_hooks")[::-1]))
         early_middleware, imported = middleware.origins(*TASK_PROCESS_HOOKS), {"", *sys.modules}
         started_at = SYSTEM_CLOCK.monotonic()
         await stack.enter_async_context(ProcessHooks(middleware))
@@ -667,7 +674,14 @@ class Worker:
         self.shut_down(ShutdownPhase.IMMEDIATE)
         self._forward_stop()
 
+    def _limit_flush(self) -> None:
+        """Give log handlers until the end of a shutdown period that starts now, unless an earlier one applies."""
+        period_ms = 0 if self._phase is ShutdownPhase.IMMEDIATE else self._options.shutdown_timeout_ms
+        self._flush_deadline = min(self._flush_deadline, asyncio.get_running_loop().time() + period_ms / 1000)
+
     def _forward_stop(self) -> None:
+        if self._phase is not None and self._phase >= ShutdownPhase.GRACEFUL:
+            self._limit_flush()
         if self._starting_pool is not None:
             self._starting_pool.announce_shutdown()
         if self._consumers is None or self._declarations is None or self._leadership is None or self._phase is None:

@@ -1,9 +1,11 @@
 """An application that configures logging and Sentry as its environment says."""
 
+import inspect
 import json
 import logging
 import logging.config
 import os
+import sys
 from pathlib import Path
 from typing import Any
 
@@ -29,6 +31,18 @@ match os.environ.get("LOGGING_SETUP"):
         logging.config.dictConfig({**CONSOLE, "loggers": {"shop": {"handlers": ["console"]}}})
     case "echomq logger":
         logging.config.dictConfig({**CONSOLE, "loggers": {"echomq": {"handlers": ["console"]}}})
+    case "loguru":
+        from loguru import logger
+
+        class InterceptHandler(logging.Handler):
+            def emit(self, record: logging.LogRecord) -> None:
+                frame, depth = inspect.currentframe(), 0
+                while frame and (depth == 0 or frame.f_code.co_filename == logging.__file__):
+                    frame, depth = frame.f_back, depth + 1
+                logger.opt(depth=depth).log(record.levelname, record.getMessage())
+
+        logger.configure(handlers=[{"sink": sys.stderr, "format": "APP {function} {message}"}])
+        logging.basicConfig(handlers=[InterceptHandler()], level=logging.INFO, force=True)
     case "django":
         import django
         from django.conf import settings

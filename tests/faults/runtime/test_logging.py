@@ -50,6 +50,12 @@ async def test_failures_are_logged_once_with_the_applications_setup(
     assert any("Worker started" in line for line in log) == (setup != "basic")
 
 
+async def test_loguru_replaces_the_console_and_finds_the_task_that_logs(server: RealServer) -> None:
+    _, log = await fail_jobs(server, ["thread"], LOGGING_SETUP="loguru")
+    assert [line.startswith("APP ") for line in log if "no attempts left" in line] == [True]
+    assert [line for line in log if "Charging" in line] == ["APP charge_card Charging order 0"] * 2
+
+
 @pytest.mark.parametrize("middleware", ["", "1"], ids=["sdk only", "middleware"])
 async def test_sentry_receives_one_event_per_dead_job(server: RealServer, tmp_path: Path, middleware: str) -> None:
     path, tasks = tmp_path / "events", ["thread", "process", "coroutine"]

@@ -14,7 +14,7 @@ import threading
 import warnings
 from collections import deque
 from collections.abc import Callable, Iterator
-from contextlib import ExitStack, contextmanager
+from contextlib import ExitStack, contextmanager, nullcontext
 from functools import cache
 from random import Random
 from typing import Any
@@ -152,6 +152,8 @@ def virtual_runtime(network: Network, random: Random, on_log: Callable[[logging.
         for name in ("echomq", "asyncio"):
             logger = logging.getLogger(name)
             stack.enter_context(patch.multiple(logger, handlers=[_LogHandler(on_log)], propagate=False))
+        # The log threads belong to the interpreter, which all simulated processes share.
+        stack.enter_context(patch("echomq.wiring.worker.queue_records", nullcontext))
         for owner, name, replacement in _replacements(network):
             original = getattr(owner, name)
             for each in (owner, *_find_importers(name, original)):

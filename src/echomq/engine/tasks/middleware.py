@@ -255,7 +255,10 @@ class Middleware:
         """
 
     def after_hooks(self) -> None:
-        """Run in a worker's thread to close its connections: after sync hooks outside an attempt, and before a fork."""
+        """Run in a worker's thread to close its connections: after sync hooks outside an attempt, and before a fork.
+
+        It also runs in the threads that pass the worker's log records to your handlers, whenever they become idle.
+        """
 
     def on_process_start(self) -> None:
         """Run in each worker process and each task process before its first job. Exceptions are logged."""

@@ -5,7 +5,6 @@ that such text cannot forge a log line or control a terminal, and hides what loo
 """
 
 import contextlib
-import functools
 import importlib
 import logging
 import os
@@ -26,6 +25,13 @@ from echomq.engine.tasks.retry import Retry
 from echomq.engine.worker.attempt.outcome import AckAction, BlockAction, BuryAction, DeferAction, RetryAction
 from echomq.engine.worker.attempt.state import Event
 from echomq.engine.worker.job import CURRENT_JOB, ActiveJob, has_only_expired
+from echomq.engine.worker.log_delivery import (
+    deliver,
+    find_handlers,
+    guard_handlers,
+    is_console_handler,
+    is_logging_patched,
+)
 from echomq.engine.worker.tracebacks import format_exception, user_traceback
 from echomq.errors import CANCELLED, EXPIRED, ending_detail
 from echomq.protocol import Completed, Dead, Scheduled
@@ -50,10 +56,6 @@ _UNSAFE_IN_BLOCK: Final = re.compile(rf"(?!\n  ){_CONTROL_CHARACTERS}")  # Allow
 _MAX_LINE_LENGTH: Final = 2_000
 _MAX_TRACEBACK_LINES: Final = 500
 
-# Only known packages count, because any other handler may well lead to the console, as those for loguru and Rich do.
-_AGENT_PACKAGES: Final = frozenset(
-    {"bugsnag", "ddtrace", "elasticapm", "honeybadger", "newrelic", "opentelemetry", "rollbar", "sentry_sdk"}
-)
 _sentry_guard: Final = ErrorGuard("Sentry")
 
 
@@ -124,7 +126,7 @@ class TextLogFormatter(logging.Formatter):
 
 
 class DefaultHandler(logging.StreamHandler):  # type: ignore[type-arg]
-    """Writes the records that none of the application's handlers receive to stderr. Monitoring agents do not count.
+    """Writes records to stderr, unless the application has a console handler or a log file for them.
 
     It starts as `logging.lastResort`, because a handler on the root logger would turn the application's `basicConfig`
     into a no-op. `finish_logging_setup` moves it to the root logger.
@@ -142,13 +144,15 @@ class DefaultHandler(logging.StreamHandler):  # type: ignore[type-arg]
         self._writing_thread: int | None = None
 
     def handle(self, record: logging.LogRecord) -> bool:
-        """Write a record, unless one of the application's handlers receives it."""
-        if not all(_is_agent_handler(other) for other in self._other_handlers(logging.getLogger(record.name))):
+        """Write a record, unless one of the application's console handlers receives it."""
+        if any(map(is_console_handler, self._other_handlers(logging.getLogger(record.name)))):
             return False
         _add_job_fields(record)
         if not is_job_event(record.__dict__):
             _redact_record(record)
-        return super().handle(record)
+        if is_accepted := bool(self.filter(record)):
+            self.emit(record)  # Without the lock, so that a slow `__str__` in a task's record cannot block the worker.
+        return is_accepted
 
     def copy_from_agent(self, record: logging.LogRecord) -> bool:
         """Write a record that is on its way to an agent. As a filter, this stands in for `logging.lastResort`."""
@@ -169,16 +173,16 @@ class DefaultHandler(logging.StreamHandler):  # type: ignore[type-arg]
         Returns:
             Whether the lines were written.
         """
+        others = self._other_handlers(COMPLETED_LOG)
         if (
             type(self.formatter) is not TextLogFormatter
             or not self.log_completed
             or self.level > logging.INFO
             or self.filters
             or COMPLETED_LOG.filters
-            or self._other_handlers(COMPLETED_LOG)
+            or any(other.level <= logging.INFO or is_console_handler(other) for other in others)
             or logging.getLogRecordFactory() is not logging.LogRecord
-            or logging.Logger.callHandlers.__module__ != "logging"  # Sentry replaces it.
-            or hasattr(logging.Logger.callHandlers, "__wrapped__")  # New Relic wraps it.
+            or is_logging_patched()
         ):
             return False
         prefix = self.formatter.format_prefix(SYSTEM_CLOCK.time(), "INFO", os.getpid(), COMPLETED_LOG.name)
@@ -215,11 +219,8 @@ class DefaultHandler(logging.StreamHandler):  # type: ignore[type-arg]
                 finally:
                     self._writing_thread = None
 
-    def _other_handlers(self, logger: logging.Logger | None) -> list[logging.Handler]:
-        handlers: list[logging.Handler] = []
-        while logger is not None:
-            handlers += logger.handlers
-            logger = logger.parent if logger.propagate else None
+    def _other_handlers(self, logger: logging.Logger) -> list[logging.Handler]:
+        handlers = find_handlers(logger)
         return [handler for handler in handlers if handler is not self and type(handler) is not logging.NullHandler]
 
 
@@ -231,8 +232,8 @@ def start_logging_setup(default: DefaultHandler) -> None:
     """
     _detach_default_handler()
     logging.lastResort = default
-    if agents := [handler for handler in logging.root.handlers if _is_agent_handler(handler)]:
-        logging.getLogger("echomq").addHandler(default)
+    logging.getLogger("echomq").addHandler(default)
+    if agents := [handler for handler in logging.root.handlers if not is_console_handler(handler)]:
         min(agents, key=lambda handler: handler.level).addFilter(default.copy_from_agent)
 
 
@@ -243,32 +244,10 @@ def _detach_default_handler() -> None:
             handler.removeFilter(default.copy_from_agent)
 
 
-def guard_agent_handlers() -> None:
-    """Keep agents from raising in code that logs. Unlike Python's handlers, OpenTelemetry's catches no exceptions."""
-    for logger in (logging.root, *logging.root.manager.loggerDict.values()):
-        for handler in logger.handlers if isinstance(logger, logging.Logger) else ():
-            if _is_agent_handler(handler) and "handle" not in vars(handler):
-                guard = ErrorGuard(f"the log handler of {type(handler).__module__}")
-                vars(handler)["handle"] = functools.partial(_handle_guarded, handler, guard)
-
-
-def _handle_guarded(handler: logging.Handler, guard: ErrorGuard, record: logging.LogRecord) -> object:
-    with guard:
-        return type(handler).handle(handler, record)
-    return False
-
-
-def _is_agent_handler(handler: logging.Handler) -> bool:
-    """Return whether a handler sends records to a monitoring service."""
-    return not isinstance(handler, logging.StreamHandler) and any(
-        cls.__module__.partition(".")[0] in _AGENT_PACKAGES for cls in type(handler).__mro__
-    )
-
-
 def finish_logging_setup() -> None:
     """Reconcile the worker's logging with the application's configuration, once the application is loaded."""
     enable_loggers()
-    guard_agent_handlers()
+    guard_handlers()
     default, root = logging.lastResort, logging.getLogger()
     if not isinstance(default, DefaultHandler):
         return
@@ -321,9 +300,8 @@ def log_job_event(
                 record.exc_info = (type(error), error, trace)
     if details and record.exc_text is None:
         record.exc_text = _escape_block(_redact_text(details, job)) or None
-    logger.handle(record)
-    if logger is DEAD_LOG and error is not None:
-        _report_to_sentry(record)
+    is_for_sentry = logger is DEAD_LOG and error is not None and "sentry_sdk" in sys.modules
+    deliver(logger, record, _report_to_sentry if is_for_sentry else None)
 
 
 def log_completed_jobs(jobs: Sequence[ActiveJob]) -> None:

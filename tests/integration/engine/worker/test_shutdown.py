@@ -3,6 +3,7 @@
 import asyncio
 import contextlib
 import json
+import logging
 import signal
 import threading
 from collections import Counter
@@ -24,6 +25,7 @@ from tests.support.workers import (
     fast_options,
     join_threads,
     running_worker,
+    until,
     wait_for_counts,
     worker_process,
 )
@@ -451,3 +453,29 @@ async def _stop_soon(worker: Worker, iterations: int) -> None:
     worker.stop()
     if iterations % 2:
         worker.stop()
+
+
+async def test_shutdown_waits_for_a_log_handler_until_the_second_stop(app: EchoMQ, queue: str) -> None:
+    gate, phases = threading.Event(), list[ShutdownPhase]()
+
+    class SlowHandler(logging.Handler):
+        def emit(self, record: logging.LogRecord) -> None:
+            gate.wait(WAIT_TIMEOUT_S)
+
+    def fail(_: Context) -> None:
+        raise ValueError("declined")
+
+    worker = Worker.raw(app, queue, fail, options=WorkerOptions(shutdown_timeout=300))
+    worker.add_shutdown_callback(phases.append)
+    await app.ajobs(queue).enqueue(b"", max_attempts=1)
+    with pytest.MonkeyPatch.context() as patch:
+        patch.setattr(logging.getLogger("echomq.worker.dead"), "handlers", [SlowHandler()])
+        async with worker:
+            await until(lambda: worker.stats.dead)
+            worker.stop()
+            await until(lambda: not worker.health())
+            assert ShutdownPhase.CLEANUP not in phases
+            worker.stop()
+            await until(lambda: ShutdownPhase.CLEANUP in phases)
+            gate.set()
+    await join_threads("echomq-log")

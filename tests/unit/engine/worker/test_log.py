@@ -10,6 +10,8 @@ from contextlib import contextmanager
 from typing import Any
 
 import pytest
+from rich.console import Console
+from rich.logging import RichHandler
 from sentry_sdk.integrations.logging import BreadcrumbHandler
 
 from echomq import JobId, Retry
@@ -262,16 +264,18 @@ def test_line_that_a_signal_handler_logs_during_a_write_follows_it() -> None:
     assert stream.getvalue() == "first\nsecond\n"
 
 
-@pytest.mark.parametrize(("names", "lines"), [(["agent"], 1), (["agent", "stream"], 0), (["agent", "unknown"], 0)])
-def test_only_a_handler_of_the_application_replaces_the_console(names: list[str], lines: int) -> None:
-    class Agent(BreadcrumbHandler):
-        pass
-
+@pytest.mark.parametrize(
+    ("names", "lines"), [(["agent", "unknown"], 1), (["agent", "stream"], 0), (["rich"], 0), (["console"], 0)]
+)
+def test_only_a_console_handler_replaces_the_console(names: list[str], lines: int) -> None:
     others: dict[str, logging.Handler] = {
-        "agent": Agent(),
+        "agent": BreadcrumbHandler(),
         "stream": logging.StreamHandler(io.StringIO()),
+        "rich": RichHandler(console=Console(file=io.StringIO())),
         "unknown": logging.handlers.BufferingHandler(10),
+        "console": logging.handlers.BufferingHandler(10),
     }
+    others["console"].name = "console"
     with only_default_handler() as handler:
         logging.root.handlers += [others[name] for name in names]
         logging.getLogger("shop").error("Out of stock")

@@ -1,0 +1,390 @@
+"""Keeps the application's logging code away from the worker's event loop and its own threads.
+
+A record of the worker passes through two stages, each with a queue and a thread that starts on first use:
+
+1. The record factory, the logger's filters, and the handlers that write to the console or a file. If none of these
+   belongs to the application, the stage runs at once in the thread that logs.
+2. All other handlers. They may wait for a network, which must not delay the console.
+
+A `QueueHandler` would miss factories, the filters of loggers, and Sentry's replacement for `Logger.callHandlers`. So
+the worker replaces `handle` and `makeRecord` on its own loggers. While no worker runs, they behave like the originals.
+"""
+
+import asyncio
+import atexit
+import contextlib
+import logging
+import os
+import threading
+from collections import deque
+from collections.abc import AsyncIterator, Callable, Sequence
+from contextvars import copy_context
+from functools import partial
+from operator import attrgetter
+from queue import SimpleQueue
+from typing import Any, Final
+
+from echomq._utils.clock import SYSTEM_CLOCK
+from echomq._utils.log_throttle import LogThrottle
+from echomq.engine.tasks.context import CURRENT_JOB
+
+WORKER_LOGGERS: Final = (
+    "asyncio",
+    "py.warnings",
+    "echomq",
+    "echomq.celery",
+    "echomq.connector",
+    "echomq.django",
+    "echomq.embedded",
+    "echomq.events",
+    "echomq.middleware",
+    "echomq.outbox",
+    "echomq.results",
+    "echomq.retention",
+    "echomq.runtime",
+    "echomq.sqlalchemy",
+    "echomq.tasks",
+    "echomq.worker",
+    "echomq.worker.completed",
+    "echomq.worker.dead",
+    "echomq.workflows",
+)
+
+MAX_RECORDS: Final = 10_000
+MAX_RECORDS_BELOW_ERROR: Final = 9_000  # A flood of completed jobs must leave room for failed jobs.
+MAX_EXCEPTIONS: Final = 100  # Each keeps the local variables of a task alive.
+
+_YIELD_ABOVE_RECORDS: Final = 1_000
+_YIELD_S: Final = 0.0001
+_FINAL_FLUSH_S: Final = 1.0
+_FLUSH_POLL_S: Final = 0.005
+
+_LOGURU_CLASS: Final = "InterceptHandler"  # Applications copy this class from loguru's documentation.
+_CONSOLE_CLASSES: Final = frozenset({"StreamHandler", "RichHandler", _LOGURU_CLASS})
+_CAPTURE_MODULES: Final = ("_pytest.logging", "unittest._log")  # Those of `caplog` and `assertLogs`.
+_FACTORY_ARGUMENTS: Final = ("name", "levelno", "pathname", "lineno", "msg", "args", "exc_info", "funcName")
+_NULL_HANDLER: Final = logging.NullHandler()
+_get_name: Final = attrgetter("__name__")
+
+_Receiver = Callable[[logging.LogRecord], object]
+_Cleanups = Sequence[Callable[[], object]]
+
+
+def find_handlers(logger: logging.Logger | None) -> list[logging.Handler]:
+    """Return the handlers to which a logger's records propagate, whatever their levels."""
+    handlers: list[logging.Handler] = []
+    while logger is not None:
+        handlers += logger.handlers
+        logger = logger.parent if logger.propagate else None
+    return handlers
+
+
+def is_console_handler(handler: logging.Handler) -> bool:
+    """Return whether a handler is known to write to the console or a file, and so replaces the worker's own."""
+    return handler.name == "console" or not _CONSOLE_CLASSES.isdisjoint(map(_get_name, type(handler).__mro__))
+
+
+def is_logging_patched() -> bool:
+    """Return whether a library sees records without a handler. Sentry replaces this method, and New Relic wraps it."""
+    method = logging.Logger.callHandlers
+    return method.__module__ != "logging" or hasattr(method, "__wrapped__")
+
+
+def _is_own(code: object) -> bool:
+    """Return whether a handler or a filter runs none of the application's code."""
+    is_standard = code is logging.lastResort or type(code) is logging.NullHandler
+    return is_standard or str(getattr(code, "__module__", "")).startswith("echomq.")
+
+
+# Errors
+
+_reported: Final[set[tuple[str, str]]] = set()
+
+
+def guard_handlers() -> None:
+    """Keep the existing handlers from raising in a task that logs."""
+    for logger in (logging.root, *logging.root.manager.loggerDict.values()):
+        for handler in logger.handlers if isinstance(logger, logging.Logger) else ():
+            # loguru catches its own errors, and would name the guard as the origin of every line.
+            is_exempt = type(handler).__name__ == _LOGURU_CLASS or handler.__module__ in _CAPTURE_MODULES
+            if not (is_exempt or _is_own(handler) or "handle" in vars(handler)):
+                vars(handler)["handle"] = partial(_handle_guarded, handler)
+
+
+def _handle_guarded(handler: logging.Handler, record: logging.LogRecord) -> object:
+    return _call_guarded(f"log handler {type(handler).__name__}", type(handler).handle, handler, record)
+
+
+def _call_guarded(source: str, function: Callable[..., Any], *args: object, default: object = None) -> Any:
+    """Return the function's result, or `default` if it raises. Each class of exception is reported once."""
+    try:
+        return function(*args)
+    except BaseException as error:
+        if not isinstance(error, Exception) and threading.current_thread() not in (_console.thread, _others.thread):
+            raise  # This may be a task's timeout.
+        if (key := (source, type(error).__name__)) not in _reported:
+            _reported.add(key)
+            _warn(f"The {source} fails, so log records may be missing. This is only reported once.", error)
+        return default
+
+
+def _warn(message: str, error: BaseException | None = None) -> None:
+    """Write to stderr, bypassing the application's handlers."""
+    logger = logging.getLogger("echomq.worker")
+    exc_info = None if error is None else (type(error), error, error.__traceback__)
+    record = logging.LogRecord(logger.name, logging.WARNING, __file__, 0, message, (), exc_info)
+    with contextlib.suppress(Exception):
+        _filter([*filter(_is_own, logger.filters)], record)  # Hides secrets.
+        (logging.lastResort or logging.StreamHandler()).emit(record)
+
+
+# Queues
+
+
+class _Stage:
+    """A bounded queue of records, and its thread. `put` waits for no lock, so that a signal handler can log.
+
+    Attributes:
+        pending: The deliveries that have not finished, each with the id of its record.
+        handler: The handler that is being called.
+    """
+
+    def __init__(self, name: str) -> None:
+        self._name = name
+        self.reset()
+
+    def reset(self) -> None:
+        self.pending: deque[tuple[int, Callable[[], object]]] = deque()
+        self.handler: logging.Handler | None = None
+        self.thread: threading.Thread | None = None
+        self._has_thread = threading.Lock()
+        self._wakeups: SimpleQueue[None] = SimpleQueue()
+        self._with_exception: set[int] = set()
+        self._dropped = 0
+        self._throttle = LogThrottle(initial=10, maximum=60)
+
+    def put(self, receive: _Receiver, record: logging.LogRecord) -> None:
+        if len(self.pending) >= (MAX_RECORDS if record.levelno >= logging.ERROR else MAX_RECORDS_BELOW_ERROR):
+            self._dropped += 1
+            if self._throttle.should_log(now=int(SYSTEM_CLOCK.monotonic())):
+                self.report_dropped()
+            return
+        if record.exc_info and len(self._with_exception) < MAX_EXCEPTIONS:
+            self._with_exception.add(id(record))
+        elif record.exc_text:
+            record.exc_info = None
+        self.pending.append((id(record), partial(copy_context().run, receive, record)))
+        self.wake()
+        if len(self.pending) > _YIELD_ABOVE_RECORDS:
+            # Every write gives up the GIL. Beside a busy event loop, even a fast handler would fall behind for good.
+            SYSTEM_CLOCK.sleep(_YIELD_S)
+
+    def call_handlers(self, handlers: Sequence[logging.Handler], record: logging.LogRecord) -> None:
+        for handler in handlers:
+            if record.levelno < handler.level:
+                continue
+            if handler.__module__ in _CAPTURE_MODULES:
+                handler.handle(record)  # It raises on purpose, to fail a test whose message is malformed.
+                continue
+            self.handler = handler
+            _call_guarded(f"log handler {type(handler).__name__}", handler.handle, record)
+            self.handler = None
+
+    def report_dropped(self) -> None:
+        dropped, self._dropped = self._dropped, 0
+        if dropped:
+            _warn(f"Dropped {dropped} of the worker's log records, because a log handler is too slow")
+
+    def wake(self) -> None:
+        if self._wakeups.empty():
+            self._wakeups.put(None)
+        if self.pending and self._has_thread.acquire(blocking=False):
+            self.thread = threading.Thread(target=self._run, name=self._name, daemon=True)
+            try:
+                self.thread.start()
+            except RuntimeError:  # The process is out of threads or is exiting, and its last records explain why.
+                self._drain()
+                self._has_thread.release()
+
+    def _run(self) -> None:
+        self._drain()
+        while _users:
+            self._wakeups.get()
+            self._drain()
+        self._has_thread.release()
+        self.wake()  # Another worker may have started and logged in the meantime.
+
+    def _drain(self) -> None:
+        while self.pending:
+            _call_guarded("logging setup", self.pending[0][1])
+            if len(self.pending) == 1:
+                self.report_dropped()
+                _close_connections()
+            self._with_exception.discard(self.pending[0][0])
+            self.pending.popleft()
+
+
+_console: Final = _Stage("echomq-log-console")
+_others: Final = _Stage("echomq-log")
+_users: Final[list[_Cleanups]] = []  # An entry for each running worker, and one for a process of `echomq worker`.
+
+
+def _close_connections() -> None:
+    """A handler may have used an ORM, whose connection would go stale while the thread is idle."""
+    for cleanups in _users.copy():
+        for cleanup in cleanups:
+            _call_guarded("after_hooks hook", cleanup)
+
+
+# The path of a record
+
+
+class _PlainRecord(logging.LogRecord):
+    """Stands in for a record until the application's factory can be called."""
+
+
+def _should_queue() -> bool:
+    """Return whether a worker is running, and this is not the thread of a sync task or hook."""
+    return bool(_users) and (CURRENT_JOB.get() is None or asyncio._get_running_loop() is not None)  # noqa: SLF001 - does not raise
+
+
+def _make_record(logger: logging.Logger, *args: Any, **kwargs: Any) -> logging.LogRecord:
+    if logging.getLogRecordFactory() is logging.LogRecord or kwargs or not _should_queue():
+        return type(logger).makeRecord(logger, *args, **kwargs)
+    count = len(_FACTORY_ARGUMENTS)
+    record = _PlainRecord(*args[:count])
+    extra, record.stack_info, *_ = *args[count:], None, None
+    vars(record).update(extra or {})
+    return record
+
+
+def _call_factory(logger: logging.Logger, plain: logging.LogRecord) -> logging.LogRecord:
+    fields = vars(plain).copy()
+    record = type(logger).makeRecord(logger, *(fields.pop(name) for name in _FACTORY_ARGUMENTS))
+    del fields["levelname"]
+    vars(record).update(fields)  # The original time and thread, and the job's fields.
+    return record
+
+
+def _filter(filters: list[Any], record: logging.LogRecord) -> logging.LogRecord | None:
+    if not filters:
+        return record
+    filterer = logging.Filterer()
+    filterer.filters = filters
+    result: object = filterer.filter(record)
+    if isinstance(result, logging.LogRecord):  # Since Python 3.12, a filter can replace the record.
+        return result
+    return record if result else None
+
+
+def deliver(logger: logging.Logger, record: logging.LogRecord, report: _Receiver | None = None) -> None:
+    """Do what `logger.handle` does, without running the application's code on the worker's path.
+
+    Args:
+        logger: One of the `WORKER_LOGGERS`.
+        record: The record.
+        report: Called with the record after the handlers, in their thread and context.
+    """
+    if logger.disabled:
+        return
+    handlers = find_handlers(logger) or [*filter(None, [logging.lastResort])]
+    is_ready = type(record) is not _PlainRecord and all(map(_is_own, logger.filters)) and not _console.pending
+    has_observers = report is not None or is_logging_patched()
+    if (is_ready and not has_observers and all(map(_is_own, handlers))) or not _should_queue():
+        type(logger).handle(logger, record)
+        if report is not None:
+            report(record)
+        return
+
+    _filter([*filter(_is_own, logger.filters)], record)
+    captures = [handler for handler in handlers if handler.__module__ in _CAPTURE_MODULES]
+    consoles = [
+        handler for handler in handlers if _is_own(handler) or is_console_handler(handler) or handler in captures
+    ]
+    others = [handler for handler in handlers if handler not in consoles]
+
+    def write(record: logging.LogRecord) -> None:
+        if type(record) is _PlainRecord:
+            record = _call_guarded("log record factory", _call_factory, logger, record, default=record)
+        filters = [each for each in logger.filters if not _is_own(each)]
+        if record := _call_guarded(f"filter of the logger {logger.name}", _filter, filters, record, default=record):
+            _console.call_handlers(consoles, record)
+            if has_observers or any(record.levelno >= handler.level for handler in others):
+                _others.put(partial(_send, others, report), record)
+
+    if captures or (is_ready and all(map(_is_own, consoles))):  # A test expects to see its records at once.
+        write(record)
+    else:
+        _console.put(write, record)
+
+
+def _send(handlers: Sequence[logging.Handler], report: _Receiver | None, record: logging.LogRecord) -> None:
+    _others.call_handlers(handlers, record)
+    if is_logging_patched():
+        detached = logging.Logger(record.name)
+        detached.handlers = [_NULL_HANDLER]
+        _call_guarded("library that patches logging", detached.callHandlers, record)
+    if report is not None:
+        report(record)
+
+
+# Starting and stopping
+
+
+def start_queueing(cleanups: _Cleanups = ()) -> None:
+    """Queue the worker's records from now on. Call this after the fork of `--preload`, since it leads to threads."""
+    _users.append(cleanups)
+    for logger in map(logging.getLogger, WORKER_LOGGERS):
+        vars(logger).update(handle=partial(deliver, logger), makeRecord=partial(_make_record, logger))
+    atexit.unregister(flush_before_exit)
+    atexit.register(flush_before_exit)  # The latest hook runs first, before those of `logging` and of SDKs.
+
+
+@contextlib.asynccontextmanager
+async def queue_records(cleanups: _Cleanups) -> AsyncIterator[None]:
+    """Queue the worker's records during a block. A thread calls `cleanups` whenever it has emptied its queue."""
+    start_queueing(cleanups)
+    try:
+        yield
+    finally:
+        try:
+            deadline = asyncio.get_running_loop().time() + _FINAL_FLUSH_S
+            await flush_records(lambda: deadline)
+        finally:
+            _users.remove(cleanups)
+            _console.wake()  # The threads end with the last worker.
+            _others.wake()
+
+
+async def flush_records(deadline: Callable[[], float]) -> None:
+    """Wait for the queued records until a time on the event loop's clock, which may change meanwhile."""
+    while _count_pending() and asyncio.get_running_loop().time() < deadline():  # noqa: ASYNC110 - the deadline moves
+        await asyncio.sleep(_FLUSH_POLL_S)
+
+
+def flush_before_exit() -> None:
+    """Wait briefly for the queued records, and report those that are lost."""
+    deadline = SYSTEM_CLOCK.monotonic() + _FINAL_FLUSH_S
+    while _count_pending() and SYSTEM_CLOCK.monotonic() < deadline:
+        SYSTEM_CLOCK.sleep(_FLUSH_POLL_S)
+    _console.report_dropped()
+    _others.report_dropped()
+    if count := _count_pending():
+        _warn(f"Dropped {count} of the worker's log records at exit, because a log handler is too slow")
+        references = vars(logging)["_handlerList"]  # `logging.shutdown` would wait for the lock of a busy handler.
+        references[:] = [each for each in references if each() not in (_console.handler, _others.handler)]
+
+
+def _count_pending() -> int:
+    return len(_console.pending) + len(_others.pending)
+
+
+def _reset_after_fork() -> None:
+    """A fork has neither the worker nor the threads, and must not deliver its parent's records again."""
+    _users.clear()
+    _console.reset()
+    _others.reset()
+
+
+if hasattr(os, "register_at_fork"):
+    os.register_at_fork(after_in_child=_reset_after_fork)
