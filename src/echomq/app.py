@@ -17,6 +17,8 @@ from functools import partial
 from pathlib import Path
 from typing import TYPE_CHECKING, Any, Literal, Self, TypeVar, Unpack, cast
 
+from msgspec import Struct
+
 # With these loaded, a later `from echomq import Retry` reads no file, which is safe during a deployment or a fork.
 import echomq.engine.tasks.states
 import echomq.tasks  # noqa: F401
@@ -25,10 +27,25 @@ from echomq._utils.declaration import Declaration
 from echomq._utils.lazy import import_before_fork
 from echomq._utils.locks import ForkSafeLock
 from echomq._utils.text import AttributeHint
-from echomq._utils.validation import Duration, check_number, check_type, read_flag, to_ms
+from echomq._utils.validation import (
+    Duration,
+    RecordingEnviron,
+    check_number,
+    check_type,
+    check_unchanged,
+    read_flag,
+    to_ms,
+)
 from echomq.connector.address import select_url
 from echomq.connector.credentials import CredentialsCallback, select_callback
-from echomq.connector.options import ConnectionOptions, Durability, DurabilityLevel, select_durability, select_version
+from echomq.connector.options import (
+    DEFAULT_URL,
+    ConnectionOptions,
+    Durability,
+    DurabilityLevel,
+    select_durability,
+    select_version,
+)
 from echomq.engine.tasks.context import Lifespan
 from echomq.engine.tasks.definition import TaskDefaults
 from echomq.engine.tasks.message import Message
@@ -97,6 +114,57 @@ L = TypeVar("L", bound=Callable[[], _Manager | AsyncIterator[object] | Iterator[
 import_before_fork("echomq.wiring.backend")
 
 
+class _Settings(Struct, frozen=True):
+    """The arguments of `EchoMQ` that default to environment variables, with those defaults applied."""
+
+    options: ConnectionOptions  # Its URL is None for the embedded server.
+    is_fallback: bool
+    namespace: str | None
+    durability: Durability
+    publishes_events: bool
+    keyring: Keyring
+
+
+class _LazySettings:
+    """Reads the environment when a setting is first needed, so that `load_dotenv()` can follow `EchoMQ()`.
+
+    That can be long before the first connection, as with `print(app.server)` at import. The values have been handed
+    out by then, so a variable that changes in between is an error.
+    """
+
+    def __init__(self, read: Callable[[Mapping[str, str]], _Settings], environ: Mapping[str, str]) -> None:
+        self._read = read
+        self._environ = environ
+        self._settings: _Settings | None = None
+        self._variables: Mapping[str, str | None] = {}
+        self._is_in_use = False
+        self._lock = ForkSafeLock()
+
+    def get(self) -> _Settings:
+        """Return the settings, which are final from now on. After a `ValidationError`, the next call reads again."""
+        if self._settings is None:
+            with self._lock:
+                if self._settings is None:
+                    environ = RecordingEnviron(self._environ)
+                    self._variables, self._settings = environ.seen, self._read(environ)
+        return self._settings
+
+    def validate(self) -> None:
+        """Raise `ValidationError` if the application could not be used now. The variables may still change."""
+        self._read(self._environ)
+
+    def check_unchanged(self) -> None:
+        """Raise `UsageError` if a variable has changed since `get` read it."""
+        hint = "Set variables before the application's first use, which includes `app.server` and `app.jobs(...)`."
+        check_unchanged(self._variables, self._environ, reader="the application", hint=hint)
+
+    def before_connect(self) -> None:
+        """Check the variables before the first connection. Later changes must not break a running application."""
+        if not self._is_in_use:
+            self.check_unchanged()
+            self._is_in_use = True
+
+
 class _LazyBackend:
     """Stands in for the backend of tasks and job handles that are created before it exists."""
 
@@ -112,6 +180,12 @@ class _LazyBackend:
         return value
 
 
+def _create_backend(base: EnqueueBackend) -> ClientBackend:
+    from echomq.wiring.backend import ClientBackend  # noqa: PLC0415 - see the module docstring
+
+    return ClientBackend(base)
+
+
 class AppState:
     """What workers, tools and integrations need from an application beyond its public API. See `state_of`.
 
@@ -121,7 +195,7 @@ class AppState:
         periodic_registry: The schedules declared with `cron` and `every`.
         declared_limits: The limits declared with `limits`, by queue.
         retention: The declared retention policies, by queue or `*`.
-        publishes_events: Whether producers and workers publish life-cycle events.
+        settings: What the application takes from the environment.
     """
 
     def __init__(
@@ -132,20 +206,26 @@ class AppState:
         *,
         history: bool,
         retention: dict[str, RetentionPolicy],
-        publishes_events: bool,
+        settings: _LazySettings,
     ) -> None:
         self.registry = registry
         self.middleware = TransactionalStack()
         self.periodic_registry = periodic_registry
         self.declared_limits: dict[str, DeclaredLimits] = {}
         self.retention = retention
-        self.publishes_events = publishes_events
+        self.settings = settings
         self.existing_backend: ClientBackend | None = None
         self._enqueue_backend: EnqueueBackend | None = None
         self._create_enqueue_backend = create_enqueue_backend
+        self._create_backend: Callable[[EnqueueBackend], ClientBackend] = _create_backend
         self._backend_lock = ForkSafeLock()
         self.records_history = history
         self._lifespans: list[tuple[Lifespan, Declaration]] = []
+
+    @property
+    def publishes_events(self) -> bool:
+        """Whether producers and workers publish life-cycle events."""
+        return self.settings.get().publishes_events
 
     @property
     def enqueue_backend(self) -> EnqueueBackend:
@@ -161,10 +241,14 @@ class AppState:
         if self.existing_backend is None:
             base = self.enqueue_backend
             with self._backend_lock:
-                from echomq.wiring.backend import ClientBackend  # noqa: PLC0415 - see the module docstring
-
-                self.existing_backend = self.existing_backend or ClientBackend(base)
+                self.existing_backend = self.existing_backend or self._create_backend(base)
         return self.existing_backend
+
+    def follow_stored_shards(self, original: AppState) -> None:
+        """Turn a copy of `original` into the state of `with_stored_shards`, without creating a backend yet."""
+        self.existing_backend, self._backend_lock = None, ForkSafeLock()
+        self._create_enqueue_backend = lambda: original.enqueue_backend
+        self._create_backend = lambda _: original.backend.with_stored_shards()
 
     @property
     def session(self) -> Session:
@@ -197,7 +281,8 @@ class EchoMQ:
     """An application: a set of tasks and the server that stores their jobs.
 
     The application connects on first use and starts no background threads. One instance can be shared by threads, event
-    loops and forked processes.
+    loops and forked processes. It also reads its environment variables on first use, so `load_dotenv()` or an
+    application factory can set them after it is created.
 
     `with app:` and `async with app:` connect immediately. If the server is unreachable, they log a warning and leave
     connecting to later calls; errors that need a configuration change, such as a wrong password, are raised. Scopes may
@@ -252,7 +337,7 @@ class EchoMQ:
         environ: The mapping to read environment variables from. Defaults to `os.environ`.
 
     Raises:
-        ValidationError: The URL is empty or invalid, or it is missing and `embedded` is False.
+        ValidationError: The URL is empty or invalid. If it is missing and `embedded` is False, the first use raises.
         InvalidOptionError: An option is invalid.
         InvalidNameError: The queue name or namespace is invalid.
     """
@@ -294,24 +379,37 @@ class EchoMQ:
         check_type("environ", environ, Mapping, "a mapping")
         if not isinstance(connection, ConnectionOptions | None):  # The value may hold a password.
             raise InvalidOptionError("connection", type(connection), "a `ConnectionOptions`")
-        options = connection or ConnectionOptions(version=select_version(environ))
+        options = connection or ConnectionOptions()
         if url is not None and options.url is not None:
             raise InvalidOptionError("url", "both", "passed to either EchoMQ or ConnectionOptions")
-        url, is_fallback = select_url(options.url if url is None else url, embedded=embedded, environ=environ)
         if credentials is not None and options.credentials is not None:
             raise InvalidOptionError("credentials", "both", "passed to either EchoMQ or ConnectionOptions")
-        callback = select_callback(options.credentials if credentials is None else credentials, environ)
-        options = replace(options, credentials=None if url is None else callback)
-        self._namespace = check_namespace(environ.get("ECHOMQ_NAMESPACE") if namespace is None else namespace)
-        durability = select_durability(environ) if durability is None else durability
-        durability = durability if isinstance(durability, Durability) else Durability(durability)
         retry_timeout_s = to_ms("enqueue_retry_timeout", enqueue_retry_timeout) / 1000
-        self._shards = _check_shards(shards, self._namespace)
+        self._shards = _check_shards(shards, None)
         check_number("max_payload_bytes", max_payload_bytes, minimum=1)
         check_type("history", history, bool, "True or False (its limits belong in `retention`)")
         check_type("events", events, bool | None, "True, False or None")
-        publishes_events = bool(read_flag(environ, "ECHOMQ_EVENTS")) if events is None else events
-        self._registry = MutableTaskRegistry(task_defaults, Keyring.from_setting(encryption_keys, environ))
+
+        def read_settings(variables: Mapping[str, str]) -> _Settings:
+            server, is_fallback = select_url(options.url if url is None else url, embedded=embedded, environ=variables)
+            callback = select_callback(options.credentials if credentials is None else credentials, variables)
+            version = select_version(options, variables)
+            level = select_durability(variables) if durability is None else durability
+            selected = _Settings(
+                options=replace(options, url=server, credentials=None if server is None else callback, version=version),
+                is_fallback=is_fallback,
+                namespace=check_namespace(variables.get("ECHOMQ_NAMESPACE") if namespace is None else namespace),
+                durability=level if isinstance(level, Durability) else Durability(level),
+                publishes_events=bool(read_flag(variables, "ECHOMQ_EVENTS")) if events is None else events,
+                keyring=Keyring.from_setting(encryption_keys, variables),
+            )
+            _check_shards(self._shards, selected.namespace)  # The namespace counts towards the length of a name.
+            return selected
+
+        # Fail at startup if an argument, or a variable that is already set, is invalid. A missing URL may still follow.
+        read_settings({"ECHOMQ_URL": DEFAULT_URL, **environ})
+        lazy_settings = _LazySettings(read_settings, environ)
+        self._registry = MutableTaskRegistry(task_defaults, lambda: lazy_settings.get().keyring)
         self._limit_declarations: dict[str, Declaration] = {}
 
         def create_enqueue_backend() -> EnqueueBackend:
@@ -321,19 +419,27 @@ class EchoMQ:
             from echomq.wiring.enqueue import EnqueueBackend  # noqa: PLC0415 - see the module docstring
             from echomq.wiring.settings import ClientSettings  # noqa: PLC0415
 
+            selected = lazy_settings.get()
             sessions = SessionManager(
-                partial(ServerAddress, url, home=home, environ=environ, is_fallback=is_fallback),
-                options,
-                policy=WritePolicy(retry_timeout_s, durability),
-                namespace=self._namespace,
-                keyring=self._registry.keyring,
+                partial(
+                    ServerAddress,
+                    selected.options.url,
+                    home=home,
+                    environ=environ,
+                    is_fallback=selected.is_fallback,
+                    before_connect=lazy_settings.before_connect,
+                ),
+                selected.options,
+                policy=WritePolicy(retry_timeout_s, selected.durability),
+                namespace=selected.namespace,
+                keyring=selected.keyring,
             )
             settings = ClientSettings(
                 registry=self._registry,
                 middleware=self._state.middleware,
                 declared_limits=self._state.declared_limits,
                 max_payload_bytes=max_payload_bytes,
-                publishes_events=publishes_events,
+                publishes_events=selected.publishes_events,
             )
             return EnqueueBackend(sessions, settings, ShardCounts(sessions, self._shards or {}), backend)
 
@@ -347,7 +453,7 @@ class EchoMQ:
             periodic_registry,
             history=history,
             retention=check_policies({} if retention is None else retention),
-            publishes_events=publishes_events,
+            settings=lazy_settings,
         )
         backend = cast("ClientBackend", _LazyBackend(self._state))
         self._task_backend: TaskBackend = backend
@@ -576,7 +682,7 @@ class EchoMQ:
     @property
     def namespace(self) -> str | None:
         """The namespace of the application's queues, or None if it has none."""
-        return self._namespace
+        return self._state.settings.get().namespace
 
     @property
     def registry(self) -> TaskRegistry[Task[..., Any]]:
@@ -900,7 +1006,8 @@ def with_stored_shards(app: EchoMQ) -> EchoMQ:
     The view shares the application's connections. Do not open or close it.
     """
     view, state = copy(app), copy(state_of(app))
-    view._state, state.existing_backend = state, state_of(app).backend.with_stored_shards()  # noqa: SLF001 - as above
+    state.follow_stored_shards(state_of(app))
+    view._state = state  # noqa: SLF001 - as above
     return view
 
 

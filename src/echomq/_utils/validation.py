@@ -2,13 +2,13 @@
 
 import math
 import re
-from collections.abc import Iterable, Mapping, Sequence
+from collections.abc import Iterable, Iterator, Mapping, Sequence
 from datetime import UTC, datetime, timedelta
 from types import UnionType
 from typing import Final
 
 from echomq._utils.text import DURATION_UNITS_MS
-from echomq.errors import InvalidOptionError
+from echomq.errors import InvalidOptionError, UsageError
 
 Duration = float | timedelta
 """A number of seconds, or a timedelta."""
@@ -59,6 +59,31 @@ def check_flag(name: str, value: object) -> bool:
     """Return `value` if it is a bool, or raise `InvalidOptionError`. A string such as "no" would count as true."""
     check_type(name, value, bool, "True or False")
     return bool(value)
+
+
+class RecordingEnviron(Mapping[str, str]):
+    """An environment that keeps in `seen` the value of each variable that is looked up, or None if it is unset."""
+
+    def __init__(self, environ: Mapping[str, str]) -> None:
+        self._environ = environ
+        self.seen: dict[str, str | None] = {}
+
+    def __getitem__(self, name: str) -> str:
+        if (value := self.seen.setdefault(name, self._environ.get(name))) is None:
+            raise KeyError(name)
+        return value
+
+    def __iter__(self) -> Iterator[str]:
+        return iter(self._environ)
+
+    def __len__(self) -> int:
+        return len(self._environ)
+
+
+def check_unchanged(seen: Mapping[str, str | None], environ: Mapping[str, str], *, reader: str, hint: str) -> None:
+    """Raise `UsageError` if variables have other values than `reader` saw. It names no values, which may be secret."""
+    if changed := [name for name, value in seen.items() if (environ.get(name) or "") != (value or "")]:
+        raise UsageError(f"{' and '.join(changed)} changed after {reader} had read its settings. {hint}")
 
 
 def read_flag(environ: Mapping[str, str], name: str) -> bool | None:

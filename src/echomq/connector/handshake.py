@@ -4,6 +4,7 @@ The server stores two versions. The *protocol version* is shared with other impl
 echomq's extensions, and is stored as a list of the versions that have connected, such as `1 2`.
 """
 
+import os
 import re
 from collections.abc import Generator
 from dataclasses import dataclass, field, replace
@@ -11,7 +12,7 @@ from typing import cast
 
 from echomq._utils.errors import CredentialsError, unexpected_hello_error
 from echomq.connector.credentials import fetch_credentials
-from echomq.connector.options import ConnectionOptions, accepts_version
+from echomq.connector.options import ConnectionOptions, accepts_version, select_version
 from echomq.errors import ConnectionFailedError, DisconnectedError, HandshakeError, ProtocolVersionError
 from echomq.protocol.call import CLUSTER_CODES, ErrorReply, Reply
 from echomq.protocol.keys import DATA_VERSION, DATA_VERSION_KEY, VERSION_KEY
@@ -242,7 +243,7 @@ def _check_version(options: ConnectionOptions, stored: Reply) -> Generator[Comma
     does not serve the key, return its reply.
     """
     if stored is None:
-        set_reply = yield (b"SET", VERSION_KEY, options.version.encode(), b"NX")
+        set_reply = yield (b"SET", VERSION_KEY, select_version(options, os.environ).encode(), b"NX")
         if isinstance(set_reply, ErrorReply) and set_reply.code in _NOT_WRITABLE_CODES | CLUSTER_CODES:
             return None
         _raise_if_error("fence", set_reply)

@@ -52,9 +52,16 @@ def format_durability(durability: "Durability") -> str:
     return durability.level + (f":{durability.replicas}" if durability.replicas else "")
 
 
-def select_version(environ: Mapping[str, str]) -> str:
-    """Return the protocol version that the environment asks for, or the default."""
-    return environ.get(VERSION_VARIABLE) or PROTOCOL_VERSION
+def select_version(options: "ConnectionOptions", environ: Mapping[str, str]) -> str:
+    """Return the protocol version that the options or else the environment ask for, or the default."""
+    return options.version or _check_version(environ.get(VERSION_VARIABLE) or PROTOCOL_VERSION)
+
+
+def _check_version(version: object) -> str:
+    if not isinstance(version, str) or not version or "*" in version:
+        hint = f"Check `version` and {VERSION_VARIABLE}."
+        raise InvalidOptionError("version", version, f"one exact version, such as {PROTOCOL_VERSION}", hint=hint)
+    return version
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -94,7 +101,7 @@ class ConnectionOptions:
     reconnect_delay: Duration = 0.1
     max_reconnect_delay: Duration = 1
     max_in_flight: int = 10_000
-    version: str = field(default_factory=lambda: select_version(os.environ))
+    version: str | None = None
     accepted_versions: tuple[str, ...] = ("echomq:2.*", "echomq:3.*")
 
     # The durations above, normalized to seconds.
@@ -119,11 +126,8 @@ class ConnectionOptions:
             raise InvalidOptionError("max_reconnect_delay", self.max_reconnect_delay, "at least reconnect_delay")
         if not self.accepted_versions or not all(self.accepted_versions):
             raise InvalidOptionError("accepted_versions", self.accepted_versions, "one or more non-empty versions")
-        if not isinstance(self.version, str) or not self.version or "*" in self.version:
-            hint = f"Check `version` and {VERSION_VARIABLE}."
-            raise InvalidOptionError(
-                "version", self.version, f"one exact version, such as {PROTOCOL_VERSION}", hint=hint
-            )
+        if self.version is not None:
+            _check_version(self.version)
 
 
 def reconnect_backoff(options: ConnectionOptions, rng: RandomSource) -> ExponentialBackoff:
@@ -134,7 +138,8 @@ def reconnect_backoff(options: ConnectionOptions, rng: RandomSource) -> Exponent
 
 def accepts_version(options: ConnectionOptions, version: bytes) -> bool:
     """Return whether a stored protocol version is this client's or matches `accepted_versions`."""
-    return any(_matches(pattern, version) for pattern in (options.version, *options.accepted_versions))
+    own = select_version(options, os.environ)
+    return any(_matches(pattern, version) for pattern in (own, *options.accepted_versions))
 
 
 def _matches(pattern: str, version: bytes) -> bool:

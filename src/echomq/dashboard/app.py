@@ -1,6 +1,7 @@
 """The dashboard's ASGI application."""
 
 from collections.abc import Iterable
+from functools import cache, partial
 from typing import Literal
 
 from starlette.types import Receive, Scope, Send
@@ -64,9 +65,10 @@ class Dashboard:
         self._scans = Scans()
         app = with_stored_shards(app)
         self._bulk_runs = BulkRuns(app, self._scans)
+        Redactor(redact)  # Reject an invalid hook now. ECHOMQ_REDACT can still be set until the first request.
+        self._get_redactor = cache(partial(Redactor, redact, state_of(app).registry.find_secret_paths))
         self._state = {
             "app": app,
-            "redact": Redactor(redact, state_of(app).registry.find_secret_paths),
             "scans": self._scans,
             "bulk_runs": self._bulk_runs,
             "registry": Registry(app),
@@ -83,7 +85,7 @@ class Dashboard:
 
     async def __call__(self, scope: Scope, receive: Receive, send: Send) -> None:
         """Handle one ASGI connection."""
-        scope = {**scope, "state": {**scope.get("state", {}), **self._state}}
+        scope = {**scope, "state": {**scope.get("state", {}), **self._state, "redact": self._get_redactor()}}
         # Behind a proxy that strips a prefix, `FastAPI(root_path=...)` adds it to the root path but not to the path.
         if "path" in scope and not f"{scope['path']}/".startswith(f"{scope.get('root_path', '').rstrip('/')}/"):
             scope["path"] = scope.get("app_root_path", scope["root_path"]) + scope["path"]

@@ -84,10 +84,16 @@ class BulkRuns:
     def __init__(self, app: EchoMQ, scans: Scans) -> None:
         self._app = app
         self._scans = scans
-        self._record_key = shared_key("bulk", app.namespace, "run")
-        self._lock_key = shared_key("bulk", app.namespace, "lock")
         self._tasks: set[asyncio.Task[None]] = set()
         self._last_ended: str | None = None
+
+    @property
+    def _record_key(self) -> bytes:
+        return shared_key("bulk", self._app.namespace, "run")
+
+    @property
+    def _lock_key(self) -> bytes:
+        return shared_key("bulk", self._app.namespace, "lock")
 
     async def start(self, request: BulkRequest) -> bool:
         """Start a run, or return False if another is in progress."""

@@ -94,7 +94,7 @@ async def astream_events(
                 yield event
             await wait_event(buffer.changed, _POLL_INTERVAL_S)
         else:
-            status = _final_status(decrypt_verdict(handle.definition.keyring, finished.result()))
+            status = _final_status(decrypt_verdict(handle.definition.get_keyring(), finished.result()))
         for event in buffer.drain():
             yield event
         yield JobChanged(status)
@@ -112,7 +112,7 @@ class _EventBuffer:
         self.changed = asyncio.Event()
         self._queue = queue
         self._job_id = handle.job_id
-        self._keyring = handle.definition.keyring
+        self._keyring = handle.definition.get_keyring()
         self._events: deque[JobEvent] = deque()
         self._dropped = 0
 

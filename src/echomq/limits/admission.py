@@ -102,7 +102,7 @@ class LimiterClient:
                 own = definition.limiter(request.codec, request.arguments, lane)
             except InvalidArgumentsError:  # Jobs from before the limit may lack its key. They share a limiter.
                 own = limiter_name(definition.limit, definition.name, lane, b"")
-            own = hash_limiter(definition.keyring, own)
+            own = hash_limiter(definition.get_keyring(), own)
         task = next((name for name in definition.names if name in ruled), None)
         return JobLimiters(own, task) if own or task else None
 

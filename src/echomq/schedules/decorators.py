@@ -3,6 +3,7 @@
 This module only records the declarations. Workers keep them registered on the server.
 """
 
+import dataclasses
 import warnings
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from typing import Any, Final, TypedDict, TypeVar, Unpack, cast
@@ -24,6 +25,7 @@ from echomq.protocol.keys import LaneName, check_schedule
 from echomq.protocol.timing.cron import describe_day_conflict
 from echomq.protocol.timing.misfire import DEFAULT_MISFIRE_POLICY, MisfirePolicy
 from echomq.protocol.timing.triggers import Cron, DstFoldPolicy, DstGapPolicy, Every, Trigger
+from echomq.serialization.encryption import NO_KEYS
 from echomq.serialization.envelope import mark_scheduled
 from echomq.task_api.decorator import TaskDecorator
 from echomq.task_api.task import Task
@@ -116,8 +118,10 @@ class PeriodicTask(Struct, frozen=True):
         """The module that declares the schedule."""
         return _source_module(self.task)
 
-    def to_schedule(self, shards: int = 1) -> NewSchedule:
+    def to_schedule(self, shards: int = 1, *, uses_keys: bool = True) -> NewSchedule:
         """Return the record to register on the server, for a queue with this many shards.
+
+        Validation turns `uses_keys` off, because it runs at import, when the encryption keys may not be set yet.
 
         Raises:
             InvalidArgumentsError: The arguments do not match the task.
@@ -127,6 +131,8 @@ class PeriodicTask(Struct, frozen=True):
         job_options: dict[str, Any] = {name: value for name, value in options.items() if name in _JOB_OPTIONS}
         task = self.task.options(**job_options)
         message = task.message(*options.get("args", ()), **options.get("kwargs", {}))
+        if not uses_keys:
+            message = replace(message, definition=dataclasses.replace(message.definition, get_keyring=lambda: NO_KEYS))
         codec = task.definition.schema.codec
         remedy = "Workers would disagree about the schedule, so pass an id."
         codec.check_repeatable(message.arguments, codec.names, bytes, remedy)
@@ -200,7 +206,7 @@ class PeriodicRegistry:
 
     def validate(self, periodic: PeriodicTask) -> None:
         """Raise `ValidationError` unless the application can have this schedule."""
-        periodic.to_schedule(self._count_shards(periodic.queue))
+        periodic.to_schedule(self._count_shards(periodic.queue), uses_keys=False)
         if self._has_outbox():
             check_beside_outbox(periodic.task.definition)
 

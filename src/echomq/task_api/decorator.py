@@ -205,6 +205,7 @@ def _register(
     batch: BatchPolicy | None = None,
 ) -> object:
     definition = define_task(function, options, registry.types, defaults=registry.defaults, batch=batch)
-    task: TaskFunction[..., Any, ..., Any] = TaskFunction(replace(definition, keyring=registry.keyring), backend)
+    definition = replace(definition, get_keyring=lambda: registry.keyring)
+    task: TaskFunction[..., Any, ..., Any] = TaskFunction(definition, backend)
     registry.add(task)
     return task

@@ -28,8 +28,10 @@ class MutableTaskRegistry(TaskRegistry[Task[..., Any]]):
 
     __slots__ = ("_modules", "_queues", "_references", "on_replace", "possibly_unused")
 
-    def __init__(self, defaults: TaskDefaults | None = None, keyring: Keyring = NO_KEYS) -> None:
-        super().__init__(defaults, keyring)
+    def __init__(
+        self, defaults: TaskDefaults | None = None, get_keyring: Callable[[], Keyring] = lambda: NO_KEYS
+    ) -> None:
+        super().__init__(defaults, get_keyring)
         self.on_replace: Callable[[Declaration, Task[..., Any], Task[..., Any]], None] = lambda *_: None
         self.possibly_unused: set[str] = set()
         self._modules: dict[str, str] = {}  # The name under which each file was imported.
@@ -72,7 +74,7 @@ class MutableTaskRegistry(TaskRegistry[Task[..., Any]]):
         key = (check_task_name(name), check_queue(queue), check_number("version", version, minimum=1))
         if key not in self._references:
             reference = define_reference(name, queue=queue, version=version, types=self.types, defaults=self.defaults)
-            reference = replace(reference, keyring=self.keyring, find_secret_paths=self.find_secret_paths)
+            reference = replace(reference, get_keyring=self._get_keyring, find_secret_paths=self.find_secret_paths)
             self._references.setdefault(key, reference)
         return self._references[key]
 

@@ -145,7 +145,7 @@ class JobMatcher:
             return (unique is None) == (job.dedup_id is None)
         return (
             job.dedup_id
-            == build_unique_key(unique, self._task.name, job.lane, key, self._task.definition.keyring).dedup_id
+            == build_unique_key(unique, self._task.name, job.lane, key, self._task.definition.get_keyring()).dedup_id
         )
 
     def _matches_due_time(self, job: EnqueuedJob) -> bool:

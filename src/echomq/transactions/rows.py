@@ -183,7 +183,7 @@ def message_row(message: Message[Any], route: _Route, now_ms: int, *, has_chosen
         job = msgspec.structs.replace(job, delay_ms=None, at_ms=now_ms + job.delay_ms)
     keys = route(message.definition.queue, job)
     data = RowData(
-        [store_call(encrypt_call(message.definition.keyring, enqueue_job(keys, job)))],
+        [store_call(encrypt_call(message.definition.get_keyring(), enqueue_job(keys, job)))],
         has_chosen_id,
         lane=None if job.lane is None else lane_name(job.lane),
         is_scheduled=job.delay_ms is not None or job.at_ms is not None,

@@ -141,7 +141,10 @@ class ClientBackend:
 
     def get_outbox(self) -> OutboxProducer | None:
         """Return the transactional outbox, if any. Tests have none: a row left behind would run on the real server."""
-        return self._outbox if self.middleware.outbox_databases and not self.sessions.is_overridden else None
+        if not self.middleware.outbox_databases or self.sessions.is_overridden:
+            return None
+        self.sessions.current.address.before_connect()  # The outbox would take a refusal for an outage, and go on.
+        return self._outbox
 
     def create_relays(self) -> list[Relay]:
         """Return a relay for each database with an outbox table."""

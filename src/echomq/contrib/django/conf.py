@@ -70,6 +70,7 @@ def get_app() -> EchoMQ:
             if isinstance(arguments.get(name), Mapping):
                 arguments[name] = options_class(**arguments[name])
         app = EchoMQ(**arguments)
+        state_of(app).settings.validate()  # The project is configured by now, so a required URL must be there.
     except (ValidationError, TypeError) as error:
         raise ImproperlyConfigured(f"Invalid ECHOMQ setting: {error}") from error
     state_of(app).middleware.set_thread_adapter(sync_to_async)  # The ORM refuses to run on an event loop.

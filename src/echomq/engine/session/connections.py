@@ -51,18 +51,26 @@ class CommandOptions(TypedDict, total=False):
 class ServerAddress:
     """A server URL, or the embedded server if `url` is None. Thread-safe.
 
-    With `is_fallback`, the user did not ask for the embedded server, so using it logs a warning.
+    With `is_fallback`, the user did not ask for the embedded server, so using it logs a warning. `before_connect` can
+    raise to refuse a connection.
 
     Attributes:
         was_reached: Whether the server is known to exist, so that a connection error means an outage and not a typo.
     """
 
     def __init__(
-        self, url: str | None, *, home: Path | None, environ: Mapping[str, str], is_fallback: bool = False
+        self,
+        url: str | None,
+        *,
+        home: Path | None,
+        environ: Mapping[str, str],
+        is_fallback: bool = False,
+        before_connect: Callable[[], None] = lambda: None,
     ) -> None:
         self.url = url
         self.was_reached = False
         self._is_fallback = is_fallback
+        self.before_connect = before_connect
         self._home = home
         self._environ = environ
         self._embedded: embedded_server.EmbeddedServer | None = None
@@ -83,6 +91,11 @@ class ServerAddress:
             except EmbeddedServerError:
                 return "the embedded server"
         return str(parse_endpoint(self.url))
+
+    def check_allowed(self) -> None:
+        """Raise if a test has blocked this server, or if `before_connect` refuses it."""
+        check_server_allowed(self.url)
+        self.before_connect()
 
     def resolve(self) -> str:
         """Return the URL to connect to. Starting the embedded server may block for several seconds.
@@ -196,7 +209,7 @@ class AsyncConnectionManager:
         """Return the connector of the running loop. With `connect`, a new connector connects now or raises."""
         if self._fake is not None:
             return self._fake
-        check_server_allowed(self._address.url)
+        self._address.check_allowed()
         loop = asyncio.get_running_loop()
         self._discard_closed_loops()
         state = self._by_loop.setdefault(loop, _LoopState())
@@ -216,7 +229,7 @@ class AsyncConnectionManager:
         """Return a new, unshared connector. The caller must close it. May block to start the embedded server."""
         if self._fake is not None:
             return self._fake
-        check_server_allowed(self._address.url)
+        self._address.check_allowed()
         max_delay_s = min(self._options.max_reconnect_delay_s, max_reconnect_delay_s)
         delay_s = min(self._options.reconnect_delay_s, max_delay_s)
         return AsyncConnector(
@@ -367,7 +380,7 @@ class SyncConnectionManager:
         """Return the shared connector. With `connect`, a new connector connects now or raises."""
         if self._fake is not None:
             return self._fake
-        check_server_allowed(self._address.url)
+        self._address.check_allowed()
         with self._lock:
             if self._is_closed:
                 raise ClosedError(_CLOSED_MESSAGE)
@@ -386,7 +399,7 @@ class SyncConnectionManager:
 
     def resolve_options(self) -> ConnectionOptions:
         """Return the connection options with the server's URL filled in. May start the embedded server."""
-        check_server_allowed(self._address.url)
+        self._address.check_allowed()
         return replace(self._options, url=self._address.resolve())
 
     def run(self, call: Call[T]) -> T:

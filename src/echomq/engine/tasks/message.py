@@ -121,11 +121,11 @@ class Message(msgspec.Struct, Generic[R], frozen=True, gc=False):
         if (unique := options.unique) is None:
             return None
         if options.unique_key is not None:
-            return build_unique_key(unique, definition.name, options.lane, options.unique_key, definition.keyring)
+            return build_unique_key(unique, definition.name, options.lane, options.unique_key, definition.get_keyring())
         codec = definition.schema.codec
         check_parameter_names("by", unique.by or (), definition.name, codec.names)
         identity = codec.canonicalize(self.arguments, unique.by)
-        return build_unique_key(unique, definition.name, options.lane, identity, definition.keyring)
+        return build_unique_key(unique, definition.name, options.lane, identity, definition.get_keyring())
 
     def payload(
         self, *, expires_at: int | None = None, expires_in_ms: int | None = None, workflow: NodeLink | None = None
@@ -209,7 +209,7 @@ def build_job(message: Message[Any], job_id: JobId, payload: bytes, expires_at: 
     if (limit := message.definition.limit) is None:
         return job
     plain = _limiter(message, limit)
-    limiter = hash_limiter(message.definition.keyring, plain)
+    limiter = hash_limiter(message.definition.get_keyring(), plain)
     return msgspec.structs.replace(job, limiter=limiter, is_ordered=limit.ordered, plain_limiter=plain)
 
 
@@ -217,7 +217,7 @@ def ordered_limiter(message: Message[Any]) -> str | None:
     """Return the name shared by the jobs that must run in order with this one, or None without an ordered limit."""
     limit = message.definition.limit
     return (
-        hash_limiter(message.definition.keyring, _limiter(message, limit))
+        hash_limiter(message.definition.get_keyring(), _limiter(message, limit))
         if limit is not None and limit.ordered
         else None
     )

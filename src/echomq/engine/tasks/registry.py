@@ -83,20 +83,26 @@ class TaskRegistry(Generic[Task_co]):
     Attributes:
         defaults: The options of tasks that do not set their own.
         dependency_overrides: The replacements for providers, which workers read when they start.
-        keyring: The application's encryption keys.
         types: The classes that were registered with `EchoMQ.register_type`.
     """
 
-    __slots__ = ("_by_name", "_packages", "_tasks", "defaults", "dependency_overrides", "keyring", "types")
+    __slots__ = ("_by_name", "_get_keyring", "_packages", "_tasks", "defaults", "dependency_overrides", "types")
 
-    def __init__(self, defaults: TaskDefaults | None = None, keyring: Keyring = NO_KEYS) -> None:
-        self.keyring = keyring
+    def __init__(
+        self, defaults: TaskDefaults | None = None, get_keyring: Callable[[], Keyring] = lambda: NO_KEYS
+    ) -> None:
+        self._get_keyring = get_keyring
         self.defaults = check_defaults({} if defaults is None else defaults)
         self.dependency_overrides: DependencyOverrides = {}
         self.types = TypeRegistry()
         self._tasks: dict[Task_co, Declaration] = {}
         self._by_name: dict[str, Task_co] = {}  # Includes aliases.
         self._packages: list[tuple[str, str | None]] = []
+
+    @property
+    def keyring(self) -> Keyring:
+        """The application's encryption keys. Reading them makes its settings final. Internal."""
+        return self._get_keyring()
 
     def __iter__(self) -> Iterator[Task_co]:
         return iter(tuple(self._tasks))

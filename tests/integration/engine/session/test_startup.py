@@ -44,7 +44,7 @@ def run_python(*arguments: str, **environ: str) -> subprocess.CompletedProcess[s
 )
 def test_empty_url_or_forbidden_fallback_is_an_error(arguments: dict[str, Any], source: str) -> None:
     with pytest.raises(InvalidUrlError) as caught:
-        EchoMQ(**arguments)
+        EchoMQ(**arguments).open()
     assert caught.value.source == source
 
 
@@ -54,7 +54,7 @@ def test_forbidding_the_fallback_does_not_affect_a_url() -> None:
 
 def test_mistyped_embedded_variable_is_an_error() -> None:
     with pytest.raises(InvalidOptionError):
-        EchoMQ(environ={"ECHOMQ_EMBEDDED": "never"})
+        EchoMQ(environ={"ECHOMQ_EMBEDDED": "never"}).open()
 
 
 @pytest.mark.slow
