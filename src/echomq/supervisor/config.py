@@ -35,7 +35,9 @@ class LogFormat(StrEnum):
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class RuntimeConfig:
-    """The settings of `echomq worker`. Each field corresponds to a flag in docs/reference/cli.md.
+    """The settings of `echomq worker`. The fields correspond to the flags in docs/reference/cli.md.
+
+    `variables` has the environment variable of each flag that was not passed, with the value that the command saw.
 
     Raises:
         InvalidOptionError: A value is out of range.
@@ -62,6 +64,7 @@ class RuntimeConfig:
     log_format: LogFormat = LogFormat.TEXT
     log_level: str = "info"
     log_completed: bool = True
+    variables: Mapping[str, str | None] = field(default_factory=dict)
 
     def __post_init__(self) -> None:
         check_number("--processes", self.processes, minimum=1, maximum=_MAX_PROCESSES)

@@ -1,10 +1,14 @@
 """The worker that `echomq worker` runs."""
 
 import asyncio
-from collections.abc import Mapping
+import os
+from collections.abc import AsyncIterator, Mapping
+from contextlib import asynccontextmanager
 from dataclasses import replace
+from functools import partial
 from typing import Any, Final
 
+from echomq._utils.validation import check_unchanged
 from echomq.app import EchoMQ, state_of
 from echomq.engine.session.session import keep_sessions_open
 from echomq.engine.worker.job import ActiveJob
@@ -18,6 +22,15 @@ from echomq.wiring.consumers import poll_scale
 from echomq.wiring.worker import ManagedWorker, Supervision
 
 _BURST_POLL_INTERVAL_S: Final = 0.2  # Short, because `--burst` only exits after one more empty fetch.
+
+
+@asynccontextmanager
+async def _check_variables(app: EchoMQ, config: RuntimeConfig) -> AsyncIterator[None]:
+    """As the last lifespan, fail the startup if the import or another lifespan has set a variable too late."""
+    state_of(app).settings.check_unchanged()  # Task processes inherit the new values, and could use another server.
+    hint = "The command reads its options before it imports the application. Export the variable, or pass its flag."
+    check_unchanged(config.variables, os.environ, reader="`echomq worker`", hint=hint)
+    yield
 
 
 class CommandLineWorker(ManagedWorker):
@@ -37,7 +50,7 @@ class CommandLineWorker(ManagedWorker):
             strict_priority=config.strict_priority,
             max_jobs=config.max_jobs,
             options=options,
-            lifespans=[wrap_lifespan(lifespan) for lifespan in state_of(app).lifespans],
+            lifespans=[*map(wrap_lifespan, state_of(app).lifespans), partial(_check_variables, app, config)],
             use_subprocesses=not config.single_process,
         )
         self._supervision = supervision

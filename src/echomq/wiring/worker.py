@@ -3,6 +3,7 @@
 import asyncio
 import contextlib
 import math
+import os
 import signal
 import sys
 import threading
@@ -328,6 +329,9 @@ class Worker:
         self._desired = self._initial_state
         self._flush_deadline = math.inf
         try:
+            self._state.session.address.before_connect()  # Otherwise every service would log the error first.
+            if self._options.release is None and (release := os.environ.get("ECHOMQ_RELEASE", "").strip()):
+                self._options = replace(self._options, release=release)
             if self._raw_invoker is None:
                 _check_tasks(self._app, checks_imports=self._use_subprocesses and self._supervision is None)
             weights = self._weights or queue_weights(sorted(self._state.registry.queues))

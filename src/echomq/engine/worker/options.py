@@ -1,6 +1,5 @@
 """Worker configuration."""
 
-import os
 import re
 from collections.abc import Mapping
 from dataclasses import dataclass, field
@@ -139,9 +138,7 @@ class WorkerOptions:
                 check_number(name, value, minimum=minimum)
         check_flag("record_metrics", self.record_metrics)
         check_type("name", self.name, str | None, "a string or None")
-        object.__setattr__(
-            self, "release", _check_release(self.release or os.environ.get("ECHOMQ_RELEASE", "").strip())
-        )
+        object.__setattr__(self, "release", _check_release(self.release or ""))
         check_type("backoff", self.backoff, Backoff, "a Backoff instance")
 
         for name, minimum_ms in _MIN_DURATIONS_MS.items():

@@ -1,5 +1,6 @@
 """The `echomq worker` command. It builds a `RuntimeConfig` and hands it to `echomq.supervisor`."""
 
+import os
 from typing import Annotated, Final, NoReturn
 
 import msgspec
@@ -42,7 +43,18 @@ def _reject_namespace(namespace: str | None) -> None:
         raise typer.Exit(ExitCode.USAGE)
 
 
+def _read_variables(context: typer.Context) -> dict[str, str | None]:
+    """Return the environment variables of the options that the command line leaves out."""
+    variables = {}
+    for option in context.command.params:
+        source = context.get_parameter_source(option.name or "")
+        if isinstance(option.envvar, str) and source is not None and source.name != "COMMANDLINE":
+            variables[option.envvar] = os.environ.get(option.envvar)
+    return variables
+
+
 def worker(
+    context: typer.Context,
     app: Annotated[str, typer.Argument(metavar="APP", help="The EchoMQ instance, as package.module:attribute.")],
     *,
     queues: Annotated[
@@ -312,6 +324,7 @@ def worker(
         log_format=log_format,
         log_level=log_level.lower(),
         log_completed=log_completed,
+        variables=_read_variables(context),
     )
     if IS_WINDOWS and not single_process:
         notice(
