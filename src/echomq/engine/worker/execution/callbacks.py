@@ -28,6 +28,7 @@ from echomq.serialization.roundtrip import field_names
 from echomq.serialization.tags import BUILT_IN_CLASSES, TypeRegistry, find_tag, has_structure
 
 _CODEC_METHODS: Final = ("__post_init__", "__attrs_post_init__", "__setattr__", "__eq__", "__hash__", "_missing_")
+_MODEL_METHODS: Final = ("__init__", "model_post_init", "model_dump", "model_validate", "model_validate_json")
 _TEXT_METHODS: Final = ("__str__", "__repr__", "__getattr__")
 _COLLECTIONS: Final = (list, tuple, set, frozenset)
 _PLAIN_FACTORIES: Final = (NODEFAULT, dict, *_COLLECTIONS)
@@ -126,25 +127,41 @@ def _check_hint(hint: object, types: TypeRegistry, names: tuple[str, ...]) -> It
             for member in cls.members:
                 yield from _check_hint(member, types, names)
         elif cls not in BUILT_IN_CLASSES:
-            yield isinstance(part, CustomType) or _class_has_callbacks(get_origin(cls) or cls, types, names)
+            is_opaque = isinstance(part, CustomType) and not is_pydantic_model(cls)
+            yield is_opaque or _class_has_callbacks(get_origin(cls) or cls, types, names)
             yield any(field.default_factory not in _PLAIN_FACTORIES for field in getattr(part, "fields", ()))
 
 
 def _class_has_callbacks(cls: type, types: TypeRegistry, names: tuple[str, ...]) -> bool:
-    has_validators = is_pydantic_model(cls) or hasattr(cls, "__attrs_attrs__")
+    has_validators = _model_has_callbacks(cls, names) if is_pydantic_model(cls) else hasattr(cls, "__attrs_attrs__")
     return has_validators or types.find(cls) is not None or _defines(cls, names)
 
 
 @lru_cache(maxsize=1024)
+def _model_has_callbacks(cls: Any, names: tuple[str, ...]) -> bool:
+    """Search a pydantic model's schema, which has each validator, serializer and default factory as a function."""
+
+    def search(node: object) -> bool:
+        if isinstance(node, dict):
+            is_schema = isinstance(node.get("type"), str)  # Its metadata is only for generating a JSON schema.
+            return any(search(value) for key, value in node.items() if not (is_schema and key == "metadata"))
+        if isinstance(node, type):
+            return _defines(node, (*names, *_MODEL_METHODS))
+        return any(map(search, node)) if isinstance(node, list | tuple) else callable(node)
+
+    return not cls.__pydantic_complete__ or search(cls.__pydantic_core_schema__)
+
+
+@lru_cache(maxsize=1024)
 def _defines(cls: type, names: tuple[str, ...]) -> bool:
-    """Return whether one of these attributes is a property, or a method that is neither generated nor echomq's."""
+    """Return whether one of these attributes is a property, or a method that the application may have written."""
     for name in names:
         attribute = inspect.getattr_static(cls, name, None)
         function = getattr(attribute, "__func__", attribute)
         if isinstance(attribute, property | cached_property) or (
             isinstance(function, FunctionType)
             and function.__code__.co_filename != "<string>"
-            and (function.__module__ or "").partition(".")[0] not in ("echomq", Enum.__module__)
+            and (function.__module__ or "").partition(".")[0] not in ("echomq", "pydantic", Enum.__module__)
         ):
             return True
     return False

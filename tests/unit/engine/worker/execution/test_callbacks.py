@@ -5,13 +5,15 @@ import threading
 from dataclasses import dataclass, field
 from fractions import Fraction
 from pathlib import Path
-from typing import Any, NamedTuple
+from typing import Annotated, Any, NamedTuple
 from uuid import UUID
 
+import pydantic
 import pytest
 
 from echomq.engine.worker.attempt.outcome import RetryAction, is_cancellation
 from echomq.engine.worker.attempt.state import Event
+from echomq.engine.worker.execution.callbacks import TaskCallbacks
 from echomq.protocol import Completion
 from echomq.tasks import Retry
 from tests.unit.engine.worker.execution.harness import ExecutorHarness, payload_for
@@ -50,6 +52,29 @@ async def test_job_without_callbacks_needs_no_thread(harness: ExecutorHarness) -
     with harness.busy_threads():
         assert isinstance(await harness.run(echo, Order(Color.RED, [Point(1)]), Path(), [UUID(int=1)]), Completion)
         assert isinstance(await harness.run(fail), RetryAction)
+
+
+class Address(pydantic.BaseModel):
+    color: Color
+    number: pydantic.PositiveInt
+    lines: list[str] = pydantic.Field(default_factory=list)
+
+
+class Validated(pydantic.BaseModel):
+    type: str
+    metadata: Annotated[str, pydantic.AfterValidator(lambda text: text)]
+
+
+class Initialized(pydantic.BaseModel):
+    def model_post_init(self, _context: object) -> None: ...
+
+
+@pytest.mark.parametrize("nested", [Address, Validated, Initialized])
+async def test_pydantic_model_needs_a_thread_only_for_its_own_code(harness: ExecutorHarness, nested: Any) -> None:
+    def receive(value: Any) -> None: ...
+
+    receive.__annotations__["value"] = pydantic.create_model("Outer", items=(list[nested], ...))
+    assert TaskCallbacks(harness.app.task(receive).definition).in_arguments(1, b"{}") is (nested is not Address)
 
 
 @pytest.mark.parametrize("payload", [b'{"task":"sample"}', b'{"task":"sample","v":2}'], ids=["upgrade", "strategy"])
