@@ -30,8 +30,8 @@ with TestClient(api) as client:
         return response.status_code, response.text
 """,
     "flask": """
-from site_flask import web
-client = web.test_client()
+from site_flask import create_app
+client = create_app().test_client()
 if True:
     def send(method, path, customer="acme"):
         response = client.open(path, method=method, headers={"Customer": customer} if customer else {})
