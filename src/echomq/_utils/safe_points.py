@@ -170,7 +170,7 @@ def is_application(frame: FrameType, package: str) -> bool:
 
 
 class _History:
-    """What the samples have shown of one call.
+    """What the samples have shown of one call. A recursive call, such as a retry of urllib3, continues the outer one.
 
     Attributes:
         age_s: For how long it has been on the stack.
@@ -179,10 +179,16 @@ class _History:
         has_looped: Whether it has gone back to before one of them.
     """
 
-    def __init__(self) -> None:
-        self.age_s = self.busy_s = 0.0
+    def __init__(self, outer: "_History | None" = None) -> None:
+        self.outer = outer
+        self.age_s: float = 0.0 if outer is None else outer.age_s
+        self.busy_s = 0.0
         self.offsets = frozenset[int]()
         self.has_looped = False
+
+    def is_repeating(self, offset: int) -> bool:
+        """Return whether an instruction would begin another turn of the loop or the recursion that takes the time."""
+        return (self.has_looped and offset in self.offsets) or (self.outer is not None and offset in self.outer.offsets)
 
 
 class SafePointFinder:
@@ -206,8 +212,13 @@ class SafePointFinder:
             history = self._histories[frame]
             history.age_s += elapsed_s
             history.busy_s += elapsed_s if self._position != previous else 0
-            history.offsets |= {site_of(frame).offset}
-        self._histories = {frame: self._histories.get(frame) or _History() for frame in stack}
+        histories, by_function = dict[FrameType, _History](), dict[CodeType, _History]()
+        for frame in reversed(stack):
+            history = self._histories.get(frame) or _History(by_function.get(frame.f_code))
+            histories[frame] = by_function[frame.f_code] = history
+            if elapsed_s:  # The first sample is taken on the event loop, which should not analyze the whole stack.
+                history.offsets |= {site_of(frame).offset}
+        self._histories = histories
         return [frame for frame in stack if self._is_candidate(frame)]
 
     def is_safe(self, stack: Sequence[FrameType]) -> bool:
@@ -223,8 +234,7 @@ class SafePointFinder:
         if site.region is Region.BODY and is_application(frame, self._package):
             return is_overdue or not _is_cleaning_up(stack)
         # A call that was merely blocked is left to finish, because it is probably about to.
-        waits_again = history.has_looped and site.offset in history.offsets
-        return waits_again or history.busy_s >= self._max_wait_s
+        return (is_overdue and history.is_repeating(site.offset)) or history.busy_s >= self._max_wait_s
 
     def _is_candidate(self, frame: FrameType) -> bool:
         is_overdue = self._histories[frame].age_s >= self._max_wait_s
@@ -239,8 +249,8 @@ class SafePointFinder:
             return False
         if history.busy_s >= 2 * self._max_wait_s:  # The loop is in native code, as in `list(map(...))`.
             return True
-        is_ours = is_application(frame, self._package) or is_application(caller, self._package)
-        return is_ours and site_of(caller).ends_block  # As in `try: return fetch()`.
+        involves_application = is_application(frame, self._package) or is_application(caller, self._package)
+        return involves_application and site_of(caller).ends_block  # As in `try: return fetch()`.
 
 
 def _is_cleaning_up(stack: Sequence[FrameType]) -> bool:

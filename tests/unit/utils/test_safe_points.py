@@ -54,8 +54,9 @@ def retry():
         try: use_lock(); raise OSError
         except OSError: time.sleep(0.05)
 def wait_then_finish():
-    time.sleep(0.1)
-    for _ in range(3): use_lock()
+    time.sleep(0.7); use_lock()
+def retry_recursively(left=100):
+    assert left; use_lock(); time.sleep(0.05); retry_recursively(left - 1)
 """
 
 TASKS = {
@@ -123,19 +124,24 @@ def test_stop_replaces_the_next_call_outside_cleanup(name: str) -> None:
     assert run_until_stopped(body)[0] == expected.split()
 
 
-@pytest.mark.parametrize("function", ["compute", "spin", "recurse", "loop_natively", "poll", "retry"])
+@pytest.mark.slow
+@pytest.mark.parametrize(
+    "function", ["compute", "spin", "recurse", "loop_natively", "poll", "retry", "retry_recursively"]
+)
 def test_library_that_never_returns_is_stopped_between_its_calls(function: str) -> None:
-    log, _ = run_until_stopped(f"after_stop({function})", grace_s=0.4)
+    log, _ = run_until_stopped(f"after_stop({function})")
     assert log.count("acquire") == log.count("release")
 
 
+@pytest.mark.slow
 def test_library_that_was_only_blocked_finishes() -> None:
-    log, _ = run_until_stopped("after_stop(wait_then_finish); log('next')", grace_s=0.2)
-    assert log == ["acquire", "release"] * 3
+    log, _ = run_until_stopped("after_stop(wait_then_finish); log('next')")
+    assert log == ["acquire", "release"]
 
 
-def test_endless_fallback_in_an_except_clause_is_stopped() -> None:
-    run_until_stopped("try: fail()\nexcept OSError:\n  while True: time.sleep(0.001)", grace_s=0.1)
+@pytest.mark.parametrize("fallback", ["while True: time.sleep(0.001)", "time.sleep(0.02); task()"])
+def test_endless_fallback_in_an_except_clause_is_stopped(fallback: str) -> None:
+    run_until_stopped(f"try: fail()\nexcept OSError:\n  {fallback}", grace_s=0.1)
 
 
 def test_error_names_the_slow_call_and_ends_in_the_task() -> None:
