@@ -117,12 +117,9 @@ class Interrupt:
         was_allowed = self._is_allowed
         try:
             self._is_allowed = is_interruptible
-            if not is_interruptible:
-                return function(*args, **kwargs)
-            self.raise_if_due()
-            result = function(*args, **kwargs)
-            self.raise_if_due()
-            return result
+            if is_interruptible:
+                self.raise_if_due()
+            return function(*args, **kwargs)
         finally:
             self._is_allowed = was_allowed
             if is_interruptible and self._state is _State.RAISED:
@@ -231,14 +228,20 @@ def _is_committing(thread_id: int) -> bool:
     return any(frame.f_code in _COMMITS for frame in stack_of(thread_id))
 
 
-def interruptible(function: F) -> F:
-    """Wrap a function of the application, so that its job can be interrupted in it."""
+def interruptible(function: F, *, keeps_result: bool = False) -> F:
+    """Wrap a function of the application, so that its job can be interrupted in it.
+
+    A stop that has found no safe point is raised on its return. With `keeps_result`, it waits for a later one instead.
+    """
 
     def wrapper(*args: Any, **kwargs: Any) -> Any:
         __tracebackhide__ = True
         if (interrupt := _BY_THREAD.get(threading.get_ident())) is None:
             return function(*args, **kwargs)
-        return interrupt.call(True, function, *args, **kwargs)  # noqa: FBT003 - positional-only
+        result = interrupt.call(True, function, *args, **kwargs)  # noqa: FBT003 - positional-only
+        if not keeps_result:
+            interrupt.raise_if_due()
+        return result
 
     return cast("F", wrapper)
 

@@ -36,7 +36,7 @@ class SyncWaits:
     @staticmethod
     def call_step(function: Callable[[], Any]) -> Any:
         """Call the function that a task has passed to `ctx.step`, and allow it to be interrupted."""
-        return interruptible(function)()
+        return interruptible(function, keeps_result=True)()  # A step that has finished must not run again.
 
     @staticmethod
     def call_and_await(function: Callable[[], Any]) -> Any:

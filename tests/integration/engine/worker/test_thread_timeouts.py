@@ -78,6 +78,28 @@ async def test_timeout_while_subscribing_closes_the_connection(
     assert not subscription.is_connected
 
 
+async def test_step_that_finishes_while_the_stop_waits_is_not_repeated(app: EchoMQ, queue: str) -> None:
+    payments: list[int] = []
+
+    @app.task(queue=queue, interruptible=True)
+    def order(ctx: Context) -> None:
+        def pay() -> None:
+            try:
+                payments.append(ctx.attempt)
+            finally:
+                while len(payments) == 1 and interrupts._BY_THREAD[threading.get_ident()]._error is None:
+                    time.sleep(0.001)
+
+        ctx.step("pay", pay)
+
+    job, options = await order.aenqueue(), fast_options(shutdown_timeout=0, cancel_timeout=WAIT_TIMEOUT_S)
+    async with running_worker(Worker(app, queue, options=options)):
+        await wait_until(lambda: bool(payments))
+    async with running_worker(Worker(app, queue, options=options)):
+        await job.aresult(timeout=WAIT_TIMEOUT_S)
+    assert len(payments) == 1
+
+
 async def test_next_job_does_not_get_the_thread_local_state_of_an_interrupted_one(app: EchoMQ, queue: str) -> None:
     local = threading.local()
 
