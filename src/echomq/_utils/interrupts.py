@@ -208,19 +208,20 @@ def protect_commits(*functions: Callable[..., object]) -> None:
     _COMMITS.extend(inspect.unwrap(function).__code__ for function in functions)
 
 
-def wait_for_commits(timeout_s: float) -> None:
-    """Wait until no thread is in a commit, just before the process exits without waiting for its threads."""
+def wait_for_commits(timeout_s: float) -> bool:
+    """Wait until no thread is in a commit, before the process is ended by force. Return False at the timeout."""
     _IS_EXITING.set()
     deadline = SYSTEM_CLOCK.monotonic() + timeout_s
-    while _COMMITS and SYSTEM_CLOCK.monotonic() < deadline:
+    while SYSTEM_CLOCK.monotonic() < deadline:
         SYSTEM_CLOCK.sleep(_MIN_POLL_INTERVAL_S)
         if not any(_is_committing(thread.ident or 0) for thread in threading.enumerate()):
-            return
+            return True
+    return False
 
 
 def block_if_exiting() -> None:
-    """Keep the calling thread from starting more database work once `wait_for_commits` has been called."""
-    if _IS_EXITING.is_set() and not _is_committing(threading.get_ident()):
+    """Keep a job from starting more database work after `wait_for_commits`. Daemons, such as log threads, go on."""
+    if _IS_EXITING.is_set() and not threading.current_thread().daemon and not _is_committing(threading.get_ident()):
         threading.Event().wait()
 
 

@@ -16,6 +16,7 @@ from typing import TYPE_CHECKING, Final, NoReturn, Self
 import msgspec
 
 from echomq._utils.clock import SYSTEM_CLOCK
+from echomq._utils.frame_tracer import stack_of
 from echomq._utils.interrupts import wait_for_commits
 from echomq._utils.text import pluralize
 from echomq.engine.worker.log_delivery import flush_before_exit
@@ -41,6 +42,7 @@ _IMMEDIATE_INTERPRETER_TIMEOUT_S: Final = 2.0
 _CLEANUP_TIMEOUT_S: Final = 12.0  # For closing lifespans and pools, unless an earlier deadline applies.
 _FLUSH_TIMEOUT_S: Final = 2.0  # Writing blocks if nothing reads the other end of the pipe.
 _COMMIT_TIMEOUT_S: Final = 2.0
+_OVERDUE_COMMIT_TIMEOUT_S: Final = 0.5  # The supervisor kills an overdue process after one more second.
 _MAX_LISTED_NAMES: Final = 10
 _MAX_STACK_FRAMES: Final = 12
 
@@ -239,15 +241,12 @@ class ForceExitTimer:
 
     def exit_now(self, blockers: Sequence[str]) -> NoReturn:
         """Exit without waiting, because `blockers` are already known to prevent a normal exit."""
-        self.exit_within(_FLUSH_TIMEOUT_S)
+        self.exit_within(_COMMIT_TIMEOUT_S + _FLUSH_TIMEOUT_S)
+        _finish_commits(_COMMIT_TIMEOUT_S)
         LOG.error(
             "Forcing exit without running atexit hooks. Still running: %s", ", ".join(blockers[:_MAX_LISTED_NAMES])
         )
         _flush_output()
-        self._exit()
-
-    def _exit(self) -> NoReturn:
-        wait_for_commits(_COMMIT_TIMEOUT_S)
         os._exit(self._code)
 
     def _run(self) -> None:
@@ -257,21 +256,27 @@ class ForceExitTimer:
                 deadline = min(deadline, self._deadlines.get(timeout=max(0.0, deadline - SYSTEM_CLOCK.monotonic())))
         self._timed_out.set()
         self._reporter.join(_FLUSH_TIMEOUT_S)
-        self._exit()
+        os._exit(self._code)
 
     def _report_timeout(self) -> None:
         self._timed_out.wait()
         try:
             LOG.error("Forcing exit because shutdown timed out. %s", _describe_threads())
             self.on_timeout()
+            _finish_commits(_OVERDUE_COMMIT_TIMEOUT_S)
         finally:
             _flush_output()
+
+
+def _finish_commits(timeout_s: float) -> None:
+    if not wait_for_commits(timeout_s):
+        LOG.error("Exiting during a database commit. Without the outbox, the jobs that were enqueued in it may be lost")
 
 
 def _describe_threads() -> str:
     main_thread = threading.main_thread()
     names = sorted(thread.name for thread in threading.enumerate() if not thread.daemon and thread is not main_thread)
-    frame = sys._current_frames().get(main_thread.ident or 0)  # noqa: SLF001 - documented, with no public equivalent
+    frame = next(iter(stack_of(main_thread.ident or 0)), None)
     stack = "unavailable" if frame is None else "".join(traceback.format_stack(frame, limit=_MAX_STACK_FRAMES))
     return f"Non-daemon threads: {', '.join(names[:_MAX_LISTED_NAMES]) or 'none'}. Main thread stack:\n{stack.rstrip()}"
 

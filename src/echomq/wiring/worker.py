@@ -353,7 +353,8 @@ class Worker:
                 self._report = await self._consumers.run()
                 self._consumers = None  # Makes the final report available even if the cleanup hangs.
                 self._limit_flush()
-                await flush_records(lambda: self._flush_deadline)  # Handlers may need the lifespans.
+                if not self._report.still_running:  # Such jobs are only retried once this process has exited.
+                    await flush_records(lambda: self._flush_deadline)  # Handlers may need the lifespans.
                 if self._error is not None:
                     raise self._error
             return self._report

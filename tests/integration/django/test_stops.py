@@ -91,15 +91,22 @@ async def test_every_committed_row_has_its_job(start: StartWorker, app: EchoMQ, 
         for job in jobs:
             await job.acancel()
         await expect_failures(jobs, "cancelled")
-        await count_orders(app, postgres)
+        earlier_orders = await count_orders(app, postgres)
 
-        await expect_failures(await start_ordering("plain", "process", "async", timeout=0.5), "timed out")
-        await count_orders(app, postgres)
+        await expect_failures(await start_ordering("plain", "process", "async", timeout=1), "timed out")
+        assert await count_orders(app, postgres) > earlier_orders
 
         await start_ordering("plain", "thread", "process", "async")
         worker.signal(signal.SIGTERM)
         await worker.exit_code()
         await count_orders(app, postgres)
+
+
+async def test_commit_that_hangs_gets_its_process_replaced(start: StartWorker, app: EchoMQ, postgres: Postgres) -> None:
+    postgres.query(SLOW_COMMITS.replace("0.1", "3600"))
+    async with start() as worker:
+        await expect_failures([await app.task_by_name("order_plain").options(timeout=2).aenqueue(0)], "was replaced")
+        await worker.wait_for_log("during a database commit")
 
 
 async def test_task_that_ignores_database_errors_stops(start: StartWorker, app: EchoMQ) -> None:
@@ -123,7 +130,7 @@ async def test_stops_at_random_moments_harm_no_other_job(
             await expect_failures([await task.options(timeout=delay_s).aenqueue(seed, is_endless=True)], "timed out")
             return
         job = await task.aenqueue(seed, is_endless=True)
-        while (await job.astatus()).state != "active":  # noqa: ASYNC110
+        while (await job.astatus()).state == "pending":  # noqa: ASYNC110
             await asyncio.sleep(0.005)
         await asyncio.sleep(delay_s)
         await job.acancel()
@@ -142,3 +149,4 @@ async def test_stops_at_random_moments_harm_no_other_job(
         orders = await count_orders(app, postgres)
     replaced = sum(") started" in line for line in worker.log) - 1
     print(f"{stops} stops, {stops // 5} other jobs, {orders} committed rows, {replaced} processes replaced")
+    assert replaced == 0

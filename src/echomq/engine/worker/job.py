@@ -207,7 +207,7 @@ class ActiveJob(AttemptState):
     is_spared: bool = False
     """Whether a stop has let the handler run on, because it resists cancellation or outlives its lease."""
     open_commits: int = 0
-    """The commits in progress that other jobs are waiting for. An async handler is only cancelled after them."""
+    """The commits in progress whose jobs have not been sent yet. An async handler is only cancelled after them."""
 
     # What its code has done.
     started_at: float | None = None

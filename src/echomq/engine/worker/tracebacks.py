@@ -8,7 +8,6 @@ import asyncio
 import contextlib
 import os
 import re
-import sys
 import traceback
 from collections.abc import Iterable, Sequence
 from itertools import takewhile
@@ -19,6 +18,7 @@ from typing import Any, Final
 
 from echomq._utils import interrupts, signals
 from echomq._utils.event_loop import walk_awaits
+from echomq._utils.frame_tracer import stack_of
 from echomq._utils.text import truncate
 from echomq.engine.tasks.retry import ControlFlow, Retry
 from echomq.errors import TaskProcessExitedError
@@ -95,8 +95,7 @@ def format_exception(error: BaseException, trace: TracebackType | None) -> str:
 
 def format_thread_stack(thread_id: int) -> str:
     """Format the application's frames in a running thread, innermost last. Empty if the thread has exited."""
-    frame = sys._current_frames().get(thread_id)  # noqa: SLF001 - documented despite the underscore
-    frames = [] if frame is None else reversed(list(traceback.walk_stack(frame)))
+    frames = [(frame, frame.f_lineno) for frame in reversed(stack_of(thread_id))]
     # Leave out the signal handler that may be asking for this stack.
     return _format_stack(takewhile(lambda item: item[0].f_code.co_filename != signals.__file__, frames))
 

@@ -629,7 +629,7 @@ class Executor:
             job.process.interrupt(reason)
 
     def _cancel_after_commits(self, job: ActiveJob) -> None:
-        if job.asyncio_task is not None and job.open_commits:
+        if job.asyncio_task is not None and job.open_commits and job not in self.stuck:
             self._loop.call_later(_COMMIT_RECHECK_S, self._cancel_after_commits, job)
         elif job.asyncio_task is not None:
             job.has_seen_stop = True
