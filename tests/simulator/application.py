@@ -202,7 +202,7 @@ class Behavior:
         self._calls = self.copies.calls
         self._finished_runs = Counter[tuple[str, int]]()
         self._in_threads: dict[Thread, list[Run]] = {}
-        kernel.on_async_exception = self._record_interrupt
+        kernel.on_interrupt = self._record_interrupt
 
     async def run(self, ctx: Context, number: int, declared: Options, child: Task[..., int]) -> int:
         run = self._start(ctx, number, declared)

@@ -28,7 +28,10 @@ _BURST_POLL_INTERVAL_S: Final = 0.2  # Short, because `--burst` only exits after
 async def _check_variables(app: EchoMQ, config: RuntimeConfig) -> AsyncIterator[None]:
     """As the last lifespan, fail the startup if the import or another lifespan has set a variable too late."""
     state_of(app).settings.check_unchanged()  # Task processes inherit the new values, and could use another server.
-    hint = "The command reads its options before it imports the application. Export the variable, or pass its flag."
+    hint = (
+        "The command reads its options before it imports the application, so `load_dotenv()` is too late for them."
+        " Export the variable, pass its flag, or start the worker with `dotenv run -- echomq worker`."
+    )
     check_unchanged(config.variables, os.environ, reader="`echomq worker`", hint=hint)
     yield
 

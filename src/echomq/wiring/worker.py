@@ -329,7 +329,7 @@ class Worker:
         self._desired = self._initial_state
         self._flush_deadline = math.inf
         try:
-            self._state.session.address.before_connect()  # Otherwise every service would log the error first.
+            self._state.session.address.check_settings()  # Otherwise every service would log the error first.
             if self._options.release is None and (release := os.environ.get("ECHOMQ_RELEASE", "").strip()):
                 self._options = replace(self._options, release=release)
             if self._raw_invoker is None:

@@ -42,7 +42,7 @@ class Kernel:
         self.scheduler = getcurrent()
         self._events: list[tuple[float, int, Callable[..., object], tuple[object, ...]]] = []
         self._serials = count()
-        self.on_async_exception: Callable[[BaseException], None] = lambda _: None
+        self.on_interrupt: Callable[[BaseException], None] = lambda _: None
 
     def call_at(self, time: float, callback: Callable[..., object], *args: object) -> None:
         heapq.heappush(self._events, (max(time, self.now), next(self._serials), callback, args))
@@ -110,7 +110,7 @@ class Thread(greenlet):  # type: ignore[misc]
         try:
             self.after_wait()
         except BaseException as error:
-            kernel.on_async_exception(error)
+            kernel.on_interrupt(error)
             raise
 
     def wake(self) -> None:

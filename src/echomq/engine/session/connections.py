@@ -51,7 +51,7 @@ class CommandOptions(TypedDict, total=False):
 class ServerAddress:
     """A server URL, or the embedded server if `url` is None. Thread-safe.
 
-    With `is_fallback`, the user did not ask for the embedded server, so using it logs a warning. `before_connect` can
+    With `is_fallback`, the user did not ask for the embedded server, so using it logs a warning. `check_settings` can
     raise to refuse a connection.
 
     Attributes:
@@ -65,12 +65,12 @@ class ServerAddress:
         home: Path | None,
         environ: Mapping[str, str],
         is_fallback: bool = False,
-        before_connect: Callable[[], None] = lambda: None,
+        check_settings: Callable[[], None] = lambda: None,
     ) -> None:
         self.url = url
         self.was_reached = False
         self._is_fallback = is_fallback
-        self.before_connect = before_connect
+        self.check_settings = check_settings
         self._home = home
         self._environ = environ
         self._embedded: embedded_server.EmbeddedServer | None = None
@@ -93,9 +93,9 @@ class ServerAddress:
         return str(parse_endpoint(self.url))
 
     def check_allowed(self) -> None:
-        """Raise if a test has blocked this server, or if `before_connect` refuses it."""
+        """Raise if a test has blocked this server, or if `check_settings` refuses it."""
         check_server_allowed(self.url)
-        self.before_connect()
+        self.check_settings()
 
     def resolve(self) -> str:
         """Return the URL to connect to. Starting the embedded server may block for several seconds.

@@ -185,7 +185,7 @@ class Session:
 
         Uses its own connection, so that it never waits for other threads.
         """
-        self.address.before_connect()  # A refusal is not an outage, so it has to raise.
+        self.address.check_settings()  # A refusal is not an outage, so it has to raise.
         try:
             with closing(self.create_sync_connector()) as connector:
                 connector.command("PING", reply_timeout_ms=timeout_ms)
@@ -196,7 +196,7 @@ class Session:
 
     async def ais_ready(self, timeout_ms: int) -> bool:
         """Asynchronous version of `is_ready`."""
-        self.address.before_connect()
+        self.address.check_settings()
         try:
             # A short reply timeout would drop the shared connection, and with it the calls of other tasks.
             async with asyncio.timeout(timeout_ms / 1000):

@@ -316,7 +316,7 @@ class TaskDefinition:
     tags: tuple[str, ...] = ()
     limit: Limit | None = None
     is_reference: bool = False
-    get_keyring: Callable[[], Keyring] = field(default=lambda: NO_KEYS, compare=False)
+    get_keyring: Callable[[], Keyring] = field(default_factory=lambda: lambda: NO_KEYS, compare=False)
     by_queue: dict[str, "TaskDefinition"] = field(default_factory=dict, compare=False)
 
     def on_queue(self, queue: str) -> "TaskDefinition":

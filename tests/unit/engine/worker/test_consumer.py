@@ -69,6 +69,7 @@ class FakeApp:
     keys = QueueKeys("q")
 
     server = "valkey://here:1/0"
+    address = Mock()
     namespace = None
     server_clock = Mock(local=FakeClock(), anow_ms=AsyncMock(return_value=0))
     can_fail_over = False
