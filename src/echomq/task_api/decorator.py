@@ -59,7 +59,7 @@ class TaskDecorator:
         executor: Where a sync function runs: "thread", the default, or "process". No other option changes that.
         interruptible: Whether a task in a thread gets `asyncio.CancelledError` when its job is cancelled, outlasts a
             shutdown or loses its lease, as async and process tasks always do. Defaults to False, because the exception
-            can arrive at any line, and may leave an object that other jobs share half changed.
+            can arrive between any two of the task's calls.
         on_commit: Whether to wait for the current database transaction before sending a job. It is read by middleware,
             such as the Django integration, and has no effect otherwise. Defaults to the middleware's choice.
         on_type_mismatch: "error", the default, rejects an argument or result that does not match its annotation. "warn"

@@ -40,7 +40,7 @@ from echomq.protocol import Completion
 _DEFAULT_POLICY: Final = RetryPolicy()
 _REPLACED: Final = (
     " and did not stop, so its worker process was replaced. Give blocking calls their own timeouts, or run them in a"
-    ' task with `executor="process"`, which can be killed'
+    ' task with `executor="process"`, which can be killed. If it was still cleaning up, raise its `hard_timeout`'
 )
 _INTERRUPTED: Final = RetryAction(  # `reap_expired.lua` has the same message.
     0, 1, "interrupted: its worker was shut down after the job had started, and max_attempts=1 allows no second start"
