@@ -104,8 +104,12 @@ async def test_every_committed_row_has_its_job(start: StartWorker, app: EchoMQ, 
 
 async def test_commit_that_hangs_gets_its_process_replaced(start: StartWorker, app: EchoMQ, postgres: Postgres) -> None:
     postgres.query(SLOW_COMMITS.replace("0.1", "3600"))
-    async with start() as worker:
-        await expect_failures([await app.task_by_name("order_plain").options(timeout=2).aenqueue(0)], "was replaced")
+    task, hanging = app.task_by_name("order_plain"), "SELECT 1 FROM pg_stat_activity WHERE wait_event = 'PgSleep'"
+    async with start("--preload", "--shutdown-timeout=0") as worker:
+        await expect_failures([await task.options(timeout=2).aenqueue(0)], "was replaced")
+        await task.aenqueue(0)
+        await asyncio.to_thread(wait_until, lambda: len(postgres.query(hanging)) == 2)
+        worker.signal(signal.SIGTERM)
         await worker.wait_for_log("during a database commit")
 
 
