@@ -121,12 +121,18 @@ async def test_task_that_ignores_database_errors_stops(start: StartWorker, app: 
             await expect_failures(jobs, "timed out")
 
 
-@pytest.mark.parametrize("stops", [200, pytest.param(10_000, marks=pytest.mark.extended)])
+@pytest.mark.parametrize(
+    ("first_seed", "stops", "cancel_timeout"),
+    [
+        (0, 200, 60),  # On a busy machine, the default of 2 seconds would make this a test of its speed.
+        *(pytest.param(seed, 2_000, 2, marks=pytest.mark.extended) for seed in range(0, 10_000, 2_000)),
+    ],
+)
 async def test_stops_at_random_moments_harm_no_other_job(
-    start: StartWorker, app: EchoMQ, postgres: Postgres, stops: int
+    start: StartWorker, app: EchoMQ, postgres: Postgres, first_seed: int, stops: int, cancel_timeout: int
 ) -> None:
     """The pools are so small that a few leaked connections would block every job. To see the counts, pass `-rP`."""
-    task, rng = app.task_by_name("mixed"), random.Random(stops)
+    task, rng = app.task_by_name("mixed"), random.Random(first_seed)
 
     async def stop(seed: int) -> None:
         delay_s = rng.uniform(0.005, 0.1)
@@ -146,8 +152,8 @@ async def test_stops_at_random_moments_harm_no_other_job(
             if seed % 5 == 4:
                 await (await task.aenqueue(seed, is_endless=False)).aresult(timeout=TIMEOUT_S)
 
-    seeds = iter(range(stops))
-    async with start(POOL_SIZE="3") as worker:
+    seeds = iter(range(first_seed, first_seed + stops))
+    async with start(POOL_SIZE="3", CANCEL_TIMEOUT=str(cancel_timeout)) as worker:
         await (await task.aenqueue(0, is_endless=False)).aresult(timeout=TIMEOUT_S)
         await asyncio.gather(*(keep_a_slot_busy() for _ in range(10)))
         orders = await count_orders(app, postgres)

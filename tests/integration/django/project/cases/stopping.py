@@ -134,7 +134,7 @@ def use_import(_text):
     assert importlib.import_module(name).IS_READY
 
 
-@app.task(name="mixed", max_attempts=1, interruptible=True)
+@app.task(name="mixed", max_attempts=1, interruptible=True, cancel_timeout=int(os.environ.get("CANCEL_TIMEOUT", "2")))
 def mixed(seed: int, is_endless: bool) -> None:
     actions = [*ORDERS, use_pool, use_requests, use_redis, use_queue, use_import]
     random.Random(seed).shuffle(actions)
