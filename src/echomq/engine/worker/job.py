@@ -307,7 +307,7 @@ class ActiveJob(AttemptState):
             self._secrets = secrets
         return secrets
 
-    def spell_secrets(self) -> None:
+    def cache_secret_strings(self) -> None:
         """Convert the decoded secrets to text now, so that the event loop never has to call their `__str__`."""
         assert self.request is not None
         parts = read_secrets(self.payload, self.request.definition.secret_paths)[1]

@@ -154,7 +154,7 @@ class DefaultHandler(logging.StreamHandler):  # type: ignore[type-arg]
             self.emit(record)  # Without the lock, so that a slow `__str__` in a task's record cannot block the worker.
         return is_accepted
 
-    def copy_from_agent(self, record: logging.LogRecord) -> bool:
+    def copy_to_console(self, record: logging.LogRecord) -> bool:
         """Write a record that is on its way to an agent. As a filter, this stands in for `logging.lastResort`."""
         if record.name.partition(".")[0] != "echomq":
             self.handle(record)
@@ -234,14 +234,14 @@ def start_logging_setup(default: DefaultHandler) -> None:
     logging.lastResort = default
     logging.getLogger("echomq").addHandler(default)
     if agents := [handler for handler in logging.root.handlers if not is_console_handler(handler)]:
-        min(agents, key=lambda handler: handler.level).addFilter(default.copy_from_agent)
+        min(agents, key=lambda handler: handler.level).addFilter(default.copy_to_console)
 
 
 def _detach_default_handler() -> None:
     if isinstance(default := logging.lastResort, DefaultHandler):
         logging.getLogger("echomq").removeHandler(default)
         for handler in logging.root.handlers:
-            handler.removeFilter(default.copy_from_agent)
+            handler.removeFilter(default.copy_to_console)
 
 
 def finish_logging_setup() -> None:

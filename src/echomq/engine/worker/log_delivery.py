@@ -208,7 +208,7 @@ class _Stage:
 
     def _run(self) -> None:
         self._drain()
-        while _users:
+        while _cleanups_by_worker:
             self._wakeups.get()
             self._drain()
         self._has_thread.release()
@@ -226,12 +226,12 @@ class _Stage:
 
 _console: Final = _Stage("echomq-log-console")
 _others: Final = _Stage("echomq-log")
-_users: Final[list[_Cleanups]] = []  # An entry for each running worker, and one for a process of `echomq worker`.
+_cleanups_by_worker: Final[list[_Cleanups]] = []  # An entry for each running worker, and one for a process of `echomq worker`.
 
 
 def _close_connections() -> None:
     """A handler may have used an ORM, whose connection would go stale while the thread is idle."""
-    for cleanups in _users.copy():
+    for cleanups in _cleanups_by_worker.copy():
         for cleanup in cleanups:
             _call_guarded("after_hooks hook", cleanup)
 
@@ -245,7 +245,7 @@ class _PlainRecord(logging.LogRecord):
 
 def _should_queue() -> bool:
     """Return whether a worker is running, and this is not the thread of a sync task or hook."""
-    return bool(_users) and (CURRENT_JOB.get() is None or asyncio._get_running_loop() is not None)  # noqa: SLF001 - does not raise
+    return bool(_cleanups_by_worker) and (CURRENT_JOB.get() is None or asyncio._get_running_loop() is not None)  # noqa: SLF001 - does not raise
 
 
 def _make_record(logger: logging.Logger, *args: Any, **kwargs: Any) -> logging.LogRecord:
@@ -333,7 +333,7 @@ def _send(handlers: Sequence[logging.Handler], report: _Receiver | None, record:
 
 def start_queueing(cleanups: _Cleanups = ()) -> None:
     """Queue the worker's records from now on. Call this after the fork of `--preload`, since it leads to threads."""
-    _users.append(cleanups)
+    _cleanups_by_worker.append(cleanups)
     for logger in map(logging.getLogger, WORKER_LOGGERS):
         vars(logger).update(handle=partial(deliver, logger), makeRecord=partial(_make_record, logger))
     atexit.unregister(flush_before_exit)
@@ -351,7 +351,7 @@ async def queue_records(cleanups: _Cleanups) -> AsyncIterator[None]:
             deadline = asyncio.get_running_loop().time() + _FINAL_FLUSH_S
             await flush_records(lambda: deadline)
         finally:
-            _users.remove(cleanups)
+            _cleanups_by_worker.remove(cleanups)
             _console.wake()  # The threads end with the last worker.
             _others.wake()
 
@@ -381,7 +381,7 @@ def _count_pending() -> int:
 
 def _reset_after_fork() -> None:
     """A fork has neither the worker nor the threads, and must not deliver its parent's records again."""
-    _users.clear()
+    _cleanups_by_worker.clear()
     _console.reset()
     _others.reset()
 

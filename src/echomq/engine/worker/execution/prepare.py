@@ -264,21 +264,21 @@ class JobPreparer:
             for attachment in job.attachments:
                 await attachment.before_decode(job)
             try:
-                job.set_request(self._resolver.decode(job.payload, self._refuse_callbacks))
+                job.set_request(self._resolver.decode(job.payload, self._require_thread_for_callbacks))
             except _NeedsThreadError:
                 await self._callbacks.run(job, partial(self._decode_inherited, job))
 
     def _decode_inherited(self, job: ActiveJob) -> None:
         with contextlib.suppress(BaseException):  # The attempt has to be failed, if need be by the default policy.
             job.set_request(self._resolver.decode(job.payload))
-            job.spell_secrets()
+            job.cache_secret_strings()
 
     def close(self) -> None:
         """Cancel requests that are still in flight."""
         self._info_loader.close()
         self._start_reporter.close()
 
-    def _refuse_callbacks(self, task: str, version: int, arguments: bytes | Raw) -> None:
+    def _require_thread_for_callbacks(self, task: str, version: int, arguments: bytes | Raw) -> None:
         if self._resolver.callbacks[task].in_arguments(version, arguments):
             raise _NeedsThreadError
 
@@ -308,10 +308,10 @@ class JobPreparer:
                 self._check_authentic(job)
             if job.has_callbacks:
                 job.set_request(self._resolver.decode(job.payload))
-                job.spell_secrets()
+                job.cache_secret_strings()
             else:
                 job.thread_id = get_ident()
-                job.set_request(job.request or self._resolver.decode(job.payload, self._refuse_callbacks))
+                job.set_request(job.request or self._resolver.decode(job.payload, self._require_thread_for_callbacks))
             if job.request is None and (undecrypted := find_undecrypted(job.payload)):
                 raise undecrypted
             if info is not None:
