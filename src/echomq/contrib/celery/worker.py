@@ -11,6 +11,7 @@ import socket
 import subprocess
 import sys
 import threading
+import traceback
 from contextlib import suppress
 from datetime import timedelta
 from typing import Any, Final
@@ -20,10 +21,9 @@ from celery import bootsteps
 from celery.exceptions import ImproperlyConfigured, WorkerShutdown
 from kombu.utils.url import maybe_sanitize_url, parse_url
 
-from echomq._utils.error_guard import ErrorGuard
 from echomq._utils.framing import RECV_BYTES, FrameBuffer, encode_frame
 from echomq._utils.platforms import IS_WINDOWS, describe_unsupported
-from echomq._utils.redaction import HeuristicLogFilter
+from echomq._utils.redaction import HeuristicLogFilter, redact_for_log
 from echomq._utils.validation import MAX_CONCURRENCY
 from echomq.contrib.celery import exit_guard, internals
 from echomq.contrib.celery.beat import BackgroundBeat
@@ -49,7 +49,6 @@ from echomq.contrib.celery.settings import find_problems
 from echomq.contrib.celery.transport import Transport, pass_on_lanes
 
 _LOG: Final = logging.getLogger("echomq.celery")
-_LOG_GUARD: Final = ErrorGuard("a log handler")
 _REDACT_FILTER: Final = HeuristicLogFilter()
 _SIDECAR_CODE: Final = (
     "import sys; sys.path[:] = sys.argv[5:]; from echomq.contrib.celery.sidecar import main;"
@@ -58,6 +57,19 @@ _SIDECAR_CODE: Final = (
 _CHECK_INTERVAL_S: Final = 1.0
 _EXIT_TIMEOUT_S: Final = 8.0
 _decode: Final = msgspec.msgpack.Decoder(FromSidecar).decode
+_reported_log_errors: Final[set[str]] = set()
+
+
+def _forward_log(message: Log) -> None:
+    """Pass a record of the sidecar to the application's handlers, and report each class of their errors once."""
+    try:
+        logging.getLogger(message.logger).log(message.level, "%s", message.text)
+    except Exception as error:
+        if type(error).__name__ not in _reported_log_errors:
+            _reported_log_errors.add(type(error).__name__)
+            text = "A log handler fails, so log records may be missing. This is only reported once.\n"
+            with suppress(OSError):  # Celery redirects `sys.stderr` to the same handlers.
+                os.write(2, (text + redact_for_log(traceback.format_exc())).encode(errors="replace"))
 
 
 class _SidecarProcess:
@@ -226,9 +238,8 @@ class _SidecarProcess:
                 self.dispatcher.terminate(number)
             case Resize(concurrency):
                 self._resize(concurrency)
-            case Log(logger, level, text):
-                with _LOG_GUARD:
-                    logging.getLogger(logger).log(level, "%s", text)
+            case Log():
+                _forward_log(message)
             case Ready():
                 self._is_ready = True
 
