@@ -11,7 +11,7 @@ from dataclasses import dataclass, field, replace
 from typing import cast
 
 from echomq._utils.errors import CredentialsError, unexpected_hello_error
-from echomq.connector.credentials import fetch_credentials
+from echomq.connector.credentials import Credentials, fetch_credentials
 from echomq.connector.options import ConnectionOptions, accepts_version, select_version
 from echomq.errors import ConnectionFailedError, DisconnectedError, HandshakeError, ProtocolVersionError
 from echomq.protocol.call import CLUSTER_CODES, ErrorReply, Reply
@@ -55,11 +55,14 @@ class HandshakeSettings:
         """The AUTH command for these credentials."""
         return (b"AUTH", *(() if self.username is None else (self.username,)), self.password or b"")
 
-    def with_current_credentials(self, *, catch: type[BaseException] = Exception) -> "HandshakeSettings":
+    def with_current_credentials(self) -> "HandshakeSettings":
         """Apply the result of the callback, if one is used. May block. Raises `CredentialsError`."""
         if self.options.credentials is None or self.is_sentinel:
             return self
-        credentials = fetch_credentials(self.options.credentials, catch=catch)
+        return self.with_credentials(fetch_credentials(self.options.credentials))
+
+    def with_credentials(self, credentials: Credentials) -> "HandshakeSettings":
+        """Apply a result of the callback."""
         username = self.username if credentials.username is None else credentials.username.encode()
         return replace(self, username=username, password=credentials.password.encode())
 

@@ -16,6 +16,7 @@ from echomq.connector.address import Address, no_reply_hint, timeout_hint, tls_e
 from echomq.connector.aio.connection import AsyncConnection
 from echomq.connector.aio.durable import AsyncDurableConnection
 from echomq.connector.commands import handshake_settings
+from echomq.connector.credentials import fetch_credentials
 from echomq.connector.dispatch import MODULE_VERSION, DispatcherFactory
 from echomq.connector.durability import Confirmer, DurableOptions
 from echomq.connector.handshake import HandshakeSettings, auth_error
@@ -340,10 +341,12 @@ async def _with_current_credentials(settings: HandshakeSettings) -> HandshakeSet
     """Call the credentials callback, if one is used, in a thread. Raises `CredentialsError`."""
     if not settings.uses_callback:
         return settings
+    assert settings.options.credentials is not None
     timeout_s = settings.options.connect_timeout_s
     try:
         async with asyncio.timeout(timeout_s):
-            return await run_in_thread(lambda: settings.with_current_credentials(catch=BaseException))
+            fetch = partial(fetch_credentials, settings.options.credentials, catch=BaseException)
+            return settings.with_credentials(await run_in_thread(fetch))
     except TimeoutError:
         raise CredentialsError(f"The credentials callback did not return within {timeout_s:g}s.") from None
 
