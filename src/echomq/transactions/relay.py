@@ -84,7 +84,7 @@ class Relay:
             self._mark_done(rows)
             for claimed in (each for each in rows if not each.row.is_change):
                 discarded = DiscardedJob(claimed.row.job_id, DiscardReason.NOT_SENT, "dropped from the outbox")
-                self._middleware.run_discard_hooks(discarded, catch=BaseException)
+                self._middleware.run_discard_hooks(discarded)
             self._delete(rows)
             count += len(rows)
         return count

@@ -3,6 +3,7 @@
 import asyncio
 import contextlib
 import sys
+import threading
 from concurrent.futures import ThreadPoolExecutor
 from itertools import islice
 from pathlib import Path
@@ -20,7 +21,7 @@ from alembic.config import Config
 from alembic.migration import MigrationContext
 from prometheus_client import CollectorRegistry
 
-from echomq import Durability, EchoMQ, Limit, Unique, Worker, WorkerOptions
+from echomq import Durability, EchoMQ, Limit, Middleware, Unique, Worker, WorkerOptions
 from echomq._utils.clock import SYSTEM_CLOCK
 from echomq._utils.errors import ShardCountError
 from echomq.admin.inspection.queues import sum_scheduled
@@ -35,6 +36,7 @@ from echomq.protocol.keys import shared_key
 from echomq.protocol.outbox.calls import RELAY, SEND_WINDOW_MS
 from echomq.protocol.outbox.records import NotRelayed
 from echomq.protocol.queries.records import StoredJob
+from echomq.tasks import DiscardedJob
 from echomq.transactions import producer, table
 from echomq.transactions import worker as outbox_service
 from echomq.transactions.relay import _describe_rejection
@@ -47,7 +49,7 @@ from tests.support.cli import cli
 from tests.support.connection import RawConnection
 from tests.support.handles import shard_of
 from tests.support.servers import RealServer, valkey_server
-from tests.support.subprocesses import wait_until
+from tests.support.subprocesses import WAIT_TIMEOUT_S, wait_until
 from tests.support.topologies import cluster_deployment
 from tests.support.workflows import advance_all
 
@@ -611,3 +613,28 @@ def test_invalid_settings_of_the_relay_do_not_count_against_a_row() -> None:
     row = Mock(is_change=False)
     assert _describe_rejection(InvalidOptionError("credentials", None, "a password"), row) is None
     assert _describe_rejection(ShardCountError("mail", 3, 1), row) is not None
+
+
+@sqlite_only
+def test_slow_discard_hook_that_exits_stops_neither_jobs_nor_the_relay(
+    shop: Shop, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    entered, release = threading.Event(), threading.Event()
+
+    class Faulty(Middleware):
+        def on_discard(self, job: DiscardedJob) -> None:
+            entered.set()
+            release.wait(2 * WAIT_TIMEOUT_S)
+            raise SystemExit
+
+    monkeypatch.setattr(outbox_service, "POLL_INTERVAL_S", 0.02)
+    shop.app.add_middleware(Faulty())
+    with shop.crashing_transaction():
+        for _ in range(2):
+            shop.ship.options(unique=True, delay=3600).enqueue(1)
+    shop.update_rows(due_at_ms=0)
+    with Worker(shop.app):
+        assert entered.wait(WAIT_TIMEOUT_S)
+        assert shop.ship.enqueue(2).result(WAIT_TIMEOUT_S) == 2
+        release.set()
+        wait_until(lambda: not shop.rows())
