@@ -46,6 +46,7 @@ async def test_slow_mail_delays_neither_jobs_nor_the_console(server: RealServer,
         await worker.wait_for_log("Job completed")
         await wait_for_status(await health_port(worker), "/live", 200)
         worker.signal(signal.SIGTERM)
+        await worker.wait_for_log("Received SIGTERM")
         await asyncio.to_thread(gate.touch)
         assert await worker.exit_code() == 0
     assert len(failed_jobs(worker.out)) == 10

@@ -151,7 +151,6 @@ class QueueConsumer:
             report=self._report,
             observers=observers,
             metrics=resources.metrics.get(keys.queue),
-            log_failure=self._log_failure,
         )
         self.deferrals = recorder.deferrals
         delay = AckDelay(shared.session, keys, queue.fetch, clock)
@@ -287,10 +286,6 @@ class QueueConsumer:
 
     def _on_lease_lost(self, job: ActiveJob) -> None:
         self.executor.stop(job, Event.LOSE_LEASE, job.lease.lost_reason or "")
-
-    def _log_failure(self, job: ActiveJob, log: Callable[[ActiveJob], None]) -> None:
-        if (logged := self.executor.hooks.dispatch_log(job, log)) is not None:
-            logged.add_done_callback(lambda _: self.run_queue.wake_fetcher())
 
     # `AckListener`
 

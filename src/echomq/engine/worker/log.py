@@ -5,6 +5,7 @@ that such text cannot forge a log line or control a terminal, and hides what loo
 """
 
 import contextlib
+import copy
 import importlib
 import logging
 import os
@@ -29,8 +30,10 @@ from echomq.engine.worker.log_delivery import (
     deliver,
     find_handlers,
     guard_handlers,
+    is_console_behind,
     is_console_handler,
     is_logging_patched,
+    log_in_thread,
 )
 from echomq.engine.worker.tracebacks import format_exception, user_traceback
 from echomq.errors import CANCELLED, EXPIRED, ending_detail
@@ -183,6 +186,7 @@ class DefaultHandler(logging.StreamHandler):  # type: ignore[type-arg]
             or any(other.level <= logging.INFO or is_console_handler(other) for other in others)
             or logging.getLogRecordFactory() is not logging.LogRecord
             or is_logging_patched()
+            or is_console_behind()
         ):
             return False
         prefix = self.formatter.format_prefix(SYSTEM_CLOCK.time(), "INFO", os.getpid(), COMPLETED_LOG.name)
@@ -363,6 +367,21 @@ def log_ack(job: ActiveJob, action: AckAction, verdict: Completed | Scheduled | 
         log_job_event(level, "released", job, "Job released back to the queue")
     else:
         log_completed_jobs([job])
+
+
+def log_failure(job: ActiveJob, action: AckAction, verdict: Scheduled | Dead, *, has_callbacks: bool) -> None:
+    """Like `log_ack`, but in a log thread if the job's error has callbacks, or if there is a redaction hook."""
+    if not (has_callbacks or redaction.has_default_hook()):
+        log_ack(job, action, verdict)
+        return
+    snapshot = copy.copy(job)
+    snapshot.error = None  # The queue decides how many exceptions stay alive.
+
+    def log(error: BaseException | None) -> None:
+        snapshot.error = error
+        log_ack(snapshot, action, verdict)
+
+    log_in_thread(DEAD_LOG if isinstance(verdict, Dead) else LOG, log, job.error)
 
 
 def _log_retry(job: ActiveJob, action: RetryAction | BuryAction, verdict: Scheduled) -> None:

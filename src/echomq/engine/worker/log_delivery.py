@@ -14,7 +14,6 @@ import asyncio
 import atexit
 import contextlib
 import logging
-import os
 import threading
 from collections import deque
 from collections.abc import AsyncIterator, Callable, Sequence
@@ -26,6 +25,7 @@ from typing import Any, Final
 
 from echomq._utils.clock import SYSTEM_CLOCK
 from echomq._utils.log_throttle import LogThrottle
+from echomq._utils.platforms import register_at_fork
 from echomq.engine.tasks.context import CURRENT_JOB
 
 WORKER_LOGGERS: Final = (
@@ -91,8 +91,10 @@ def is_logging_patched() -> bool:
 
 
 def _is_own(code: object) -> bool:
-    """Return whether a handler or a filter runs none of the application's code."""
-    is_standard = code is logging.lastResort or type(code) is logging.NullHandler
+    """Return whether a filter, a formatter, or a handler with both of those, runs none of the application's code."""
+    if isinstance(code, logging.Handler) and not all(map(_is_own, filter(None, (code.formatter, *code.filters)))):
+        return False
+    is_standard = code is logging.lastResort or type(code) in (logging.NullHandler, logging.Formatter)
     return is_standard or str(getattr(code, "__module__", "")).startswith("echomq.")
 
 
@@ -135,7 +137,10 @@ def _warn(message: str, error: BaseException | None = None) -> None:
     record = logging.LogRecord(logger.name, logging.WARNING, __file__, 0, message, (), exc_info)
     with contextlib.suppress(Exception):
         _filter([*filter(_is_own, logger.filters)], record)  # Hides secrets.
-        (logging.lastResort or logging.StreamHandler()).emit(record)
+        handler = logging.lastResort
+        if handler is None or not _is_own(handler.formatter):
+            handler = logging.StreamHandler(getattr(handler, "stream", None))
+        handler.emit(record)
 
 
 # Queues
@@ -187,6 +192,7 @@ class _Stage:
                 handler.handle(record)  # It raises on purpose, to fail a test whose message is malformed.
                 continue
             self.handler = handler
+            # `guard_handlers` does not cover a handler that was added after the worker's start.
             _call_guarded(f"log handler {type(handler).__name__}", handler.handle, record)
             self.handler = None
 
@@ -226,7 +232,7 @@ class _Stage:
 
 _console: Final = _Stage("echomq-log-console")
 _others: Final = _Stage("echomq-log")
-_cleanups_by_worker: Final[list[_Cleanups]] = []  # An entry for each running worker, and one for a process of `echomq worker`.
+_cleanups_by_worker: Final[list[_Cleanups]] = []  # A process of `echomq worker` has an extra entry for itself.
 
 
 def _close_connections() -> None:
@@ -243,13 +249,15 @@ class _PlainRecord(logging.LogRecord):
     """Stands in for a record until the application's factory can be called."""
 
 
-def _should_queue() -> bool:
-    """Return whether a worker is running, and this is not the thread of a sync task or hook."""
-    return bool(_cleanups_by_worker) and (CURRENT_JOB.get() is None or asyncio._get_running_loop() is not None)  # noqa: SLF001 - does not raise
+def _should_queue(logger: logging.Logger) -> bool:
+    """Return whether a worker is running and the record is its own, unlike a warning of a sync task or hook."""
+    return bool(_cleanups_by_worker) and (
+        logger.name.startswith("echomq") or CURRENT_JOB.get() is None or asyncio._get_running_loop() is not None  # noqa: SLF001 - does not raise
+    )
 
 
 def _make_record(logger: logging.Logger, *args: Any, **kwargs: Any) -> logging.LogRecord:
-    if logging.getLogRecordFactory() is logging.LogRecord or kwargs or not _should_queue():
+    if logging.getLogRecordFactory() is logging.LogRecord or kwargs or not _should_queue(logger):
         return type(logger).makeRecord(logger, *args, **kwargs)
     count = len(_FACTORY_ARGUMENTS)
     record = _PlainRecord(*args[:count])
@@ -290,7 +298,7 @@ def deliver(logger: logging.Logger, record: logging.LogRecord, report: _Receiver
     handlers = find_handlers(logger) or [*filter(None, [logging.lastResort])]
     is_ready = type(record) is not _PlainRecord and all(map(_is_own, logger.filters)) and not _console.pending
     has_observers = report is not None or is_logging_patched()
-    if (is_ready and not has_observers and all(map(_is_own, handlers))) or not _should_queue():
+    if (is_ready and not has_observers and all(map(_is_own, handlers))) or not _should_queue(logger):
         type(logger).handle(logger, record)
         if report is not None:
             report(record)
@@ -312,10 +320,29 @@ def deliver(logger: logging.Logger, record: logging.LogRecord, report: _Receiver
             if has_observers or any(record.levelno >= handler.level for handler in others):
                 _others.put(partial(_send, others, report), record)
 
-    if captures or (is_ready and all(map(_is_own, consoles))):  # A test expects to see its records at once.
+    # A test expects to see its records at once, and a record from `log_in_thread` has already waited for its turn.
+    if captures or threading.current_thread() is _console.thread or (is_ready and all(map(_is_own, consoles))):
         write(record)
     else:
         _console.put(write, record)
+
+
+def log_in_thread(
+    logger: logging.Logger, log: Callable[[BaseException | None], None], error: BaseException | None
+) -> None:
+    """Call `log(error)` in the first stage, in order with other records. Above `MAX_EXCEPTIONS`, it gets None."""
+    if not _should_queue(logger) or any(each.__module__ in _CAPTURE_MODULES for each in find_handlers(logger)):
+        log(error)
+        return
+    exc_info = None if error is None else (type(error), error, None)
+    placeholder = logging.LogRecord(logger.name, logging.ERROR, __file__, 0, "", (), exc_info)
+    placeholder.exc_text = "(not formatted yet)"  # Allows the queue to drop the exception.
+    _console.put(lambda record: log(record.exc_info[1] if record.exc_info else None), placeholder)
+
+
+def is_console_behind() -> bool:
+    """Return whether a line that is written to the console now would overtake queued records."""
+    return bool(_console.pending)
 
 
 def _send(handlers: Sequence[logging.Handler], report: _Receiver | None, record: logging.LogRecord) -> None:
@@ -386,5 +413,4 @@ def _reset_after_fork() -> None:
     _others.reset()
 
 
-if hasattr(os, "register_at_fork"):
-    os.register_at_fork(after_in_child=_reset_after_fork)
+register_at_fork(after_in_child=_reset_after_fork)

@@ -15,10 +15,13 @@ from typing import Any
 import pytest
 
 import echomq
+from echomq._utils.redaction import SecretValues
 from echomq.engine.worker import log_delivery
+from echomq.engine.worker.attempt.outcome import BuryAction
 from echomq.engine.worker.job import CURRENT_JOB
-from echomq.engine.worker.log import LOG, DefaultHandler, log_job_event
+from echomq.engine.worker.log import LOG, DefaultHandler, log_failure, log_job_event
 from echomq.engine.worker.log_delivery import MAX_EXCEPTIONS, WORKER_LOGGERS, flush_records, queue_records
+from echomq.protocol import Dead
 from tests.support.subprocesses import WAIT_TIMEOUT_S
 from tests.unit.engine.worker.helpers import make_active_job
 
@@ -129,8 +132,8 @@ async def test_queue_keeps_a_limited_number_of_exceptions_alive() -> None:
     assert "declined" in str(handler.records[-1].exc_text)
 
 
-@pytest.mark.parametrize("name", ["shop", "py.warnings"])
-async def test_record_of_a_task_stays_in_its_thread(name: str, monkeypatch: pytest.MonkeyPatch) -> None:
+@pytest.mark.parametrize("name", ["shop", "py.warnings", "echomq.worker"])
+async def test_only_the_workers_records_leave_a_jobs_thread(name: str, monkeypatch: pytest.MonkeyPatch) -> None:
     def task() -> int:
         CURRENT_JOB.set(make_active_job())
         logging.getLogger(name).warning("Low on stock")
@@ -139,7 +142,40 @@ async def test_record_of_a_task_stays_in_its_thread(name: str, monkeypatch: pyte
     threads: list[int] = []
     async with queueing(handler := Recorder()):
         install("handler", lambda: threads.append(threading.get_ident()), handler, monkeypatch)
-        assert [await asyncio.to_thread(task)] == threads
+        thread = await asyncio.to_thread(task)
+    assert [each != thread for each in threads] == [name == "echomq.worker"]
+
+
+@pytest.mark.parametrize("kind", ["filter", "formatter"])
+async def test_code_added_to_the_workers_console_is_guarded(kind: str) -> None:
+    class Broken(logging.Formatter):
+        def format(self, record: logging.LogRecord) -> Any:
+            raise SystemExit
+
+    async with queueing() as console:
+        [handler] = logging.root.handlers
+        if kind == "filter":
+            handler.addFilter(Broken().format)
+        else:
+            handler.setFormatter(Broken())
+        LOG.warning("Renewal failed")
+        LOG.warning("Renewal failed")
+    assert console.getvalue().count("DefaultHandler fails") == 1
+
+
+async def test_failure_with_a_slow_str_is_logged_in_order_and_without_secrets() -> None:
+    class SlowError(Exception):
+        def __str__(self) -> str:
+            return f"opened={gate.wait(WAIT_TIMEOUT_S)} swordfish"
+
+    gate, job = threading.Event(), make_active_job()
+    job.error, job._secrets = SlowError(), SecretValues(["swordfish"])
+    async with queueing() as console:
+        log_failure(job, BuryAction("declined"), Dead(job.job_id), has_callbacks=True)
+        job.error = None
+        LOG.warning("later")
+        gate.set()
+    assert console.getvalue().endswith("opened=True [redacted]\nlater\n")
 
 
 async def test_own_console_and_caplog_get_records_at_once(caplog: pytest.LogCaptureFixture) -> None:

@@ -19,10 +19,9 @@ the lease ends or the worker stops.
 import asyncio
 import logging
 from collections import deque
-from collections.abc import Awaitable, Callable, Sequence
+from collections.abc import Awaitable, Sequence
 from contextlib import suppress
 from dataclasses import replace
-from functools import partial
 from math import inf
 from typing import Final, Protocol, assert_never
 
@@ -48,9 +47,10 @@ from echomq.engine.worker.attempt.outcome import (
     RetryAction,
     is_cancellation,
 )
+from echomq.engine.worker.execution.callbacks import error_has_callbacks
 from echomq.engine.worker.feature import Feature
 from echomq.engine.worker.job import ActiveJob, ActiveJobSet, QueueResources, has_expired
-from echomq.engine.worker.log import LOG, log_ack, log_completed_jobs, log_job_event
+from echomq.engine.worker.log import LOG, log_ack, log_completed_jobs, log_failure, log_job_event
 from echomq.engine.worker.metrics import QueueMetrics
 from echomq.engine.worker.options import WorkerOptions
 from echomq.engine.worker.service import MAX_OUTAGE_BACKOFF_MS, BatchCounter, Service
@@ -588,7 +588,6 @@ class AckRecorder:
         report: Receives the verdicts during a shutdown.
         observers: The features to tell of each outcome.
         metrics: Receives the finished attempts, unless metrics are off.
-        log_failure: Calls the function that logs a failed job, either at once or in a thread.
     """
 
     def __init__(
@@ -602,9 +601,7 @@ class AckRecorder:
         report: ShutdownReportBuilder,
         observers: Sequence[Feature] = (),
         metrics: QueueMetrics | None = None,
-        log_failure: Callable[[ActiveJob, Callable[[ActiveJob], None]], None] = lambda job, log: log(job),
     ) -> None:
-        self._log_failure = log_failure
         self._queue = queue
         self._active = active
         self._stats = stats
@@ -668,7 +665,7 @@ class AckRecorder:
 
     def record_reaped(self, job: ActiveJob, action: BuryAction) -> None:
         """Record that the reaper has dead-lettered a job."""
-        self._log_failure(job, partial(log_ack, action=action, verdict=Dead(job.job_id)))
+        log_failure(job, action, Dead(job.job_id), has_callbacks=False)
         self._record_failed(job, action, is_dead=True)
 
     def record_send_failure(self, batch: Sequence[PendingAck], error: EchoMQError) -> None:
@@ -744,7 +741,7 @@ class AckRecorder:
 
     def _report(self, ack: PendingAck, verdict: Completed | Scheduled | Dead | Delayed | Released) -> None:
         if isinstance(verdict, Scheduled | Dead):
-            self._log_failure(ack.job, partial(log_ack, action=ack.action, verdict=verdict))
+            log_failure(ack.job, ack.action, verdict, has_callbacks=error_has_callbacks(ack.job.error))
         else:
             log_ack(ack.job, ack.action, verdict)
         if isinstance(ack.action, DeferAction) and ack.action.cause is not None:
