@@ -3,7 +3,6 @@
 from collections.abc import Awaitable, Callable
 from functools import partial
 
-from echomq._utils.remote_errors import rebuild_exception
 from echomq.engine.worker.attempt.outcome import RetryDefaults
 from echomq.engine.worker.execution.features import WorkerResources
 from echomq.engine.worker.execution.progress import ProgressSender
@@ -56,9 +55,7 @@ class PoolRunner:
             on_update=forward,
             start_deadline=job.start_deadline,
         )
-        if result.recorded_retry is not None:
-            cause, delay_ms = result.recorded_retry
-            job.recorded_retry = (rebuild_exception(cause), delay_ms)
+        job.recorded_retry = result.recorded_retry
         return result.value
 
     async def _forward_update(self, job: ActiveJob, request: UpdateRequest) -> UpdateReply:

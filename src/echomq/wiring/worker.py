@@ -438,7 +438,7 @@ class Worker:
         stack.enter_context(default_signals_in_forks())
         enable_loggers()
         middleware = self._state.middleware if self._raw_invoker is None else MiddlewareStack()
-        await stack.enter_async_context(queue_records(middleware.hooks("after_hooks")[::-1]))
+        await stack.enter_async_context(queue_records(middleware.cleanups()))
         early_middleware, imported = middleware.origins(*TASK_PROCESS_HOOKS), {"", *sys.modules}
         started_at = SYSTEM_CLOCK.monotonic()
         await stack.enter_async_context(ProcessHooks(middleware))

@@ -43,6 +43,7 @@ def redact(_task: str | None, values: dict[str, Any]) -> dict[str, Any]:
     return values
 
 
+thread_state = threading.local()
 faulty_credentials = threading.Event()
 app = EchoMQ(
     credentials=credentials, connection=ConnectionOptions(reauth_interval=0.5), task_defaults={"max_attempts": 1}
@@ -135,6 +136,7 @@ class Hooks(Middleware):
             misbehave("on_enqueue")
 
     def on_success(self, ctx: Context, result: object) -> None:
+        thread_state.hook = ctx.headers.get("hook")
         self.call(ctx, "on_success")
 
     def on_failure(self, ctx: Context, error: BaseException) -> None:
@@ -142,6 +144,10 @@ class Hooks(Middleware):
 
     def on_discard(self, job: DiscardedJob) -> None:
         misbehave("on_discard")
+
+    def after_hooks(self) -> None:
+        if vars(thread_state).pop("hook", None) == "after_hooks":
+            misbehave("after_hooks")
 
     async def on_retry(self, ctx: Context, error: BaseException) -> None:
         raise KeyboardInterrupt(Shown("async hook's error"))
@@ -239,6 +245,21 @@ def crashing() -> None:
     os._exit(1)
 
 
+@app.task(executor="process")
+def retried(ctx: Context, name: str) -> None:
+    ctx.record_retry(ShownError(name), delay=1)
+
+
+@dataclass
+class Hanging:
+    def __post_init__(self) -> None:
+        threading.Event().wait()
+
+
+@app.task(name="undecodable", timeout=0.1)
+def undecodable(value: Hanging) -> None: ...
+
+
 @app.task
 def break_credentials() -> None:
     faulty_credentials.set()
@@ -272,6 +293,8 @@ CASES: dict[str, Callable[[str], JobHandle[Any]]] = {
     "strategy after a crash": lambda _: crashing.enqueue(),
     "around": lambda name: ping.options(headers={"hook": name}).enqueue(),
     "on_success": lambda name: ping.options(headers={"hook": name}).enqueue(),
+    "after_hooks": lambda name: ping.options(headers={"hook": name}).enqueue(),
+    "record_retry": retried.enqueue,
     "on_failure": lambda name: thread.options(headers={"hook": name}).enqueue(name),
     "on_discard": cancelled,
     "async hook's error": thread.options(max_attempts=2).enqueue,

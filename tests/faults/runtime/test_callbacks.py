@@ -38,3 +38,16 @@ async def test_worker_goes_on_beside_a_faulty_callback(
                 await worker.wait_for_job_log("", job.job_id)
             assert await (await callbacks.ping.aenqueue()).aresult(timeout=WAIT_TIMEOUT_S) == pid, name
             assert [line for line in worker.out if "stalled" in line] == []
+
+
+async def test_hung_decoding_times_out_and_has_its_process_replaced(server: RealServer, callbacks: ModuleType) -> None:
+    async with (
+        callbacks.producer,
+        start_worker(server.url, app=f"{callbacks.__name__}:app") as worker,
+    ):
+        job = await callbacks.producer.task_by_name("undecodable").options(max_attempts=1).aenqueue({})
+        with pytest.raises(JobFailedError, match="JobTimeoutError"):
+            await job.aresult(timeout=WAIT_TIMEOUT_S)
+        await worker.wait_for_log("in __post_init__")
+        await worker.wait_for_log("Worker started", times=2)
+        await (await callbacks.ping.aenqueue()).aresult(timeout=WAIT_TIMEOUT_S)

@@ -257,7 +257,8 @@ class Middleware:
     def after_hooks(self) -> None:
         """Run in a worker's thread to close its connections: after sync hooks outside an attempt, and before a fork.
 
-        It also runs in the threads that pass the worker's log records to your handlers, whenever they become idle.
+        It also runs in a callback thread after code such as a validator or a `retry_strategy`, and in the threads that
+        pass the worker's log records to your handlers, whenever they become idle.
         """
 
     def on_process_start(self) -> None:
@@ -335,6 +336,10 @@ class MiddlewareStack:
             for middleware in self
             if _overrides(middleware, name) or _overrides(middleware, inherited_from or name)
         ]
+
+    def cleanups(self) -> list[Callable[[], object]]:
+        """Return the `after_hooks` hooks, innermost first."""
+        return self.hooks("after_hooks")[::-1]
 
     def origins(self, *hooks: str) -> dict[str, str]:
         """Map the class name of all middleware that overrides one of `hooks` to the module whose import added it."""

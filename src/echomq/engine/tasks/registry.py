@@ -23,8 +23,8 @@ from echomq.serialization.tags import TypeRegistry
 _SKIPPED: Final = frozenset({"tests", "test", "conftest", "migrations", "__main__"})
 
 
-ArgumentsCheck = Callable[[str, int, bytes | msgspec.Raw], None]
-"""Gets the task name, version and stored arguments unless those are plain data. It can raise to prevent decoding."""
+ArgumentsCheck = Callable[[str, int, bytes | msgspec.Raw, int | None], None]
+"""Gets the task name, version, stored arguments and timeout, except for plain data. Raising prevents decoding."""
 
 
 class TaskRequest(msgspec.Struct, frozen=True):
@@ -150,13 +150,13 @@ class TaskRegistry(Generic[Task_co]):
         definition = self.get(envelope.task).definition
         codec = definition.schema.codec if encoding == definition.encoding else definition.schema.arguments(encoding)
         arguments = envelope.arguments(encoding)
+        timeout_ms = envelope.timeout_ms or definition.timeout_ms
         if check is not None and (codec.has_classes or self.types.by_name or envelope.v != definition.version):
-            check(definition.name, envelope.v, arguments)
+            check(definition.name, envelope.v, arguments, timeout_ms)
         if envelope.v != definition.version:
             # The arguments of a newer version may not decode here, but that must not dead-letter the job.
             untyped = {} if envelope.v > definition.version else codec.decode_untyped(arguments)
             arguments = codec.encode_untyped(definition.upgrades.apply(untyped, envelope.v))
-        timeout_ms = envelope.timeout_ms or definition.timeout_ms
         max_attempts = envelope.max_attempts or definition.policy.max_attempts
         return TaskRequest(definition, envelope, codec, codec.decode(arguments), timeout_ms, max_attempts)
 

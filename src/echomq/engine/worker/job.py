@@ -206,6 +206,8 @@ class ActiveJob(AttemptState):
     """Set once the handler is running in a subprocess."""
     is_spared: bool = False
     """Whether a stop has let the handler run on, because it resists cancellation or outlives its lease."""
+    is_disarmed: bool = False
+    """Whether the handler has exited and a callback thread works out the action, which no timer may overrule."""
     open_commits: int = 0
     """The commits in progress whose jobs have not been sent yet. An async handler is only cancelled after them."""
 
@@ -228,8 +230,11 @@ class ActiveJob(AttemptState):
     """The handler's return value, kept for the hooks."""
     error: BaseException | None = None
     """The exception that failed the attempt, kept for the log and the hooks until the job is acknowledged."""
-    recorded_retry: tuple[BaseException, int] | None = None
-    """The error and the delay in milliseconds, if the handler has enqueued another job as its retry."""
+    recorded_retry: tuple[Any, int] | None = None
+    """The error and the delay in milliseconds, if the handler has enqueued another job as its retry.
+
+    The error of a process task is an `ExceptionInfo`.
+    """
     action: AckAction | None = None
     """What the result or the exception calls for. None until the handler has exited."""
     _state: dict[str, Any] | None = None
@@ -310,17 +315,15 @@ class ActiveJob(AttemptState):
     def cache_secret_strings(self) -> None:
         """Convert the decoded secrets to text now, so that the event loop never has to call their `__str__`."""
         assert self.request is not None
-        parts = read_secrets(self.payload, self.request.definition.secret_paths)[1]
-        try:
-            for part in self._list_secrets():
-                with contextlib.suppress(Exception):
-                    parts.append(part if isinstance(part, bytes | bytearray | bool | None) else str(part))
-        finally:
-            self._secret_parts = parts
+        # The job may time out meanwhile, and the event loop then uses the parts that are there.
+        self._secret_parts = parts = read_secrets(self.payload, self.request.definition.secret_paths)[1]
+        for part in self._list_secrets(use_cache=False):
+            with contextlib.suppress(Exception):
+                parts.append(part if isinstance(part, bytes | bytearray | bool | None) else str(part))
 
-    def _list_secrets(self) -> list[object]:
+    def _list_secrets(self, *, use_cache: bool = True) -> list[object]:
         """Return the values both as they are stored and as the task receives them."""
-        if self._secret_parts is not None:
+        if use_cache and self._secret_parts is not None:
             return self._secret_parts
         if (request := self.request) is None:
             return read_secrets(self.payload)[1]

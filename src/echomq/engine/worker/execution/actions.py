@@ -154,7 +154,8 @@ class ActionChooser:
         Call this after `apply_stop`, which could otherwise release the job and so run it beside that retry.
         """
         if job.recorded_retry is not None and type(job.action) is Completion:
-            job.error, delay_ms = job.recorded_retry
+            error, delay_ms = job.recorded_retry
+            job.error = rebuild_exception(error) if isinstance(error, ExceptionInfo) else error
             job.action = RetryAction(delay_ms, 0, job.secrets.hide(format_error(job.error)), superseded=True)
         job.recorded_retry = None  # Its traceback refers to the job.
 
@@ -183,8 +184,6 @@ class ActionChooser:
         # An error during preparation did not come from the task, so the task's rules do not apply.
         request = None if job.phase in (Phase.WAITING, Phase.STARTING) else job.request
         policy = _DEFAULT_POLICY if request is None else request.definition.policy
-        if job.started_at is not None and not job.has_started:  # It timed out waiting for a thread, and ends at once.
-            policy = replace(policy, retry_strategy=None)
         action: AckAction = action_for_error(
             error,
             policy,

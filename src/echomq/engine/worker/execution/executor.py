@@ -35,6 +35,7 @@ from echomq.engine.tasks.definition import TaskKind
 from echomq.engine.worker.attempt.outcome import AckAction, EndAttempt, ReleaseAction, describe_timeout
 from echomq.engine.worker.attempt.state import Effect, Event, Phase, StopReason
 from echomq.engine.worker.execution.actions import ActionChooser, failure_has_callbacks
+from echomq.engine.worker.execution.callbacks import error_has_callbacks
 from echomq.engine.worker.execution.features import AttemptFeatures, WorkerResources
 from echomq.engine.worker.execution.hooks import CallbackRunner, EncodedResult, OutcomeHooks
 from echomq.engine.worker.execution.invoke import Invoker, MiddlewareChain
@@ -106,10 +107,7 @@ class Executor:
         self.awaiting_process: set[ActiveJob] = set()
         self.actions = ActionChooser(resources.options, resources.rng)
         self.callbacks = CallbackRunner(resources.middleware, resources.callback_threads or resources.threads)
-        # A job that counts as preparing can hold back the next fetch (see `process_fetch_limit`).
-        self.preparer = JobPreparer(
-            resources, queue, features, self.actions, self.callbacks, on_slow_decode=self._end_preparation
-        )
+        self.preparer = JobPreparer(resources, queue, features, self.actions, self.callbacks)
         self.features = features
         self._backend = features.backend
         self._processes = features.processes
@@ -129,6 +127,7 @@ class Executor:
         self._may_be_idle = asyncio.Event()
         self._start_lock = Lock()  # A thread may start a job while the event loop stops it. One must come first.
         self._preparing: set[ActiveJob] = set()
+        self._awaiting_strategy: set[ActiveJob] = set()  # They have finished without starting, and have no slot.
         self._jobs_since_process_job = 0
         self._on_prepared: Callable[[], None] | None = None
         self._new_jobs: list[ActiveJob] = []
@@ -209,7 +208,7 @@ class Executor:
 
     async def wait_idle(self, *, ignore_stuck: bool = False) -> None:
         """Wait until no job is running, or with `ignore_stuck` until all that are running are stuck."""
-        while len(self.running) > (len(self.stuck) if ignore_stuck else 0):
+        while self._awaiting_strategy or len(self.running) > (len(self.stuck) if ignore_stuck else 0):
             self._may_be_idle.clear()
             await self._may_be_idle.wait()
 
@@ -288,7 +287,8 @@ class Executor:
             if type(job) is ActiveBatch:
                 invoker = await self._prepare_batch(job)
             else:
-                invoker = invoker or await self.preparer.prepare(job)
+                # A job that counts as preparing can hold back the next fetch (see `process_fetch_limit`).
+                invoker = invoker or await self.preparer.prepare(job, on_slow_decode=self._end_preparation)
                 if self.preparer.must_report_start(job) and (invoker.is_async or invoker.kind in self._thread_kinds):
                     await self.preparer.report_start(job)
             if invoker.is_async:
@@ -320,9 +320,16 @@ class Executor:
             self._exit(job, action)
 
     async def _encode_result(self, job: ActiveJob, invoker: Invoker, value: object) -> AckAction:
-        if value is not None and self._result_has_callbacks(job, invoker, value):
+        if value is None or not self._result_has_callbacks(job, invoker, value):
+            return self.actions.for_result(job, invoker, value)
+        task = job.asyncio_task
+        self._disarm(job)
+        try:
             return await self.callbacks.run(job, partial(self.actions.for_result, job, invoker, value))
-        return self.actions.for_result(job, invoker, value)
+        finally:  # The `around` hooks have yet to exit, and could hang.
+            job.asyncio_task, job.is_disarmed = task, False
+            if job.timeout_ms is not None and job in self.running:
+                self._start_timeout(job, job.timeout_ms, SYSTEM_CLOCK.monotonic(), needs_loop=True)
 
     def _result_has_callbacks(self, job: ActiveJob, invoker: Invoker, value: object) -> bool:
         callbacks = self._resources.resolver.callbacks.get(job.task_name)
@@ -386,9 +393,7 @@ class Executor:
     def _start_timer(self, job: ActiveJob, *, needs_loop: bool = True) -> None:
         job.started_at = SYSTEM_CLOCK.monotonic()
         if job.timeout_ms is not None:
-            self._timeouts.add(job, job.timeout_ms)
-            deadline_ms = int(job.started_at * 1000) + job.timeout_ms + self._grace_ms(job)
-            job.set_hard_deadline(deadline_ms, needs_loop=needs_loop)
+            self._start_timeout(job, job.timeout_ms, job.started_at, needs_loop=needs_loop)
         if job.token > 1 or type(job) is ActiveBatch:
             members = job.members
             for member in members:
@@ -398,6 +403,10 @@ class Executor:
         for observer in self._observers:
             for member in job.members:
                 observer.job_started(member)
+
+    def _start_timeout(self, job: ActiveJob, timeout_ms: int, now: float, *, needs_loop: bool) -> None:
+        self._timeouts.add(job, timeout_ms)
+        job.set_hard_deadline(int(now * 1000) + timeout_ms + self._grace_ms(job), needs_loop=needs_loop)
 
     def _stop_timer(self, job: ActiveJob) -> None:
         if job.timeout_ms is not None and not self._timeouts.discard(job, job.timeout_ms):
@@ -474,24 +483,22 @@ class Executor:
     def _choose(
         self, job: ActiveJob, choose: Callable[[], T], then: Callable[[ActiveJob, T], None], *, in_thread: bool
     ) -> None:
-        """Call `choose` for a job whose handler has exited, and pass the result to `then` on the event loop.
-
-        While that takes place in a thread, the job keeps its slot and its lease. A stop is recorded, and `_exit`
-        applies it, but there is nothing left to interrupt or to time.
-        """
-        if not (in_thread and job.has_started):
+        """Call `choose` for a job whose handler has exited, and pass the result to `then` on the event loop."""
+        if in_thread and job.has_started:
+            self._disarm(job)
+            self.callbacks.submit(job, choose, then)
+        else:
             then(job, choose())
-            return
 
-        def on_done(result: T | BaseException) -> None:
-            if isinstance(result, BaseException):
-                raise result  # A bug: `ActionChooser` catches what the application raises.
-            then(job, result)
+    def _disarm(self, job: ActiveJob) -> None:
+        """Stop timing and interrupting a job whose handler has exited, and whose action needs a callback thread.
 
+        The job keeps its slot and its lease. A stop is only recorded, and `_finish` applies it.
+        """
         job.asyncio_task = job.process = None
         job.is_interruptible = job.is_spared = False
+        job.is_disarmed = True
         self._stop_timer(job)
-        self.callbacks.submit(job, choose, on_done)
 
     def _exit_or_hold(self, job: ActiveJob, action: AckAction) -> None:
         """Like `_exit`, but release a job that failed because the shutdown signal has ended its external program."""
@@ -517,14 +524,16 @@ class Executor:
         job.asyncio_task = self._loop.create_task(hold())  # Any stop cancels it, like a handler.
         job.asyncio_task.add_done_callback(end_hold)
 
-    def _exit(self, job: ActiveJob, action: AckAction, *, is_revised: bool = False) -> None:
-        """Finish a job whose handler has exited with `action`, or whose preparation has failed.
+    def _exit(self, job: ActiveJob, action: AckAction) -> None:
+        """End a job whose handler has exited with `action`, or whose preparation has failed."""
+        if job in self.stuck:
+            self._exit_stuck(job, action)
+        elif type(job) is ActiveBatch:
+            self._exit_batch(job, action)
+        else:
+            self._finish(job, action)
 
-        The action of a stuck job or a batch is revised first, which may take a thread, and then comes back here.
-        """
-        if not is_revised and (job in self.stuck or type(job) is ActiveBatch):
-            (self._exit_stuck if job in self.stuck else self._exit_batch)(job, action)
-            return
+    def _finish(self, job: ActiveJob, action: AckAction) -> None:
         if job.stop_reason is not None and type(job) is not ActiveBatch:
             action = self.actions.apply_stop(job, action)
         if job.start_deadline is not None and not job.may_need_cleanup:  # A finished step lifts the deadline.
@@ -532,13 +541,18 @@ class Executor:
         if job.has_started:
             job.record_exit(action)
         job.action = action
+        if job.recorded_retry is not None:
+            in_thread = job.batch is None and error_has_callbacks(job.recorded_retry[0])
+            revise = partial(self.actions.apply_recorded_retry, job)
+            self._choose(job, revise, lambda *_: self._apply(job, _EXIT), in_thread=in_thread)
+            return
         for effect in job.apply(_EXIT):  # No thread can be about to start the job.
             self._effects[effect](job)
 
     def _exit_stuck(self, job: ActiveJob, action: AckAction) -> None:
         if job in self.running and job.stopped_by is not Event.CANCEL:  # A cancellation has its own log line.
             log_job_event(logging.WARNING, "unstuck", job, "Stuck job returned; its result is discarded")
-        then = self._exit_batch if type(job) is ActiveBatch else partial(self._exit, is_revised=True)
+        then = self._exit_batch if type(job) is ActiveBatch else self._finish
         self._choose(job, partial(self.actions.for_stuck, job, action), then, in_thread=failure_has_callbacks(job))
 
     def _exit_batch(self, batch: ActiveJob, action: AckAction) -> None:
@@ -561,12 +575,12 @@ class Executor:
                     if batch.state:
                         job.state.update({**batch.state, **job.state})
                     self._exit(job, actions.get(job, action))
-            self._exit(batch, action, is_revised=True)
+            self._finish(batch, action)
 
         self._choose(batch, choose, finish, in_thread=any(starmap(has_callbacks, items.items())))
 
     def _handle_timeout(self, job: ActiveJob, timeout_ms: int) -> None:
-        if job in self.running:
+        if job in self.running and not job.is_disarmed:
             for each in (job, *job.members):
                 each.has_timed_out = True
             self._hard_timeouts.add(job, self._grace_ms(job))
@@ -577,7 +591,7 @@ class Executor:
                 self._interrupt_handler(job, reason)
 
     def _handle_cancel_timeout(self, job: ActiveJob, _timeout_ms: int) -> None:
-        if job in self.running and job.resists_cancellation:
+        if job in self.running and (job.resists_cancellation or job.is_disarmed):
             self._cancel_timeouts.add(job, _CANCEL_RECHECK_MS)
         else:
             self._apply(job, Event.CANCEL_TIMEOUT)
@@ -704,10 +718,17 @@ class Executor:
     def _acknowledge(self, job: ActiveJob) -> None:
         if job.stop_reason is not None and job.phase is Phase.ABANDONED:
             self._queue.lost_handlers[job.job_id] = asyncio.Event()
-        if job.recorded_retry is not None:
-            self.actions.apply_recorded_retry(job)
         # A job has no action yet if it was stopped before its handler was called.
-        self._owner.acknowledge(job, self.actions.for_stop(job) if job.action is None else job.action)
+        if job.action is None and failure_has_callbacks(job):
+            self._awaiting_strategy.add(job)
+            self.callbacks.submit(job, partial(self.actions.for_stop, job), self._acknowledge_unstarted)
+        else:
+            self._owner.acknowledge(job, self.actions.for_stop(job) if job.action is None else job.action)
+
+    def _acknowledge_unstarted(self, job: ActiveJob, action: AckAction) -> None:
+        self._awaiting_strategy.remove(job)
+        self._may_be_idle.set()
+        self._owner.acknowledge(job, action)
 
     def _free_slot(self, job: ActiveJob) -> None:
         if job.batch is None:

@@ -5,7 +5,6 @@ left, and it accepts one acknowledgement per attempt, so a hook runs once howeve
 """
 
 import asyncio
-import copy
 import inspect
 from collections.abc import Callable, Coroutine, Sequence
 from concurrent.futures import ThreadPoolExecutor
@@ -14,11 +13,9 @@ from contextvars import copy_context
 from functools import partial
 from typing import Any, NamedTuple, TypeVar
 
-from echomq._utils.redaction import has_default_hook
 from echomq.engine.tasks.context import Context, ContextBackend
 from echomq.engine.tasks.middleware import DiscardedJob, MiddlewareStack
 from echomq.engine.worker.attempt.outcome import AckAction, BuryAction, RetryAction
-from echomq.engine.worker.execution.callbacks import error_has_callbacks
 from echomq.engine.worker.execution.thread_pool import ThreadPool
 from echomq.engine.worker.job import CURRENT_JOB, ActiveJob, has_only_expired
 from echomq.engine.worker.log import LOG
@@ -38,21 +35,27 @@ class EncodedResult(NamedTuple):
 
 
 class CallbackRunner:
-    """Does a part of a job's work in a thread, because it runs the application's code (see `callbacks.py`)."""
+    """Calls the application's hooks or callbacks (see `callbacks.py`) in a thread, followed by `after_hooks`."""
 
     def __init__(self, middleware: MiddlewareStack, threads: ThreadPool) -> None:
-        self._after_hooks = middleware.hooks("after_hooks")[::-1]
+        self._after_hooks = middleware.cleanups()
         self._threads = threads
 
-    async def run(self, job: ActiveJob, function: Callable[[], T]) -> T:
+    async def run(self, job: ActiveJob | None, function: Callable[[], T]) -> T:
         """Return the function's result. Cancelling the caller does not stop a function that is running."""
         return await self._threads.run(partial(self._call, job, function))
 
-    def submit(self, job: ActiveJob, function: Callable[[], T], on_done: Callable[[T | BaseException], None]) -> None:
-        """Like `run`, but pass the result or the exception to `on_done`, on the event loop."""
-        self._threads.submit(lambda _: self._call(job, function), None, lambda _, result: on_done(result))
+    def submit(self, job: ActiveJob, function: Callable[[], T], then: Callable[[ActiveJob, T], None]) -> None:
+        """Like `run`, but pass the result to `then` on the event loop. The function must not raise."""
 
-    def _call(self, job: ActiveJob, function: Callable[[], T]) -> T:
+        def on_done(_argument: None, result: T | BaseException) -> None:
+            if isinstance(result, BaseException):
+                raise result
+            then(job, result)
+
+        self._threads.submit(lambda _: self._call(job, function), None, on_done)
+
+    def _call(self, job: ActiveJob | None, function: Callable[[], T]) -> T:
         CURRENT_JOB.set(job)
         try:
             return function()
@@ -79,23 +82,14 @@ class OutcomeHooks:
         self._on_retry = middleware.hooks("on_retry")[::-1]
         self._on_failure = middleware.hooks("on_failure")[::-1]
         self._on_discard = middleware.hooks("on_discard")[::-1]
-        self._after_hooks = middleware.hooks("after_hooks")[::-1]
         self.needs_results = bool(self._on_success)
         self._backend = backend
-        self._threads = threads
+        self._runner = CallbackRunner(middleware, threads)
         self._context_vars = copy_context()
 
     def dispatch_success(self, jobs: Sequence[ActiveJob]) -> list[asyncio.Task[None]]:
         """Start the hooks for jobs whose completion the server has accepted, if there are any."""
         return [self._start(self._run_success(job)) for job in jobs] if self._on_success else []
-
-    def dispatch_log(self, job: ActiveJob, log: Callable[[ActiveJob], None]) -> asyncio.Task[None] | None:
-        """Log a failure. If that runs a `__str__` or a redaction hook of the application, start it like a hook."""
-        if has_default_hook() or error_has_callbacks(job.error):
-            # The job is about to drop its error. It is not made the current job, because the record is the worker's.
-            return self._start(self._threads.run(partial(self._call_sync_hooks, [log], copy.copy(job))))
-        log(job)
-        return None
 
     def dispatch_failure(self, job: ActiveJob, action: AckAction, *, is_dead: bool) -> asyncio.Task[None] | None:
         """Start the hooks for a job that the server has retried or dead-lettered, if there are any."""
@@ -115,7 +109,7 @@ class OutcomeHooks:
 
     async def run_in_thread(self, calls: Sequence[Callable[[], None]]) -> None:
         """Make calls that run hooks, in order. Cancelling the caller does not stop them, so that a shutdown waits."""
-        await asyncio.shield(self._start(self._threads.run(partial(self._call_sync_hooks, calls))))
+        await asyncio.shield(self._start(self._runner.run(None, partial(_call_all, calls))))
 
     async def wait_idle(self) -> None:
         """Wait until no hook is running."""
@@ -138,12 +132,13 @@ class OutcomeHooks:
     async def _run_success(self, job: ActiveJob) -> None:
         result = job.result
         if type(result) is EncodedResult:
-            result = await CallbackRunner(self.middleware, self._threads).run(job, partial(_decode_result, job, result))
+            result = await self._runner.run(job, partial(_decode_result, job, result))
         await self._run(self._on_success, job, Context(job, self._backend), result)
 
     async def _run(self, hooks: Sequence[_Hook], job: ActiveJob, *args: object) -> None:
         CURRENT_JOB.set(job)
         sync_hooks = [hook for hook in hooks if not inspect.iscoroutinefunction(hook)]
+        failures: list[tuple[_Hook, BaseException]] = []
         for hook in filter(inspect.iscoroutinefunction, hooks):
             try:
                 await hook(*args)
@@ -152,13 +147,15 @@ class OutcomeHooks:
             except BaseException as hook_error:
                 if issubclass(type(hook_error), KeyboardInterrupt) and self._may_receive_ctrl_c:
                     raise
-                sync_hooks.insert(0, partial(_log_hook_error, hook, hook_error))  # That calls its `__str__`.
-        if sync_hooks:
-            await self._threads.run(partial(self._call_sync_hooks, sync_hooks, *args))
+                failures.append((hook, hook_error))
 
-    def _call_sync_hooks(self, hooks: Sequence[_Hook], *args: object) -> None:
-        _call_all(hooks, *args)
-        _call_all(self._after_hooks)
+        def finish() -> None:
+            while failures:
+                _log_hook_error(*failures.pop(0))  # This calls the exception's `__str__`.
+            _call_all(sync_hooks, *args)
+
+        if sync_hooks or failures:
+            await self._runner.run(job, finish)
 
 
 def _decode_result(job: ActiveJob, result: EncodedResult) -> object:
@@ -178,7 +175,7 @@ class ProcessHooks:
     def __init__(self, middleware: MiddlewareStack) -> None:
         self._on_start = middleware.hooks("on_process_start")
         self._on_stop = middleware.hooks("on_process_stop")[::-1]
-        self._after_hooks = middleware.hooks("after_hooks")[::-1]
+        self._after_hooks = middleware.cleanups()
         self._thread = ThreadPoolExecutor(1, thread_name_prefix="echomq-process-hooks")
 
     def close_connections(self) -> None:
@@ -213,7 +210,7 @@ def _call_all(hooks: Sequence[_Hook], *args: object) -> None:
             _log_hook_error(hook, error)
 
 
-def _log_hook_error(hook: _Hook, error: BaseException, *_hook_args: object) -> None:
+def _log_hook_error(hook: _Hook, error: BaseException) -> None:
     trace = error.__traceback__
     exc_info = (type(error), error, user_traceback(trace and trace.tb_next))
     job = CURRENT_JOB.get()

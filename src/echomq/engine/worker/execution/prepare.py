@@ -32,6 +32,7 @@ from echomq.engine.worker.attempt.outcome import (
     ReleaseAction,
     action_for_cancellation,
     action_for_unknown_task,
+    describe_timeout,
 )
 from echomq.engine.worker.execution.actions import ActionChooser
 from echomq.engine.worker.execution.features import AttemptFeatures, WorkerResources
@@ -40,7 +41,8 @@ from echomq.engine.worker.execution.invoke import Invoker
 from echomq.engine.worker.job import ActiveJob, EarlierAttempts, QueueResources
 from echomq.engine.worker.job_table import RecordState
 from echomq.engine.worker.log import LOG, log_job_event
-from echomq.errors import DecodeError, EchoMQError, UnknownTaskError
+from echomq.engine.worker.tracebacks import format_thread_stack
+from echomq.errors import DecodeError, EchoMQError, JobTimeoutError, UnknownTaskError
 from echomq.protocol.attempt.calls import mark_started
 from echomq.protocol.attempt.records import AttemptInfo
 from echomq.protocol.ids import JobId
@@ -76,14 +78,11 @@ _MAX_UNSTARTED_CLAIMS: Final = 10
 
 
 class _NeedsThreadError(Exception):
-    """The arguments cannot be decoded on the event loop."""
+    """The arguments cannot be decoded on the event loop. Its `args` are the job's task name and timeout."""
 
 
 class JobPreparer:
-    """Performs the steps between claiming a job and calling its handler, for one queue.
-
-    `on_slow_decode` is called with a job whose callbacks keep it from starting soon.
-    """
+    """Performs the steps between claiming a job and calling its handler, for one queue."""
 
     def __init__(
         self,
@@ -92,12 +91,10 @@ class JobPreparer:
         features: AttemptFeatures,
         actions: ActionChooser,
         callbacks: CallbackRunner,
-        *,
-        on_slow_decode: Callable[[ActiveJob], None],
     ) -> None:
         self._actions = actions
         self._callbacks = callbacks
-        self._on_slow_decode = on_slow_decode
+        self._resources = resources
         self._resolver = resources.resolver
         self._queue = queue
         self._features = features
@@ -120,7 +117,7 @@ class JobPreparer:
             self._features.attach_workflow_node(job, link)
         if job.token != 1 or job.job_id in self._queue.lost_handlers or (job.attachments and _delays_start(job)):
             return None
-        invoker = None if job.has_callbacks else self._decode(job, None)
+        invoker = self._decode_on_loop(job, None)
         if job.request is None:
             return invoker
         envelope = job.request.envelope
@@ -132,10 +129,11 @@ class JobPreparer:
             self._set_deadline(job, envelope.expires_at - now_ms, None)
         return invoker
 
-    async def prepare(self, job: ActiveJob) -> Invoker:
+    async def prepare(self, job: ActiveJob, on_slow_decode: Callable[[ActiveJob], None] = lambda _: None) -> Invoker:
         """Fill in the job's fields and return its invoker.
 
         The caller must call `report_start` if `must_report_start`, and release the isolation when the job finishes.
+        `on_slow_decode` is called if the job's callbacks keep it from starting soon.
 
         Raises:
             EndAttempt: The handler must not run.
@@ -153,7 +151,7 @@ class JobPreparer:
                 await attachment.before_decode(job)
             except DecodeError as error:
                 raise self._reject(job, error, info) from None
-        invoker = (None if job.has_callbacks else self._decode(job, info)) or await self._decode_in_thread(job, info)
+        invoker = self._decode_on_loop(job, info) or await self._decode_in_thread(job, info, on_slow_decode)
         for attachment in job.attachments:
             await attachment.after_decode(job)
         expires_at_ms = await self._load_tick(job)
@@ -265,8 +263,10 @@ class JobPreparer:
                 await attachment.before_decode(job)
             try:
                 job.set_request(self._resolver.decode(job.payload, self._require_thread_for_callbacks))
-            except _NeedsThreadError:
-                await self._callbacks.run(job, partial(self._decode_inherited, job))
+            except _NeedsThreadError as refusal:
+                job.task_name, job.timeout_ms = refusal.args
+                with contextlib.suppress(JobTimeoutError):
+                    await self._run_callbacks(job, partial(self._decode_inherited, job))
 
     def _decode_inherited(self, job: ActiveJob) -> None:
         with contextlib.suppress(BaseException):  # The attempt has to be failed, if need be by the default policy.
@@ -278,50 +278,23 @@ class JobPreparer:
         self._info_loader.close()
         self._start_reporter.close()
 
-    def _require_thread_for_callbacks(self, task: str, version: int, arguments: bytes | Raw) -> None:
-        if self._resolver.callbacks[task].in_arguments(version, arguments):
-            raise _NeedsThreadError
+    def _require_thread_for_callbacks(self, task: str, version: int, data: bytes | Raw, timeout_ms: int | None) -> None:
+        if self._resolver.callbacks[task].in_arguments(version, data):
+            raise _NeedsThreadError(task, timeout_ms)
 
-    async def _decode_in_thread(self, job: ActiveJob, info: AttemptInfo | None) -> Invoker:
-        def decode() -> Invoker:
-            try:
-                invoker = self._decode(job, info)
-            except BaseException as error:  # Formatting it is the application's code too.
-                raise EndAttempt(self._actions.for_exception(job, error), job.error) from None
-            assert invoker is not None
-            return invoker
-
-        timer = asyncio.get_running_loop().call_later(_SLOW_DECODE_S, self._on_slow_decode, job)
-        try:
-            return await self._callbacks.run(job, decode)
-        finally:
-            timer.cancel()
-
-    def _decode(self, job: ActiveJob, info: AttemptInfo | None) -> Invoker | None:
-        """Decode the payload, and derive from the arguments all that the worker needs of them.
-
-        If that would run the application's code, set `has_callbacks` and return None. Then call this again in a thread.
-        """
+    def _decode_on_loop(self, job: ActiveJob, info: AttemptInfo | None) -> Invoker | None:
+        """Decode the payload, or return None if that would run the application's code."""
+        if job.has_callbacks:
+            return None
         job.lease.record_state(_RUNNING)
+        job.thread_id = get_ident()
         try:
             if job.ciphertext is not None:
                 self._check_authentic(job)
-            if job.has_callbacks:
-                job.set_request(self._resolver.decode(job.payload))
-                job.cache_secret_strings()
-            else:
-                job.thread_id = get_ident()
-                job.set_request(job.request or self._resolver.decode(job.payload, self._require_thread_for_callbacks))
-            if job.request is None and (undecrypted := find_undecrypted(job.payload)):
-                raise undecrypted
-            if info is not None:
-                check_decrypted(job.task_name or None, job.checkpoint_data or b"", "checkpoint")
-                check_decrypted(job.task_name or None, job.earlier.output_parts or b"", "output")
-            invoker = self._resolver.invokers[job.task_name]
-            task = None if job.request is None else job.request.definition
-            if task is not None and (task.limit is not None or task.unique is not None or self._fetch.ruled_tasks):
-                self._features.attach_limits(job)
-        except _NeedsThreadError:
+            job.set_request(job.request or self._resolver.decode(job.payload, self._require_thread_for_callbacks))
+            return self._finish_decoding(job, info)
+        except _NeedsThreadError as refusal:
+            job.task_name, job.timeout_ms = refusal.args
             job.has_callbacks = True
             return None
         except (UnknownTaskError, DecodeError) as error:
@@ -329,8 +302,82 @@ class JobPreparer:
         finally:
             job.thread_id = 0
             job.lease.record_state(_WAITING)
+
+    async def _decode_in_thread(
+        self, job: ActiveJob, info: AttemptInfo | None, on_slow: Callable[[ActiveJob], None]
+    ) -> Invoker:
+        """Decode a payload that `_decode_on_loop` has authenticated and then refused."""
+
+        def decode() -> Invoker:
+            job.lease.record_state(_RUNNING)
+            try:
+                job.set_request(self._resolver.decode(job.payload))
+                job.cache_secret_strings()
+                return self._finish_decoding(job, info)
+            except (UnknownTaskError, DecodeError) as error:
+                raise self._reject(job, error, info) from None
+            except BaseException as error:  # Formatting it is the application's code too.
+                raise EndAttempt(self._actions.for_exception(job, error), job.error) from None
+            finally:
+                job.lease.record_state(_WAITING)
+
+        timer = asyncio.get_running_loop().call_later(_SLOW_DECODE_S, on_slow, job)
+        try:
+            return await self._run_callbacks(job, decode)
+        finally:
+            timer.cancel()
+
+    async def _run_callbacks(self, job: ActiveJob, decode: Callable[[], T]) -> T:
+        """Call `decode` in a thread, or raise `JobTimeoutError`. The wait for a thread does not count."""
+        loop, timeout, thread_id = asyncio.get_running_loop(), asyncio.timeout(None), 0
+
+        def start_timeout(seconds: float) -> None:
+            with contextlib.suppress(RuntimeError):  # The job has just been stopped.
+                timeout.reschedule(loop.time() + seconds)
+
+        def call() -> T:
+            nonlocal thread_id
+            thread_id = get_ident()
+            try:
+                if job.timeout is not None:
+                    loop.call_soon_threadsafe(start_timeout, job.timeout)
+                return decode()
+            finally:
+                thread_id = 0
+
+        def check_returned() -> None:
+            if thread_id and not self._queue.is_stopping:
+                self._report_stuck(job, format_thread_stack(thread_id))
+
+        try:
+            async with timeout:
+                return await self._callbacks.run(job, call)
+        except TimeoutError:
+            raise JobTimeoutError(f"{describe_timeout(job.timeout_ms)} while decoding its arguments") from None
+        finally:
+            if thread_id:
+                loop.call_later(self._options.cancel_timeout_ms / 1000, check_returned)
+
+    def _report_stuck(self, job: ActiveJob, stack: str) -> None:
+        self._resources.stats.stuck += 1
+        replace = self._resources.on_stuck
+        effect = "its worker process will be replaced" if replace else "it keeps a thread until it returns"
+        log_job_event(logging.WARNING, "stuck", job, "Job is stuck (decoding its arguments); %s", effect, details=stack)
+        if replace is not None:
+            replace()
+
+    def _finish_decoding(self, job: ActiveJob, info: AttemptInfo | None) -> Invoker:
+        """Check a decoded job, and derive from its arguments all that the worker needs of them."""
+        if job.request is None and (undecrypted := find_undecrypted(job.payload)):
+            raise undecrypted
+        if info is not None:
+            check_decrypted(job.task_name or None, job.checkpoint_data or b"", "checkpoint")
+            check_decrypted(job.task_name or None, job.earlier.output_parts or b"", "output")
+        task = None if job.request is None else job.request.definition
+        if task is not None and (task.limit is not None or task.unique is not None or self._fetch.ruled_tasks):
+            self._features.attach_limits(job)
         job.max_attempts = job.max_attempts or self._options.max_attempts
-        return invoker
+        return self._resolver.invokers[job.task_name]
 
     def _check_authentic(self, job: ActiveJob) -> None:
         """Refuse a plain payload, with which a writer of the server could pass the job's decrypted data to any task."""

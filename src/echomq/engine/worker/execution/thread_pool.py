@@ -24,6 +24,7 @@ T = TypeVar("T")
 
 _RETRY_DELAY_S: Final = 1.0
 _MAX_HANDOVER_S: Final = 0.001
+_MAX_EXTRA_THREADS: Final = 100
 
 _OnDone = Callable[[Any, Any], None]
 
@@ -49,6 +50,7 @@ class ThreadPool:
         self._idle: list[threading.Lock] = []  # Each idle thread is blocked on its own lock.
         self._thread_count = 0
         self._retiring: set[int] = set()
+        self._abandoned: set[asyncio.Future[Any]] = set()  # The calls that are running for a cancelled `run`.
         self._is_waking = False  # Whether a thread is about to check the queue.
         self._is_retry_scheduled = False
         self._handover: SimpleQueue[None] | None = None  # The event loop is waiting on it for a thread to wake up.
@@ -81,11 +83,29 @@ class ThreadPool:
     async def run(self, function: Callable[[], T]) -> T:
         """Call a function in a thread and return its result.
 
-        Cancellation skips a function that is still queued, but does not stop one that is running.
+        Cancellation skips a function that is still queued, but does not stop one that is running. That function may
+        never return, so the pool can start an extra thread in its place.
         """
         done: asyncio.Future[Any] = self._loop.create_future()
-        self.submit(lambda future: None if future.cancelled() else function(), done, _set_result)
-        result: T | BaseException = await done
+        is_running = False
+
+        def call(future: asyncio.Future[Any]) -> T | None:
+            nonlocal is_running
+            is_running = True
+            try:
+                return None if future.cancelled() else function()
+            finally:
+                is_running = False
+
+        self.submit(call, done, self._set_result)
+        try:
+            result: T | BaseException = await done
+        except asyncio.CancelledError:
+            if is_running and len(self._abandoned) < _MAX_EXTRA_THREADS:
+                self._abandoned.add(done)
+                if self._calls:
+                    self._wake_thread()
+            raise
         if isinstance(result, BaseException):
             raise result
         return result
@@ -98,6 +118,12 @@ class ThreadPool:
             while self._idle:
                 self._idle.pop().release()
 
+    def _set_result(self, future: "asyncio.Future[Any]", result: object) -> None:
+        if future.cancelled():
+            self._abandoned.discard(future)
+        else:
+            future.set_result(result)
+
     def _wake_thread(self) -> None:
         if self._is_waking:
             return
@@ -106,7 +132,9 @@ class ThreadPool:
         with self._lock:
             if self._idle:
                 self._idle.pop().release()
-            elif self._thread_count < self.size and not (self._is_retry_scheduled or self._is_closed):
+            elif self._thread_count < self.size + len(self._abandoned) and not (
+                self._is_retry_scheduled or self._is_closed
+            ):
                 self._start_thread()
             else:
                 self._is_waking = False
@@ -198,11 +226,6 @@ class ThreadPool:
             if self._retiring and threading.get_ident() in self._retiring:
                 return False
         return True
-
-
-def _set_result(future: "asyncio.Future[Any]", result: object) -> None:
-    if not future.cancelled():
-        future.set_result(result)
 
 
 _POOLS: Final[weakref.WeakSet[ThreadPool]] = weakref.WeakSet()

@@ -1,7 +1,10 @@
 """Which jobs need a thread for the application's code, and what a stop does meanwhile."""
 
+import asyncio
+import contextlib
 import enum
 import threading
+from collections.abc import AsyncIterator, Iterator
 from dataclasses import dataclass, field
 from fractions import Fraction
 from pathlib import Path
@@ -11,11 +14,12 @@ from uuid import UUID
 import pydantic
 import pytest
 
+from echomq import Context
 from echomq.engine.worker.attempt.outcome import RetryAction, is_cancellation
 from echomq.engine.worker.attempt.state import Event
 from echomq.engine.worker.execution.callbacks import TaskCallbacks
 from echomq.protocol import Completion
-from echomq.tasks import Retry
+from echomq.tasks import Middleware, Retry
 from tests.unit.engine.worker.execution.harness import ExecutorHarness, payload_for
 from tests.unit.engine.worker.helpers import wait_until
 
@@ -111,3 +115,73 @@ async def test_strategy_of_a_stuck_job_runs_in_a_thread(harness: ExecutorHarness
     assert isinstance(await harness.action_for(job), RetryAction)
     assert threads
     assert threading.get_ident() not in threads
+
+
+class Gate:
+    """A callback that blocks until the gate is opened."""
+
+    def __init__(self) -> None:
+        self.calls: list[object] = []
+        self.opened = threading.Event()
+
+    def block(self, value: Any) -> Any:
+        self.calls.append(value)
+        self.opened.wait()
+        return value
+
+
+@pytest.fixture
+def gate() -> Iterator[Gate]:
+    yield (gate := Gate())
+    gate.opened.set()
+
+
+async def test_hung_decoding_of_cancelled_jobs_blocks_no_other_job(harness: ExecutorHarness, gate: Gate) -> None:
+    task = harness.task("thread", lambda _: None, version=2)
+    task.upgrade(from_version=1)(gate.block)
+    hung = [harness.start(b'{"task":"sample"}') for _ in range(harness.threads.size)]
+    await wait_until(lambda: len(gate.calls) == len(hung))
+    for job in hung:
+        harness.executor.stop(job, Event.CANCEL, "cancelled")
+    assert isinstance(await harness.run(task), Completion)
+
+
+@pytest.mark.parametrize("event", [Event.TIME_OUT, Event.RELEASE, Event.CANCEL])
+async def test_returned_job_completes_despite_slow_encoding(harness: ExecutorHarness, gate: Gate, event: Event) -> None:
+    harness.cancel_timeout = 0.01
+    harness.app.register_type(Fraction, encode=lambda value: str(gate.block(value)), decode=Fraction)
+
+    @harness.app.task(timeout=0.05)
+    async def outlast_timers() -> None:
+        await asyncio.Event().wait()
+
+    job = harness.start(payload_for(harness.task("coroutine", lambda _: Fraction(1), timeout=0.05)))
+    await wait_until(lambda: bool(gate.calls))
+    if event is not Event.TIME_OUT:
+        harness.executor.stop(job, event, "stopped")
+    await harness.run(outlast_timers)
+    gate.opened.set()
+    assert isinstance(await harness.action_for(job), Completion)
+
+
+async def test_around_hook_is_timed_after_encoding(harness: ExecutorHarness) -> None:
+    class Hanging(Middleware):
+        @contextlib.asynccontextmanager
+        async def around_async(self, ctx: Context) -> AsyncIterator[None]:
+            yield
+            await asyncio.Event().wait()
+
+    harness.app.add_middleware(Hanging())
+    harness.app.register_type(Fraction, encode=str, decode=Fraction)
+    assert isinstance(await harness.run(harness.task("coroutine", lambda _: Fraction(1), timeout=0.01)), RetryAction)
+
+
+async def test_strategy_applies_to_a_timeout_while_waiting_for_a_thread(harness: ExecutorHarness) -> None:
+    task = harness.task("thread", lambda _: None, timeout=0.01, retry_strategy=lambda *_: Retry(delay=42))
+    with harness.busy_threads():
+        job = harness.start(payload_for(task))
+        await wait_until(lambda: job.is_resolved)
+    await harness.executor.wait_idle()
+    [(_, action)] = harness.finished
+    assert isinstance(action, RetryAction)
+    assert action.delay_ms == 42_000
