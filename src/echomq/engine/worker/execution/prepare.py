@@ -12,7 +12,7 @@ import contextlib
 import contextvars
 import logging
 from abc import ABC, abstractmethod
-from collections.abc import Awaitable, Callable, Collection, Sequence
+from collections.abc import AsyncIterator, Awaitable, Callable, Collection, Sequence
 from functools import partial
 from threading import get_ident
 from typing import Final, Generic, TypeVar
@@ -66,6 +66,8 @@ T = TypeVar("T")
 _RUNNING, _WAITING = RecordState.RUNNING, RecordState.WAITING  # Looking up an enum member is slow in Python 3.11.
 _RETRY_DELAY_S: Final = 0.2
 _SLOW_DECODE_S: Final = 0.1
+_MAX_ORDER_WAIT_S: Final = 1.0
+"""How long a decoded job waits for an earlier one, whose validator may hang."""
 _MAX_START_DELAY_S: Final = 0.05
 """How long the rate limit permit of a claim is valid. Prefetched jobs normally start well within this time."""
 _UNLIMITED_TTL_S: Final = 10
@@ -107,6 +109,7 @@ class JobPreparer:
         self._info_loader = _AttemptInfoLoader(queue)
         self._start_reporter = _StartReporter(queue)
         self._unlimited_until = 0.0
+        self._last_decodes: dict[str, asyncio.Future[None]] = {}
 
     def try_prepare(self, job: ActiveJob) -> Invoker | None:
         """Like `prepare`, but return None if the job has to wait, as for a request. Most first attempts do not."""
@@ -323,9 +326,26 @@ class JobPreparer:
 
         timer = asyncio.get_running_loop().call_later(_SLOW_DECODE_S, on_slow, job)
         try:
-            return await self._run_callbacks(job, decode)
+            async with self._in_claim_order(job.task_name):
+                return await self._run_callbacks(job, decode)
         finally:
             timer.cancel()
+
+    @contextlib.asynccontextmanager
+    async def _in_claim_order(self, task: str) -> AsyncIterator[None]:
+        """Have a task's jobs leave the block in the order of their entry, which limits and batches rely on."""
+        previous = self._last_decodes.get(task)
+        done = self._last_decodes[task] = asyncio.get_running_loop().create_future()
+        try:
+            yield
+            if previous is not None and not previous.done():
+                await asyncio.wait([previous], timeout=_MAX_ORDER_WAIT_S)
+            previous = None
+        finally:
+            if previous is None:
+                done.set_result(None)
+            else:  # This job has failed, but the next one still has to follow the previous one.
+                previous.add_done_callback(lambda _: done.set_result(None))
 
     async def _run_callbacks(self, job: ActiveJob, decode: Callable[[], T]) -> T:
         """Call `decode` in a thread, or raise `JobTimeoutError`. The wait for a thread does not count."""

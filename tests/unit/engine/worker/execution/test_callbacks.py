@@ -18,6 +18,7 @@ from echomq import Context
 from echomq.engine.worker.attempt.outcome import RetryAction, is_cancellation
 from echomq.engine.worker.attempt.state import Event
 from echomq.engine.worker.execution.callbacks import TaskCallbacks
+from echomq.engine.worker.job import CURRENT_JOB
 from echomq.protocol import Completion
 from echomq.tasks import Middleware, Retry
 from tests.unit.engine.worker.execution.harness import ExecutorHarness, payload_for
@@ -185,3 +186,30 @@ async def test_strategy_applies_to_a_timeout_while_waiting_for_a_thread(harness:
     [(_, action)] = harness.finished
     assert isinstance(action, RetryAction)
     assert action.delay_ms == 42_000
+
+
+async def test_jobs_start_in_order_although_the_first_is_decoded_last(
+    harness: ExecutorHarness, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr("echomq.engine.worker.execution.prepare._MAX_ORDER_WAIT_S", 3600)
+    started, last_is_decoding = list[int](), threading.Event()
+
+    @harness.app.task(name="sample", version=2)
+    async def sample(number: int) -> None:
+        started.append(number)
+
+    @sample.upgrade(from_version=1)
+    def upgrade(_arguments: Any) -> Any:
+        number = jobs.index(CURRENT_JOB.get())
+        if number == 0:
+            last_is_decoding.wait(60)
+        elif number == 1:
+            raise ValueError("invalid")
+        elif number == 3:
+            last_is_decoding.set()
+        return {"number": number}
+
+    jobs: list[Any] = [harness.start(b'{"task":"sample"}') for _ in range(4)]
+    for job in jobs:
+        await harness.action_for(job)
+    assert started == [0, 2, 3]
