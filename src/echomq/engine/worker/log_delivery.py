@@ -60,7 +60,7 @@ _FINAL_FLUSH_S: Final = 1.0
 _FLUSH_POLL_S: Final = 0.005
 
 _LOGURU_CLASS: Final = "InterceptHandler"  # Applications copy this class from loguru's documentation.
-_CONSOLE_CLASSES: Final = frozenset({"StreamHandler", "RichHandler", _LOGURU_CLASS})
+_CONSOLE_CLASSES: Final = frozenset({"StreamHandler", "QueueHandler", "RichHandler", _LOGURU_CLASS})
 _CAPTURE_MODULES: Final = ("_pytest.logging", "unittest._log")  # Those of `caplog` and `assertLogs`.
 _FACTORY_ARGUMENTS: Final = ("name", "levelno", "pathname", "lineno", "msg", "args", "exc_info", "funcName")
 _NULL_HANDLER: Final = logging.NullHandler()

@@ -7,6 +7,7 @@ import re
 import select
 from collections.abc import Iterator
 from contextlib import contextmanager
+from queue import SimpleQueue
 from typing import Any
 
 import pytest
@@ -265,13 +266,15 @@ def test_line_that_a_signal_handler_logs_during_a_write_follows_it() -> None:
 
 
 @pytest.mark.parametrize(
-    ("names", "lines"), [(["agent", "unknown"], 1), (["agent", "stream"], 0), (["rich"], 0), (["console"], 0)]
+    ("names", "lines"),
+    [(["agent", "unknown"], 1), (["agent", "stream"], 0), (["rich"], 0), (["queue"], 0), (["console"], 0)],
 )
 def test_only_a_console_handler_replaces_the_console(names: list[str], lines: int) -> None:
     others: dict[str, logging.Handler] = {
         "agent": BreadcrumbHandler(),
         "stream": logging.StreamHandler(io.StringIO()),
         "rich": RichHandler(console=Console(file=io.StringIO())),
+        "queue": logging.handlers.QueueHandler(SimpleQueue()),
         "unknown": logging.handlers.BufferingHandler(10),
         "console": logging.handlers.BufferingHandler(10),
     }
