@@ -84,7 +84,7 @@ async def test_timeout_in_an_import_or_a_library_leaves_the_process_usable(
     server: RealServer, tasks: ModuleType
 ) -> None:
     async with start_worker(server.url, app=APP) as worker:
-        for task in (tasks.use_pandas.options(timeout=0.3), tasks.compute_in_a_library):
+        for task in (tasks.use_pandas.options(timeout=1), tasks.compute_in_a_library):
             with pytest.raises(JobFailedError, match="JobTimeoutError"):
                 await (await task.aenqueue()).aresult(timeout=WAIT_TIMEOUT_S)
         assert await (await tasks.use_pandas.aenqueue()).aresult(timeout=WAIT_TIMEOUT_S) == 3

@@ -123,6 +123,8 @@ def use_pandas(ctx: Context) -> int:
 
     if ctx.timeout is not None:
         sys.addaudithook(wait_for_timeout)
+    else:
+        assert "pandas" in sys.modules  # Only some of the places at which its import can be cut short do visible harm.
     return int(importlib.import_module("pandas").DataFrame({"a": [1, 2]})["a"].sum())
 
 

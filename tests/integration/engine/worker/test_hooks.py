@@ -367,6 +367,21 @@ async def test_broken_hooks_are_logged_and_change_nothing(
     assert logged == {Fail, SystemExit, LookupError}
 
 
+async def test_slow_process_hook_leaves_the_event_loop_free(app: EchoMQ, queue: str) -> None:
+    loop, answers = asyncio.get_running_loop(), list[str]()
+
+    class Slow(Middleware):
+        def on_process_start(self) -> None:
+            answers.append(asyncio.run_coroutine_threadsafe(asyncio.sleep(0, "free"), loop).result(60))
+
+        on_process_stop = on_process_start
+
+    app.add_middleware(Slow())
+    async with Worker(app, queue, options=fast_options()):
+        pass
+    assert answers == ["free", "free"]
+
+
 async def test_slow_hook_delays_shutdown_but_not_other_jobs(app: EchoMQ, queue: str, worker: Worker) -> None:
     proceed = threading.Event()
     finished: list[JobId] = []
