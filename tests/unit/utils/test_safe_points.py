@@ -107,10 +107,10 @@ def run_until_stopped(body: str, *, grace_s: float | None = None) -> tuple[list[
         interrupt.request(Stop(), grace_s)
         requested.put(None)
 
-    stop = partial(list, zip(map(reached.put, [None]), iter(requested.get, 0), strict=False))
+    stop: Any = partial(list, zip(map(reached.put, [None]), iter(requested.get, 0), strict=False))
     library: dict[str, Any] = {"contextlib": contextlib, "time": time, "Stop": Stop, "log": log.append, "stop": stop}
     exec(compile(LIBRARY, "site-packages/library.py", "exec"), library)
-    shop = library | {"__name__": "shop.tasks"}
+    shop: dict[str, Any] = library | {"__name__": "shop.tasks"}
     exec(compile(f"def task():\n{indent(body, '  ')}", "site-packages/shop/tasks.py", "exec"), shop)
     threading.Thread(target=request, daemon=True).start()
     with pytest.raises(Stop) as caught, interrupt:
