@@ -10,6 +10,7 @@ import logging
 import time
 from collections.abc import Callable
 from dataclasses import replace
+from typing import Any
 
 import pytest
 
@@ -78,9 +79,9 @@ async def test_jobs_that_waited_in_the_worker_do_not_start_together(
     app.limits(queue, rate=None if lane else rate, lane_rate=rate if lane else None)
     may_start, prepare = asyncio.Event(), JobPreparer.prepare
 
-    async def prepare_slowly(preparer: JobPreparer, job: ActiveJob) -> Invoker:
+    async def prepare_slowly(preparer: JobPreparer, job: ActiveJob, **options: Any) -> Invoker:
         await may_start.wait()
-        return await prepare(preparer, job)
+        return await prepare(preparer, job, **options)
 
     monkeypatch.setattr(JobPreparer, "try_prepare", lambda *_: None)
     monkeypatch.setattr(JobPreparer, "prepare", prepare_slowly)
