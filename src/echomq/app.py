@@ -158,7 +158,7 @@ class _LazySettings:
         hint = "Set variables before the application's first use, which includes `app.server` and `app.jobs(...)`."
         check_unchanged(self._variables, self._environ, reader="the application", hint=hint)
 
-    def check_settings(self) -> None:
+    def check_on_first_use(self) -> None:
         """Check the variables before the first connection. Later changes must not break a running application."""
         if not self._is_in_use:
             self.check_unchanged()
@@ -427,7 +427,7 @@ class EchoMQ:
                     home=home,
                     environ=environ,
                     is_fallback=selected.is_fallback,
-                    check_settings=lazy_settings.check_settings,
+                    check_settings=lazy_settings.check_on_first_use,
                 ),
                 selected.options,
                 policy=WritePolicy(retry_timeout_s, selected.durability),

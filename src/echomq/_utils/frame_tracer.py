@@ -116,7 +116,7 @@ else:
                 except BaseException:
                     # Python now turns tracing off, and then drops `f_trace`. That is the moment to turn it on again.
                     weakref.finalize(frame.f_trace, self._resume, frame, callback)
-                    _LOCK.acquire()
+                    _LOCK.acquire()  # Turning it off sets a tracer too. `_resume` releases the lock.
                     raise
 
         def _resume(self, frame: FrameType, callback: Callable[[FrameType], None]) -> None:

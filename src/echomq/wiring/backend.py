@@ -143,7 +143,7 @@ class ClientBackend:
         """Return the transactional outbox, if any. Tests have none: a row left behind would run on the real server."""
         if not self.middleware.outbox_databases or self.sessions.is_overridden:
             return None
-        self.sessions.current.address.check_settings()  # The outbox would take a refusal for an outage, and go on.
+        self.sessions.current.address.check_settings()  # The outbox would mistake this error for an outage.
         return self._outbox
 
     def create_relays(self) -> list[Relay]:

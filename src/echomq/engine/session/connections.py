@@ -51,8 +51,8 @@ class CommandOptions(TypedDict, total=False):
 class ServerAddress:
     """A server URL, or the embedded server if `url` is None. Thread-safe.
 
-    With `is_fallback`, the user did not ask for the embedded server, so using it logs a warning. `check_settings` can
-    raise to refuse a connection.
+    With `is_fallback`, the user did not ask for the embedded server, so using it logs a warning. `check_settings`
+    raises if an environment variable was set too late to take effect.
 
     Attributes:
         was_reached: Whether the server is known to exist, so that a connection error means an outage and not a typo.
@@ -93,7 +93,7 @@ class ServerAddress:
         return str(parse_endpoint(self.url))
 
     def check_allowed(self) -> None:
-        """Raise if a test has blocked this server, or if `check_settings` refuses it."""
+        """Raise if a test has blocked this server, or if an environment variable was set too late."""
         check_server_allowed(self.url)
         self.check_settings()
 

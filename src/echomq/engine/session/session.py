@@ -185,7 +185,7 @@ class Session:
 
         Uses its own connection, so that it never waits for other threads.
         """
-        self.address.check_settings()  # A refusal is not an outage, so it has to raise.
+        self.address.check_settings()  # A configuration error must not be reported as an outage.
         try:
             with closing(self.create_sync_connector()) as connector:
                 connector.command("PING", reply_timeout_ms=timeout_ms)

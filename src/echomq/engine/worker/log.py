@@ -158,7 +158,7 @@ class DefaultHandler(logging.StreamHandler):  # type: ignore[type-arg]
         return is_accepted
 
     def copy_to_console(self, record: logging.LogRecord) -> bool:
-        """Write a record that is on its way to an agent. As a filter, this stands in for `logging.lastResort`."""
+        """Write a record that is meant for another handler. As its filter, this stands in for `logging.lastResort`."""
         if record.name.partition(".")[0] != "echomq":
             self.handle(record)
         return True

@@ -408,7 +408,7 @@ class Executor:
         self._timeouts.add(job, timeout_ms)
         job.set_hard_deadline(int(now * 1000) + timeout_ms + self._grace_ms(job), needs_loop=needs_loop)
 
-    def _stop_timer(self, job: ActiveJob) -> None:
+    def _stop_timeout(self, job: ActiveJob) -> None:
         if job.timeout_ms is not None and not self._timeouts.discard(job, job.timeout_ms):
             self._hard_timeouts.discard(job, self._grace_ms(job))
         if job not in self.stuck:  # Otherwise a supervisor may have to recover it.
@@ -498,7 +498,7 @@ class Executor:
         job.asyncio_task = job.process = None
         job.is_interruptible = job.is_spared = False
         job.is_disarmed = True
-        self._stop_timer(job)
+        self._stop_timeout(job)
 
     def _exit_or_hold(self, job: ActiveJob, action: AckAction) -> None:
         """Like `_exit`, but release a job that failed because the shutdown signal has ended its external program."""
@@ -643,9 +643,11 @@ class Executor:
             job.process.interrupt(reason)
 
     def _cancel_after_commits(self, job: ActiveJob) -> None:
-        if job.asyncio_task is not None and job.open_commits and job not in self.stuck:
+        if job.asyncio_task is None:  # The handler has exited in the meantime.
+            return
+        if job.open_commits and job not in self.stuck:
             self._loop.call_later(_COMMIT_RECHECK_S, self._cancel_after_commits, job)
-        elif job.asyncio_task is not None:
+        else:
             job.has_seen_stop = True
             job.asyncio_task.cancel(job.stop_message)
 
@@ -701,7 +703,7 @@ class Executor:
             self._metrics.record_worker_time(job)
         job.asyncio_task = None  # Break the reference cycle through CURRENT_JOB.
         if job.timeout_ms is not None:
-            self._stop_timer(job)
+            self._stop_timeout(job)
         if job.stop_reason is not None:
             self._cancel_timeouts.discard(job, self._cancel_timeout_ms(job))
             self._kill_timeouts.discard(job, self._cancel_timeout_ms(job))

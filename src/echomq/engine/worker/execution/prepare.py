@@ -266,8 +266,8 @@ class JobPreparer:
                 await attachment.before_decode(job)
             try:
                 job.set_request(self._resolver.decode(job.payload, self._require_thread_for_callbacks))
-            except _NeedsThreadError as refusal:
-                job.task_name, job.timeout_ms = refusal.args
+            except _NeedsThreadError as needs_thread:
+                job.task_name, job.timeout_ms = needs_thread.args
                 with contextlib.suppress(JobTimeoutError):
                     await self._run_callbacks(job, partial(self._decode_inherited, job))
 
@@ -296,8 +296,8 @@ class JobPreparer:
                 self._check_authentic(job)
             job.set_request(job.request or self._resolver.decode(job.payload, self._require_thread_for_callbacks))
             return self._finish_decoding(job, info)
-        except _NeedsThreadError as refusal:
-            job.task_name, job.timeout_ms = refusal.args
+        except _NeedsThreadError as needs_thread:
+            job.task_name, job.timeout_ms = needs_thread.args
             job.has_callbacks = True
             return None
         except (UnknownTaskError, DecodeError) as error:
@@ -309,7 +309,7 @@ class JobPreparer:
     async def _decode_in_thread(
         self, job: ActiveJob, info: AttemptInfo | None, on_slow: Callable[[ActiveJob], None]
     ) -> Invoker:
-        """Decode a payload that `_decode_on_loop` has authenticated and then refused."""
+        """Decode a payload whose arguments have callbacks. `_decode_on_loop` has already authenticated it."""
 
         def decode() -> Invoker:
             job.lease.record_state(_RUNNING)
