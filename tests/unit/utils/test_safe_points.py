@@ -54,7 +54,8 @@ def retry():
         try: use_lock(); raise OSError
         except OSError: time.sleep(0.05)
 def wait_then_finish():
-    time.sleep(0.7); use_lock()
+    time.sleep(0.7)
+    for _ in range(3): use_lock()
 def retry_recursively(left=100):
     assert left; use_lock(); time.sleep(0.05); retry_recursively(left - 1)
 """
@@ -136,7 +137,7 @@ def test_library_that_never_returns_is_stopped_between_its_calls(function: str) 
 @pytest.mark.slow
 def test_library_that_was_only_blocked_finishes() -> None:
     log, _ = run_until_stopped("after_stop(wait_then_finish); log('next')")
-    assert log == ["acquire", "release"]
+    assert log == ["acquire", "release"] * 3
 
 
 @pytest.mark.parametrize("fallback", ["while True: time.sleep(0.001)", "time.sleep(0.02); task()"])
