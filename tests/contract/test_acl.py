@@ -48,10 +48,10 @@ CLIENT_COMMANDS = {
     Role.PRODUCER: {
         *("eval", "evalsha", "script|load", "get", "set", "select", "client|setname", "ping", "time"),
         *("subscribe", "unsubscribe", "publish", "pubsub|numsub", "hget", "zcard", "zscore", "del", "zrem"),
-        *("info", "cluster|slots", "asking", "wait", "waitaof"),
+        *("info", "cluster|slots", "cluster|info", "asking", "wait", "waitaof"),
     },
     Role.WORKER: {"blpop", "lpush", "pexpire", "hgetall", "lrange", "zrange"},
-    Role.ADMIN: {"acl|whoami", "cluster|info", "cluster|nodes", "hset", "rpush", "zadd"},
+    Role.ADMIN: {"acl|whoami", "cluster|nodes", "hset", "rpush", "zadd"},
 }
 lua_only = pytest.mark.parametrize("body", ["lua"], indirect=True)  # The in-memory server has no ACLs.
 USER = "app"

@@ -28,7 +28,7 @@ class Role(StrEnum):
 _ADDED_COMMANDS: Final = {
     Role.PRODUCER: """
         eval x 0; evalsha x 0; script load x; get <key>; set <key> x; select 0; client setname x; ping; time
-        info; cluster slots; asking; wait 0 0; waitaof 0 0 0
+        info; cluster slots; cluster info; asking; wait 0 0; waitaof 0 0 0
         subscribe <channel>; unsubscribe <channel>; publish <channel> x; pubsub numsub <channel>
         llen <key>; lpush <key> x; lrange <key> 0 0; lrem <key> 0 x; ltrim <key> 0 0; rpush <key> x
         hdel <key> x; hexists <key> x; hget <key> x; hgetall <key>; hlen <key>; hmget <key> x; hpttl <key> fields 1 x
@@ -40,7 +40,7 @@ _ADDED_COMMANDS: Final = {
     """,
     Role.WORKER: "blpop <key> 0;"
     + ";".join(" ".join([name.lower(), "<key>", *arguments]) for name, arguments in WORKER_COMMANDS.items()),
-    Role.ADMIN: "scan 0; unlink <key>; acl whoami; cluster info; cluster nodes",
+    Role.ADMIN: "scan 0; unlink <key>; acl whoami; cluster nodes",
 }
 _CONTAINER_COMMANDS: Final = frozenset({"acl", "client", "cluster", "pubsub", "script"})
 _PRODUCER_NATIVE_COMMANDS: Final = frozenset({"enqueue", "enqueue_many", "genqueue"})
@@ -60,10 +60,10 @@ SENTINEL_RULES: Final = (
     "+ping",
     "+sentinel|get-master-addr-by-name",
     "+sentinel|replicas",
-    "+sentinel|ckquorum",
     "+sentinel|master",
+    "+sentinel|ckquorum",
 )
-"""The rules for the user on the sentinels, which is the same for all roles. The last two are for the doctor."""
+"""The rules for the user on the sentinels, which is the same for all roles. The last one is for the doctor."""
 
 
 def _parse_samples(text: str) -> dict[str, tuple[str, ...]]:

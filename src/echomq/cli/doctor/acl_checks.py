@@ -29,12 +29,12 @@ _OPTIONAL_COMMANDS: Final = {
     "ping": "idle connections cannot be health-checked",
 }
 _CHANNEL_COMMANDS: Final = frozenset({"publish", "subscribe"})
-_CLUSTER_COMMANDS: Final = frozenset({"cluster|slots", "asking"})
+_CLUSTER_COMMANDS: Final = frozenset({"cluster|slots", "cluster|info", "asking"})
 _HARMLESS: Final = {
     Permission.DENIED: ("select", "client|setname"),  # The handshake succeeded without them.
     Permission.ABSENT: (*NEWER_COMMANDS, "wait"),  # Clients report a durability level that the server cannot provide.
 }
-_DIAGNOSTIC_ONLY: Final = frozenset({"info", "cluster|info", "cluster|nodes", "acl|whoami"})
+_DIAGNOSTIC_ONLY: Final = frozenset({"info", "cluster|nodes", "acl|whoami"})
 _MAX_LISTED_KEYS: Final = 4
 _PARTIAL_WRITE_WARNING: Final = "Grant all required permissions: a script that is denied midway does not roll back"
 

@@ -110,7 +110,7 @@ def test_only_the_commands_of_the_role_are_required() -> None:
 
 
 def test_routing_commands_are_only_required_in_a_cluster() -> None:
-    snapshot = with_permissions(all_but=("asking", "cluster|slots"))
+    snapshot = with_permissions(all_but=("asking", "cluster|slots", "cluster|info"))
     assert check_permissions(snapshot).level is Level.OK
     assert check_permissions(replace(snapshot, hello={"mode": "cluster"})).level is Level.PROBLEM
 
