@@ -115,6 +115,7 @@ class Confirmer:
         self._node = node
         self._server = str(node)
         self._router = router
+        self._connected_at = SYSTEM_CLOCK.monotonic()
         self._durability = options.durability
         self._needs_replica = options.needs_replica
         self._is_embedded = options.is_embedded
@@ -138,6 +139,10 @@ class Confirmer:
         if error is None and policy:
             error = _check_policy(policy[0], self._server)
         self.is_available = error is None and _check_confirmed(self._durability, reply, replicas) is None
+        if self._needs_replica and self.is_available:
+            self._router.report_confirmation(self._connected_at)
+        elif self._needs_replica and error is not None and error.is_transient:
+            self._router.report_missing_replicas(self._node)
         return error
 
     def confirm(self, writes: Iterable[tuple[Call[object], Reply]]) -> Steps[Confirmation]:

@@ -77,7 +77,8 @@ class ConnectionOptions:
         resp: 3 negotiates RESP3 and falls back to RESP2; 2 forces RESP2. Pub/sub and the native module require RESP3.
         connect_timeout: Limit for one connection attempt, including TLS and the handshake.
         reply_timeout: Limit for one call. When it expires the connection is dropped, because the server may be dead.
-        ping_interval: Idle time after which a connection is checked with `PING`.
+        ping_interval: Idle time after which a subscription or an asyncio connection is checked with `PING`. Any
+            connection is also checked before a call, if it has been idle for this long or for five seconds.
         reauth_interval: How often an open connection calls `credentials`, and authenticates again if they changed.
         reconnect_delay: Initial delay between connection attempts. Doubles each time, plus up to 50% jitter.
         max_reconnect_delay: Upper bound for that delay, before jitter.

@@ -192,6 +192,10 @@ class RespProtocol(Generic[Entry]):
         self._unsent += 1
         self._out.append(command)
 
+    def send_ahead(self, entry: Entry) -> None:
+        """Record a command that the caller writes at once, before the queued ones. The connection must be idle."""
+        self._in_flight.appendleft(entry)
+
     def subscribe(self, entry: Entry, channels: Sequence[bytes]) -> None:
         """Queue a SUBSCRIBE. Its reply is the last confirmation push, or an error. Send nothing else until then."""
         self.send(entry, pack((b"SUBSCRIBE", *channels)))

@@ -60,7 +60,7 @@ class ReplicaCheck:
         if self._connector is None:
             durability = Durability("replicated", timeout=_WAIT_TIMEOUT_S)
             options = durable_options(session.sync.resolve_options(), durability, needs_replica=False)
-            self._connector = SyncConnector(options)
+            self._connector = session.sync.create_connector(options)
         by_primary: dict[Address, list[Check]] = {}
         for call, rows in checks:
             by_primary.setdefault(self._connector.node_for(call.keys[0]), []).append((call, rows))

@@ -46,16 +46,18 @@ class Sentinels:
 
     def __init__(self) -> None:
         endpoint = parse_endpoint("sentinel://a,b,c/main")
-        self.router = Router(endpoint, connect_timeout_s=5, rng=SYSTEM_RANDOM, counts_replicas=True)
+        self.router = Router(endpoint, rng=SYSTEM_RANDOM)
+        self.router.require_replicas()
         self.asked = ""
 
     def count(self, views: Mapping[str, Reply], primary: bytes = b"p", connected: Collection[bytes] = ()) -> int:
         """Refresh the router, with each sentinel's list of replicas."""
         self.asked = ""
-        discovery = self.router.discover()
+        discovery = self.router.discover(5)
         with suppress(StopIteration):
-            next(discovery)
-            query = discovery.send([primary, b"1"])
+            query = next(discovery)
+            while query.command[1] != b"REPLICAS":  # Only a names the primary, so the survey starts there.
+                query = discovery.send([primary, b"1"] if query.node.host == "a" else UNREACHABLE)
             while True:
                 self.asked += query.node.host
                 query = discovery.send(views.get(query.node.host, UNREACHABLE))
@@ -115,7 +117,7 @@ def new_confirmer(*, needs_replica: bool = True, replicas: int | None = None) ->
     endpoint = parse_endpoint("valkey://p")
     durability = Durability("replicated", replicas=replicas)
     options = durable_options(ConnectionOptions(), durability, needs_replica=needs_replica)
-    return Confirmer(options, endpoint.seeds[0], Router(endpoint, connect_timeout_s=5, rng=SYSTEM_RANDOM))
+    return Confirmer(options, endpoint.seeds[0], Router(endpoint, rng=SYSTEM_RANDOM))
 
 
 def confirm(confirmer: Confirmer, *round_trips: list[Reply]) -> tuple[list[object], bool]:

@@ -3,7 +3,8 @@
 import math
 from collections.abc import Mapping
 from contextlib import suppress
-from typing import Any
+from itertools import groupby
+from typing import Any, NamedTuple
 
 import pytest
 
@@ -25,26 +26,51 @@ REFUSED = DisconnectedError("refused")
 SILENT = ConnectTimeoutError("silent")
 
 
+class Report(NamedTuple):
+    """What a source knows."""
+
+    reply: Reply
+    epoch: int
+
+    def reply_to(self, command: tuple[bytes, ...]) -> Reply:
+        epochs = {b"MASTER": [b"config-epoch", b"%d" % self.epoch], b"INFO": b"cluster_current_epoch:%d" % self.epoch}
+        return epochs.get(command[-1] if len(command) < 3 else command[1], self.reply)
+
+
+OLD, NEW = Report([b"old", b"1"], 4), Report([b"new", b"1"], 5)
+BEFORE = {"a": OLD, "b": OLD, "c": OLD}
+CUT_OFF = {"a": OLD, "b": NEW, "c": NEW}
+
+
 class Scenario:
     """A router with a manual clock, and servers whose replies are looked up by host."""
 
     def __init__(self, url: str) -> None:
         self.now = 0.0
-        self.router = Router(parse_endpoint(url), connect_timeout_s=5, rng=FixedRandom(0.0), clock=lambda: self.now)
+        self.router = Router(parse_endpoint(url), rng=FixedRandom(0.0), clock=lambda: self.now)
 
     def discover(self, replies: Mapping[str, Reply], within_s: float = math.inf) -> list[tuple[str, float]]:
         """Run one discovery and return the hosts that were queried, with their timeouts."""
         queried = []
         with suppress(StopIteration):
-            discovery = self.router.discover(self.now + within_s)
+            discovery = self.router.discover(5, self.now + within_s)
             query = next(discovery)
             while True:
                 queried.append((query.node.host, query.timeout_s))
                 reply = replies.get(query.node.host, REFUSED)
                 if reply is SILENT:
                     self.now += query.timeout_s
-                query = discovery.send(reply)
+                query = discovery.send(reply.reply_to(query.command) if isinstance(reply, Report) else reply)
         return queried
+
+    def follow(self, replies: Mapping[str, Reply], seconds: float) -> list[str]:
+        """Refresh whenever that is due, and return the successive owners of `LOW`."""
+        hosts, until = [self.node(LOW).host], self.now + seconds
+        while (due_at := self.now + max(self.router.seconds_until_refresh(), 0)) <= until:
+            self.now = due_at
+            self.discover(replies)
+            hosts.append(self.node(LOW).host)
+        return [host for host, _ in groupby(hosts)]
 
     def node(self, key: bytes | None = None) -> Address:
         node = self.router.node_for(key)
@@ -62,12 +88,19 @@ def cluster() -> Scenario:
     return scenario
 
 
+@pytest.fixture
+def sentinels() -> Scenario:
+    scenario = Scenario("sentinel://a,b,c/main")
+    scenario.discover(BEFORE)
+    return scenario
+
+
 class TestSentinel:
     def test_slow_sentinel_gets_the_full_timeout_after_the_others(self) -> None:
         scenario = Scenario("sentinel://slow,down/main")
         with pytest.raises(DisconnectedError):
             scenario.discover({"slow": ConnectTimeoutError("slow")})
-        discovery = scenario.router.discover()
+        discovery = scenario.router.discover(5)
         assert next(discovery).timeout_s == 0.5
         assert discovery.send(ConnectTimeoutError("slow")).node.host == "down"
         retry = discovery.send(REFUSED)
@@ -82,18 +115,56 @@ class TestSentinel:
         with raises(ConnectionFailedError, is_transient=False, is_fatal=False):
             Scenario("sentinel://a,b/main").discover({"b": None})
 
-    def test_cut_off_sentinel_is_left_once_its_primary_fails(self) -> None:
-        scenario, replies = (
-            Scenario("sentinel://stale,current/main"),
-            {"stale": [b"old", b"1"], "current": [b"new", b"1"]},
-        )
-        for _ in range(2):
-            scenario.discover(replies)
-            assert scenario.node().host == "old"
-        scenario.router.report_failure(scenario.node())
-        for _ in range(2):
-            scenario.discover(replies)
-            assert scenario.node().host == "new"
+    def test_cut_off_sentinel_is_left_for_good_without_any_failure(self, sentinels: Scenario) -> None:
+        assert sentinels.follow(CUT_OFF, 1) == ["old", "new"]
+        assert sentinels.follow(CUT_OFF, 60) == ["new"]
+        assert sentinels.follow(CUT_OFF | {"c": SILENT}, 60) == ["new"]
+
+    @pytest.mark.parametrize("failed", ["b", "bc", "abc"])
+    def test_sentinels_that_have_failed_before_are_queried_again(self, sentinels: Scenario, failed: str) -> None:
+        sentinels.follow(BEFORE | dict.fromkeys(failed, SILENT), 60)
+        assert sentinels.follow(CUT_OFF, 12) == ["old", "new"]
+
+    @pytest.mark.parametrize("hosts", ["a,b,c", "b,a,c", "a,b", "b,a"])
+    @pytest.mark.parametrize("is_new", [True, False])
+    def test_first_call_of_a_new_or_idle_process_finds_the_new_primary(self, hosts: str, is_new: bool) -> None:
+        scenario = Scenario(f"sentinel://{hosts}/main")
+        if not is_new:
+            scenario.discover(BEFORE)
+            scenario.now += 10
+        scenario.discover(CUT_OFF)
+        assert scenario.node().host == "new"
+
+    def test_routine_refresh_is_one_query_and_avoids_a_silent_sentinel(self, sentinels: Scenario) -> None:
+        sentinels.follow(BEFORE | {"a": SILENT}, 2)
+        for _ in range(100):
+            sentinels.now += 0.5
+            assert sentinels.discover(BEFORE) in ([("b", 0.5)], [("c", 0.5)])
+
+    def test_sentinels_that_were_set_up_again_are_believed(self, sentinels: Scenario) -> None:
+        assert sentinels.follow(dict.fromkeys("abc", NEW._replace(epoch=0)), 3) == ["old", "new"]
+
+    @pytest.mark.parametrize("epoch", [0, OLD.epoch], ids=["restarted", "other address"])
+    def test_one_dissenting_sentinel_changes_nothing(self, epoch: int) -> None:
+        scenario, replies = Scenario("sentinel://a,b/main"), {"a": OLD, "b": NEW._replace(epoch=epoch)}
+        scenario.discover(replies)
+        assert scenario.follow(replies, 300) == ["old"]
+
+    def test_only_sentinel_name_is_connected_to_again_and_the_higher_epoch_stays(self) -> None:
+        scenario = Scenario("sentinel://balancer/main")
+        scenario.discover({"balancer": NEW})
+        assert not next(scenario.router.discover(5)).reconnects
+        scenario.now += 2
+        assert next(scenario.router.discover(5)).reconnects
+        assert scenario.follow({"balancer": OLD}, 1) == ["new"]
+        assert next(scenario.router.discover(5)).reconnects
+
+    def test_missing_permission_for_the_epoch_is_an_error(self) -> None:
+        discovery = Scenario("sentinel://a/main").router.discover(5)
+        next(discovery)
+        discovery.send(OLD.reply)
+        with raises(ConnectionFailedError, is_transient=False):
+            discovery.send(ErrorReply("NOPERM no"))
 
     def test_failure_brings_the_refresh_forward_within_the_rate_limit(self) -> None:
         scenario = Scenario("sentinel://a/main")
@@ -146,9 +217,28 @@ class TestSlotMap:
 
     def test_replica_is_queried_when_the_primaries_and_seeds_are_gone(self, cluster: Scenario) -> None:
         old = cluster.node(LOW)
-        cluster.discover({"replica": [[0, 16383, [b"replica", 3]]]})
+        cluster.discover({"replica": Report([[0, 16383, [b"replica", 3]]], 1)})
         assert cluster.node(LOW).host == "replica"
         assert not cluster.router.is_member(old)
+
+    def test_cut_off_primary_does_not_get_its_slots_back(self, cluster: Scenario) -> None:
+        promoted = Report([[0, 8191, [b"replica", 3]], SLOTS[1]], 1)
+        replies = {"low": SLOTS, "seed": SLOTS, "high": promoted, "replica": promoted}
+        assert cluster.follow(replies, 2) == ["low", "replica"]
+        assert cluster.follow(replies | {"high": SILENT}, 60) == ["replica"]
+
+    def test_failing_calls_lead_out_of_a_large_minority(self) -> None:
+        slots = [[index * 1024, index * 1024 + 1023, [b"n%d" % index, 1]] for index in range(16)]
+        promoted = Report([*slots[:3], [3072, 4095, [b"replica", 1]], *slots[4:]], 1)
+        replies = {f"n{index}": slots if index < 7 else promoted for index in range(16)}
+        scenario = Scenario("cluster://n0:1")
+        scenario.discover(replies)
+        old = scenario.node(LOW)
+        for _ in range(8):
+            scenario.router.handle_error(old, ErrorReply("CLUSTERDOWN down"))
+            scenario.now += 1
+            scenario.discover(replies)
+        assert (old.host, scenario.node(LOW).host) == ("n3", "replica")
 
     def test_short_refreshes_reach_the_seed_when_every_known_node_is_silent(self, cluster: Scenario) -> None:
         silent = dict.fromkeys(["low", "high", "replica", "seed"], SILENT)

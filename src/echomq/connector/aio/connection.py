@@ -5,6 +5,8 @@ here, so that they can still be reported as not sent if the connection is lost.
 
 One timer, set to the earliest deadline, covers all calls. A timeout aborts the whole connection: replies arrive in
 order, so every later call is stuck as well.
+
+A firewall may have forgotten an idle connection. Calls then stay queued until the server has replied to a PING.
 """
 
 import asyncio
@@ -16,6 +18,7 @@ from typing import Final, cast
 
 from echomq.connector.dispatch import AnyCall, Dispatcher
 from echomq.connector.handshake import HandshakeSettings
+from echomq.connector.network import IDLE_CHECK_SHARE, MAX_UNCHECKED_IDLE_S, Peer
 from echomq.connector.resp import ASKING, ConnectionState, RespProtocol, pack
 from echomq.connector.topology.router import NotSentError
 from echomq.errors import ClosedError, DisconnectedError, EchoMQError, OutcomeUnknownError, ProtocolError
@@ -133,6 +136,7 @@ class AsyncConnection(asyncio.Protocol):
         ready: Resolves after the handshake, or fails with its error.
         closed: Resolves when the socket is closed.
         has_replied: Whether anything was received after the handshake.
+        peer: Where the socket leads. Whoever opens a TCP socket sets it.
     """
 
     def __init__(
@@ -150,6 +154,7 @@ class AsyncConnection(asyncio.Protocol):
         self.ready: asyncio.Future[None] = loop.create_future()
         self.closed: asyncio.Future[None] = loop.create_future()
         self.has_replied = False
+        self.peer = Peer("", _NEVER)
         self.transport: asyncio.Transport | None = None
         self._loop = loop
         self._name = name
@@ -160,6 +165,8 @@ class AsyncConnection(asyncio.Protocol):
         self._on_push = on_push
         self._reply_timeout = settings.options.reply_timeout_s
         self._ping_interval = settings.options.ping_interval_s
+        self._max_idle_s = min(self._ping_interval, MAX_UNCHECKED_IDLE_S)
+        self._needs_check = False
         self._flush_scheduled = False
         self._is_paused = False
         self._is_write_closed = False
@@ -280,7 +287,7 @@ class AsyncConnection(asyncio.Protocol):
         if protocol.is_dead:
             return
         self._last_read_at = self._loop.time()
-        self._in_grace_period = False
+        self._in_grace_period = self._needs_check = False
         self._deliver(protocol.receive(data))
         self._after_receiving()
 
@@ -334,6 +341,9 @@ class AsyncConnection(asyncio.Protocol):
         protocol, transport = self.protocol, self.transport
         if self._is_paused or self._is_write_closed or transport is None:
             return
+        if self._needs_check:
+            self._ping(self._reply_timeout * IDLE_CHECK_SHARE)
+            return
         if self._deferred_iterations:
             self._deferred_iterations -= 1
             if self._deferred_iterations:
@@ -349,6 +359,17 @@ class AsyncConnection(asyncio.Protocol):
             if self._poll is not None and transport.is_closing():
                 # Nothing was written. A partial write would have been buffered and would fail later.
                 protocol.mark_unsent()
+
+    def _ping(self, timeout_s: float) -> None:
+        """Write a PING ahead of the queued commands, or shorten the timeout of the one that is under way."""
+        if self.transport is None or self.transport.is_closing() or self._is_write_closed:
+            return
+        if self.protocol.is_idle:
+            self.protocol.send_ahead(PendingInternal(_NEVER, _ignore))
+            self.transport.write(_PING)
+        ping = next(iter(self.protocol.pending))
+        ping.deadline = min(ping.deadline, self._loop.time() + timeout_s)
+        self._set_timer(min(ping.deadline, self._timer_at))
 
     def _prepare(self, pending: PendingCall | PendingBatchItem) -> tuple[Pending, bytes] | None:
         transition = pending.call.transition
@@ -405,7 +426,7 @@ class AsyncConnection(asyncio.Protocol):
         elif self.protocol.server_info is not None:
             self._dispatcher.on_handshake(self.protocol.server_info)
             self.ready.set_result(None)
-            self._set_timer(self._last_read_at + self._ping_interval)
+            self._set_timer(self._last_read_at + self._max_idle_s)
 
     def _fail_pending(self, error: EchoMQError) -> None:
         if self._timer is not None:
@@ -449,15 +470,16 @@ class AsyncConnection(asyncio.Protocol):
         """Ping an idle connection, abort one with an overdue reply, or reschedule the timer."""
         now, was_due_at = self._loop.time(), self._timer_at
         outstanding = self.protocol.pending
-        if not outstanding and self.protocol.is_ready and now >= self._last_read_at + self._ping_interval:
-            self.protocol.send_internal(PendingInternal(now + self._reply_timeout, _ignore), _PING)
-            self._flush()
+        if self.protocol.is_idle and now >= self._last_read_at + self._max_idle_s:
+            self._needs_check = True
+            if now >= self._last_read_at + self._ping_interval:
+                self._ping(self._reply_timeout)
         if not outstanding:
-            self._set_timer(self._last_read_at + self._ping_interval)
+            self._set_timer(self._last_read_at + (self._ping_interval if self._needs_check else self._max_idle_s))
             return
         earliest = min(pending.deadline for pending in outstanding)
         if now < earliest:
-            self._set_timer(earliest)
+            self._set_timer(min(earliest, now + self._max_idle_s))
         elif (lag := now - was_due_at) > _LOOP_LAG_S and not self._in_grace_period:
             self._in_grace_period = True
             self._set_timer(now + min(lag, self._reply_timeout))

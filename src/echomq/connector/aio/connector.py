@@ -36,6 +36,8 @@ class AsyncConnector:
     not executed, and `OutcomeUnknownError` if it was sent but no reply arrived. Cancelling a caller does not withdraw
     its call or affect other calls.
 
+    Connectors that are given the same `router` follow a failover together.
+
     Attributes:
         disconnects: How often a shared connection was lost. Its server may then have lost data.
         on_reconnect: Called when a shared connection is opened after a disconnect. It may lead to another primary.
@@ -46,6 +48,7 @@ class AsyncConnector:
         options: ConnectionOptions,
         *,
         dispatcher_factory: DispatcherFactory = ModuleDispatcher,
+        router: Router | None = None,
         rng: RandomSource = SYSTEM_RANDOM,
     ) -> None:
         endpoint, options = apply_url(options)
@@ -56,10 +59,11 @@ class AsyncConnector:
         self._rng = rng
         self._reply_timeout = options.reply_timeout_s
         self._tls_context = cache(tls_context)
-        self._router = Router(
-            endpoint, connect_timeout_s=options.connect_timeout_s, rng=rng, counts_replicas=counts_replicas(options)
-        )
+        self._router = router or Router(endpoint, rng=rng)
+        if counts_replicas(options):
+            self._router.require_replicas()
         self._discovery = self._new_discovery()
+        self._applied_changes = 0
         self._nodes: dict[Address, ReconnectingConnection] = {}
         self._retired: list[ReconnectingConnection] = []
         self._recent: tuple[Address, ReconnectingConnection] | None = None
@@ -71,10 +75,14 @@ class AsyncConnector:
 
     @classmethod
     async def connect(
-        cls, options: ConnectionOptions, *, dispatcher_factory: DispatcherFactory = ModuleDispatcher
+        cls,
+        options: ConnectionOptions,
+        *,
+        dispatcher_factory: DispatcherFactory = ModuleDispatcher,
+        router: Router | None = None,
     ) -> Self:
         """Return a connected connector. Makes one attempt and raises its error."""
-        connector = cls(options, dispatcher_factory=dispatcher_factory)
+        connector = cls(options, dispatcher_factory=dispatcher_factory, router=router)
         try:
             await connector._connect()
         except BaseException:
@@ -86,11 +94,12 @@ class AsyncConnector:
         """Run a call and return its verdict. `reply_timeout_ms` overrides the configured reply timeout."""
         timeout_s = self._reply_timeout if reply_timeout_ms is None else reply_timeout_ms / 1000
         loop = self._bind()
-        deadline = loop.time() + timeout_s
+        now = loop.time()
+        deadline = now + timeout_s
         # Most calls succeed on the first node, so they skip the cost of a Delivery.
         address = self._router.node_for(call.keys[0] if call.keys else None)
         connection = None if address is None else self._node(address).connection
-        if connection is None:
+        if connection is None or now > self._discovery.current_until:
             return call.decode(await self._send_one(call, timeout_s))
         pending = PendingCall(call, loop.create_future(), deadline, is_raw=False)
         connection.submit(pending)
@@ -113,6 +122,8 @@ class AsyncConnector:
         Raises only if nothing was executed.
         """
         loop = self._bind()
+        if loop.time() > self._discovery.current_until:
+            await self._discovery.catch_up()
         results: list[T | EchoMQError] = []
         batch_size = self._options.max_in_flight
         for start in range(0, len(calls), batch_size):
@@ -207,6 +218,7 @@ class AsyncConnector:
     async def _connect(self) -> None:
         """Connect to one primary. In a cluster, the others may be down."""
         self._bind()
+        await self._discovery.catch_up()
         router, errors = self._router, []
         if not router.is_dynamic:
             try:
@@ -226,13 +238,16 @@ class AsyncConnector:
     async def _ensure_topology(self) -> None:
         """Find out whether a plain URL points at a cluster, and discover the topology."""
         self._bind()
+        await self._discovery.catch_up()
         if not self._router.is_confirmed:
             await self.command("PING")
 
     async def _send_one(
         self, call: AnyCall, timeout_s: float, *, is_raw: bool = False, node: Address | None = None
     ) -> Reply:
-        deadline = self._bind().time() + timeout_s
+        loop = self._bind()
+        await self._discovery.catch_up()
+        deadline = loop.time() + timeout_s
         delivery = Delivery(self._router, (call,), timeout_s=timeout_s, rng=self._rng, node=node)
         await self._deliver(delivery, delivery.start(), deadline, is_raw=is_raw)
         return delivery.finish_one()
@@ -265,13 +280,16 @@ class AsyncConnector:
 
     def _node(self, address: Address) -> ReconnectingConnection:
         """Return the shared connection to a node, creating it if necessary."""
+        if self._applied_changes != self._router.changes:
+            self._apply_topology()
         recent = self._recent
         if recent is not None and recent[0] is address and recent[1].connection is not None:
             return recent[1]
         node = self._nodes.get(address)
         if node is None or node.is_retired:
-            node = self._nodes[address] = self._new_connection(
-                address, router=self._router, on_connect=self._report_connect, on_disconnect=self._count_disconnect
+            self._apply_topology()  # The disconnect from a former primary must be counted before `_report_connect`.
+            node = self._nodes[address] = self._new_data_connection(
+                address, on_connect=self._report_connect, on_disconnect=self._count_disconnect
             )
         self._recent = (address, node)
         return node
@@ -291,9 +309,8 @@ class AsyncConnector:
         on_disconnect: Callable[[], None] | None = None,
     ) -> ReconnectingConnection:
         """Return a dedicated connection that goes to the owner of `key` whenever it connects."""
-        return self._new_connection(
+        return self._new_data_connection(
             self._router.node_for(key) or self._router.endpoint.template,
-            router=self._router,
             locate=partial(self._locate, key),
             on_push=on_push,
             on_disconnect=on_disconnect,
@@ -304,6 +321,10 @@ class AsyncConnector:
             await self._discovery.wait_until_known(None)
         return address
 
+    def _new_data_connection(self, address: Address, **options: Any) -> ReconnectingConnection:
+        self._discovery.start()  # Another connector may have found that the server is a cluster node.
+        return self._new_connection(address, router=self._router, on_report=self._discovery.wake, **options)
+
     def _new_connection(self, address: Address, **options: Any) -> ReconnectingConnection:
         tls = None if address.tls is None else self._tls_context(address.tls)
         return ReconnectingConnection(
@@ -311,18 +332,22 @@ class AsyncConnector:
         )
 
     def _new_discovery(self) -> AsyncDiscovery:
-        return AsyncDiscovery(self._router, self._new_connection, self._apply_topology)
+        return AsyncDiscovery(self._router, self._new_connection, self._apply_topology, self._options.connect_timeout_s)
 
     def _apply_topology(self) -> None:
         """Disconnect from former primaries, and move dedicated connections to their keys' owners."""
         router = self._router
-        for address in [address for address in self._nodes if not router.is_member(address)]:
-            node = self._nodes.pop(address)
-            node.retire()
-            self._retired.append(node)
+        self._applied_changes = router.changes
+        for address, node in list(self._nodes.items()):
+            if router.is_member(address):
+                node.relocate(address)  # Its name may have moved.
+            else:
+                self._nodes.pop(address).retire()
+                self._retired.append(node)
         self._retired = [node for node in self._retired if node.has_sockets]
         for connection, key in list(self._dedicated.items()):
-            if not router.is_routed_to(connection.address, key) and (owner := router.node_for(key)) is not None:
+            owner = connection.address if router.is_routed_to(connection.address, key) else router.node_for(key)
+            if owner is not None:
                 connection.relocate(owner)
 
     def _forget(self, connection: AsyncPubSub | LongPollConnection) -> None:

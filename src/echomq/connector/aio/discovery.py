@@ -1,30 +1,44 @@
-"""Periodically ask the sentinels or cluster nodes for the current primaries, so that calls follow a failover."""
+"""Refresh the router in the background, so that calls follow a failover."""
 
 import asyncio
 import contextvars
+import math
 from collections.abc import Callable
 from contextlib import closing, suppress
+from typing import Final
 
 from echomq._utils.errors import ConnectTimeoutError
-from echomq._utils.event_loop import allow_abandoning, wait_event
+from echomq._utils.event_loop import allow_abandoning, run_in_thread, wait_event
 from echomq.connector.address import Address
 from echomq.connector.aio.connection import AsyncConnection, PendingCall
 from echomq.connector.aio.reconnect import ReconnectingConnection
 from echomq.connector.commands import command_call
-from echomq.connector.topology.router import Query, Router
+from echomq.connector.topology.router import MAX_OVERDUE_S, MAX_REFRESH_WAIT_S, Router
+from echomq.connector.topology.sources import MAX_SOURCE_IDLE_S, Query
 from echomq.errors import ClosedError, DisconnectedError, EchoMQError
 from echomq.protocol.call import Reply
 
+_TAKEOVER_DELAY_S: Final = 0.2
+"""How long the task of another connector, which ran the last refresh, has to finish the next one."""
+
+_MAX_SLEEP_S: Final = 1.5
+"""How long an idle connector can miss what another one has found."""
+
 
 class AsyncDiscovery:
-    """Refreshes a router from a background task. A standalone server needs none, so none is started.
+    """Refreshes a router from a background task. A fixed address needs none, so none is started.
 
-    The queries have their own connection, because their short timeout would drop one that is shared with calls.
+    The queries have their own connections, because their short timeout would drop one that is shared with calls.
 
     Args:
         router: The router to refresh.
         new_connection: Returns an unopened connection to a sentinel or cluster node.
-        on_refresh: Called after each refresh.
+        on_refresh: Called whenever this or another connector may have refreshed the router.
+        timeout_s: The longest that a query may take.
+
+    Attributes:
+        current_until: The event loop time after which calls must await `catch_up`. It only passes if the task has not
+            been running, as in a new or frozen loop.
     """
 
     def __init__(
@@ -32,24 +46,39 @@ class AsyncDiscovery:
         router: Router,
         new_connection: Callable[[Address], ReconnectingConnection],
         on_refresh: Callable[[], None],
+        timeout_s: float,
     ) -> None:
+        self.current_until = -math.inf if router.can_change else math.inf
         self._router = router
         self._new_connection = new_connection
         self._on_refresh = on_refresh
-        self._source: ReconnectingConnection | None = None
+        self._timeout_s = timeout_s
+        self._sources: dict[Address, tuple[ReconnectingConnection, float]] = {}  # With the time of the last query.
         self._task: asyncio.Task[None] | None = None
         self._is_stale = asyncio.Event()
         self._refreshed = asyncio.Event()
         self._error: EchoMQError | None = None
         self._is_closed = False
-        router.on_stale = self._wake
 
     def start(self) -> None:
         """Start the task if it is needed and not running."""
-        if self._router.is_dynamic and not self._is_closed and (self._task is None or self._task.done()):
+        if self._router.can_change and not self._is_closed and (self._task is None or self._task.done()):
             loop = asyncio.get_running_loop()
             self._task = loop.create_task(self._run(), name="echomq discovery", context=contextvars.Context())
             allow_abandoning(self._task)
+
+    def wake(self) -> None:
+        """Have the task check whether a refresh is due."""
+        self._is_stale.set()
+        self.start()
+
+    async def catch_up(self) -> None:
+        """Wait briefly for a refresh that the task has missed, because a replaced primary may still accept calls."""
+        loop, router = asyncio.get_running_loop(), self._router
+        if loop.time() > self.current_until and router.is_known and router.seconds_until_refresh() <= 0:
+            self.wake()
+            await wait_event(self._refreshed, MAX_REFRESH_WAIT_S)
+            self.current_until = max(self.current_until, loop.time() + self._timeout_s)
 
     async def wait_until_known(self, deadline: float | None) -> None:
         """Wait until keys can be routed. Raise the error of the next attempt, or time out at `deadline`."""
@@ -57,13 +86,14 @@ class AsyncDiscovery:
             if self._is_closed:
                 raise ClosedError("The connector is closed")
             self._router.mark_stale()
+            self.wake()
             try:
                 async with asyncio.timeout_at(deadline):
                     await self._refreshed.wait()
             except TimeoutError:
                 reason = self._error or f"no {self._router.endpoint} address responded"
                 raise DisconnectedError(f"Timed out connecting: {reason}") from self._error
-            if self._error is not None:
+            if self._error is not None and not self._router.is_known:
                 raise self._error.with_traceback(None)
 
     async def close(self) -> None:
@@ -73,48 +103,62 @@ class AsyncDiscovery:
         if self._task is not None:
             self._task.cancel()
             await asyncio.wait([self._task])
-        await self._disconnect()
+        await self._disconnect_idle(math.inf)
 
     def detach(self) -> list[AsyncConnection]:
         """Release inherited sockets after a fork. See `ReconnectingConnection.detach`."""
         self._is_closed = True
-        return [] if self._source is None else self._source.detach()
-
-    def _wake(self) -> None:
-        self._is_stale.set()
-        self.start()
+        return [connection for source, _ in self._sources.values() for connection in source.detach()]
 
     async def _run(self) -> None:
+        loop, router = asyncio.get_running_loop(), self._router
         while not self._is_closed:
-            if (delay_s := self._router.seconds_until_refresh()) > 0:
-                self._is_stale.clear()
-                await wait_event(self._is_stale, delay_s)
-                continue
-            try:
-                await self._refresh()
-                self._error = None
-            except EchoMQError as error:
-                self._error = error
-            self._on_refresh()
-            refreshed, self._refreshed = self._refreshed, asyncio.Event()
-            refreshed.set()
-            if self._error is not None and not self._error.is_unreachable:
+            if self._is_stale.is_set() or router.refresher is None:
+                router.refresher = self
+            self._is_stale.clear()
+            is_due = self._seconds_until_turn() <= 0
+            if is_due:
+                self._error = await self._refresh()
+            if is_due or router.is_known:
+                self._on_refresh()
+                refreshed, self._refreshed = self._refreshed, asyncio.Event()
+                refreshed.set()
+            if is_due and self._error is not None and not self._error.is_unreachable:
                 return  # Repeating a configuration error is pointless. The next call starts a new task.
+            delay_s = min(max(self._seconds_until_turn(), 0), _MAX_SLEEP_S)
+            self.current_until = loop.time() + delay_s + MAX_OVERDUE_S
+            await self._disconnect_idle(loop.time() - MAX_SOURCE_IDLE_S)
+            await wait_event(self._is_stale, delay_s)
 
-    async def _refresh(self) -> None:
-        with closing(self._router.discover()) as discovery, suppress(StopIteration):
-            query = next(discovery)
-            while True:
-                query = discovery.send(await self._run_query(query))
+    def _seconds_until_turn(self) -> float:
+        return self._router.seconds_until_refresh() + (0 if self._router.refresher is self else _TAKEOVER_DELAY_S)
+
+    async def _refresh(self) -> EchoMQError | None:
+        self._router.refresher = self
+        if asyncio.get_running_loop().time() <= self.current_until:
+            self.current_until = math.inf  # Calls do not wait for a refresh that started on time.
+        if not self._router.is_dynamic:
+            await run_in_thread(self._router.refresh_name)
+            return None
+        try:
+            with closing(self._router.discover(self._timeout_s)) as discovery, suppress(StopIteration):
+                query = next(discovery)
+                while True:
+                    query = discovery.send(await self._run_query(query))
+        except EchoMQError as error:
+            return error
+        return None
 
     async def _run_query(self, query: Query) -> Reply | EchoMQError:
         loop = asyncio.get_running_loop()
         deadline = loop.time() + query.timeout_s
+        source, _ = self._sources.get(query.node, (None, 0))
+        if source is None or source.connection is None or query.reconnects:
+            await self._disconnect(query.node)
+            source = self._new_connection(query.node)
+        self._sources[query.node] = source, loop.time()
         try:
-            source = self._source
-            if source is None or source.address != query.node or source.connection is None:
-                await self._disconnect()
-                source = self._source = self._new_connection(query.node)
+            if source.connection is None:
                 async with asyncio.timeout_at(deadline):
                     await source.connect()
             if source.connection is None:
@@ -127,8 +171,13 @@ class AsyncDiscovery:
         except EchoMQError as error:
             return error
 
-    async def _disconnect(self) -> None:
-        if self._source is not None:
-            self._source.retire(grace_s=0)
-            await self._source.close()
-            self._source = None
+    async def _disconnect_idle(self, since: float) -> None:
+        for node in [node for node, (_, used_at) in self._sources.items() if used_at < since]:
+            await self._disconnect(node)
+
+    async def _disconnect(self, node: Address) -> None:
+        if node in self._sources:
+            source, _ = self._sources[node]
+            source.retire(grace_s=0)
+            await source.close()
+            self._sources.pop(node, None)

@@ -15,6 +15,7 @@ import math
 import os
 from collections.abc import Awaitable, Callable, Collection
 from contextlib import suppress
+from functools import partial
 from typing import Final, Protocol, TypeVar
 
 from echomq._utils.clock import SYSTEM_RANDOM
@@ -216,7 +217,7 @@ class LongPollConnection:
         return self._node.address
 
     def relocate(self, address: Address) -> None:
-        """Move to another node, which counts as a disconnect."""
+        """See `ReconnectingConnection.relocate`. A move counts as a disconnect."""
         self._node.relocate(address)
 
     def detach(self) -> list[AsyncConnection]:
@@ -255,11 +256,13 @@ class LongPollConnection:
     def _send_blpop(self, connection: AsyncConnection, wait_ms: int, deadline_s: float) -> None:
         self._blpop_keys = self._keys
         command = pack((b"BLPOP", *self._keys, self._interrupt_key, b"%d.%03d" % divmod(wait_ms, 1000)))
-        connection.send_command(command, deadline=deadline_s, callback=self._handle_blpop_reply)
+        connection.send_command(command, deadline=deadline_s, callback=partial(self._handle_blpop_reply, connection))
         self._blpop_connection, self._blpop_deadline_s, self._is_redirected = connection, deadline_s, False
 
-    def _handle_blpop_reply(self, reply: Reply) -> None:
-        self._forget_blpop()
+    def _handle_blpop_reply(self, connection: AsyncConnection, reply: Reply) -> None:
+        if connection is self._blpop_connection:  # A connection that was replaced can still reply.
+            self._forget_blpop()
+        self._changed.set()
         match reply:
             case [self._interrupt_key, _]:
                 pass

@@ -113,7 +113,7 @@ class AsyncPubSub:
         return self._node.address
 
     def relocate(self, address: Address) -> None:
-        """Move to another node, which counts as a disconnect."""
+        """See `ReconnectingConnection.relocate`. A move counts as a disconnect."""
         self._node.relocate(address)
 
     def detach(self) -> list[AsyncConnection]:

@@ -9,7 +9,7 @@ from collections.abc import Awaitable, Callable
 from functools import partial
 from typing import Final, Protocol
 
-from echomq._utils.clock import RandomSource
+from echomq._utils.clock import SYSTEM_CLOCK, RandomSource
 from echomq._utils.errors import ConnectTimeoutError, CredentialsError, OverloadedError
 from echomq._utils.event_loop import allow_abandoning, run_in_thread
 from echomq.connector.address import Address, no_reply_hint, timeout_hint, tls_error_hint
@@ -20,6 +20,7 @@ from echomq.connector.credentials import fetch_credentials
 from echomq.connector.dispatch import MODULE_VERSION, DispatcherFactory
 from echomq.connector.durability import Confirmer, DurableOptions
 from echomq.connector.handshake import HandshakeSettings, auth_error
+from echomq.connector.network import HostName, Peer, is_ip_address, new_tcp_socket, resolve, share_time
 from echomq.connector.options import ConnectionOptions, reconnect_backoff
 from echomq.connector.resp import pack
 from echomq.connector.topology.router import NotSentError, Router
@@ -58,6 +59,7 @@ class ReconnectingConnection:
         rng: Source of jitter.
         tls: The TLS context, if the address uses TLS.
         router: Is informed of handshakes, error replies and failures.
+        on_report: Called after each such report, which may have made a refresh of the router due.
         locate: Returns the address for each attempt, if it can change.
         on_push: Receives pub/sub messages.
         on_connect: Called when a connection has been opened in the background.
@@ -73,6 +75,7 @@ class ReconnectingConnection:
         rng: RandomSource,
         tls: ssl.SSLContext | None = None,
         router: Router | None = None,
+        on_report: Callable[[], None] = lambda: None,
         locate: Callable[[], Awaitable[Address]] | None = None,
         on_push: Callable[[list[Reply]], None] | None = None,
         on_connect: Callable[[], None] | None = None,
@@ -83,6 +86,7 @@ class ReconnectingConnection:
         self._options = options
         self._dispatcher_factory = dispatcher_factory
         self._router = router
+        self._on_report = on_report
         self._locate = locate
         self._on_push = on_push
         self._on_connect = on_connect
@@ -138,10 +142,13 @@ class ReconnectingConnection:
         self._wake()
 
     def relocate(self, address: Address) -> None:
-        """Switch to another node immediately, even if the current one is not responding."""
-        if address != self.address and self._fatal_error is None:
-            is_in_use = self.connection is not None or self._connecting is not None
-            self._abandon_node(_RETIRE_GRACE_S)
+        """Reconnect if `address` is another node or may lead to one now, without waiting for the current one."""
+        connection, router = self.connection, self._router
+        has_moved = connection is not None and router is not None and router.has_left(connection.peer)
+        if (has_moved or address != self.address) and self._fatal_error is None:
+            is_in_use = connection is not None or self._connecting is not None
+            # The same address may still lead to the same healthy server, so its calls keep their full time.
+            self._abandon_node(self._options.reply_timeout_s if has_moved else _RETIRE_GRACE_S)
             self.address = address
             self._backoff.reset()
             if is_in_use:
@@ -237,6 +244,7 @@ class ReconnectingConnection:
     def _report_failure(self) -> None:
         if self._router is not None:
             self._router.report_failure(self.address)
+            self._on_report()
 
     async def _connect_once(self) -> AsyncConnection:
         settings = await _with_current_credentials(handshake_settings(self.address, self._options))
@@ -293,7 +301,9 @@ class ReconnectingConnection:
         return connection
 
     def _handle_error_reply(self, address: Address, reply: ErrorReply) -> bool:
-        return self._router is not None and self._router.handle_error(address, reply)
+        should_reconnect = self._router is not None and self._router.handle_error(address, reply)
+        self._on_report()
+        return should_reconnect
 
     def _log_connected(self, connection: AsyncConnection) -> None:
         """Log the dispatch mode, at INFO level if the module was loaded or unloaded since the last connection."""
@@ -312,7 +322,8 @@ class ReconnectingConnection:
             await loop.create_unix_connection(lambda: connection, address.unix_path)
         else:
             name = None if self._tls is None else address.server_name or address.host
-            sock = await _open_tcp_socket(address)
+            host_name = None if self._router is None else self._router.name
+            sock, connection.peer = await _open_tcp_socket(address, host_name, self._options.connect_timeout_s)
             await loop.create_connection(lambda: connection, sock=sock, ssl=self._tls, server_hostname=name)
 
     def _handle_disconnect(self, connection: AsyncConnection) -> None:
@@ -374,30 +385,25 @@ async def _renew_credentials(connection: AsyncConnection, settings: HandshakeSet
             _log.warning("Cannot renew the credentials for %s: %s", address, error)
 
 
-async def _open_tcp_socket(address: Address) -> socket.socket:
-    """Try each of the host's addresses in turn, and raise the error of the last one.
+async def _open_tcp_socket(address: Address, name: HostName | None, timeout_s: float) -> tuple[socket.socket, Peer]:
+    """The counterpart of `connect_socket`.
 
     asyncio would resolve the hostname in the default executor, which the application may have saturated.
     """
-    resolve = partial(socket.getaddrinfo, address.host, address.port, type=socket.SOCK_STREAM)
-    try:
-        candidates = resolve(flags=socket.AI_NUMERICHOST)
-    except socket.gaierror:
-        candidates = await run_in_thread(resolve)
-    for family, socket_type, protocol, _, sockaddr in candidates[:-1]:
+    loop = asyncio.get_running_loop()
+    deadline = loop.time() + timeout_s
+    if name is not None:
+        candidates = name.candidates or await run_in_thread(partial(name.look_up, timeout_s))
+    else:
+        candidates = resolve(address) if is_ip_address(address.host) else await run_in_thread(partial(resolve, address))
+    errors = []
+    for candidate, share_s in share_time(candidates, deadline - loop.time()):
         try:
-            return await _connect_socket(socket.socket(family, socket_type, protocol), sockaddr)
-        except OSError:
-            continue
-    family, socket_type, protocol, _, sockaddr = candidates[-1]
-    return await _connect_socket(socket.socket(family, socket_type, protocol), sockaddr)
-
-
-async def _connect_socket(sock: socket.socket, sockaddr: tuple[object, ...]) -> socket.socket:
-    try:
-        sock.setblocking(False)  # noqa: FBT003 - positional-only
-        await asyncio.get_running_loop().sock_connect(sock, sockaddr)
-    except BaseException:
-        sock.close()
-        raise
-    return sock
+            with new_tcp_socket(candidate) as sock:
+                sock.setblocking(False)  # noqa: FBT003 - positional-only
+                async with asyncio.timeout(share_s):
+                    await loop.sock_connect(sock, candidate.sockaddr)
+                return sock, Peer(candidate.sockaddr[0], SYSTEM_CLOCK.monotonic())
+        except OSError as error:
+            errors.append(error)
+    raise errors[-1]

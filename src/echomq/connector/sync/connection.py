@@ -16,6 +16,7 @@ from echomq.connector.address import Address, no_reply_hint, timeout_hint, tls_e
 from echomq.connector.commands import handshake_settings
 from echomq.connector.dispatch import AnyCall, Dispatcher
 from echomq.connector.handshake import ServerInfo, auth_error
+from echomq.connector.network import HostName, connect_socket
 from echomq.connector.options import ConnectionOptions
 from echomq.connector.resp import ASKING, ConnectionState, RespProtocol, pack
 from echomq.errors import DisconnectedError, EchoMQError, OutcomeUnknownError
@@ -63,7 +64,7 @@ class SyncConnection:
     replies or a partial command behind. The flag then stays False, which makes the connection unusable.
 
     `is_replaced` returns whether another node has taken over, as after a failover. It is called twice per second while
-    the server is silent, and True ends the wait.
+    the server is silent, and True ends the wait. `name`, if given, supplies the IP addresses to try.
     """
 
     def __init__(
@@ -73,8 +74,10 @@ class SyncConnection:
         dispatcher: Dispatcher,
         tls: ssl.SSLContext | None,
         is_replaced: Callable[[], bool] | None = None,
+        name: HostName | None = None,
     ) -> None:
         self.address = address
+        self._name = name
         self._is_replaced = is_replaced
         self._asking = False
         self.is_clean = True
@@ -88,7 +91,6 @@ class SyncConnection:
         self._is_subscribed = False
         self._pushes: list[Reply] = []
         self._timeout_s = 0.0
-        self._ping_s = options.ping_interval_s
         deadline = SYSTEM_CLOCK.monotonic() + options.connect_timeout_s
         self._socket = self._open_socket(deadline, tls)
         # The sockets of TLS, gevent and eventlet do their own waiting, so they ignore the kernel's timeouts.
@@ -102,7 +104,7 @@ class SyncConnection:
         except BaseException:
             self.close()
             raise
-        self._last_read_at = SYSTEM_CLOCK.monotonic()
+        self.last_read_at = SYSTEM_CLOCK.monotonic()
 
     @property
     def resp(self) -> int:
@@ -120,8 +122,8 @@ class SyncConnection:
         self._protocol.abort(DisconnectedError("The connection is closed"))
         self._socket.close()
 
-    def is_usable(self, *, ping: bool = True) -> bool:
-        """Check that the connection is alive, with a PING if it has been idle for the ping interval, or AUTH if due."""
+    def is_usable(self, max_idle_s: float, timeout_s: float) -> bool:
+        """Check that the connection is alive. After `max_idle_s`, it must reply to PING within `timeout_s`."""
         protocol = self._protocol
         if protocol.state is not _READY or not self.is_clean:
             return False
@@ -129,12 +131,11 @@ class SyncConnection:
         try:
             if self._poll(0):
                 self._read_available()
-            if ping:
-                now = SYSTEM_CLOCK.monotonic()
-                if now > self._reauth_at:
-                    self._reauthenticate()
-                if now - self._last_read_at > self._ping_s:
-                    self._round_trip(_PING)
+            now = SYSTEM_CLOCK.monotonic()
+            if now - self.last_read_at > max_idle_s:
+                self._round_trip(_PING, timeout_s)
+            if now > self._reauth_at:
+                self._reauthenticate(timeout_s)
         except (EchoMQError, OSError):
             return False
         self.is_clean = True
@@ -169,7 +170,7 @@ class SyncConnection:
                         results[entry] = reply
                     else:
                         self._handle_reply(entry, reply, calls, results, is_raw=is_raw)
-                if protocol.error is not None or self._last_read_at > deadline:
+                if protocol.error is not None or self.last_read_at > deadline:
                     self._raise_if_failed(deadline)
                 if not protocol.pending:
                     break
@@ -228,7 +229,7 @@ class SyncConnection:
     def _try_open_socket(self, deadline: float, tls: ssl.SSLContext | None) -> socket.socket:
         address = self.address
         try:
-            sock = _connect_socket(address, deadline)
+            sock, self.peer = connect_socket(address, deadline, self._name)
         except TimeoutError:
             raise self._connect_timeout_error() from None
         except (OSError, UnicodeError) as error:
@@ -389,13 +390,13 @@ class SyncConnection:
         protocol = self._protocol
         if protocol.error is not None:
             raise protocol.error
-        if deadline is not None and self._last_read_at > deadline and (protocol.in_flight or not protocol.is_ready):
+        if deadline is not None and self.last_read_at > deadline and (protocol.in_flight or not protocol.is_ready):
             raise self._reply_timeout_error()
 
     def _feed(self, data: bytes) -> list[tuple[_Entry | None, Reply]]:
         if not data:
             raise DisconnectedError(f"Lost connection to {self.address} (closed by the server)")
-        self._last_read_at = SYSTEM_CLOCK.monotonic()
+        self.last_read_at = SYSTEM_CLOCK.monotonic()
         replies = self._protocol.receive(data)
         if self._is_subscribed:
             self._pushes += [reply for entry, reply in replies if entry is None]
@@ -415,12 +416,12 @@ class SyncConnection:
         self._feed(data)
         self._raise_if_failed(None)
 
-    def _reauthenticate(self) -> None:
+    def _reauthenticate(self, timeout_s: float) -> None:
         """Send the callback's credentials if they have changed. After a failure, the old ones stay in effect."""
         try:
             settings = self._settings.with_current_credentials()
             if settings != self._settings and isinstance(
-                reply := self._round_trip(pack(settings.auth_command)), ErrorReply
+                reply := self._round_trip(pack(settings.auth_command), timeout_s), ErrorReply
             ):
                 raise auth_error(settings, reply)
             self._settings = settings
@@ -428,8 +429,8 @@ class SyncConnection:
             _log.warning("Cannot renew the credentials for %s: %s", self.address, error)
         self._reauth_at = SYSTEM_CLOCK.monotonic() + self._options.reauth_interval_s
 
-    def _round_trip(self, command: bytes) -> Reply:
-        self._set_timeout(self._options.reply_timeout_s)
+    def _round_trip(self, command: bytes, timeout_s: float) -> Reply:
+        self._set_timeout(timeout_s)
         self._protocol.send_internal(_INTERNAL, command)
         self._write(self._protocol.data_to_send(), is_first=False)
         replies: dict[_Entry, Reply] = {}
@@ -473,20 +474,3 @@ def _timeval(seconds: float) -> bytes:
     """Encode a socket timeout. It is at least a microsecond, because zero means none."""
     whole_seconds = int(seconds)
     return struct.pack("ll", whole_seconds, max(int((seconds - whole_seconds) * 1e6), 0 if whole_seconds else 1))
-
-
-def _connect_socket(address: Address, deadline: float) -> socket.socket:
-    seconds = max(deadline - SYSTEM_CLOCK.monotonic(), 0.001)
-    if address.unix_path is None:
-        sock = socket.create_connection((address.host, address.port), timeout=seconds)
-        sock.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)
-        sock.setsockopt(socket.SOL_SOCKET, socket.SO_KEEPALIVE, 1)
-        return sock
-    sock = socket.socket(socket.AF_UNIX, socket.SOCK_STREAM)
-    try:
-        sock.settimeout(seconds)
-        sock.connect(address.unix_path)
-    except BaseException:
-        sock.close()
-        raise
-    return sock

@@ -17,6 +17,7 @@ from echomq.connector.address import Address, apply_url, tls_context
 from echomq.connector.commands import CommandArg, command_call, decode_or_error
 from echomq.connector.dispatch import AnyCall, DispatcherFactory, ModuleDispatcher
 from echomq.connector.durability import Confirmer, DurableOptions, counts_replicas
+from echomq.connector.network import IDLE_CHECK_SHARE, MAX_UNCHECKED_IDLE_S, Peer
 from echomq.connector.options import ConnectionOptions, reconnect_backoff
 from echomq.connector.sync.connection import StaleConnectionError, SyncConnection
 from echomq.connector.sync.discovery import SyncDiscovery
@@ -64,13 +65,15 @@ class _Node:
 class SyncConnector:
     """Keeps a connection to each node, on which threads take turns to send calls and read the replies (an *exchange*).
 
-    Thread-safe, and starts no threads. Enqueues and the other writes to which `durability` applies are collected while
+    Thread-safe, and keeps no threads. Enqueues and the other writes to which `durability` applies are collected while
     the connection is busy, and sent together by `GroupCommit`.
 
     Connects on first use and reconnects automatically, including after a fork. With Sentinel or Cluster, it follows
     redirects and waits for a failover for most of the reply timeout. A call raises `ConnectionFailedError` if it was
     not executed, `OutcomeUnknownError` if it was sent but no reply arrived, and `UsageError` if it interrupts
     another call to the same node on the same thread.
+
+    Connectors that are given the same `router` follow a failover together.
 
     Attributes:
         on_reconnect: Called when calls are about to use a new connection, which may lead to another primary.
@@ -81,6 +84,7 @@ class SyncConnector:
         options: ConnectionOptions,
         *,
         dispatcher_factory: DispatcherFactory = ModuleDispatcher,
+        router: Router | None = None,
         rng: RandomSource = SYSTEM_RANDOM,
         sleep: Callable[[float], None] | None = None,
     ) -> None:
@@ -91,11 +95,14 @@ class SyncConnector:
         self._rng = rng
         self._sleep = sleep or SYSTEM_CLOCK.sleep
         self._reply_timeout = options.reply_timeout_s
+        self._max_idle_s = min(options.ping_interval_s, MAX_UNCHECKED_IDLE_S)
         self._tls_context = cache(tls_context)
-        self._router = Router(
-            endpoint, connect_timeout_s=options.connect_timeout_s, rng=rng, counts_replicas=counts_replicas(options)
+        self._router = router or Router(endpoint, rng=rng)
+        if counts_replicas(options):
+            self._router.require_replicas()
+        self._discovery = SyncDiscovery(
+            self._router, self._open_connection, self._apply_topology, options.connect_timeout_s
         )
-        self._discovery = SyncDiscovery(self._router, self._open_connection, self._apply_topology)
         self._nodes: dict[Address, _Node] = {}
         self._recent: _Node | None = None
         self._groups: dict[Address | None, GroupCommit] = {}
@@ -103,9 +110,15 @@ class SyncConnector:
         self._is_closed = False
 
     @classmethod
-    def connect(cls, options: ConnectionOptions, *, dispatcher_factory: DispatcherFactory = ModuleDispatcher) -> Self:
+    def connect(
+        cls,
+        options: ConnectionOptions,
+        *,
+        dispatcher_factory: DispatcherFactory = ModuleDispatcher,
+        router: Router | None = None,
+    ) -> Self:
         """Return a connected connector. Makes one attempt and raises its error."""
-        connector = cls(options, dispatcher_factory=dispatcher_factory)
+        connector = cls(options, dispatcher_factory=dispatcher_factory, router=router)
         try:
             connector._connect()
         except BaseException:
@@ -203,6 +216,11 @@ class SyncConnector:
         self._ensure_topology()
         return self._locate(key)
 
+    def is_current(self, key: bytes, node: Address, peer: Peer) -> bool:
+        """Return whether a socket that `connect_socket` has connected to `node` still leads to the owner of `key`."""
+        self._prepare()
+        return self._router.is_routed_to(node, key) and not self._router.has_left(peer)
+
     def subscribe(self, *channels: bytes | str) -> SyncPubSub:
         """Return a subscription with a dedicated connection, which follows the owner of the first channel's slot.
 
@@ -210,7 +228,10 @@ class SyncConnector:
         """
         self._check_open()
         names = [channel if isinstance(channel, bytes) else channel.encode() for channel in channels]
-        return SyncPubSub(lambda: self._follow(names[0]), self._options, names, rng=self._rng)
+        key = names[0] if names else b""
+        return SyncPubSub(
+            partial(self._follow, key), partial(self.is_current, key), self._options, names, rng=self._rng
+        )
 
     def close(self) -> None:
         """Wait for the current exchanges and close all connections. Idempotent."""
@@ -232,6 +253,7 @@ class SyncConnector:
 
     def _connect(self) -> None:
         """Connect to one primary. In a cluster, the others may be down."""
+        self._prepare()
         router, errors = self._router, []
         if not router.is_dynamic:
             node = self._node(router.endpoint.seeds[0])
@@ -259,7 +281,7 @@ class SyncConnector:
     def _prepare(self) -> None:
         if self._pid != os.getpid():
             self._reset_after_fork()
-        if self._router.is_dynamic and self._router.seconds_until_refresh() <= 0:
+        if self._router.can_change and self._router.seconds_until_refresh() <= 0:
             self._check_open()
             self._discovery.refresh_if_due()
 
@@ -355,7 +377,10 @@ class SyncConnector:
     ) -> list[Reply | EchoMQError]:
         while True:
             connection = node.connection
-            if connection is None or not connection.is_usable():
+            if connection is None or (self._router.changes and self._router.has_left(connection.peer)):
+                connection = self._reconnect(node, deadline)
+            elif not connection.is_usable(self._max_idle_s, timeout_s * IDLE_CHECK_SHARE):
+                self._router.report_failure(node.address)
                 connection = self._reconnect(node, deadline)
             try:
                 results = connection.exchange(calls, deadline, timeout_s, is_raw=is_raw, asking=asking)
@@ -390,6 +415,7 @@ class SyncConnector:
                     raise
                 self._back_off(node, deadline, error)
             else:
+                self._apply_topology()  # Another connector may have done the refresh.
                 self.on_reconnect()
                 return connection
 
@@ -452,7 +478,7 @@ class SyncConnector:
         connection_type: Callable[..., SyncConnection] = SyncConnection
         if isinstance(options, DurableOptions):
             connection_type = partial(SyncDurableConnection, confirmer=Confirmer(options, address, self._router))
-        return connection_type(address, options, self._dispatcher_factory(), tls, is_replaced)
+        return connection_type(address, options, self._dispatcher_factory(), tls, is_replaced, self._router.name)
 
     def _apply_topology(self) -> None:
         """Disconnect from former primaries. A node that is in use is left for the next refresh."""

@@ -6,6 +6,8 @@ from typing import Final, Self
 
 from echomq._utils.clock import SYSTEM_CLOCK, RandomSource
 from echomq._utils.errors import RequiresResp3Error
+from echomq.connector.address import Address
+from echomq.connector.network import Peer
 from echomq.connector.options import ConnectionOptions, reconnect_backoff
 from echomq.connector.resp import PubSubMessage, parse_push
 from echomq.connector.sync.connection import SyncConnection
@@ -14,6 +16,7 @@ from echomq.protocol.call import ErrorReply
 from echomq.protocol.sizes import MAX_BATCH_ARGS
 
 _MAX_WAIT_S: Final = 3_600.0
+_CHECK_INTERVAL_S: Final = 0.5
 
 
 class SyncPubSub:
@@ -21,7 +24,7 @@ class SyncPubSub:
 
     Entering it, or the first `get`, connects and waits for the server to confirm the channels. That can raise
     `ConnectionFailedError`, `RequiresResp3Error`, or `ServerError` for a rejected channel. Later disconnects are
-    handled by resubscribing.
+    handled by resubscribing, and so is a connection for which `is_current` returns False.
 
     Attributes:
         reconnects: The number of reconnects so far. Messages may have been lost during each.
@@ -30,6 +33,7 @@ class SyncPubSub:
     def __init__(
         self,
         connect: Callable[[], SyncConnection],
+        is_current: Callable[[Address, Peer], bool],
         options: ConnectionOptions,
         channels: list[bytes],
         *,
@@ -39,6 +43,7 @@ class SyncPubSub:
             raise ValidationError("subscribe() requires at least one channel")
         self.reconnects = 0
         self._connect = connect
+        self._is_current = is_current
         self._options = options
         self._channels = channels
         self._connection: SyncConnection | None = None
@@ -124,10 +129,12 @@ class SyncPubSub:
                 return
             self._subscribe()
             return
-        connection = self._connection
-        received = self._buffer(connection.read_pushes(min(remaining_s, self._options.ping_interval_s)))
+        connection, options = self._connection, self._options
+        received = self._buffer(connection.read_pushes(min(remaining_s, options.ping_interval_s, _CHECK_INTERVAL_S)))
         connection.is_clean = True
-        if not received and not connection.is_usable():
+        if not self._is_current(connection.address, connection.peer):
+            raise DisconnectedError(f"{connection.address} is no longer the primary")
+        if not received and not connection.is_usable(options.ping_interval_s, options.reply_timeout_s):
             raise DisconnectedError("Lost the pub/sub connection")
 
     def _subscribe(self) -> None:

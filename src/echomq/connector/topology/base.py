@@ -1,7 +1,7 @@
 """The topology interface and its standalone implementation."""
 
 from abc import ABC, abstractmethod
-from collections.abc import Collection, Sequence
+from collections.abc import Collection, Hashable, Sequence
 
 from echomq.connector.address import Address
 from echomq.errors import DurabilityError
@@ -43,7 +43,7 @@ class Topology:
 
 
 class Standalone(Topology):
-    """A single address. If a failover points its name at another server, reconnecting finds that one."""
+    """A single address. A failover may point its name at another server, which `HostName` notices."""
 
     def __init__(self, address: Address) -> None:
         self.primaries = (address,)
@@ -54,16 +54,35 @@ class DynamicTopology(Topology, ABC):
 
     Attributes:
         command: The command that returns the topology.
+        epoch_command: The command that returns the topology's epoch, which every failover increments.
         refresh_interval_s: How long a reply is trusted if nothing fails.
         sources: The nodes to send `command` to.
+        voters: The sources that decide on a failover.
+        majority: How many sources must have replied recently.
         source_name: What error messages call a source.
     """
 
     command: tuple[bytes, ...]
+    epoch_command: tuple[bytes, ...]
     refresh_interval_s: float
     sources: Sequence[Address]
+    voters: Sequence[Address]
+    majority: int
     source_name: str
+
+    @abstractmethod
+    def parse_owners(self, source: Address, reply: Reply) -> Hashable:
+        """Return a value that is equal for replies to `command` that route alike. Raises `ConnectionFailedError`."""
+
+    @abstractmethod
+    def parse_epoch(self, source: Address, reply: Reply) -> int:
+        """Read the reply to `epoch_command`. A proxy that has no epochs gets 0. Raises `ConnectionFailedError`."""
 
     @abstractmethod
     def update(self, source: Address, reply: Reply) -> None:
         """Apply the reply to `command`, or raise `ConnectionFailedError` and change nothing."""
+
+
+def as_map(reply: Reply) -> Reply:
+    """Restore a map that RESP2 has flattened, and return any other reply as it is."""
+    return dict(zip(reply[::2], reply[1::2], strict=False)) if isinstance(reply, list) else reply

@@ -1,29 +1,35 @@
 """The slot map of a Valkey or Redis cluster."""
 
-import ipaddress
-from collections.abc import Collection
+import re
+from collections.abc import Collection, Hashable
 from dataclasses import replace
 from typing import Final
 
 from echomq._utils.errors import ClusterDownError
 from echomq.connector.address import Address, Endpoint
-from echomq.connector.topology.base import DynamicTopology
+from echomq.connector.network import is_ip_address
+from echomq.connector.topology.base import DynamicTopology, as_map
 from echomq.errors import ConnectionFailedError, DisconnectedError
 from echomq.protocol.call import ErrorReply, Reply
 from echomq.protocol.keys import SLOT_COUNT, key_slot
 
 _REPAIR_ADVICE: Final = "Run `valkey-cli --cluster check` on one of its nodes."
+# A majority of a large cluster would take too many connections. A primary that is cut off also fails its calls, and
+# the router then moves on to other sources.
+_MAX_MAJORITY: Final = 3
 
 
 class Cluster(DynamicTopology):
     """Maps keys to nodes by hash slot, from `CLUSTER SLOTS` and from redirects."""
 
     command = (b"CLUSTER", b"SLOTS")
+    epoch_command = (b"CLUSTER", b"INFO")
     refresh_interval_s = 1.0
     source_name = "cluster node"
 
     def __init__(self, endpoint: Endpoint) -> None:
         self.sources = endpoint.seeds
+        self.voters, self.majority = (), 1
         self._seeds = endpoint.seeds
         self._template = endpoint.template
         self._owners: list[Address | None] = [None] * SLOT_COUNT
@@ -43,12 +49,19 @@ class Cluster(DynamicTopology):
         """Count the replicas in the slot map, which omits those that a majority of the primaries has declared down."""
         return self._replica_counts.get(primary) or super().count_replicas(primary, connected)
 
+    def parse_owners(self, source: Address, reply: Reply) -> Hashable:
+        """Return the slot ranges with their primaries."""
+        return frozenset((slots, members[0][:2]) for slots, members in _parse_ranges(source, reply))
+
+    def parse_epoch(self, source: Address, reply: Reply) -> int:
+        """Return the highest epoch that a node has heard of."""
+        if isinstance(reply, ErrorReply) and reply.code == "NOPERM":
+            raise _rejection_error(source, reply)
+        found = re.search(rb"cluster_current_epoch:(\d+)", reply) if isinstance(reply, bytes) else None
+        return int(found[1]) if found else 0
+
     def update(self, source: Address, reply: Reply) -> None:
         """Replace the slot map."""
-        if isinstance(reply, ErrorReply):
-            raise _rejection_error(source, reply)
-        if not reply:
-            raise ClusterDownError(f"{source} does not know the owner of any hash slot. {_REPAIR_ADVICE}")
         owners: list[Address | None] = [None] * SLOT_COUNT
         primaries: dict[Address, int] = {}  # With the number of their replicas.
         nodes: dict[tuple[str, int], Address] = {}
@@ -65,6 +78,7 @@ class Cluster(DynamicTopology):
         self._owners, self._nodes, self.primaries = owners, nodes, tuple(primaries)
         self._replica_counts = primaries
         self.sources = list(dict.fromkeys([*primaries, *nodes.values(), *self._seeds]))
+        self.voters, self.majority = tuple(primaries), min(len(primaries) // 2 + 1, _MAX_MAJORITY)
 
     def redirect(self, source: Address, reply: ErrorReply) -> Address | None:
         """Record a MOVED or ASK reply and return the node that it names, or None if its address is unknown."""
@@ -94,10 +108,10 @@ class Cluster(DynamicTopology):
         if (known := self._nodes.get((host, port))) is not None:
             return known
         server_name = None
-        if self._template.tls is not None and _is_ip_address(host):
+        if self._template.tls is not None and is_ip_address(host):
             # Managed services announce IP addresses, but their certificates name the endpoint.
             seed = self._seeds[0].host
-            server_name = hostname or (None if _is_ip_address(seed) else seed)
+            server_name = hostname or (None if is_ip_address(seed) else seed)
         return replace(self._template, host=host, port=port, unix_path=None, server_name=server_name)
 
 
@@ -107,6 +121,10 @@ _Node = tuple[str, int, str | None]
 
 def _parse_ranges(source: Address, reply: Reply) -> list[tuple[range, list[_Node]]]:
     """Return each slot range with its primary and replicas."""
+    if isinstance(reply, ErrorReply):
+        raise _rejection_error(source, reply)
+    if not reply:
+        raise ClusterDownError(f"{source} does not know the owner of any hash slot. {_REPAIR_ADVICE}")
     ranges: list[tuple[range, list[_Node]]] = []
     for entry in reply if isinstance(reply, list) else [reply]:
         match entry:
@@ -120,9 +138,7 @@ def _parse_ranges(source: Address, reply: Reply) -> list[tuple[range, list[_Node
 def _parse_node(source: Address, node: Reply) -> _Node:
     match node:
         case [bytes() | None as endpoint, int(port), *rest]:
-            extra = rest[1] if len(rest) > 1 else None
-            if isinstance(extra, list):  # RESP2 flattens maps.
-                extra = dict(zip(extra[::2], extra[1::2], strict=False))
+            extra = as_map(rest[1]) if len(rest) > 1 else None
             details = extra if isinstance(extra, dict) else {}
             hostname = details.get(b"hostname")
             if endpoint == b"?":  # The cluster prefers hostnames, but this node has none.
@@ -137,18 +153,10 @@ def _parse_node(source: Address, node: Reply) -> _Node:
 def _rejection_error(source: Address, reply: ErrorReply) -> ConnectionFailedError:
     if reply.code == "NOPERM":
         return ConnectionFailedError(
-            f"{source} rejected CLUSTER SLOTS ({reply.text}). Grant +cluster|slots to the user."
+            f"{source} rejected the query ({reply.text}). Grant +cluster|slots and +cluster|info to the user."
         )
     if reply.code == "ERR":
         return ConnectionFailedError(
             f"{source} is not a cluster node ({reply.text}). Remove `cluster` from the URL scheme."
         )
     return DisconnectedError(f"{source} is not ready ({reply.text})")
-
-
-def _is_ip_address(host: str) -> bool:
-    try:
-        ipaddress.ip_address(host)
-    except ValueError:
-        return False
-    return True

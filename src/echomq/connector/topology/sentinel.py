@@ -6,7 +6,7 @@ from dataclasses import replace
 from typing import NamedTuple
 
 from echomq.connector.address import Address, Endpoint
-from echomq.connector.topology.base import DynamicTopology
+from echomq.connector.topology.base import DynamicTopology, as_map
 from echomq.errors import ConnectionFailedError, DurabilityError
 from echomq.protocol.call import ErrorReply, Reply
 
@@ -33,8 +33,10 @@ class Sentinel(DynamicTopology):
 
     def __init__(self, endpoint: Endpoint, service: str) -> None:
         self.command = (b"SENTINEL", b"GET-MASTER-ADDR-BY-NAME", service.encode())
+        self.epoch_command = (b"SENTINEL", b"MASTER", service.encode())
         self.replicas_command = (b"SENTINEL", b"REPLICAS", service.encode())
-        self.sources = endpoint.seeds
+        self.sources = self.voters = endpoint.seeds
+        self.majority = len(endpoint.seeds) // 2 + 1
         self._template = endpoint.template
         self._service = service
         self._survey: _Survey | None = None
@@ -42,21 +44,31 @@ class Sentinel(DynamicTopology):
 
     def update(self, source: Address, reply: Reply) -> None:
         """Record the primary that a sentinel reports."""
+        if (primary := self.parse_owners(source, reply)) not in self.primaries:
+            self.primaries = (primary,)
+
+    def parse_epoch(self, source: Address, reply: Reply) -> int:
+        """Return the epoch of the last failover that a sentinel knows of."""
+        match as_map(reply):
+            case {b"config-epoch": bytes(epoch)} if epoch.isdigit():
+                return int(epoch)
+            case ErrorReply(code="NOPERM"):
+                raise _permission_error(source, reply)
+            case _:
+                return 0
+
+    def parse_owners(self, source: Address, reply: Reply) -> Address:
+        """Return the primary that a sentinel reports."""
         match reply:
             case [bytes(host), bytes(port)] if port.isdigit():
-                primary = replace(self._template, host=host.decode(errors="replace"), port=int(port))
-                if primary not in self.primaries:
-                    self.primaries = (primary,)
+                return replace(self._template, host=host.decode(errors="replace"), port=int(port))
             case None:
                 raise ConnectionFailedError(
                     f"The sentinel at {source} does not monitor a service named {self._service!r}."
                     " Use a name that `SENTINEL MASTERS` lists."
                 )
             case ErrorReply(code="NOPERM"):
-                raise ConnectionFailedError(
-                    f"The sentinel at {source} rejected the query ({reply.text})."
-                    " Grant +sentinel|get-master-addr-by-name to its user."
-                )
+                raise _permission_error(source, reply)
             case _:
                 raise ConnectionFailedError(
                     f"{source} is not a sentinel. List the sentinels in the URL; their default port is 26379."
@@ -108,9 +120,7 @@ def _parse_replicas(reply: Reply, primary: Address) -> dict[bytes, bool] | None:
         return None
     replicas: dict[bytes, bool] = {}
     for entry in reply:
-        if isinstance(entry, list):  # RESP2 flattens maps.
-            entry = dict(zip(entry[::2], entry[1::2], strict=False))  # noqa: PLW2901
-        match entry:
+        match as_map(entry):
             case {b"ip": bytes(host), b"port": bytes(port), b"flags": bytes(flags), b"master-link-status": link}:
                 name = b"%b:%b" % (host, port)
             case _:
@@ -120,6 +130,13 @@ def _parse_replicas(reply: Reply, primary: Address) -> dict[bytes, bool] | None:
         elif b"promoted" not in flags:  # The leader of a failover lists the new primary until the failover ends.
             return None
     return replicas
+
+
+def _permission_error(source: Address, reply: Reply) -> ConnectionFailedError:
+    return ConnectionFailedError(
+        f"The sentinel at {source} rejected the query ({reply})."
+        " Grant +sentinel|get-master-addr-by-name and +sentinel|master to its user."
+    )
 
 
 def _describe_rejection(source: Address, reply: Reply) -> str | None:

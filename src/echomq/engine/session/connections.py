@@ -13,6 +13,7 @@ from dataclasses import dataclass, field, replace
 from pathlib import Path
 from typing import TYPE_CHECKING, Final, TypedDict, TypeVar, Unpack
 
+from echomq._utils.clock import SYSTEM_RANDOM
 from echomq._utils.event_loop import run_in_thread
 from echomq._utils.lazy import LazyModule
 from echomq._utils.locks import ForkSafeLock
@@ -24,6 +25,7 @@ from echomq.connector.durability import DurableOptions
 from echomq.connector.isolation import ACTIVE_OVERRIDES, TEST_DETECTORS, check_server_allowed, is_test_detected
 from echomq.connector.options import ConnectionOptions
 from echomq.connector.sync.connector import SyncConnector
+from echomq.connector.topology.router import Router
 from echomq.errors import ClosedError, DisconnectedError, EchoMQError, EmbeddedServerError, OutcomeUnknownError
 from echomq.protocol.call import Call, Reply
 
@@ -73,6 +75,7 @@ class ServerAddress:
         self.check_settings = check_settings
         self._home = home
         self._environ = environ
+        self._router: Router | None = None
         self._embedded: embedded_server.EmbeddedServer | None = None
         self._is_closed = False
         self._lock = ForkSafeLock()
@@ -114,6 +117,14 @@ class ServerAddress:
                 if self._is_fallback:
                     _announce_fallback(self._embedded.state_dir)
             return self._embedded.url
+
+    @property
+    def router(self) -> Router | None:
+        """The view of the primaries that all connectors share. The embedded server cannot fail over, and has none."""
+        if self.url is not None and self._router is None:
+            with self._lock:
+                self._router = self._router or Router(parse_endpoint(self.url), rng=SYSTEM_RANDOM)
+        return self._router
 
     def reattach(self) -> bool:
         """Restart the embedded server if it is gone, and return whether one is in use. May block.
@@ -218,7 +229,12 @@ class AsyncConnectionManager:
                 raise ClosedError(_CLOSED_MESSAGE)
             if state.connector is None:
                 options = replace(self._options, url=self._address.url or await run_in_thread(self._address.resolve))
-                state.connector = await AsyncConnector.connect(options) if connect else AsyncConnector(options)
+                router = self._address.router
+                state.connector = (
+                    await AsyncConnector.connect(options, router=router)
+                    if connect
+                    else AsyncConnector(options, router=router)
+                )
                 state.connector.on_reconnect = self._on_reconnect
                 self._address.was_reached |= connect
                 state.finalizer = self._close_with_loop(loop, state.connector)
@@ -235,7 +251,8 @@ class AsyncConnectionManager:
         return AsyncConnector(
             replace(
                 self._options, url=self._address.resolve(), reconnect_delay=delay_s, max_reconnect_delay=max_delay_s
-            )
+            ),
+            router=self._address.router,
         )
 
     async def run(self, call: Call[T]) -> T:
@@ -385,17 +402,17 @@ class SyncConnectionManager:
             if self._is_closed:
                 raise ClosedError(_CLOSED_MESSAGE)
             if self._connector is None:
-                options = replace(self._options, url=self._address.resolve())
-                self._connector = SyncConnector.connect(options) if connect else SyncConnector(options)
+                self._connector = self.create_connector(connect=connect)
                 self._connector.on_reconnect = self._on_reconnect
                 self._address.was_reached |= connect
             return self._connector
 
-    def create_connector(self) -> SyncConnector:
-        """Return a new, unshared connector. The caller must close it."""
+    def create_connector(self, options: ConnectionOptions | None = None, *, connect: bool = False) -> SyncConnector:
+        """Return a new connector, which the caller must close. `options` can be a variant of `resolve_options()`."""
         if self._fake is not None:
             return self._fake
-        return SyncConnector(self.resolve_options())
+        create = SyncConnector.connect if connect else SyncConnector
+        return create(options or self.resolve_options(), router=self._address.router)
 
     def resolve_options(self) -> ConnectionOptions:
         """Return the connection options with the server's URL filled in. May start the embedded server."""

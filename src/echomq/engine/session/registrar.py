@@ -141,7 +141,7 @@ class QueueRegistrar:
             if state.connector is None:
                 options = self._connections.resolve_options()
                 options = replace(options, connect_timeout=_TIMEOUT_S, reply_timeout=_TIMEOUT_S)
-                state.connector = SyncConnector(options)
+                state.connector = self._connections.create_connector(options)
             state.connector.run(register_queues(queues))
         except NoPermissionError as error:
             self.record_result(queues, error)

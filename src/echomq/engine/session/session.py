@@ -166,10 +166,10 @@ class Session:
         self.address.reattach()
         writer = self.sync.writer
         is_durable = self.durability.level != "memory"
-        # A new connector would have to discover a cluster first, and could wait for the very node that is silent.
+        # In a cluster, a new connector could wait for the very node that is silent.
         is_shared = writer.has_reached_server and not writer.is_single_node
         with (
-            nullcontext(writer.connector()) if is_shared else closing(SyncConnector.connect(writer.resolve_options()))
+            nullcontext(writer.connector()) if is_shared else closing(writer.create_connector(connect=True))
         ) as connector:
             is_alone = len(connector.primaries()) == 1
             if keys is not None:

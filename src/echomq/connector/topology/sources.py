@@ -1,0 +1,230 @@
+"""Decide which sentinels or cluster nodes (the *sources*) to query for the topology, and which to believe. No I/O.
+
+A source that is cut off with the old primary keeps naming it, and no error reveals that. Two rules make this harmless:
+
+- A majority of the sources has replied in the last few seconds. A failover needs a majority too, so one of them knows
+  about it. They take turns, which makes a routine refresh a single query.
+- If sources disagree, the higher *epoch* wins. Sentinels and clusters increment that number with every failover.
+"""
+
+import math
+from collections.abc import Callable, Generator, Hashable
+from contextlib import suppress
+from typing import Final, TypeAlias, TypeVar
+
+from msgspec import Struct
+
+from echomq._utils.errors import ConnectTimeoutError, CredentialsError
+from echomq.connector.address import Address
+from echomq.connector.network import is_ip_address
+from echomq.connector.topology.base import DynamicTopology
+from echomq.connector.topology.sentinel import Sentinel
+from echomq.errors import DisconnectedError, EchoMQError, HandshakeError, OutcomeUnknownError
+from echomq.protocol.call import Reply
+
+T = TypeVar("T")
+
+QUICK_TIMEOUT_S: Final = 0.5
+"""The first timeout of a query, which keeps a silent source from delaying a refresh much."""
+
+RETRY_INTERVAL_S: Final = 10.0
+"""The longest that failed sources are left alone while a majority is missing."""
+
+MAX_SOURCE_IDLE_S: Final = 10.0
+"""How long the connection to a source that is no longer queried stays open."""
+
+_MAX_REPLY_AGE_S: Final = 5.0
+_RECONNECT_INTERVAL_S: Final = 2.0
+# Sources that are set up again start from epoch 0. After so many outdated replies in a row, they are believed.
+_MAX_OUTDATED_REPLIES: Final = 10
+
+
+class Query(Struct, frozen=True):
+    """A command for the connector to run on a discovery connection, which is a new one if it `reconnects`."""
+
+    node: Address
+    command: tuple[bytes, ...]
+    timeout_s: float  # Including the time to connect.
+    reconnects: bool = False
+
+
+Queries: TypeAlias = Generator[Query, Reply | EchoMQError, T]
+"""Yields queries and receives their replies or errors, until it returns a result."""
+
+
+class Sources:
+    """Keeps a topology up to date. Refreshes may overlap, because a late reply loses against a higher epoch."""
+
+    def __init__(self, clock: Callable[[], float]) -> None:
+        self._clock = clock
+        self._turn = 0
+        self._reconnect_at = -math.inf
+        self._failed_at: dict[Address, float] = {}
+        self._replied_at: dict[Address, float] = {}
+        self._owners: Hashable = None  # From the reply that the topology is based on.
+        self._epoch = 0
+        self._supporters: set[Address] = set()  # The sources that have reported these owners.
+        self._outdated_replies = 0
+
+    def rank(self, node: Address) -> tuple[float, float]:
+        """Return a sort key that puts the node which replied last first, and the one which failed last at the end."""
+        return self._last_failure(node), -self._last_reply(node)
+
+    def has_replied(self, node: Address) -> bool:
+        """Return whether a node has replied to a recent query."""
+        return self._clock() - self._last_reply(node) < _MAX_REPLY_AGE_S
+
+    def record_failure(self, node: Address) -> None:
+        """Prefer other sources to this one."""
+        self._failed_at[node] = self._clock()
+
+    def record_success(self, node: Address) -> None:
+        """Undo `record_failure`."""
+        self._failed_at.pop(node, None)
+
+    def start_at(self, turn: int) -> None:
+        """Take the majority from this position in the list of voters, which wraps around."""
+        self._turn = turn
+
+    def refresh(self, topology: DynamicTopology, full_timeout_s: float, deadline: float) -> Queries[Address | None]:
+        """Update the topology. Return a source that reports it, or None if all replies were outdated.
+
+        No further source is tried after `deadline`. The next refresh starts with those that were left out.
+
+        Raises:
+            EchoMQError: No source responded.
+        """
+        errors: dict[Address, EchoMQError] = {}
+        sources = self._in_order(topology)
+        for timeout_s in sorted({min(QUICK_TIMEOUT_S, full_timeout_s), full_timeout_s}):
+            replied = yield from self._query_majority(topology, sources, timeout_s, deadline, errors)
+            if replied:
+                self._forget_former_sources(topology)
+                return next((source for source in replied if source in self._supporters), None)
+            if self._clock() >= deadline:
+                break
+            sources = [node for node in sources if isinstance(errors[node], ConnectTimeoutError | OutcomeUnknownError)]
+            if topology.primaries:
+                del sources[1:]  # Waiting for each one would hide a source that comes back meanwhile.
+        raise _discovery_error(topology.source_name, list(errors.values()))
+
+    def survey_replicas(self, sentinel: Sentinel, source: Address, timeout_s: float) -> Queries[None]:
+        """Run `Sentinel.survey_replicas`, starting with a source that has just replied and may take `timeout_s`."""
+        others = sorted((node for node in sentinel.sources if node != source), key=self.rank)
+        survey = sentinel.survey_replicas(source, others)
+        with suppress(StopIteration):
+            node = next(survey)
+            while True:
+                result = yield Query(node, sentinel.replicas_command, timeout_s if node == source else QUICK_TIMEOUT_S)
+                if isinstance(result, EchoMQError):
+                    self.record_failure(node)
+                node = survey.send(result)
+
+    def _in_order(self, topology: DynamicTopology) -> list[Address]:
+        """Start with a working majority, oldest reply first. End with failed sources, oldest failure first."""
+        voters = topology.voters
+        start = self._turn % len(voters) if voters else 0
+        sources = sorted(dict.fromkeys([*voters[start:], *voters[:start], *topology.sources]), key=self._last_failure)
+        majority = [source for source in sources[: topology.majority] if source not in self._failed_at]
+        return list(dict.fromkeys([*sorted(majority, key=self._last_reply), *sources]))
+
+    def _query_majority(
+        self,
+        topology: DynamicTopology,
+        sources: list[Address],
+        timeout_s: float,
+        deadline: float,
+        errors: dict[Address, EchoMQError],
+    ) -> Queries[list[Address]]:
+        """Query until one source confirms the topology and a majority has recently replied. Return who replied."""
+        replied: list[Address] = []
+        for source in sources:
+            if not self._supporters.isdisjoint(replied):
+                if sum(map(self.has_replied, sources)) >= topology.majority:
+                    break
+                if self.has_replied(source) or self._clock() - self._last_failure(source) < RETRY_INTERVAL_S:
+                    continue
+            try:
+                yield from self._query(topology, source, timeout_s)
+            except EchoMQError as error:
+                errors[source] = error
+                self.record_failure(source)
+            else:
+                replied.append(source)
+                self._replied_at[source] = self._clock()
+            if self._clock() >= deadline:
+                break
+        return replied
+
+    def _query(self, topology: DynamicTopology, source: Address, timeout_s: float) -> Queries[None]:
+        """Apply what one source reports, unless it is outdated. The epoch is only read if it reports other owners."""
+        reply = yield from _send(Query(source, topology.command, timeout_s, self._should_reconnect(topology, source)))
+        if topology.parse_owners(source, reply) != self._owners:
+            epoch = topology.parse_epoch(source, (yield from _send(Query(source, topology.epoch_command, timeout_s))))
+            # The source may have learned of a failover in between. Its old owners must not get the new epoch.
+            reply = yield from _send(Query(source, topology.command, timeout_s))
+            if (owners := topology.parse_owners(source, reply)) != self._owners:
+                if self._is_outdated(source, epoch):
+                    self._outdated_replies += 1
+                    self._supporters.discard(source)
+                    self.record_failure(source)
+                    return
+                self._owners, self._epoch, self._supporters = owners, epoch, set()
+        topology.update(source, reply)
+        self._outdated_replies = 0
+        self._supporters.add(source)
+        self.record_success(source)
+
+    def _should_reconnect(self, topology: DynamicTopology, source: Address) -> bool:
+        """A URL's only sentinel is usually a load balancer's name, where a new connection can reach another one."""
+        if not source.is_sentinel or len(topology.sources) > 1 or is_ip_address(source.host):
+            return False
+        if source in self._supporters and self._clock() < self._reconnect_at:
+            return False
+        self._reconnect_at = self._clock() + _RECONNECT_INTERVAL_S
+        return True
+
+    def _is_outdated(self, source: Address, epoch: int) -> bool:
+        """Return whether to ignore a source that reports other owners.
+
+        Within one epoch, only a source that has changed its own reply is believed. Otherwise two sentinels that know
+        the primary by different addresses would make every refresh look like a failover.
+        """
+        if self._owners is None or self._outdated_replies >= _MAX_OUTDATED_REPLIES:
+            return False
+        return epoch < self._epoch or (epoch == self._epoch and source not in self._supporters)
+
+    def _forget_former_sources(self, topology: DynamicTopology) -> None:
+        known = {*topology.primaries, *topology.sources}
+        self._supporters &= known
+        for times in (self._failed_at, self._replied_at):
+            for node in times.copy().keys() - known:
+                times.pop(node, None)
+
+    def _last_failure(self, node: Address) -> float:
+        return self._failed_at.get(node, -math.inf)
+
+    def _last_reply(self, node: Address) -> float:
+        return self._replied_at.get(node, -math.inf)
+
+
+def _send(query: Query) -> Queries[Reply]:
+    result = yield query
+    if isinstance(result, EchoMQError):
+        raise result
+    return result
+
+
+def _discovery_error(source_name: str, errors: list[EchoMQError]) -> EchoMQError:
+    """Prefer a configuration error, such as a wrong password, to the errors of unreachable sources."""
+    for error in errors:
+        if isinstance(error, HandshakeError) and error.step == "auth" and source_name == Sentinel.source_name:
+            return HandshakeError("auth", f"{error} For sentinels, these are sentinel_username and sentinel_password.")
+        if not (error.is_unreachable or error.is_outcome_unknown):
+            return error
+    if all(isinstance(error, CredentialsError) for error in errors):
+        return errors[0]
+    reasons = "; ".join(error.reason if isinstance(error, OutcomeUnknownError) else str(error) for error in errors)
+    combined = DisconnectedError(f"No {source_name} is available: {reasons}")
+    combined.__cause__ = errors[0].__cause__
+    return combined
