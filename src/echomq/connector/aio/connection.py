@@ -474,12 +474,10 @@ class AsyncConnection(asyncio.Protocol):
             self._needs_check = True
             if now >= self._last_read_at + self._ping_interval:
                 self._ping(self._reply_timeout)
-        if not outstanding:
-            self._set_timer(self._last_read_at + (self._ping_interval if self._needs_check else self._max_idle_s))
-            return
-        earliest = min(pending.deadline for pending in outstanding)
+        earliest = min((pending.deadline for pending in outstanding), default=_NEVER)
         if now < earliest:
-            self._set_timer(min(earliest, now + self._max_idle_s))
+            idle_times = (self._last_read_at + self._max_idle_s, self._last_read_at + self._ping_interval)
+            self._set_timer(min(earliest, now + self._max_idle_s, *(at for at in idle_times if at > now)))
         elif (lag := now - was_due_at) > _LOOP_LAG_S and not self._in_grace_period:
             self._in_grace_period = True
             self._set_timer(now + min(lag, self._reply_timeout))
