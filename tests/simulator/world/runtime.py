@@ -26,6 +26,7 @@ import echomq
 from echomq._utils import interrupts
 from echomq._utils.clock import use_sources
 from echomq._utils.frame_tracer import FrameTracer
+from echomq.connector import network as connector_network
 from echomq.connector.aio.connection import AsyncConnection
 from echomq.connector.sync import connection as sync_connection
 from echomq.engine.worker.ack.acker import PendingAck
@@ -246,7 +247,7 @@ def _replacements(network: Network) -> list[tuple[object, str, Callable[..., obj
         (secrets, "token_bytes", Random(0).randbytes),  # The nonces of encrypted values.
         (os, "getpid", lambda: 1),
         (socket, "gethostname", lambda: current_thread().process.name),
-        (sync_connection, "_connect_socket", lambda *_: Socket(network)),
+        (connector_network, "_connect_unix_socket", lambda *_: Socket(network)),
         (sync_connection, "_create_poller", lambda sock: sock.poll),
     ]
 
