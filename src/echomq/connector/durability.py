@@ -38,6 +38,8 @@ Steps: TypeAlias = Generator[list[Call[object]], list[Reply], T]
 
 # With the default timeout, this outlasts the five to seven seconds that it takes to declare a replica down.
 _MAX_WAITS: Final = 5
+# How long a replica that seems to be loading gets to show that it is not. That takes one round trip from the primary.
+_LOADING_PROBE_MS: Final = 200
 _DEVELOPMENT_ADVICE: Final = 'For development without replicas, use durability="memory"'
 
 # Replies 1 if the policy may be read. Unlike trying it, this leaves no denial in the ACL log.
@@ -120,6 +122,7 @@ class Confirmer:
         self._needs_replica = options.needs_replica
         self._is_embedded = options.is_embedded
         self._recent_replicas = RecentReplicas(SYSTEM_CLOCK.monotonic)
+        self._probed_replicas: set[bytes] = set()
         self._reads_info = counts_replicas(options)
         policy = (b"SET", b"appendfsync", b"always") if options.is_embedded else (b"GET", b"appendfsync")
         self._policy = command_call((b"CONFIG", *policy))
@@ -132,7 +135,7 @@ class Confirmer:
             return DurabilityError("replicated", self._server, reason)
         reads_policy = self._durability.level == "fsync" and (yield [_MAY_READ_POLICY]) == [1]
         try:
-            policy, reply, replicas = yield from self._wait([self._policy] if reads_policy else [])
+            policy, reply, replicas = yield from self._wait([self._policy] if reads_policy else [], has_written=False)
         except DurabilityError as uncounted:
             return uncounted
         error = _check_available(self._durability, reply, replicas, self._server)
@@ -166,7 +169,7 @@ class Confirmer:
         self.is_available = problem is None
         return Confirmation(problem, barrier[0] if barrier else None)
 
-    def _wait(self, before: list[Call[object]]) -> Steps[tuple[list[Reply], Reply, int]]:
+    def _wait(self, before: list[Call[object]], *, has_written: bool = True) -> Steps[tuple[list[Reply], Reply, int]]:
         """Send commands and a wait. Return the commands' replies, the wait's reply and the replicas required.
 
         The replicas are counted again afterwards, because one may have been declared down or have joined meanwhile.
@@ -181,8 +184,12 @@ class Confirmer:
             requested = self._count_replicas()
         except DurabilityError:
             requested = 0  # `Steps` must send a command. If the error persists, the count below raises it.
+        if self._reads_info and not self._recent_replicas.count():
+            requested = min(requested, 1)  # A listed replica may be copying, which only the primary's reply will show.
         while True:
-            *replies, reply = yield from self._wait_for_replicas(before, requested)
+            *replies, reply = yield from self._wait_for_replicas(before, requested, self._durability.timeout_ms)
+            if has_written and isinstance(reply, int):
+                reply = yield from self._probe_loading_replicas(reply)
             required = self._count_replicas()
             if isinstance(reply, int) and requested <= reply < required:
                 requested = required
@@ -194,9 +201,24 @@ class Confirmer:
                 reply = 0  # Without replicas, it does not matter that WAIT is blocked.
             return replies, reply, required
 
-    def _wait_for_replicas(self, before: list[Call[object]], count: int) -> Steps[list[Reply]]:
+    def _probe_loading_replicas(self, confirmations: int) -> Steps[Reply]:
+        """Wait briefly, once, for each replica that seems to be loading. Return the reply to the latest `WAIT`.
+
+        A replica that has only reconnected replies, and counts from then on. The connection must have written, or
+        `WAIT` would not ask the replicas.
+        """
+        recent = self._recent_replicas
+        unprobed = recent.loading - self._probed_replicas
+        reply: Reply = confirmations
+        if unprobed:
+            timeout_ms = min(_LOADING_PROBE_MS, self._durability.timeout_ms)
+            [reply] = yield from self._wait_for_replicas([], recent.count() + len(unprobed), timeout_ms)
+        self._probed_replicas = (self._probed_replicas | unprobed) & recent.loading
+        return reply
+
+    def _wait_for_replicas(self, before: list[Call[object]], count: int, timeout_ms: int) -> Steps[list[Reply]]:
         """Send commands and a `WAIT`, and return their replies. The same round trip reads the primary's replicas."""
-        commands = [*before, command_call((b"WAIT", count, self._durability.timeout_ms))]
+        commands = [*before, command_call((b"WAIT", count, timeout_ms))]
         if not self._reads_info:
             return (yield commands)
         *replies, info = yield [*commands, INFO_REPLICATION]
@@ -204,6 +226,7 @@ class Confirmer:
             self._recent_replicas.update(info)
         elif _is_blocked(info):
             self._reads_info = False
+            self._recent_replicas.update(b"")  # A replica that was copying must not be left out forever.
         elif isinstance(replies[-1], int):
             replies[-1] = info  # The connection or the server has failed since the wait.
         return replies
@@ -212,12 +235,13 @@ class Confirmer:
         if self._durability.replicas is not None:
             return self._durability.replicas
         try:
-            listed = self._router.topology.count_replicas(self._node, self._recent_replicas.connected)
+            listed = self._router.topology.count_replicas(self._node, self._recent_replicas)
         except DurabilityError as error:
             if error.is_transient or self._needs_replica:
                 raise
             listed = 0
-        return max(listed, self._recent_replicas.count(), 1 if self._needs_replica else 0)
+        minimum = 1 if self._needs_replica or self._recent_replicas.loading else 0
+        return max(listed, self._recent_replicas.count(), minimum)
 
 
 def _is_blocked(reply: Reply) -> bool:

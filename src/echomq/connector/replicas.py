@@ -10,12 +10,16 @@ others would go on confirming a primary that has been replaced. The number is th
   a process that has only just started. A single address has no such list.
 - The replicas that the primary has heard from in the last few seconds. They include one that has just been added or
   has come back, which the sentinels or the cluster may not know yet.
+
+Neither count includes a replica that the primary reports as copying its data. That replica can confirm nothing, and its
+connection shows that it has not been promoted. The primary is asked after each `WAIT`, so a replica whose reply was
+counted is never left out of the number that is required.
 """
 
 import re
 from collections.abc import Callable
 from itertools import zip_longest
-from typing import Final
+from typing import Final, NamedTuple
 
 from echomq.connector.commands import command_call
 
@@ -24,27 +28,64 @@ INFO_REPLICATION: Final = command_call((b"INFO", b"replication"))
 _MAX_SILENCE_S: Final = 5.0
 """How long a replica counts after the primary last heard from it. Even an idle one reports once a second."""
 
-_ONLINE_REPLICA: Final = re.compile(rb"ip=([^,]*),port=(\d+),state=online,offset=\d+,lag=(\d+)")
+_REPLICA: Final = re.compile(rb"ip=([^,]*),port=(\d+),state=(\w+),offset=(\d+),lag=(\d+)")
+_HAS_SENT_WRITES: Final = re.compile(rb"master_repl_offset:[1-9]")
+
+
+class Replica(NamedTuple):
+    """A replica's connection, as its primary reports it.
+
+    Attributes:
+        name: Its `host:port`.
+        silence_s: The time since the primary last heard from it.
+        is_online: Whether the primary has finished sending the copy. The replica may still be loading it.
+        is_copying: Whether it is receiving a copy, or has acknowledged no write since it connected.
+    """
+
+    name: bytes
+    silence_s: int
+    is_online: bool
+    is_copying: bool
+
+
+def parse_replication_info(info: bytes) -> list[Replica]:
+    """Return the replicas in a primary's reply to `INFO_REPLICATION`."""
+    # Until the primary has sent a write, the offset of a replica that is up to date is 0 too.
+    has_sent_writes = _HAS_SENT_WRITES.search(info) is not None
+    replicas = []
+    for host, port, state, offset, lag in _REPLICA.findall(info):
+        is_online = state == b"online"
+        is_copying = not is_online or (has_sent_writes and offset == b"0")
+        replicas.append(Replica(b"%b:%b" % (host, port), int(lag), is_online, is_copying))
+    return replicas
 
 
 class RecentReplicas:
     """Counts the replicas that one primary has recently heard from.
 
     Attributes:
-        connected: The `host:port` of those that were still connected at the last update.
+        connected: The `host:port` of those that were connected and had their copy at the last update.
+        copying: The `host:port` of those that were receiving or loading their copy.
+        loading: The `host:port` of those that were loading it. A replica that reconnects and needs no copy looks the
+            same until its first acknowledgement.
     """
 
     def __init__(self, clock: Callable[[], float]) -> None:
         self.connected: set[bytes] = set()
+        self.copying: set[bytes] = set()
+        self.loading: set[bytes] = set()
         self._clock = clock
         # Item n is the last time at which more than n replicas were alive. Their addresses need not be distinct.
         self._alive_at: list[float] = []
 
     def update(self, info: bytes) -> None:
         """Record the primary's reply to `INFO_REPLICATION`."""
-        now, online = self._clock(), _ONLINE_REPLICA.findall(info)
-        self.connected = {b"%b:%b" % (host, port) for host, port, lag in online if int(lag) < _MAX_SILENCE_S}
-        heard_at = sorted((now - int(lag) for _, _, lag in online), reverse=True)
+        now = self._clock()
+        alive = [replica for replica in parse_replication_info(info) if replica.silence_s < _MAX_SILENCE_S]
+        self.connected = {replica.name for replica in alive if not replica.is_copying}
+        self.copying = {replica.name for replica in alive} - self.connected
+        self.loading = {replica.name for replica in alive if replica.is_online and replica.is_copying}
+        heard_at = sorted((now - replica.silence_s for replica in alive if not replica.is_copying), reverse=True)
         self._alive_at = [max(times) for times in zip_longest(heard_at, self._alive_at, fillvalue=float("-inf"))]
 
     def count(self) -> int:

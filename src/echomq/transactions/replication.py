@@ -108,7 +108,7 @@ def _is_replicated(connector: SyncConnector, primary: Address, calls: Sequence[C
         return True
     replicas = RecentReplicas(SYSTEM_CLOCK.monotonic)
     replicas.update(info)
-    if not replicas.count():
+    if not (replicas.connected or replicas.loading):
         return False
     # A wait alone would also succeed on a new primary that lacks the rows.
     outcomes = connector.run_all(calls)

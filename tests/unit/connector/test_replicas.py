@@ -1,6 +1,6 @@
 """How many replicas a write waits for, given what the primary and the sentinels report."""
 
-from collections.abc import Collection, Mapping
+from collections.abc import Mapping
 from contextlib import suppress
 
 import pytest
@@ -21,6 +21,28 @@ BLOCKED = ErrorReply("ERR unknown command")
 def info(*lags: int) -> bytes:
     lines = [b"slave0:ip=10.0.0.1,port=6379,state=online,offset=7,lag=%d,type=replica" % lag for lag in lags]
     return b"\r\n".join([b"role:master", *lines, b"slave9:ip=10.0.0.9,port=6379,state=wait_bgsave,offset=0,lag=0"])
+
+
+READY, LOADING = "online,offset=7,lag=0", "online,offset=0,lag=0"
+
+
+def report(offset: int = 7, **states: str) -> bytes:
+    """Return the reply to INFO of a primary with that offset, given the state of the replica on each host."""
+    lines = [f"slave0:ip={host},port=1,state={state}" for host, state in states.items()]
+    return "\r\n".join([*lines, f"master_repl_offset:{offset}"]).encode()
+
+
+def recent(reply: bytes = b"") -> RecentReplicas:
+    replicas = RecentReplicas(lambda: 0)
+    replicas.update(reply)
+    return replicas
+
+
+X_LOADING, BOTH_READY = report(x=LOADING, y=READY), report(x=READY, y=READY)
+
+
+def test_offset_of_zero_only_means_loading_once_the_primary_has_sent_a_write() -> None:
+    assert [recent(report(offset, x=LOADING)).count() for offset in (0, 7)] == [1, 0]
 
 
 def test_replica_counts_until_the_primary_has_not_heard_from_it_for_a_while() -> None:
@@ -50,7 +72,7 @@ class Sentinels:
         self.router.require_replicas()
         self.asked = ""
 
-    def count(self, views: Mapping[str, Reply], primary: bytes = b"p", connected: Collection[bytes] = ()) -> int:
+    def count(self, views: Mapping[str, Reply], primary: bytes = b"p", reported: bytes = b"") -> int:
         """Refresh the router, with each sentinel's list of replicas."""
         self.asked = ""
         discovery = self.router.discover(5)
@@ -61,7 +83,7 @@ class Sentinels:
             while True:
                 self.asked += query.node.host
                 query = discovery.send(views.get(query.node.host, UNREACHABLE))
-        return self.router.topology.count_replicas(self.router.topology.primaries[0], connected)
+        return self.router.topology.count_replicas(self.router.topology.primaries[0], recent(reported))
 
 
 @pytest.mark.parametrize(
@@ -96,9 +118,22 @@ def test_other_sentinels_are_asked_once_for_each_outage_and_primary() -> None:
 
 @pytest.mark.parametrize(("lag", "count"), [(0, 2), (5, 1)])
 def test_replica_that_only_the_sentinels_cannot_reach_still_counts(lag: int, count: int) -> None:
-    replicas = RecentReplicas(lambda: 0)
-    replicas.update(b"slave0:ip=x,port=1,state=online,offset=7,lag=%d" % lag)
-    assert Sentinels().count({"a": X_DOWN, "b": X_DOWN}, connected=replicas.connected) == count
+    reported = report(x=f"online,offset=7,lag={lag}")
+    assert Sentinels().count({"a": X_DOWN, "b": X_DOWN}, reported=reported) == count
+
+
+@pytest.mark.parametrize(
+    ("reported", "count"),
+    [
+        pytest.param(X_LOADING, 1, id="loading"),
+        pytest.param(report(x="wait_bgsave,offset=0,lag=0", y=READY), 1, id="receiving"),
+        pytest.param(report(x="online,offset=0,lag=5", y=READY), 2, id="silent, so perhaps promoted"),
+        pytest.param(report(z=LOADING, y=READY), 2, id="promoted while another loads"),
+        pytest.param(report(x=READY) + X_LOADING, 2, id="ready on a second connection"),
+    ],
+)
+def test_listed_replica_is_left_out_while_the_primary_sees_it_copying(reported: bytes, count: int) -> None:
+    assert Sentinels().count({"a": HEALTHY}, reported=reported) == count
 
 
 def test_nothing_is_confirmed_without_a_list_for_the_current_primary() -> None:
@@ -110,7 +145,7 @@ def test_nothing_is_confirmed_without_a_list_for_the_current_primary() -> None:
             sentinels.count(views, primary=b"x")
         assert caught.value.is_transient
     with pytest.raises(DurabilityError):
-        sentinels.router.topology.count_replicas(old, ())
+        sentinels.router.topology.count_replicas(old, recent())
 
 
 def new_confirmer(*, needs_replica: bool = True, replicas: int | None = None) -> Confirmer:
@@ -148,6 +183,53 @@ def test_wait_is_repeated_a_limited_number_of_times_while_only_some_replicas_res
     assert confirm(confirmer, [1, info(0, 0)], [2, info(0, 0)]) == ([2, 2], True)
     assert confirm(confirmer, *[[1, info(0, 0)]] * 5) == ([2] * 5, False)
     assert confirm(confirmer, [0, info(0, 0)]) == ([2], False)
+
+
+def test_loading_replica_is_probed_once_for_each_load() -> None:
+    confirmer = new_confirmer()
+    for _ in range(2):
+        assert confirm(confirmer, [1, X_LOADING], [1, X_LOADING]) == ([1, 2], True)
+        assert confirm(confirmer, [1, X_LOADING]) == ([1], True)
+        assert confirm(confirmer, [1, report(y=READY)]) == ([1], True)
+
+
+def test_check_before_the_first_write_does_not_use_up_the_probe() -> None:
+    confirmer = new_confirmer()
+    steps = confirmer.check()
+    next(steps)
+    with pytest.raises(StopIteration):
+        steps.send([2, X_LOADING])
+    assert confirm(confirmer, [1, X_LOADING], [2, BOTH_READY]) == ([1, 2], True)
+
+
+def test_replica_that_answers_the_probe_with_an_earlier_write_is_waited_for() -> None:
+    assert confirm(new_confirmer(), [1, X_LOADING], [1, BOTH_READY], [2, BOTH_READY]) == ([1, 2, 2], True)
+
+
+def test_replica_that_has_just_loaded_does_not_stand_in_for_another() -> None:
+    confirmer = new_confirmer()
+    assert confirm(confirmer, [1, X_LOADING], [1, X_LOADING]) == ([1, 2], True)
+    assert confirm(confirmer, *[[1, BOTH_READY]] * 6) == ([1, 2, 2, 2, 2, 2], False)
+
+
+def test_replica_that_reconnects_keeps_counting() -> None:
+    confirmer = new_confirmer()
+    assert confirm(confirmer, [2, BOTH_READY]) == ([1], True)
+    assert not confirm(confirmer, *[[1, X_LOADING]] * 6)[1]
+
+
+@pytest.mark.parametrize("needs_replica", [True, False])
+def test_nothing_is_confirmed_while_the_only_replica_loads(needs_replica: bool) -> None:
+    assert not confirm(new_confirmer(needs_replica=needs_replica), *[[0, report(x=LOADING)]] * 3)[1]
+
+
+def test_listed_replica_that_is_copying_is_only_waited_for_once_info_is_blocked() -> None:
+    sentinels = Sentinels()
+    sentinels.count({"a": HEALTHY})
+    options = durable_options(ConnectionOptions(), Durability("replicated"))
+    confirmer = Confirmer(options, sentinels.router.topology.primaries[0], sentinels.router)
+    assert confirm(confirmer, [1, report(x="send_bulk,offset=0,lag=0", y=READY)]) == ([1], True)
+    assert confirm(confirmer, [1, BLOCKED], [2]) == ([1, 2], True)
 
 
 def test_blocked_info_is_not_sent_again() -> None:

@@ -1,9 +1,10 @@
 """The topology interface and its standalone implementation."""
 
 from abc import ABC, abstractmethod
-from collections.abc import Collection, Hashable, Sequence
+from collections.abc import Hashable, Sequence
 
 from echomq.connector.address import Address
+from echomq.connector.replicas import RecentReplicas
 from echomq.errors import DurabilityError
 from echomq.protocol.call import Reply
 
@@ -26,17 +27,17 @@ class Topology:
         """Return whether calls can be routed to a node."""
         return node in self.primaries
 
-    def count_replicas(self, primary: Address, connected: Collection[bytes]) -> int:
+    def count_replicas(self, primary: Address, recent: RecentReplicas) -> int:
         """Return how many replicas of a node are listed and not declared down, including one that has replaced it.
 
         Args:
             primary: The node.
-            connected: The `host:port` of the replicas that it hears from.
+            recent: The replicas that it hears from. Those that are copying its data are left out.
 
         Raises:
             DurabilityError: The number is not known, or the node is no longer a primary.
         """
-        del connected
+        del recent
         if not self.is_member(primary):
             raise DurabilityError("replicated", str(primary), "it is no longer a primary", is_transient=True)
         return 0

@@ -1,13 +1,14 @@
 """The slot map of a Valkey or Redis cluster."""
 
 import re
-from collections.abc import Collection, Hashable
+from collections.abc import Hashable
 from dataclasses import replace
 from typing import Final
 
 from echomq._utils.errors import ClusterDownError
 from echomq.connector.address import Address, Endpoint
 from echomq.connector.network import is_ip_address
+from echomq.connector.replicas import RecentReplicas
 from echomq.connector.topology.base import DynamicTopology, as_map
 from echomq.errors import ConnectionFailedError, DisconnectedError
 from echomq.protocol.call import ErrorReply, Reply
@@ -45,9 +46,9 @@ class Cluster(DynamicTopology):
         """Return whether a node owns a slot or is importing one."""
         return node in self.primaries or node in list(self._importers.values())
 
-    def count_replicas(self, primary: Address, connected: Collection[bytes]) -> int:
+    def count_replicas(self, primary: Address, recent: RecentReplicas) -> int:
         """Count the replicas in the slot map, which omits those that a majority of the primaries has declared down."""
-        return self._replica_counts.get(primary) or super().count_replicas(primary, connected)
+        return self._replica_counts.get(primary) or super().count_replicas(primary, recent)
 
     def parse_owners(self, source: Address, reply: Reply) -> Hashable:
         """Return the slot ranges with their primaries."""

@@ -6,6 +6,7 @@ from dataclasses import replace
 from typing import NamedTuple
 
 from echomq.connector.address import Address, Endpoint
+from echomq.connector.replicas import RecentReplicas
 from echomq.connector.topology.base import DynamicTopology, as_map
 from echomq.errors import ConnectionFailedError, DurabilityError
 from echomq.protocol.call import ErrorReply, Reply
@@ -74,15 +75,17 @@ class Sentinel(DynamicTopology):
                     f"{source} is not a sentinel. List the sentinels in the URL; their default port is 26379."
                 )
 
-    def count_replicas(self, primary: Address, connected: Collection[bytes]) -> int:
+    def count_replicas(self, primary: Address, recent: RecentReplicas) -> int:
         """Count the replicas of the last survey.
 
         A replica that the primary still hears from counts even if the sentinels cannot reach it. Otherwise its
-        confirmation would pass for that of the replica which they promote.
+        confirmation would pass for that of the replica which they promote. They can take ten seconds to notice that a
+        replica is copying the data again.
         """
-        super().count_replicas(primary, connected)
+        super().count_replicas(primary, recent)
         if (survey := self._survey) is not None and survey.primary == primary:
-            return len(survey.listed) - len(survey.declared_down.difference(connected))
+            left_out = (survey.declared_down - recent.connected) | recent.copying
+            return sum(name not in left_out for name in survey.listed)
         reason = self._rejection or "the sentinels have not listed its replicas yet"
         raise DurabilityError("replicated", str(primary), reason, is_transient=self._rejection is None)
 
