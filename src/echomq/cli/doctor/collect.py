@@ -42,6 +42,7 @@ _CONFIG_SETTINGS: Final = (
 )
 _INFO_SECTIONS: Final = ("server", "clients", "memory", "persistence", "stats", "replication", "commandstats")
 _LATENCY_SAMPLES: Final = 7
+_REPLICA_REPORT_WAIT_S: Final = 1.5  # A replica reports its offset once a second.
 
 
 class CommandSender(Protocol):
@@ -99,7 +100,7 @@ def collect_snapshot(
     is_cluster = hello.get("mode") == b"cluster"
     version = prober.send("GET", VERSION_KEY)
     prober.permissions = permissions = replace(_probe_permissions(prober, queue, namespace), role=role)
-    return ServerSnapshot(
+    snapshot = ServerSnapshot(
         location=location,
         user=_current_user(prober, location, permissions),
         resp=3 if hello.get("proto") == 3 else 2,
@@ -119,6 +120,10 @@ def collect_snapshot(
         script_restrictions=_script_restrictions(sender, permissions),
         rejected_commands=tuple(prober.errors),
     )
+    if snapshot.count_copying_replicas():  # A healthy replica looks the same until it has reported its first write.
+        SYSTEM_CLOCK.sleep(_REPLICA_REPORT_WAIT_S)
+        snapshot = replace(snapshot, info=_read_info(prober))
+    return snapshot
 
 
 def _current_user(prober: _Prober, location: ServerLocation, permissions: AclPermissions) -> str:

@@ -9,6 +9,7 @@ from typing import TypeAlias
 from echomq.cli.permissions import Role
 from echomq.connector.address import Address
 from echomq.connector.options import Durability
+from echomq.connector.replicas import parse_replication_info
 from echomq.errors import EchoMQError
 
 
@@ -109,6 +110,11 @@ class ServerSnapshot:
     def info_int(self, name: str) -> int | None:
         """Return an INFO field as an integer, or None if it is missing or not numeric."""
         return _parse_int(self.info.get(name, ""))
+
+    def count_copying_replicas(self) -> int:
+        """Return how many of the connected replicas are receiving or loading their copy."""
+        info = "\n".join(f"{name}:{value}" for name, value in self.info.items())
+        return sum(replica.is_copying for replica in parse_replication_info(info.encode()))
 
     def config_int(self, name: str) -> int | None:
         """Return a setting as an integer, or None if it is missing or not numeric."""

@@ -3,7 +3,7 @@
 from typing import Final
 
 from echomq._utils.text import pluralize
-from echomq.cli.doctor.snapshot import DeploymentSnapshot, Facts, Finding, join_words, note, ok, problem
+from echomq.cli.doctor.snapshot import DeploymentSnapshot, Facts, Finding, ServerSnapshot, join_words, note, ok, problem
 from echomq.connector.options import DURABILITY_VARIABLE
 from echomq.protocol.keys import SLOT_COUNT
 
@@ -58,11 +58,11 @@ def check_migration(deployment: DeploymentSnapshot) -> Finding | None:
 
 def check_replicas(deployment: DeploymentSnapshot) -> Finding | None:
     """Check that every primary has a replica to fail over to."""
-    counts = {name: snapshot.info_int("connected_slaves") for name, snapshot in deployment.primaries.items()}
+    counts = {name: _count_ready_replicas(snapshot) for name, snapshot in deployment.primaries.items()}
     if not (deployment.is_cluster or deployment.sentinels) or None in counts.values():
         return None
     if nodes := [name for name, count in counts.items() if not count]:
-        message = f"No replica is connected to {join_words(nodes)}, so a failover is not possible."
+        message = f"No replica is connected to {join_words(nodes)} and has its data, so a failover is not possible."
         return note("replicas", message, "Add a replica on another machine for each primary", without_replicas=nodes)
     return ok("replicas", "Every primary has a replica.", without_replicas=[])
 
@@ -71,11 +71,11 @@ def check_durability(deployment: DeploymentSnapshot) -> Finding | None:
     """Check that clients at the "replicated" level have enough replicas, and can find out which may be promoted."""
     durability = deployment.durability
     required = (durability.replicas or 1) if durability.level == "replicated" else 0
-    counts = {name: snapshot.info_int("connected_slaves") for name, snapshot in deployment.primaries.items()}
+    counts = {name: _count_ready_replicas(snapshot) for name, snapshot in deployment.primaries.items()}
     if nodes := [name for name, count in counts.items() if count is not None and count < required]:
         message = (
             f"{DURABILITY_VARIABLE} requires {pluralize(required, 'replica')}, but fewer are connected to"
-            f" {join_words(nodes)}, so jobs cannot be enqueued or run."
+            f" {join_words(nodes)} and have loaded its data, so jobs cannot be enqueued or run."
         )
         action = f"Add a replica or repair replication. For development, set {DURABILITY_VARIABLE}=memory"
         return problem("durability", message, action, nodes=nodes)
@@ -83,7 +83,7 @@ def check_durability(deployment: DeploymentSnapshot) -> Finding | None:
         message = f'With durability="replicated", writes fail: SENTINEL REPLICAS is denied on {join_words(names)}.'
         action = "Grant +sentinel|replicas to the sentinels' user, as `echomq acl sentinel` does"
         return note("durability", message, action, sentinels=names)
-    replicas = max(count or 0 for count in counts.values())
+    replicas = max(snapshot.info_int("connected_slaves") or 0 for snapshot in deployment.primaries.values())
     if deployment.is_cluster or deployment.sentinels or replicas < 2 or durability.replicas == replicas:
         return None
     message = (
@@ -92,10 +92,16 @@ def check_durability(deployment: DeploymentSnapshot) -> Finding | None:
     )
     setting = f'durability=Durability("replicated", replicas={replicas}) or {DURABILITY_VARIABLE}=replicated:{replicas}'
     actions = (
-        f"Set {setting}. Writes then stop while a replica is down",
+        f"Set {setting}. Writes then stop while a replica is down or loading",
         "If sentinels monitor this server, use a valkey+sentinel:// URL instead",
     )
     return note("durability", message, *actions, replicas=replicas)
+
+
+def _count_ready_replicas(snapshot: ServerSnapshot) -> int | None:
+    """Count the connected replicas that are not copying the data, or return None if the server does not say."""
+    connected = snapshot.info_int("connected_slaves")
+    return None if connected is None else connected - snapshot.count_copying_replicas()
 
 
 def check_module_nodes(deployment: DeploymentSnapshot) -> Finding | None:
