@@ -10,12 +10,13 @@ import sqlalchemy as sa
 from echomq import Limit, Unique
 from echomq.app import state_of
 from echomq.errors import EchoMQError
-from echomq.transactions import producer
+from echomq.transactions import producer, replication
 from echomq.transactions.sender import RowSender
+from tests.faults.failover.test_loading_replica import loading
 from tests.integration.transactions.shop import Recorder, Shop, create_engine
 from tests.support.connection import RawConnection
 from tests.support.failover import FailoverPair
-from tests.support.topologies import wait_until
+from tests.support.topologies import sentinel_deployment, wait_until
 
 pytestmark = pytest.mark.slow
 
@@ -78,6 +79,25 @@ def test_rows_stay_for_a_replica_that_is_behind(pair: FailoverPair, shop: Relaye
     shop.relay_all()
 
     assert shop.complete_jobs() == []
+
+
+@pytest.mark.parametrize("replicas", [1, 2])
+def test_rows_only_stay_for_a_loading_replica_if_there_is_no_other(
+    replicas: int, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(replication, "MAX_REPLICA_WAIT_S", 600)
+    engine = create_engine(sa.URL.create("sqlite", database=str(tmp_path / "db.sqlite3")))
+    with sentinel_deployment(replicas=replicas) as deployment, loading(deployment.primary, deployment.replicas[0]):
+        shop = RelayedShop(deployment.url, engine)
+        with contextlib.closing(shop.app), contextlib.closing(shop.running_relay):
+            shop.order(1)
+            if replicas == 1:
+                for _ in range(3):
+                    shop.relay()
+                assert [row.state for row in shop.rows()] == ["pending"]
+            else:
+                shop.relay_all()
+    engine.dispose()
 
 
 @pytest.mark.extended

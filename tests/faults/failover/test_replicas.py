@@ -118,8 +118,8 @@ class Prober:
 
 
 @contextlib.asynccontextmanager
-async def probing(url: str, count: int | None = None, resp: int = 3) -> AsyncIterator[Prober]:
-    durability, options = Durability("replicated", replicas=count, timeout=0.1), ConnectionOptions(resp=resp)
+async def probing(url: str, count: int | None = None, resp: int = 3, wait_s: float = 0.1) -> AsyncIterator[Prober]:
+    durability, options = Durability("replicated", replicas=count, timeout=wait_s), ConnectionOptions(resp=resp)
     async with EchoMQ(url, durability=durability, connection=options, enqueue_retry_timeout=0) as app:
         yield Prober(define_double(app, QUEUE))
 
