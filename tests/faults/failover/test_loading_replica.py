@@ -17,10 +17,11 @@ from tests.faults.failover.test_replicas import (
     probing,
     recommended_sentinels,
     replicated_app,
+    wait_until_listed,
 )
 from tests.integration.cli.test_doctor import run_doctor
 from tests.integration.engine.helpers import define_double
-from tests.support.topologies import Deployment, Node, sentinel_deployment, wait_until
+from tests.support.topologies import Deployment, Node, cluster_deployment, sentinel_deployment, wait_until
 from tests.support.workers import running_worker
 
 pytestmark = pytest.mark.slow
@@ -132,3 +133,21 @@ async def test_loading_replica_is_not_one_of_a_stated_number(monkeypatch: pytest
                 assert run_doctor(url, code=None)["durability"].level == Level.PROBLEM
             await prober.wait_until_confirmed()
         assert "durability" not in run_doctor(url, code=None)
+
+
+@pytest.mark.parametrize(
+    ("setting", "hostnames"),
+    [
+        pytest.param(KEEPS_OLD_DATA, True, id="hostnames"),
+        *(
+            pytest.param(s, False, marks=extended, id="=".join(s))
+            for s in (DISK, DISKLESS, KEEPS_OLD_DATA, DUAL_CHANNEL)
+        ),
+    ],
+)
+async def test_replica_in_the_slot_map_is_only_waited_for_once_it_has_loaded(
+    setting: tuple[str, str], hostnames: bool
+) -> None:
+    with cluster_deployment(primaries=1, replicas=2, failure_timeout_ms=5000, hostnames=hostnames) as cluster:
+        wait_until_listed(cluster, replicas=2)
+        await check_work_continues(cluster, cluster.url, setting)

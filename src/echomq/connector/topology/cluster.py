@@ -3,7 +3,7 @@
 import re
 from collections.abc import Hashable
 from dataclasses import replace
-from typing import Final
+from typing import Final, NamedTuple
 
 from echomq._utils.errors import ClusterDownError
 from echomq.connector.address import Address, Endpoint
@@ -36,7 +36,7 @@ class Cluster(DynamicTopology):
         self._owners: list[Address | None] = [None] * SLOT_COUNT
         self._importers: dict[int, Address] = {}
         self._nodes: dict[tuple[str, int], Address] = {}
-        self._replica_counts: dict[Address, int] = {}
+        self._replicas: dict[Address, list[_Node]] = {}
 
     def owner(self, key: bytes) -> Address | None:
         """Return the node that owns the key's slot, or None if the slot is not assigned."""
@@ -47,8 +47,13 @@ class Cluster(DynamicTopology):
         return node in self.primaries or node in list(self._importers.values())
 
     def count_replicas(self, primary: Address, recent: RecentReplicas) -> int:
-        """Count the replicas in the slot map, which omits those that a majority of the primaries has declared down."""
-        return self._replica_counts.get(primary) or super().count_replicas(primary, recent)
+        """Count the replicas in the slot map, which omits those that a majority of the primaries has declared down.
+
+        A replica that copies the data again stays in the map for as long as it has its old data.
+        """
+        if not (listed := self._replicas.get(primary)):
+            return super().count_replicas(primary, recent)
+        return sum(recent.copying.isdisjoint(replica.names) for replica in listed)
 
     def parse_owners(self, source: Address, reply: Reply) -> Hashable:
         """Return the slot ranges with their primaries."""
@@ -64,20 +69,20 @@ class Cluster(DynamicTopology):
     def update(self, source: Address, reply: Reply) -> None:
         """Replace the slot map."""
         owners: list[Address | None] = [None] * SLOT_COUNT
-        primaries: dict[Address, int] = {}  # With the number of their replicas.
+        primaries: dict[Address, list[_Node]] = {}  # With their replicas.
         nodes: dict[tuple[str, int], Address] = {}
         for slots, members in _parse_ranges(source, reply):
-            for host, port, hostname in members:
+            for host, port, hostname, _ in members:
                 if (host, port) not in nodes:
                     nodes[host, port] = self._address(host, port, hostname)
             primary = nodes[members[0][:2]]
-            primaries[primary] = len(members) - 1
+            primaries[primary] = members[1:]
             owners[slots.start : slots.stop] = [primary] * len(slots)
         # A redirect does not include the hostname that a TLS connection may need, so prefer the listed address.
         importers = [(slot, nodes.get((node.host, node.port), node)) for slot, node in list(self._importers.items())]
         self._importers = {slot: node for slot, node in importers if owners[slot] != node}
         self._owners, self._nodes, self.primaries = owners, nodes, tuple(primaries)
-        self._replica_counts = primaries
+        self._replicas = primaries
         self.sources = list(dict.fromkeys([*primaries, *nodes.values(), *self._seeds]))
         self.voters, self.majority = tuple(primaries), min(len(primaries) // 2 + 1, _MAX_MAJORITY)
 
@@ -116,8 +121,13 @@ class Cluster(DynamicTopology):
         return replace(self._template, host=host, port=port, unix_path=None, server_name=server_name)
 
 
-_Node = tuple[str, int, str | None]
-"""A host, a port and the announced hostname, if any."""
+class _Node(NamedTuple):
+    """A node in the slot map. Its primary may know it by any `host:port` in `names`."""
+
+    host: str
+    port: int
+    hostname: str | None
+    names: set[bytes]
 
 
 def _parse_ranges(source: Address, reply: Reply) -> list[tuple[range, list[_Node]]]:
@@ -146,7 +156,8 @@ def _parse_node(source: Address, node: Reply) -> _Node:
                 endpoint = details.get(b"ip")
             # An empty endpoint stands for the host that the command was sent to.
             host = endpoint.decode(errors="replace") if endpoint else source.host or "127.0.0.1"
-            return host, port, hostname.decode(errors="replace") if hostname else None
+            names = {b"%b:%d" % (name, port) for name in (endpoint, hostname, details.get(b"ip")) if name}
+            return _Node(host, port, hostname.decode(errors="replace") if hostname else None, names)
         case _:
             raise ConnectionFailedError(f"{source} sent an invalid reply to CLUSTER SLOTS: {node!r:.200}")
 
