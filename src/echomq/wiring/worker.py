@@ -187,6 +187,7 @@ class Worker:
         self._rng = rng
         self._supervision: Supervision | None = None  # Set by the subclass that `echomq worker` runs.
         self._is_saturated = False  # Set by the same subclass.
+        self._readiness_error: str | None = None  # Set by the owner of a `ManagedWorker`.
         self._raw_invoker: RawInvoker | None = None
         self._shutdown_callbacks: list[Callable[[ShutdownPhase], None]] = []
         self._stats = WorkerStats()
@@ -652,6 +653,7 @@ class Worker:
             metrics=list(self._metrics.values()),
             keyring=app.registry.keyring,
             is_saturated=lambda: self._is_saturated,
+            readiness_error=lambda: self._readiness_error,
             outbox=relays,
         )
         recorded = queues if options.record_metrics else []
@@ -717,6 +719,10 @@ class ManagedWorker(Worker):
     def compare_priorities(self) -> None:
         """Serve the queue whose next job has the highest priority first. Call this before the worker runs."""
         self._compares_priorities = True
+
+    def set_readiness_error(self, error: str | None) -> None:
+        """Have the worker report why it cannot work and what to do, in full sentences. None withdraws the error."""
+        self._readiness_error = error
 
     def inherit_pause(self, previous: Worker) -> None:
         """Start paused if an operator has paused the worker that this one replaces."""

@@ -43,7 +43,7 @@ class HealthFinding(Struct, frozen=True):
         hint: What to do about it, if anything.
         is_problem: False if it may well be intended, such as a pause.
         job_id: The id of the job that has caused a pause, or of one that is deferred.
-        worker_id: The `WorkerInfo.id` of a failing or saturated worker.
+        worker_id: The `WorkerInfo.id` of a worker that is failing, saturated or not ready.
         task: The task whose jobs are deferred.
         reason: Why the jobs are deferred, such as `unknown_task`. The monitoring reference lists the reasons.
     """
@@ -101,6 +101,7 @@ def assess(facts: QueueFacts) -> list[HealthFinding]:
     findings = [
         *_check_memory(facts.servers),
         *_check_pauses(facts),
+        *_check_readiness(facts),
         *_check_workers(facts),
         *_check_deferrals(facts),
         *_check_outliers(facts),
@@ -218,6 +219,13 @@ def _check_saturation(facts: QueueFacts) -> Iterator[HealthFinding]:
         if len(workers) > 1:
             message += f" It is one of {len(workers):,} such workers."
         yield HealthFinding("worker_saturated", message, SATURATION_HINT, worker_id=workers[0].id)
+
+
+def _check_readiness(facts: QueueFacts) -> Iterator[HealthFinding]:
+    if workers := [worker for worker in facts.workers or () if worker.readiness_error]:
+        others = f", one of {len(workers):,} such workers," if len(workers) > 1 else ""
+        message = f"Worker {workers[0].label}{others} cannot work. {workers[0].readiness_error}"
+        yield HealthFinding("worker_not_ready", message, is_problem=True, worker_id=workers[0].id)
 
 
 def _check_workers(facts: QueueFacts) -> Iterator[HealthFinding]:

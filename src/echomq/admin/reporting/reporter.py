@@ -184,6 +184,7 @@ class StatusReporter(Reporter):
         metrics: Provide the outcomes of each task.
         keyring: Counts the plain data that was read.
         is_saturated: Provides `WorkerInfo.is_saturated`.
+        readiness_error: Provides `WorkerInfo.readiness_error`. It may be called from another thread.
         outbox: Provides the state of the transactional outbox.
 
     Attributes:
@@ -204,6 +205,7 @@ class StatusReporter(Reporter):
         metrics: Sequence[QueueMetrics],
         keyring: Keyring,
         is_saturated: Callable[[], bool],
+        readiness_error: Callable[[], str | None],
         outbox: Relays | None = None,
     ) -> None:
         super().__init__("worker report", session, options)
@@ -216,6 +218,7 @@ class StatusReporter(Reporter):
         self._recent = RecentOutcomes(metrics, SYSTEM_CLOCK.monotonic_ms())
         self._keyring = keyring
         self._is_saturated = is_saturated
+        self._readiness_error = readiness_error
         self._outbox = outbox
         self._host = socket.gethostname()
         self.id = f"{self._host}:{os.getpid()}:{SYSTEM_RANDOM.token_hex(3)}"
@@ -249,7 +252,8 @@ class StatusReporter(Reporter):
                 await self._register_queues()
         self._recent.update(SYSTEM_CLOCK.monotonic_ms())
         report = self._build_report()
-        activity = (report.state, report.completed, report.failed, report.outbox, report.jobs, self._stats.deferred)
+        counts = (report.completed, report.failed, self._stats.deferred)
+        activity = (report.state, report.readiness_error, counts, report.outbox, report.jobs)
         if report.jobs or activity != self._last_activity or self._intervals >= self._next_repeat:
             self._last_activity = None  # The server may store this report even if the call fails.
             await self._store(report, self._session.aio)
@@ -299,6 +303,7 @@ class StatusReporter(Reporter):
             durability=format_durability(self._session.durability),
             rss_bytes=rss_bytes(),
             saturated=self._is_saturated(),
+            readiness_error=self._readiness_error(),
             completed=self._stats.completed,
             failed=self._stats.retried + self._stats.dead,
             recent=self._recent.rows,

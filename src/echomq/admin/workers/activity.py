@@ -70,6 +70,7 @@ class WorkerInfo(Struct, frozen=True, kw_only=True):
         unencrypted: Plain jobs, results, steps and signals that it has read although it expects encryption.
         rss_bytes: The resident memory of the process and its task processes.
         is_saturated: Whether it has lately kept one core busy while jobs waited and other cores were available.
+        readiness_error: Why it cannot work although it is running, and what to do about it. None if it can.
         completed: Jobs that it has completed.
         failed: Its attempts that have failed.
         recent: The queue, the task, and the completed and failed attempts of about the last ten minutes, for its 50
@@ -105,6 +106,7 @@ class WorkerInfo(Struct, frozen=True, kw_only=True):
     unencrypted: int = 0
     rss_bytes: int
     is_saturated: bool = False
+    readiness_error: str | None = None
     completed: int
     failed: int
     recent: tuple[tuple[str, str, int, int], ...] = ()
@@ -229,6 +231,7 @@ class WorkerReport(msgspec.Struct, frozen=True, kw_only=True):
     fingerprint: str = ""
     blocked: bool = False
     saturated: bool = False
+    readiness_error: str | None = None
     outbox: OutboxStatus | None = None
 
 
@@ -278,6 +281,7 @@ def worker_info(
         unencrypted=report.unencrypted,
         rss_bytes=report.rss_bytes,
         is_saturated=report.saturated,
+        readiness_error=report.readiness_error,
         completed=report.completed,
         failed=report.failed,
         recent=report.recent,
