@@ -164,5 +164,6 @@ class ShardedQueue(ConsumedQueue):
             has_capacity=all(shard.has_capacity for shard in shards),
             is_idle=all(shard.is_idle for shard in shards),
             crash=next((shard.crash for shard in shards if shard.crash), ""),
+            write_error=next((shard.write_error for shard in shards if shard.write_error), None),
             stuck=sum(shard.stuck for shard in shards),
         )

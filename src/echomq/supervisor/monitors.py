@@ -56,7 +56,7 @@ class HealthMonitor:
     """Decides whether a worker is live and ready.
 
     Liveness fails only for problems that a restart would fix: a crashed service, or no fetches despite free slots. A
-    fully busy worker does not fetch and is healthy. An unreachable server only affects readiness.
+    fully busy worker does not fetch and is healthy. An unreachable server and failing writes only affect readiness.
 
     Args:
         app: The app whose connection determines readiness.
@@ -125,8 +125,10 @@ class HealthMonitor:
     def _check_readiness(self) -> str | None:
         if self._worker.is_stopping:
             return "the worker is shutting down"
-        if not self._worker.health():
+        if not (consumers := self._worker.health()):
             return "the worker is not running"
+        if error := next((consumer.write_error for consumer in consumers if consumer.write_error), None):
+            return error
         if not state_of(self._app).session.is_connected:
             return "not connected to the server"
         return None

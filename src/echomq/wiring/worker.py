@@ -653,7 +653,7 @@ class Worker:
             metrics=list(self._metrics.values()),
             keyring=app.registry.keyring,
             is_saturated=lambda: self._is_saturated,
-            readiness_error=lambda: self._readiness_error,
+            readiness_error=lambda: self._readiness_error or consumers.write_error(),
             outbox=relays,
         )
         recorded = queues if options.record_metrics else []

@@ -49,6 +49,7 @@ from echomq.engine.worker.maintenance.leadership import Leadership
 from echomq.engine.worker.maintenance.maintenance import Maintenance
 from echomq.engine.worker.maintenance.reaper import Reaper, RecoveryWindow
 from echomq.engine.worker.maintenance.recovery import JobRecovery
+from echomq.engine.worker.maintenance.write_probe import WriteProbe
 from echomq.engine.worker.service import (
     Service,
     ServiceContext,
@@ -177,7 +178,8 @@ class QueueConsumer:
             features=features,
         )
         self.executor = self.run_queue.executor
-        shared.heartbeat.add_queue(keys, queue.active, self._on_lease_lost)
+        shared.heartbeat.add_queue(keys, queue.active, queue.writes, self._on_lease_lost)
+        self._write_probe = WriteProbe(keys, queue.writes, shared.session)
         self.cancellations = CancellationTracker(queue, self.executor)
         self.recovery = JobRecovery(queue, self.executor, self._acker, features, options, clock)
         self._maintenance = self._create_maintenance(context)
@@ -234,6 +236,7 @@ class QueueConsumer:
             is_idle=fetch.is_queue_empty and not (has_jobs or any(feature.is_busy for feature in self._features)),
             has_backlog=fetch.has_backlog,
             crash="" if self._crash is None else repr(self._crash),
+            write_error=self.queue.writes.describe(self.queue.keys.label),
             stuck=stuck,
             slots=self.run_queue.concurrency,
             queue_slots=self._options.queue_concurrency.get(self.queue.keys.queue),
@@ -249,7 +252,7 @@ class QueueConsumer:
 
         If a service crashes or this coroutine is cancelled, the consumer shuts down immediately and re-raises.
         """
-        services: list[Service] = [self._acker, self.fetcher, *self._maintenance.services]
+        services: list[Service] = [self._acker, self.fetcher, self._write_probe, *self._maintenance.services]
         services += [service for feature in self._features for service in feature.services]
         for service in services:
             service.start()
@@ -365,6 +368,7 @@ class QueueConsumer:
         await self.recovery.close(timeout_ms=timeout_ms)
         await stop_services(self._acker, *self._maintenance.services, timeout_ms=timeout_ms)
         await self._acker.finish_without_confirmation()
+        await stop_services(self._write_probe, timeout_ms=0)
         closing = [feature.close(timeout_ms=SERVICE_STOP_TIMEOUT_MS) for feature in self._features]
         await asyncio.gather(*closing, self.run_queue.share.close(timeout_ms=SERVICE_STOP_TIMEOUT_MS))
         await self.fetcher.wait_for_handovers()

@@ -121,6 +121,11 @@ class ConsumerSet:
         """Return a health snapshot for each queue."""
         return [queue.health() for queue in self._queues.values()]
 
+    def write_error(self) -> str | None:
+        """Return why the writes of a queue or shard have been failing for too long, or None. Thread-safe."""
+        queues = (consumer.queue for consumer in self.consumers if consumer.queue.writes.failing)
+        return next(filter(None, (queue.writes.describe(queue.keys.label) for queue in queues)), None)
+
     def current_report(self) -> ShutdownReport:
         """Return the combined shutdown report so far. Thread-safe."""
         return merge_reports([consumer.current_report() for consumer in self.consumers])

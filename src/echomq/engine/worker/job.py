@@ -31,6 +31,7 @@ from echomq.engine.worker.attempt.outcome import (
 from echomq.engine.worker.attempt.state import AttemptState, Effect, Event, Phase, StopReason
 from echomq.engine.worker.job_table import JobTable, RecordState
 from echomq.engine.worker.stats import FetchStatus
+from echomq.engine.worker.write_failures import WriteFailures
 from echomq.errors import DecodeError, JobTimeoutError, is_expiry
 from echomq.protocol import Claimed, Corrupt, Gone
 from echomq.protocol.attempt.calls import get_attempt_info
@@ -670,6 +671,7 @@ class QueueResources:
     sync_runner: "SyncCallRunner"
     active: ActiveJobSet = field(default_factory=ActiveJobSet)
     fetch: FetchStatus = field(default_factory=FetchStatus)
+    writes: WriteFailures = field(default_factory=WriteFailures)
     keyring: Keyring = NO_KEYS
     max_payload_bytes: int = MAX_PAYLOAD_BYTES
     also_paused: Sequence[QueueKeys] = ()

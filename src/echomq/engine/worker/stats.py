@@ -113,6 +113,7 @@ class ConsumerHealth:
         is_idle: Whether the last successful fetch found nothing, and no job is running or awaiting acknowledgement.
         has_backlog: Whether the last successful fetch left jobs that could be claimed.
         crash: The exception that is shutting the consumer down, or an empty string.
+        write_error: Why its writes have been failing for more than 20 seconds and what to do, or None.
         stuck: Slots occupied by abandoned handlers that have not exited. These do not count as running.
         slots: The worker's total number of slots.
         queue_slots: How many of them this queue may use, if `queue_concurrency` caps it.
@@ -125,6 +126,7 @@ class ConsumerHealth:
     is_idle: bool
     has_backlog: bool = False
     crash: str = ""
+    write_error: str | None = None
     stuck: int = 0
     slots: int = 1
     queue_slots: int | None = None

@@ -15,6 +15,7 @@ from echomq.engine.worker.job import ActiveJob, ActiveJobSet
 from echomq.engine.worker.leases.heartbeat import Heartbeat
 from echomq.engine.worker.options import WorkerOptions
 from echomq.engine.worker.stats import WorkerStats
+from echomq.engine.worker.write_failures import WriteFailures
 from echomq.errors import ClosedError, DisconnectedError, EchoMQError
 from echomq.protocol.attempt.calls import EXTEND_MANY
 from echomq.protocol.attempt.records import NotExtended
@@ -84,7 +85,7 @@ class HeartbeatHarness:
             session=self.session,
         )
         for queue, active in self.active.items():
-            self.heartbeat.add_queue(QueueKeys(queue), active, self.lost.add)
+            self.heartbeat.add_queue(QueueKeys(queue), active, WriteFailures(), self.lost.add)
 
     def add_job(self, number: int = 1, queue: str = "a") -> ActiveJob:
         job = make_active_job(number, deadline_ms=self.clock.now_ms + LEASE_MS)

@@ -381,6 +381,8 @@ class Acker(Service):
         except EchoMQError as error:
             return await self._handle_error(batch, error)
         if set(map(type, verdicts)) == {Completed} and (self._runner is None or self._runner.is_confirmed):
+            if self._queue.writes.failing:
+                self._queue.writes.record_success("acknowledgements")
             self.recorder.record_completed(batch)
             return []
         return self._record(batch, verdicts)
@@ -408,6 +410,9 @@ class Acker(Service):
                 self.recorder.record_unconfirmed(ack, verdict)
         if runner is not None and runner.failure is not None:
             self.recorder.record_confirmation_failure(runner.failure)
+            self._queue.writes.record_failure("acknowledgements", runner.failure)
+        elif self._queue.writes.failing:
+            self._queue.writes.record_success("acknowledgements")
         return resent
 
     async def _bisect(self, batch: list[PendingAck]) -> list[PendingAck]:
@@ -416,6 +421,7 @@ class Acker(Service):
         return halves[0] + halves[1]
 
     async def _handle_error(self, batch: list[PendingAck], error: EchoMQError) -> list[PendingAck]:
+        self._queue.writes.record_failure("acknowledgements", error)
         if not isinstance(error, ConnectionFailedError | ServerError):  # only these guarantee that nothing was written
             for ack in batch:
                 ack.maybe_delivered = True

@@ -540,8 +540,15 @@ class _StartReporter(_CoalescedRequest[bool]):
     async def _send(self, jobs: Sequence[ActiveJob]) -> list[bool]:
         attempts, rejected = [(job.job_id, job.token) for job in jobs], set[JobId]()
         once = {job.job_id for job in jobs if job.starts_once}
-        for start in range(0, len(attempts), MAX_BATCH_SIZE):
-            rejected.update(await self._queue.run(mark_started, attempts[start : start + MAX_BATCH_SIZE], once=once))
+        try:
+            for start in range(0, len(attempts), MAX_BATCH_SIZE):
+                batch = attempts[start : start + MAX_BATCH_SIZE]
+                rejected.update(await self._queue.run(mark_started, batch, once=once))
+        except EchoMQError as error:
+            self._queue.writes.record_failure("job starts", error)
+            raise
+        if self._queue.writes.failing:
+            self._queue.writes.record_success("job starts")
         for job in jobs:
             job.lease.is_provisional = False
         return [job.job_id not in rejected for job in jobs]

@@ -135,7 +135,7 @@ class Fetcher(Service):
         self._build_long_poll = partial(
             take, queue.keys, lease_ms=options.lease_ms, timekeeper=self._wakeups.timekeeper_id, prefetch=True
         )
-        self._waiter = IdleWaiter(queue.keys, wakeups or session, context.stats, self._capacity)
+        self._waiter = IdleWaiter(queue.keys, wakeups or session, context.stats, self._capacity, queue.writes)
         self._due_timer = DueTimer(self._on_due)
         self._handovers: list[asyncio.Task[None]] = []
 
@@ -451,6 +451,8 @@ class Fetcher(Service):
             return
 
         self._stats.claimed += len(verdict.jobs)
+        if verdict.jobs and self._queue.writes.failing:
+            self._queue.writes.record_success("claims")
         if not verdict.jobs and request.wakeups not in (b"", NOT_WOKEN):
             self._stats.spurious_wakeups += 1
         if verdict.corrupt:
@@ -509,6 +511,7 @@ class Fetcher(Service):
         for condition in self._conditions:
             condition.invalidate()
         self._stats.errors += 1
+        self._queue.writes.record_failure("claims", error)
         if not self._outage.report(self._name, "fetch", error):
             if isinstance(error, UnconfirmedError):
                 problem = "not starting jobs whose claim is not confirmed"

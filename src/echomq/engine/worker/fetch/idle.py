@@ -29,6 +29,7 @@ from echomq.engine.worker.fetch.wakeups import QueueWakeups, SharedWakeups
 from echomq.engine.worker.job import QueueResources
 from echomq.engine.worker.log import LOG
 from echomq.engine.worker.stats import WorkerStats
+from echomq.engine.worker.write_failures import WriteFailures
 from echomq.errors import ClosedError, DisconnectedError, EchoMQError
 from echomq.protocol.call import Call
 from echomq.protocol.claim.calls import wake
@@ -126,13 +127,19 @@ class IdleWaiter:
     """
 
     def __init__(
-        self, keys: QueueKeys, connections: Session | SharedWakeups, stats: WorkerStats, capacity: Capacity
+        self,
+        keys: QueueKeys,
+        connections: Session | SharedWakeups,
+        stats: WorkerStats,
+        capacity: Capacity,
+        writes: WriteFailures,
     ) -> None:
         self._keys = keys
         self._queue = keys.label
         self._connections = connections
         self._stats = stats
         self._capacity = capacity
+        self._writes = writes
         self._connection: LongPollConnection | QueueWakeups | None = None
         self._interrupted = asyncio.Event()
         self._log_throttle = LogThrottle()
@@ -205,6 +212,8 @@ class IdleWaiter:
     async def _open(self) -> LongPollConnection | QueueWakeups:
         self._connection = await self._connections.create_long_poll(self._keys)
         self._connection.set_wakeup_callback(self._capacity.notify)
+        if isinstance(self._connection, QueueWakeups):
+            self._connection.on_error = self._writes.needs_probe.set
         return self._connection
 
     async def _sleep_after_error(self, error: EchoMQError, deadline_s: float) -> None:
@@ -213,6 +222,7 @@ class IdleWaiter:
             if isinstance(error, ClosedError):
                 return  # the whole client is closed, which the next fetch reports
         self._stats.errors += 1
+        self._writes.needs_probe.set()  # A server that refuses writes refuses BLPOP, but not an empty claim.
         level = self._log_throttle.level(error)
         LOG.log(level, "Queue %s: cannot wait for wake-ups, falling back to polling: %s", self._queue, error)
         await wait_event(self._interrupted, deadline_s - asyncio.get_running_loop().time())

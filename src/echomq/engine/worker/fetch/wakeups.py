@@ -44,11 +44,16 @@ class SharedWakeups:
 
 
 class QueueWakeups:
-    """One queue's part of the shared connection, with the methods of `LongPollConnection` that parking needs."""
+    """One queue's part of the shared connection, with the methods of `LongPollConnection` that parking needs.
+
+    Attributes:
+        on_error: Called for each error that the connection retries, and that `park` therefore does not raise.
+    """
 
     def __init__(self, dispatcher: "_Dispatcher", key: bytes) -> None:
         self._dispatcher = dispatcher
         self._key = key
+        self.on_error: Callable[[], None] = lambda: None
         self._wakeup: bytes | None = None
         self._on_wakeup: Callable[[], None] = lambda: None
         self._woken: asyncio.Event | None = None  # Set while the queue is parked.
@@ -141,6 +146,8 @@ class _Dispatcher:
             if error.is_fatal:
                 self.error = error
             elif error.is_transient or (isinstance(error, ServerError) and error.code == "MISCONF"):  # A full disk.
+                for queue in self._queues.values():
+                    queue.on_error()
                 await asyncio.sleep(MAX_OUTAGE_BACKOFF_MS / 1000)
             else:
                 LOG.info("Using one blocking connection per queue, because the server rejects a shared one: %s", error)

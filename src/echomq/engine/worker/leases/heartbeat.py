@@ -29,6 +29,7 @@ from echomq.engine.worker.options import WorkerOptions, renewal_timeout_ms
 from echomq.engine.worker.service import Service
 from echomq.engine.worker.stats import WorkerStats
 from echomq.engine.worker.tracebacks import format_thread_stack
+from echomq.engine.worker.write_failures import WriteFailures
 from echomq.errors import EchoMQError
 from echomq.protocol.attempt.calls import extend_many
 from echomq.protocol.attempt.records import NotExtended
@@ -54,6 +55,7 @@ def failover_grace_ms(options: WorkerOptions, session: Session) -> int:
 class _QueueLeases:
     keys: QueueKeys
     active: ActiveJobSet
+    writes: WriteFailures
     on_lost: Callable[[ActiveJob], None]
     log_throttle: LogThrottle = field(default_factory=LogThrottle)
 
@@ -87,15 +89,18 @@ class Heartbeat(Service):
         self._tick_ms = min(options.lease_ms // 6, lag_threshold_ms, _MAX_TICK_MS)
         self._reply_timeout_ms = renewal_timeout_ms(options.lease_ms)
 
-    def add_queue(self, keys: QueueKeys, active: ActiveJobSet, on_lost: Callable[[ActiveJob], None]) -> None:
+    def add_queue(
+        self, keys: QueueKeys, active: ActiveJobSet, writes: WriteFailures, on_lost: Callable[[ActiveJob], None]
+    ) -> None:
         """Register a queue. Must be called at least once, and before `start`.
 
         Args:
             keys: The queue's keys.
             active: The jobs whose leases are renewed. The caller keeps this set up to date.
+            writes: Told on the event loop whether the renewals succeed.
             on_lost: Called on the event loop when a job loses its lease, possibly more than once.
         """
-        self._queues.append(_QueueLeases(keys, active, on_lost))
+        self._queues.append(_QueueLeases(keys, active, writes, on_lost))
 
     def stop(self) -> None:
         """Stop renewing leases."""
@@ -120,7 +125,8 @@ class Heartbeat(Service):
         finally:
             self._stop_thread()
 
-    def _count_error(self) -> None:
+    def _count_error(self, queue: _QueueLeases, error: EchoMQError) -> None:
+        queue.writes.record_failure("lease renewals", error)
         self._stats.errors += 1
 
     def _stop_thread(self) -> None:
@@ -206,6 +212,8 @@ class Heartbeat(Service):
             self._apply_renewal(queue, jobs, verdict, sent_ms)
         else:
             queue.log_throttle.reset()
+            if queue.writes.failing:
+                self._loop.call_soon_threadsafe(queue.writes.record_success, "lease renewals")
         self._check_deadlines(queue)
 
     def _apply_renewal(self, queue: _QueueLeases, jobs: list[ActiveJob], verdict: NotExtended, sent_ms: int) -> None:
@@ -225,7 +233,7 @@ class Heartbeat(Service):
             for job in queue.active.snapshot():
                 job.lease.record_migration(sent_ms + self._lease_ms)
         LOG.log(queue.log_throttle.level(error), "Lease renewal failed, retrying: %s", error)
-        self._loop.call_soon_threadsafe(self._count_error)
+        self._loop.call_soon_threadsafe(self._count_error, queue, error)
 
     def _check_deadlines(self, queue: _QueueLeases, *, slack_ms: int = 0) -> None:
         """Report lost leases. Also called from the worker's event loop."""

@@ -25,6 +25,7 @@ from echomq.engine.worker.job import ActiveJob, ActiveJobSet, QueueResources
 from echomq.engine.worker.options import WorkerOptions
 from echomq.engine.worker.shutdown import ShutdownReport
 from echomq.engine.worker.stats import WorkerStats
+from echomq.engine.worker.write_failures import WriteFailures
 from echomq.errors import DisconnectedError, EchoMQError, OutcomeUnknownError, ServerError
 from echomq.history.worker import create_history_writer
 from echomq.protocol import Completed, Completion, Corrupt, Dead, Gone, Scheduled, Stale
@@ -45,6 +46,7 @@ class FakeQueue(FakeResources):
     def __init__(self) -> None:
         self.batches: list[list[JobId]] = []
         self.single_calls: list[str] = []
+        self.writes = WriteFailures()
         self.errors: list[EchoMQError] = []
         self.job_errors: dict[JobId, EchoMQError] = {}
         self.verdict: type[Completed | Gone | Stale | Corrupt] = Completed

@@ -15,6 +15,7 @@ from echomq.engine.worker.maintenance import maintenance
 from echomq.engine.worker.options import WorkerOptions
 from echomq.engine.worker.service import OutageLogger, ServiceContext
 from echomq.engine.worker.stats import FetchStatus, WorkerStats
+from echomq.engine.worker.write_failures import WriteFailures
 from echomq.errors import EchoMQError
 from echomq.protocol import Claimed, Paused, Taken
 from echomq.protocol.attempt.records import NotExtended
@@ -37,6 +38,7 @@ class FakeQueue(FakeResources):
         self.keyring = NO_KEYS
         self.ready = ready
         self.fetch = FetchStatus()
+        self.writes = WriteFailures()
         self.sizes: list[int] = []
         self.wakeups: list[bytes] = []
         self.timekeepers: set[str] = set()

@@ -9,6 +9,7 @@ import pytest
 from echomq._utils.errors import NoPermissionError
 from echomq.engine.worker.fetch.idle import NOT_WOKEN, IdleWaiter, parse_wakeup_count
 from echomq.engine.worker.stats import WorkerStats
+from echomq.engine.worker.write_failures import WriteFailures
 from echomq.errors import ClosedError, DisconnectedError, EchoMQError, HandshakeError, OutcomeUnknownError
 from echomq.protocol import Paused, Taken
 from echomq.protocol.claim.calls import take
@@ -25,7 +26,7 @@ class ParkHarness:
         self.connect_error: EchoMQError | None = None
         self.wakeup_callbacks = 0
         session, capacity = Mock(create_long_poll=self._connect), Mock(notify=self._on_wakeup)
-        self.waiter = IdleWaiter(QueueKeys("q"), session, self.stats, capacity)
+        self.waiter = IdleWaiter(QueueKeys("q"), session, self.stats, capacity, WriteFailures())
 
     async def _connect(self, _keys: object) -> FakeLongPoll:
         if self.connect_error is not None:

@@ -1,0 +1,91 @@
+"""Decides when a queue's writes have been failing for so long that the worker is not ready. No I/O.
+
+Each kind of write is followed separately, because one can succeed while another fails: renewals need no replicas, and
+have their own connection. Reads and claims that find no job prove nothing. A failed write may never be repeated, as
+when another worker empties the queue, so a `WriteProbe` keeps testing the server until no failure is left.
+"""
+
+import asyncio
+from typing import Final, Literal, NamedTuple, TypeAlias
+
+from echomq._utils.clock import SYSTEM_CLOCK, Clock
+from echomq._utils.errors import UnconfirmedError
+from echomq.errors import DurabilityError, EchoMQError, OutcomeUnknownError, ServerError
+
+WriteKind: TypeAlias = Literal["claims", "job starts", "lease renewals", "acknowledgements", "test writes"]
+
+_MAX_FAILING_MS: Final = 20_000
+"""The time within which every process follows a failover. Failures that last longer have another cause."""
+
+_MAX_RETRY_GAP_MS: Final = 10_000  # Longer than the backoff and the default reply timeout of any kind of write.
+
+_CURES: Final = {
+    "READONLY": "Promote a replica, or point the worker's URL at the primary.",
+    "NOREPLICAS": "Restore the replicas, or lower min-replicas-to-write.",
+    "MISCONF": "Check the server log for a full disk or a permission error.",
+    "NOPERM": "Give the worker's user the permissions that `echomq acl worker` prints.",
+}
+
+
+class _Failure(NamedTuple):
+    first_ms: int
+    last_ms: int
+    explanation: str
+
+
+class WriteFailures:
+    """The current failures of one queue's writes. Only the worker's event loop may change them.
+
+    Attributes:
+        failing: The kinds of write whose latest try has failed. The path of a job checks it to save a call.
+        needs_probe: Set while there is a reason to doubt that the server accepts writes.
+    """
+
+    def __init__(self, clock: Clock = SYSTEM_CLOCK) -> None:
+        self._clock = clock
+        self.failing: dict[WriteKind, _Failure] = {}
+        self.needs_probe = asyncio.Event()
+
+    def record_failure(self, kind: WriteKind, error: EchoMQError) -> None:
+        """Record that a write was rejected, got no reply or was not confirmed."""
+        now_ms = self._clock.monotonic_ms()
+        first_ms = self.failing[kind].first_ms if kind in self.failing else now_ms
+        self.failing[kind] = _Failure(first_ms, now_ms, _explain(error))
+        self.needs_probe.set()
+
+    def record_success(self, kind: WriteKind) -> None:
+        """Record that a write has succeeded."""
+        self.failing.pop(kind, None)
+
+    def record_probe(self, error: EchoMQError | None) -> None:
+        """Record the result of a test write, and forget the failures that are over."""
+        if error is not None:
+            self.record_failure("test writes", error)
+        elif "test writes" in self.failing:
+            self.failing.clear()  # The server has recovered.
+        # A test write misses some causes, such as one denied command. Such a failure is over when it stops recurring.
+        cutoff_ms = self._clock.monotonic_ms() - _MAX_RETRY_GAP_MS
+        self.failing = {kind: failure for kind, failure in self.failing.items() if failure.last_ms >= cutoff_ms}
+        if not self.failing:
+            self.needs_probe.clear()
+
+    def describe(self, queue: str) -> str | None:
+        """Return which writes have been failing for too long, with the cause and the cure, or None. Thread-safe."""
+        for kind, failure in self.failing.copy().items():
+            if (failing_ms := failure.last_ms - failure.first_ms) > _MAX_FAILING_MS:
+                subject = f"{kind.capitalize()} on queue {queue}"
+                return f"{subject} have been failing for {failing_ms // 1000}s: {failure.explanation}"
+        return None
+
+
+def _explain(error: EchoMQError) -> str:
+    if isinstance(error, ServerError) and error.code in _CURES:
+        return f"{error.reply.rstrip('.')}. {_CURES[error.code]}"
+    if isinstance(error, UnconfirmedError):
+        return f"{error.reason.rstrip('.')}. Check the server's replicas and its disk."
+    if isinstance(error, DurabilityError):
+        return f"{error.reason}."  # It includes advice.
+    if isinstance(error, ServerError):
+        return str(error)  # It includes advice.
+    cause = error.reason if isinstance(error, OutcomeUnknownError) else str(error)
+    return f"{cause.rstrip('.')}. Check that the server is running, is not paused and can be reached from the worker."
