@@ -4,6 +4,7 @@ import asyncio
 import contextlib
 import json
 import os
+import re
 import signal
 import sys
 from collections.abc import AsyncIterator
@@ -126,3 +127,29 @@ def parse_report(line: str) -> dict[str, Any]:
     """Parse an exit report in JSON format."""
     report: dict[str, Any] = json.loads(line)
     return report
+
+
+async def get(port: int, path: str) -> tuple[int, dict[str, Any]]:
+    reader, writer = await asyncio.open_connection("127.0.0.1", port)
+    writer.write(f"GET {path} HTTP/1.1\r\nHost: x\r\n\r\n".encode())
+    async with asyncio.timeout(WAIT_TIMEOUT_S):
+        response = await reader.read()
+    writer.close()
+    head, _, body = response.partition(b"\r\n\r\n")
+    return int(head.split()[1]), json.loads(body)
+
+
+async def health_port(worker: WorkerCommand) -> int:
+    match = re.search(r"http://127\.0\.0\.1:(\d+)", await worker.wait_for_log("Serving /live"))
+    assert match is not None
+    return int(match[1])
+
+
+async def wait_for_status(port: int, path: str, status: int) -> dict[str, Any]:
+    """Poll an endpoint until it returns the given status, and return the body."""
+    async with asyncio.timeout(WAIT_TIMEOUT_S):
+        while True:
+            actual, body = await get(port, path)
+            if actual == status:
+                return body
+            await asyncio.sleep(0.05)

@@ -11,8 +11,8 @@ from pathlib import Path
 import pytest
 
 from echomq import EchoMQ
-from tests.faults.runtime.helpers import WorkerCommand, start_worker
-from tests.faults.runtime.test_health import HEALTH_FLAGS, health_port, wait_for_status
+from tests.faults.runtime.helpers import WorkerCommand, health_port, start_worker, wait_for_status
+from tests.faults.runtime.test_health import HEALTH_FLAGS
 from tests.support.servers import RealServer
 
 pytestmark = pytest.mark.slow

@@ -162,6 +162,13 @@ def assess_schedule(queue: str, schedule: StoredSchedule, now_ms: int) -> Health
     return HealthFinding("schedule_skipping", message, hint, is_problem)
 
 
+def describe_unready(worker: WorkerInfo, count: int) -> HealthFinding:
+    """Return the finding for one of `count` workers that have a `readiness_error`."""
+    others = f", one of {count:,} such workers," if count > 1 else ""
+    message = f"Worker {worker.label}{others} cannot work. {worker.readiness_error}"
+    return HealthFinding("worker_not_ready", message, is_problem=True, worker_id=worker.id)
+
+
 def describe_loss(lost_from_ms: int) -> str:
     """Describe a server's loss of everything written since `lost_from_ms`. 0 means that it lost all data."""
     if not lost_from_ms or (moment := from_unix_ms(lost_from_ms)) is None:
@@ -223,9 +230,7 @@ def _check_saturation(facts: QueueFacts) -> Iterator[HealthFinding]:
 
 def _check_readiness(facts: QueueFacts) -> Iterator[HealthFinding]:
     if workers := [worker for worker in facts.workers or () if worker.readiness_error]:
-        others = f", one of {len(workers):,} such workers," if len(workers) > 1 else ""
-        message = f"Worker {workers[0].label}{others} cannot work. {workers[0].readiness_error}"
-        yield HealthFinding("worker_not_ready", message, is_problem=True, worker_id=workers[0].id)
+        yield describe_unready(workers[0], len(workers))
 
 
 def _check_workers(facts: QueueFacts) -> Iterator[HealthFinding]:

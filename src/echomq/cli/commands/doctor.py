@@ -17,11 +17,14 @@ from echomq.cli.doctor.deployment import collect_deployment
 from echomq.cli.doctor.diagnose import diagnose
 from echomq.cli.doctor.queue_checks import (
     can_read_queues,
+    can_read_workers,
     check_health,
     check_lane_counts,
     check_outbox,
+    check_readiness,
     check_retention,
     check_schedules,
+    check_silent_workers,
 )
 from echomq.cli.doctor.server_checks import connection_failure
 from echomq.cli.doctor.snapshot import Finding, Level, ServerLocation
@@ -62,6 +65,10 @@ def doctor(
     with contextlib.closing(select_app(target, url, namespace)) as selected:
         server = selected.server
         findings = _run_checks(selected, queue, role)
+        if can_read_workers(findings):
+            with contextlib.suppress(EchoMQError):
+                findings += check_readiness(selected, queue)
+                findings += check_silent_workers(selected)
         if can_read_queues(findings):
             app = with_stored_shards(selected)
             with contextlib.suppress(EchoMQError):

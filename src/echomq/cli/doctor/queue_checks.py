@@ -6,12 +6,13 @@ from itertools import islice
 from typing import Final
 
 from echomq._utils.text import ellipsize, format_bytes, format_rough_duration, pluralize
-from echomq.admin.inspection.health import MAX_OUTBOX_LAG_S, group_findings
+from echomq.admin.inspection.health import MAX_OUTBOX_LAG_S, describe_unready, group_findings
 from echomq.admin.inspection.merged_sync import merge_memory
 from echomq.app import EchoMQ, state_of
-from echomq.cli.doctor.snapshot import Finding, Level, Permission, note, ok, problem
+from echomq.cli.doctor.snapshot import Finding, Level, Permission, join_words, note, ok, problem
 from echomq.connector.address import Address
 from echomq.history.budget import WARNING_SHARE, ServerMemory
+from echomq.protocol.keys import workers_key
 from echomq.protocol.retention.calls import measure_records
 from echomq.protocol.retention.records import QueueMemory, RetainedKind
 from echomq.transactions.producer import USE_MARKER
@@ -23,18 +24,54 @@ _CURES: Final[dict[RetainedKind, str]] = {
     "results": "Shorten the task's `result_ttl`, or return less",
     "dead": "Retry or remove them",
 }
-_CHECKED_IN_DETAIL: Final = ("outbox_stalled", "schedule_undeclared")
+_CHECKED_IN_DETAIL: Final = ("outbox_stalled", "schedule_undeclared", "worker_not_ready")
+_MAX_NAMED_WORKERS: Final = 10
+_SILENT_WORKER_SHOWN_MS: Final = 3_600_000
 _MAX_SCHEDULES: Final = 10_000
 """How many schedules are read per queue. Those that do not fire are overdue, and so come first."""
 
 
-def can_read_queues(findings: Sequence[Finding]) -> bool:
-    """Return whether queues can be read without waiting for a failed node or adding entries to the ACL log."""
+def can_read_workers(findings: Sequence[Finding]) -> bool:
+    """Return whether the worker registry can be read without waiting for a failed node or adding to the ACL log."""
+    is_reachable = any(finding.check == "version" for finding in findings)  # The same node stores both.
     failed = {finding.check for finding in findings if finding.level is Level.PROBLEM}
     has_keys = all(
         finding.facts["keys"] == Permission.GRANTED for finding in findings if finding.check == "permissions"
     )
-    return has_keys and failed.isdisjoint({"connection", "version", "permissions", "scripts"})
+    return is_reachable and has_keys and failed.isdisjoint({"version", "permissions", "scripts"})
+
+
+def can_read_queues(findings: Sequence[Finding]) -> bool:
+    """Return whether queues can be read too, which may be on any node."""
+    has_failed_node = any(finding.check == "connection" and finding.level is Level.PROBLEM for finding in findings)
+    return can_read_workers(findings) and not has_failed_node
+
+
+def check_readiness(app: EchoMQ, queue: str | None) -> Iterator[Finding]:
+    """Report the workers that say that they cannot work, of one queue or of all."""
+    workers = [worker for worker in app.inspector().workers(queue) if worker.readiness_error]
+    for worker in workers[:_MAX_NAMED_WORKERS]:
+        found = describe_unready(worker, len(workers))
+        yield problem("health", found.message, code=found.code, queues=list(worker.queues), worker=worker.id)
+
+
+def check_silent_workers(app: EchoMQ) -> Iterator[Finding]:
+    """Report the workers whose report has expired. One that cannot write at all leaves no other trace."""
+    state, key = state_of(app), workers_key(app.namespace)
+    now_ms = state.backend.sessions.now_ms()
+    latest = (now_ms, now_ms - _SILENT_WORKER_SHOWN_MS, "BYSCORE", "REV", "LIMIT", 0, _MAX_NAMED_WORKERS)
+    reply = state.session.sync.command("ZRANGE", key, *latest, key=key)
+    if isinstance(reply, list) and (
+        ids := [each.decode(errors="replace") for each in reply if isinstance(each, bytes)]
+    ):
+        yield note(
+            "workers",
+            f"Workers have stopped reporting without a shutdown, most recently {join_words(ids)}. Such a worker was"
+            " killed, or cannot write to this server.",
+            "If it is still running, its log and its /ready endpoint give the reason",
+            "Run `echomq doctor` on its host and with its URL, to check its connection and its permissions",
+            workers=ids,
+        )
 
 
 def check_health(app: EchoMQ, queue: str | None) -> Iterator[Finding]:

@@ -7,7 +7,7 @@ from echomq._utils.errors import CredentialsError
 from echomq._utils.text import pluralize
 from echomq.cli.doctor.snapshot import Facts, Finding, Permission, ServerSnapshot, join_words, note, ok, problem
 from echomq.connector.options import VERSION_VARIABLE
-from echomq.errors import EchoMQError, EmbeddedServerError, HandshakeError, ProtocolVersionError
+from echomq.errors import EchoMQError, EmbeddedServerError, HandshakeError, OutcomeUnknownError, ProtocolVersionError
 
 TESTED_SERVERS: Final = ("Valkey 9.1", "Valkey 8.1", "Redis 7.0")
 _MIN_SERVER_VERSION: Final = (7, 0)
@@ -19,8 +19,9 @@ _RECOMMENDED_LISTPACK_BYTES: Final = 1024
 
 def connection_failure(server: str, error: EchoMQError) -> Finding:
     """Describe a failure to connect. Connection errors never contain the password."""
-    target = "" if server in str(error) else f" to {server}"
-    message = f"Connection{target} failed: {str(error).rstrip('.')}."
+    cause = error.reason if isinstance(error, OutcomeUnknownError) else str(error)
+    target = "" if server in cause else f" to {server}"
+    message = f"Connection{target} failed: {cause.rstrip('.')}."
     return problem("connection", message, *_connection_advice(error), error=type(error).__name__)
 
 
@@ -28,6 +29,10 @@ def _connection_advice(error: EchoMQError) -> list[str]:
     match error:
         case CredentialsError() | EmbeddedServerError() | ProtocolVersionError():
             return []  # These errors already include advice.
+        case OutcomeUnknownError():
+            return [
+                "The server stopped replying. Check that it is running, and not overloaded or paused (CLIENT UNPAUSE)"
+            ]
         case HandshakeError(step="auth"):
             return ["Check the credentials in valkey://user:password@host:port/db; percent-encode special characters"]
         case HandshakeError() if error.step != "hello":
