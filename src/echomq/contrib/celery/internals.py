@@ -6,7 +6,7 @@ import sys
 import traceback
 import weakref
 from collections.abc import Callable, Iterable, Iterator
-from contextlib import contextmanager, suppress
+from contextlib import contextmanager, nullcontext, suppress
 from copy import copy
 from datetime import datetime
 from functools import cache, lru_cache, partial
@@ -43,12 +43,14 @@ __all__ = [
     "configured_queues",
     "counts_chord_members_once",
     "counts_chord_successes_once",
+    "create_backend_client",
     "current_request",
     "embedded",
     "enter_task",
     "entry_now",
     "extend_listing",
     "find_task",
+    "has_default_client",
     "has_own_loop",
     "has_strategy",
     "is_broadcast",
@@ -58,6 +60,7 @@ __all__ = [
     "is_shutting_down",
     "is_terminating",
     "load_scheduler_class",
+    "locked_subscription",
     "observe",
     "observe_flush",
     "parent_worker_pid",
@@ -70,6 +73,7 @@ __all__ = [
     "report_lost",
     "report_revoked",
     "request_shutdown",
+    "reread_after_reconnect",
     "reserved_requests",
     "set_last_run",
     "skipping_known_readers",
@@ -447,6 +451,39 @@ def is_chord_claimed(request: Request) -> bool:
     if not counts_chord_members_once(backend):
         return False
     return backend.get(backend.get_key_for_group(request.group, ".c")) not in (None, b"done", "done")
+
+
+def has_default_client(backend: Any) -> bool:
+    """Return whether a Redis result backend leaves creating its client and its connection pool to Celery."""
+    methods = (backend._create_client, backend._get_client, backend._get_pool)  # noqa: SLF001
+    has_default_pool = backend.ConnectionPool is _resolve("redis:ConnectionPool")
+    return has_default_pool and all(method.__module__ == "celery.backends.redis" for method in methods)
+
+
+def create_backend_client(backend: Any, params: dict[str, Any], transport_options: dict[str, Any]) -> Any:
+    """Create the client of a Redis result backend with other settings."""
+    backend._transport_options = transport_options  # noqa: SLF001
+    return backend._create_client(**params)  # noqa: SLF001
+
+
+@contextmanager
+def locked_subscription(result_consumer: Any) -> Iterator[Any]:
+    """Yield the `PubSub` of a Redis result backend, or None. Older versions of Celery have no lock for it."""
+    with getattr(result_consumer, "_locked", nullcontext)():
+        yield result_consumer._pubsub  # noqa: SLF001
+
+
+def reread_after_reconnect(result_consumer: Any) -> None:
+    """Have a Redis result backend find a result that is stored between its own read and its new subscription."""
+    reconnect, backend = result_consumer._reconnect_pubsub, result_consumer.backend  # noqa: SLF001
+
+    def reconnect_and_read() -> None:
+        reconnect()
+        if keys := list(result_consumer.subscribed_to):
+            for stored in filter(None, backend.mget(keys)):
+                result_consumer.on_state_change(backend.decode_result(stored), None)
+
+    result_consumer._reconnect_pubsub = reconnect_and_read  # noqa: SLF001
 
 
 def close_django_connections() -> None:

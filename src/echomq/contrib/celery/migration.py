@@ -21,6 +21,7 @@ from echomq import EchoMQ
 from echomq.client import ListedJob
 from echomq.contrib.celery import internals
 from echomq.contrib.celery.broker import BrokerOptions, get_app, safe_name
+from echomq.contrib.celery.connections import TIMEOUT_S, limit_sentinel_waits
 from echomq.contrib.celery.jobs import (
     DEDUPLICATION_PROPERTY,
     RawMessage,
@@ -74,7 +75,10 @@ class Migration:
         scheme = (url if isinstance(url, str) else url[0]).partition("://")[0]
         if scheme not in ("redis", "rediss", "redis+socket", "sentinel"):
             raise InvalidOptionError("--broker", scheme, "a redis://, rediss://, redis+socket:// or sentinel:// URL")
-        self._connection = celery.connection_for_write(url, transport=scheme.partition("+")[0])
+        options = {"socket_timeout": TIMEOUT_S} | limit_sentinel_waits(celery.conf.broker_transport_options)
+        self._connection = celery.connection_for_write(
+            url, transport=scheme.partition("+")[0], transport_options=options
+        )
         self._broker = internals.RedisBroker(self._connection.ensure_connection(max_retries=0).default_channel)
 
     def close(self) -> None:

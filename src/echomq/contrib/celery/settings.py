@@ -390,7 +390,6 @@ DIFFERENCES: Final = (
             "reauth_check_interval",
             "max_connections",
             "client_name",
-            "min_other_sentinels",
             "polling_interval",
             "max_retries",
             "interval_start",
@@ -403,6 +402,7 @@ DIFFERENCES: Final = (
         "note",
         "These only apply to kombu's connections. Tasks use echomq's, which have their own timeouts and retries.",
     ),
+    _when_changed(("min_other_sentinels",), "note", "It is ignored, because echomq asks a majority of the sentinels."),
     _when_changed(
         ("broker_use_ssl", "master_name", "sentinel_kwargs", "global_keyprefix"),
         "note",

@@ -6,14 +6,16 @@ Workers do not receive jobs through this transport, but from a child process (se
 """
 
 import inspect
+import math
 import pkgutil
 import sys
+import time
 from collections import defaultdict
 from collections.abc import Iterator
 from contextlib import contextmanager, suppress
 from contextvars import ContextVar
 from functools import partial
-from itertools import starmap
+from queue import Empty
 from types import SimpleNamespace
 from typing import Any, Final
 from urllib.parse import parse_qsl, unquote, urlsplit
@@ -23,14 +25,11 @@ from celery.exceptions import ImproperlyConfigured
 from kombu import Connection, compression, serialization
 from kombu.exceptions import OperationalError
 from kombu.transport import memory, redis, virtual
-from redis import RedisCluster, UnixDomainSocketConnection
-from redis.cluster import ClusterNode
 from redis.exceptions import (
     AskError,
     ClusterDownError,
     NoPermissionError,
     OutOfMemoryError,
-    RedisClusterException,
     RedisError,
     ResponseError,
     TryAgainError,
@@ -38,16 +37,29 @@ from redis.exceptions import (
 
 from echomq import ConnectionFailedError, EchoMQ, OutcomeUnknownError
 from echomq.contrib.celery import internals
-from echomq.contrib.celery.broker import BrokerOptions, build_url, get_app, safe_name
+from echomq.contrib.celery.broker import BrokerOptions, build_url, create_app, get_app, safe_name
+from echomq.contrib.celery.connections import (
+    HASH_TAG,
+    TIMEOUT_S,
+    CheckedPool,
+    Primary,
+    TcpConnection,
+    TlsConnection,
+    UnixConnection,
+)
 from echomq.contrib.celery.control import store_revocation
 from echomq.contrib.celery.encryption import EncryptingChannel
 from echomq.contrib.celery.jobs import RawMessage, prepare_job
+from echomq.contrib.celery.result_backend import extend_redis_backend
 from echomq.engine.tasks.context import FOREIGN_TASK_LANE, current_lane
 from echomq.errors import InvalidOptionError, InvalidTaskError, ServerError, ValidationError
 from echomq.serialization.secrets import find_secret_parameters
 
 _CONTROL_SUFFIX: Final = ".pidbox"
-_HASH_TAG: Final = "{celery}"
+_CHECK_INTERVAL_S: Final = 1.0
+_PROBE_INTERVAL_S: Final = 8.0
+_SUBSCRIPTION_GRACE_S: Final = 3.0
+"""Lets BRPOP fail first. With green threads, Celery only restarts remote control together with its consumer."""
 _TLS_PARAMETERS: Final = ("ssl_cert_reqs", "ssl_ca_certs", "ssl_certfile", "ssl_keyfile")
 _IS_DEFERRING: Final = ContextVar("echomq_celery_deferring", default=False)
 _PARAMETER_NAMES: Final[dict[str, list[str]]] = {}
@@ -60,20 +72,23 @@ class Channel(EncryptingChannel):
     """
 
     connection: "Transport"
-    connection_class: Any
+    connection_class: Any = TcpConnection
+    connection_class_ssl = TlsConnection
     _has_bindings = False
     _is_sending_task = False
     _has_failed = False  # Whether any enqueue in this process has.
 
     def __init__(self, connection: "Transport", **kwargs: Any) -> None:
+        # This also limits connecting. The transport options override it, and `polling_interval` prolongs BRPOP.
+        self.socket_timeout = TIMEOUT_S + (connection.polling_interval or 0)
         scheme = connection.url.scheme
         if scheme == "unix":
-            self.connection_class = UnixDomainSocketConnection
+            self.connection_class = UnixConnection
         elif scheme.startswith(("rediss", "valkeys")):
             self.connection_class = self.connection_class_ssl
         if _IS_DEFERRING.get():
             self.client = SimpleNamespace(ping=bool)
-        elif Channel._has_failed:  # kombu reconnects after a refused enqueue, and its own commands have no timeout.
+        elif Channel._has_failed:  # kombu reconnects after a refused enqueue, and would wait for its own timeouts.
             from echomq.integration import check_breaker  # noqa: PLC0415 - it imports the worker
 
             check_breaker(connection.app)
@@ -95,6 +110,34 @@ class Channel(EncryptingChannel):
                 "The broker is in cluster mode. Start broker_url with cluster:// in every process. For TLS, also set"
                 ' broker_use_ssl = {"ssl_cert_reqs": "required"}.'
             )
+
+    def check_connections(self) -> None:
+        """Raise a connection error if this channel waits for messages from a silent or replaced server."""
+        if self._in_poll:
+            self._in_poll.check_waiting(grace_s=getattr(self, "brpop_timeout", 1) or math.inf)
+        if self._in_listen:
+            self._in_listen.check_waiting(grace_s=_SUBSCRIPTION_GRACE_S)
+            if self._in_listen.needs_probe(_PROBE_INTERVAL_S):
+                self._subscribe()
+
+    def basic_consume(self, *args: Any, **kwargs: Any) -> Any:
+        """Start to consume. A pooled channel still has the connection of its last BRPOP, which may be stale by now."""
+        is_reused = not self._consumers and not self.connection.has_event_loop
+        if is_reused and (kept := self.client.connection) is not None:
+            with suppress(RedisError):  # Any error closes it, and kombu then opens another.
+                kept.check_waiting()
+                if kept.is_idle:
+                    if self._in_poll:
+                        with suppress(Empty):
+                            self._brpop_read()
+                    kept.disconnect()
+        return super().basic_consume(*args, **kwargs)
+
+    def close(self) -> None:
+        """Close the channel, without waiting for a reply to BRPOP that will not come."""
+        with suppress(RedisError):
+            self.check_connections()
+        super().close()
 
     def _subscribe(self) -> None:
         if not self.fanout_patterns:  # kombu would still send PSUBSCRIBE, which some managed servers lack.
@@ -192,7 +235,7 @@ class Channel(EncryptingChannel):
 
     def _queue_bind(self, exchange: str, *binding: str) -> None:
         if self._is_sending_task and not _IS_DEFERRING.get():
-            # kombu's writes have no timeout, so the enqueue has to be the one that finds a paused server.
+            # The enqueue goes first, because it outlasts a failover, and fails at once in a known outage.
             self.connection.postponed_bindings.append((exchange, binding))
         elif not _IS_DEFERRING.get():
             with suppress(OutOfMemoryError, NoPermissionError):  # A job can be enqueued nevertheless.
@@ -225,6 +268,10 @@ class Channel(EncryptingChannel):
     def _purge(self, queue: str) -> int:
         return int(super()._purge(queue)) + self.connection.app.jobs(safe_name(queue)).purge(scheduled=True)
 
+    def _get_pool(self, asynchronous: bool = False) -> CheckedPool:  # noqa: FBT001, FBT002
+        super()._get_pool(asynchronous)  # This completes the names of the pub/sub channels, and does not connect.
+        return CheckedPool(**self._connparams(asynchronous))
+
     def _connparams(self, asynchronous: bool = False) -> dict[str, Any]:  # noqa: FBT001, FBT002
         """Add what kombu would have read from the URL, had it not left that to this transport."""
         url, params = self.connection.url, dict(super()._connparams(asynchronous))
@@ -235,7 +282,17 @@ class Channel(EncryptingChannel):
         if url.scheme == "unix":
             return {**self._filter_tcp_connparams(**params), "path": url.path}
         params["host"], params["port"] = self._addresses()[0]
+        params["primary"] = self._find_primary()
         return {name: query[name] for name in _TLS_PARAMETERS if name in query} | params
+
+    def _find_primary(self) -> Primary | None:
+        transport = self.connection
+        is_sentinel = transport.url.scheme.endswith("sentinel")
+        primary = Primary.find(transport.app, self._addresses(), transport.options.master_name if is_sentinel else None)
+        if (is_sentinel or transport.url.scheme.endswith("cluster")) and (primary is None or primary.fixed_node):
+            # The transport option `app` has another URL than `broker_url`.
+            return Primary(create_app(transport.raw_url, transport.options.namespace, None, "{}"))
+        return primary
 
     def _addresses(self) -> list[tuple[str, int]]:
         hosts = [urlsplit(f"//{host}") for host in self.connection.url.netloc.rpartition("@")[2].split(",")]
@@ -252,17 +309,8 @@ class _ClusterChannel(Channel):
     from_transport_options = tuple(set(Channel.from_transport_options) - {"global_keyprefix"})
 
     def __init__(self, connection: "Transport", **kwargs: Any) -> None:
-        self.global_keyprefix = _HASH_TAG + connection.options.global_keyprefix
+        self.global_keyprefix = HASH_TAG + connection.options.global_keyprefix
         super().__init__(connection, **kwargs)
-
-    def _connparams(self, asynchronous: bool = False) -> dict[str, Any]:  # noqa: FBT001, FBT002
-        params, nodes = super()._connparams(asynchronous), list(starmap(ClusterNode, self._addresses()))
-        access = {name: value for name, value in params.items() if name.startswith(("ssl_", "username", "password"))}
-        if self.connection_class is self.connection_class_ssl:
-            access["ssl"] = True
-        with RedisCluster(startup_nodes=nodes, socket_timeout=self.socket_timeout or 5, **access) as cluster:
-            node = cluster.get_node_from_key(_HASH_TAG)
-        return params | {"host": node.host, "port": node.port}
 
 
 class Transport(redis.Transport):  # type: ignore[misc]
@@ -275,6 +323,7 @@ class Transport(redis.Transport):  # type: ignore[misc]
         url: Its parts. Joining them again can turn `unix:///path` into `unix:/path`.
         unstored_bindings: The bindings that only this connection knows, by exchange.
         postponed_bindings: Those of them to store after the next successful enqueue, with their exchanges.
+        has_event_loop: Whether a worker's event loop polls its connections.
     """
 
     Channel = Channel
@@ -283,7 +332,7 @@ class Transport(redis.Transport):  # type: ignore[misc]
     connection_errors = (
         *redis.Transport.connection_errors,
         *(ConnectionFailedError, OutcomeUnknownError),
-        *(AskError, ClusterDownError, RedisClusterException, TryAgainError),  # Reconnecting finds the slot's primary.
+        *(AskError, ClusterDownError, TryAgainError),  # Reconnecting finds the slot's primary.
     )
 
     def __new__(cls, client: Connection, **kwargs: Any) -> Any:
@@ -294,6 +343,7 @@ class Transport(redis.Transport):  # type: ignore[misc]
 
     def __init__(self, client: Connection, **kwargs: Any) -> None:
         super().__init__(client, **kwargs)
+        self.has_event_loop = False
         self.app = get_app(client)
         self.options = BrokerOptions.parse(client.transport_options)
         self.raw_url = build_url(client, self.options)
@@ -312,8 +362,27 @@ class Transport(redis.Transport):  # type: ignore[misc]
 
     def register_with_event_loop(self, connection: Any, loop: Any) -> None:
         """Receive kombu's own messages in a worker's event loop."""
+        self.has_event_loop = True
         with internals.skipping_known_readers(loop):
             super().register_with_event_loop(connection, loop)
+
+    def check_connections(self) -> None:
+        """Raise a connection error if a channel waits for a silent or replaced server. Internal."""
+        for channel in list(self.channels):
+            channel.check_connections()
+
+    def drain_events(self, connection: Any, timeout: float | None = None) -> None:
+        """Wait for one of kombu's own messages, outside of a worker's event loop."""
+        deadline = time.monotonic() + (math.inf if timeout is None else timeout)
+        while True:
+            self.check_connections()
+            try:
+                super().drain_events(connection, min(max(deadline - time.monotonic(), 0), _CHECK_INTERVAL_S))
+            except TimeoutError:
+                if time.monotonic() >= deadline:
+                    raise
+            else:
+                return
 
     @contextmanager
     def deferring(self) -> Iterator[None]:
@@ -323,6 +392,9 @@ class Transport(redis.Transport):  # type: ignore[misc]
             yield
         finally:
             _IS_DEFERRING.reset(previous)
+
+
+extend_redis_backend()
 
 
 @signals.worker_init.connect  # type: ignore[untyped-decorator]

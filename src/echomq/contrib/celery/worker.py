@@ -56,6 +56,8 @@ _SIDECAR_CODE: Final = (
 )
 _CHECK_INTERVAL_S: Final = 1.0
 _EXIT_TIMEOUT_S: Final = 8.0
+_RECONNECT_INTERVAL_S: Final = 2
+_RECONNECT_ATTEMPTS_PER_RETRY: Final = 15  # Celery's own interval grows to 30 seconds.
 _decode: Final = msgspec.msgpack.Decoder(FromSidecar).decode
 _reported_log_errors: Final[set[str]] = set()
 
@@ -70,6 +72,21 @@ def _forward_log(message: Log) -> None:
             text = "A log handler fails, so log records may be missing. This is only reported once.\n"
             with suppress(OSError):  # Celery redirects `sys.stderr` to the same handlers.
                 os.write(2, (text + redact_for_log(traceback.format_exc())).encode(errors="replace"))
+
+
+def _reconnect_often(connection: Any) -> None:
+    """Keep Celery's backoff from outlasting a failover, without making the worker give up on an outage sooner."""
+    ensure_connection = connection.ensure_connection
+
+    def ensure_often(errback: Any = None, max_retries: Any = None, **options: Any) -> Any:
+        if max_retries == internals.SETTING_DEFAULTS["broker_connection_max_retries"]:
+            max_retries *= _RECONNECT_ATTEMPTS_PER_RETRY
+        elif max_retries is not None:  # The user has chosen this number for Celery's intervals.
+            return ensure_connection(errback, max_retries, **options)
+        intervals = {"interval_start": _RECONNECT_INTERVAL_S, "interval_step": 0}
+        return ensure_connection(errback, max_retries, **intervals | options)
+
+    connection.ensure_connection = ensure_often
 
 
 class _SidecarProcess:
@@ -302,6 +319,7 @@ class WorkerStep(bootsteps.StartStopStep):  # type: ignore[misc]
             internals.observe(consumer, method, after=self.sidecar.forget_tasks)
         for method in ("add_task_queue", "cancel_task_queue", "reset_rate_limits"):
             internals.observe(consumer, method, after=lambda *_, **__: self.sidecar.update_settings())
+        internals.observe(consumer, "ensure_connected", before=_reconnect_often)
         internals.observe_flush(worker.pool, self.sidecar.dispatcher.release_unstarted)
 
     def check(self) -> None:
@@ -340,7 +358,7 @@ class ConsumerStep(bootsteps.StartStopStep):  # type: ignore[misc]
     def start(self, consumer: Any) -> None:
         """Begin to receive tasks."""
         self._step.sidecar.consume()
-        self._check_later(consumer.timer, self._stops)
+        self._check_later(consumer, self._stops)
 
     def stop(self, consumer: Any) -> None:
         """Pause, because Celery's event loop does not run while it reconnects. Green threads carry on."""
@@ -348,15 +366,17 @@ class ConsumerStep(bootsteps.StartStopStep):  # type: ignore[misc]
         if consumer.hub is not None:
             self._step.sidecar.pause(is_final=False)
 
-    def _check_later(self, timer: Any, stops: int) -> None:
+    def _check_later(self, consumer: Any, stops: int) -> None:
         """Call `WorkerStep.check` every second until `stop`. Celery does not reliably cancel a repeating timer then."""
 
         def check() -> None:
             if stops == self._stops:
-                self._check_later(timer, stops)
+                self._check_later(consumer, stops)
                 self._step.check()
+                if consumer.hub is not None and consumer.connection:  # Otherwise, `drain_events` checks them.
+                    consumer.connection.transport.check_connections()
 
-        timer.call_after(_CHECK_INTERVAL_S, check)
+        consumer.timer.call_after(_CHECK_INTERVAL_S, check)
 
     def shutdown(self, _consumer: Any) -> None:
         """End the sidecar. Celery calls this once the pool has stopped."""

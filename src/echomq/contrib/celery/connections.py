@@ -1,0 +1,219 @@
+"""The redis-py connections of kombu and of Celery's result backend, which have deadlines and follow the primary.
+
+On its own, redis-py believes the first sentinel that replies, and stays on a server until that returns an error. A
+vanished host returns none, and neither does a replaced primary. These connections ask the application instead.
+"""
+
+# mypy: allow-untyped-calls
+
+import selectors
+import socket
+import time
+from collections.abc import Iterable, Mapping
+from contextlib import suppress
+from dataclasses import dataclass
+from typing import Any, Final
+
+import redis
+from redis.backoff import NoBackoff
+from redis.exceptions import ReadOnlyError
+from redis.retry import Retry
+
+from echomq import EchoMQ, EchoMQError
+from echomq._utils.clock import SYSTEM_CLOCK
+from echomq.app import state_of
+from echomq.connector.address import Address, parse_endpoint
+from echomq.connector.network import MAX_UNCHECKED_IDLE_S, HostName, Peer, connect_socket
+
+TIMEOUT_S: Final = 5.0
+"""The default `socket_timeout`. redis-py also uses that to connect, if `socket_connect_timeout` is None."""
+HASH_TAG: Final = "{celery}"
+"""In a cluster, all of kombu's keys start with this."""
+
+_PING_TIMEOUT_S: Final = 1.0
+_FAILOVER_CODES: Final = ("UNBLOCKED", "NOREPLICAS", "MASTERDOWN")
+
+
+@dataclass(frozen=True, slots=True)
+class Primary:
+    """An application's view of which server has kombu's keys. `fixed_node` is the address in a plain URL."""
+
+    app: EchoMQ
+    fixed_node: Address | None = None
+
+    @classmethod
+    def find(cls, app: EchoMQ, hosts: Iterable[tuple[str, int]], service: str | None) -> "Primary | None":
+        """Return the view of an application, unless it uses other hosts or another Sentinel service."""
+        if (url := state_of(app).session.address.url) is None:
+            return None
+        endpoint = parse_endpoint(url)
+        if endpoint.service != service or {(seed.host, seed.port) for seed in endpoint.seeds}.isdisjoint(hosts):
+            return None
+        return cls(app, None if service or endpoint.is_cluster else endpoint.seeds[0])
+
+    @property
+    def host_name(self) -> HostName | None:
+        """The application's lookup of a plain URL's host. Another lookup could disagree with `has_left`."""
+        router = state_of(self.app).session.address.router
+        return router.name if router and self.fixed_node else None
+
+    def locate(self) -> Address:
+        """Return the server to connect to."""
+        try:
+            return self.fixed_node or state_of(self.app).session.sync.node_for(HASH_TAG.encode())
+        except EchoMQError as error:
+            raise redis.ConnectionError(str(error)) from error
+
+    def has_left(self, node: Address, peer: Peer) -> bool:
+        """Return whether a connection to `node` is known to lead to the wrong server."""
+        with suppress(EchoMQError):
+            return not state_of(self.app).session.sync.connector().is_current(HASH_TAG.encode(), node, peer)
+        return False
+
+
+class _CheckedConnection(redis.connection.AbstractConnection):
+    """Notices that its server is silent or has been replaced, before a command and while it only waits."""
+
+    _sock: Any
+
+    def __init__(self, **kwargs: Any) -> None:
+        self._read_at = time.monotonic()
+        self._unanswered_since: float | None = None
+        self._is_polled = False
+        super().__init__(**kwargs)
+
+    @property
+    def is_idle(self) -> bool:
+        """Whether nothing has been read for a while, so that a firewall may have forgotten the connection."""
+        return time.monotonic() - self._read_at > MAX_UNCHECKED_IDLE_S
+
+    def reconnect_if_stale(self) -> None:
+        """Replace the socket if it is dead or leads to the wrong server. No reply or message may be on its way."""
+        if self._is_replaced() or not self._is_responsive():
+            self.disconnect()
+            self.connect()
+
+    def disconnect(self, *args: Any, **kwargs: Any) -> None:
+        self._unanswered_since, self._is_polled = None, False
+        super().disconnect(*args, **kwargs)
+
+    def send_packed_command(self, *args: Any, **kwargs: Any) -> None:
+        super().send_packed_command(*args, **kwargs)
+        self._unanswered_since = self._unanswered_since or time.monotonic()
+
+    def read_response(self, *args: Any, **kwargs: Any) -> Any:
+        if self._is_polled and kwargs.get("timeout") is None:  # redis-py would wait forever for the rest of a message.
+            kwargs.pop("timeout", None)
+        self._read_at, self._unanswered_since = time.monotonic(), None
+        try:
+            return super().read_response(*args, **kwargs)
+        except redis.ResponseError as error:
+            if not isinstance(error, ReadOnlyError) and not str(error).startswith(_FAILOVER_CODES):
+                raise
+            self.disconnect()  # Celery reconnects after a connection error, whereas this error would end the worker.
+            raise redis.ConnectionError(str(error)) from error
+
+    def check_waiting(self, *, grace_s: float = 0) -> None:
+        """Check a connection whose owner polls the socket, so that the socket's timeout never applies.
+
+        Args:
+            grace_s: How much longer than `socket_timeout` a reply may take.
+
+        Raises:
+            redis.ConnectionError: The server is silent or has been replaced. The connection is closed.
+        """
+        if self._sock is None:
+            return
+        self._is_polled = True
+        if (is_replaced := self._is_replaced()) or self._is_overdue(grace_s):
+            self.disconnect()
+            problem = "is no longer the primary" if is_replaced else "does not reply"
+            raise redis.ConnectionError(f"{self._host_error()} {problem}")
+
+    def needs_probe(self, interval_s: float) -> bool:
+        """Return whether a quiet subscription should subscribe again, so that `check_waiting` can expect a reply."""
+        is_quiet = time.monotonic() - self._read_at > interval_s
+        return is_quiet and self._sock is not None and self._unanswered_since is None
+
+    def _is_replaced(self) -> bool:
+        return False
+
+    def _is_responsive(self) -> bool:
+        if not self.is_idle:
+            return True
+        with suppress(redis.RedisError):
+            self.send_command("PING", check_health=False)
+            return self.can_read(_PING_TIMEOUT_S) and self.read_response() in (b"PONG", "PONG")
+        return False
+
+    def _is_overdue(self, grace_s: float) -> bool:
+        if self._unanswered_since is None or self.socket_timeout is None:
+            return False
+        if time.monotonic() - self._unanswered_since < grace_s + self.socket_timeout:
+            return False
+        # The owner may have been too busy to read. `can_read` would consume the data for which the owner polls.
+        with selectors.DefaultSelector() as selector:
+            selector.register(self._sock, selectors.EVENT_READ)
+            return not selector.select(0)
+
+
+class UnixConnection(_CheckedConnection, redis.UnixDomainSocketConnection):
+    """A connection to a Unix socket."""
+
+
+class TcpConnection(_CheckedConnection, redis.Connection):
+    """A connection to `primary`, or to `host` and `port` if that is None."""
+
+    def __init__(self, *, primary: Primary | None, socket_keepalive: bool | None = None, **kwargs: Any) -> None:
+        super().__init__(socket_keepalive=socket_keepalive is not False, **kwargs)
+        self._keepalive_options = kwargs.get("socket_keepalive_options") or {}
+        self._primary = primary
+        self._node = Address(host=self.host, port=self.port)
+        self._peer = Peer("", 0)
+
+    def _connect(self) -> socket.socket:
+        if self._primary is not None:
+            self._node = self._primary.locate()
+            self.host, self.port = self._node.server_name or self._node.host, self._node.port  # TLS verifies `host`.
+        name = self._primary.host_name if self._primary else None
+        if name is not None:
+            name.expire()
+        deadline = SYSTEM_CLOCK.monotonic() + (self.socket_connect_timeout or TIMEOUT_S)
+        sock, self._peer = connect_socket(self._node, deadline, name)
+        try:
+            sock.settimeout(self.socket_timeout)
+            sock.setsockopt(socket.SOL_SOCKET, socket.SO_KEEPALIVE, self.socket_keepalive)
+            for option, value in self._keepalive_options.items():
+                sock.setsockopt(socket.IPPROTO_TCP, option, value)
+        except OSError:
+            sock.close()
+            raise
+        return sock
+
+    def _is_replaced(self) -> bool:
+        return self._primary is not None and self._primary.has_left(self._node, self._peer)
+
+
+class TlsConnection(redis.SSLConnection, TcpConnection):
+    """A `TcpConnection` with TLS."""
+
+
+class CheckedPool(redis.ConnectionPool):
+    """Checks each connection before it hands it out, so that no command has to be repeated."""
+
+    def get_connection(self, *args: Any, **kwargs: Any) -> Any:
+        """Return a working connection to the primary."""
+        connection: Any = super().get_connection(*args, **kwargs)
+        try:
+            connection.reconnect_if_stale()
+        except BaseException:
+            connection.disconnect()  # The reply to a ping may still arrive.
+            self.release(connection)
+            raise
+        return connection
+
+
+def limit_sentinel_waits(transport_options: Mapping[str, Any]) -> dict[str, Any]:
+    """Add timeouts for sentinels that redis-py asks itself. It then tries the next sentinel, instead of retrying."""
+    defaults = {"socket_timeout": _PING_TIMEOUT_S, "socket_connect_timeout": None, "retry": Retry(NoBackoff(), 0)}
+    return {**transport_options, "sentinel_kwargs": defaults | (transport_options.get("sentinel_kwargs") or {})}

@@ -1,0 +1,88 @@
+"""Gives Celery's Redis result backend the connections of `connections.py`, in applications that use the transport.
+
+Celery creates a backend for each thread, possibly before it imports the transport, and sends no signal. The hook is
+therefore the `client` property of the class.
+"""
+
+from contextlib import suppress
+from typing import Any, Final
+
+import redis
+from celery.backends.redis import RedisBackend, SentinelBackend
+from kombu.utils.objects import cached_property
+
+from echomq.contrib.celery import internals
+from echomq.contrib.celery.broker import get_app
+from echomq.contrib.celery.connections import (
+    TIMEOUT_S,
+    CheckedPool,
+    Primary,
+    TcpConnection,
+    TlsConnection,
+    UnixConnection,
+    limit_sentinel_waits,
+)
+from echomq.errors import ValidationError
+
+_PROBE_INTERVAL_S: Final = 2.0
+_REPLACEMENTS: Final = {
+    None: TcpConnection,
+    redis.SSLConnection: TlsConnection,
+    SentinelBackend.connection_class_ssl: TlsConnection,
+    redis.UnixDomainSocketConnection: UnixConnection,
+}
+
+
+class _ClientProperty(cached_property):  # type: ignore[misc]
+    def __get__(self, backend: Any, owner: type | None = None) -> Any:
+        if backend is not None and "is_seen_by_echomq" not in vars(backend):
+            backend.is_seen_by_echomq = True
+            if "echomq" in str(backend.app.conf.broker_transport) and internals.has_default_client(backend):
+                _replace_client(backend)
+        return super().__get__(backend, owner)
+
+
+def extend_redis_backend() -> None:
+    """Have each backend replace its connections when it is next used."""
+    RedisBackend.client = client = _ClientProperty(RedisBackend.client.func)
+    client.__set_name__(RedisBackend, "client")
+
+
+def _replace_client(backend: Any) -> None:
+    params = dict(backend.connparams)
+    # An explicit setting of 120 seconds is equal to the default, but is another object.
+    if params.get("socket_timeout") is internals.SETTING_DEFAULTS["redis_socket_timeout"]:
+        params["socket_timeout"] = TIMEOUT_S
+    connection_class, primary = _REPLACEMENTS.get(params.get("connection_class")), _find_primary(backend)
+    if connection_class is None or ("hosts" in params and primary is None):
+        options = limit_sentinel_waits(backend.app.conf.result_backend_transport_options)
+        backend.client = internals.create_backend_client(backend, params, options)
+        return
+    params.pop("hosts", None)
+    params["connection_class"] = connection_class
+    if connection_class is not UnixConnection:
+        params["primary"] = primary
+    backend.client = redis.Redis(connection_pool=CheckedPool(**params))
+    consumer = backend.result_consumer
+    internals.reread_after_reconnect(consumer)
+    internals.observe(consumer, "drain_events", before=lambda *_, **__: _check_subscription(consumer))
+
+
+def _find_primary(backend: Any) -> Primary | None:
+    """Return the broker's primary, if the backend is on the same server."""
+    sentinels = backend.connparams.get("hosts")
+    hosts = [(host.get("host"), int(host.get("port", 0))) for host in sentinels or [backend.connparams]]
+    service = backend.app.conf.result_backend_transport_options.get("master_name") if sentinels else None
+    with suppress(ValidationError):  # The broker may have a URL such as `memory://`.
+        return Primary.find(get_app(backend.app.connection_for_write()), hosts, service)
+    return None
+
+
+def _check_subscription(consumer: Any) -> None:
+    """Reconnect if `AsyncResult.get` waits in vain. Celery then reads the results that it may have missed."""
+    with internals.locked_subscription(consumer) as pubsub, consumer.reconnect_on_error():
+        key = next(iter(consumer.subscribed_to), None)
+        if key and pubsub and isinstance(pubsub.connection, TcpConnection | UnixConnection):
+            pubsub.connection.check_waiting()
+            if pubsub.connection.needs_probe(_PROBE_INTERVAL_S):
+                pubsub.subscribe(key)
