@@ -177,6 +177,7 @@ class Worker:
         self._name = "all queues" if self._weights is None else ", ".join(self._weights)
         self._strict_priority = check_flag("strict_priority", strict_priority)
         self._compares_priorities = False
+        self._is_suspended = False
         self._job_limit = (
             None if max_jobs is None else JobLimit(max_jobs, partial(self.shut_down, ShutdownPhase.DRAINING))
         )
@@ -554,7 +555,7 @@ class Worker:
             for pool in filter(None, (resources.threads, resources.hook_threads, resources.callback_threads)):
                 pool.size = concurrency
             deadlocks.concurrency = concurrency
-            consumers.set_capacity(concurrency, is_paused=is_paused)
+            consumers.set_capacity(concurrency, is_paused=is_paused or self._is_suspended)
 
         relays = await stack.enter_async_context(OutboxRelays(self._state.backend.create_relays(), self._rng))
         status, series = self._create_reporters(consumers, weights, relays)
@@ -715,6 +716,12 @@ class ManagedWorker(Worker):
     def is_stopped_by_operator(self) -> bool:
         """Whether an operator has drained or stopped the worker's latest run."""
         return self._desired.is_ending
+
+    def set_suspended(self, *, is_suspended: bool) -> None:
+        """Stop or resume claiming, without ending an operator's pause. Call this on the loop of a running worker."""
+        if self._consumers is not None and is_suspended != self._is_suspended:
+            self._is_suspended = is_suspended
+            self._consumers.set_capacity(self.concurrency, is_paused=is_suspended or self._desired.paused)
 
     def compare_priorities(self) -> None:
         """Serve the queue whose next job has the highest priority first. Call this before the worker runs."""

@@ -8,9 +8,13 @@ Settings    ------------->                  again whenever they change
 <-------------  Terminate       if an operator cancels the job
 Reply       ------------->
 Pause       ------------->                  until the next Settings, or for good
+<-------------  Ping            every second
+Pong        ------------->
 """
 
+import os
 from enum import StrEnum, auto
+from io import FileIO
 from typing import Any, Final, Literal
 
 import msgspec
@@ -19,6 +23,34 @@ from echomq._utils.remote_errors import ExceptionInfo
 
 MAX_REQUEST_BYTES: Final = 2**32 - 1
 """The most that a frame can hold. A request contains a whole task message, which can exceed the default limit."""
+_OFFER_BYTES: Final = 8
+
+
+class Offers:
+    """A pipe with the numbers of the `Run` requests that Celery has yet to read. Both processes have both ends.
+
+    Celery takes a number before it starts the task, and the sidecar takes it to withdraw the request. Only one of them
+    can succeed, and neither waits for the other, so the sidecar can safely release the tasks of a frozen process.
+    """
+
+    def __init__(self, read_fd: int, write_fd: int) -> None:
+        self.descriptors = (read_fd, write_fd)
+        for descriptor in self.descriptors:
+            os.set_blocking(descriptor, False)
+        self._reader, self._writer = FileIO(read_fd), FileIO(write_fd, "w")  # eventlet makes `os.read` wait.
+
+    def add(self, number: int) -> bool:
+        """Offer a request. Return False if the pipe is full."""
+        return bool(self._writer.write(number.to_bytes(_OFFER_BYTES)))
+
+    def take(self) -> int | None:
+        """Remove and return the oldest number, if there is one."""
+        return int.from_bytes(data) if (data := self._reader.read(_OFFER_BYTES)) else None
+
+    def close(self) -> None:
+        """Close this process's ends."""
+        self._reader.close()
+        self._writer.close()
 
 
 class _Message(msgspec.Struct, tag=True, omit_defaults=True):
@@ -36,6 +68,8 @@ class Setup(_Message):
     options: dict[str, Any]
     global_rate_limits: bool
     log_level: int
+    offer_fds: tuple[int, int]
+    is_prefork: bool
 
 
 class TaskSettings(msgspec.Struct, frozen=True):
@@ -139,6 +173,14 @@ class Resize(_Message):
     concurrency: int
 
 
+class Ping(_Message):
+    """Asks whether Celery still reads requests."""
+
+
+class Pong(_Message):
+    """Confirms that Celery has read everything up to a `Ping`."""
+
+
 class Log(_Message):
     """A log record, for Celery's handlers."""
 
@@ -147,5 +189,5 @@ class Log(_Message):
     text: str
 
 
-ToSidecar = Settings | Reply | Pause
-FromSidecar = Ready | Run | Report | Terminate | Resize | Log
+ToSidecar = Settings | Reply | Pause | Pong
+FromSidecar = Ready | Run | Report | Terminate | Resize | Ping | Log

@@ -14,6 +14,7 @@ import asyncio
 import gc
 import importlib
 import logging
+import math
 import os
 import pkgutil
 import secrets
@@ -52,8 +53,11 @@ from echomq.contrib.celery.ipc import (
     MAX_REQUEST_BYTES,
     FromSidecar,
     Log,
+    Offers,
     Outcome,
     Pause,
+    Ping,
+    Pong,
     Ready,
     Reply,
     Report,
@@ -77,6 +81,12 @@ _FINISHED: Final = "finished"
 _POLL_INTERVAL_S: Final = 0.2
 _SHORT_WAIT_S: Final = 0.01
 _FLUSH_TIMEOUT_S: Final = 1.0
+_PING_INTERVAL_S: Final = 1.0
+_MAX_SILENCE_S: Final = 10.0
+_STALLED_MESSAGE: Final = (
+    "Celery's main process has stopped taking tasks, because it is reconnecting, hung or frozen."
+    " Check its log, and restart it if it does not recover."
+)
 _MAX_RATE_WAIT_S: Final = 0.02
 _MAX_RATE_WAIT_AFTER_SNOOZE_S: Final = 0.6  # A busy worker promotes due jobs in batches, twice per second.
 _DEFAULT_OPTIONS: Final[dict[str, Any]] = {
@@ -140,9 +150,14 @@ class _Receiver(asyncio.Protocol):
 
 
 class _Channel(logging.Handler):
-    """The connection to Celery's main process, which also receives the log."""
+    """The connection to Celery's main process, which also receives the log.
 
-    def __init__(self, transport: asyncio.WriteTransport) -> None:
+    Attributes:
+        is_stalled: Whether Celery has stopped reading. It gets no task until it has read all withdrawn requests, since
+            it would take the new task's offer for one of those.
+    """
+
+    def __init__(self, transport: asyncio.WriteTransport, offers: Offers) -> None:
         super().__init__()
         self.numbers = count()
         self._transport = transport
@@ -151,6 +166,10 @@ class _Channel(logging.Handler):
         self._pending: dict[int, _Request] = {}
         self.is_paused = False
         self.pauses = 0
+        self.is_stalled = False
+        self._offers = offers
+        self._unanswered_pings = 0
+        self._pinged_at = self._loop.time()
 
     def send(self, message: FromSidecar) -> None:
         if not self._unsent:
@@ -164,7 +183,7 @@ class _Channel(logging.Handler):
 
     def request(self, message: Run | Report) -> _Request:
         self._pending[message.number] = request = _Request(message)
-        if self.is_paused and isinstance(message, Run):
+        if isinstance(message, Run) and (self.is_paused or self.is_stalled or not self._offers.add(message.number)):
             self.resolve(Reply(message.number, Outcome.NOT_STARTED))
         else:
             self.send(message)
@@ -172,6 +191,29 @@ class _Channel(logging.Handler):
 
     def resolve(self, reply: Reply) -> None:
         self._pending.pop(reply.number).resolve(reply)
+
+    def check_liveness(self) -> None:
+        """Ping Celery. If it has not replied for too long, withdraw the tasks that it has not read."""
+        waited_s = self._loop.time() - self._pinged_at
+        if not self._unanswered_pings:
+            if waited_s >= _PING_INTERVAL_S:
+                self._ping()
+        elif waited_s >= _MAX_SILENCE_S and not self.is_stalled:
+            self.is_stalled = True
+            for number in iter(self._offers.take, None):
+                if number in self._pending:  # Otherwise, a pause has released it.
+                    self.resolve(Reply(number, Outcome.NOT_STARTED))
+            self._ping()  # This one follows the withdrawn requests.
+
+    def _ping(self) -> None:
+        self._unanswered_pings += 1
+        self._pinged_at = self._loop.time()
+        self.send(Ping())
+
+    def record_pong(self) -> None:
+        self._unanswered_pings -= 1
+        if not self._unanswered_pings:
+            self.is_stalled = False
 
     def has_running_tasks(self) -> bool:
         return any(isinstance(request.message, Run) for request in self._pending.values())
@@ -270,7 +312,7 @@ class _Runner(Middleware):
             while self._channel.is_paused or self._running >= max(
                 self.settings.concurrency - self.settings.occupied, 1
             ):
-                if ctx.stopping:
+                if ctx.stopping or self._channel.is_stalled:
                     raise Snooze(0)
                 await asyncio.sleep(_SHORT_WAIT_S)
         self._running += 1
@@ -415,6 +457,8 @@ class _Sidecar:
         self._worker: ManagedWorker | None = None
         self._retired: ManagedWorker | None = None
         self._runs: set[asyncio.Task[None]] = set()
+        self._is_prefork = setup.is_prefork
+        self._busy_at = -math.inf
         self._exit_code = 0
         self._is_stopping = False
         app.add_middleware(self._runner)
@@ -426,6 +470,7 @@ class _Sidecar:
         # Celery's pool inherits its end of the socket, which can therefore outlive it.
         while (self._runs or not self._is_stopping) and not closed.done() and os.getppid() == parent_pid:
             await asyncio.wait([closed, *self._runs], timeout=_POLL_INTERVAL_S, return_when=asyncio.FIRST_COMPLETED)
+            self._check_celery()
             if self._worker is not None and self._worker.concurrency != requested:
                 requested = self._worker.concurrency
                 if requested != self._runner.settings.concurrency:
@@ -437,8 +482,22 @@ class _Sidecar:
             closed.result()
         return self._exit_code
 
+    def _check_celery(self) -> None:
+        """Claim nothing while Celery takes no tasks, and report that unless a running task explains it."""
+        if self._worker is None:
+            return
+        self._channel.check_liveness()
+        now, is_stalled = asyncio.get_running_loop().time(), self._channel.is_stalled
+        if is_stalled and not self._is_prefork and self._channel.has_running_tasks():
+            self._busy_at = now  # The other pools run tasks in the main process.
+        is_busy = now - self._busy_at < _PING_INTERVAL_S
+        self._worker.set_suspended(is_suspended=is_stalled or self._channel.is_paused)
+        self._worker.set_readiness_error(_STALLED_MESSAGE if is_stalled and not is_busy else None)
+
     def _handle(self, message: ToSidecar) -> None:
         match message:
+            case Pong():
+                self._channel.record_pong()
             case Reply() as reply:
                 self._channel.resolve(reply)
             case Settings() as settings if not self._is_stopping:
@@ -510,7 +569,7 @@ async def _serve(
     app: EchoMQ, setup: Setup, sock: socket.socket, frames: FrameBuffer, guard_fd: int, parent_pid: int
 ) -> int:
     transport, receiver = await asyncio.get_running_loop().create_connection(partial(_Receiver, frames), sock=sock)
-    channel, log = _Channel(transport), logging.getLogger("echomq")
+    channel, log = _Channel(transport, Offers(*setup.offer_fds)), logging.getLogger("echomq")
     log.handlers, log.propagate = [channel], False
     log.setLevel(setup.log_level)
     logging.getLogger("echomq.worker.completed").setLevel(logging.WARNING)  # Celery logs each task itself.

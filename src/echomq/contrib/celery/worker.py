@@ -34,7 +34,10 @@ from echomq.contrib.celery.ipc import (
     MAX_REQUEST_BYTES,
     FromSidecar,
     Log,
+    Offers,
     Pause,
+    Ping,
+    Pong,
     Ready,
     Report,
     Resize,
@@ -103,6 +106,7 @@ class _SidecarProcess:
         self._reader: threading.Thread | None = None
         self._is_ready = self._is_stopping = False
         self.dispatcher = Dispatcher(worker.consumer, self.send)
+        self._offers = Offers(*os.pipe())
         setup = self._create_setup()
         self._socket, other_end = socket.socketpair()
         self._socket.settimeout(None)
@@ -112,7 +116,7 @@ class _SidecarProcess:
             arguments = (*descriptors, os.getpid(), *sys.path, "")  # Celery adds the working directory.
             self._popen = subprocess.Popen(  # noqa: S603 - the command contains no untrusted input
                 [sys.executable, "-c", _SIDECAR_CODE, "echomq-sidecar", *map(str, arguments)],
-                pass_fds=[*descriptors, guarded_end.fileno()],
+                pass_fds=[*descriptors, guarded_end.fileno(), *self._offers.descriptors],
                 stdin=subprocess.DEVNULL,
                 start_new_session=True,
             )
@@ -190,6 +194,7 @@ class _SidecarProcess:
             self._popen.kill()
             self._popen.wait()
         self._guard.close()
+        self._offers.close()
         self._socket.close()
 
     def _create_setup(self) -> Setup:
@@ -209,6 +214,8 @@ class _SidecarProcess:
             options=worker_options | {"name": self._worker.hostname},
             global_rate_limits=options.global_rate_limits,
             log_level=logging.getLogger("echomq").getEffectiveLevel(),
+            offer_fds=self._offers.descriptors,
+            is_prefork=internals.is_prefork(self._worker.pool),
         )
 
     def _describe_task(self, task: Any) -> TaskSettings:
@@ -243,8 +250,8 @@ class _SidecarProcess:
 
     def _handle(self, message: FromSidecar) -> None:
         match message:
-            case Run() if message.pauses != self._pauses:
-                pass
+            case Run() if self._offers.take() is None or message.pauses != self._pauses:
+                pass  # The sidecar releases its job.
             case Run() if internals.is_shutting_down():
                 self.pause(is_final=True)  # This releases its job.
             case Run():
@@ -255,6 +262,8 @@ class _SidecarProcess:
                 self.dispatcher.terminate(number)
             case Resize(concurrency):
                 self._resize(concurrency)
+            case Ping():
+                self.send(Pong())
             case Log():
                 _forward_log(message)
             case Ready():
