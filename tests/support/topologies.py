@@ -39,6 +39,7 @@ __all__ = [
     "SentinelDeployment",
     "SlotMove",
     "cluster_deployment",
+    "replicate",
     "sentinel_deployment",
     "wait_until",
 ]
@@ -572,7 +573,7 @@ def cluster_deployment(
         for one, other in combinations(servers, 2):
             other.call("CLUSTER", "MEET", _LOOPBACK, one.announced_port, bus_ports[one])
         for index, replica in enumerate(servers[primaries:]):
-            _replicate(replica, servers[index % primaries])
+            replicate(replica, servers[index % primaries])
         # Without full coverage, a node reports "ok" even before it has learned of the others' slots.
         wait_until(
             lambda: all(
@@ -672,7 +673,7 @@ def _sentinel_auth(username: str | None, password: str | None) -> list[str]:
     ]
 
 
-def _replicate(replica: Node, primary: Node) -> None:
+def replicate(replica: Node, primary: Node) -> None:
     with replica.connect() as connection:
         wait_until(lambda: connection.execute("CLUSTER", "REPLICATE", primary.cluster_id) == b"OK", "the nodes to meet")
 
