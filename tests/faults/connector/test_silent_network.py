@@ -10,9 +10,10 @@ import pytest
 
 from echomq.connector.aio import connection as async_connection
 from echomq.connector.sync import connector as sync_connector
-from tests.integration.connector.adapters import ConnectorFactory, open_connector
+from tests.integration.connector.adapters import AsyncAdapter, ConnectorFactory, open_connector
 from tests.support.proxy import fault_proxy
 from tests.support.servers import valkey_server
+from tests.support.topologies import wait_until
 
 pytestmark = pytest.mark.slow
 
@@ -32,6 +33,17 @@ async def test_call_on_a_forgotten_connection_runs_once(
             proxy.fail_over()
             await asyncio.sleep(0.3)
             assert await client.command("INCR", "calls", reply_timeout_ms=4000) == 1
+
+
+async def test_routine_ping_does_not_replace_the_check_before_a_call() -> None:
+    with valkey_server() as server, fault_proxy(server.unix_path, records=True) as proxy:
+        async with open_connector(AsyncAdapter, proxy.url, ping_interval=1) as client:
+            await client.command("GET", "calls")
+            await asyncio.to_thread(wait_until, lambda: b"+PONG" in b"".join(proxy.traffic or ()), "a routine ping")
+            await asyncio.sleep(0.1)
+            proxy.black_hole()
+            proxy.fail_over()
+            assert await client.command("INCR", "calls") == 1
 
 
 @pytest.fixture

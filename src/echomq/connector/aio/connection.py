@@ -287,7 +287,9 @@ class AsyncConnection(asyncio.Protocol):
         if protocol.is_dead:
             return
         self._last_read_at = self._loop.time()
-        self._in_grace_period = self._needs_check = False
+        self._in_grace_period = False
+        if self._needs_check and protocol.has_output:  # A routine PING proves nothing for a later call.
+            self._needs_check = False
         self._deliver(protocol.receive(data))
         self._after_receiving()
 
