@@ -2,6 +2,7 @@
 
 import asyncio
 import gc
+import weakref
 
 import pytest
 
@@ -22,13 +23,16 @@ def test_closing_a_loop_without_cancelling_its_tasks_logs_nothing(
     async def view() -> None:
         await app.ajobs("mail").enqueue(b"x")
 
+    abandoned = weakref.WeakSet[asyncio.AbstractEventLoop]()
     for _ in range(3):
-        loop = asyncio.new_event_loop()
+        abandoned.add(loop := asyncio.new_event_loop())
         loop.run_until_complete(view())
         loop.close()
+        del loop
     asyncio.run(view())  # Discards the connector of the last loop.
     app.close()
     gc.collect()
+    assert not abandoned
     assert [record.getMessage() for record in caplog.records if record.name == "asyncio"] == []
 
 

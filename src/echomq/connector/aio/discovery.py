@@ -113,8 +113,8 @@ class AsyncDiscovery:
     async def _run(self) -> None:
         loop, router = asyncio.get_running_loop(), self._router
         while not self._is_closed:
-            if self._is_stale.is_set() or router.refresher is None:
-                router.refresher = self
+            if self._is_stale.is_set() or router.refresher_id is None:
+                router.refresher_id = id(self)
             self._is_stale.clear()
             is_due = self._seconds_until_turn() <= 0
             if is_due:
@@ -131,10 +131,11 @@ class AsyncDiscovery:
             await wait_event(self._is_stale, delay_s)
 
     def _seconds_until_turn(self) -> float:
-        return self._router.seconds_until_refresh() + (0 if self._router.refresher is self else _TAKEOVER_DELAY_S)
+        delay_s = 0 if self._router.refresher_id == id(self) else _TAKEOVER_DELAY_S
+        return self._router.seconds_until_refresh() + delay_s
 
     async def _refresh(self) -> EchoMQError | None:
-        self._router.refresher = self
+        self._router.refresher_id = id(self)
         if asyncio.get_running_loop().time() <= self.current_until:
             self.current_until = math.inf  # Calls do not wait for a refresh that started on time.
         if not self._router.is_dynamic:

@@ -60,7 +60,8 @@ class Router:
         is_cluster: Whether it is a cluster.
         is_known: Whether keys can be routed. If not, run `discover`.
         changes: How often open connections may have become the wrong ones.
-        refresher: The background task that ran the last refresh. The others leave the next one to it.
+        refresher_id: The `id` of the `AsyncDiscovery` that ran the last refresh, to which the others leave the next
+            one. A reference would keep the sockets of an abandoned event loop open.
     """
 
     def __init__(self, endpoint: Endpoint, *, rng: RandomSource, clock: Callable[[], float] | None = None) -> None:
@@ -78,7 +79,7 @@ class Router:
         self.name = HostName(seed, self._count_change) if has_name else None
         self.can_change = self.is_dynamic or has_name
         self.changes = 0
-        self.refresher: object = None
+        self.refresher_id: int | None = None
         self._has_connected = False
         self._fixed_node = None if self.is_dynamic else seed
         self._rng = rng
