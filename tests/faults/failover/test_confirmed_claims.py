@@ -5,12 +5,13 @@ import logging
 from collections import Counter
 from collections.abc import AsyncIterator
 from contextlib import asynccontextmanager
-from typing import Any
+from typing import Any, cast
 
 import pytest
 
 from echomq import BatchItem, Context, Durability, EchoMQ, Limit, Middleware, Worker
 from echomq.engine.worker import consumer
+from echomq.engine.worker.job import ActiveJob
 from echomq.errors import OutcomeUnknownError
 from echomq.protocol.queries.records import StoredJob
 from tests.support.connection import count_calls, execute
@@ -145,11 +146,15 @@ class HeldJob(Middleware):
         app.add_middleware(self)
 
         @app.task(queue=QUEUE)
-        async def hold() -> None:
+        async def hold(ctx: Context) -> None:
+            self._ctx = ctx
             self.runs += 1
             await self.finish.wait()
 
         self.task = hold
+
+    def is_start_confirmed(self) -> bool:
+        return self.runs > 0 and not cast("ActiveJob", self._ctx._job).lease.is_provisional
 
     def on_success(self, ctx: Context, result: Any) -> None:
         self.successes += 1
@@ -205,7 +210,7 @@ async def test_shutdown_does_not_wait_for_a_missing_replica(
         worker = Worker(app, [QUEUE], options=fast_options(cancel_timeout=0.2))
         async with running_worker(worker) as run, EchoMQ(pair.url) as producer:
             handle = await job.task.aenqueue()
-            await until(lambda: job.runs)
+            await until(job.is_start_confirmed)  # Otherwise that write could block the connection before the claim.
             await asyncio.to_thread(pair.detach)
             await producer.task_by_name(job.task.name, queue=QUEUE).aenqueue()
             await wait_for_counts(producer.ajobs(QUEUE), active=2)

@@ -32,8 +32,9 @@ async def test_worker_goes_on_beside_a_faulty_callback(
         for name, enqueue in cases.items():
             job = await asyncio.to_thread(enqueue, name)
             await worker.wait_for_output(f"called <{name}>")
-            with contextlib.suppress(DecodeError, JobCancelledError, JobFailedError):
-                await job.aresult(timeout=WAIT_TIMEOUT_S)
+            if name != "record_retry":  # That job leaves no record, so a wait that starts late would not find it.
+                with contextlib.suppress(DecodeError, JobCancelledError, JobFailedError):
+                    await job.aresult(timeout=WAIT_TIMEOUT_S)
             if name != "on_discard":
                 await worker.wait_for_job_log("", job.job_id)
             assert await (await callbacks.ping.aenqueue()).aresult(timeout=WAIT_TIMEOUT_S) == pid, name
