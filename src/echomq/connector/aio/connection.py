@@ -136,7 +136,7 @@ class AsyncConnection(asyncio.Protocol):
         ready: Resolves after the handshake, or fails with its error.
         closed: Resolves when the socket is closed.
         has_replied: Whether anything was received after the handshake.
-        peer: Where the socket leads. Whoever opens a TCP socket sets it.
+        peer: The IP address and connect time of a TCP socket, set by `ReconnectingConnection`.
     """
 
     def __init__(

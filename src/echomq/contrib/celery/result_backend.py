@@ -79,7 +79,7 @@ def _find_primary(backend: Any) -> Primary | None:
 
 
 def _check_subscription(consumer: Any) -> None:
-    """Reconnect if `AsyncResult.get` waits in vain. Celery then reads the results that it may have missed."""
+    """Reconnect a subscription whose server is silent or replaced. Celery then reads the results that it missed."""
     with internals.locked_subscription(consumer) as pubsub, consumer.reconnect_on_error():
         key = next(iter(consumer.subscribed_to), None)
         if key and pubsub and isinstance(pubsub.connection, TcpConnection | UnixConnection):
