@@ -180,6 +180,14 @@ class Session:
                 connector.command("ZREM", NODES_KEY, "", key=NODES_KEY)
         return is_alone and not is_durable
 
+    async def aprobe(self, keys: QueueKeys) -> None:
+        """Send a queue the same test write as `_probe`, on the running loop's connections, and raise its error."""
+        if self.is_simulated:
+            return
+        await self.aio.command("DEL", keys.barrier, key=keys.barrier)
+        if self.durability.level != "memory":
+            await self.aio.writer.run(get_result(keys, JobId.from_snowflake(0)))
+
     def is_ready(self, timeout_ms: int) -> bool:
         """Return whether the server replies to PING in time.
 
