@@ -331,3 +331,8 @@ class UnconfirmedError(OutcomeUnknownError):
     def __init__(self, operation: str, *, idempotent: bool, reason: str, reply: object) -> None:
         super().__init__(operation, idempotent=idempotent, reason=reason)
         self.reply = reply
+
+
+def describe_cause(error: EchoMQError) -> str:
+    """Return why a call has failed, without the advice about repeating it that an unknown outcome comes with."""
+    return error.reason if isinstance(error, OutcomeUnknownError) else str(error)

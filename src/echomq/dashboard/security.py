@@ -1,7 +1,6 @@
 """The checks that every request passes before it reaches a page, and the headers of every response."""
 
 import hmac
-import ipaddress
 import re
 import secrets  # noqa: TID251 - a CSRF token must never be predictable
 from collections.abc import Iterable, Sequence
@@ -15,6 +14,7 @@ from starlette.requests import ClientDisconnect, Request
 from starlette.responses import PlainTextResponse, Response
 from starlette.types import ASGIApp, Message, Receive, Scope, Send
 
+from echomq.connector.network import is_ip_address
 from echomq.dashboard.auth import CSRF_COOKIE, AuthCallback, authenticate, check_auth
 from echomq.dashboard.proxies import TrustedProxies
 from echomq.errors import InvalidOptionError
@@ -106,7 +106,8 @@ class SecurityMiddleware:
             raise HTTPException(HTTPStatus.BAD_REQUEST, "The Host header is missing or invalid.")
         host = match[1].removesuffix(".")
         patterns = (".localhost", *self._allowed_hosts)
-        if not _is_ip_address(host) and not any(_host_matches(host, pattern) for pattern in patterns):
+        # An IP address involves no DNS lookup, so it cannot be rebound.
+        if not is_ip_address(host.strip("[]")) and not any(_host_matches(host, pattern) for pattern in patterns):
             message = f"Host {host:.100} is not allowed. Add it with --allowed-host, or to allowed_hosts in Python."
             raise HTTPException(HTTPStatus.BAD_REQUEST, message)
 
@@ -132,15 +133,6 @@ def _check_host_patterns(patterns: Iterable[str]) -> Sequence[str]:
 
 def _host_matches(host: str, pattern: str) -> bool:
     return f".{host}".endswith(pattern) if pattern.startswith(".") else host == pattern
-
-
-def _is_ip_address(host: str) -> bool:
-    """An address involves no DNS lookup, so it cannot be rebound."""
-    try:
-        ipaddress.ip_address(host.strip("[]"))
-    except ValueError:
-        return False
-    return True
 
 
 async def _read_body(request: Request) -> bytes:

@@ -23,6 +23,7 @@ from echomq.cli.doctor.snapshot import (
 from echomq.cli.permissions import DEPLOYMENT_PATTERN, SAMPLE_INVOCATIONS, Role
 from echomq.connector.dispatch import NATIVE_COMMANDS
 from echomq.connector.options import ConnectionOptions, accepts_version
+from echomq.connector.topology.base import as_map
 from echomq.embedded.binaries import missing_module_reason, module_path
 from echomq.errors import ServerError
 from echomq.protocol.call import Reply
@@ -200,11 +201,8 @@ def _read_config(prober: _Prober) -> dict[str, str]:
 
 def parse_map(reply: Reply) -> dict[str, Reply]:
     """Parse a RESP3 map, or the flat list that RESP2 uses instead."""
-    if isinstance(reply, dict):
-        return {_to_str(name): value for name, value in reply.items()}
-    if isinstance(reply, list):
-        return {_to_str(name): value for name, value in zip(reply[::2], reply[1::2], strict=False)}
-    return {}
+    fields = as_map(reply)
+    return {_to_str(name): value for name, value in fields.items()} if isinstance(fields, dict) else {}
 
 
 def _parse_info(reply: Reply) -> dict[str, str]:

@@ -3,7 +3,7 @@
 import re
 from typing import Final
 
-from echomq._utils.errors import CredentialsError
+from echomq._utils.errors import CredentialsError, describe_cause
 from echomq._utils.text import pluralize
 from echomq.cli.doctor.snapshot import Facts, Finding, Permission, ServerSnapshot, join_words, note, ok, problem
 from echomq.connector.options import VERSION_VARIABLE
@@ -19,7 +19,7 @@ _RECOMMENDED_LISTPACK_BYTES: Final = 1024
 
 def connection_failure(server: str, error: EchoMQError) -> Finding:
     """Describe a failure to connect. Connection errors never contain the password."""
-    cause = error.reason if isinstance(error, OutcomeUnknownError) else str(error)
+    cause = describe_cause(error)
     target = "" if server in cause else f" to {server}"
     message = f"Connection{target} failed: {cause.rstrip('.')}."
     return problem("connection", message, *_connection_advice(error), error=type(error).__name__)

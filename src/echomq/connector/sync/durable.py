@@ -8,6 +8,7 @@ from collections.abc import Callable, Sequence
 from typing import Any, TypeVar
 
 from echomq._utils.clock import SYSTEM_CLOCK
+from echomq._utils.errors import describe_cause
 from echomq._utils.locks import NonReentrantLock
 from echomq.connector.dispatch import AnyCall
 from echomq.connector.durability import Confirmer, Steps, needs_wait
@@ -34,7 +35,7 @@ class SyncDurableConnection(SyncConnection):
         if not self._confirmer.is_available:
             unavailable_error, last_reply = self._run_steps(self._confirmer.check(), timeout_s)
             if isinstance(last_reply, EchoMQError):
-                reason = last_reply.reason if isinstance(last_reply, OutcomeUnknownError) else str(last_reply)
+                reason = describe_cause(last_reply)
                 raise StaleConnectionError(DisconnectedError(reason))
             if unavailable_error is not None:
                 return [unavailable_error] * len(calls)

@@ -14,7 +14,7 @@ from typing import Final, TypeAlias, TypeVar
 
 from msgspec import Struct
 
-from echomq._utils.errors import ConnectTimeoutError, CredentialsError
+from echomq._utils.errors import ConnectTimeoutError, CredentialsError, describe_cause
 from echomq.connector.address import Address
 from echomq.connector.network import is_ip_address
 from echomq.connector.topology.base import DynamicTopology
@@ -224,7 +224,7 @@ def _discovery_error(source_name: str, errors: list[EchoMQError]) -> EchoMQError
             return error
     if all(isinstance(error, CredentialsError) for error in errors):
         return errors[0]
-    reasons = "; ".join(error.reason if isinstance(error, OutcomeUnknownError) else str(error) for error in errors)
+    reasons = "; ".join(describe_cause(error) for error in errors)
     combined = DisconnectedError(f"No {source_name} is available: {reasons}")
     combined.__cause__ = errors[0].__cause__
     return combined

@@ -22,7 +22,7 @@ from redis.retry import Retry
 from echomq import EchoMQ, EchoMQError
 from echomq._utils.clock import SYSTEM_CLOCK
 from echomq.app import state_of
-from echomq.connector.address import Address, parse_endpoint
+from echomq.connector.address import Address
 from echomq.connector.network import MAX_UNCHECKED_IDLE_S, HostName, Peer, connect_socket
 
 TIMEOUT_S: Final = 5.0
@@ -44,9 +44,9 @@ class Primary:
     @classmethod
     def find(cls, app: EchoMQ, hosts: Iterable[tuple[str, int]], service: str | None) -> "Primary | None":
         """Return the view of an application, unless it uses other hosts or another Sentinel service."""
-        if (url := state_of(app).session.address.url) is None:
+        if (router := state_of(app).session.address.router) is None:
             return None
-        endpoint = parse_endpoint(url)
+        endpoint = router.endpoint
         if endpoint.service != service or {(seed.host, seed.port) for seed in endpoint.seeds}.isdisjoint(hosts):
             return None
         return cls(app, None if service or endpoint.is_cluster else endpoint.seeds[0])

@@ -9,8 +9,8 @@ import asyncio
 from typing import Final, Literal, NamedTuple, TypeAlias
 
 from echomq._utils.clock import SYSTEM_CLOCK, Clock
-from echomq._utils.errors import UnconfirmedError
-from echomq.errors import DurabilityError, EchoMQError, OutcomeUnknownError, ServerError
+from echomq._utils.errors import UnconfirmedError, describe_cause
+from echomq.errors import DurabilityError, EchoMQError, ServerError
 
 WriteKind: TypeAlias = Literal["claims", "job starts", "lease renewals", "acknowledgements", "test writes"]
 
@@ -87,5 +87,5 @@ def _explain(error: EchoMQError) -> str:
         return f"{error.reason}."  # It includes advice.
     if isinstance(error, ServerError):
         return str(error)  # It includes advice.
-    cause = error.reason if isinstance(error, OutcomeUnknownError) else str(error)
+    cause = describe_cause(error)
     return f"{cause.rstrip('.')}. Check that the server is running, is not paused and can be reached from the worker."
