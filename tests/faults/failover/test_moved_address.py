@@ -36,6 +36,9 @@ class NameServer:
     def move(self) -> None:
         self._target = ("0.0.0.0", self.new.port)  # Another IP address that leads to this machine.
 
+    def rotate(self) -> None:
+        self._target = ("0.0.0.0" if self._target[0] == "127.0.0.1" else "127.0.0.1", self.old.port)
+
     def getaddrinfo(self, host: str, port: int, *args: Any, **kwargs: Any) -> Any:
         if host != "primary.test":
             return self._resolve(host, port, *args, **kwargs)
@@ -91,6 +94,16 @@ async def test_all_connectors_follow_the_one_that_has_failed(
             names.old.execute("CLIENT", "KILL", "ID", str(client_id))
             assert session.sync.command("GET", "server") == b"new"
             assert [await reader.command("GET", "server") for reader in readers] == [b"new", b"new"]
+
+
+@pytest.mark.slow
+async def test_name_that_rotates_among_one_servers_addresses_fails_no_call(names: NameServer) -> None:
+    async with EchoMQ(URL) as app:
+        connections = state_of(app).session.aio
+        client_id = await connections.command("CLIENT", "ID")
+        names.rotate()
+        assert await connections.command("BLPOP", "empty", 1) is None  # The next lookup comes while it waits.
+        assert await connections.command("CLIENT", "ID") != client_id
 
 
 @pytest.mark.parametrize("api", ["sync", "new loop"])
