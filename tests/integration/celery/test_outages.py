@@ -1,17 +1,20 @@
 """Celery when its server goes silent or is replaced, and the sidecar when Celery goes silent."""
 
+import os
 import signal
 import time
 from collections.abc import Iterator
 from contextlib import closing
 from typing import Any
+from unittest.mock import Mock
 
 import pytest
 import redis
 from celery import Celery
 from kombu.exceptions import OperationalError
 
-from echomq.contrib.celery import connections, result_backend, transport
+from echomq.contrib.celery import connections, result_backend, sidecar, transport
+from echomq.contrib.celery.ipc import Offers, Run
 from echomq.contrib.celery.migration import Migration
 from tests.support.celery import CeleryProject, celery_project
 from tests.support.proxy import FaultProxy, fault_proxy
@@ -284,6 +287,21 @@ def test_frozen_worker_is_reported_and_its_tasks_run_once(project: CeleryProject
         assert [info.failed for info in project.mq.inspector().workers()] == [0]
         assert worker.stop() == 0
     assert [project.events(result.id) for result in results] == [["run"]] * 4
+
+
+async def test_worker_that_resumes_during_the_withdrawal_gets_no_offer(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(sidecar, "_PING_INTERVAL_S", 0)
+    monkeypatch.setattr(sidecar, "_MAX_SILENCE_S", 0)
+    taken_by_celery: list[int | None] = []
+    with closing(Offers(*os.pipe())) as offers:
+        channel = sidecar._Channel(Mock(), offers)
+        monkeypatch.setattr(channel, "send", Mock())
+        monkeypatch.setattr(channel, "resolve", lambda _: taken_by_celery.append(offers.take()))
+        for number in range(2):
+            channel.request(Mock(Run, number=number))
+        channel.check_liveness()  # Sends a ping.
+        channel.check_liveness()  # Finds it unanswered.
+    assert taken_by_celery == [None, None]
 
 
 @pytest.mark.extended

@@ -24,6 +24,7 @@ from echomq._utils.remote_errors import ExceptionInfo
 MAX_REQUEST_BYTES: Final = 2**32 - 1
 """The most that a frame can hold. A request contains a whole task message, which can exceed the default limit."""
 _OFFER_BYTES: Final = 8
+_MAX_PIPE_BYTES: Final = 2**20  # A pipe holds 16 pages, of up to 64 KiB each.
 
 
 class Offers:
@@ -46,6 +47,11 @@ class Offers:
     def take(self) -> int | None:
         """Remove and return the oldest number, if there is one."""
         return int.from_bytes(data) if (data := self._reader.read(_OFFER_BYTES)) else None
+
+    def take_all(self) -> list[int]:
+        """Remove all numbers in one read. Between two reads, Celery could take a later one for a withdrawn request."""
+        data = self._reader.read(_MAX_PIPE_BYTES) or b""
+        return [int.from_bytes(data[start : start + _OFFER_BYTES]) for start in range(0, len(data), _OFFER_BYTES)]
 
     def close(self) -> None:
         """Close this process's ends."""

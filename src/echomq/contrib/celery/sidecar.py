@@ -200,7 +200,7 @@ class _Channel(logging.Handler):
                 self._ping()
         elif waited_s >= _MAX_SILENCE_S and not self.is_stalled:
             self.is_stalled = True
-            for number in iter(self._offers.take, None):
+            for number in self._offers.take_all():
                 if number in self._pending:  # Otherwise, a pause has released it.
                     self.resolve(Reply(number, Outcome.NOT_STARTED))
             self._ping()  # This one follows the withdrawn requests.
