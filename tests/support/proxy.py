@@ -55,6 +55,11 @@ class FaultProxy:
         self._is_open = threading.Event()
         self._is_open.set()
 
+    def silence_connections(self) -> None:
+        """Stall the open connections for good, as a firewall does that has forgotten them. New ones work."""
+        self.black_hole()
+        self.fail_over()
+
     def close(self) -> None:
         self._listener.shutdown(socket.SHUT_RDWR)
         self._acceptor.join()

@@ -29,8 +29,7 @@ async def test_call_on_a_forgotten_connection_runs_once(
             client_id = await client.command("CLIENT", "ID")
             await asyncio.sleep(0.3)
             assert await client.command("CLIENT", "ID") == client_id, "a live connection is kept"
-            proxy.black_hole()
-            proxy.fail_over()
+            proxy.silence_connections()
             await asyncio.sleep(0.3)
             assert await client.command("INCR", "calls", reply_timeout_ms=4000) == 1
 
@@ -41,8 +40,7 @@ async def test_routine_ping_does_not_replace_the_check_before_a_call() -> None:
             await client.command("GET", "calls")
             await asyncio.to_thread(wait_until, lambda: b"+PONG" in b"".join(proxy.traffic or ()), "a routine ping")
             await asyncio.sleep(0.1)
-            proxy.black_hole()
-            proxy.fail_over()
+            proxy.silence_connections()
             assert await client.command("INCR", "calls") == 1
 
 

@@ -40,11 +40,6 @@ def project(server: RealServer, proxy: FaultProxy) -> Iterator[CeleryProject]:
         yield project
 
 
-def silence_connections(proxy: FaultProxy) -> None:
-    proxy.black_hole()
-    proxy.fail_over()
-
-
 def sentinel_settings(deployment: SentinelDeployment) -> dict[str, Any]:
     for node in deployment.servers:
         node.is_exclusive = True  # See `celery_project`.
@@ -112,7 +107,7 @@ def test_forgotten_connections_fail_no_call(
     project.celery.conf.broker_transport_options = {"app": project.mq}  # Only redis-py uses the proxy.
     for _ in range(2):
         assert project.celery.send_task("shop.add", retry=False).state == "PENDING"
-        silence_connections(proxy)
+        proxy.silence_connections()
 
 
 def test_checks_cost_a_quiet_subscription_no_message(project: CeleryProject, monkeypatch: pytest.MonkeyPatch) -> None:
@@ -139,7 +134,7 @@ def test_pooled_channel_receives_after_its_connections_were_forgotten(
             with broker.SimpleQueue("replies", no_ack=True) as queue:
                 queue.put(number)
                 assert queue.get(timeout=WAIT_TIMEOUT_S).payload == number
-            silence_connections(proxy)
+            proxy.silence_connections()
 
 
 @pytest.mark.slow
@@ -170,7 +165,7 @@ def test_waiter_gets_the_result_that_its_silent_subscription_has_missed(
 
     def finish_once() -> None:
         if server.execute("SETNX", key, stored) == b":1\r\n":
-            silence_connections(proxy)
+            proxy.silence_connections()
 
     assert result.get(WAIT_TIMEOUT_S, on_interval=finish_once) == 5
 
@@ -182,7 +177,7 @@ def test_worker_replaces_silent_connections(
 ) -> None:
     with celery_project(server) as direct, project.worker("--events", "--pool", pool) as worker:
         assert_works(direct)
-        silence_connections(proxy)
+        proxy.silence_connections()
         assert_works(direct)
         assert worker.stop() == 0
 
