@@ -1,16 +1,31 @@
-"""The table of levels and faults names tests that exist. The simulator's tests cover the rest of the page."""
+"""The tables of faults name tests that exist. The simulator's tests cover the rest of the page."""
 
 import re
 
+from tests.chaos.network.checker import PROMISE_S
+from tests.chaos.network.scenarios import NETWORK_SCENARIOS
 from tests.chaos.scenarios import SCENARIOS
 from tests.docs.pages import page
 
 LEVELS = ("memory", "fsync", "replicated")
 
 
+def read_section(title: str) -> str:
+    return page("docs/concepts/guarantees.md").partition(f"\n## {title}\n")[2].partition("\n## ")[0]
+
+
+def test_promise_after_a_promotion_matches_the_network_scenarios() -> None:
+    section = read_section("Work continues on a promoted primary")
+    named = set(re.findall(r"\| `([^`]+)`", section))
+
+    assert named
+    assert named <= NETWORK_SCENARIOS.keys()
+    assert re.search(rf"within\s{PROMISE_S:.0f} seconds", section)
+
+
 def test_every_cell_names_tests_of_its_level() -> None:
-    section = page("docs/concepts/guarantees.md").partition("\n## Durability levels and faults\n")[2]
-    heading, _, *rows = (line.split("|")[2:-1] for line in section.partition("\n## ")[0].splitlines() if "|" in line)
+    section = read_section("Durability levels and faults")
+    heading, _, *rows = (line.split("|")[2:-1] for line in section.splitlines() if "|" in line)
     source = page("tests/faults/failover/test_levels.py")
     # A test without parameters is about the replicated level.
     tests = re.findall(r'^(?:@pytest.mark.parametrize\("level", (.*)\)\n)?(?:async )?def (test_\w+)', source, re.M)
@@ -20,6 +35,7 @@ def test_every_cell_names_tests_of_its_level() -> None:
     for row in rows:
         for level, cell in zip(LEVELS, row, strict=True):
             known = {name for name, scenario in SCENARIOS.items() if scenario.durability == level}
+            known |= {name for name, scenario in NETWORK_SCENARIOS.items() if scenario.durability == level}
             known |= {name for levels, name in tests if level in (levels or "replicated")}
             named = set(re.findall(r"<br>`([^`]+)`", cell))
             assert named, cell
