@@ -51,10 +51,8 @@ def hold(task: Any) -> None:
 
 def _find_job(task_id: str, keys: QueueKeys, state: bytes) -> str:
     for job_id in _observer.ask_primary("ZREVRANGE", state, 0, -1):
-        if any(
-            task_id.encode() in value
-            for value in _observer.ask_primary("HVALS", keys.job(JobId.parse(job_id.decode())))
-        ):
+        values = _observer.ask_primary("HVALS", keys.job(JobId.parse(job_id.decode())))
+        if any(task_id.encode() in value for value in values):
             return str(job_id.decode())
     raise AssertionError(ELSEWHERE)
 

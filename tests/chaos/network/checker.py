@@ -12,7 +12,7 @@ PROMISE_S = 20.0
 FIRST_CALL_S = 5.0
 """The default `reply_timeout`. A first call that takes this long has spent a deadline on a dead connection."""
 _STEADY_S = 6.0
-"""Work has resumed if it then succeeds for this long, without a failure and without being this late."""
+"""Work has resumed if it then succeeds for this long, with no failure and no delay of this length."""
 
 PERIODS_S = {
     **dict.fromkeys(("sync enqueues", "async enqueues"), 0.5),

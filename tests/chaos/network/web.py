@@ -41,9 +41,8 @@ class Client(Application):
     def read(self) -> None:
         queue = UNSERVED.queue
         counts = self._call(lambda: self.app.jobs(queue).counts(), lambda: self.app.ajobs(queue).counts())
-        assert counts["completed"] == int(observer.ask_primary("HGET", UNSERVED.metrics_completed, "count") or 0), (
-            ELSEWHERE
-        )
+        on_primary = int(observer.ask_primary("HGET", UNSERVED.metrics_completed, "count") or 0)
+        assert counts["completed"] == on_primary, ELSEWHERE
 
     def wait(self, job: JobHandle[int], timeout_s: float | None = None) -> None:
         self._call(partial(job.result, timeout_s), partial(job.aresult, timeout_s))

@@ -33,7 +33,7 @@ _MAX_SCHEDULES: Final = 10_000
 
 def can_read_workers(findings: Sequence[Finding]) -> bool:
     """Return whether the worker registry can be read without waiting for a failed node or adding to the ACL log."""
-    is_reachable = any(finding.check == "version" for finding in findings)  # The same node stores both.
+    is_reachable = any(finding.check == "version" for finding in findings)  # The version's node has the registry.
     failed = {finding.check for finding in findings if finding.level is Level.PROBLEM}
     has_keys = all(
         finding.facts["keys"] == Permission.GRANTED for finding in findings if finding.check == "permissions"
@@ -61,9 +61,8 @@ def check_silent_workers(app: EchoMQ) -> Iterator[Finding]:
     now_ms = state.backend.sessions.now_ms()
     latest = (now_ms, now_ms - _SILENT_WORKER_SHOWN_MS, "BYSCORE", "REV", "LIMIT", 0, _MAX_NAMED_WORKERS)
     reply = state.session.sync.command("ZRANGE", key, *latest, key=key)
-    if isinstance(reply, list) and (
-        ids := [each.decode(errors="replace") for each in reply if isinstance(each, bytes)]
-    ):
+    if isinstance(reply, list) and reply:
+        ids = [worker_id.decode(errors="replace") for worker_id in reply]
         yield note(
             "workers",
             f"Workers have stopped reporting without a shutdown, most recently {join_words(ids)}. Such a worker was"

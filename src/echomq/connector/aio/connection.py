@@ -166,7 +166,7 @@ class AsyncConnection(asyncio.Protocol):
         self._reply_timeout = settings.options.reply_timeout_s
         self._ping_interval = settings.options.ping_interval_s
         self._max_idle_s = min(self._ping_interval, MAX_UNCHECKED_IDLE_S)
-        self._needs_check = False
+        self._needs_idle_check = False
         self._flush_scheduled = False
         self._is_paused = False
         self._is_write_closed = False
@@ -288,8 +288,9 @@ class AsyncConnection(asyncio.Protocol):
             return
         self._last_read_at = self._loop.time()
         self._in_grace_period = False
-        if self._needs_check and protocol.has_output:  # A routine PING proves nothing for a later call.
-            self._needs_check = False
+        # The check only counts if a call is waiting for it. After a routine PING, the connection is still idle.
+        if self._needs_idle_check and protocol.has_output:
+            self._needs_idle_check = False
         self._deliver(protocol.receive(data))
         self._after_receiving()
 
@@ -343,7 +344,7 @@ class AsyncConnection(asyncio.Protocol):
         protocol, transport = self.protocol, self.transport
         if self._is_paused or self._is_write_closed or transport is None:
             return
-        if self._needs_check:
+        if self._needs_idle_check:
             self._ping(self._reply_timeout * IDLE_CHECK_SHARE)
             return
         if self._deferred_iterations:
@@ -473,7 +474,7 @@ class AsyncConnection(asyncio.Protocol):
         now, was_due_at = self._loop.time(), self._timer_at
         outstanding = self.protocol.pending
         if self.protocol.is_idle and now >= self._last_read_at + self._max_idle_s:
-            self._needs_check = True
+            self._needs_idle_check = True
             if now >= self._last_read_at + self._ping_interval:
                 self._ping(self._reply_timeout)
         earliest = min((pending.deadline for pending in outstanding), default=_NEVER)

@@ -19,10 +19,10 @@ from echomq.errors import ClosedError, DisconnectedError, EchoMQError
 from echomq.protocol.call import Reply
 
 _TAKEOVER_DELAY_S: Final = 0.2
-"""How long the task of another connector, which ran the last refresh, has to finish the next one."""
+"""The connector that ran the last refresh also runs the next. Another takes over when it is overdue by this long."""
 
 _MAX_SLEEP_S: Final = 1.5
-"""How long an idle connector can miss what another one has found."""
+"""The longest that an idle connector takes to apply a change that another connector has found."""
 
 
 class AsyncDiscovery:

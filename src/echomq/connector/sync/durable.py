@@ -35,8 +35,7 @@ class SyncDurableConnection(SyncConnection):
         if not self._confirmer.is_available:
             unavailable_error, last_reply = self._run_steps(self._confirmer.check(), timeout_s)
             if isinstance(last_reply, EchoMQError):
-                reason = describe_cause(last_reply)
-                raise StaleConnectionError(DisconnectedError(reason))
+                raise StaleConnectionError(DisconnectedError(describe_cause(last_reply)))
             if unavailable_error is not None:
                 return [unavailable_error] * len(calls)
         results = super().exchange(calls, deadline, timeout_s, is_raw=False, asking=asking)

@@ -31,6 +31,7 @@ HASH_TAG: Final = "{celery}"
 """In a cluster, all of kombu's keys start with this."""
 
 _PING_TIMEOUT_S: Final = 1.0
+_SENTINEL_TIMEOUT_S: Final = 1.0
 _FAILOVER_CODES: Final = ("UNBLOCKED", "NOREPLICAS", "MASTERDOWN")
 
 
@@ -215,5 +216,5 @@ class CheckedPool(redis.ConnectionPool):
 
 def limit_sentinel_waits(transport_options: Mapping[str, Any]) -> dict[str, Any]:
     """Add timeouts for sentinels that redis-py asks itself. It then tries the next sentinel, instead of retrying."""
-    defaults = {"socket_timeout": _PING_TIMEOUT_S, "socket_connect_timeout": None, "retry": Retry(NoBackoff(), 0)}
+    defaults = {"socket_timeout": _SENTINEL_TIMEOUT_S, "socket_connect_timeout": None, "retry": Retry(NoBackoff(), 0)}
     return {**transport_options, "sentinel_kwargs": defaults | (transport_options.get("sentinel_kwargs") or {})}

@@ -203,7 +203,7 @@ class _Channel(logging.Handler):
             for number in self._offers.take_all():
                 if number in self._pending:  # Otherwise, a pause has released it.
                     self.resolve(Reply(number, Outcome.NOT_STARTED))
-            self._ping()  # This one follows the withdrawn requests.
+            self._ping()  # The reply to this ping shows that Celery has read the withdrawn requests.
 
     def _ping(self) -> None:
         self._unanswered_pings += 1
@@ -489,8 +489,8 @@ class _Sidecar:
         self._channel.check_liveness()
         now, is_stalled = asyncio.get_running_loop().time(), self._channel.is_stalled
         if is_stalled and not self._is_prefork and self._channel.has_running_tasks():
-            self._busy_at = now  # The other pools run tasks in the main process.
-        is_busy = now - self._busy_at < _PING_INTERVAL_S
+            self._busy_at = now  # Only prefork runs its tasks outside of the main process.
+        is_busy = now - self._busy_at < _PING_INTERVAL_S  # After a task, Celery needs a moment to reply to the pings.
         self._worker.set_suspended(is_suspended=is_stalled or self._channel.is_paused)
         self._worker.set_readiness_error(_STALLED_MESSAGE if is_stalled and not is_busy else None)
 

@@ -37,7 +37,7 @@ class WriteFailures:
     """The current failures of one queue's writes. Only the worker's event loop may change them.
 
     Attributes:
-        failing: The kinds of write whose latest try has failed. The path of a job checks it to save a call.
+        failing: The kinds of write that failed the last time. Hot paths skip `record_success` while it is empty.
         needs_probe: Set while there is a reason to doubt that the server accepts writes.
     """
 
