@@ -85,7 +85,11 @@ def _example(lua: Row, module: Row) -> str:
             f"{peak} × {TASK_MS} ms / {WORKER_LOAD} / {processes}",
             f"{PEAK_RATE * TASK_MS / 1000 / WORKER_LOAD / processes:.0f}",
         ),
-        ("Worker connections per primary", f"{processes} × (3 + 1)", f"{processes * 4}"),
+        (
+            "Worker connections per primary",
+            f"{processes} × (3 + 1 + 3 / {primaries})",
+            f"{processes * (4 + 3 / primaries):.0f}",
+        ),
     )
     changes = {
         "Run your own servers with the native module": PEAK_RATE * module["server_us"] / 1e6,
