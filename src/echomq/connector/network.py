@@ -6,6 +6,7 @@ import threading
 from collections import deque
 from collections.abc import Callable, Iterator, Sequence
 from contextlib import contextmanager, suppress
+from functools import lru_cache
 from typing import Any, Final, NamedTuple
 
 from echomq._utils.clock import SYSTEM_CLOCK
@@ -54,6 +55,10 @@ def resolve(address: Address) -> list[Candidate]:
     return [Candidate(family, sockaddr) for family, _, _, _, sockaddr in found]
 
 
+class _LookupTimeoutError(socket.gaierror):
+    """The lookup is still running."""
+
+
 class HostName:
     """The addresses of a name that a failover can move. All connections use the same lookup. Thread-safe.
 
@@ -90,7 +95,7 @@ class HostName:
         if thread.is_alive():
             thread.join(timeout_s)
         if thread.is_alive():
-            raise socket.gaierror(socket.EAI_AGAIN, "The name server did not reply in time")
+            raise _LookupTimeoutError(socket.EAI_AGAIN, "The name server did not reply in time")
         if isinstance(result := self._result, Exception):
             raise result
         return result
@@ -139,7 +144,8 @@ def connect_socket(address: Address, deadline: float, name: HostName | None = No
     """
     if address.unix_path is not None:
         return _connect_unix_socket(address.unix_path, _seconds_until(deadline)), Peer("", SYSTEM_CLOCK.monotonic())
-    candidates = resolve(address) if name is None else name.candidates or name.look_up(_seconds_until(deadline))
+    timeout_s = _seconds_until(deadline)
+    candidates = _resolve_within(address, timeout_s) if name is None else name.candidates or name.look_up(timeout_s)
     errors = []
     for candidate, share_s in share_time(candidates, _seconds_until(deadline)):
         try:
@@ -151,6 +157,22 @@ def connect_socket(address: Address, deadline: float, name: HostName | None = No
         except OSError as error:
             errors.append(error)
     raise errors[-1]
+
+
+def _resolve_within(address: Address, timeout_s: float) -> Sequence[Candidate]:
+    """Look up a sentinel or a cluster node. After a `TimeoutError`, callers try again with more time."""
+    if address.host == "localhost" or is_ip_address(address.host):
+        return resolve(address)
+    try:
+        return _shared_name(address.host, address.port).look_up(timeout_s)
+    except _LookupTimeoutError as error:
+        raise TimeoutError from error
+
+
+@lru_cache(maxsize=256)
+def _shared_name(host: str, port: int) -> HostName:
+    """Let attempts join a lookup that hangs, instead of starting a thread each."""
+    return HostName(Address(host=host, port=port), on_change=lambda: None)
 
 
 def _connect_unix_socket(path: str, timeout_s: float) -> socket.socket:

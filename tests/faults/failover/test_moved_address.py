@@ -10,11 +10,12 @@ import pytest
 
 from echomq import Durability, EchoMQ
 from echomq.app import state_of
-from echomq.connector.topology import router
+from echomq.connector.topology import router, sources
 from tests.integration.connector.adapters import CONNECTOR_FACTORIES, open_connector
 from tests.support.failover import FailoverPair
 from tests.support.servers import RealServer, valkey_server
-from tests.support.topologies import wait_until
+from tests.support.subprocesses import WAIT_TIMEOUT_S
+from tests.support.topologies import sentinel_deployment, wait_until
 
 URL = "valkey://primary.test"
 
@@ -28,25 +29,25 @@ class NameServer:
         self.is_responsive = threading.Event()
         self.is_responsive.set()
         self.lookups = 0
-        self._target = ("127.0.0.1", old.port)
+        self.target = ("127.0.0.1", old.port)
         self._resolve = socket.getaddrinfo
         old.execute("SET", "server", "old")
         new.execute("SET", "server", "new")
 
     def move(self) -> None:
-        self._target = ("0.0.0.0", self.new.port)  # Another IP address that leads to this machine.
+        self.target = ("0.0.0.0", self.new.port)  # Another IP address that leads to this machine.
 
     def rotate(self) -> None:
-        self._target = ("0.0.0.0" if self._target[0] == "127.0.0.1" else "127.0.0.1", self.old.port)
+        self.target = ("0.0.0.0" if self.target[0] == "127.0.0.1" else "127.0.0.1", self.old.port)
 
     def getaddrinfo(self, host: str, port: int, *args: Any, **kwargs: Any) -> Any:
         if host != "primary.test":
             return self._resolve(host, port, *args, **kwargs)
         self.lookups += 1
-        self.is_responsive.wait()
+        assert self.is_responsive.wait(WAIT_TIMEOUT_S)
         if self.error is not None:
             raise self.error
-        return self._resolve(*self._target, *args, **kwargs)
+        return self._resolve(*self.target, *args, **kwargs)
 
 
 @pytest.fixture
@@ -130,6 +131,22 @@ def test_open_connection_outlives_the_name_server(names: NameServer, fault: str)
             wait_for_refresh_to_be_due(app)
             assert connections.command("CLIENT", "ID") == client_id
         assert names.lookups == (2 if fault == "error" else 1)
+
+
+@pytest.mark.slow
+def test_sync_call_does_not_wait_for_the_lookup_of_a_sentinel(
+    names: NameServer, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(sources, "_RECONNECT_INTERVAL_S", 0)
+    with sentinel_deployment() as deployment:
+        names.target = ("127.0.0.1", deployment.sentinels[0].port)
+        with EchoMQ(f"valkey+sentinel://primary.test/{deployment.service}") as app:
+            connections = state_of(app).session.sync
+            client_id, names.lookups = connections.command("CLIENT", "ID"), 0
+            names.is_responsive.clear()
+            wait_for_refresh_to_be_due(app)
+            assert connections.command("CLIENT", "ID") == client_id
+            assert names.lookups == 1
 
 
 @pytest.mark.slow
