@@ -91,6 +91,27 @@ def test_backend_of_an_application_without_the_transport_is_unchanged() -> None:
     assert (pool.connection_class, pool.connection_kwargs["socket_timeout"]) == (redis.Connection, 120)
 
 
+class CustomTransport(transport.Transport):
+    pass
+
+
+@pytest.mark.parametrize(
+    ("settings", "timeout"),
+    [
+        ({}, 5),
+        ({"CELERY_BROKER_TRANSPORT": f"{__name__}:CustomTransport"}, 5),
+        ({"CELERY_BROKER_TRANSPORT": "redis"}, 120),
+        ({"CELERY_REDIS_SOCKET_TIMEOUT": 120}, 120),
+        ({"CELERY_RESULT_BACKEND": "redis://localhost?socket_timeout=120"}, 120),
+    ],
+)
+def test_backend_timeout_follows_settings_with_a_namespace(settings: dict[str, Any], timeout: float) -> None:
+    celery = Celery(broker="memory://", set_as_current=False)
+    defaults = {"CELERY_BROKER_TRANSPORT": transport.Transport, "CELERY_RESULT_BACKEND": "redis://"}
+    celery.config_from_object(defaults | settings, namespace="CELERY")
+    assert celery.backend.client.connection_pool.connection_kwargs["socket_timeout"] == timeout
+
+
 def test_send_gives_up_on_a_silent_server(project: CeleryProject, proxy: FaultProxy) -> None:
     project.celery.conf.broker_transport_options = {"socket_timeout": 0.1, "max_retries": 0}
     proxy.black_hole()

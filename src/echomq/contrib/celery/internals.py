@@ -55,6 +55,7 @@ __all__ = [
     "has_strategy",
     "is_broadcast",
     "is_chord_claimed",
+    "is_configured",
     "is_expected",
     "is_prefork",
     "is_shutting_down",
@@ -451,6 +452,14 @@ def is_chord_claimed(request: Request) -> bool:
     if not counts_chord_members_once(backend):
         return False
     return backend.get(backend.get_key_for_group(request.group, ".c")) not in (None, b"done", "done")
+
+
+def is_configured(app: Celery, setting: str) -> bool:
+    """Return whether an application gives a setting any value, which may be equal to the default."""
+    conf, missing = app.conf, object()
+    *sources, _celery_defaults = conf.defaults
+    own_settings = type(conf)(conf.changes, sources, conf._keys, prefix=conf.prefix)  # noqa: SLF001
+    return own_settings.get(setting, missing) is not missing
 
 
 def has_default_client(backend: Any) -> bool:

@@ -4,10 +4,13 @@ Celery creates a backend for each thread, possibly before it imports the transpo
 therefore the `client` property of the class.
 """
 
+from collections.abc import Callable
 from contextlib import suppress
 from typing import Any, Final
+from urllib.parse import parse_qs
 
 import redis
+from celery import Celery
 from celery.backends.redis import RedisBackend, SentinelBackend
 from kombu.utils.objects import cached_property
 
@@ -34,24 +37,27 @@ _REPLACEMENTS: Final = {
 
 
 class _ClientProperty(cached_property):  # type: ignore[misc]
+    def __init__(self, uses_transport: Callable[[Celery], bool]) -> None:
+        super().__init__(RedisBackend.client.func)
+        self._uses_transport = uses_transport
+
     def __get__(self, backend: Any, owner: type | None = None) -> Any:
         if backend is not None and "is_seen_by_echomq" not in vars(backend):
             backend.is_seen_by_echomq = True
-            if "echomq" in str(backend.app.conf.broker_transport) and internals.has_default_client(backend):
+            if self._uses_transport(backend.app) and internals.has_default_client(backend):
                 _replace_client(backend)
         return super().__get__(backend, owner)
 
 
-def extend_redis_backend() -> None:
-    """Have each backend replace its connections when it is next used."""
-    RedisBackend.client = client = _ClientProperty(RedisBackend.client.func)
+def extend_redis_backend(uses_transport: Callable[[Celery], bool]) -> None:
+    """Have each backend replace its connections when it is next used, if its application uses the transport."""
+    RedisBackend.client = client = _ClientProperty(uses_transport)
     client.__set_name__(RedisBackend, "client")
 
 
 def _replace_client(backend: Any) -> None:
     params = dict(backend.connparams)
-    # An explicit setting of 120 seconds is equal to the default, but is another object.
-    if params.get("socket_timeout") is internals.SETTING_DEFAULTS["redis_socket_timeout"]:
+    if not _has_own_timeout(backend):
         params["socket_timeout"] = TIMEOUT_S
     connection_class, primary = _REPLACEMENTS.get(params.get("connection_class")), _find_primary(backend)
     if connection_class is None or ("hosts" in params and primary is None):
@@ -66,6 +72,15 @@ def _replace_client(backend: Any) -> None:
     consumer = backend.result_consumer
     internals.reread_after_reconnect(consumer)
     internals.observe(consumer, "drain_events", before=lambda *_, **__: _check_subscription(consumer))
+
+
+def _has_own_timeout(backend: Any) -> bool:
+    """Return whether a setting, the URL or a subclass of the backend has chosen the timeout."""
+    return (
+        internals.is_configured(backend.app, "redis_socket_timeout")
+        or "socket_timeout" in parse_qs((backend.url or "").partition("?")[2])
+        or backend.connparams.get("socket_timeout") != internals.SETTING_DEFAULTS["redis_socket_timeout"]
+    )
 
 
 def _find_primary(backend: Any) -> Primary | None:

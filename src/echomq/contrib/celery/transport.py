@@ -24,7 +24,7 @@ from celery import Celery, signals
 from celery.exceptions import ImproperlyConfigured
 from kombu import Connection, compression, serialization
 from kombu.exceptions import OperationalError
-from kombu.transport import memory, redis, virtual
+from kombu.transport import get_transport_cls, memory, redis, virtual
 from redis.exceptions import (
     AskError,
     ClusterDownError,
@@ -394,7 +394,12 @@ class Transport(redis.Transport):  # type: ignore[misc]
             _IS_DEFERRING.reset(previous)
 
 
-extend_redis_backend()
+def _uses_transport(celery: Celery) -> bool:
+    transport = get_transport_cls(celery.conf.broker_transport or None)
+    return isinstance(transport, type) and issubclass(transport, Transport)
+
+
+extend_redis_backend(_uses_transport)
 
 
 @signals.worker_init.connect  # type: ignore[untyped-decorator]
@@ -457,8 +462,7 @@ def _parameter_names(name: str) -> list[str]:
 def _find_celery(app: EchoMQ) -> Celery:
     """Return the Celery application that has this broker, which kombu does not pass on."""
     for celery in (candidates := internals.active_apps()):
-        connection = celery.connection_for_write()
         with suppress(ValidationError):  # Another application may have a URL such as `memory://`.
-            if "echomq" in str(connection.transport_cls) and get_app(connection) is app:
+            if _uses_transport(celery) and get_app(celery.connection_for_write()) is app:
                 return celery
     return candidates[0]
