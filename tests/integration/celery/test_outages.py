@@ -17,6 +17,7 @@ from echomq.contrib.celery import connections, result_backend, sidecar, transpor
 from echomq.contrib.celery.ipc import Offers, Run
 from echomq.contrib.celery.migration import Migration
 from tests.support.celery import CeleryProject, celery_project
+from tests.support.cli import cli
 from tests.support.proxy import FaultProxy, fault_proxy
 from tests.support.search import find_jobs
 from tests.support.servers import RealServer, valkey_server
@@ -62,6 +63,11 @@ def wait_for_view(project: CeleryProject, primary: Node) -> None:
     """Wait until the producer knows of a failover, which fails a control command that is under way."""
     view = connections.Primary(project.celery.connection_for_write().transport.app)
     wait_until(lambda: view.locate().port == primary.port)
+
+
+def diagnose_workers(server: RealServer) -> list[dict[str, Any]]:
+    findings = cli(f"doctor --url {server.url} --json", code=None).data["checks"]
+    return [finding for finding in findings if "worker" in finding["facts"]]
 
 
 def is_reported(project: CeleryProject) -> bool:
@@ -289,7 +295,9 @@ def test_backend_on_another_server_and_migration_skip_a_frozen_sentinel(server: 
 
 @pytest.mark.slow
 @pytest.mark.parametrize("pool", POOLS)
-def test_frozen_worker_is_reported_and_its_tasks_run_once(project: CeleryProject, pool: str) -> None:
+def test_frozen_worker_is_reported_and_its_tasks_run_once(
+    project: CeleryProject, server: RealServer, pool: str
+) -> None:
     with project.worker("--pool", pool) as worker:
         assert_works(project)
         wait_until(lambda: not find_jobs(project.mq, "queue:celery state:active"))
@@ -297,9 +305,14 @@ def test_frozen_worker_is_reported_and_its_tasks_run_once(project: CeleryProject
         results = [project.celery.send_task(name, ("", 0)) for name in ("shop.misbehave", "shop.late") * 2]
         wait_until(lambda: find_jobs(project.mq, "queue:celery state:active"))
         wait_until(lambda: is_reported(project) and len(find_jobs(project.mq, "queue:celery state:pending")) == 4)
+        (finding,) = diagnose_workers(server)
+        assert (finding["level"], finding["facts"]["code"]) == ("problem", "worker_not_ready")
+        assert [finding["facts"]["worker"]] == [info.id for info in project.mq.inspector().workers()]
+        assert "Celery's main process" in cli(f"doctor --url {server.url}", code=1).stdout
         worker.process.send_signal(signal.SIGCONT)
         assert [result.get(WAIT_TIMEOUT_S) for result in results] == [1] * 4
         wait_until(lambda: not is_reported(project))
+        assert not diagnose_workers(server)
         assert [info.failed for info in project.mq.inspector().workers()] == [0]
         assert worker.stop() == 0
     assert [project.events(result.id) for result in results] == [["run"]] * 4
