@@ -137,6 +137,18 @@ def test_forgotten_connections_fail_no_call(
         proxy.silence_connections()
 
 
+@pytest.mark.slow
+def test_results_outlast_a_stall_that_exceeds_the_default_timeout(
+    project: CeleryProject, server: RealServer, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(result_backend, "TIMEOUT_S", 0.2)
+    backend = project.celery.backend
+    server.execute("CLIENT", "PAUSE", "1000")
+    backend.mark_as_done("finished", 5)
+    server.execute("CLIENT", "PAUSE", "1000")
+    assert dict(backend.get_many(["finished"]))["finished"]["result"] == 5
+
+
 def test_checks_cost_a_quiet_subscription_no_message(project: CeleryProject, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(connections, "MAX_UNCHECKED_IDLE_S", 0)
     monkeypatch.setattr(transport, "_PROBE_INTERVAL_S", 0)

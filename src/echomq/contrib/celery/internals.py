@@ -489,7 +489,7 @@ def reread_after_reconnect(result_consumer: Any) -> None:
     def reconnect_and_read() -> None:
         reconnect()
         if keys := list(result_consumer.subscribed_to):
-            for stored in filter(None, backend.mget(keys)):
+            for stored in filter(None, backend.client.mget(keys)):
                 result_consumer.on_state_change(backend.decode_result(stored), None)
 
     result_consumer._reconnect_pubsub = reconnect_and_read  # noqa: SLF001

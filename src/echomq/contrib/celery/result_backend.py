@@ -6,6 +6,7 @@ therefore the `client` property of the class.
 
 from collections.abc import Callable
 from contextlib import suppress
+from functools import partial
 from typing import Any, Final
 from urllib.parse import parse_qs
 
@@ -56,9 +57,26 @@ def extend_redis_backend(uses_transport: Callable[[Celery], bool]) -> None:
 
 
 def _replace_client(backend: Any) -> None:
-    params = dict(backend.connparams)
-    if not _has_own_timeout(backend):
-        params["socket_timeout"] = TIMEOUT_S
+    if _has_own_timeout(backend):
+        _install_client(backend, dict(backend.connparams))
+        return
+    _install_client(backend, backend.connparams | {"socket_timeout": TIMEOUT_S})
+    backend.client.get = partial(_read_with_retries, backend, backend.client.get)
+    backend.mget = partial(_read_with_retries, backend, backend.mget)  # Celery retries its own use of `client.mget`.
+
+
+def _read_with_retries(backend: Any, read: Callable[..., Any], *args: Any, **kwargs: Any) -> Any:
+    """Retry a read that has timed out as Celery retries a write, for about as long as Celery's own timeout.
+
+    Celery reads a task's state before it stores the result, so a short stall would otherwise fail a successful task.
+    """
+    try:
+        return read(*args, **kwargs)
+    except redis.TimeoutError:
+        return backend.ensure(partial(read, **kwargs), args)
+
+
+def _install_client(backend: Any, params: dict[str, Any]) -> None:
     connection_class, primary = _REPLACEMENTS.get(params.get("connection_class")), _find_primary(backend)
     if connection_class is None or ("hosts" in params and primary is None):
         options = limit_sentinel_waits(backend.app.conf.result_backend_transport_options)
