@@ -1,9 +1,9 @@
 """Discovery and routing decisions, without servers."""
 
 import math
-from collections.abc import Mapping
+from collections.abc import Iterator, Mapping
 from contextlib import suppress
-from itertools import groupby
+from itertools import cycle, groupby
 from typing import Any, NamedTuple
 
 import pytest
@@ -43,11 +43,12 @@ CUT_OFF = {"a": OLD, "b": NEW, "c": NEW}
 
 
 class Scenario:
-    """A router with a manual clock, and servers whose replies are looked up by host."""
+    """A router with a manual clock, and servers whose replies are looked up by host. An iterator is a load balancer."""
 
     def __init__(self, url: str) -> None:
         self.now = 0.0
         self.router = Router(parse_endpoint(url), rng=FixedRandom(0.0), clock=lambda: self.now)
+        self._backend: Reply = None
 
     def discover(self, replies: Mapping[str, Reply], within_s: float = math.inf) -> list[tuple[str, float]]:
         """Run one discovery and return the hosts that were queried, with their timeouts."""
@@ -58,6 +59,8 @@ class Scenario:
             while True:
                 queried.append((query.node.host, query.timeout_s))
                 reply = replies.get(query.node.host, REFUSED)
+                if isinstance(reply, Iterator):
+                    reply = self._backend = next(reply) if query.reconnects else self._backend
                 if reply is SILENT:
                     self.now += query.timeout_s
                 query = discovery.send(reply.reply_to(query.command) if isinstance(reply, Report) else reply)
@@ -143,6 +146,25 @@ class TestSentinel:
 
     def test_sentinels_that_were_set_up_again_are_believed(self, sentinels: Scenario) -> None:
         assert sentinels.follow(dict.fromkeys("abc", NEW._replace(epoch=0)), 3) == ["old", "new"]
+
+    @pytest.mark.parametrize("first", [OLD._replace(epoch=0), SILENT], ids=["cut off", "silent"])
+    def test_one_refresh_finds_a_failover_after_the_epochs_were_reset(self, sentinels: Scenario, first: Reply) -> None:
+        sentinels.follow(dict.fromkeys("abc", OLD._replace(epoch=0)), 10)
+        replies = {"a": first, **dict.fromkeys("bc", NEW._replace(epoch=1))}
+        sentinels.now += 5
+        sentinels.discover(replies)
+        assert sentinels.follow(replies, 60) == ["new"]
+
+    def test_failover_after_a_reset_is_found_through_a_load_balancer(self) -> None:
+        scenario = Scenario("sentinel://balancer/main")
+        scenario.discover({"balancer": OLD})
+        scenario.now += 10
+        backends = cycle([OLD._replace(epoch=0), NEW._replace(epoch=1), NEW._replace(epoch=1)])
+        assert scenario.follow({"balancer": backends}, 60) == ["old", "new"]
+
+    def test_short_outage_of_the_majority_does_not_lead_back(self, sentinels: Scenario) -> None:
+        sentinels.follow(CUT_OFF, 10)
+        assert sentinels.follow({"a": OLD}, 4) == ["new"]
 
     @pytest.mark.parametrize("epoch", [0, OLD.epoch], ids=["restarted", "other address"])
     def test_one_dissenting_sentinel_changes_nothing(self, epoch: int) -> None:
@@ -246,6 +268,15 @@ class TestSlotMap:
             assert len(cluster.discover(silent, within_s=1)) == 2
         for _ in range(2):
             cluster.discover(silent | {"seed": [[0, 16383, [b"new", 4]]]}, within_s=1)
+        assert cluster.node(LOW).host == "new"
+
+    @pytest.mark.parametrize("epoch", [0, 1], ids=["set up again", "restarted"])
+    def test_seed_is_believed_when_every_node_has_a_new_address(self, cluster: Scenario, epoch: int) -> None:
+        nodes = ["low", "high", "replica"]
+        cluster.follow(dict.fromkeys(nodes, Report([[0, 8191, [b"replica", 3], [b"low", 1]], SLOTS[1]], 1)), 10)
+        moved = dict.fromkeys(["seed", "new"], Report([[0, 16383, [b"new", 4]]], epoch))
+        cluster.now += 5
+        cluster.discover({**dict.fromkeys(nodes, SILENT), **moved})
         assert cluster.node(LOW).host == "new"
 
     def test_silent_nodes_take_turns_at_the_full_timeout(self, cluster: Scenario) -> None:

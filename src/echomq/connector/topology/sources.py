@@ -5,6 +5,7 @@ A source that is cut off with the old primary keeps naming it, and no error reve
 - A majority of the sources has replied in the last few seconds. A failover needs a majority too, so one of them knows
   about it. They take turns, which makes a routine refresh a single query.
 - If sources disagree, the higher *epoch* wins. Sentinels and clusters increment that number with every failover.
+  Sources that are set up again start from 0, so a remembered epoch is checked before a reply is rejected for it.
 """
 
 import math
@@ -35,8 +36,9 @@ MAX_SOURCE_IDLE_S: Final = 10.0
 
 _MAX_REPLY_AGE_S: Final = 5.0
 _RECONNECT_INTERVAL_S: Final = 2.0
-# Sources that are set up again start from epoch 0. After so many outdated replies in a row, they are believed.
-_MAX_OUTDATED_REPLIES: Final = 10
+_PROPAGATION_S: Final = 2.0  # How long healthy sources may take to hear of a failover.
+_MAX_PEERS: Final = 3
+_MAX_BALANCED_PEERS: Final = 9  # Each connection through a load balancer may lead to the same sentinel again.
 
 
 class Query(Struct, frozen=True):
@@ -64,7 +66,7 @@ class Sources:
         self._owners: Hashable = None  # From the reply that the topology is based on.
         self._epoch = 0
         self._supporters: set[Address] = set()  # The sources that have reported these owners.
-        self._outdated_replies = 0
+        self._changed_at = -math.inf
 
     def rank(self, node: Address) -> tuple[float, float]:
         """Return a sort key that puts the node which replied last first, and the one which failed last at the end."""
@@ -164,14 +166,13 @@ class Sources:
             # The source may have learned of a failover in between. Its old owners must not get the new epoch.
             reply = yield from _send(Query(source, topology.command, timeout_s))
             if (owners := topology.parse_owners(source, reply)) != self._owners:
-                if self._is_outdated(source, epoch):
-                    self._outdated_replies += 1
+                if (yield from self._is_outdated(topology, source, epoch)):
                     self._supporters.discard(source)
                     self.record_failure(source)
                     return
                 self._owners, self._epoch, self._supporters = owners, epoch, set()
+                self._changed_at = self._clock()
         topology.update(source, reply)
-        self._outdated_replies = 0
         self._supporters.add(source)
         self.record_success(source)
 
@@ -184,15 +185,38 @@ class Sources:
         self._reconnect_at = self._clock() + _RECONNECT_INTERVAL_S
         return True
 
-    def _is_outdated(self, source: Address, epoch: int) -> bool:
+    def _is_outdated(self, topology: DynamicTopology, source: Address, epoch: int) -> Queries[bool]:
         """Return whether to ignore a source that reports other owners.
 
-        Within one epoch, only a source that has changed its own reply is believed. Otherwise two sentinels that know
-        the primary by different addresses would make every refresh look like a failover.
+        Within one epoch, only a source that has changed its own reply is believed at once. Otherwise two sentinels that
+        know the primary by different addresses would make every refresh look like a failover.
         """
-        if self._owners is None or self._outdated_replies >= _MAX_OUTDATED_REPLIES:
+        if self._owners is None or epoch > self._epoch or (epoch == self._epoch and source in self._supporters):
             return False
-        return epoch < self._epoch or (epoch == self._epoch and source not in self._supporters)
+        changed_at = self._changed_at
+        # An only source may have no peer that could contradict it, so the remembered epoch counts for longer.
+        if self._clock() - changed_at < (_PROPAGATION_S if len(topology.sources) > 1 else _MAX_REPLY_AGE_S):
+            return True
+        is_contradicted = yield from self._is_contradicted(topology, source, epoch)
+        return is_contradicted or self._changed_at != changed_at  # Another refresh may have run meanwhile.
+
+    def _is_contradicted(self, topology: DynamicTopology, source: Address, epoch: int) -> Queries[bool]:
+        """Return whether another source has a higher epoch now, or has the same one and reports the current owners."""
+        peers = [peer for peer in topology.sources if peer != source]
+        peers.sort(key=lambda peer: (peer not in self._supporters, self.rank(peer)))
+        for peer in peers[:_MAX_PEERS] or [source] * _MAX_BALANCED_PEERS:
+            try:
+                reply = yield from _send(Query(peer, topology.epoch_command, QUICK_TIMEOUT_S, reconnects=not peers))
+                if (peer_epoch := topology.parse_epoch(peer, reply)) > epoch:
+                    return True
+                if peer_epoch == epoch:
+                    reply = yield from _send(Query(peer, topology.command, QUICK_TIMEOUT_S))
+                    if topology.parse_owners(peer, reply) == self._owners:
+                        return True
+            except EchoMQError:
+                if peer in self._supporters and self.has_replied(peer):
+                    return True  # A short outage must not lead back to a replaced primary.
+        return False
 
     def _forget_former_sources(self, topology: DynamicTopology) -> None:
         known = {*topology.primaries, *topology.sources}
