@@ -62,7 +62,7 @@ def check_replicas(deployment: DeploymentSnapshot) -> Finding | None:
     if not (deployment.is_cluster or deployment.sentinels) or None in counts.values():
         return None
     if nodes := [name for name, count in counts.items() if not count]:
-        message = f"No replica is connected to {join_words(nodes)} and has its data, so a failover is not possible."
+        message = f"No connected replica has the data of {join_words(nodes)}, so a failover is not possible."
         return note("replicas", message, "Add a replica on another machine for each primary", without_replicas=nodes)
     return ok("replicas", "Every primary has a replica.", without_replicas=[])
 

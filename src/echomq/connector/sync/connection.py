@@ -260,6 +260,7 @@ class SyncConnection:
                 f"{self._tls_hint()}"
             ) from error
         except DisconnectedError as error:
+            self._raise_if_replaced()  # That explains the silence better than the hint.
             if hint := self._tls_hint():
                 raise DisconnectedError(f"{error}{hint}") from error
             raise
