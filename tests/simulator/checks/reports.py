@@ -141,7 +141,8 @@ def hooks_report_each_end(facts: Facts) -> Iterator[str]:
         stored["dead"] += len(job.lost_claims(0, inf)) + facts.was_refused(job) * len(job.ends)
         for stay in job.stays:  # An expiry counts as a failure if an attempt has failed before.
             if stay.is_expired:
-                stored["dead"] += bool(job.lost_claims(0, stay.start)) or any(
+                has_failed = "last_error" in job.origin.call.options or bool(job.lost_claims(0, stay.start))
+                stored["dead"] += has_failed or any(
                     run.start <= stay.start and run.outcome not in ("snooze", "rate_limited") for run in job.runs
                 )
         for name, verdict in _HOOKS.items():
