@@ -164,6 +164,21 @@ class ProcessPool:
         """The ids of the pool's processes."""
         return [process.pid for process in self._processes]
 
+    @property
+    def busy(self) -> int:
+        """The number of jobs that have a process, or are getting one."""
+        return self._demand - len(self._line)
+
+    def resize(self, size: int, *, max_ready: int) -> None:
+        """Change the number of processes, and how many are kept ready. Surplus ones exit as soon as they are idle."""
+        while self._idle and len(self._processes) > size:
+            self._retire(self._idle.pop(0))
+        if size != self.size:
+            self.size = size
+            self._min_size = min(max_ready, size) if self._loads else 0
+            self._pass_turns()
+            self._replenish()
+
     async def start(self, count: int, loads: Sequence[LoadRequest]) -> None:
         """Keep `count` processes ready to run these tasks. Returns when they are, or when a shutdown begins.
 
@@ -271,8 +286,12 @@ class ProcessPool:
             del self._line[turn]
             self.has_short_jobs = False
             self._fetch_pause = self._fetch_pause or self._loop.call_later(_FETCH_PAUSE_S, self._resume_fetching)
-        elif self._line and not (following := self._line.popitem(last=False)[0]).cancelled():
-            following.set_result(None)  # If it was cancelled, it is about to pass the turn on itself.
+        self._pass_turns()
+
+    def _pass_turns(self) -> None:
+        while self._line and self.busy < self.size:
+            if not (following := self._line.popitem(last=False)[0]).cancelled():
+                following.set_result(None)  # If it was cancelled, it is about to pass the turn on itself.
         self._notify_listeners()
 
     def _resume_fetching(self) -> None:

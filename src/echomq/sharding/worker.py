@@ -107,7 +107,7 @@ class ShardSlots(QueueSlots):
 
     def is_waiting_for_turn(self) -> bool:
         """Return whether another shard has the turn and not all slots are running jobs."""
-        has_slot = self._pool.running < self._pool.concurrency and self._state.running < self.cap
+        has_slot = self._pool.running < self._pool.concurrency and self._state.running < self._state.cap
         return self._rotation.current != self._shard and has_slot
 
     def fetch_finished(self, *, is_backlogged: bool) -> None:

@@ -24,6 +24,7 @@ from echomq.engine.worker.fetch.slots import MAX_CONSUMERS
 from echomq.engine.worker.job_table import JobTable, TableField, create_anonymous_file
 from echomq.engine.worker.options import MAX_PENDING_ACKS
 from echomq.engine.worker.shutdown import ShutdownPhase
+from echomq.engine.worker.siblings.table import SiblingTable
 from echomq.processes.debugging import MAX_DUMP_BYTES
 from echomq.protocol.sizes import MAX_BATCH_SIZE
 from echomq.supervisor.config import RuntimeConfig
@@ -93,6 +94,7 @@ class ChildProcess:
     """A worker process, with its control channel and job table.
 
     Attributes:
+        position: Its row in the `SiblingTable`.
         report: What the process reported when it exited.
         has_reported_error: Whether the process ends because of an exception, such as one from a lifespan.
         watchdog: Present once the process has started.
@@ -104,6 +106,7 @@ class ChildProcess:
         config: RuntimeConfig,
         launcher: Launcher,
         *,
+        siblings: SiblingTable,
         lock_fd: int,
         control: ReportedControl,
         listener: ChildListener,
@@ -130,8 +133,12 @@ class ChildProcess:
             files.callback(os.close, self._crash_fd)
             control_fd = create_anonymous_file("echomq-control")
             files.callback(os.close, control_fd)
-            os.pwrite(control_fd, msgspec.json.encode(control), 0)
-            self._interpreter = launcher.launch(ProcessFiles(self._table.fd, lock_fd, self._crash_fd, control_fd))
+            self.position = siblings.add(number)
+            files.callback(siblings.remove, self.position)
+            os.pwrite(control_fd, msgspec.json.encode((control, self.position)), 0)
+            self._interpreter = launcher.launch(
+                ProcessFiles(self._table.fd, siblings.fd, lock_fd, self._crash_fd, control_fd)
+            )
             self._files = files.pop_all()
         self._popen = self._interpreter.popen
         self.pid = self._popen.pid

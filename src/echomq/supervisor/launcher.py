@@ -22,12 +22,14 @@ class ProcessFiles(NamedTuple):
 
     Attributes:
         table: Holds the `JobTable`.
+        siblings: Holds the `SiblingTable`.
         lock: The file for `Replacement`.
         crash: The file for `dump_stack_on_crash`.
-        control: Holds the `ReportedControl` to start with, as JSON.
+        control: Holds the `ReportedControl` to start with and the process's position in the `SiblingTable`, as JSON.
     """
 
     table: int
+    siblings: int
     lock: int
     crash: int
     control: int

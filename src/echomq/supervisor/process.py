@@ -36,6 +36,8 @@ from echomq.engine.worker.execution.programs import PROGRAMS
 from echomq.engine.worker.job_table import NO_POSITION, JobTable, TableField
 from echomq.engine.worker.log_delivery import start_queueing
 from echomq.engine.worker.shutdown import ShutdownPhase
+from echomq.engine.worker.siblings.contention import watch_contention
+from echomq.engine.worker.siblings.table import Siblings, SiblingTable
 from echomq.engine.worker.stats import rss_bytes
 from echomq.errors import EchoMQError, InvalidOptionError
 from echomq.processes.debugging import dump_stack_on_crash, explain_breakpoints
@@ -86,9 +88,9 @@ def main(socket_fd: int, liveness_fd: int, config_json: str) -> int:
     kill_on_hangup(liveness_fd)
     if (files := receive_files(socket_fd)) is None:
         return WorkerExitCode.FAILED
-    table_fd, lock_fd, crash_fd, control_fd = files
+    table_fd, siblings_fd, lock_fd, crash_fd, control_fd = files
     with os.fdopen(control_fd, "rb") as file:
-        control = msgspec.json.decode(file.read(), type=ReportedControl)
+        control, position = msgspec.json.decode(file.read(), type=tuple[ReportedControl, int])
     dump_stack_on_crash(crash_fd)
     explain_breakpoints()
     handle_signals(CONTROL_SIGNALS, ignore_signal)
@@ -102,7 +104,9 @@ def main(socket_fd: int, liveness_fd: int, config_json: str) -> int:
     try:
         app = load_app(config.app)
         if config.preload:
-            fork_server = _start_fork_server(app, config.app, [socket_fd, liveness_fd, table_fd, lock_fd, crash_fd])
+            fork_server = _start_fork_server(
+                app, config.app, [socket_fd, liveness_fd, table_fd, siblings_fd, lock_fd, crash_fd]
+            )
     except TaskProcessExit:
         raise
     except BaseException as error:
@@ -120,6 +124,7 @@ def main(socket_fd: int, liveness_fd: int, config_json: str) -> int:
             timer,
             channel,
             JobTable(table_fd),
+            siblings=Siblings(SiblingTable(siblings_fd), position),
             app=app,
             fork_server=fork_server,
             import_s=SYSTEM_CLOCK.monotonic() - started_at,
@@ -167,6 +172,7 @@ class _WorkerProcess:
         channel: ControlChannel,
         table: JobTable,
         *,
+        siblings: Siblings,
         app: EchoMQ,
         fork_server: ForkServer | None,
         import_s: float,
@@ -179,11 +185,13 @@ class _WorkerProcess:
         self._timer = timer
         self._channel = channel
         self._table = table
+        self._siblings = siblings
         self._queues = select_queues(self._app, config.queues)
         retire = partial(self._retire, "a job has to run alone")
         replacement = Replacement(retire, lock_fd) if config.max_draining and not config.burst else None
         supervision = Supervision(
             table,
+            siblings,
             config.app,
             fork_server,
             import_s,
@@ -258,6 +266,8 @@ class _WorkerProcess:
         prefixes = [keys.base for keys in consumed_keys(self._app, self._queues)]
         self._channel.send(WorkerReady(connection, prefixes, has_callback))
         await self._handed_over.wait()
+        row = self._siblings.own
+        threading.Thread(target=watch_contention, args=(row,), name="echomq-contention", daemon=True).start()
 
     async def _check_scripts(self) -> None:
         """Fail the startup on a server that can run no job. Once this process is ready, it would be restarted."""

@@ -36,6 +36,7 @@ from echomq._utils.signals import (
 from echomq.admin.workers.control import DesiredState, ReportedControl
 from echomq.engine.worker.job_table import create_anonymous_file
 from echomq.engine.worker.shutdown import ShutdownPhase
+from echomq.engine.worker.siblings.table import SiblingTable
 from echomq.errors import ValidationError
 from echomq.processes.debugging import describe_crash
 from echomq.processes.subprocesses import current_directory, describe_exit
@@ -54,6 +55,7 @@ _INITIAL_RESTART_DELAY_MS: Final = 1_000
 _MAX_RESTART_DELAY_MS: Final = 30_000
 _MAX_FAILED_STARTS: Final = 6  # In a row. The delays between them add up to about half a minute.
 _MAX_REAPED_PER_SIGNAL: Final = 1_000
+_MAX_SIBLING_ROWS: Final = 4_096  # Each also takes several file descriptors, which run out first.
 _POLL_INTERVAL_S: Final = 0.1
 _HANDOVER_TIMEOUT_S: Final = 60.0  # If no process fails them in this time, timed-out jobs are left to the reaper.
 
@@ -86,6 +88,7 @@ class Supervisor:
         self._render_metrics = render_metrics
         self._metrics = MetricsAggregator()
         self._children: set[ChildProcess] = set()
+        self._siblings = SiblingTable.create(_MAX_SIBLING_ROWS)
         self._timed_out: dict[TimedOutJob, ChildProcess | None] = {}  # With the process that was asked to fail each.
         self._desired = dict.fromkeys(range(1, config.processes + 1), DesiredState())
         self._failed_starts = dict.fromkeys(self._desired, 0)
@@ -156,6 +159,7 @@ class Supervisor:
                     number,
                     self._config,
                     self._launcher,
+                    siblings=self._siblings,
                     lock_fd=lock_fd,
                     control=ReportedControl(control_id, self._desired[number]),
                     listener=self,
@@ -228,6 +232,7 @@ class Supervisor:
         with contextlib.closing(child):
             await child.watch()
             self._children.remove(child)
+            self._siblings.exclude(child.position)
             self._metrics.remove(child, child.exit_cause)
             if dump := child.read_crash_dump():
                 LOG.error("%s %s", child, describe_crash(child.exit_code, dump))
@@ -279,6 +284,7 @@ class Supervisor:
         for predecessor in self._draining(child.number):
             if predecessor is not child:
                 predecessor.shut_down(ShutdownPhase.DRAINING)
+                self._siblings.exclude(predecessor.position)
         # A new process waits for this, because the first job that it fetches may block it too.
         child.send(Handover(self._assign_timed_out(child)))
 

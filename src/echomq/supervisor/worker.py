@@ -44,7 +44,7 @@ class CommandLineWorker(ManagedWorker):
     ) -> None:
         options = config.options
         if options.process_pool_size is None:
-            options = replace(options, process_pool_size=max(1, available_cpus() // config.processes))
+            options = replace(options, process_pool_size=max(available_cpus(), config.processes))
         if config.burst:
             options = replace(options, poll_interval=_BURST_POLL_INTERVAL_S / poll_scale(app, queues))
         super().__init__(
@@ -57,6 +57,7 @@ class CommandLineWorker(ManagedWorker):
             use_subprocesses=not config.single_process,
         )
         self._supervision = supervision
+        self._siblings = None if supervision is None else supervision.siblings
 
     async def arun(self, *, ctrl_c_raises: bool = True) -> ShutdownReport:
         """Run the worker. If it leaves threads behind, keep the application open for the jobs of their commits."""

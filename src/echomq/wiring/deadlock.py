@@ -19,6 +19,13 @@ from echomq.engine.session.results import diagnostics
 from echomq.engine.session.results.diagnostics import ResultWait
 from echomq.engine.tasks.definition import TaskKind
 from echomq.engine.worker.job import CURRENT_JOB, ActiveJob, ActiveJobSet
+from echomq.engine.worker.siblings.table import (
+    ALL_QUEUES,
+    AWAITING_PROCESSES,
+    AWAITING_SINCE_MS,
+    Siblings,
+    fields_by_queue,
+)
 from echomq.limits.attempt import LimitedAttempt
 from echomq.protocol.ids import JobId
 from echomq.protocol.keys import is_lane_name, split_pair
@@ -33,6 +40,7 @@ from echomq.serialization.envelope import peek_task_name
 
 _NEEDS_SLOT: Final = (StoredState.PENDING, StoredState.SCHEDULED, StoredState.BLOCKED, StoredState.ACTIVE)
 _LANE_WAITS: Final = "lane-waits"
+_SHARE_INTERVAL_S: Final = 0.1
 _MAX_LANE_WAITS: Final = 10_000
 _MAX_CHECKED_NODES: Final = 100  # Later checks reach the other nodes as these finish.
 
@@ -45,9 +53,21 @@ class DeadlockDetector:
         concurrency: The worker's number of slots.
         caps: The most slots that some of its queues may use.
         pool_size: Its number of task processes.
+        siblings: The other processes that share those, if any.
     """
 
-    def __init__(self, app: EchoMQ, *, concurrency: int, caps: Mapping[str, int], pool_size: int) -> None:
+    def __init__(
+        self,
+        app: EchoMQ,
+        *,
+        concurrency: int,
+        caps: Mapping[str, int],
+        pool_size: int,
+        siblings: Siblings | None = None,
+    ) -> None:
+        self._siblings = siblings
+        self._fields = fields_by_queue(caps)
+        self._share_timer: asyncio.TimerHandle | None = None
         self._lane_check = _LaneCheck(app, self._unresolved)
         self._registry = app.registry
         self._caps = caps
@@ -81,6 +101,7 @@ class DeadlockDetector:
         if queue not in self._queues:
             return
         job.last_wait = SYSTEM_CLOCK.monotonic(), wait.deadline
+        self._share_waits()
         if await self._is_blocked_by(job, queue, job_id):
             raise DeadlockError(str(job_id), "slot of its limit")
         if self._exhausted_resource(wait, needs_process=True) is None:
@@ -91,19 +112,43 @@ class DeadlockDetector:
         # Count again, because another job may have given up in the meantime.
         if (resource := self._exhausted_resource(wait, needs_process=needs_process)) is not None:
             job.last_wait = None
+            self._share_waits()
             raise DeadlockError(str(job_id), resource)
 
     def _exhausted_resource(self, wait: ResultWait, *, needs_process: bool) -> str | None:
         """Describe what the waiting jobs have used up that the awaited job needs, if anything."""
-        queue = wait.queue
-        waiting = [job for job in self._running() if _is_waiting_during(job, wait)]
-        if len(waiting) >= self.concurrency:
+        queue, max_age_s = wait.queue, _max_report_age_s(wait)
+        counts = self._count([job for job in self._running() if _is_waiting(job, max_age_s)])
+        for row in self._siblings.others() if self._siblings else ():
+            if SYSTEM_CLOCK.monotonic() < row[AWAITING_SINCE_MS] / 1000 + max_age_s:
+                counts = {field: count + row[field] for field, count in counts.items()}
+        if counts[ALL_QUEUES.awaiting] >= self.concurrency:
             return f"slot (concurrency={self.concurrency}) of this worker"
-        if (cap := self._caps.get(queue)) and sum(job.queue == queue for job in waiting) >= cap:
+        if (cap := self._caps.get(queue)) and counts[self._fields[queue].awaiting] >= cap:
             return f"slot that this worker has for queue {queue} (queue_concurrency={cap})"
-        if needs_process and sum(job.process is not None for job in waiting) >= self.pool_size:
+        if needs_process and counts[AWAITING_PROCESSES] >= self.pool_size:
             return f"task process (process_pool_size={self.pool_size}) of this worker"
         return None
+
+    def _count(self, waiting: list[ActiveJob]) -> dict[int, int]:
+        """Return how many of the jobs hold each resource, by its field in the table of siblings."""
+        return {
+            ALL_QUEUES.awaiting: len(waiting),
+            AWAITING_PROCESSES: sum(job.process is not None for job in waiting),
+            **{fields.awaiting: sum(job.queue == queue for job in waiting) for queue, fields in self._fields.items()},
+        }
+
+    def _share_waits(self) -> None:
+        """Show the siblings how many jobs are waiting here, and repeat that until none is."""
+        if self._siblings is None or not (self._share_timer or self._siblings.others()):
+            return
+        if self._share_timer is not None:
+            self._share_timer.cancel()
+        row, waiting = self._siblings.own, [job for job in self._running() if _is_waiting(job, _report_lifetime_s())]
+        for field, count in self._count(waiting).items():
+            row[field] = count
+        row[AWAITING_SINCE_MS] = int(1000 * min((job.last_wait[0] for job in waiting if job.last_wait), default=0))
+        self._share_timer = self._loop.call_later(_SHARE_INTERVAL_S, self._share_waits) if waiting else None
 
     def _running(self) -> set[ActiveJob]:
         return {job.batch or job for job in self._unresolved()}
@@ -223,8 +268,8 @@ def _max_report_age_s(wait: ResultWait) -> float:
     return min(_report_lifetime_s(), SYSTEM_CLOCK.monotonic() - wait.started_at)
 
 
-def _is_waiting_during(job: ActiveJob, wait: ResultWait) -> bool:
+def _is_waiting(job: ActiveJob, max_report_age_s: float) -> bool:
     if job.last_wait is None:
         return False
     reported_at, deadline = job.last_wait
-    return SYSTEM_CLOCK.monotonic() < min(deadline, reported_at + _max_report_age_s(wait))
+    return SYSTEM_CLOCK.monotonic() < min(deadline, reported_at + max_report_age_s)

@@ -61,6 +61,8 @@ from echomq.engine.worker.metrics import QueueMetrics, TaskMetrics
 from echomq.engine.worker.options import WorkerOptions
 from echomq.engine.worker.service import OutageLogger, ServiceContext
 from echomq.engine.worker.shutdown import ShutdownPhase, ShutdownReport
+from echomq.engine.worker.siblings.placement import Placement
+from echomq.engine.worker.siblings.table import Siblings
 from echomq.engine.worker.stats import ConsumerHealth, WorkerStats
 from echomq.errors import InvalidOptionError
 from echomq.history.worker import RetentionKeeper, create_history_writer
@@ -94,6 +96,7 @@ class Supervision:
 
     Attributes:
         table: Shows the worker's jobs to the supervisor.
+        siblings: Shares the command's slots with its other worker processes.
         app_target: The application's `module:attribute`, which task processes import.
         fork_server: Starts the task processes with `--preload`. If None, they are fresh interpreters.
         import_s: How long the import took.
@@ -106,6 +109,7 @@ class Supervision:
     """
 
     table: JobTable
+    siblings: Siblings
     app_target: str
     fork_server: ForkServer | None
     import_s: float
@@ -187,6 +191,7 @@ class Worker:
         self._clock = clock
         self._rng = rng
         self._supervision: Supervision | None = None  # Set by the subclass that `echomq worker` runs.
+        self._siblings: Siblings | None = None  # Set by the same subclass.
         self._is_saturated = False  # Set by the same subclass.
         self._readiness_error: str | None = None  # Set by the owner of a `ManagedWorker`.
         self._raw_invoker: RawInvoker | None = None
@@ -443,7 +448,8 @@ class Worker:
         await stack.enter_async_context(queue_records(middleware.cleanups()))
         early_middleware, imported = middleware.origins(*TASK_PROCESS_HOOKS), {"", *sys.modules}
         started_at = SYSTEM_CLOCK.monotonic()
-        await stack.enter_async_context(ProcessHooks(middleware))
+        process_hooks = ProcessHooks(middleware)
+        await stack.enter_async_context(process_hooks)
         setup_s = SYSTEM_CLOCK.monotonic() - started_at + (self._supervision.import_s if self._supervision else 0)
         lifespans = self._state.lifespans if self._lifespans is None else self._lifespans
         lifespan_resources = await enter_lifespans(lifespans, stack)
@@ -453,14 +459,14 @@ class Worker:
             if name not in early_middleware and module in imported
         ]
         finish_logging_setup()
-        threads = ThreadPool(options.concurrency, "echomq-job")
+        threads = ThreadPool(options.concurrency, "echomq-job", on_surplus=process_hooks.close_connections)
         stack.callback(threads.close)
         hook_threads = ThreadPool(options.concurrency, "echomq-hook")
         stack.callback(hook_threads.close)
         callback_threads = ThreadPool(options.concurrency, "echomq-callback")
         stack.callback(callback_threads.close)
         processes = ProcessPool(
-            options.process_pool_size or available_cpus(),
+            self._part_of(options.process_pool_size or available_cpus()),
             app_target=locate_app(app) if self._supervision is None else self._supervision.app_target,
             fork_server=None if self._supervision is None else self._supervision.fork_server,
             on_directory_lost=None if self._supervision is None else self._supervision.on_directory_lost,
@@ -491,6 +497,9 @@ class Worker:
             on_interrupt=self._handle_interrupt if ctrl_c_raises and is_main_thread else None,
         )
 
+    def _part_of(self, total: int) -> int:
+        return total if self._siblings is None else self._siblings.part_of(total)
+
     async def _start_task_processes(self, resources: WorkerResources, weights: Mapping[str, int]) -> None:
         """Under `echomq worker`, have them import the application, so that a ready worker can run every job at once."""
         if self._supervision is None or self._pool is None or self.is_stopping:
@@ -504,7 +513,7 @@ class Worker:
         ]:
             self._starting_pool = self._pool
             try:
-                await self._pool.start(options.concurrency, loads)
+                await self._pool.start(self._part_of(options.concurrency), loads)
             finally:
                 self._starting_pool = None
 
@@ -537,9 +546,13 @@ class Worker:
         options = scale_poll_interval(app, weights, self._options)
         resources = replace(resources, options=options)
         heartbeat = Heartbeat(options, self._stats, clock=self._clock, session=session)
-        pool_size = options.concurrency if self._pool is None else self._pool.size
+        pool_size = options.concurrency if self._pool is None else options.process_pool_size or self._pool.size
         deadlocks = DeadlockDetector(
-            app, concurrency=options.concurrency, caps=options.queue_concurrency, pool_size=pool_size
+            app,
+            concurrency=options.concurrency,
+            caps=options.queue_concurrency,
+            pool_size=pool_size,
+            siblings=self._siblings,
         )
         warn_about_caps(app, weights, options, pool_size)
         stack.callback(DEADLOCK_CHECK.reset, DEADLOCK_CHECK.set(deadlocks))  # The jobs inherit this context.
@@ -627,6 +640,11 @@ class Worker:
         )
         can_prefetch = not is_raw and self._job_limit is None  # `max_jobs` counts claims, not starts.
         prefetch = PrefetchLimit(options.max_prefetch if can_prefetch else 0, concurrency=options.concurrency)
+        create_placement = None
+        if (siblings := self._siblings) is not None:
+            create_placement = partial(
+                Placement, siblings, self._options, threads=resources.threads, processes=self._pool
+            )
         return ConsumerSet(
             weights,
             factory.consume,
@@ -636,6 +654,7 @@ class Worker:
             strict=self._strict_priority,
             prefetch=prefetch,
             compares_priorities=self._compares_priorities,
+            create_placement=create_placement,
         )
 
     def _create_reporters(

@@ -13,6 +13,7 @@ from echomq.engine.worker.fetch.slots import SlotPool
 from echomq.engine.worker.job import ActiveJob
 from echomq.engine.worker.leases.heartbeat import Heartbeat
 from echomq.engine.worker.shutdown import ShutdownPhase, ShutdownReport
+from echomq.engine.worker.siblings.placement import Placement
 from echomq.engine.worker.stats import ConsumerHealth
 from echomq.protocol.ids import JobId
 from echomq.protocol.records import Token
@@ -51,6 +52,7 @@ class ConsumerSet:
         strict: Allocate slots by queue order instead of by weight.
         prefetch: How many jobs may be claimed beyond the slots. By default, none.
         compares_priorities: Apply the order or the weights only among the queues whose next job is most urgent.
+        create_placement: Set if the slots are shared with other processes.
     """
 
     def __init__(
@@ -64,6 +66,7 @@ class ConsumerSet:
         strict: bool,
         prefetch: PrefetchLimit | None = None,
         compares_priorities: bool = False,
+        create_placement: Callable[[SlotPool, Sequence[QueueConsumer]], Placement] | None = None,
     ) -> None:
         self._heartbeat = heartbeat
         self._pool = SlotPool(
@@ -77,6 +80,8 @@ class ConsumerSet:
         self._is_wake_scheduled = False
         self._queues = {name: consume(self._pool, name) for name in weights}
         self.consumers = [consumer for queue in self._queues.values() for consumer in queue.consumers]
+        self._placement = None if create_placement is None else create_placement(self._pool, self.consumers)
+        self._pool.ledger = self._placement
         if compares_priorities and len(weights) > 1:
             from echomq.engine.worker.fetch.priorities import PriorityReader  # noqa: PLC0415 - few workers need it
 
@@ -135,6 +140,9 @@ class ConsumerSet:
         self._pool.resize(concurrency)
         for consumer in self.consumers:
             consumer.set_capacity(concurrency, is_paused=is_paused)
+        if self._placement is not None:
+            self._placement.concurrency = concurrency
+            self._placement.update()
 
     def stop(self, phase: ShutdownPhase) -> None:
         """Begin shutting down all consumers."""
@@ -144,6 +152,8 @@ class ConsumerSet:
     async def run(self) -> ShutdownReport:
         """Run until all consumers have stopped. If one crashes, stop the others immediately and raise its error."""
         self._heartbeat.start()
+        if self._placement is not None:
+            self._placement.update()
         tasks = [asyncio.ensure_future(consumer.run()) for consumer in self.consumers]
         try:
             done, _ = await asyncio.wait(tasks, return_when=asyncio.FIRST_COMPLETED)
@@ -156,6 +166,8 @@ class ConsumerSet:
             await asyncio.wait(tasks)
             raise
         finally:
+            if self._placement is not None:
+                self._placement.close()
             for name, queue in self._queues.items():
                 log_report(name, merge_reports([consumer.final_report for consumer in queue.consumers]))
             self._heartbeat.stop()

@@ -179,7 +179,7 @@ class ProcessHooks:
         self._thread = ThreadPoolExecutor(1, thread_name_prefix="echomq-process-hooks")
 
     def close_connections(self) -> None:
-        """Have the middleware close this thread's connections, so that forks do not share them."""
+        """Have the middleware close this thread's connections, before it forks or exits."""
         _call_all(self._after_hooks)
 
     def start(self) -> None:

@@ -33,11 +33,13 @@ class ThreadPool:
     """Up to `size` threads, which are started on demand. Must be used from the event loop.
 
     If the system refuses to start a thread, for example at a container's process limit, calls wait until it does or
-    until another thread is free.
+    until another thread is free. A thread that `resize` ends calls `on_surplus` first.
     """
 
-    def __init__(self, size: int, name: str) -> None:
+    def __init__(self, size: int, name: str, on_surplus: Callable[[], None] = lambda: None) -> None:
         self.size = size
+        self._on_surplus = on_surplus
+        self._surplus_count = 0  # The threads that are calling `on_surplus`.
         self._name = name
         self._loop = asyncio.get_running_loop()
         self._context_vars = copy_context()
@@ -48,7 +50,7 @@ class ThreadPool:
         self._log_throttle = LogThrottle()
         self._lock = threading.Lock()  # Guards waking, starting and parking threads.
         self._idle: list[threading.Lock] = []  # Each idle thread is blocked on its own lock.
-        self._thread_count = 0
+        self.thread_count = 0
         self._retiring: set[int] = set()
         self._abandoned: set[asyncio.Future[Any]] = set()  # The calls that are running for a cancelled `run`.
         self._is_waking = False  # Whether a thread is about to check the queue.
@@ -63,6 +65,16 @@ class ThreadPool:
         """
         self._calls.append((copy_context(), function, argument, on_done))
         if not self._is_waking:
+            self._wake_thread()
+
+    def resize(self, size: int) -> None:
+        """Change the number of threads. Surplus ones exit as soon as they are idle."""
+        previous, self.size = self.size, size
+        if size < previous and size < self.thread_count:
+            with self._lock:
+                for _ in range(min(len(self._idle), self.thread_count - size)):
+                    self._idle.pop(0).release()
+        elif size > previous and self._calls:
             self._wake_thread()
 
     def hand_over(self) -> None:
@@ -132,7 +144,7 @@ class ThreadPool:
         with self._lock:
             if self._idle:
                 self._idle.pop().release()
-            elif self._thread_count < self.size + len(self._abandoned) and not (
+            elif self.thread_count < self.size + len(self._abandoned) and not (
                 self._is_retry_scheduled or self._is_closed
             ):
                 self._start_thread()
@@ -141,14 +153,14 @@ class ThreadPool:
 
     def _start_thread(self) -> None:
         try:
-            threading.Thread(target=self._serve, name=f"{self._name}_{self._thread_count}").start()
+            threading.Thread(target=self._serve, name=f"{self._name}_{self.thread_count}").start()
         except (RuntimeError, MemoryError) as error:
             self._is_waking, self._is_retry_scheduled = False, True
             if self._log_throttle.should_log(str(error)):
                 LOG.warning("Failed to start a thread; jobs wait until one is available: %s", error)
             self._call_on_loop(self._loop.call_later, _RETRY_DELAY_S, self._retry_thread_start)
         else:
-            self._thread_count += 1
+            self.thread_count += 1
             self._log_throttle.reset()
 
     def _retry_thread_start(self) -> None:
@@ -184,7 +196,7 @@ class ThreadPool:
     def _serve(self) -> None:
         wakeup = threading.Lock()
         wakeup.acquire()
-        has_woken = True
+        has_woken, is_surplus = True, False
         while True:
             if has_woken:
                 self._is_waking = False
@@ -198,11 +210,17 @@ class ThreadPool:
                 if self._calls:
                     has_woken = False
                     continue
+                if is_surplus := self.thread_count - self._surplus_count > self.size + len(self._abandoned):
+                    self._surplus_count += 1
+                    break
                 self._idle.append(wakeup)
             has_woken = wakeup.acquire()
+        if is_surplus:
+            self._on_surplus()
         with self._lock:
-            self._retiring.remove(threading.get_ident())
-            self._thread_count -= 1
+            self._retiring.discard(threading.get_ident())
+            self._surplus_count -= is_surplus
+            self.thread_count -= 1
         if self._calls:
             self._wake_thread()
 

@@ -59,6 +59,9 @@ _MAX_BACKOFF_MS: Final = 2_000
 _MAX_RESERVATION_S: Final = 0.2
 _MAX_URGENT_RESERVATION_S: Final = 2.0  # With a `PriorityReader`, one slow reply must not let less urgent jobs start.
 
+# How late a reply may be before the other processes of the command stop leaving jobs to this one.
+_MAX_REPLY_DELAY_MS: Final = 500
+
 # How long a queue keeps a wake-up while it waits for its turn.
 _MAX_WAKEUP_HOLD_MS: Final = 50
 
@@ -163,7 +166,16 @@ class Fetcher(Service):
 
     def end_long_poll(self) -> None:
         """Interrupt a long poll after a change of capacity, because it asks for the former number of jobs."""
-        self._waiter.interrupt()
+        if not self._slots.is_shared:
+            self._waiter.interrupt()
+
+    def is_available(self, now_ms: int) -> bool:
+        """Return whether a slot is all that this fetcher would need to claim a new job."""
+        if self.is_stopping or self._error_backoff.failures or not self._run_queue.accepts_any_job:
+            return False
+        sent_ms = self.status.last_fetch_ms
+        due_ms = sent_ms + self._poll_interval_ms if self._state is _State.LONG_POLLING else sent_ms
+        return sent_ms == self.status.last_successful_fetch_ms or now_ms < due_ms + _MAX_REPLY_DELAY_MS
 
     def stop(self) -> None:
         """Stop fetching and interrupt any wait."""
@@ -297,6 +309,9 @@ class Fetcher(Service):
     async def _fetch_when_free(self) -> _IdleWait | None:
         free = await self._wait_for_slots()
         self._enter(_State.FETCHING)
+        if free > 0 and (ledger := self._slots.sibling_ledger()):
+            ledger.update()
+            free = self._capacity.free()
         if free <= 0:
             return None
         if self._slots.is_full():  # Ask for a share of the slots that become free.
@@ -317,7 +332,7 @@ class Fetcher(Service):
         if self._error_backoff.failures:  # this fetch will probably fail too, and slowly
             size = 1 if slots.is_shared else size  # Without a reservation, every job might have to wait for a slot.
             self._cancel_reservation()
-        elif slots.is_shared:
+        elif slots.is_shared or slots.sibling_ledger():
             slots.reserve(size)
             timeout_s = _MAX_RESERVATION_S if self.priorities is None else _MAX_URGENT_RESERVATION_S
             expiry = asyncio.get_running_loop().call_later(timeout_s, self._cancel_reservation)
@@ -408,7 +423,7 @@ class Fetcher(Service):
         if isinstance(verdict, Paused):
             self._share.restore(request.reports)
             self.status.is_idle, self._skip_batching = False, True
-            self._slots.fetch_finished(is_backlogged=False)
+            self._finish_fetch(is_backlogged=False)
             return _IdleWait(self._poll_interval_ms)
 
         if verdict.jobs:
@@ -416,7 +431,7 @@ class Fetcher(Service):
             self.status.lanes_compete = bool(verdict.charges_ms)
             self._deliver(verdict, request)
         self.status.is_idle = len(verdict.jobs) < request.size and not verdict.more
-        self._slots.fetch_finished(is_backlogged=verdict.more)
+        self._finish_fetch(is_backlogged=verdict.more)
         if verdict.jobs and not (verdict.more and self._capacity.free() >= self._capacity.min_batch):
             await asyncio.sleep(0)  # the next fetch is not urgent, so let the handlers start first
         if not self.status.is_idle:
@@ -433,6 +448,11 @@ class Fetcher(Service):
         is_timekeeper = verdict.wait_ms < request.park_ms
         self._due_timer.fetch_finished(verdict.wait_ms if is_timekeeper else None)
         return _IdleWait(verdict.wait_ms)
+
+    def _finish_fetch(self, *, is_backlogged: bool) -> None:
+        self._slots.fetch_finished(is_backlogged=is_backlogged)
+        if ledger := self._slots.sibling_ledger():
+            ledger.record_fetch()
 
     def _record_reply(self, verdict: Taken | Paused, request: _FetchRequest) -> None:
         """Update the status and the counters, and reset each backoff whose cause has gone away."""

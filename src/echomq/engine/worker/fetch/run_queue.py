@@ -274,11 +274,23 @@ class RunQueue:
 
     def set_capacity(self, concurrency: int, *, is_paused: bool) -> None:
         """Apply an operator's change. The jobs that were claimed for the former capacity are released."""
-        self.concurrency = self.slots.prefetch.concurrency = concurrency
+        self.resize(concurrency)
         self._is_paused = is_paused
-        self.capacity.resize(min(concurrency, self.slots.cap))
         self.release(self.waiting)
         self.wake_fetcher()
+
+    def resize(self, concurrency: int) -> None:
+        """Size the fetches for the number of slots that this process normally fills."""
+        self.concurrency = self.slots.prefetch.concurrency = concurrency
+        self.capacity.resize(min(concurrency, self.slots.cap))
+
+    @property
+    def accepts_any_job(self) -> bool:
+        """Whether a job of any task could start, given a slot."""
+        if self._uses_processes:
+            limit = self.executor.process_fetch_limit(only_processes=True, has_backlog=True, is_prefetching=False)
+            return limit > 0 and not self.is_blocked
+        return not self.is_blocked
 
     @property
     def is_blocked(self) -> bool:

@@ -20,7 +20,7 @@ import sys
 from collections.abc import Callable, Collection, Mapping, Sequence
 from dataclasses import dataclass
 from heapq import heapify, heapreplace
-from typing import ClassVar, Final
+from typing import ClassVar, Final, Protocol
 
 from echomq._utils.event_loop import wait_event
 from echomq.engine.worker.fetch.prefetch import PrefetchLimit
@@ -65,6 +65,27 @@ class _QueueState:
         return self.virtual_time - (self.waiting - 1) / self.weight
 
 
+class SlotLedger(Protocol):
+    """Accounts for slots that other processes use too, and resizes the pool to fit. See `siblings/placement.py`."""
+
+    has_siblings: bool
+
+    def try_start(self, queue: str) -> bool:
+        """Count a job that is about to start, or return False if it has to wait."""
+
+    def record_end(self, queue: str) -> None:
+        """Count a slot that has become free."""
+
+    def record_reservation(self, queue: str) -> None:
+        """Count the slots that are now reserved."""
+
+    def record_fetch(self) -> None:
+        """Resize the pool after a fetch."""
+
+    def update(self) -> None:
+        """Resize the pool before a fetch."""
+
+
 class SlotPool:
     """Divides a worker's slots among its queues, each of which takes and returns them through `QueueSlots`. No I/O.
 
@@ -74,6 +95,7 @@ class SlotPool:
         priorities: The priority of each queue's next job, if a `PriorityReader` has compared them. Only the queues
             with the highest one have a share.
         claimed_priorities: Their values at each queue's latest fetch, which decide between waiting jobs.
+        ledger: Set in the worker processes of `echomq worker`.
     """
 
     def __init__(
@@ -101,6 +123,12 @@ class SlotPool:
         self.waiting = 0
         self.concurrency = concurrency
         self.running = 0
+        self.ledger: SlotLedger | None = None
+
+    @property
+    def has_backlog(self) -> bool:
+        """Whether any queue is backlogged."""
+        return any(queue.is_backlogged for queue in self.queues.values())
 
     @property
     def free(self) -> int:
@@ -114,9 +142,11 @@ class SlotPool:
             self.cached_shares = self._divide(max(0, self.free) + self.prefetch.available(self.waiting), times)
         return self.cached_shares
 
-    def resize(self, concurrency: int) -> None:
-        """Change the number of slots. `free` is negative while more than that are in use."""
+    def resize(self, concurrency: int, caps: Mapping[str, int] | None = None) -> None:
+        """Change the number of slots, and some of the caps. `free` is negative while more slots are in use."""
         self.concurrency = concurrency
+        for name, cap in (caps or {}).items():
+            self.queues[name].cap = cap
         self.cached_shares = None
 
     def set_priorities(self, priorities: dict[str, int]) -> None:
@@ -134,7 +164,7 @@ class SlotPool:
     def offer_slots(self) -> None:
         """Report that slots have been returned, if anything is waiting for them."""
         self.cached_shares = None
-        if self.waiting or any(queue.is_backlogged for queue in self.queues.values()):
+        if self.waiting or self.has_backlog:
             self._on_change()
 
     def next_waiting(self) -> str | None:
@@ -152,6 +182,8 @@ class SlotPool:
             name = names[0]
         else:
             name = min(names, key=lambda name: self.queues[name].next_start_time())
+        if self.ledger is not None and not self.ledger.try_start(name):
+            return None
         self.discard_waiting(name)
         self.running += 1
         self.queues[name].running += 1
@@ -233,7 +265,7 @@ class QueueSlots:
 
     Attributes:
         prefetch: The pool's prefetch limit.
-        cap: The most slots that the queue may use, which may exceed those of the pool.
+        cap: The most slots that the queue may ever use, which may exceed those of the pool.
         is_shared: Whether other consumers use the same slots.
     """
 
@@ -256,7 +288,12 @@ class QueueSlots:
             return self._pool.shares()[self._queue]
         if self.is_shared:
             return max(1, self._pool.share_if_backlogged(self._queue))
-        return min(self._pool.free, self.cap - self._state.running)
+        return min(self._pool.free, self._state.cap - self._state.running)
+
+    def sibling_ledger(self) -> SlotLedger | None:
+        """Return the pool's ledger, if other processes use the same slots."""
+        ledger = self._pool.ledger
+        return ledger if ledger is not None and ledger.has_siblings else None
 
     def free_for_queue(self) -> int:
         """Like `free`, but regardless of whose turn it is."""
@@ -268,7 +305,7 @@ class QueueSlots:
 
     def is_full(self) -> bool:
         """Return whether a claimed job would have no slot, because the queue has no share and can take no more."""
-        return (self._pool.free <= 0 or self._state.running >= self.cap) and not self._state.is_backlogged
+        return (self._pool.free <= 0 or self._state.running >= self._state.cap) and not self._state.is_backlogged
 
     def is_used_by_others(self) -> bool:
         """Return whether more slots will become free for this consumer even if it is running no jobs."""
@@ -283,7 +320,7 @@ class QueueSlots:
 
     def reserve(self, size: int) -> None:
         """Reserve up to `size` free slots for a non-blocking fetch."""
-        self._set_reserved(min(size, max(0, self._pool.free), self.cap - self._state.running))
+        self._set_reserved(min(size, max(0, self._pool.free), self._state.cap - self._state.running))
 
     def fetch_finished(self, *, is_backlogged: bool) -> None:
         """Release the unused reservation after a fetch has returned or failed, and record whether jobs remain."""
@@ -300,12 +337,13 @@ class QueueSlots:
         pool, state = self._pool, self._state
         state.virtual_time += 1 / state.weight
         pool.cached_shares = None
-        if state.reserved:
-            self._set_reserved(state.reserved - 1)
-        elif pool.free <= 0 or state.running >= state.cap:
+        has_slot = state.reserved or (pool.free > 0 and state.running < state.cap)
+        if not has_slot or (pool.ledger is not None and not pool.ledger.try_start(self._queue)):
             state.waiting += 1
             pool.waiting += 1
             return False
+        if state.reserved:
+            self._set_reserved(state.reserved - 1)
         pool.running += 1
         state.running += 1
         return True
@@ -324,6 +362,8 @@ class QueueSlots:
             state.virtual_time = self._pool.rejoin_time(state)
         state.running -= 1
         self._pool.running -= 1
+        if (ledger := self._pool.ledger) is not None:
+            ledger.record_end(self._queue)
         if self.is_shared or state.is_backlogged or state.waiting:
             self._pool.offer_slots()
 
@@ -345,6 +385,8 @@ class QueueSlots:
         self._pool.reserved += slots - self._state.reserved
         self._state.reserved = slots
         self._pool.cached_shares = None
+        if (ledger := self._pool.ledger) is not None:
+            ledger.record_reservation(self._queue)
 
 
 class Capacity:

@@ -1,0 +1,1 @@
+"""How the worker processes of one `echomq worker` command, called *siblings*, divide its slots and its jobs."""

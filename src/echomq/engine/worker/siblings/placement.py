@@ -1,0 +1,261 @@
+"""Decides how many of the command's slots this process may fill, so that each job goes where it runs best.
+
+Jobs are not passed between processes. Each one claims its own, and `Placement` keeps resizing its `SlotPool`:
+
+1. The *available* siblings get equal *shares* of the slots. One that is frozen, paused, draining or disconnected gets
+   none, and nobody waits for it. Only its running jobs count.
+2. A process whose interpreter lock is contended gives up its share while a sibling's lock is free.
+3. Within its share, a process claims little more than its least busy sibling runs. Ten jobs that arrive together are
+   thus claimed in turns.
+4. A process that has left slots unused for a poll interval fetches anyway, in case it is wrong about a sibling.
+
+These rules act on what a process has last read, so two may claim for the same slot. The totals hold regardless, because
+every start goes through `try_start`. A job that loses waits in the run queue, like any other that has no slot.
+
+Processes do not notify each other. One that waits for a sibling reads the table more often.
+"""
+
+import asyncio
+from collections.abc import Sequence
+from contextvars import copy_context
+from math import inf
+from typing import Final, Protocol
+
+from echomq._utils.clock import SYSTEM_CLOCK
+from echomq.engine.worker.consumer import QueueConsumer
+from echomq.engine.worker.execution.thread_pool import ThreadPool
+from echomq.engine.worker.fetch.slots import SlotPool
+from echomq.engine.worker.options import WorkerOptions
+from echomq.engine.worker.siblings.table import (
+    ALL_QUEUES,
+    IS_AVAILABLE,
+    LOAD,
+    NUMBER,
+    SEEN_AT_MS,
+    TASK_PROCESSES,
+    THREADS,
+    Siblings,
+    fields_by_queue,
+    is_contended,
+    split_evenly,
+)
+
+# How often a process reads the table while it waits for a sibling, while it has siblings, and while it is alone.
+_WAITING_INTERVAL_S: Final = 0.01
+_INTERVAL_S: Final = 0.1
+_ALONE_INTERVAL_S: Final = 0.25
+_FROZEN_AFTER_MS: Final = 500
+_SETTLE_MS: Final = 250
+"""How long a process fills its own share before it takes a contended sibling's. Its jobs may turn out to compute."""
+
+
+class TaskProcessPool(Protocol):
+    """What `Placement` needs of the pool of task processes."""
+
+    size: int
+
+    @property
+    def busy(self) -> int:
+        """The processes that have a job."""
+
+    def resize(self, size: int, *, max_ready: int) -> None:
+        """Change how many jobs it runs at once, and how many processes it keeps ready."""
+
+
+class Placement:
+    """Applies the rules above, and keeps this process's row up to date. Implements `SlotLedger`.
+
+    Args:
+        siblings: The table.
+        options: The settings, whose concurrency, caps and pool size are the totals of the command.
+        pool: This process's slots.
+        consumers: Its consumers.
+        threads: Its threads for jobs.
+        processes: Its task processes, if it may have any.
+
+    Attributes:
+        concurrency: The command's number of slots, which an operator can change.
+        has_siblings: Whether there were any at the last update.
+    """
+
+    def __init__(
+        self,
+        siblings: Siblings,
+        options: WorkerOptions,
+        pool: SlotPool,
+        consumers: Sequence[QueueConsumer],
+        *,
+        threads: ThreadPool,
+        processes: TaskProcessPool | None,
+    ) -> None:
+        self.concurrency = options.concurrency
+        self.has_siblings = False
+        self._siblings = siblings
+        self._own = siblings.own
+        self._options = options
+        self._caps = options.queue_concurrency
+        self._fields = fields_by_queue(self._caps)
+        self._pool = pool
+        self._consumers = consumers
+        self._threads = threads
+        self._processes = processes
+        self._loop = asyncio.get_running_loop()
+        self._context_vars = copy_context()
+        self._timer: asyncio.Handle | None = None
+        self._timer_at = inf
+        self._part = self._allowed = options.concurrency
+        self._share_full_since_ms = self._deferring_since_ms = inf
+        self._forced_limit = 0  # The slots to fill regardless of the siblings, until a fetch has used the chance.
+
+    def close(self) -> None:
+        """Stop updating."""
+        self._timer_at = -inf
+        if self._timer is not None:
+            self._timer.cancel()
+
+    # `SlotLedger`
+
+    def try_start(self, queue: str) -> bool:
+        """Count a job that is about to start, unless the command has no slot for it."""
+        if self._siblings.try_increment(ALL_QUEUES.running, self.concurrency):
+            if queue not in self._caps or self._siblings.try_increment(self._fields[queue].running, self._caps[queue]):
+                return True
+            self._own[ALL_QUEUES.running] -= 1
+        self._update_within(_WAITING_INTERVAL_S)
+        return False
+
+    def record_end(self, queue: str) -> None:
+        """Count a slot that has become free."""
+        self._own[ALL_QUEUES.running] -= 1
+        if queue in self._caps:
+            self._own[self._fields[queue].running] -= 1
+        if self.has_siblings and not self._pool.queues[queue].is_backlogged:  # Otherwise a fetch follows.
+            self._update_within(0)
+
+    def record_reservation(self, queue: str) -> None:
+        """Show the siblings which slots a fetch in flight may fill."""
+        self._own[ALL_QUEUES.reserved] = self._pool.reserved
+        if queue in self._caps:
+            self._own[self._fields[queue].reserved] = self._pool.queues[queue].reserved
+
+    def record_fetch(self) -> None:
+        """Decide about the next fetch, after one has delivered its jobs."""
+        if self._pool.running >= self._forced_limit or not self._pool.has_backlog:
+            self._forced_limit = 0
+        self.update()
+
+    def update(self) -> None:
+        """Write this process's row, read the others, and resize the pools."""
+        pool, now_ms, others = self._pool, SYSTEM_CLOCK.monotonic_ms(), self._siblings.others()
+        self._write_row(now_ms)
+        self.has_siblings = bool(others)
+        awake = [row for row in others if now_ms - row[SEEN_AT_MS] < _FROZEN_AFTER_MS]
+        available = [row for row in awake if row[IS_AVAILABLE]]
+        total = min(self.concurrency, sum(self._caps.get(queue, self.concurrency) for queue in pool.queues))
+
+        unused = total - sum(row[ALL_QUEUES.running] for row in others) - sum(row[ALL_QUEUES.reserved] for row in awake)
+        room = max(0, unused - sum(map(_count_idle_threads, available)))
+        share, peers = self._find_share(total, available, now_ms)
+        least_load = min((row[LOAD] for row in peers), default=total)
+        limit = min(share, least_load + 1 + least_load // 4, room)
+        if pool.waiting:  # It is too late to leave those to a sibling.
+            limit = max(limit, min(pool.running + pool.waiting, max(share, self._part), room))
+        limit = max(limit, self._force_fetch(now_ms, is_deferring=limit <= pool.running < unused))
+        caps = self._find_caps(others, awake)
+
+        self._resize_threads(limit, share, total - sum(max(row[THREADS], row[LOAD]) for row in others))
+        self._resize_part(others)
+        self._resize_slots(limit, caps, allowed=min(share, room))
+        is_capped = any(pool.queues[queue].running == cap < self._caps[queue] for queue, cap in caps.items())
+        if is_capped or limit <= pool.running < share:
+            self._update_within(_WAITING_INTERVAL_S)
+        else:
+            self._update_within(_INTERVAL_S if others else _ALONE_INTERVAL_S)
+
+    # Deciding
+
+    def _write_row(self, now_ms: int) -> None:
+        own, pool = self._own, self._pool
+        own[IS_AVAILABLE] = all(consumer.fetcher.is_available(now_ms) for consumer in self._consumers)
+        is_refilling = any(consumer.queue.fetch.has_backlog for consumer in self._consumers)
+        own[LOAD] = max(pool.running, min(own[LOAD], self._allowed)) if is_refilling else pool.running
+        own[THREADS] = self._threads.thread_count
+        own[SEEN_AT_MS] = now_ms
+
+    def _find_share(self, total: int, available: list[memoryview], now_ms: int) -> tuple[int, list[memoryview]]:
+        """Return this process's share of the slots, and the siblings that are as good a place for the next job."""
+        number = self._siblings.number
+        share = split_evenly(total, number, (row[NUMBER] for row in available))
+        free = [row for row in available if not is_contended(row)]
+        if is_contended(self._own):
+            self._share_full_since_ms = inf
+            return (0, []) if free else (share, available)
+        self._share_full_since_ms = min(self._share_full_since_ms, now_ms) if self._own[LOAD] >= share else inf
+        if now_ms - self._share_full_since_ms >= _SETTLE_MS:
+            share = split_evenly(total, number, (row[NUMBER] for row in free))
+        return share, free
+
+    def _force_fetch(self, now_ms: int, *, is_deferring: bool) -> int:
+        """Return the slots to fill regardless of the siblings, which is 0 except once per poll interval."""
+        self._deferring_since_ms = min(self._deferring_since_ms, now_ms) if is_deferring else inf
+        is_due = now_ms - self._deferring_since_ms >= self._options.poll_interval_ms
+        if is_due and any(consumer.queue.fetch.is_waiting_for_slots for consumer in self._consumers):
+            self._deferring_since_ms, self._forced_limit = now_ms, self._pool.running + 1
+        elif not is_deferring:
+            self._forced_limit = 0
+        return self._forced_limit
+
+    def _find_caps(self, others: Sequence[memoryview], awake: Sequence[memoryview]) -> dict[str, int]:
+        """Return what the siblings leave of each queue's cap."""
+        caps = {}
+        for queue, fields in self._fields.items():
+            used = sum(row[fields.running] for row in others) + sum(row[fields.reserved] for row in awake)
+            caps[queue] = max(self._caps[queue] - used, self._pool.queues[queue].running)
+        return caps
+
+    # Acting
+
+    def _resize_slots(self, limit: int, caps: dict[str, int], *, allowed: int) -> None:
+        pool, was_allowed, self._allowed = self._pool, self._allowed, allowed
+        if allowed < min(was_allowed, pool.concurrency):  # Taking turns is not worth interrupting a long poll.
+            for consumer in self._consumers:
+                consumer.fetcher.end_long_poll()
+        has_changed = limit != pool.concurrency or any(pool.queues[queue].cap != cap for queue, cap in caps.items())
+        if has_changed or (pool.waiting and pool.free > 0):
+            pool.resize(limit, caps)
+            pool.offer_slots()
+            for consumer in self._consumers:
+                consumer.run_queue.wake_fetcher()
+
+    def _resize_threads(self, limit: int, share: int, left_by_siblings: int) -> None:
+        """Keep the command's threads within its concurrency, since even an idle one may hold a database connection."""
+        threads, needed = self._threads, max(limit, self._pool.running + self._pool.reserved)
+        if threads.thread_count < left_by_siblings or not self.has_siblings:
+            threads.resize(max(needed, threads.thread_count))
+        else:
+            threads.resize(max(needed, share if self._own[IS_AVAILABLE] else left_by_siblings))
+
+    def _resize_part(self, others: Sequence[memoryview]) -> None:
+        """Adjust what only depends on the number of siblings."""
+        self._part = max(1, self._siblings.part_of(self.concurrency))
+        if self._consumers[0].run_queue.concurrency != self._part:
+            for consumer in self._consumers:
+                consumer.run_queue.resize(self._part)
+        if (processes := self._processes) is not None and (total := self._options.process_pool_size):
+            left = total - sum(row[TASK_PROCESSES] for row in others)
+            processes.resize(max(0, min(self._siblings.part_of(total), left)), max_ready=self._part)
+            self._own[TASK_PROCESSES] = max(processes.size, processes.busy)
+
+    def _update_within(self, delay_s: float) -> None:
+        if (at := self._loop.time() + delay_s) < self._timer_at:
+            if self._timer is not None:
+                self._timer.cancel()
+            self._timer, self._timer_at = self._loop.call_later(delay_s, self._on_timer, context=self._context_vars), at
+
+    def _on_timer(self) -> None:
+        self._timer, self._timer_at = None, inf
+        self.update()
+
+
+def _count_idle_threads(row: memoryview) -> int:
+    return max(0, row[THREADS] - row[ALL_QUEUES.running] - row[ALL_QUEUES.reserved])

@@ -1,0 +1,164 @@
+"""A table in shared memory, with one row for each worker process of a command.
+
+Nobody takes a lock, because a process may be frozen or killed at any point. Each field is an aligned 64-bit word with
+one writer: the supervisor writes the header and `NUMBER`, and a process writes the rest of its own row.
+"""
+
+import mmap
+import os
+import threading
+from collections.abc import Iterable, Sequence
+from typing import Final, NamedTuple, Self
+
+from echomq.engine.worker.job_table import create_anonymous_file
+from echomq.engine.worker.options import MAX_QUEUES
+
+# The header has the number of rows that have ever been in use, and counts the supervisor's changes.
+_SIZE, _VERSION = range(2)
+_HEADER_WORDS: Final = 2
+_WORD_BYTES: Final = 8
+
+NUMBER: Final = 0
+"""The number of the process, from 1, which its replacement inherits. 0 if the row does not count."""
+SEEN_AT_MS: Final = 1
+"""When its event loop last updated the row, on the system-wide monotonic clock. 0 until it has started."""
+IS_AVAILABLE: Final = 2
+"""Whether it would claim a job of any queue, given a slot."""
+IS_CONTENDED: Final = 3
+"""Whether its threads have to wait for the interpreter lock."""
+LOAD: Final = 4
+"""The jobs that it runs. During a backlog, the most that it has run at once, since it refills every slot."""
+THREADS: Final = 5
+"""Its threads for jobs, including idle ones."""
+TASK_PROCESSES: Final = 6
+"""The task processes that it uses or may use."""
+AWAITING_PROCESSES: Final = 7
+"""How many of its `SlotFields.awaiting` jobs occupy a task process."""
+AWAITING_SINCE_MS: Final = 8
+"""The oldest of the times at which each of those jobs was last known to wait."""
+
+
+class SlotFields(NamedTuple):
+    """The positions of the fields that count the slots of all queues, or of one queue with a cap.
+
+    Attributes:
+        running: The slots that are in use.
+        reserved: The slots that are set aside for a fetch in flight.
+        awaiting: The running jobs that wait for the result of another job.
+    """
+
+    running: int
+    reserved: int
+    awaiting: int
+
+
+def _slot_fields(index: int) -> SlotFields:
+    start = AWAITING_SINCE_MS + 1 + 3 * index
+    return SlotFields(start, start + 1, start + 2)
+
+
+ALL_QUEUES: Final = _slot_fields(0)
+_ROW_WORDS: Final = _slot_fields(MAX_QUEUES + 1).running
+
+
+def fields_by_queue(capped_queues: Iterable[str]) -> dict[str, SlotFields]:
+    """Return the fields of each queue that has a cap. All siblings have the same caps."""
+    return {queue: _slot_fields(index) for index, queue in enumerate(sorted(capped_queues), start=1)}
+
+
+def is_contended(row: memoryview) -> bool:
+    """Return whether jobs keep a process's interpreter lock busy. `IS_CONTENDED` alone lags behind their end."""
+    return bool(row[IS_CONTENDED] and (row[LOAD] or row[ALL_QUEUES.running]))
+
+
+def split_evenly(total: int, number: int, other_numbers: Iterable[int]) -> int:
+    """Return the part of `total` that one of several processes gets. The lowest numbers get the remainder."""
+    numbers = sorted({number, *other_numbers})
+    part, remainder = divmod(total, len(numbers))
+    return part + (numbers.index(number) < remainder)
+
+
+class SiblingTable:
+    """A view of the table in the file `fd`, which stays mapped for the life of the process."""
+
+    def __init__(self, fd: int) -> None:
+        self.fd = fd
+        self.words = memoryview(mmap.mmap(fd, 0)).cast("q")
+        self._unused: list[int] = []
+
+    @classmethod
+    def create(cls, capacity: int) -> Self:
+        """Create an empty table. Memory is only allocated for the rows that are used."""
+        fd = create_anonymous_file("echomq-siblings")
+        os.ftruncate(fd, (_HEADER_WORDS + capacity * _ROW_WORDS) * _WORD_BYTES)
+        return cls(fd)
+
+    def row(self, position: int) -> memoryview:
+        """Return a live view of a row, which is indexed by the fields above."""
+        start = _HEADER_WORDS + position * _ROW_WORDS
+        return self.words[start : start + _ROW_WORDS]
+
+    def add(self, number: int) -> int:
+        """Give a new process an empty row, and return its position."""
+        position = self._unused.pop() if self._unused else self.words[_SIZE]
+        row = self.row(position)
+        row.cast("B")[:] = bytes(row.nbytes)
+        row[NUMBER] = number
+        self.words[_SIZE] = max(self.words[_SIZE], position + 1)
+        self.words[_VERSION] += 1
+        return position
+
+    def exclude(self, position: int) -> None:
+        """Stop counting the jobs of a process that has been replaced. They may be stuck, and must not stop the rest."""
+        self.row(position)[NUMBER] = 0
+        self.words[_VERSION] += 1
+
+    def remove(self, position: int) -> None:
+        """Free the row and the slots of a process that has exited."""
+        self.exclude(position)
+        self._unused.append(position)
+
+
+class Siblings:
+    """The table as one worker process sees it.
+
+    Attributes:
+        own: Its row.
+        number: Its number.
+    """
+
+    def __init__(self, table: SiblingTable, position: int) -> None:
+        self.own = table.row(position)
+        self.number = self.own[NUMBER]
+        self._table = table
+        self._words = table.words
+        self._version = -1
+        self._others: Sequence[memoryview] = ()
+        self._barrier = threading.Lock()
+
+    def others(self) -> Sequence[memoryview]:
+        """Return the rows of the siblings, including those that are starting."""
+        if (version := self._words[_VERSION]) != self._version:
+            rows = map(self._table.row, range(self._words[_SIZE]))
+            self._others = [row for row in rows if row[NUMBER] not in (0, self.number)]
+            self._version = version
+        return self._others
+
+    def part_of(self, total: int) -> int:
+        """Return this process's part of one of the command's totals. The parts of all siblings add up to it."""
+        return split_evenly(total, self.number, (row[NUMBER] for row in self.others()))
+
+    def try_increment(self, field: int, total: int) -> bool:
+        """Add one to a field of the own row, unless its sum over all rows would then exceed `total`.
+
+        The write comes before the reads. If two processes compete for the last slot, at least one therefore sees the
+        other. Both may give up, so the caller has to try again later.
+        """
+        self.own[field] = count = self.own[field] + 1
+        if others := self.others():
+            with self._barrier:  # Taking a lock keeps the CPU from moving the reads ahead of the write.
+                for row in others:
+                    count += row[field]
+        if count > total:
+            self.own[field] -= 1
+        return count <= total
