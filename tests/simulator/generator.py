@@ -193,6 +193,7 @@ def generate(seed: int, *, only_programs: bool = False) -> Plan:
     _add_threads(plan, Random(f"threads {seed}"))
     _add_interruptible(plan, Random(f"interruptible {seed}"))
     _add_late_signals(plan, Random(f"late {seed}"))
+    plan.siblings = seed % 10 == 2
     if seed % 25 == 24:
         plan.jump = plan_jump(Random(f"clock {seed}"))
         plan.jump.faults = plan_faults(Random(f"clock faults {seed}"), plan.jump, FAULTS)

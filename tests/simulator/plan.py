@@ -199,6 +199,7 @@ class Plan(Struct, omit_defaults=True):
         obliterates: Whether the queues are obliterated in the end, instead of outlasting their retention periods.
         erases: Whether all jobs are erased once the work is done.
         jump: What happens to the additional deployment of `jumps.py`.
+        siblings: Whether the additional deployment of `siblings.py` runs too.
         keeps_failures: Whether the worker in the first slot, and no other, declares that failures are kept forever.
         keeps_results: Whether every worker that declares a policy, which includes the first, has `keep_results`.
         policies_conflict: With `keeps_failures`, whether the other workers declare a shorter period.
@@ -230,6 +231,7 @@ class Plan(Struct, omit_defaults=True):
     durability: Literal["memory", "replicated"] = "memory"
     keys: list[str] = []
     jump: Jump | None = None
+    siblings: bool = False
 
     @property
     def calls(self) -> dict[int, Call]:

@@ -72,6 +72,7 @@ from tests.simulator.plan import (
     Plan,
 )
 from tests.simulator.producer import ROUTES, Database, Producer
+from tests.simulator.siblings import SiblingSimulation
 from tests.simulator.world.kernel import Kernel, Process, current_thread
 from tests.simulator.world.network import REPLY_LOSS_RATE, Network
 from tests.simulator.world.replication import ReplicatedServer
@@ -116,6 +117,9 @@ def simulate(plan: Plan, *, verbose: bool = False) -> History:
     if plan.jump:
         with deferred_collection():
             JumpSimulation(history, plan.jump).run()
+    if plan.siblings:
+        with deferred_collection():
+            SiblingSimulation(history).run()
     return history
 
 

@@ -60,6 +60,13 @@ async def callbacks(server: RealServer, monkeypatch: pytest.MonkeyPatch) -> Asyn
 
 
 @pytest.fixture
+async def spread(server: RealServer, monkeypatch: pytest.MonkeyPatch) -> AsyncIterator[ModuleType]:
+    """The same for the `spread` module."""
+    async with _open_module("spread", server, monkeypatch) as module:
+        yield module
+
+
+@pytest.fixture
 def gate(tmp_path: Path) -> Path:
     """A file that lets waiting tasks finish once it is created."""
     return tmp_path / "gate"

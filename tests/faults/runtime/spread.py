@@ -1,0 +1,67 @@
+"""Tasks that show in which process they run. Each one lasts until its `gate`, a file, exists."""
+
+import os
+import threading
+import time
+from pathlib import Path
+
+from echomq import EchoMQ, Middleware
+
+app = EchoMQ()
+_thread_state = threading.local()
+
+
+def emit(event: str) -> None:
+    os.write(1, f"{event} {os.getpid()}\n".encode())
+
+
+class Connections(Middleware):
+    """Like Django, keeps a connection for each thread that has run a job."""
+
+    def after_hooks(self) -> None:
+        if vars(_thread_state).pop("is_connected", False):
+            emit("closed")
+
+
+app.add_middleware(Connections())
+
+
+def _wait(gate: str, name: str) -> None:
+    if not hasattr(_thread_state, "is_connected"):
+        _thread_state.is_connected = True
+        emit("opened")
+    emit(f"began {name}")
+    time.sleep(0.005)
+    while not Path(gate).exists():
+        time.sleep(0.01)
+    emit(f"ended {name}")
+
+
+@app.task
+def compute(gate: str) -> None:
+    emit("computing")
+    while not Path(gate).exists():
+        for _ in range(100_000):
+            pass
+
+
+@app.task
+def wait(gate: str) -> int:
+    _wait(gate, "default")
+    return os.getpid()
+
+
+@app.task(queue="bulk")
+def export(gate: str) -> None:
+    _wait(gate, "bulk")
+
+
+@app.task(queue="video", executor="process")
+def render(gate: str) -> None:
+    _wait(gate, "video")
+
+
+@app.task(max_attempts=1)
+def wait_for_another(gate: str) -> None:
+    _wait(gate, "default")
+    wait.enqueue(gate).result(timeout=600)

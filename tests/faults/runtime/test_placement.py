@@ -1,0 +1,128 @@
+"""The worker processes of one command share its slots, and each job goes to the one that can run it best."""
+
+import asyncio
+import os
+import signal
+from collections import Counter
+from collections.abc import AsyncIterator
+from contextlib import asynccontextmanager
+from itertools import accumulate
+from pathlib import Path
+from types import ModuleType
+
+import pytest
+
+from tests.faults.runtime.helpers import WAIT_TIMEOUT_S, WorkerCommand, children_of, pid_in, start_worker
+from tests.support.servers import RealServer
+
+pytestmark = pytest.mark.slow
+
+OPEN = "/"  # A gate that exists.
+
+
+@asynccontextmanager
+async def start_two(server: RealServer, queues: str, *flags: str) -> AsyncIterator[WorkerCommand]:
+    flags = ("--processes=2", f"--queues={queues}", *flags)
+    async with start_worker(
+        server.url, *flags, app="tests.faults.runtime.spread:app", ECHOMQ_PROCESS_POOL_SIZE="3"
+    ) as worker:
+        await worker.wait_for_log("Worker started", times=2)
+        yield worker
+
+
+def peak(worker: WorkerCommand, begin: str, end: str) -> int:
+    return max(accumulate(line.startswith(begin) - line.startswith(end) for line in worker.out))
+
+
+def count_by_process(worker: WorkerCommand, event: str) -> list[int]:
+    return sorted(Counter(pid_in(line) for line in worker.out if line.startswith(event)).values())
+
+
+@pytest.mark.parametrize(("queues", "count", "most"), [("default", 10, 7), ("default,bulk", 4, 3)])
+async def test_jobs_that_arrive_together_are_spread(
+    server: RealServer, spread: ModuleType, gate: Path, *, queues: str, count: int, most: int
+) -> None:
+    async with start_two(server, queues) as worker:
+        await spread.compute.aenqueue_many([(str(gate),)] * count)
+        await worker.wait_for_output("computing", times=count)
+        assert max(count_by_process(worker, "computing")) <= most
+
+
+@pytest.mark.parametrize(("queues", "waiting"), [("default", 0), ("default,bulk", 3)])
+async def test_short_jobs_avoid_the_process_that_computes(
+    server: RealServer, spread: ModuleType, gate: Path, queues: str, waiting: int
+) -> None:
+    async with start_two(server, queues) as worker:
+        await spread.compute.aenqueue(str(gate))
+        busy_pid, pids = pid_in(await worker.wait_for_output("computing")), []
+        for number in range(waiting):  # The other process then runs more jobs, and is still the better place.
+            await asyncio.sleep(0.2)
+            await spread.export.aenqueue(str(gate))
+            await worker.wait_for_output("began bulk", times=number + 1)
+        for _ in range(40):
+            await asyncio.sleep(0.1)
+            pids.append(await (await spread.wait.aenqueue(OPEN)).aresult(timeout=WAIT_TIMEOUT_S))
+        assert pids.count(busy_pid) <= 2
+
+
+@pytest.mark.parametrize(
+    ("task", "queues", "flag", "total"),
+    [
+        ("wait", "default", "--concurrency=1", 1),
+        ("wait", "default", "--concurrency=5", 5),
+        ("export", "default,bulk", "--queue-concurrency=bulk=1", 1),
+        ("render", "video", "--concurrency=10", 3),
+    ],
+)
+async def test_limits_are_totals_for_the_command(
+    server: RealServer, spread: ModuleType, gate: Path, *, task: str, queues: str, flag: str, total: int
+) -> None:
+    async with start_two(server, queues, flag) as worker:
+        await getattr(spread, task).aenqueue_many([(str(gate),)] * 100)
+        await worker.wait_for_output("began", times=total)
+        gate.touch()
+        await worker.wait_for_output("ended", times=100)
+        assert peak(worker, "began", "ended") == total
+
+
+async def test_slots_and_connections_move_to_a_new_sibling(
+    server: RealServer, spread: ModuleType, tmp_path: Path
+) -> None:
+    async with start_two(server, "default") as worker:
+        killed = children_of(worker.pid)[0]
+        await spread.wait.aenqueue_many([(str(tmp_path / "first"),)] * 10)
+        await worker.wait_for_output("began", times=10)
+        os.kill(killed, signal.SIGKILL)
+        await worker.wait_for_output("began", times=15)  # The survivor takes over the jobs and the slots.
+        await worker.wait_for_log("Worker started", times=3)
+        worker.out[:] = [line for line in worker.out if pid_in(line) != killed]
+        (tmp_path / "first").touch()
+        await worker.wait_for_output("ended", times=10)
+
+        await spread.wait.aenqueue_many([(str(tmp_path / "second"),)] * 10)
+        await worker.wait_for_output("began", times=20)
+        assert Counter(map(pid_in, [line for line in worker.out if "began" in line][10:])).most_common(1)[0][1] <= 7
+        assert peak(worker, "opened", "closed") == 10
+
+
+async def test_frozen_sibling_keeps_only_the_slots_of_its_jobs(
+    server: RealServer, spread: ModuleType, gate: Path
+) -> None:
+    async with start_two(server, "default", "--poll-interval=600") as worker:
+        await spread.wait.aenqueue(str(gate))
+        os.kill(pid_in(await worker.wait_for_output("began")), signal.SIGSTOP)
+        await spread.wait.aenqueue_many([(str(gate),)] * 20)
+        await worker.wait_for_output("began", times=10)
+        gate.touch()
+        await worker.wait_for_output("ended", times=20)
+        assert peak(worker, "began", "ended") == 10
+
+
+async def test_deadlock_across_processes_is_broken(server: RealServer, spread: ModuleType, gate: Path) -> None:
+    async with start_two(server, "default", "--concurrency=2") as worker:
+        await spread.wait_for_another.aenqueue_many([(str(gate),)] * 2)
+        await worker.wait_for_output("began", times=2)
+        assert count_by_process(worker, "began") == [1, 1]
+        gate.touch()
+        await worker.wait_for_log("slot (concurrency=2) of this worker")
+        await worker.wait_for_output("ended", times=4)

@@ -1,0 +1,63 @@
+"""The worker processes of one command, in virtual time."""
+
+import asyncio
+import os
+
+import pytest
+
+from echomq import EchoMQ, Worker
+from echomq.engine.worker.fetch.fetcher import Fetcher
+from echomq.engine.worker.siblings import placement
+from echomq.engine.worker.siblings.table import IS_AVAILABLE, IS_CONTENDED, SEEN_AT_MS, Siblings, SiblingTable
+from tests.simulator.fleet import Fleet, create_worker, run_fleet
+from tests.simulator.history import History, Problem
+from tests.simulator.plan import Plan
+from tests.simulator.siblings import SiblingSimulation
+from tests.simulator.world.runtime import deferred_collection
+
+pytestmark = [pytest.mark.slow, pytest.mark.usefixtures("refreeze_gc")]
+
+
+def find_problems(seed: int) -> list[str]:
+    history = History(Plan(seed, {}, []))
+    with deferred_collection():
+        SiblingSimulation(history).run()
+    return [problem.text for problem in history.all(Problem)]
+
+
+@pytest.mark.parametrize(
+    ("owner", "name", "value"),
+    [
+        (placement, "_FROZEN_AFTER_MS", 10**9),
+        (Fetcher, "is_available", lambda *_: True),
+        (Siblings, "others", lambda _: ()),
+    ],
+)
+def test_simulation_notices_a_missing_rule(
+    monkeypatch: pytest.MonkeyPatch, owner: object, name: str, value: object
+) -> None:
+    with monkeypatch.context() as patch:
+        patch.setattr(owner, name, value)
+        seed = next(seed for seed in range(100) if find_problems(seed))
+    assert find_problems(seed) == []
+
+
+@pytest.mark.parametrize("queues", [1, 2])
+def test_process_fetches_once_per_poll_beside_a_sibling_that_only_seems_free(queues: int) -> None:
+    table = SiblingTable.create(2)
+    os.close(table.fd)
+    seemingly_free, siblings = table.row(table.add(1)), Siblings(table, table.add(2))
+    seemingly_free[SEEN_AT_MS], seemingly_free[IS_AVAILABLE], siblings.own[IS_CONTENDED] = 2**62, True, True
+
+    def create(app: EchoMQ) -> Worker:
+        worker = create_worker(app)
+        worker._siblings = siblings
+        return worker
+
+    async def scenario(fleet: Fleet) -> None:
+        await fleet.start_workers(1, create)
+        await fleet.tasks[-1].aenqueue_many([(60,)] * 20)
+        await asyncio.sleep(11)
+        assert 5 <= len(fleet.starts) <= 7
+
+    run_fleet(queues, scenario)
