@@ -80,7 +80,7 @@ async def test_limits_are_totals_for_the_command(
     async with start_two(server, queues, flag) as worker:
         await getattr(spread, task).aenqueue_many([(str(gate),)] * 100)
         await worker.wait_for_output("began", times=total)
-        gate.touch()
+        await asyncio.to_thread(gate.touch)
         await worker.wait_for_output("ended", times=100)
         assert peak(worker, "began", "ended") == total
 
@@ -113,7 +113,7 @@ async def test_frozen_sibling_keeps_only_the_slots_of_its_jobs(
         os.kill(pid_in(await worker.wait_for_output("began")), signal.SIGSTOP)
         await spread.wait.aenqueue_many([(str(gate),)] * 20)
         await worker.wait_for_output("began", times=10)
-        gate.touch()
+        await asyncio.to_thread(gate.touch)
         await worker.wait_for_output("ended", times=20)
         assert peak(worker, "began", "ended") == 10
 
@@ -123,6 +123,6 @@ async def test_deadlock_across_processes_is_broken(server: RealServer, spread: M
         await spread.wait_for_another.aenqueue_many([(str(gate),)] * 2)
         await worker.wait_for_output("began", times=2)
         assert count_by_process(worker, "began") == [1, 1]
-        gate.touch()
+        await asyncio.to_thread(gate.touch)
         await worker.wait_for_log("slot (concurrency=2) of this worker")
         await worker.wait_for_output("ended", times=4)

@@ -81,7 +81,9 @@ class ConsumerSet:
         self._queues = {name: consume(self._pool, name) for name in weights}
         self.consumers = [consumer for queue in self._queues.values() for consumer in queue.consumers]
         self._placement = None if create_placement is None else create_placement(self._pool, self.consumers)
-        self._pool.ledger = self._placement
+        if self._placement is not None:
+            self._pool.ledger = self._placement
+            self._placement.update()
         if compares_priorities and len(weights) > 1:
             from echomq.engine.worker.fetch.priorities import PriorityReader  # noqa: PLC0415 - few workers need it
 
@@ -152,8 +154,6 @@ class ConsumerSet:
     async def run(self) -> ShutdownReport:
         """Run until all consumers have stopped. If one crashes, stop the others immediately and raise its error."""
         self._heartbeat.start()
-        if self._placement is not None:
-            self._placement.update()
         tasks = [asyncio.ensure_future(consumer.run()) for consumer in self.consumers]
         try:
             done, _ = await asyncio.wait(tasks, return_when=asyncio.FIRST_COMPLETED)
