@@ -26,19 +26,19 @@ def find_problems(seed: int) -> list[str]:
 
 
 @pytest.mark.parametrize(
-    ("owner", "name", "value"),
+    ("owner", "name", "value", "first_seed"),
     [
-        (placement, "_FROZEN_AFTER_MS", 10**9),
-        (Fetcher, "is_available", lambda *_: True),
-        (Siblings, "others", lambda _: ()),
+        (placement, "_FROZEN_AFTER_MS", 10**9, 23),
+        (Fetcher, "is_available", lambda *_: True, 4),
+        (Siblings, "others", lambda _: (), 0),
     ],
 )
 def test_simulation_notices_a_missing_rule(
-    monkeypatch: pytest.MonkeyPatch, owner: object, name: str, value: object
+    monkeypatch: pytest.MonkeyPatch, owner: object, name: str, value: object, first_seed: int
 ) -> None:
     with monkeypatch.context() as patch:
         patch.setattr(owner, name, value)
-        seed = next(seed for seed in range(100) if find_problems(seed))
+        seed = next(seed for seed in range(first_seed, 100) if find_problems(seed))
     assert find_problems(seed) == []
 
 

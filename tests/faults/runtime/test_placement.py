@@ -26,7 +26,7 @@ async def start_two(server: RealServer, queues: str, *flags: str) -> AsyncIterat
     async with start_worker(
         server.url, *flags, app="tests.faults.runtime.spread:app", ECHOMQ_PROCESS_POOL_SIZE="3"
     ) as worker:
-        await worker.wait_for_log("Worker started", times=2)
+        await worker.wait_for_log(") started", times=2)
         yield worker
 
 
@@ -48,7 +48,7 @@ async def test_jobs_that_arrive_together_are_spread(
         assert max(count_by_process(worker, "computing")) <= most
 
 
-@pytest.mark.parametrize(("queues", "waiting"), [("default", 0), ("default,bulk", 3)])
+@pytest.mark.parametrize(("queues", "waiting"), [("default", 0), ("default,bulk", 6)])
 async def test_short_jobs_avoid_the_process_that_computes(
     server: RealServer, spread: ModuleType, gate: Path, queues: str, waiting: int
 ) -> None:
@@ -94,7 +94,7 @@ async def test_slots_and_connections_move_to_a_new_sibling(
         await worker.wait_for_output("began", times=10)
         os.kill(killed, signal.SIGKILL)
         await worker.wait_for_output("began", times=15)  # The survivor takes over the jobs and the slots.
-        await worker.wait_for_log("Worker started", times=3)
+        await worker.wait_for_log(") started", times=3)
         worker.out[:] = [line for line in worker.out if pid_in(line) != killed]
         (tmp_path / "first").touch()
         await worker.wait_for_output("ended", times=10)

@@ -4,7 +4,8 @@ Jobs are not passed between processes. Each one claims its own, and `Placement` 
 
 1. The *available* siblings get equal *shares* of the slots. One that is frozen, paused, draining or disconnected gets
    none, and nobody waits for it. Only its running jobs count.
-2. A process whose interpreter lock is contended gives up its share while a sibling's lock is free.
+2. A process whose interpreter lock is contended gives up its share while a sibling has a free lock and a free slot.
+   That sibling may exceed its own share for jobs that arrive one at a time. A backlog needs every process.
 3. Within its share, a process claims little more than its least busy sibling runs. Ten jobs that arrive together are
    thus claimed in turns.
 4. A process that has left slots unused for a poll interval fetches anyway, in case it is wrong about a sibling.
@@ -32,6 +33,7 @@ from echomq.engine.worker.siblings.table import (
     LOAD,
     NUMBER,
     SEEN_AT_MS,
+    SHARE,
     TASK_PROCESSES,
     THREADS,
     Siblings,
@@ -45,8 +47,6 @@ _WAITING_INTERVAL_S: Final = 0.01
 _INTERVAL_S: Final = 0.1
 _ALONE_INTERVAL_S: Final = 0.25
 _FROZEN_AFTER_MS: Final = 500
-_SETTLE_MS: Final = 250
-"""How long a process fills its own share before it takes a contended sibling's. Its jobs may turn out to compute."""
 
 
 class TaskProcessPool(Protocol):
@@ -104,7 +104,7 @@ class Placement:
         self._timer: asyncio.Handle | None = None
         self._timer_at = inf
         self._part = self._allowed = options.concurrency
-        self._share_full_since_ms = self._deferring_since_ms = inf
+        self._deferring_since_ms = inf
         self._forced_limit = 0  # The slots to fill regardless of the siblings, until a fetch has used the chance.
 
     def close(self) -> None:
@@ -155,7 +155,8 @@ class Placement:
 
         unused = total - sum(row[ALL_QUEUES.running] for row in others) - sum(row[ALL_QUEUES.reserved] for row in awake)
         room = max(0, unused - sum(map(_count_idle_threads, available)))
-        share, peers = self._find_share(total, available, now_ms)
+        share, peers = self._find_share(total, available)
+        self._own[SHARE] = share
         least_load = min((row[LOAD] for row in peers), default=total)
         limit = min(share, least_load + 1 + least_load // 4, room)
         if pool.waiting:  # It is too late to leave those to a sibling.
@@ -163,7 +164,7 @@ class Placement:
         limit = max(limit, self._force_fetch(now_ms, is_deferring=limit <= pool.running < unused))
         caps = self._find_caps(others, awake)
 
-        self._resize_threads(limit, share, total - sum(max(row[THREADS], row[LOAD]) for row in others))
+        self._resize_threads(limit, total - sum(max(row[SHARE], row[LOAD]) for row in available))
         self._resize_part(others)
         self._resize_slots(limit, caps, allowed=min(share, room))
         is_capped = any(pool.queues[queue].running == cap < self._caps[queue] for queue, cap in caps.items())
@@ -177,22 +178,22 @@ class Placement:
     def _write_row(self, now_ms: int) -> None:
         own, pool = self._own, self._pool
         own[IS_AVAILABLE] = all(consumer.fetcher.is_available(now_ms) for consumer in self._consumers)
-        is_refilling = any(consumer.queue.fetch.has_backlog for consumer in self._consumers)
-        own[LOAD] = max(pool.running, min(own[LOAD], self._allowed)) if is_refilling else pool.running
+        own[LOAD] = max(pool.running, min(own[LOAD], self._allowed)) if self._has_backlog() else pool.running
         own[THREADS] = self._threads.thread_count
         own[SEEN_AT_MS] = now_ms
 
-    def _find_share(self, total: int, available: list[memoryview], now_ms: int) -> tuple[int, list[memoryview]]:
+    def _has_backlog(self) -> bool:
+        return any(consumer.queue.fetch.has_backlog for consumer in self._consumers)
+
+    def _find_share(self, total: int, available: list[memoryview]) -> tuple[int, list[memoryview]]:
         """Return this process's share of the slots, and the siblings that are as good a place for the next job."""
         number = self._siblings.number
         share = split_evenly(total, number, (row[NUMBER] for row in available))
         free = [row for row in available if not is_contended(row)]
         if is_contended(self._own):
-            self._share_full_since_ms = inf
-            return (0, []) if free else (share, available)
-        self._share_full_since_ms = min(self._share_full_since_ms, now_ms) if self._own[LOAD] >= share else inf
-        if now_ms - self._share_full_since_ms >= _SETTLE_MS:
-            share = split_evenly(total, number, (row[NUMBER] for row in free))
+            return (0, []) if any(row[LOAD] < row[SHARE] for row in free) else (share, available)
+        if self._pool.running >= share and not self._has_backlog():
+            share = min(self._pool.running + 1, split_evenly(total, number, (row[NUMBER] for row in free)))
         return share, free
 
     def _force_fetch(self, now_ms: int, *, is_deferring: bool) -> int:
@@ -227,13 +228,10 @@ class Placement:
             for consumer in self._consumers:
                 consumer.run_queue.wake_fetcher()
 
-    def _resize_threads(self, limit: int, share: int, left_by_siblings: int) -> None:
+    def _resize_threads(self, limit: int, left_by_siblings: int) -> None:
         """Keep the command's threads within its concurrency, since even an idle one may hold a database connection."""
-        threads, needed = self._threads, max(limit, self._pool.running + self._pool.reserved)
-        if threads.thread_count < left_by_siblings or not self.has_siblings:
-            threads.resize(max(needed, threads.thread_count))
-        else:
-            threads.resize(max(needed, share if self._own[IS_AVAILABLE] else left_by_siblings))
+        needed = max(limit, self._pool.running + self._pool.reserved)
+        self._threads.resize(max(needed, min(self._threads.thread_count, left_by_siblings)))
 
     def _resize_part(self, others: Sequence[memoryview]) -> None:
         """Adjust what only depends on the number of siblings."""

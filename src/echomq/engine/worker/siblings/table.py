@@ -28,13 +28,15 @@ IS_CONTENDED: Final = 3
 """Whether its threads have to wait for the interpreter lock."""
 LOAD: Final = 4
 """The jobs that it runs. During a backlog, the most that it has run at once, since it refills every slot."""
-THREADS: Final = 5
+SHARE: Final = 5
+"""The slots that it would fill if there were enough jobs."""
+THREADS: Final = 6
 """Its threads for jobs, including idle ones."""
-TASK_PROCESSES: Final = 6
+TASK_PROCESSES: Final = 7
 """The task processes that it uses or may use."""
-AWAITING_PROCESSES: Final = 7
+AWAITING_PROCESSES: Final = 8
 """How many of its `SlotFields.awaiting` jobs occupy a task process."""
-AWAITING_SINCE_MS: Final = 8
+AWAITING_SINCE_MS: Final = 9
 """The oldest of the times at which each of those jobs was last known to wait."""
 
 

@@ -163,3 +163,25 @@ async def test_threads_do_not_queue_up_to_wake_others(pool: ThreadPool) -> None:
         proceed.set()
         assert all(finished.acquire(timeout=10) for _ in range(4))
     assert finished.acquire(timeout=10)
+
+
+async def test_surplus_threads_clean_up_and_exit_once_they_are_idle() -> None:
+    exited: list[int] = []
+    pool = ThreadPool(4, "test", on_surplus=lambda: exited.append(threading.get_ident()))
+    barrier, gate = threading.Barrier(4), threading.Event()
+
+    def run() -> int:
+        if barrier.wait() < 2:
+            gate.wait()
+        return threading.get_ident()
+
+    with contextlib.closing(pool):
+        calls = [asyncio.ensure_future(pool.run(run)) for _ in range(4)]
+        await wait_until(lambda: sum(call.done() for call in calls) == 2)
+        pool.resize(1)
+        await wait_until(lambda: pool.thread_count == 2)
+        gate.set()
+        threads = await asyncio.gather(*calls)
+        await wait_until(lambda: pool.thread_count == 1)
+        assert {*exited, await pool.run(threading.get_ident)} == set(threads)
+        assert len(exited) == 3
