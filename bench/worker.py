@@ -78,7 +78,7 @@ def _parse_arguments() -> argparse.Namespace:
     parser.add_argument("--rounds", type=int, help="the number of rounds, instead of each scenario's own")
     parser.add_argument("--seconds", type=float, default=0.8, help="the intended length of a run of no-op jobs")
     parser.add_argument("--jobs", type=int, help="use this many jobs per run instead, to try the benchmark out")
-    parser.add_argument("--timeout", type=float, default=30.0, help="seconds until a queue counts as hanging")
+    parser.add_argument("--timeout", type=float, default=180.0, help="seconds until a queue counts as hanging")
     parser.add_argument("--save", type=Path, help="merge the results into this file after each scenario")
     parser.add_argument("--peers", type=Path, default=Path(__file__).parent / ".peers", help="where they are installed")
     return parser.parse_args()

@@ -4,6 +4,7 @@ import json
 import math
 import mmap
 import os
+import re
 import shlex
 import signal
 import statistics
@@ -20,7 +21,7 @@ from typing import Any
 import psutil
 from redis import Redis
 
-from comparison.queues import QUEUES, RECOMMENDED_FLAGS, Installation
+from comparison.queues import QUEUES, Installation
 from comparison.scenarios import PAYLOAD_BYTES, RECOMMENDED_SERVER, Scenario, Setup
 from echomq.protocol.retention.records import HistoryLimits
 from tests.support.postgres import postgres_cluster
@@ -31,7 +32,7 @@ BENCH = Path(__file__).resolve().parent.parent
 WARM_UP = 0.2  # The share of a run's jobs that is not timed.
 POLL_S = 0.004
 COOL_DOWN = 0.15  # The share of real jobs at the end of a run that is not timed.
-NEIGHBOR_JOBS = 29
+NEIGHBOR_JOBS = 309  # Eight run alone, then comes the long job, and 300 run beside it.
 STARTUP_JOBS = 3
 SETTLE_S = 1
 MEMORY_JOBS = 3_000
@@ -97,6 +98,11 @@ class _Worker:
     def memory_bytes(self) -> int:
         return sum(process.memory_full_info().pss for process in self.tree())
 
+    def anonymous_bytes(self) -> int:
+        """Leave out mapped files, which the system can drop, and which other programs share."""
+        text = "".join(Path(f"/proc/{process.pid}/smaps_rollup").read_text() for process in self.tree())
+        return 1024 * sum(map(int, re.findall(r"Pss_Anon:\s+(\d+)", text)))
+
     def error(self, problem: str) -> MeasurementError:
         return MeasurementError(f"the worker {problem}\n{self.log.read_text(errors='replace')[-1500:]}")
 
@@ -150,19 +156,44 @@ class Bench(ExitStack):
 
     def _measure_work(self, setup: Setup, server: _Server) -> Sample:
         """Time the middle of a backlog, so that as many jobs are half done when the clock starts as when it stops."""
-        if setup not in self._snapshots:
-            self._save_backlog(setup, server, self._jobs or self._scenario.jobs_per_core * psutil.cpu_count())
-        sample, ends = self._drain(setup, server)
+        sample, ends = self._drain_work(setup, server)
         first, last = int(len(ends) * WARM_UP), int(len(ends) * (1 - COOL_DOWN))
         return {**sample, "rate": (last - first) * 1e9 / (ends[last] - ends[first])}
 
-    def _measure_neighbor(self, setup: Setup, server: _Server) -> Sample:
-        """Time short jobs beside a long one. Only some share its process, so a median would jump between two values."""
+    def _measure_backlog(self, setup: Setup, server: _Server) -> Sample:
+        """Time a long backlog from the end of its first job, which includes the time that it takes to add processes."""
+        sample, ends = self._drain_work(setup, server)
+        return {**sample, "rate": (len(ends) - 1) * 1e9 / (ends[-1] - ends[0])}
+
+    def _drain_work(self, setup: Setup, server: _Server) -> tuple[Sample, list[int]]:
+        if setup not in self._snapshots:
+            self._save_backlog(setup, server, self._work_count())
+        return self._drain(setup, server)
+
+    def _work_count(self) -> int:
+        return self._jobs or self._scenario.jobs_per_core * psutil.cpu_count()
+
+    def _measure_burst(self, setup: Setup, server: _Server) -> Sample:
+        """Time jobs that reach a new, idle worker together, from the first enqueue until the last has ended."""
         server.client.flushall()
-        self._reset_times(NEIGHBOR_JOBS)
+        times = self._reset_times(self._work_count())
+        with self._idle_workers(setup, server) as [worker]:
+            started = self._produce(setup, server, "burst", len(times))
+            self._wait_for_jobs(worker, setup, server, times)
+        return {"rate": len(times) * 1e9 / (max(times) - started)}
+
+    def _measure_neighbor(self, setup: Setup, server: _Server) -> Sample:
+        """Time short jobs beside a long one, on a new worker."""
+        server.client.flushall()
+        times = self._reset_times(self._jobs or NEIGHBOR_JOBS)
         with self._idle_workers(setup, server):
-            alone, beside = self._produce(setup, server, "neighbor", NEIGHBOR_JOBS)
-        return {"mean_ms": statistics.mean(beside), "max_ms": max(beside), "alone_ms": statistics.median(alone)}
+            alone, beside = self._produce(setup, server, "neighbor", len(times))
+        return {
+            "p50_ms": statistics.median(beside),
+            "p90_ms": statistics.quantiles(beside, n=10, method="inclusive")[-1],
+            "max_ms": max(beside),
+            "alone_ms": statistics.median(alone),
+        }
 
     def _measure_startup(self, setup: Setup, server: _Server) -> Sample:
         """Time new producers and a new worker, and measure the worker's memory once it is idle."""
@@ -184,6 +215,7 @@ class Bench(ExitStack):
             return {
                 "first_job_ms": (min(times) - launched) / 1e6,
                 "idle_mb": worker.memory_bytes() / 1e6,
+                "anonymous_mb": worker.anonymous_bytes() / 1e6,
                 "producer_ms": statistics.median(producer_ms),
                 "processes": len(worker.tree()),
             }
@@ -397,7 +429,7 @@ class Bench(ExitStack):
     def _worker(self, setup: Setup, server: _Server, number: int = 0) -> Iterator[_Worker]:
         """Run a worker by its own command, with its output going to a file."""
         queue, log = QUEUES[setup.queue], self._directory / f"worker-{number}.log"
-        flags = RECOMMENDED_FLAGS if setup.settings == "recommended" else ""
+        flags = "" if setup.settings == "default" else setup.settings
         if setup.task == "steady":
             flags = queue.steady.format(number=number)
         command = shlex.split(f"{queue.command} {flags}")

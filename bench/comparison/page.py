@@ -15,7 +15,7 @@ from typing import Any
 
 from comparison.capacity import capacity_blocks
 from comparison.markdown import number, table
-from comparison.queues import QUEUES, RECOMMENDED_FLAGS
+from comparison.queues import QUEUES
 from comparison.results import TARGETS, Results, Row
 from comparison.scenarios import GROUPS, SCENARIOS
 
@@ -42,10 +42,12 @@ class Metric:
 
 _CPU = (Metric("worker_us", "Worker CPU per job, µs"), Metric("server_us", "Server CPU per job, µs"))
 _RATE = Metric("rate", "Jobs per second", is_rate=True, is_ranked=True)
-_MEAN = Metric("mean_ms", "Mean, ms", is_ranked=True)
+_MEDIAN = Metric("p50_ms", "Median, ms", is_ranked=True)
+_P90 = Metric("p90_ms", "90th percentile, ms", is_ranked=True)
 _SLOWEST = Metric("max_ms", "Slowest job, ms", is_ranked=True)
 _FIRST_JOB = Metric("first_job_ms", "Command to first job, ms", is_ranked=True)
 _IDLE_MEMORY = Metric("idle_mb", "Idle memory, MB", is_ranked=True)
+_ANONYMOUS_MEMORY = Metric("anonymous_mb", "Anonymous memory, MB", is_ranked=True)
 _PRODUCER = Metric("producer_ms", "Import and enqueue, ms", is_ranked=True)
 # The first metric of each method of measurement orders the table and is drawn.
 METRICS = {
@@ -62,8 +64,10 @@ METRICS = {
     ),
     "drain": (_RATE, *_CPU),
     "work": (_RATE, *_CPU),
-    "neighbor": (_MEAN, _SLOWEST, Metric("alone_ms", "Without the long job, ms")),
-    "startup": (_FIRST_JOB, _IDLE_MEMORY, _PRODUCER),
+    "backlog": (_RATE, *_CPU),
+    "burst": (_RATE,),
+    "neighbor": (_MEDIAN, _P90, _SLOWEST, Metric("alone_ms", "Without the long job, ms")),
+    "startup": (_FIRST_JOB, _IDLE_MEMORY, _ANONYMOUS_MEMORY, _PRODUCER),
     "memory": (Metric("bytes", "Bytes per job", is_ranked=True),),
     "enqueue": (
         Metric("single", "Jobs per second, one at a time", is_rate=True, is_ranked=True),
@@ -73,15 +77,17 @@ METRICS = {
 # The rows of the table that the README leads with: the scenario, the metric and the heading.
 SUMMARY = (
     ("highlight", _RATE, "Pure Python (Pygments), jobs/s"),
+    ("burst", _RATE, "A ten-second burst of pure Python, jobs/s"),
     ("thumbnail", _RATE, "Thumbnails (Pillow), jobs/s"),
     ("django", _RATE, "Django with PostgreSQL and a template, jobs/s"),
-    ("neighbor", _MEAN, "20 queries beside a long pure-Python job, mean ms"),
+    ("neighbor", _MEDIAN, "20 queries beside a long pure-Python job, median ms"),
+    ("neighbor", _P90, "Their 90th percentile, ms"),
     ("neighbor", _SLOWEST, "The slowest of those jobs, ms"),
     ("startup", _FIRST_JOB, "From the command to the end of the first job, ms"),
     ("startup", _IDLE_MEMORY, "Memory of an idle worker, MB"),
+    ("django-startup", _ANONYMOUS_MEMORY, "Its anonymous memory with Django, MB"),
     ("startup", _PRODUCER, "A new interpreter imports the tasks and enqueues, ms"),
 )
-OWN_HEADINGS = {"default": "echomq", "recommended": f"echomq `{RECOMMENDED_FLAGS}`"}
 CHARTED = ("highlight", "thumbnail", "django", "steady-200", "defaults")
 PUBLISHED = [name for name in GROUPS["published"] if name != "capacity"]
 
@@ -91,7 +97,7 @@ def main() -> None:
     results, is_check = Results.load(RESULTS), "--check" in sys.argv
     blocks = {
         "summary": _summary(results),
-        "targets": table(("Measurement", "Target", *OWN_HEADINGS.values(), "Result"), _targets(results)),
+        "targets": table(("Measurement", "Target", "echomq", "Result"), _targets(results)),
         "overhead": _overhead(results),
         "losses": table(("Scenario", "Configuration", "echomq", "Ahead of it"), _losses(results)),
         "machine": _machine(results),
@@ -121,10 +127,9 @@ def _summary(results: Results) -> str:
         lines.append((heading, *(_summary_cell(row, rows, metric) for row in rows)))
     peers = [QUEUES[row.setup.queue].title for row in results.rows("highlight") if row.is_peer]
     text = (
-        f"Real work on {results.machine['cpu'].partition(' (')[0]}, with each queue's default worker command, and with "
-        "the flag that we recommend for production.\nDramatiq and Celery start a process per core by default, and "
-        "echomq starts one. **Bold marks where echomq loses**,\nwith its ratio to the better of the other two.\n\n"
-    ) + table(("Measurement", *OWN_HEADINGS.values(), *peers), lines, is_numeric=True)
+        f"Real work on {results.machine['cpu'].partition(' (')[0]}, with each queue's default worker command.\n"
+        "**Bold marks where echomq loses**, with its ratio to the better of the other two.\n\n"
+    ) + table(("Measurement", "echomq", *peers), lines, is_numeric=True)
     is_provisional = any(
         len(samples) < min(MIN_ROUNDS, SCENARIOS[name].rounds)
         for name in PUBLISHED
@@ -146,14 +151,12 @@ def _summary_cell(row: Row, rows: list[Row], metric: Metric) -> str:
 def _targets(results: Results) -> Iterator[tuple[str, ...]]:
     headings = {(name, metric.key): heading for name, metric, heading in SUMMARY}
     for target in TARGETS:
-        ratios = {settings: target.ratio(results, settings) for settings in OWN_HEADINGS}
-        bound = "At least" if target.metric == "rate" else "At most"
-        peer = QUEUES[target.peers[0]].title if len(target.peers) == 1 else "the best"
+        ratio = target.ratio(results)
         yield (
             headings[target.scenario, target.metric].rpartition(",")[0],
-            f"{bound} {target.limit}× {peer}, with {target.settings} settings",
-            *(f"{ratio:.2f}×" for ratio in ratios.values()),
-            "Met" if target.is_met(ratios[target.settings]) else "**Missed**",
+            f"{'At least' if target.metric == 'rate' else 'At most'} {target.limit}×",
+            f"{ratio:.2f}×",
+            "Met" if target.is_met(ratio) else "**Missed**",
         )
 
 
@@ -163,7 +166,7 @@ def _overhead(results: Results) -> str:
     items.append(("defaults", _RATE, "Draining a backlog, jobs per second"))
     lines = ["Jobs that only sleep or do nothing show echomq's own overhead. cauli has a Rust core.\n"]
     for name, metric, heading in items:
-        [ours] = results.rows(name, queue="echomq", server="plain")
+        [ours] = results.rows(name, queue="echomq", server="plain", lanes=0)
         verdict = _verdict(ours, [row for row in results.rows(name) if row.is_peer], metric)
         title, _, unit = heading.partition(", ")
         lines.append(f"- {title}: {number(ours[metric.key])} {unit}, {verdict}.")
@@ -288,8 +291,8 @@ def _label(row: Row, rows: list[Row]) -> str:
     """Name a row by its queue, and by what distinguishes it from the scenario's other rows."""
     setup = row.setup
     words = [QUEUES[setup.queue].title]
-    if len({other.setup.settings for other in rows if other.setup.queue == setup.queue}) > 1:
-        words.append(setup.settings)
+    if setup.lanes:
+        words.append(f"{setup.lanes} lanes")
     if setup.queue == "echomq" and any(other.setup.server == "module" for other in rows):
         words.append("module" if setup.server == "module" else "Lua")
     if any(other.setup.server == "recommended" for other in rows):

@@ -12,7 +12,6 @@ from redis import Redis
 AT_LEAST_ONCE = "At least once"
 ROOT = Path(__file__).resolve().parents[2]
 WORK_PACKAGES = ("django", "psycopg[binary]", "pillow", "pygments")
-RECOMMENDED_FLAGS = "--processes auto"
 
 
 class UnavailableError(Exception):
@@ -75,7 +74,7 @@ _QUEUES = (
         "echomq",
         packages=("--editable", f"{ROOT}[django]", *WORK_PACKAGES),
         command="echomq worker peers.own:app",
-        defaults="1 process, 10 jobs at a time, a log line and a history record per job",
+        defaults="Up to 1 process per core, 10 jobs at a time, a log line and a history record per job",
         unfinished=unfinished_jobs("default"),
         speed=15_000,
     ),

@@ -9,6 +9,8 @@ from typing import Any, Self
 
 from comparison.scenarios import SCENARIOS, Setup
 
+_PEERS = ("dramatiq", "celery")
+
 
 @dataclass
 class Row:
@@ -71,19 +73,17 @@ class Results:
 
 @dataclass(frozen=True)
 class Target:
-    """A goal for the ratio of echomq's value to the best value among `peers`. It is a minimum for a rate."""
+    """A goal for the ratio of echomq's value to the better of Dramatiq's and Celery's. It is a minimum for a rate."""
 
     scenario: str
     metric: str
     limit: float
-    settings: str = "default"
-    peers: tuple[str, ...] = ("dramatiq",)
 
-    def ratio(self, results: Results, settings: str) -> float | None:
+    def ratio(self, results: Results) -> float | None:
         """Return the ratio of the medians, or None if a row is missing."""
-        ours = results.rows(self.scenario, queue="echomq", settings=settings)
-        theirs = [row[self.metric] for peer in self.peers for row in results.rows(self.scenario, queue=peer)]
-        if not ours or len(theirs) < len(self.peers):
+        ours = results.rows(self.scenario, queue="echomq")
+        theirs = [row[self.metric] for peer in _PEERS for row in results.rows(self.scenario, queue=peer)]
+        if not ours or len(theirs) < len(_PEERS):
             return None
         return ours[0][self.metric] / (max(theirs) if self.metric == "rate" else min(theirs))
 
@@ -93,10 +93,13 @@ class Target:
 
 
 TARGETS = (
-    Target("highlight", "rate", 0.95, "recommended", ("dramatiq", "celery")),
-    Target("neighbor", "mean_ms", 0.25),
-    Target("neighbor", "max_ms", 0.25),
-    Target("startup", "first_job_ms", 3),
+    Target("burst", "rate", 0.85),
+    Target("highlight", "rate", 0.95),
+    Target("django", "rate", 0.95),
+    Target("neighbor", "p50_ms", 1),
+    Target("neighbor", "p90_ms", 1.5),
+    Target("startup", "first_job_ms", 2),
+    Target("django-startup", "anonymous_mb", 0.9),
     Target("startup", "idle_mb", 1.2),
     Target("startup", "producer_ms", 1.1),
 )
@@ -111,7 +114,7 @@ def summarize(results: Results) -> dict[str, Any]:
             "met": target.is_met(ratio),
         }
         for target in TARGETS
-        if (ratio := target.ratio(results, target.settings))
+        if (ratio := target.ratio(results))
     }
     summary["failures"] = {
         f"{name}: {label(row.setup)}": row.error

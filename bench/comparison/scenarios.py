@@ -16,7 +16,7 @@ class Setup:
     Attributes:
         queue: A key of `QUEUES`.
         task: Selects the task function in `peers.workload`.
-        settings: `default`, or `recommended` for echomq with `RECOMMENDED_FLAGS`.
+        settings: `default`, or the flags to add to the worker's command.
         server: `plain`, `module` (has the native module) or `recommended` (has `RECOMMENDED_SERVER`).
         lanes: The number of lanes to spread the jobs over.
         workers: The number of workers.
@@ -60,28 +60,33 @@ class Scenario:
 
 
 def _real(task: str) -> tuple[Setup, ...]:
-    return Setup("echomq", task), Setup("echomq", task, "recommended"), Setup("dramatiq", task), Setup("celery", task)
+    return Setup("echomq", task), Setup("dramatiq", task), Setup("celery", task)
 
 
 def _each(task: str, *, server: str = "plain", workers: int = 1) -> tuple[Setup, ...]:
     return tuple(Setup(name, task, server=server, workers=workers) for name in QUEUES)
 
 
-def _with_intervals(scenario: Scenario, setup: Setup) -> Scenario:
-    return replace(scenario, setups=tuple(replace(setup, switch_ms=ms) for ms in SWITCH_INTERVALS_MS))
+def _with_intervals(name: str, setup: Setup, *, jobs_per_core: int = 0) -> Scenario:
+    setups = tuple(replace(setup, switch_ms=ms) for ms in SWITCH_INTERVALS_MS)
+    return replace(_REAL[name], setups=setups, jobs_per_core=jobs_per_core)
 
 
 _STEADY = Setup("echomq", "steady", workers=4)
 _REAL = {
-    "highlight": Scenario("Pure Python", "work", _real("highlight"), jobs_per_core=170),
+    "burst": Scenario("Pure Python, a burst", "burst", _real("highlight"), jobs_per_core=400),
+    "highlight": Scenario("Pure Python, a backlog", "backlog", _real("highlight"), jobs_per_core=2_400),
     "thumbnail": Scenario("Thumbnails", "work", _real("thumbnail"), jobs_per_core=120),
-    "django": Scenario("Django", "work", _real("receipt"), jobs_per_core=350, has_database=True),
+    "django": Scenario("Django", "backlog", _real("receipt"), jobs_per_core=10_000, has_database=True),
     "neighbor": Scenario("20 queries beside a long job", "neighbor", _real("neighbor"), has_database=True),
     "startup": Scenario("Start-up", "startup", _real("sync")),
+    "django-startup": Scenario("Start-up with Django", "startup", _real("receipt"), has_database=True),
 }
 _OVERHEAD = {
     "steady-200": Scenario(
-        "200 jobs per second, 4 workers", "steady", (replace(_STEADY, server="module"), *_each("steady", workers=4))
+        "200 jobs per second, 4 workers",
+        "steady",
+        (replace(_STEADY, server="module"), replace(_STEADY, lanes=100), *_each("steady", workers=4)),
     ),
     "defaults": Scenario("Tasks that do nothing", "drain", _each("sync")),
 }
@@ -101,10 +106,10 @@ _DETAILS = {
     ),
 }
 _SWITCH = {
-    "switch-highlight": _with_intervals(_REAL["highlight"], Setup("echomq", "highlight", "recommended")),
-    "switch-default": _with_intervals(_REAL["highlight"], Setup("echomq", "highlight")),
+    "switch-highlight": _with_intervals("highlight", Setup("echomq", "highlight"), jobs_per_core=300),
+    "switch-django": _with_intervals("django", Setup("echomq", "receipt"), jobs_per_core=1_200),
     # With one process, every short job shares the interpreter with the long job.
-    "switch-neighbor": _with_intervals(_REAL["neighbor"], Setup("echomq", "neighbor")),
+    "switch-neighbor": _with_intervals("neighbor", Setup("echomq", "neighbor", "--processes 1")),
 }
 SCENARIOS = _REAL | _OVERHEAD | _DETAILS | _SWITCH
 GROUPS = {

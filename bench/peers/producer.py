@@ -3,6 +3,7 @@
     python -m peers.producer APPLICATION ROLE COUNT PAYLOAD_BYTES [JOBS_PER_SECOND]
 
 - `fill` enqueues COUNT jobs with the fastest API.
+- `burst` does the same, and reports when it began.
 - `rates` reports jobs per second, for COUNT jobs one at a time and for `BULK_FACTOR` times as many in bulk.
 - `neighbor` enqueues each job when the previous one has run, and reports the durations without and with the long job.
 - `steady` enqueues with exponential gaps to random lanes, and reports the time before each call.
@@ -69,6 +70,13 @@ def rates() -> object:
     return found
 
 
+def burst() -> object:
+    """Run the `burst` role."""
+    started = time.monotonic_ns()
+    fill()
+    return started
+
+
 def neighbor() -> object:
     """Run the `neighbor` role."""
     for number, item in enumerate(payloads(count)):
@@ -91,4 +99,4 @@ def steady() -> object:
     return sent
 
 
-print(json.dumps({"fill": fill, "rates": rates, "neighbor": neighbor, "steady": steady}[role]()))
+print(json.dumps({"fill": fill, "burst": burst, "rates": rates, "neighbor": neighbor, "steady": steady}[role]()))
