@@ -83,8 +83,8 @@ class ChildListener(Protocol):
     def handle_ready(self, child: "ChildProcess") -> None:
         """Answer a process that has loaded the application."""
 
-    def handle_control(self, number: int, state: DesiredState) -> None:
-        """Remember what an operator has asked of a worker, for the processes that replace it."""
+    def handle_control(self, state: DesiredState) -> None:
+        """Remember what an operator has asked of the command, for its later processes."""
 
     def handle_metrics(self, child: "ChildProcess", metrics: MetricsReport) -> None:
         """Take the latest metrics of a process."""
@@ -350,7 +350,7 @@ class ChildProcess:
             case CredentialsUpdate(credentials):
                 self._credentials = credentials
             case DesiredState() as state:
-                self._listener.handle_control(self.number, state)
+                self._listener.handle_control(state)
             case MetricsReport() as metrics:
                 self._listener.handle_metrics(self, metrics)
             case WorkerFailed():

@@ -4,8 +4,8 @@ The supervisor never imports the application, so no task can block it.
 
 A credentials callback is user code too, so worker processes call it and send the result over the control channel.
 
-An operator can pause, resize, drain or stop a worker process remotely. The supervisor remembers this `DesiredState`
-and passes it to the process's replacements, along with the control id under which they receive further requests.
+An operator can pause, resize, drain or stop the command remotely. Its processes receive those requests under one control
+id. The supervisor remembers the `DesiredState`, so that every later process starts in it.
 """
 
 import asyncio
@@ -13,6 +13,7 @@ import contextlib
 import logging
 import os
 import signal
+from collections import Counter
 from collections.abc import Callable
 from functools import partial
 from importlib.util import find_spec
@@ -90,8 +91,9 @@ class Supervisor:
         self._children: set[ChildProcess] = set()
         self._siblings = SiblingTable.create(_MAX_SIBLING_ROWS)
         self._timed_out: dict[TimedOutJob, ChildProcess | None] = {}  # With the process that was asked to fail each.
-        self._desired = dict.fromkeys(range(1, config.processes + 1), DesiredState())
-        self._failed_starts = dict.fromkeys(self._desired, 0)
+        self._control_id = SYSTEM_RANDOM.token_hex(8)
+        self._desired = DesiredState()
+        self._failed_starts: Counter[int] = Counter()
         self._stopping = asyncio.Event()
         self._out_of_time = asyncio.Event()
         self._is_quiet = False  # Set by SIGTSTP: finish the running jobs, start no more, and wait to be stopped.
@@ -151,8 +153,7 @@ class Supervisor:
         """Keep one process serving until shutdown, while those that it has replaced drain."""
         backoff = ExponentialBackoff(SYSTEM_RANDOM, initial_ms=_INITIAL_RESTART_DELAY_MS, max_ms=_MAX_RESTART_DELAY_MS)
         retired: set[asyncio.Task[None]] = set()
-        control_id = SYSTEM_RANDOM.token_hex(8)
-        while not (self._stopping.is_set() or self._is_out_of_service(number)):
+        while not (self._stopping.is_set() or self._is_out_of_service):
             wakeup = self._wakeup  # Captured first, so that a change during a failing startup is not missed.
             try:
                 child = ChildProcess(
@@ -161,7 +162,7 @@ class Supervisor:
                     self._launcher,
                     siblings=self._siblings,
                     lock_fd=lock_fd,
-                    control=ReportedControl(control_id, self._desired[number]),
+                    control=ReportedControl(self._control_id, self._desired),
                     listener=self,
                 )
             except OSError as error:
@@ -189,24 +190,23 @@ class Supervisor:
                 break
         await asyncio.gather(*retired)
 
-    def _is_out_of_service(self, number: int) -> bool:
-        """Return whether a process is not to be replaced, and so may drain for as long as it needs."""
-        return self._is_quiet or self._desired[number].is_ending
+    @property
+    def _is_out_of_service(self) -> bool:
+        """Whether the processes are not to be replaced, and so may drain for as long as they need."""
+        return self._is_quiet or self._desired.is_ending
 
     def handle_metrics(self, child: ChildProcess, metrics: MetricsReport) -> None:
         """Implement `ChildListener`."""
         self._metrics.update(child, metrics)
 
-    def handle_control(self, number: int, state: DesiredState) -> None:
+    def handle_control(self, state: DesiredState) -> None:
         """Implement `ChildListener`."""
-        self._desired[number] = state
+        self._desired = state
         if not state.is_ending:
             return
         if not self._stopping.is_set():
             self._reason = REASON_OPERATOR
-        for child in self._children:
-            if child.number == number:
-                child.shut_down(ShutdownPhase.GRACEFUL if state.stop else ShutdownPhase.DRAINING)
+        self._shut_down_processes(ShutdownPhase.GRACEFUL if state.stop else ShutdownPhase.DRAINING)
 
     def _draining(self, number: int) -> list[ChildProcess]:
         children = [child for child in self._children if child.number == number]
@@ -219,11 +219,11 @@ class Supervisor:
         """
         timeout_s = self._config.drain_timeout
         while len(draining := self._draining(number)) > limit:
-            if limit and not (self._stopping.is_set() or self._is_out_of_service(number)):
+            if limit and not (self._stopping.is_set() or self._is_out_of_service):
                 pids = ", ".join(str(child.pid) for child in draining)
                 LOG.warning("Reached --max-draining: process %d is replaced when one of pids %s exits", number, pids)
             await wait_for_any(*(child.wait_until(ProcessState.EXITED) for child in draining), timeout_s=timeout_s)
-            if len(self._draining(number)) == len(draining) and not self._is_out_of_service(number):
+            if len(self._draining(number)) == len(draining) and not self._is_out_of_service:
                 for child in draining:
                     child.end_draining()
 
@@ -280,7 +280,7 @@ class Supervisor:
     def handle_ready(self, child: ChildProcess) -> None:
         """Implement `ChildListener`."""
         self._started.add(child.number)
-        self._failed_starts = dict.fromkeys(self._desired, 0)
+        self._failed_starts.clear()
         for predecessor in self._draining(child.number):
             if predecessor is not child:
                 predecessor.shut_down(ShutdownPhase.DRAINING)
@@ -341,7 +341,7 @@ class Supervisor:
             await wait_event(wakeup, delay_s)
 
     def _collect_report(self, child: ChildProcess) -> None:
-        is_stopped = self._stopping.is_set() or self._desired[child.number].is_ending
+        is_stopped = self._stopping.is_set() or self._desired.is_ending
         is_final = child.has_finished_burst or is_stopped
         if is_final and child.exit_code == WorkerExitCode.FAILED:
             self._exit_code = self._exit_code or WorkerExitCode.FAILED
