@@ -267,7 +267,7 @@ def allowed_cpus() -> set[int]:
 def available_cpus(root: Path = Path("/")) -> int:
     """Return the number of CPUs that the affinity mask and the quotas allow, rounded up. Tests replace `root`."""
     count = len(allowed_cpus())
-    for directory in _list_cgroups(root):
+    for directory in list_cgroups("cpu", root):
         for names in (["cpu.max"], ["cpu.cfs_quota_us", "cpu.cfs_period_us"]):  # Versions 2 and 1.
             with contextlib.suppress(OSError, ValueError):  # Without a limit, the quota is "max" or -1.
                 quota, period = (int(word) for name in names for word in (directory / name).read_text().split())
@@ -276,13 +276,13 @@ def available_cpus(root: Path = Path("/")) -> int:
     return count
 
 
-def _list_cgroups(root: Path) -> Iterator[Path]:
+def list_cgroups(controller: str, root: Path) -> Iterator[Path]:
     """Yield this process's control groups and their ancestors. A container may have its own group at the top."""
     with contextlib.suppress(OSError, ValueError):
         for line in (root / "proc/self/cgroup").read_text().splitlines():
             _, controllers, path = line.split(":", 2)
-            if not controllers or "cpu" in controllers.split(","):
+            if not controllers or controller in controllers.split(","):
                 group = PurePosixPath(path.lstrip("/"))
                 for ancestor in (group, *group.parents):
-                    for mount in ("cpu", controllers) if controllers else ("",):
+                    for mount in (controller, controllers) if controllers else ("",):
                         yield root / "sys/fs/cgroup" / mount / ancestor

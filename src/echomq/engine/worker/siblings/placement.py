@@ -36,6 +36,7 @@ from echomq.engine.worker.siblings.table import (
     SHARE,
     TASK_PROCESSES,
     THREADS,
+    TOTAL_SLOTS,
     Siblings,
     fields_by_queue,
     is_contended,
@@ -156,7 +157,7 @@ class Placement:
         unused = total - sum(row[ALL_QUEUES.running] for row in others) - sum(row[ALL_QUEUES.reserved] for row in awake)
         room = max(0, unused - sum(map(_count_idle_threads, available)))
         share, peers = self._find_share(total, available)
-        self._own[SHARE] = share
+        self._own[SHARE], self._own[TOTAL_SLOTS] = share, total
         least_load = min((row[LOAD] for row in peers), default=total)
         limit = min(share, least_load + 1 + least_load // 4, room)
         if pool.waiting:  # It is too late to leave those to a sibling.

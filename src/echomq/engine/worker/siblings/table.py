@@ -30,13 +30,15 @@ LOAD: Final = 4
 """The jobs that it runs. During a backlog, the most that it has run at once, since it refills every slot."""
 SHARE: Final = 5
 """The slots that it would fill if there were enough jobs."""
-THREADS: Final = 6
+TOTAL_SLOTS: Final = 6
+"""The slots that the command can fill, given the caps of its queues."""
+THREADS: Final = 7
 """Its threads for jobs, including idle ones."""
-TASK_PROCESSES: Final = 7
+TASK_PROCESSES: Final = 8
 """The task processes that it uses or may use."""
-AWAITING_PROCESSES: Final = 8
+AWAITING_PROCESSES: Final = 9
 """How many of its `SlotFields.awaiting` jobs occupy a task process."""
-AWAITING_SINCE_MS: Final = 9
+AWAITING_SINCE_MS: Final = 10
 """The oldest of the times at which each of those jobs was last known to wait."""
 
 

@@ -1,0 +1,166 @@
+"""Decides when `--processes auto` adds a worker process, and logs each decision.
+
+Another process only helps if each of the present ones uses a whole core, and has threads that wait for its interpreter
+lock. It costs a copy of their memory, which is measured at that moment, because the first job often loads a model.
+"""
+
+import contextlib
+from collections.abc import Mapping
+from pathlib import Path
+from typing import Final, NamedTuple
+
+import psutil
+
+from echomq._utils.text import pluralize
+from echomq.engine.worker.siblings.table import TOTAL_SLOTS, is_contended
+from echomq.engine.worker.stats import private_bytes
+from echomq.processes.subprocesses import available_cpus, list_cgroups
+from echomq.supervisor.log_config import LOG
+
+_MIB: Final = 2**20
+_MIN_CONTENDED_S: Final = 0.25
+"""One job that computes for a moment is not worth a process that stays for good."""
+_MIN_USED_CORES: Final = 0.75
+"""Below this, the jobs mostly wait, or other programs leave no core for another process."""
+_MAX_BYTES_GAINED_PER_S: Final = 20 * _MIB
+"""A process that has grown faster since the contention began may be loading a model, so its size is not known yet."""
+_MAX_PROCESS_BYTES: Final = 512 * _MIB
+"""A larger process probably holds a model, possibly on a GPU, whose free memory is unknown."""
+_ROOM_FACTOR: Final = 3
+"""The free memory must hold the copy, a replacement beside a draining process, and as much again for the jobs."""
+# The files with a control group's limit and its use, and the prefix in `memory.stat`, for versions 2 and 1.
+_MEMORY_FILES: Final = (
+    ("memory.max", "memory.current", ""),
+    ("memory.limit_in_bytes", "memory.usage_in_bytes", "total_"),
+)
+
+
+class _Usage(NamedTuple):
+    """What a process has used so far. Both are 0 if they cannot be read."""
+
+    cpu_s: float
+    resident_bytes: int
+
+
+class Growth:
+    """Watches the worker processes of a command that chooses their number itself.
+
+    Args:
+        is_preloaded: Whether a new process is a fork, which shares the memory of the import.
+
+    Attributes:
+        has_ended: Whether a process has failed to start, so that no more are added.
+    """
+
+    def __init__(self, *, is_preloaded: bool) -> None:
+        self._is_preloaded = is_preloaded
+        self.has_ended = False
+        self._contended_since = 0.0
+        self._initial_usage: dict[int, _Usage] = {}  # At that time, by pid. Empty unless all processes are contended.
+        self._logged_obstacles: set[str] = set()
+
+    def should_add(self, rows: Mapping[int, memoryview], now: float) -> bool:
+        """Return whether to start a process now. Call this several times a second.
+
+        Args:
+            rows: Each process's row in the `SiblingTable`, by pid. Empty while any is starting or stopping.
+            now: The monotonic clock, in seconds.
+        """
+        if self.has_ended or not rows or not all(map(is_contended, rows.values())):
+            self._initial_usage = {}
+            return False
+        usage = {pid: _read_usage(pid) for pid in rows}
+        if usage.keys() != self._initial_usage.keys():
+            self._contended_since, self._initial_usage = now, usage
+        initial, elapsed_s = self._initial_usage, now - self._contended_since
+        gained_bytes = max(usage[pid].resident_bytes - initial[pid].resident_bytes for pid in rows)
+        if elapsed_s < _MIN_CONTENDED_S or gained_bytes > elapsed_s * _MAX_BYTES_GAINED_PER_S:
+            return False
+        self._initial_usage = {}
+        if any(0 < usage[pid].cpu_s < initial[pid].cpu_s + elapsed_s * _MIN_USED_CORES for pid in rows):
+            return False
+        return self._decide(usage, slots=min(row[TOTAL_SLOTS] for row in rows.values()))
+
+    def end(self, failure: str) -> None:
+        """Add no more processes, because the latest one has failed to start."""
+        self.has_ended = True
+        LOG.warning("%s, so no more are added. --processes N sets a fixed number.", failure)
+
+    def restart(self) -> None:
+        """Decide anew, because the processes are about to load new code."""
+        self.has_ended = False
+        self._logged_obstacles.clear()
+
+    def _decide(self, usage: Mapping[int, _Usage], *, slots: int) -> bool:
+        count, cpus = len(usage), available_cpus()
+        if count >= cpus:
+            return self._decline("cpus", count, f"the command may use {pluralize(cpus, 'CPU')}", "--processes N")
+        if count >= slots:
+            return self._decline("slots", count, f"the command has {pluralize(slots, 'slot')}", "--concurrency N")
+        size = max(each.resident_bytes for each in usage.values())
+        if self._is_preloaded:
+            size = max(private_bytes(list(usage)).values(), default=0)
+        room = available_memory()
+        if not size or room is None:
+            return self._decline("unknown", count, "the memory use cannot be read", "--processes N")
+        memory = f"another takes about {size / _MIB:.0f} MiB"
+        if size > _MAX_PROCESS_BYTES:
+            reason = f"{memory}, which is more than {_MAX_PROCESS_BYTES // _MIB} MiB"
+            return self._decline("size", count, reason, "--processes N")
+        memory += f" of the {room / _MIB:.0f} MiB that are free"
+        if size * _ROOM_FACTOR > room:
+            return self._decline("room", count, f"{memory}, which leaves too little", "--processes N")
+        LOG.info(
+            "Adding worker process %d: jobs keep the interpreter busy, the command may use %d CPUs, and %s."
+            " --processes %d prevents this.",
+            count + 1,
+            cpus,
+            memory,
+            count,
+        )
+        self._logged_obstacles.clear()
+        return True
+
+    def _decline(self, obstacle: str, count: int, reason: str, flag: str) -> bool:
+        if obstacle not in self._logged_obstacles:
+            self._logged_obstacles.add(obstacle)
+            LOG.info(
+                "Not adding worker process %d, although jobs keep the interpreter busy: %s. %s overrides this.",
+                count + 1,
+                reason,
+                flag,
+            )
+        return False
+
+
+def _read_usage(pid: int) -> _Usage:
+    try:
+        process = psutil.Process(pid)
+        times = process.cpu_times()
+        return _Usage(times.user + times.system, process.memory_info().rss)
+    except Exception:  # It has exited, or /proc is restricted.
+        return _Usage(0, 0)
+
+
+def available_memory(root: Path = Path("/")) -> int | None:
+    """Return the free bytes of the machine or the container, whichever has fewer. Tests replace `root`.
+
+    Cached files count as free, because the system drops them when it needs room. None means that nothing can be read.
+    """
+    amounts = []
+    with contextlib.suppress(Exception):  # /proc may be restricted.
+        amounts.append(psutil.virtual_memory().available)
+    for directory in list_cgroups("memory", root):
+        for limit_name, usage_name, prefix in _MEMORY_FILES:
+            with contextlib.suppress(OSError, ValueError):  # Without a limit, version 2 has the word "max".
+                limit, usage = (int((directory / name).read_text()) for name in (limit_name, usage_name))
+                amounts.append(max(0, limit - usage + _cached_bytes(directory, prefix)))
+    return min(amounts, default=None)
+
+
+def _cached_bytes(directory: Path, prefix: str) -> int:
+    try:
+        stats = dict(line.split() for line in (directory / "memory.stat").read_text().splitlines())
+    except OSError:  # Some sandboxes lack the file.
+        return 0
+    return sum(int(stats.get(f"{prefix}{name}", 0)) for name in ("active_file", "inactive_file"))
