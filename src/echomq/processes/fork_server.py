@@ -1,9 +1,11 @@
-"""The fork server of `--preload`: a copy of a worker process that has just imported the application.
+"""The fork server of `--preload`: a copy of the first worker process, made when it has just imported the application.
 
-It forks the task processes. The worker cannot do that itself, because its threads may hold locks and its connections
-would be shared. A request is one byte with the new process's file descriptors. The last is a socket for its status: the
-process reports there that it is running, and the server, as its parent, how it has ended. Task processes do not
-otherwise need the server, so their jobs survive it.
+It forks the other worker processes for the supervisor, and the task processes for all worker processes. Those cannot
+fork themselves, because their threads may hold locks and their connections would be shared. The server has its own
+session, and exits when all of its clients and forks have.
+
+A request is one byte for the kind of process, with its file descriptors. The last is a socket for its status: the
+process reports there that it is running, and the server, as its parent, how it has ended.
 """
 
 import asyncio
@@ -18,31 +20,31 @@ import subprocess
 import sys
 import traceback
 import weakref
-from collections.abc import Iterator, Sequence
-from typing import IO, Final, NamedTuple
+from collections.abc import Callable, Iterator, Sequence
+from typing import IO, Final, NamedTuple, NoReturn
 
 import psutil
 
 from echomq._utils.clock import SYSTEM_CLOCK
 from echomq._utils.signals import block_signals
-from echomq.processes import process_main
-from echomq.processes.subprocesses import SETUP_HOOK_VARIABLE, kill_session, open_child_channels
+from echomq.processes.subprocesses import kill_session, open_child_channels
 
 UNKNOWN_RETURNCODE: Final = 256
 """Stands for the return code of a process that is running, or that has outlived the server."""
 
 _STATUS: Final = struct.Struct("ii")  # The pid and the return code.
-_FDS_PER_REQUEST: Final = 4
+_WORKER, _TASK_PROCESS = b"w", b"t"
+_MAX_FDS_PER_REQUEST: Final = 4
 _FORK_TIMEOUT_S: Final = 60.0
 _POLL_INTERVAL_S: Final = 0.005
 
 
-class TaskProcessExit(SystemExit):
-    """Ends a forked task process. It must reach the interpreter, which then exits like any other."""
+class ForkExit(SystemExit):
+    """Ends a process that the server has forked. It must reach the interpreter, which then exits like any other."""
 
 
 class _ForkedProcess:
-    """The part of `Popen` that the pool uses, for a child of the server."""
+    """The part of `Popen` that the pool and the supervisor use, for a child of the server."""
 
     def __init__(self, pid: int, status: socket.socket) -> None:
         self.pid = pid
@@ -66,9 +68,14 @@ class _ForkedProcess:
         deadline = SYSTEM_CLOCK.monotonic() + timeout
         while (returncode := self.poll()) is None:
             if SYSTEM_CLOCK.monotonic() > deadline:
-                raise subprocess.TimeoutExpired(process_main.PROCESS_MARKER, timeout)
+                raise subprocess.TimeoutExpired(f"process {self.pid}", timeout)
             SYSTEM_CLOCK.sleep(_POLL_INTERVAL_S)
         return returncode
+
+    def send_signal(self, signum: int) -> None:
+        if self.poll() is None:
+            with contextlib.suppress(ProcessLookupError):
+                os.kill(self.pid, signum)
 
     def kill(self) -> None:
         if self.poll() is None:
@@ -76,45 +83,46 @@ class _ForkedProcess:
 
 
 class ForkedChild(NamedTuple):
-    """A forked task process, with the attributes of a `ChildInterpreter`."""
+    """A forked process, with the attributes of a `ChildInterpreter`."""
 
     popen: _ForkedProcess
     socket: socket.socket
     liveness_pipe: IO[bytes]
 
 
-class ForkServer:
-    """Starts the server, and is the worker's handle on it. Create it before starting any thread or event loop.
+class ForkClient:
+    """Sends requests to the server.
 
-    Args:
-        app_target: The `module:attribute` of the application, which must have been imported.
-        close_fds: File descriptors that must stay private to this process.
-
-    Raises:
-        OSError: The system is out of resources.
-        TaskProcessExit: This is a task process, which has run its jobs.
+    Attributes:
+        socket: The end of the socket pair that all clients share.
     """
 
-    def __init__(self, app_target: str, close_fds: Sequence[int]) -> None:
-        for stream in (sys.stdout, sys.stderr):  # Otherwise every process would write the buffered data again.
-            with contextlib.suppress(Exception):  # It is closed, or the application has replaced it.
-                stream.flush()
-        gc.freeze()  # A collection writes to every object, which would copy the shared memory.
-        self._socket, requests = socket.socketpair()
-        with requests, block_signals():  # The server never unblocks them. It exits when the worker does.
-            self._pid = os.fork()
-            if not self._pid:
-                with _exit_afterwards():
-                    for fd in (self._socket.detach(), *close_fds):
-                        os.close(fd)
-                    _Server(requests, app_target).serve()
-        self._has_exited = False
-        self._socket.settimeout(0)
+    def __init__(self, sock: socket.socket) -> None:
+        self.socket = sock
+        sock.settimeout(0)
         self._lock = asyncio.Lock()  # The system limits the descriptors in transit.
 
-    async def fork(self, flags_fd: int) -> ForkedChild | None:
+    async def fork_worker(self) -> ForkedChild | None:
+        """Like `fork_task_process`, but without a time limit, because the server only starts after the import."""
+        return await self._fork(_WORKER, [], timeout_s=None)
+
+    async def fork_task_process(self, flags_fd: int) -> ForkedChild | None:
         """Start a task process. Return None if the server is gone or cannot fork, or raise `OSError`."""
+        return await self._fork(_TASK_PROCESS, [flags_fd], timeout_s=_FORK_TIMEOUT_S)
+
+    async def wait_exited(self) -> None:
+        """Wait until the server has died."""
+        with contextlib.suppress(ConnectionError):
+            await asyncio.get_running_loop().sock_recv(self.socket, 1)
+
+    def close(self) -> None:
+        """Let the server exit, once no other client needs it."""
+        self.socket.close()
+
+    async def _fork(self, kind: bytes, extra_fds: list[int], *, timeout_s: float | None) -> ForkedChild | None:
         async with self._lock:
+            if self.socket.fileno() < 0:
+                return None
             with (
                 contextlib.ExitStack() as on_failure,
                 # Keep the child's ends open until the reply: macOS may shut down a socket that only exists in transit.
@@ -125,8 +133,8 @@ class ForkServer:
                 status, child_status = socket.socketpair()
                 with child_status:
                     on_failure.enter_context(status).settimeout(0)
-                    socket.send_fds(self._socket, [b"\0"], [*fds.values(), flags_fd, child_status.fileno()])
-                async with asyncio.timeout(_FORK_TIMEOUT_S):
+                    socket.send_fds(self.socket, [kind], [*fds.values(), *extra_fds, child_status.fileno()])
+                async with asyncio.timeout(timeout_s):
                     data = await asyncio.get_running_loop().sock_recv(status, _STATUS.size)
                 pid, returncode = _STATUS.unpack(data) if data else (0, 0)
                 if returncode == UNKNOWN_RETURNCODE:
@@ -134,88 +142,110 @@ class ForkServer:
                     return ForkedChild(_ForkedProcess(pid, status), sock, liveness_pipe)
         return None
 
-    async def wait_exited(self) -> None:
-        """Wait until the server has died, and reap it."""
-        with contextlib.suppress(ConnectionError):
-            await asyncio.get_running_loop().sock_recv(self._socket, 1)
-        self._kill()
 
-    def close(self) -> None:
-        """Stop the server."""
-        self._kill()
-        self._socket.close()
+def start_fork_server(
+    requests_fd: int,
+    close_fds: Sequence[int],
+    *,
+    run_worker: Callable[[int, int], int],
+    run_task_process: Callable[[int, int, int], int],
+) -> None:
+    """Fork the server. Call this before starting any thread or event loop.
 
-    def _kill(self) -> None:
-        if not self._has_exited:
-            self._has_exited = True
-            with contextlib.suppress(ProcessLookupError, ChildProcessError):  # A task has reaped it.
-                os.kill(self._pid, signal.SIGKILL)
-                os.waitpid(self._pid, 0)
+    Args:
+        requests_fd: The server's end of the socket pair, which this process gives up.
+        close_fds: File descriptors that must stay private to this process.
+        run_worker: Runs in a fork with its `socket_fd` and `liveness_fd`, and returns the exit code.
+        run_task_process: The same for a task process, which also gets its `flags_fd`.
+
+    Raises:
+        OSError: The system is out of resources.
+        ForkExit: This is a fork of the server, which has done its work.
+    """
+    for stream in (sys.stdout, sys.stderr):  # Otherwise every process would write the buffered data again.
+        with contextlib.suppress(Exception):  # It is closed, or the application has replaced it.
+            stream.flush()
+    gc.freeze()  # A collection writes to every object, which would copy the shared memory.
+    with socket.socket(fileno=requests_fd) as requests, block_signals():  # The server never unblocks them.
+        if not os.fork():
+            with _exit_afterwards():
+                os.setsid()
+                for fd in close_fds:
+                    os.close(fd)
+                _Server(requests, {_WORKER: run_worker, _TASK_PROCESS: run_task_process}).serve()
+    _forget_finalizers()
 
 
 class _Server:
     """The state of the server's process."""
 
-    def __init__(self, requests: socket.socket, app_target: str) -> None:
+    def __init__(self, requests: socket.socket, entry_points: dict[bytes, Callable[..., int]]) -> None:
         self._requests = requests
-        self._app_target = app_target
-        self._status_fds: dict[int, int] = {}
+        requests.settimeout(None)  # The application may have set a default.
+        self._entry_points = entry_points
+        self._forks: dict[int, tuple[bytes, int]] = {}  # The kind and the status socket, by pid.
         self._wakeup_fds = os.pipe()
         os.set_blocking(self._wakeup_fds[1], False)
         signal.set_wakeup_fd(self._wakeup_fds[1])
         self._app_handlers = {
             signum: signal.signal(signum, lambda *_: None) for signum in (signal.SIGCHLD, signal.SIGPIPE)
         }
-        # What the import has created belongs to the worker process, which still needs its temporary directories.
-        weakref.finalize._registry.clear()  # type: ignore[attr-defined]  # noqa: SLF001 - there is no public way
 
     def serve(self) -> None:
-        """Fork and reap task processes until the worker exits."""
+        """Fork and reap processes until no client and no fork is left."""
         selector = selectors.PollSelector()  # It has no descriptor for the forks to inherit.
         for fd in (self._requests.fileno(), self._wakeup_fds[0]):
             selector.register(fd, selectors.EVENT_READ)
-        while True:
+        while self._forks or self._requests.fileno() in selector.get_map():
             for key, _ in selector.select():
                 if key.fd == self._wakeup_fds[0]:
                     os.read(key.fd, 4096)
                     self._reap()
                     continue
-                data, fds, *_ = socket.recv_fds(self._requests, 1, _FDS_PER_REQUEST)
-                if not data:
-                    return
-                self._fork(fds)
+                kind, fds, *_ = socket.recv_fds(self._requests, 1, _MAX_FDS_PER_REQUEST)
+                if kind:
+                    self._fork(kind, fds)
+                else:
+                    selector.unregister(key.fd)
+        weakref.finalize._exitfunc()  # type: ignore[attr-defined]  # noqa: SLF001 - see `_forget_finalizers`
 
-    def _fork(self, fds: list[int]) -> None:
-        with contextlib.suppress(OSError):  # The worker finds the status socket closed.
+    def _fork(self, kind: bytes, fds: list[int]) -> None:
+        with contextlib.suppress(OSError):  # The client finds the status socket closed.
             if not (pid := os.fork()):
                 with _exit_afterwards():
-                    self._run_task_process(fds)
-            self._status_fds[pid] = fds.pop()
+                    self._run_fork(kind, fds)
+            self._forks[pid] = kind, fds.pop()
         for fd in fds:
             os.close(fd)
 
     def _reap(self) -> None:
-        for pid in list(self._status_fds):
+        for pid in list(self._forks):
             reaped, status = os.waitpid(pid, os.WNOHANG)
             if reaped:
-                kill_session(pid)  # By the time the worker notices, the id may belong to another process.
-                _report(self._status_fds.pop(pid), pid, os.waitstatus_to_exitcode(status))
+                kind, status_fd = self._forks.pop(pid)
+                if kind == _TASK_PROCESS:
+                    kill_session(pid)  # By the time the worker notices, the id may belong to another process.
+                _report(status_fd, pid, os.waitstatus_to_exitcode(status))
 
-    def _run_task_process(self, fds: list[int]) -> None:
-        socket_fd, liveness_fd, flags_fd, status_fd = fds
+    def _run_fork(self, kind: bytes, fds: list[int]) -> NoReturn:
         os.setsid()
-        _report(status_fd, os.getpid(), UNKNOWN_RETURNCODE)
+        _report(fds.pop(), os.getpid(), UNKNOWN_RETURNCODE)
         signal.set_wakeup_fd(-1)
         for signum, handler in self._app_handlers.items():
             signal.signal(signum, handler or signal.SIG_DFL)
-        for fd in (self._requests.detach(), *self._wakeup_fds, *self._status_fds.values()):
+        for fd in (self._requests.detach(), *self._wakeup_fds, *(status_fd for _, status_fd in self._forks.values())):
             os.close(fd)
+        _forget_finalizers()
         if (numpy_random := sys.modules.get("numpy.random")) is not None:
             numpy_random.seed()  # Unlike `random`, it would repeat its numbers in every process.
-        os.environ.pop(SETUP_HOOK_VARIABLE, None)  # It would undo the application's logging setup.
-        process_main.main(socket_fd, liveness_fd, flags_fd=flags_fd, app_target=self._app_target)
+        code = self._entry_points[kind](*fds)
         gc.unfreeze()  # Frozen objects, such as a file with buffered data, would not be finalized.
-        raise TaskProcessExit
+        raise ForkExit(code)
+
+
+def _forget_finalizers() -> None:
+    """Leave what the import has created, such as a temporary directory, to the server, which exits last."""
+    weakref.finalize._registry.clear()  # type: ignore[attr-defined]  # noqa: SLF001 - there is no public way
 
 
 @contextlib.contextmanager
@@ -224,7 +254,7 @@ def _exit_afterwards() -> Iterator[None]:
     try:
         yield
         os._exit(0)
-    except TaskProcessExit:
+    except ForkExit:
         raise
     except BaseException:
         try:

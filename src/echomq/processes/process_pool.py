@@ -42,7 +42,7 @@ from echomq.engine.worker.stats import TASK_PROCESS_BYTES, private_bytes
 from echomq.errors import EchoMQError, InvalidTaskError, TaskProcessExitedError, UsageError
 from echomq.processes import process_main  # Its `INTERRUPT_SIGNAL` cannot be imported on Windows.
 from echomq.processes.debugging import describe_crash
-from echomq.processes.fork_server import UNKNOWN_RETURNCODE, ForkedChild, ForkServer
+from echomq.processes.fork_server import UNKNOWN_RETURNCODE, ForkClient, ForkedChild
 from echomq.processes.ipc import (
     SHARED_CRASH_DUMP,
     SHARED_STACK,
@@ -129,7 +129,7 @@ class ProcessPool:
         size: int,
         *,
         app_target: str | None = None,
-        fork_server: ForkServer | None = None,
+        fork_server: ForkClient | None = None,
         setup_s: float = 0.0,
         max_jobs: int | None = None,
         on_directory_lost: Callable[[], None] | None = None,
@@ -512,7 +512,7 @@ class TaskProcess(asyncio.Protocol):
 
     @classmethod
     async def start(
-        cls, app_target: str | None, *, fork_server: ForkServer | None, setup_s: float, cwd: str | None
+        cls, app_target: str | None, *, fork_server: ForkClient | None, setup_s: float, cwd: str | None
     ) -> Self:
         """Start a process. Raises `OSError` if the system is out of resources."""
         main_module = sys.modules["__main__"]
@@ -526,7 +526,7 @@ class TaskProcess(asyncio.Protocol):
             stack.callback(os.close, flags_fd)
             os.ftruncate(flags_fd, SHARED_CRASH_DUMP.stop)
             flags = mmap.mmap(flags_fd, 0)
-            forked = None if fork_server is None else await fork_server.fork(flags_fd)
+            forked = None if fork_server is None else await fork_server.fork_task_process(flags_fd)
             child = forked or ChildInterpreter(
                 f"{main.__module__}:main",
                 PROCESS_MARKER,

@@ -29,6 +29,7 @@ from echomq.processes.debugging import MAX_DUMP_BYTES
 from echomq.protocol.sizes import MAX_BATCH_SIZE
 from echomq.supervisor.config import RuntimeConfig
 from echomq.supervisor.control import (
+    Assignment,
     CredentialsUpdate,
     HealthRequest,
     ShutdownRequest,
@@ -39,9 +40,9 @@ from echomq.supervisor.control import (
 )
 from echomq.supervisor.exit import REASON_STUCK, ExitReport, WorkerExitCode
 from echomq.supervisor.health import HealthReport
-from echomq.supervisor.launcher import Launcher, ProcessFiles
 from echomq.supervisor.log_config import LOG
 from echomq.supervisor.metrics_report import ExitCause, MetricsReport
+from echomq.supervisor.starter import NewProcess
 from echomq.supervisor.watchdog import Watchdog, is_suspended
 
 _HEALTHY_UPTIME_S: Final = 60.0  # A crash after this much uptime resets the backoff.
@@ -104,7 +105,7 @@ class ChildProcess:
         self,
         number: int,
         config: RuntimeConfig,
-        launcher: Launcher,
+        process: NewProcess,
         *,
         siblings: SiblingTable,
         lock_fd: int,
@@ -131,16 +132,16 @@ class ChildProcess:
             files.callback(self._table.close)
             self._crash_fd = create_anonymous_file("echomq-crash")
             files.callback(os.close, self._crash_fd)
-            control_fd = create_anonymous_file("echomq-control")
-            files.callback(os.close, control_fd)
+            assignment_fd = create_anonymous_file("echomq-assignment")
+            files.callback(os.close, assignment_fd)
             self.position = siblings.add(number)
             files.callback(siblings.remove, self.position)
-            os.pwrite(control_fd, msgspec.json.encode((control, self.position)), 0)
-            self._interpreter = launcher.launch(
-                ProcessFiles(self._table.fd, siblings.fd, lock_fd, self._crash_fd, control_fd)
-            )
+            assignment = Assignment(control, self.position, os.getpid(), process.unchanged_since)
+            os.pwrite(assignment_fd, msgspec.json.encode(assignment), 0)
+            process.send_files(self._table.fd, siblings.fd, lock_fd, self._crash_fd, assignment_fd)
             self._files = files.pop_all()
-        self._popen = self._interpreter.popen
+        self._interpreter = process.child
+        self._popen = process.child.popen
         self.pid = self._popen.pid
 
     def __str__(self) -> str:
@@ -164,6 +165,7 @@ class ChildProcess:
     @property
     def exit_code(self) -> int:
         """The return code of the exited process."""
+        assert self._popen.returncode is not None
         return self._popen.returncode
 
     @property

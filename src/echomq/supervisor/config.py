@@ -11,7 +11,6 @@ from echomq._utils.validation import check_number, to_ms
 from echomq.engine.worker.options import WorkerOptions, check_weights
 from echomq.engine.worker.shutdown import ShutdownPhase
 from echomq.errors import InvalidOptionError, ValidationError
-from echomq.processes.subprocesses import available_cpus
 from echomq.protocol.keys import check_queue
 
 LEVELS: Final = ("debug", "info", "warning", "error", "critical")
@@ -37,6 +36,7 @@ class LogFormat(StrEnum):
 class RuntimeConfig:
     """The settings of `echomq worker`. The fields correspond to the flags in docs/reference/cli.md.
 
+    `processes` is None for `auto`.
     `variables` has the environment variable of each flag that was not passed, with the value that the command saw.
 
     Raises:
@@ -47,7 +47,7 @@ class RuntimeConfig:
     queues: Mapping[str, int] | None = None
     strict_priority: bool = False
     options: WorkerOptions = field(default_factory=WorkerOptions)
-    processes: int = 1
+    processes: int | None = None
     single_process: bool = False
     preload: bool = False
     burst: bool = False
@@ -67,7 +67,8 @@ class RuntimeConfig:
     variables: Mapping[str, str | None] = field(default_factory=dict)
 
     def __post_init__(self) -> None:
-        check_number("--processes", self.processes, minimum=1, maximum=_MAX_PROCESSES)
+        if self.processes is not None:
+            check_number("--processes", self.processes, minimum=1, maximum=_MAX_PROCESSES)
         check_number("--max-draining", self.max_draining, maximum=_MAX_PROCESSES)
         to_ms("--drain-timeout", self.drain_timeout, minimum=1)
         to_ms("--health-stall", self.health_stall, minimum=_MIN_STALL_MS)
@@ -80,7 +81,7 @@ class RuntimeConfig:
             if limit is not None:
                 check_number(flag, limit, minimum=1)
         supervised = {
-            "--processes": self.processes > 1,
+            "--processes": self.processes not in (None, 1),
             "--preload": self.preload,
             "--reload": self.reload,
             "--max-memory": self.max_memory_bytes is not None,
@@ -111,14 +112,14 @@ class RuntimeConfig:
         return round(max(self.health_stall * 1000, poll_ms * _MIN_STALL_POLL_INTERVALS))
 
 
-def parse_processes(text: str, *, single_process: bool) -> int:
-    """Parse the value of `--processes`. `auto` is as many as can run at once, which is one without a supervisor.
+def parse_processes(text: str) -> int | None:
+    """Parse the value of `--processes`. Return None for `auto`.
 
     Raises:
         InvalidOptionError: The value is neither an integer nor `auto`.
     """
     if text.strip().lower() == "auto":
-        return 1 if single_process else min(available_cpus(), _MAX_PROCESSES)
+        return None
     try:
         return int(text)
     except ValueError:

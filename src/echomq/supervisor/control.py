@@ -25,7 +25,7 @@ from typing import Final, TypeAlias
 import msgspec
 
 from echomq._utils.framing import FrameBuffer, encode_frame
-from echomq.admin.workers.control import DesiredState
+from echomq.admin.workers.control import DesiredState, ReportedControl
 from echomq.connector.credentials import Credentials
 from echomq.connector.options import ConnectionOptions
 from echomq.engine.worker.shutdown import ShutdownPhase
@@ -34,6 +34,22 @@ from echomq.supervisor.health import HealthReport
 from echomq.supervisor.metrics_report import MetricsReport
 
 _SEND_TIMEOUT_S: Final = 10
+
+
+class Assignment(msgspec.Struct, frozen=True):
+    """What a new process has to know before it loads the application. It is in `ProcessFiles`, not on the channel.
+
+    Attributes:
+        control: The id under which operators address the command, and what they have asked of it so far.
+        position: The process's row in the `SiblingTable`.
+        supervisor_pid: The supervisor, which is not the parent of a forked process.
+        unchanged_since: For a process that is added, the Unix time at which its siblings began to import their code.
+    """
+
+    control: ReportedControl
+    position: int
+    supervisor_pid: int
+    unchanged_since: float | None
 
 
 class HealthRequest(msgspec.Struct, frozen=True, tag=True):

@@ -11,7 +11,7 @@ import pkgutil
 import socket
 from typing import Final, NamedTuple
 
-from echomq.processes.subprocesses import ChildInterpreter
+from echomq.processes.subprocesses import ChildInterpreter, Launch
 from echomq.supervisor.release import ReleaseLocator
 
 _ENTRY_POINT: Final = "echomq.supervisor.process:main"
@@ -25,18 +25,22 @@ class ProcessFiles(NamedTuple):
         siblings: Holds the `SiblingTable`.
         lock: The file for `Replacement`.
         crash: The file for `dump_stack_on_crash`.
-        control: Holds the `ReportedControl` to start with and the process's position in the `SiblingTable`, as JSON.
+        assignment: Holds the `Assignment`, as JSON.
+        fork_client: With `--preload`, the socket on which to ask for task processes.
+        fork_server: Its other end, for the one process that imports the application and starts the fork server.
     """
 
     table: int
     siblings: int
     lock: int
     crash: int
-    control: int
+    assignment: int
+    fork_client: int | None = None
+    fork_server: int | None = None
 
 
 def receive_files(socket_fd: int) -> ProcessFiles | None:
-    """In a worker process, wait for `Launcher.launch`. Return None if the supervisor exits first."""
+    """In a worker process, wait for its files. Return None if the supervisor no longer needs the process."""
     with socket.socket(fileno=os.dup(socket_fd)) as channel:
         _, fds, *_ = socket.recv_fds(channel, 1, len(ProcessFiles._fields))
     for fd in (socket_fd, *fds):
@@ -55,37 +59,29 @@ class Launcher:
     def __init__(self, config_json: str, *, reload: bool) -> None:
         self.config_json = config_json
         # Bytecode caches use one-second timestamps, so they could hide a quick edit.
-        self.release = ReleaseLocator({**os.environ, "PYTHONDONTWRITEBYTECODE": "1"} if reload else os.environ)
-        self._waiting: ChildInterpreter | None = None
+        self.release = ReleaseLocator({**os.environ, "PYTHONDONTWRITEBYTECODE": "1"} if reload else dict(os.environ))
+        self._waiting: tuple[Launch, ChildInterpreter] | None = None
 
     def start_early(self) -> None:
-        """Start the interpreter for the next `launch`, which tries again and reports the error if this fails."""
+        """Start the interpreter for the first `start`, which tries again and reports the error if this fails."""
         with contextlib.suppress(OSError):
-            self._waiting = self._start_interpreter()
+            launch = self.release.locate()
+            self._waiting = launch, self.start(launch)
 
-    def launch(self, files: ProcessFiles) -> ChildInterpreter:
-        """Have a new process load the application. Raises `OSError` if it cannot be started."""
-        interpreter, self._waiting = self._waiting or self._start_interpreter(), None
-        try:
-            socket.send_fds(interpreter.socket, [b"\0"], files)
-        except OSError:
-            _discard(interpreter)
-            raise
-        return interpreter
+    def start(self, launch: Launch) -> ChildInterpreter:
+        """Return a process that waits for its files. Raises `OSError` if it cannot be started."""
+        if self._waiting is not None and self._waiting[0] == launch:
+            (_, interpreter), self._waiting = self._waiting, None
+            return interpreter
+        self.close()
+        return ChildInterpreter(_ENTRY_POINT, "echomq-worker", {"config_json": self.config_json}, launch=launch)
 
     def close(self) -> None:
-        """End the interpreter that was started early, if it was never launched."""
+        """End the interpreter that was started early, if it was never used."""
         if self._waiting is not None:
-            _discard(self._waiting)
-
-    def _start_interpreter(self) -> ChildInterpreter:
-        kwargs = {"config_json": self.config_json}
-        return ChildInterpreter(_ENTRY_POINT, "echomq-worker", kwargs, launch=self.release.locate())
-
-
-def _discard(interpreter: ChildInterpreter) -> None:
-    with interpreter.popen, interpreter.socket, interpreter.liveness_pipe:
-        interpreter.popen.kill()
+            (_, interpreter), self._waiting = self._waiting, None
+            with interpreter.popen, interpreter.socket, interpreter.liveness_pipe:
+                interpreter.popen.kill()
 
 
 def main(supervisor: str, config_json: str, *, reload: bool) -> int:

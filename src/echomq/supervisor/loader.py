@@ -59,6 +59,21 @@ def load_app(target: str) -> EchoMQ:
     return _check_app(target, import_target(target))
 
 
+def check_code_unchanged(since: float) -> None:
+    """Raise `EchoMQError` if the file of any imported module was written or replaced after a Unix time."""
+    for module in list(sys.modules.values()):
+        try:
+            path = object.__getattribute__(module, "__dict__")["__file__"]  # `getattr` would load a lazy module.
+            has_changed = Path(path).stat().st_ctime > since
+        except (AttributeError, KeyError, TypeError, OSError):  # The module has no file.
+            continue
+        if has_changed:
+            raise EchoMQError(
+                f"{path} has changed since the other worker processes started, so this one would run different code."
+                " Restart the worker, or send it SIGUSR2."
+            )
+
+
 def import_target(target: str) -> object:
     """Import the object at `package.module:attribute`. Raises `InvalidAppError`."""
     module_name, _, attribute = target.partition(":")

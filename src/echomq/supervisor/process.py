@@ -5,12 +5,13 @@ import contextlib
 import gc
 import os
 import signal
+import socket
 import threading
-from collections.abc import Coroutine, Iterator, Sequence
+from collections.abc import Coroutine, Iterator
 from concurrent.futures import ThreadPoolExecutor
 from dataclasses import replace
 from functools import partial
-from typing import Any, Final
+from typing import Any, Final, NamedTuple
 
 import msgspec
 import psutil
@@ -26,7 +27,6 @@ from echomq._utils.signals import (
     ignore_signal,
     unblock_signals,
 )
-from echomq.admin.workers.control import ReportedControl
 from echomq.app import EchoMQ, state_of
 from echomq.connector.credentials import fetch_credentials
 from echomq.connector.options import ConnectionOptions
@@ -40,15 +40,17 @@ from echomq.engine.worker.siblings.contention import watch_contention
 from echomq.engine.worker.siblings.table import Siblings, SiblingTable
 from echomq.engine.worker.stats import rss_bytes
 from echomq.errors import EchoMQError, InvalidOptionError
+from echomq.processes import process_main
 from echomq.processes.debugging import dump_stack_on_crash, explain_breakpoints
-from echomq.processes.fork_server import ForkServer, TaskProcessExit
-from echomq.processes.subprocesses import exit_with_parent, kill_on_hangup
+from echomq.processes.fork_server import ForkClient, ForkExit, start_fork_server
+from echomq.processes.subprocesses import SETUP_HOOK_VARIABLE, exit_with_parent, kill_on_hangup
 from echomq.protocol.declarations.calls import declare
 from echomq.protocol.ids import JobId
 from echomq.protocol.records import Token
 from echomq.supervisor.burst import stop_when_idle
 from echomq.supervisor.config import RuntimeConfig
 from echomq.supervisor.control import (
+    Assignment,
     ControlChannel,
     CredentialsUpdate,
     Handover,
@@ -59,8 +61,8 @@ from echomq.supervisor.control import (
     WorkerReady,
 )
 from echomq.supervisor.exit import REASON_STUCK, ExitReason, ForceExitTimer, WorkerExitCode, report_fatal_error
-from echomq.supervisor.launcher import receive_files
-from echomq.supervisor.loader import load_app, select_queues, shorten_switch_interval
+from echomq.supervisor.launcher import ProcessFiles, receive_files
+from echomq.supervisor.loader import check_code_unchanged, load_app, select_queues, shorten_switch_interval
 from echomq.supervisor.log_config import LOG, configure_logging
 from echomq.supervisor.metrics_report import MetricsReport
 from echomq.supervisor.monitors import HealthMonitor, Monitor, enforce_memory_limit, run_monitors
@@ -77,6 +79,15 @@ _METRICS_INTERVAL_S: Final = 1.0
 _GC_OBJECTS_PER_SLOT: Final = 20
 
 
+class _Start(NamedTuple):
+    """What a process has received from the supervisor."""
+
+    socket_fd: int
+    liveness_fd: int
+    files: ProcessFiles
+    assignment: Assignment
+
+
 def main(socket_fd: int, liveness_fd: int, config_json: str) -> int:
     """Run until shutdown, send the exit report and return the exit code.
 
@@ -85,13 +96,8 @@ def main(socket_fd: int, liveness_fd: int, config_json: str) -> int:
         liveness_fd: The pipe for `exit_with_parent`.
         config_json: The `RuntimeConfig`.
     """
-    kill_on_hangup(liveness_fd)
-    if (files := receive_files(socket_fd)) is None:
+    if (start := _receive_start(socket_fd, liveness_fd)) is None:
         return WorkerExitCode.FAILED
-    table_fd, siblings_fd, lock_fd, crash_fd, control_fd = files
-    with os.fdopen(control_fd, "rb") as file:
-        control, position = msgspec.json.decode(file.read(), type=tuple[ReportedControl, int])
-    dump_stack_on_crash(crash_fd)
     explain_breakpoints()
     handle_signals(CONTROL_SIGNALS, ignore_signal)
     signal.signal(signal.SIGTERM, signal.SIG_DFL)  # There is nothing to finish while the application is loading.
@@ -99,38 +105,44 @@ def main(socket_fd: int, liveness_fd: int, config_json: str) -> int:
     config = msgspec.json.decode(config_json, type=RuntimeConfig)
     configure_logging(config.log_format, config.log_level, log_completed=config.log_completed, with_pid=True)
     shorten_switch_interval()
-    fork_server, started_at = None, SYSTEM_CLOCK.monotonic()
+    started_at, import_s = SYSTEM_CLOCK.monotonic(), 0.0
     app: EchoMQ | BaseException  # An error waits for the control channel, which a fork must not inherit.
     try:
         app = load_app(config.app)
+        import_s = SYSTEM_CLOCK.monotonic() - started_at
+        if (since := start.assignment.unchanged_since) is not None:
+            check_code_unchanged(since)
         if config.preload:
-            fork_server = _start_fork_server(
-                app, config.app, [socket_fd, liveness_fd, table_fd, siblings_fd, lock_fd, crash_fd]
-            )
-    except TaskProcessExit:
+            _start_fork_server(start, config, app, import_s)
+    except ForkExit:
         raise
     except BaseException as error:
         app = error
-    timer, channel = ForceExitTimer(), ControlChannel(socket_fd)
-    exit_with_parent(liveness_fd)  # This and the timer start threads, so they have to follow the fork.
+    return _run(start, config, app, import_s)
+
+
+def _receive_start(socket_fd: int, liveness_fd: int) -> _Start | None:
+    kill_on_hangup(liveness_fd)
+    if (files := receive_files(socket_fd)) is None:
+        return None
+    dump_stack_on_crash(files.crash)
+    with os.fdopen(files.assignment, "rb") as file:
+        return _Start(socket_fd, liveness_fd, files, msgspec.json.decode(file.read(), type=Assignment))
+
+
+def _run(start: _Start, config: RuntimeConfig, app: EchoMQ | BaseException, import_s: float) -> int:
+    """Run the worker, or report why the application could not be loaded. Return the exit code."""
+    fork_fd = start.files.fork_client
+    forks = None if fork_fd is None else ForkClient(socket.socket(fileno=fork_fd))
+    timer, channel = ForceExitTimer(), ControlChannel(start.socket_fd)
+    exit_with_parent(start.liveness_fd)  # This and the timer start threads, so they have to follow the fork.
     timer.start()
     start_queueing()
     code: int = WorkerExitCode.FAILED
     try:
         if isinstance(app, BaseException):
             raise app  # noqa: TRY301 - it is reported like any later error
-        code = _WorkerProcess(
-            config,
-            timer,
-            channel,
-            JobTable(table_fd),
-            siblings=Siblings(SiblingTable(siblings_fd), position),
-            app=app,
-            fork_server=fork_server,
-            import_s=SYSTEM_CLOCK.monotonic() - started_at,
-            lock_fd=lock_fd,
-            control=control,
-        ).run()
+        code = _WorkerProcess(config, timer, channel, start, app=app, fork_server=forks, import_s=import_s).run()
     except BaseException as error:
         channel.send(WorkerFailed())
         if not isinstance(error, EchoMQError | OSError):
@@ -140,14 +152,31 @@ def main(socket_fd: int, liveness_fd: int, config_json: str) -> int:
         for signum in CONTROL_SIGNALS:
             signal.signal(signum, signal.SIG_IGN)  # A late signal must not change the exit code.
         timer.limit_interpreter_shutdown(code)
-        if fork_server is not None:
-            fork_server.close()
+        if forks is not None:
+            forks.close()
     return code
 
 
-def _start_fork_server(app: EchoMQ, target: str, private_fds: Sequence[int]) -> ForkServer:
+def _start_fork_server(start: _Start, config: RuntimeConfig, app: EchoMQ, import_s: float) -> None:
+    def run_worker(socket_fd: int, liveness_fd: int) -> int:
+        if (forked := _receive_start(socket_fd, liveness_fd)) is None:
+            return WorkerExitCode.FAILED
+        unblock_signals()
+        return _run(forked, config, app, import_s)
+
+    def run_task_process(socket_fd: int, liveness_fd: int, flags_fd: int) -> int:
+        os.environ.pop(SETUP_HOOK_VARIABLE, None)  # It would undo the application's logging setup.
+        process_main.main(socket_fd, liveness_fd, flags_fd=flags_fd, app_target=config.app)
+        return WorkerExitCode.OK
+
+    files = start.files
+    assert files.fork_client is not None
+    assert files.fork_server is not None
+    private_fds = [start.socket_fd, start.liveness_fd, files.table, files.siblings, files.lock, files.crash]
     ProcessHooks(state_of(app).middleware).close_connections()
-    server = ForkServer(target, private_fds)
+    start_fork_server(
+        files.fork_server, [*private_fds, files.fork_client], run_worker=run_worker, run_task_process=run_task_process
+    )
     # Counted afterwards, because libraries that are prepared for a fork, such as OpenBLAS, stop their threads for it.
     count = threading.active_count() - 1
     with contextlib.suppress(Exception):  # /proc may be restricted.
@@ -155,11 +184,10 @@ def _start_fork_server(app: EchoMQ, target: str, private_fds: Sequence[int]) -> 
     if count > 0:
         names = [thread.name for thread in threading.enumerate() if thread is not threading.current_thread()]
         LOG.warning(
-            "The import has started threads that the task processes of --preload will lack: %s."
+            "The import has started threads that the forks of --preload will lack: %s."
             " A task that needs one, or a lock that it holds, can hang. Start them on first use, or remove --preload.",
             ", ".join([*names, f"{count - len(names)} in native code"] if count > len(names) else names),
         )
-    return server
 
 
 class _WorkerProcess:
@@ -170,35 +198,33 @@ class _WorkerProcess:
         config: RuntimeConfig,
         timer: ForceExitTimer,
         channel: ControlChannel,
-        table: JobTable,
+        start: _Start,
         *,
-        siblings: Siblings,
         app: EchoMQ,
-        fork_server: ForkServer | None,
+        fork_server: ForkClient | None,
         import_s: float,
-        lock_fd: int,
-        control: ReportedControl,
     ) -> None:
         self._app = app
         self._fork_server = fork_server
         self._config = config
         self._timer = timer
         self._channel = channel
-        self._table = table
-        self._siblings = siblings
+        self._table = JobTable(start.files.table)
+        self._siblings = Siblings(SiblingTable(start.files.siblings), start.assignment.position)
+        self._supervisor_pid = start.assignment.supervisor_pid
         self._queues = select_queues(self._app, config.queues)
         retire = partial(self._retire, "a job has to run alone")
-        replacement = Replacement(retire, lock_fd) if config.max_draining and not config.burst else None
+        replacement = Replacement(retire, start.files.lock) if config.max_draining and not config.burst else None
         supervision = Supervision(
-            table,
-            siblings,
+            self._table,
+            self._siblings,
             config.app,
             fork_server,
             import_s,
             on_started=self._report_ready,
             on_stuck=self._retire_when_replaced,
             on_directory_lost=partial(self._retire, "the working directory has been deleted"),
-            control=control,
+            control=start.assignment.control,
             on_control=channel.send,
             replacement=replacement,
         )
@@ -236,7 +262,7 @@ class _WorkerProcess:
 
     def _create_monitors(self) -> list[Monitor]:
         monitors = [self._health.run(self._retire), self._tick(), self._crash_if_cancelled()]
-        monitors.append(report_saturation(self._app, self._worker, self._config.processes))
+        monitors.append(report_saturation(self._app, self._worker, self._config.processes or 1))
         if self._config.max_memory_bytes is not None:
             monitors.append(enforce_memory_limit(self._config.max_memory_bytes, self._reason, self._handed_over))
         if state_of(self._app).session.sync.credentials is not None:
@@ -249,8 +275,8 @@ class _WorkerProcess:
             monitors.append(self._watch_fork_server(self._fork_server))
         return monitors
 
-    async def _watch_fork_server(self, server: ForkServer) -> None:
-        """Have this process replaced if its fork server dies. It has threads by now, so it cannot fork another."""
+    async def _watch_fork_server(self, server: ForkClient) -> None:
+        """Have this process replaced if the fork server dies. It has threads by now, so it cannot fork another."""
         await server.wait_exited()
         LOG.error("The fork server has died; replacing this worker process")
         self._retire("the fork server has died")
@@ -376,7 +402,7 @@ class _WorkerProcess:
             if ticks == previous:
                 job = self._worker.find_job(asyncio.current_task(loop))
                 table[TableField.BLOCKING_POSITION] = NO_POSITION if job is None else job.lease.position
-            if is_suspended(os.getppid()):  # Ctrl-Z and SIGSTOP do not reach this process group.
+            if is_suspended(self._supervisor_pid):  # Ctrl-Z and SIGSTOP do not reach this process group.
                 table[TableField.IS_SUSPENDED] = True
                 os.killpg(0, signal.SIGSTOP)
 

@@ -4,8 +4,8 @@ The supervisor never imports the application, so no task can block it.
 
 A credentials callback is user code too, so worker processes call it and send the result over the control channel.
 
-An operator can pause, resize, drain or stop the command remotely. Its processes receive those requests under one control
-id. The supervisor remembers the `DesiredState`, so that every later process starts in it.
+An operator can pause, resize, drain or stop the command remotely. Its processes receive those requests under one
+control id. The supervisor remembers the `DesiredState`, so that every later process starts in it.
 """
 
 import asyncio
@@ -23,7 +23,7 @@ from typing import Final
 import msgspec
 
 from echomq._utils.backoff import ExponentialBackoff
-from echomq._utils.clock import SYSTEM_RANDOM
+from echomq._utils.clock import SYSTEM_CLOCK, SYSTEM_RANDOM
 from echomq._utils.event_loop import in_background, run_in_thread, wait_event, wait_for_any
 from echomq._utils.signals import (
     CONTROL_SIGNALS,
@@ -45,11 +45,13 @@ from echomq.supervisor.child import ChildProcess, ProcessState
 from echomq.supervisor.config import RuntimeConfig
 from echomq.supervisor.control import Handover, TimedOutJob
 from echomq.supervisor.exit import REASON_OPERATOR, REASON_SIGNAL, ExitReport, WorkerExitCode
+from echomq.supervisor.growth import Growth
 from echomq.supervisor.health import HealthReport, serve_health
 from echomq.supervisor.launcher import Launcher
 from echomq.supervisor.log_config import LOG
 from echomq.supervisor.metrics import MetricsRenderer, serve_metrics
 from echomq.supervisor.metrics_report import MetricsAggregator, MetricsReport
+from echomq.supervisor.starter import ProcessStarter
 from echomq.supervisor.watchdog import Watchdog
 
 _INITIAL_RESTART_DELAY_MS: Final = 1_000
@@ -62,7 +64,7 @@ _HANDOVER_TIMEOUT_S: Final = 60.0  # If no process fails them in this time, time
 
 
 class Supervisor:
-    """Keeps `config.processes` worker processes running.
+    """Keeps `config.processes` worker processes running, or as many as `Growth` asks for.
 
     Args:
         config: The settings.
@@ -85,6 +87,8 @@ class Supervisor:
             raise ValidationError('--reload requires the "reload" extra. Install it with: pip install watchfiles')
         self._config = config
         self._launcher = launcher
+        self._starter = ProcessStarter(launcher, preload=config.preload)
+        self._growth = Growth(is_preloaded=config.preload)
         self._on_report = on_report
         self._render_metrics = render_metrics
         self._metrics = MetricsAggregator()
@@ -125,6 +129,7 @@ class Supervisor:
                 await wait_for_any(asyncio.wait([running]), self._out_of_time.wait())
         finally:
             self._stopping.set()
+            self._starter.reset()
             if reloader is not None:
                 await reloader
             with block_signals():  # A late signal must not change the exit code.
@@ -141,34 +146,67 @@ class Supervisor:
         return msgspec.structs.replace(self._total, reason=self._reason or "a worker process failed", left=None)
 
     async def _run_processes(self) -> None:
-        with contextlib.ExitStack() as stack:
-            lock_fds = [create_anonymous_file("echomq-isolation") for _ in range(self._config.processes)]
-            for fd in lock_fds:
-                stack.callback(os.close, fd)
-            await asyncio.gather(*(self._keep_running(index + 1, fd) for index, fd in enumerate(lock_fds)))
+        async with contextlib.AsyncExitStack() as stack:
+
+            async def add(number: int) -> asyncio.Task[None]:
+                lock_fd = create_anonymous_file("echomq-isolation")
+                stack.callback(os.close, lock_fd)
+                return await stack.enter_async_context(in_background(self._keep_running(number, lock_fd)))
+
+            running = {await add(index + 1) for index in range(self._config.processes or 1)}
+            while running:
+                done, running = await asyncio.wait(running, timeout=_POLL_INTERVAL_S)
+                for task in done:
+                    task.result()
+                if self._config.processes is None and self._should_grow(len(running)):
+                    running.add(await add(len(running) + 1))
         if self._is_quiet:  # Exiting would make the process manager start the command again.
             await self._stopping.wait()
+
+    def _should_grow(self, count: int) -> bool:
+        """Return whether to add a process to the `count` that are kept running."""
+        serving = [child for child in self._children if child.state is ProcessState.SERVING]
+        is_steady = len(serving) == count == len(self._started) and not self._desired.paused
+        rows = {child.pid: self._siblings.row(child.position) for child in serving if is_steady}
+        return self._growth.should_add(rows, SYSTEM_CLOCK.monotonic())
+
+    def _is_being_added(self, number: int) -> bool:
+        """Return whether this is the first start of a process that the command can do without."""
+        return self._config.processes is None and number > 1 and number not in self._started
+
+    def _is_wanted(self, number: int) -> bool:
+        is_given_up = self._is_being_added(number) and self._growth.has_ended
+        return not (self._stopping.is_set() or self._is_out_of_service or is_given_up)
+
+    async def _start_child(self, number: int, lock_fd: int) -> ChildProcess | None:
+        """Return a new process, or None if it is no longer needed by the time that it could start."""
+        process = await self._starter.start(is_added=self._is_being_added(number))
+        if not self._is_wanted(number):
+            process.discard()
+            return None
+        try:
+            control = ReportedControl(self._control_id, self._desired)
+            child = ChildProcess(
+                number, self._config, process, siblings=self._siblings, lock_fd=lock_fd, control=control, listener=self
+            )
+        except OSError:
+            process.discard()
+            raise
+        self._children.add(child)  # Before any await, or `_reap` could mistake it for an orphan.
+        return child
 
     async def _keep_running(self, number: int, lock_fd: int) -> None:
         """Keep one process serving until shutdown, while those that it has replaced drain."""
         backoff = ExponentialBackoff(SYSTEM_RANDOM, initial_ms=_INITIAL_RESTART_DELAY_MS, max_ms=_MAX_RESTART_DELAY_MS)
         retired: set[asyncio.Task[None]] = set()
-        while not (self._stopping.is_set() or self._is_out_of_service):
+        while self._is_wanted(number):
             wakeup = self._wakeup  # Captured first, so that a change during a failing startup is not missed.
             try:
-                child = ChildProcess(
-                    number,
-                    self._config,
-                    self._launcher,
-                    siblings=self._siblings,
-                    lock_fd=lock_fd,
-                    control=ReportedControl(self._control_id, self._desired),
-                    listener=self,
-                )
+                if (child := await self._start_child(number, lock_fd)) is None:
+                    break
             except OSError as error:
                 await self._retry_start(number, f"Worker process {number} failed to start ({error})", backoff, wakeup)
                 continue
-            self._children.add(child)  # Before any await, or `_reap` could mistake it for an orphan.
             supervising = asyncio.create_task(self._supervise(child))
             await child.wait_until(ProcessState.SERVING)
             has_predecessors = bool(retired)
@@ -301,7 +339,9 @@ class Supervisor:
         is_replacement = child.number in self._started
         is_invalid = code == WorkerExitCode.USAGE and not (is_replacement and self._has_working_process())
         has_failed_to_start = not child.has_started and code != -signal.SIGTERM
-        if has_failed_to_start and not self._config.reload and (is_invalid or not self._started):
+        if self._is_being_added(child.number):
+            self._growth.end(f"{child} {describe_exit(code)} during startup")
+        elif has_failed_to_start and not self._config.reload and (is_invalid or not self._started):
             # A replacement would fail in the same way. Exiting lets a deployment notice.
             if code < 0:
                 LOG.error("%s %s during startup", child, describe_exit(code))
@@ -321,6 +361,9 @@ class Supervisor:
 
     async def _retry_start(self, number: int, failure: str, backoff: ExponentialBackoff, wakeup: asyncio.Event) -> None:
         """Wait for the next attempt to start a process, or give up, so that the process manager notices."""
+        if self._is_being_added(number):
+            self._growth.end(failure)
+            return
         if not (self._config.reload or self._has_working_process()):
             self._failed_starts[number] += 1
         if self._failed_starts[number] < _MAX_FAILED_STARTS:
@@ -424,6 +467,9 @@ class Supervisor:
         asyncio.get_running_loop().call_later(self._config.total_timeout(phase), self._out_of_time.set)
 
     def _shut_down_processes(self, phase: ShutdownPhase) -> None:
+        """End all processes. Any that replace them load the application again."""
+        self._starter.reset()
+        self._growth.restart()
         self._wakeup.set()
         self._wakeup = asyncio.Event()
         for child in self._children:

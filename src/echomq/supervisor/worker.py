@@ -44,7 +44,7 @@ class CommandLineWorker(ManagedWorker):
     ) -> None:
         options = config.options
         if options.process_pool_size is None:
-            options = replace(options, process_pool_size=max(available_cpus(), config.processes))
+            options = replace(options, process_pool_size=max(available_cpus(), config.processes or 1))
         if config.burst:
             options = replace(options, poll_interval=_BURST_POLL_INTERVAL_S / poll_scale(app, queues))
         super().__init__(

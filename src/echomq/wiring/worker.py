@@ -66,7 +66,7 @@ from echomq.engine.worker.siblings.table import Siblings
 from echomq.engine.worker.stats import ConsumerHealth, WorkerStats
 from echomq.errors import InvalidOptionError
 from echomq.history.worker import RetentionKeeper, create_history_writer
-from echomq.processes.fork_server import ForkServer
+from echomq.processes.fork_server import ForkClient
 from echomq.processes.ipc import TASK_PROCESS_HOOKS, LoadRequest
 from echomq.processes.process_main import is_task_process
 from echomq.processes.process_pool import ProcessPool, check_process_tasks, locate_app
@@ -111,7 +111,7 @@ class Supervision:
     table: JobTable
     siblings: Siblings
     app_target: str
-    fork_server: ForkServer | None
+    fork_server: ForkClient | None
     import_s: float
     on_started: Callable[[], Awaitable[None]]
     on_stuck: Callable[[], None]

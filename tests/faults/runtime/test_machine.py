@@ -92,7 +92,7 @@ def project(tmp_path: Path, server: RealServer, shop: ModuleType) -> Project:
 
 
 @pytest.mark.skipif(shutil.which("taskset") is None, reason="needs taskset")
-async def test_auto_starts_one_worker_process_and_one_task_process_per_cpu(project: Project) -> None:
+async def test_default_is_one_worker_process_and_one_task_process_per_cpu(project: Project) -> None:
     project.write(executor="process")
     count = min(2, available_cpus())
     async with start_worker(
@@ -100,11 +100,10 @@ async def test_auto_starts_one_worker_process_and_one_task_process_per_cpu(proje
         app="placed:app",
         cwd=project.folder,
         wrapper=("taskset", "-c", ",".join(map(str, sorted(allowed_cpus())[:count]))),
-        ECHOMQ_PROCESSES="auto",
         ECHOMQ_PROCESS_POOL_SIZE="",
     ) as worker:
-        await worker.wait_for_log(") started", times=count)
-        assert [len(children_of(pid)) for pid in children_of(worker.pid)] == [1] * count
+        await worker.wait_for_log(") started")
+        assert [len(children_of(pid)) for pid in children_of(worker.pid)] == [count]
 
 
 @pytest.mark.parametrize(

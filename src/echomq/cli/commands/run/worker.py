@@ -102,9 +102,11 @@ def worker(
         str,
         typer.Option(
             envvar="ECHOMQ_PROCESSES",
-            help="Number of worker processes, or `auto` for one per CPU that the container may use.",
+            metavar="N|auto",
+            help="A fixed number of worker processes. With `auto`, the worker starts with one, and adds more while jobs"
+            " keep them all busy and there are CPUs and memory to spare.",
         ),
-    ] = "1",
+    ] = "auto",
     single_process: Annotated[
         bool,
         typer.Option(
@@ -261,7 +263,7 @@ def worker(
         typer.Option(
             "--preload",
             envvar="ECHOMQ_PRELOAD",
-            help="Fork task processes after importing the application, instead of importing it in each."
+            help="Import the application once, and fork the worker processes and task processes."
             " They then share its memory, but lack its threads.",
         ),
     ] = False,
@@ -307,7 +309,7 @@ def worker(
             process_pool_size=process_pool_size,
             max_jobs_per_child=max_jobs_per_child,
         ),
-        processes=parse_processes(processes, single_process=is_unsupervised),
+        processes=parse_processes(processes),
         single_process=is_unsupervised,
         preload=preload,
         burst=burst,

@@ -1,0 +1,253 @@
+"""The default command adds worker processes when they are needed, and `--preload` forks them from one import."""
+
+import asyncio
+import contextlib
+import os
+import signal
+import socket
+from collections.abc import AsyncIterator
+from pathlib import Path
+from types import ModuleType
+
+import psutil
+import pytest
+
+from tests.faults.runtime.helpers import ROOT, WAIT_TIMEOUT_S, WorkerCommand, pid_in, start_worker
+from tests.support.servers import RealServer
+from tests.unit.processes.pool_helpers import wait_for_exit
+
+pytestmark = pytest.mark.slow
+
+MIB = 2**20
+APP = """
+import os, socket, tempfile
+from tests.faults.runtime.spread import app, emit
+
+FOLDER = tempfile.TemporaryDirectory(dir=".")
+{setup}
+emit("imported {release}")
+
+@app.lifespan
+def show_release():
+    assert os.path.isdir(FOLDER.name)
+    emit("serving {release}")
+    yield
+
+@app.task(name="load_model")
+def load_model() -> None:
+    global model
+    model = b"x" * (600 * 2**20)
+"""
+# The supervisor sees a host with 12 cores, and a container whose limit applies to the command's real memory.
+# The other tests may not leave a whole core for each process, so those that want growth accept a part of one.
+MACHINE = """
+import os, sys
+if "-c" in sys.orig_argv and "grown:app" in sys.orig_argv:
+    import psutil
+    from echomq.supervisor import growth
+
+    def used():
+        return sum(each.memory_full_info().pss for each in [psutil.Process(), *psutil.Process().children(True)])
+
+    if "WHOLE_CORES" not in os.environ:
+        growth._MIN_USED_CORES = 0.01
+    growth.available_cpus = lambda: int(os.environ.get("CPUS", 12))
+    growth.available_memory = lambda: int(os.environ.get("MEMORY_LIMIT", 2**40)) - used()
+"""
+
+
+class Project:
+    """The tasks of `spread`, in a folder whose code a test can change."""
+
+    def __init__(self, root: Path, url: str, spread: ModuleType) -> None:
+        self.root, self.folder, self.url, self.spread = root, root / "current", url, spread
+        (root / "sitecustomize.py").write_text(MACHINE)
+
+    def write(self, setup: str = "", *, release: str = "one") -> None:
+        self.folder.resolve().mkdir(exist_ok=True)
+        (self.folder / "grown.py").write_text(APP.format(setup=setup, release=release))
+
+    @contextlib.asynccontextmanager
+    async def start(self, *flags: str, **environ: str) -> AsyncIterator[WorkerCommand]:
+        path = os.pathsep.join(filter(None, [str(self.root), str(ROOT), os.environ.get("PYTHONPATH")]))
+        environ |= {"PYTHONPATH": path, "PWD": str(self.folder), "PYTHONDONTWRITEBYTECODE": "1"}
+        async with start_worker(
+            self.url, "--queues=default", *flags, app="grown:app", cwd=self.folder, wrapper=(), **environ
+        ) as worker:
+            await worker.wait_for_log(") started")
+            yield worker
+
+    async def occupy(self, worker: WorkerCommand, number: int) -> int:
+        """Wait until this process gets the new jobs, and give it one that computes. Return its pid."""
+        await worker.wait_for_log(") started", times=number)
+        async with asyncio.timeout(WAIT_TIMEOUT_S):
+            while await self.run_short_job() in printed(worker, "computing"):
+                pass
+        await self.spread.compute.aenqueue(str(self.root / "gate"))
+        return pid_in(await worker.wait_for_output("computing", times=number))
+
+    async def run_short_job(self) -> int:
+        pid: int = await (await self.spread.wait.aenqueue("/")).aresult(timeout=WAIT_TIMEOUT_S)
+        return pid
+
+
+def printed(worker: WorkerCommand, event: str) -> list[int]:
+    return [pid_in(line) for line in worker.out if line.startswith(event)]
+
+
+def decisions(worker: WorkerCommand) -> list[str]:
+    return [line for line in worker.log if "dding worker process" in line]
+
+
+def total_memory(worker: WorkerCommand) -> int:
+    command = psutil.Process(worker.pid)
+    return sum(each.memory_full_info().pss for each in [command, *command.children(recursive=True)])
+
+
+@pytest.fixture
+def project(tmp_path: Path, server: RealServer, spread: ModuleType) -> Project:
+    return Project(tmp_path, server.url, spread)
+
+
+@pytest.mark.parametrize("flag", ["--processes=auto", "--preload"])
+async def test_processes_are_added_up_to_the_cpus(project: Project, flag: str) -> None:
+    project.write()
+    async with project.start(flag, CPUS="3") as worker:
+        assert len({await project.occupy(worker, number) for number in (1, 2, 3)}) == 3
+        await worker.wait_for_log("Not adding worker process 4")
+        (project.root / "gate").touch()
+        await project.run_short_job()
+        worker.signal(signal.SIGTERM)
+        assert await worker.exit_code() == 0
+    assert len(decisions(worker)) == 3
+    assert all("--processes" in line for line in decisions(worker))
+    assert len(printed(worker, "imported")) == (1 if flag == "--preload" else 3)
+
+
+async def test_jobs_that_only_wait_add_no_process(project: Project) -> None:
+    project.write()
+    async with project.start(WHOLE_CORES="1") as worker:
+        await project.spread.wait.aenqueue_many([(str(project.root / "gate"),)] * 5)
+        await project.spread.wait.aenqueue_many([("/",)] * 1_000)
+        await worker.wait_for_output("ended", times=1_000)
+    assert decisions(worker) == []
+
+
+@pytest.mark.parametrize("flag", ["--concurrency=1", "--queue-concurrency=default=1"])
+async def test_no_process_is_added_without_a_slot_for_it(project: Project, flag: str) -> None:
+    project.write()
+    async with project.start(flag) as worker:
+        await project.occupy(worker, 1)
+        assert "1 slot" in await worker.wait_for_log("Not adding worker process 2")
+
+
+async def test_process_whose_first_job_has_loaded_a_model_is_not_copied(project: Project) -> None:
+    @project.spread.app.task(name="load_model")
+    def load_model() -> None:
+        raise NotImplementedError
+
+    project.write()
+    async with project.start() as worker:
+        await (await load_model.aenqueue()).aresult(timeout=WAIT_TIMEOUT_S)
+        await project.occupy(worker, 1)
+        assert "more than 512 MiB" in await worker.wait_for_log("dding worker process 2")
+
+
+async def test_command_stays_within_the_memory_limit_on_a_large_host(project: Project) -> None:
+    project.write('model = b"x" * (150 * 2**20)')
+    async with project.start(MEMORY_LIMIT=str(1024 * MIB)) as worker:
+        for number in range(1, 6):
+            await project.occupy(worker, number)
+            if "Not adding" in (decision := await worker.wait_for_log("dding worker process", times=number)):
+                break
+        assert number > 1
+        assert "leaves too little" in decision
+        assert total_memory(worker) < 768 * MIB
+
+
+async def test_import_that_binds_a_port_ends_the_growth_and_not_the_worker(project: Project) -> None:
+    with socket.create_server(("127.0.0.1", 0)) as probe:
+        port = probe.getsockname()[1]
+    project.write(f'listener = socket.create_server(("127.0.0.1", {port}))')
+    async with project.start() as worker:
+        pid = await project.occupy(worker, 1)
+        await worker.wait_for_log("so no more are added")
+        assert {await project.run_short_job() for _ in range(20)} == {pid}
+        (project.root / "gate").touch()
+        worker.signal(signal.SIGTERM)
+        assert await worker.exit_code() == 0
+    assert len(decisions(worker)) == 1
+
+
+async def test_added_process_stays_in_the_release_of_its_siblings(project: Project) -> None:
+    project.folder.symlink_to(project.root / "1")
+    project.write()
+    async with project.start(CPUS="2") as worker:
+        project.folder.unlink()
+        project.folder.symlink_to(project.root / "2")
+        project.write(release="two")
+        await project.occupy(worker, 1)
+        assert "serving one" in await worker.wait_for_output("serving", times=2)
+
+
+async def test_code_that_was_changed_in_place_is_not_started_until_a_restart(project: Project) -> None:
+    project.write()
+    async with project.start(CPUS="2") as worker:
+        project.write(release="two")
+        await project.occupy(worker, 1)
+        await worker.wait_for_log("so no more are added")
+        assert any("grown.py has changed" in line for line in worker.log)
+        assert printed(worker, "serving two") == []
+
+        worker.signal(signal.SIGUSR2)
+        await worker.wait_for_log(") started", times=2)
+        await project.spread.compute.aenqueue(str(project.root / "gate"))
+        await worker.wait_for_output("serving two", times=2)
+
+
+async def test_preloaded_import_is_shared(project: Project) -> None:
+    project.write('model = b"x" * (100 * 2**20)')
+    async with project.start("--processes=4", "--preload") as worker:
+        await worker.wait_for_log(") started", times=4)
+        await project.run_short_job()
+        assert len(printed(worker, "imported")) == 1
+        assert total_memory(worker) < 300 * MIB
+
+
+async def test_preloaded_import_outlives_its_process_until_usr2(project: Project) -> None:
+    project.write()
+    async with project.start("--processes=2", "--preload") as worker:
+        await worker.wait_for_log(") started", times=2)
+        [importer] = printed(worker, "imported")
+        await worker.wait_for_output("serving", times=2)
+        [forked] = set(printed(worker, "serving")) - {importer}
+        fork_server = psutil.Process(forked).ppid()
+        project.write(release="two")
+        os.kill(importer, signal.SIGTERM)  # It exits in order, so it runs its exit hooks.
+        await wait_for_exit(importer)
+        await worker.wait_for_log(") started", times=3)
+        os.kill(forked, signal.SIGKILL)
+        await worker.wait_for_log("was killed by SIGKILL")
+        await worker.wait_for_output("serving one", times=4)
+
+        worker.signal(signal.SIGUSR2)
+        await worker.wait_for_output("serving two", times=2)
+        await wait_for_exit(fork_server)
+        await project.run_short_job()
+        worker.signal(signal.SIGTERM)
+        assert await worker.exit_code() == 0
+    assert len(printed(worker, "imported")) == 2
+    assert [path.name for path in project.folder.iterdir()] == ["grown.py"]
+
+
+@pytest.mark.parametrize(("setup", "code"), [("raise ValueError", 2), ("emit('hanging'); os.read(os.pipe()[0], 1)", 0)])
+async def test_processes_that_wait_for_a_preloaded_import_end_with_it(project: Project, setup: str, code: int) -> None:
+    project.write(setup)
+    path = os.pathsep.join(filter(None, [str(ROOT), os.environ.get("PYTHONPATH")]))
+    async with start_worker(
+        project.url, "--processes=3", "--preload", app="grown:app", cwd=project.folder, PYTHONPATH=path
+    ) as worker:
+        if not code:
+            await worker.wait_for_output("hanging")
+            worker.signal(signal.SIGTERM)
+        assert await worker.exit_code() == code
