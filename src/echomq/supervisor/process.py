@@ -66,7 +66,6 @@ from echomq.supervisor.loader import check_code_unchanged, load_app, select_queu
 from echomq.supervisor.log_config import LOG, configure_logging
 from echomq.supervisor.metrics_report import MetricsReport
 from echomq.supervisor.monitors import HealthMonitor, Monitor, enforce_memory_limit, run_monitors
-from echomq.supervisor.saturation import report_saturation
 from echomq.supervisor.watchdog import is_suspended
 from echomq.supervisor.worker import CommandLineWorker
 from echomq.wiring.consumers import consumed_keys, poll_scale
@@ -262,7 +261,6 @@ class _WorkerProcess:
 
     def _create_monitors(self) -> list[Monitor]:
         monitors = [self._health.run(self._retire), self._tick(), self._crash_if_cancelled()]
-        monitors.append(report_saturation(self._app, self._worker, self._config.processes or 1))
         if self._config.max_memory_bytes is not None:
             monitors.append(enforce_memory_limit(self._config.max_memory_bytes, self._reason, self._handed_over))
         if state_of(self._app).session.sync.credentials is not None:

@@ -71,10 +71,6 @@ class CommandLineWorker(ManagedWorker):
         """Whether the worker has started `max_jobs` jobs."""
         return self._job_limit is not None and not self._job_limit.remaining
 
-    def set_saturated(self, *, is_saturated: bool) -> None:
-        """Set what the following reports show as `WorkerInfo.is_saturated`."""
-        self._is_saturated = is_saturated
-
     def find_job(self, task: "asyncio.Task[Any] | None") -> ActiveJob | None:
         """Return the job to blame for a blocked event loop, given the loop's current asyncio task. Thread-safe."""
         consumers = self._consumers

@@ -192,7 +192,6 @@ class Worker:
         self._rng = rng
         self._supervision: Supervision | None = None  # Set by the subclass that `echomq worker` runs.
         self._siblings: Siblings | None = None  # Set by the same subclass.
-        self._is_saturated = False  # Set by the same subclass.
         self._readiness_error: str | None = None  # Set by the owner of a `ManagedWorker`.
         self._raw_invoker: RawInvoker | None = None
         self._shutdown_callbacks: list[Callable[[ShutdownPhase], None]] = []
@@ -672,7 +671,6 @@ class Worker:
             consumers=consumers,
             metrics=list(self._metrics.values()),
             keyring=app.registry.keyring,
-            is_saturated=lambda: self._is_saturated,
             readiness_error=lambda: self._readiness_error or consumers.write_error(),
             outbox=relays,
         )

@@ -1,27 +1,21 @@
 """A worker and its machine: the CPUs, the switch interval, a restricted /proc and a folder that disappears."""
 
-import asyncio
 import contextlib
 import os
 import shutil
 import signal
 import socket
-import subprocess
-import sys
 from pathlib import Path
 from types import ModuleType
 
-import httpx
 import psutil
 import pytest
 
 from echomq import JobState
-from echomq.dashboard import Dashboard
 from echomq.processes.subprocesses import allowed_cpus, available_cpus
 from echomq.supervisor.loader import SWITCH_INTERVAL_S
 from tests.faults.runtime.helpers import ROOT, WorkerCommand, children_of, start_worker
 from tests.support.servers import RealServer
-from tests.support.workers import eventually
 
 pytestmark = pytest.mark.slow
 
@@ -42,13 +36,6 @@ NO_STATISTICS = """
 def fail(*args, **kwargs):
     raise IndexError
 psutil.Process = psutil.pids = psutil.cpu_times = fail
-"""
-# The machine that runs the tests has no cores to spare.
-ONE_BUSY_CORE_OF_TWO = """
-from echomq.supervisor import saturation
-saturation._WINDOW_S, saturation._LOG_INTERVAL_MS = 0.1, 200
-saturation.available_cpus = lambda: 2
-saturation.read_cpu_times = lambda: saturation.CpuTimes(*[time.monotonic()] * 3)
 """
 FAILING_LIFESPAN = """
 @app.lifespan
@@ -129,33 +116,6 @@ async def test_supervisor_that_fails_to_start_loads_no_application_and_leaves_no
             assert await worker.exit_code() != 0
             assert str(project.folder) not in [each.info["cwd"] for each in psutil.process_iter(["cwd"])]
     assert not (project.folder / "loaded").exists()
-
-
-async def test_saturation_is_a_note_in_the_log_the_doctor_and_the_dashboard(project: Project, shop: ModuleType) -> None:
-    async def is_saturated(*, expected: bool) -> bool:
-        return [each.is_saturated for each in await shop.app.ainspector().workers()] == [expected]
-
-    async def read_pages() -> list[str]:
-        transport = httpx.ASGITransport(Dashboard(shop.app, auth="none"))
-        async with httpx.AsyncClient(transport=transport, base_url="http://localhost") as client:
-            return [(await client.get(path)).text for path in ("/", "/queues/mail")]
-
-    project.write(ONE_BUSY_CORE_OF_TWO)
-    async with project.start("--concurrency=1", "--max-prefetch=0", "--report-interval=0.5") as worker:
-        await project.run(worker, "slow")
-        await project.greet.aenqueue("waiting")
-        await worker.wait_for_log("--processes auto", times=2)
-        await eventually(lambda: is_saturated(expected=True))
-        findings = await shop.app.ainspector().health("mail")
-        assert ("worker_saturated", False) in [(each.code, each.is_problem) for each in findings]
-        command = [sys.executable, "-m", "echomq", "doctor", "--json", "--url", project.url]
-        doctor = await asyncio.to_thread(subprocess.run, command, capture_output=True, text=True, check=False)
-        for text in (doctor.stdout, *await read_pages()):
-            assert "--processes auto" in text
-        assert len(children_of(worker.pid)) == 1
-
-        (project.folder / "gate").touch()
-        await eventually(lambda: is_saturated(expected=False))
 
 
 @pytest.mark.parametrize(

@@ -11,7 +11,7 @@ from echomq._utils.text import format_rough_duration, pluralize
 from echomq.admin.inspection.deferrals import DeferredTask, is_stuck, knows_task
 from echomq.admin.inspection.outliers import find_outliers
 from echomq.admin.inspection.queues import Backlog, JobDetails, QueueInfo
-from echomq.admin.workers.activity import SATURATION_HINT, SATURATION_SYMPTOM, MinuteStats, RunningJob, WorkerInfo
+from echomq.admin.workers.activity import MinuteStats, RunningJob, WorkerInfo
 from echomq.engine.tasks.defer_reasons import DeferCause, DeferReason
 from echomq.history.budget import ServerMemory
 from echomq.limits.reports import LaneLimitInfo, QueueLimitInfo
@@ -43,7 +43,7 @@ class HealthFinding(Struct, frozen=True):
         hint: What to do about it, if anything.
         is_problem: False if it may well be intended, such as a pause.
         job_id: The id of the job that has caused a pause, or of one that is deferred.
-        worker_id: The `WorkerInfo.id` of a worker that is failing, saturated or not ready.
+        worker_id: The `WorkerInfo.id` of a worker that is failing or not ready.
         task: The task whose jobs are deferred.
         reason: Why the jobs are deferred, such as `unknown_task`. The monitoring reference lists the reasons.
     """
@@ -105,7 +105,6 @@ def assess(facts: QueueFacts) -> list[HealthFinding]:
         *_check_workers(facts),
         *_check_deferrals(facts),
         *_check_outliers(facts),
-        *_check_saturation(facts),
         *_check_jobs(facts),
         *_check_limits(facts),
         *_check_schedules(facts, now_ms),
@@ -217,15 +216,6 @@ def _check_outliers(facts: QueueFacts) -> Iterator[HealthFinding]:
         hint = "Pause it, and see" if is_running else f"It is {worker.state}. See"
         hint += f" `echomq job list {facts.info.name} worker:{worker.label}`."
         yield HealthFinding("worker_failing", message, hint, is_running, worker_id=worker.id)
-
-
-def _check_saturation(facts: QueueFacts) -> Iterator[HealthFinding]:
-    workers = [worker for worker in facts.workers or () if worker.is_saturated and worker.state == "running"]
-    if workers and facts.backlog.runnable and not facts.is_paused:
-        message = f"Worker {workers[0].label} {SATURATION_SYMPTOM}."
-        if len(workers) > 1:
-            message += f" It is one of {len(workers):,} such workers."
-        yield HealthFinding("worker_saturated", message, SATURATION_HINT, worker_id=workers[0].id)
 
 
 def _check_readiness(facts: QueueFacts) -> Iterator[HealthFinding]:

@@ -183,7 +183,6 @@ class StatusReporter(Reporter):
         consumers: Provides the jobs, and whether the worker is draining.
         metrics: Provide the outcomes of each task.
         keyring: Counts the plain data that was read.
-        is_saturated: Provides `WorkerInfo.is_saturated`.
         readiness_error: Provides `WorkerInfo.readiness_error`. It may be called from another thread.
         outbox: Provides the state of the transactional outbox.
 
@@ -204,7 +203,6 @@ class StatusReporter(Reporter):
         consumers: Consumers,
         metrics: Sequence[QueueMetrics],
         keyring: Keyring,
-        is_saturated: Callable[[], bool],
         readiness_error: Callable[[], str | None],
         outbox: Relays | None = None,
     ) -> None:
@@ -217,7 +215,6 @@ class StatusReporter(Reporter):
         self._consumers = consumers
         self._recent = RecentOutcomes(metrics, SYSTEM_CLOCK.monotonic_ms())
         self._keyring = keyring
-        self._is_saturated = is_saturated
         self._readiness_error = readiness_error
         self._outbox = outbox
         self._host = socket.gethostname()
@@ -302,7 +299,6 @@ class StatusReporter(Reporter):
             unencrypted=self._keyring.plain_reads,
             durability=format_durability(self._session.durability),
             rss_bytes=rss_bytes(),
-            saturated=self._is_saturated(),
             readiness_error=self._readiness_error(),
             completed=self._stats.completed,
             failed=self._stats.retried + self._stats.dead,

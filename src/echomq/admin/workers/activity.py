@@ -14,12 +14,6 @@ from echomq.transactions.table import OutboxStatus
 
 WorkerState = Literal["running", "paused", "draining", "stopping", "unresponsive"]
 
-SATURATION_SYMPTOM: Final = "keeps one core busy while jobs wait and other cores are available"
-SATURATION_HINT: Final = (
-    'Start the worker with `--processes auto`, or give CPU-bound tasks `executor="process"`.'
-    " Each process loads its own copy of your models, also on a GPU."
-)
-
 
 class RunningJob(Struct, frozen=True, kw_only=True):
     """A job that a worker was running when it last reported.
@@ -69,7 +63,6 @@ class WorkerInfo(Struct, frozen=True, kw_only=True):
         last_seen_at: When the server received this report.
         unencrypted: Plain jobs, results, steps and signals that it has read although it expects encryption.
         rss_bytes: The resident memory of the process and its task processes.
-        is_saturated: Whether it has lately kept one core busy while jobs waited and other cores were available.
         readiness_error: Why it cannot work although it is running, and what to do about it. None if it can.
         completed: Jobs that it has completed.
         failed: Its attempts that have failed.
@@ -105,7 +98,6 @@ class WorkerInfo(Struct, frozen=True, kw_only=True):
     last_seen_at: datetime
     unencrypted: int = 0
     rss_bytes: int
-    is_saturated: bool = False
     readiness_error: str | None = None
     completed: int
     failed: int
@@ -230,7 +222,6 @@ class WorkerReport(msgspec.Struct, frozen=True, kw_only=True):
     deferrals: tuple[tuple[str, str, str, tuple[str, ...], int], ...] = ()
     fingerprint: str = ""
     blocked: bool = False
-    saturated: bool = False
     readiness_error: str | None = None
     outbox: OutboxStatus | None = None
 
@@ -280,7 +271,6 @@ def worker_info(
         last_seen_at=_to_datetime(expires_at_ms - report.ttl_ms),
         unencrypted=report.unencrypted,
         rss_bytes=report.rss_bytes,
-        is_saturated=report.saturated,
         readiness_error=report.readiness_error,
         completed=report.completed,
         failed=report.failed,

@@ -48,11 +48,7 @@ async def _overview(request: Request) -> Response:
     infos = [row.info for row in rows.values()]
     now = max((info.now for info in infos), default=SYSTEM_CLOCK.now())
     findings = group_findings({name: row.findings for name, row in rows.items()})
-    notices = [
-        (finding, names)
-        for finding, names in findings.items()
-        if finding.is_problem or finding.job_id or finding.code == "worker_saturated"
-    ]
+    notices = [(finding, names) for finding, names in findings.items() if finding.is_problem or finding.job_id]
     return render(
         request,
         "overview.html",

@@ -234,7 +234,6 @@ class QueueConsumer:
             last_successful_fetch_ms=fetch.last_successful_fetch_ms,
             has_capacity=self.run_queue.has_capacity,
             is_idle=fetch.is_queue_empty and not (has_jobs or any(feature.is_busy for feature in self._features)),
-            has_backlog=fetch.has_backlog,
             crash="" if self._crash is None else repr(self._crash),
             write_error=self.queue.writes.describe(self.queue.keys.label),
             stuck=stuck,

@@ -111,7 +111,6 @@ class ConsumerHealth:
         last_successful_fetch_ms: When the latest fetch that received a reply was sent.
         has_capacity: Whether the consumer can accept more jobs. If it cannot, it is healthy without fetching.
         is_idle: Whether the last successful fetch found nothing, and no job is running or awaiting acknowledgement.
-        has_backlog: Whether the last successful fetch left jobs that could be claimed.
         crash: The exception that is shutting the consumer down, or an empty string.
         write_error: Why its writes have been failing for more than 20 seconds and what to do, or None.
         stuck: Slots occupied by abandoned handlers that have not exited. These do not count as running.
@@ -124,7 +123,6 @@ class ConsumerHealth:
     last_successful_fetch_ms: int
     has_capacity: bool
     is_idle: bool
-    has_backlog: bool = False
     crash: str = ""
     write_error: str | None = None
     stuck: int = 0
