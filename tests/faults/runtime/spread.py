@@ -3,9 +3,11 @@
 import os
 import threading
 import time
+from collections.abc import Iterator
 from pathlib import Path
 
 from echomq import EchoMQ, Middleware
+from echomq.engine.worker.cancellation import _Subscriber
 
 app = EchoMQ()
 _thread_state = threading.local()
@@ -24,6 +26,17 @@ class Connections(Middleware):
 
 
 app.add_middleware(Connections())
+
+
+@app.lifespan
+def start_slowly() -> Iterator[None]:
+    """Wait while the file `HOLD` exists. The process then gets no notifications, as if it had yet to subscribe."""
+    if "HOLD" in os.environ and (hold := Path(os.environ["HOLD"])).exists():
+        emit("held")
+        setattr(_Subscriber, "_serve", lambda self: self._stopping.wait())  # noqa: B010
+        while hold.exists():
+            time.sleep(0.01)
+    yield
 
 
 def _wait(gate: str, name: str) -> None:
@@ -59,6 +72,16 @@ def export(gate: str) -> None:
 @app.task(queue="video", executor="process")
 def render(gate: str) -> None:
     _wait(gate, "video")
+
+
+@app.task(queue="mixed", executor="process", max_attempts=1)
+def convert(gate: str) -> None:
+    _wait(gate, "process")
+
+
+@app.task(queue="mixed", max_attempts=1)
+def upload(gate: str) -> None:
+    _wait(gate, "thread")
 
 
 @app.task(max_attempts=1)

@@ -85,6 +85,46 @@ async def test_limits_are_totals_for_the_command(
         assert peak(worker, "began", "ended") == total
 
 
+@pytest.mark.parametrize("concurrency", [1, 10])
+async def test_process_without_task_processes_strands_no_job(
+    server: RealServer, spread: ModuleType, concurrency: int
+) -> None:
+    tasks = [spread.convert, spread.upload, spread.upload, spread.convert] * 5
+    flags = ("--process-pool-size=1", f"--concurrency={concurrency}", "--poll-interval=600")
+    async with start_two(server, "mixed", *flags) as worker:
+        for count, task in enumerate(tasks, start=1):
+            await task.aenqueue(OPEN)
+            await worker.wait_for_output("ended", times=count)
+        for task in tasks * 3:
+            await task.aenqueue(OPEN)
+        await worker.wait_for_output("ended", times=4 * len(tasks))
+        assert peak(worker, "began process", "ended process") == 1
+        assert peak(worker, "began", "ended") <= concurrency
+
+
+async def test_process_job_from_another_queue_reaches_the_only_task_process(
+    server: RealServer, spread: ModuleType, gate: Path
+) -> None:
+    async with start_two(server, "default", "--process-pool-size=1") as worker:
+        await spread.compute.aenqueue(str(gate))  # If the process with the pool gets it, it leaves jobs to the other.
+        await worker.wait_for_output("computing")
+        for count in range(1, 11):
+            await asyncio.sleep(0.1)
+            await spread.convert.options(queue="default").aenqueue(OPEN)
+            await worker.wait_for_output("ended", times=count)
+
+
+async def test_thread_jobs_pass_those_that_wait_for_the_only_task_process(
+    server: RealServer, spread: ModuleType, gate: Path
+) -> None:
+    async with start_two(server, "mixed", "--process-pool-size=1", "--poll-interval=600") as worker:
+        await spread.convert.aenqueue_many([(str(gate),)] * 3)
+        await spread.upload.aenqueue_many([(OPEN,)] * 3)
+        await worker.wait_for_output("ended thread", times=3)
+        await asyncio.to_thread(gate.touch)
+        await worker.wait_for_output("ended process", times=3)
+
+
 async def test_slots_and_connections_move_to_a_new_sibling(
     server: RealServer, spread: ModuleType, tmp_path: Path
 ) -> None:

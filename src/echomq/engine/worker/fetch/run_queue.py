@@ -219,10 +219,18 @@ class RunQueue:
                 LOG.info("Queue %s: releasing %s because the running jobs are taking longer", overdue[0].queue, jobs)
             else:
                 LOG.debug("Queue %s: releasing %s that this worker cannot start now", overdue[0].queue, jobs)
+            if not self._uses_processes and not self.executor.awaiting_process.isdisjoint(overdue):
+                self._expect_process_jobs()
             self.release(job for job in overdue if job in self.waiting or job in self.executor.awaiting_process)
         self._check_timer = None
         if self.waiting or self.executor.awaiting_process:
             self._schedule_check(checks)
+
+    def _expect_process_jobs(self) -> None:
+        """Handle a process task that was declared for another queue, or this worker would keep claiming its job."""
+        self._kinds.add(TaskKind.PROCESS)
+        self._uses_processes = True
+        self.executor.watch_processes(self._on_process_limit_changed)
 
     # `JobOwner`
 
