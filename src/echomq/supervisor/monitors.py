@@ -106,7 +106,7 @@ class HealthMonitor:
         """Return whether tasks that ignore cancellation have held every slot that a queue may use for too long."""
         now_ms, consumers = self._clock.monotonic_ms(), self._worker.health()
         stuck = sum(consumer.stuck for consumer in consumers)
-        if not any(stuck >= each.slots or each.stuck == each.queue_slots for each in consumers):
+        if not any(stuck >= each.slots or 0 < each.stuck == each.queue_slots for each in consumers):
             self._stuck_since_ms = None
         elif self._stuck_since_ms is None:
             self._stuck_since_ms = now_ms

@@ -60,6 +60,9 @@ def test_all_slots_stuck_is_reported_after_the_threshold() -> None:
     assert not is_stuck_at(33_000, mail, bills)
     assert is_stuck_at(64_000, replace(mail, queue_slots=1), replace(bills, stuck=0))
     assert not is_stuck_at(65_000, mail, replace(bills, stuck=0, queue_slots=1))
+    left_to_siblings = replace(bills, stuck=0, queue_slots=0)
+    assert not is_stuck_at(66_000, left_to_siblings)
+    assert not is_stuck_at(99_000, left_to_siblings)
 
 
 def test_threshold_starts_at_first_sample() -> None:

@@ -228,6 +228,7 @@ class QueueConsumer:
         stuck = sum(job.phase in (Phase.STUCK, Phase.ABANDONED) for job in running)
         is_acking = self._acker.pending_count > 0 or self.recovery.is_acking  # An ack may unblock other jobs.
         has_jobs = len(running) > stuck or not self.run_queue.is_empty or is_acking
+        is_capped = self.queue.keys.queue in self._options.queue_concurrency
         return ConsumerHealth(
             queue=self.queue.keys.queue,
             last_fetch_ms=fetch.last_fetch_ms,
@@ -238,7 +239,7 @@ class QueueConsumer:
             write_error=self.queue.writes.describe(self.queue.keys.label),
             stuck=stuck,
             slots=self.run_queue.concurrency,
-            queue_slots=self._options.queue_concurrency.get(self.queue.keys.queue),
+            queue_slots=self.run_queue.slots.current_cap if is_capped else None,
         )
 
     def current_report(self) -> ShutdownReport:

@@ -114,8 +114,8 @@ class ConsumerHealth:
         crash: The exception that is shutting the consumer down, or an empty string.
         write_error: Why its writes have been failing for more than 20 seconds and what to do, or None.
         stuck: Slots occupied by abandoned handlers that have not exited. These do not count as running.
-        slots: The worker's total number of slots.
-        queue_slots: How many of them this queue may use, if `queue_concurrency` caps it.
+        slots: The worker's number of slots. Under `echomq worker`, this process's equal part of them.
+        queue_slots: How many slots this queue may use in this process, if `queue_concurrency` caps it.
     """
 
     queue: str

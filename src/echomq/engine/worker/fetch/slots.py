@@ -280,6 +280,11 @@ class QueueSlots:
         self.cap = self._state.cap
         self.is_shared = self.takes_turns or len(pool.queues) > 1
 
+    @property
+    def current_cap(self) -> int:
+        """What the other processes of the command leave of `cap`."""
+        return self._state.cap
+
     def free(self) -> int:
         """Return how many jobs the queue may fetch now, not counting a fetch in flight."""
         if self._state.waiting and not self.is_prefetching():
