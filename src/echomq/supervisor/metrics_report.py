@@ -108,7 +108,7 @@ class MetricsAggregator:
             tasks=[task for tasks in self._tasks.values() for task in tasks.values()],
             counts=dict(self._counts),
             running=sum(report.running for report in live),
-            slots=sum(report.slots for report in live),
+            slots=max((report.slots for report in live), default=0),  # Each reports the slots that they all share.
             processes=len(live),
             rss_bytes=sum(report.rss_bytes for report in live),
             exits=dict(self._exits),

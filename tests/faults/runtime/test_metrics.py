@@ -26,7 +26,7 @@ async def test_counters_add_up_over_recycled_and_killed_processes(
     async with start_worker(server.url, *arguments, TMPDIR=str(tmp_path)) as worker:
         url = await metrics_url(worker)
         idle = await scrape_until(url, lambda s: s.get("worker_processes") == 2)
-        assert idle.get("worker_slots") == 6
+        assert idle.get("worker_slots") == 3
         assert idle.by("outcome", "worker_attempts_total", task="greet") == {"completed": 0, "failed": 0}
 
         await shop.fail.aenqueue()
