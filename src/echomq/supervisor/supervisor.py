@@ -239,7 +239,8 @@ class Supervisor:
 
     def handle_control(self, state: DesiredState) -> None:
         """Implement `ChildListener`."""
-        self._desired = state
+        if state.is_ending or not self._desired.is_ending:  # A slower process may still report an earlier state.
+            self._desired = state
         if not state.is_ending:
             return
         if not self._stopping.is_set():

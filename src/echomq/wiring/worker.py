@@ -104,7 +104,7 @@ class Supervision:
         on_stuck: Called when a handler is still running in this process after its hard timeout.
         on_directory_lost: Called when no task process can start, because the working directory is gone.
         replacement: Used when a job has to run alone for long. If None, the other jobs wait for it.
-        control: The control id that this process shares with those that it replaces, and their desired state.
+        control: The control id that this process shares with the others of its command, and their desired state.
         on_control: Called with each new desired state, from any thread.
     """
 
@@ -584,6 +584,8 @@ class Worker:
         marks = MarkWriter(session, options, app.namespace, app.ainspector)
         await stack.enter_async_context(run_reporters([status, marks, *series]))
         await stack.enter_async_context(control)
+        if supervision is not None:  # Its siblings may already have confirmed a pause.
+            await control.catch_up()
         if (keyring := app.registry.keyring).key_ids:
             written = f"key {keyring.key_ids[0]}" if keyring.encrypts else "no key"
             LOG.info("Encrypting with %s, and decrypting with %s", written, ", ".join(keyring.key_ids))

@@ -2,7 +2,8 @@
 
 A request, such as a pause, changes the worker's `DesiredState`. That is stored among the keys of its first queue, under
 the worker's *control id*. The worker does not poll: it reads the state when it is notified, or may have missed a
-notification. It confirms the request by including the state in its report to the worker registry.
+notification. It confirms the request by including the state in its report to the worker registry. The processes of an
+`echomq worker` command share one control id, and each of them reads and confirms the state by itself.
 
 While the event loop is blocked, the heartbeat thread reads the state and sends the reports instead. The worker then
 stays listed, and can still be stopped or asked for its stacks.
@@ -17,6 +18,7 @@ from typing import Final
 import msgspec
 
 from echomq._utils.errors import NoPermissionError, WrongTypeError
+from echomq._utils.event_loop import wait_event
 from echomq._utils.log_throttle import LogThrottle
 from echomq.admin.reporting.reporter import CallRunner, StatusReporter
 from echomq.admin.reporting.stacks import StackReader
@@ -30,6 +32,7 @@ from echomq.protocol.keys import QueueKeys
 from echomq.protocol.monitoring.calls import read_control, store_stacks
 
 _RETRY_DELAY_MS: Final = 1_000
+_FIRST_READ_TIMEOUT_S: Final = 2
 
 
 class RemoteControl(Service):
@@ -67,6 +70,7 @@ class RemoteControl(Service):
         self._apply = apply
         self._loop = asyncio.get_running_loop()
         self._is_outdated = asyncio.Event()
+        self._has_read = asyncio.Event()
         self._log_throttle = LogThrottle()
         reporter.control = initial
 
@@ -79,6 +83,12 @@ class RemoteControl(Service):
         """Have the desired state read again."""
         self._is_outdated.set()
 
+    async def catch_up(self) -> None:
+        """Apply the requests that were made while this process was starting, unless the server is unavailable."""
+        if self._session.is_connected:
+            self.refresh()
+            await wait_event(self._has_read, _FIRST_READ_TIMEOUT_S)
+
     async def serve_while_blocked(self, connector: AsyncConnector) -> None:
         """Do one round of this service's work and of the reporter's, in the heartbeat thread."""
         await self._synchronize(connector, is_blocked=True)
@@ -89,7 +99,9 @@ class RemoteControl(Service):
         while True:
             await self._is_outdated.wait()
             self._is_outdated.clear()
-            if not await self._synchronize(self._session.aio, is_blocked=False):
+            if await self._synchronize(self._session.aio, is_blocked=False):
+                self._has_read.set()
+            else:
                 await self._sleep(_RETRY_DELAY_MS)
                 self.refresh()
 
