@@ -229,7 +229,7 @@ async def test_process_jobs_are_spread_over_idle_workers(
 ) -> None:
     gate = tmp_path / "gate"
     async with AsyncExitStack() as stack:
-        flags = ("--queues", "cpu", "--process-pool-size", "2", "--processes", str(count))
+        flags = ("--queues", "cpu", "--process-pool-size", str(2 * count), "--processes", str(count))
         worker = await stack.enter_async_context(run_worker(server, *flags))
         probe = await stack.enter_async_context(open_probe(server))
         await probe.wait_for_blocked(count)

@@ -16,7 +16,7 @@ from tests.support.servers import RealServer
 pytestmark = pytest.mark.slow
 
 JSON_LOGS = ("--log-format", "json")
-TWO_PROCESSES = ("--processes", "2", "--concurrency", "1", "--queues", "mail")
+TWO_PROCESSES = ("--processes", "2", "--concurrency", "2", "--queues", "mail")
 NEW_PID_NAMESPACE = ("unshare", "--user", "--map-root-user", "--pid", "--fork", "--kill-child")
 
 
@@ -34,8 +34,9 @@ async def wait_for_two_jobs(worker: WorkerCommand) -> set[int]:
 
 @pytest.mark.smoke
 async def test_forwards_signal_and_combines_reports(server: RealServer, shop: ModuleType) -> None:
-    jobs = [(await shop.wait.aenqueue()).job_id for _ in range(2)]
     async with start_worker(server.url, *JSON_LOGS, *TWO_PROCESSES, "--shutdown-timeout", "0.1") as worker:
+        await worker.wait_for_log("Worker started", times=2)  # Until then, the first process may use both slots.
+        jobs = [(await shop.wait.aenqueue()).job_id for _ in range(2)]
         pids = await wait_for_two_jobs(worker)
         worker.signal(signal.SIGTERM)
         report = parse_report(await worker.wait_for_output("stopped"))

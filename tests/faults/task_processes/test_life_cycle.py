@@ -62,7 +62,8 @@ class TestStart:
         async with start_worker(server.url, "--processes", "2", app=APP, ECHOMQ_PROCESS_POOL_SIZE="") as worker:
             await worker.wait_for_log(") started", times=2)
             counts = [len(psutil.Process(pid).children()) for pid in children_of(worker.pid)]
-        assert counts == [min(10, max(1, available_cpus() // 2))] * 2
+        assert sum(counts) == min(10, max(2, available_cpus()))
+        assert max(counts) - min(counts) <= 1
 
     async def test_import_that_only_works_once_fails_the_startup(self, server: RealServer) -> None:
         async with start_worker(server.url, app=APP, AT_IMPORT="port", NAME=uuid.uuid4().hex) as worker:
