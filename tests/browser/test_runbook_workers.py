@@ -6,7 +6,9 @@ import pytest
 from playwright.sync_api import Locator, Page, expect
 
 from echomq import EchoMQ, Worker
+from echomq.admin.workers.control import ReportedControl
 from echomq.dashboard.views import workers
+from echomq.wiring import worker as wiring
 from tests.browser.checks import check_page
 from tests.browser.deployment import Deployment, running
 from tests.support.subprocesses import WAIT_TIMEOUT_S, wait_until
@@ -74,4 +76,25 @@ def test_worker_page_shows_queue_caps(page: Page, app: EchoMQ, dashboard: Callab
         page.goto(f"{dashboard(app)}/workers")
         page.get_by_role("rowheader").get_by_role("link").click()
         expect(page.locator("#details")).to_contain_text("bulk: 0 of 2 busy")
+        check_page(page)
+
+
+def test_processes_of_one_command_share_their_slots(
+    page: Page, app: EchoMQ, dashboard: Callable[..., str], monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(workers, "_CONFIRMATION_TIMEOUT_S", WAIT_TIMEOUT_S)
+    monkeypatch.setattr(wiring, "ReportedControl", lambda _, state: ReportedControl("shared", state))
+    first, second = (Worker.raw(app, "bulk", lambda _: None, options=fast_options(concurrency=5)) for _ in range(2))
+    with running(first), running(second):
+        wait_until(lambda: len(app.inspector().workers()) == 2)
+        page.goto(f"{dashboard(app)}/workers")
+        main = page.get_by_role("main")
+        expect(main).to_contain_text("1 worker (2 processes) on 1 host, 0 of 5 slots busy")
+        expect(main.get_by_text("Shared by 2 processes")).to_have_count(2)
+        check_page(page)
+        main.get_by_role("rowheader").get_by_role("link").first.click()
+        main.get_by_label("Slots").fill("37")
+        main.get_by_label("Slots").press("Enter")
+        expect(main.locator("#details")).to_contain_text("0 of 37, with 0 in this process")
+        assert (first.concurrency, second.concurrency) == (37, 37)
         check_page(page)

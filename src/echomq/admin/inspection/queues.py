@@ -13,6 +13,7 @@ from echomq._utils.errors import InvalidIdError
 from echomq._utils.redaction import Redactor
 from echomq._utils.text import pluralize
 from echomq.admin.workers.activity import WorkerInfo
+from echomq.admin.workers.grouping import group_processes, merge_processes
 from echomq.engine.tasks.states import SCHEDULED_STATES, JobState
 from echomq.engine.tasks.status import JobStatus, WaitReason, is_scheduled
 from echomq.history.record import JobRecord
@@ -223,12 +224,13 @@ def describe_job(record: JobRecord, status: JobStatus, workers: Sequence[WorkerI
     """Combine a job's record and status with the reports of its queue's workers."""
     if workers and (status.state is JobState.PENDING or is_scheduled(status)):
         able = [w for w in workers if status.task is None or w.is_raw or status.task in (*w.tasks, *w.aliases)]
+        able, count = merge_processes(able), len(group_processes(workers))
         status = replace(status, workers_with_task=len(able))
         if status.active_jobs is not None:  # The job is ready, and nothing is paused.
             free = [_free_slots(w, record.queue) for w in able if w.state == "running" and w.active < w.concurrency]
             paused = sum(w.state == "paused" for w in able)
             status = replace(
-                status, workers=len(workers), free_slots=sum(free), paused_workers=paused, capped_workers=free.count(0)
+                status, workers=count, free_slots=sum(free), paused_workers=paused, capped_workers=free.count(0)
             )
     attempt = (record.job_id, status.attempts) if status.state is JobState.ACTIVE else None
     reports = ((w, job) for w in workers for job in w.jobs if (job.job_id, job.attempt) == attempt)

@@ -54,7 +54,8 @@ class WorkerInfo(Struct, frozen=True, kw_only=True):
         tasks: The sorted names of the tasks that it can run. Empty for a raw worker.
         aliases: The former names under which it also accepts these tasks.
         is_raw: Whether it passes every job to one handler, whatever the task.
-        concurrency: The maximum number of jobs that it runs at the same time.
+        concurrency: The maximum number of jobs that it runs at the same time. Processes with the same `control_id`
+            share these slots and the caps, so count them once for each `control_id`.
         configured_concurrency: The number that it was started with, if an operator has set another.
         capped_queues: The name, the busy slots and the cap of each queue in its `queue_concurrency`.
         state: `running`, `paused`, `draining` at an operator's request, `stopping` for any other shutdown, or
@@ -76,7 +77,8 @@ class WorkerInfo(Struct, frozen=True, kw_only=True):
         durability: The level of its writes, as in `ECHOMQ_DURABILITY`.
         jobs: Up to 100 of the running jobs, oldest first.
         outbox: The state of the transactional outbox, if its application has one.
-        control_id: Names its desired state. None if it runs a release without remote control.
+        control_id: Names its desired state, and is the same for all processes of one `echomq worker` command. None if
+            it runs a release without remote control.
     """
 
     id: str

@@ -55,7 +55,7 @@ class SyncActivityReader:
         return sorted({keys.queue for keys in _registered(self._runner) if keys.namespace == self._namespace})
 
     def workers(self, queue: str | None = None) -> list[WorkerInfo]:
-        """Return the live workers in the application's namespace, sorted by host and process id.
+        """Return the live worker processes in the application's namespace, sorted by host and process id.
 
         Workers report every `report_interval`, by default 2 seconds. One that was killed is listed until it has
         missed ten reports.

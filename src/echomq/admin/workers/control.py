@@ -1,6 +1,5 @@
 """Records of what operators have asked of a worker, and of its answers. Nothing here performs I/O."""
 
-from collections import Counter
 from collections.abc import Mapping
 from datetime import datetime
 from enum import StrEnum
@@ -11,7 +10,6 @@ from msgspec import Struct
 from msgspec.structs import asdict, replace
 
 from echomq._utils.redaction import Redactor
-from echomq._utils.text import pluralize
 from echomq._utils.validation import MAX_CONCURRENCY
 
 
@@ -55,7 +53,7 @@ class ReportedControl(Struct, frozen=True):
 
 
 class ControlOutcome(StrEnum):
-    """How a worker has responded to a request."""
+    """How a worker process has responded to a request."""
 
     APPLIED = "applied"
     """It has confirmed the request."""
@@ -63,17 +61,6 @@ class ControlOutcome(StrEnum):
     """It has not responded in time. The request is stored, and applies when the worker reads it."""
     UNSUPPORTED = "unsupported"
     """It runs a release without remote control. Nothing was stored."""
-
-
-def describe_outcomes(outcomes: Mapping[str, ControlOutcome]) -> str:
-    """Summarize how workers have responded."""
-    counts = Counter(outcomes.values())
-    sentences = {
-        ControlOutcome.APPLIED: "Confirmed by {}.",
-        ControlOutcome.PENDING: "Not yet confirmed by {}: the request is stored, and applies once it is read.",
-        ControlOutcome.UNSUPPORTED: "Not sent to {} of a release without remote control: send a signal instead.",
-    }
-    return " ".join(text.format(pluralize(counts[key], "worker")) for key, text in sentences.items() if counts[key])
 
 
 class JobStack(Struct, frozen=True, kw_only=True):

@@ -9,7 +9,8 @@ from echomq._utils.clock import SYSTEM_CLOCK, SYSTEM_RANDOM
 from echomq._utils.text import did_you_mean
 from echomq._utils.validation import MAX_CONCURRENCY, Duration, to_ms
 from echomq.admin.workers.activity import WorkerInfo, decode_report
-from echomq.admin.workers.control import ControlOutcome, StackDump, describe_outcomes
+from echomq.admin.workers.control import ControlOutcome, StackDump
+from echomq.admin.workers.grouping import describe_outcomes, group_processes, with_siblings
 from echomq.audit.aio import AsyncAuditLog
 from echomq.engine.session.runner_aio import AsyncCallRunner, run_or_raise
 from echomq.engine.session.waits import AsyncWaits
@@ -26,11 +27,11 @@ class AsyncWorkers:
     """Controls running workers. Returned by `EchoMQ.aworkers` (asyncio) or `EchoMQ.workers`.
 
     `workers` is a `WorkerInfo` from the inspector, a name, or several of either. A name is an id, `host:pid`, a host
-    name, or the `name` of a worker.
+    name, or the `name` of a worker. Any process of an `echomq worker` command stands for the whole command, including
+    the processes that it starts later.
 
     A request is stored, so a worker that is disconnected applies it when it is back. Each method then waits up to
-    `timeout` (seconds or a timedelta) for the workers to confirm, and returns the outcomes by `WorkerInfo.id`.
-    Requests also apply to the processes with which `echomq worker` replaces a worker, until that command exits.
+    `timeout` (seconds or a timedelta) for confirmation, and returns the outcome of each process by `WorkerInfo.id`.
 
     Every method can raise `InvalidOptionError` before it has changed anything, and `ConnectionFailedError`,
     `OutcomeUnknownError` or `ServerError`. All are safe to repeat.
@@ -67,7 +68,7 @@ class AsyncWorkers:
     ) -> dict[str, ControlOutcome]:
         """Set how many jobs each worker runs at a time, from 1 to 10,000. None restores its configured number.
 
-        Lowering it interrupts no job.
+        The number is the total for all processes of a command. Lowering it interrupts no job.
         """
         if concurrency is not None and not (type(concurrency) is int and 1 <= concurrency <= MAX_CONCURRENCY):
             expected = f"an integer from 1 to {MAX_CONCURRENCY:,}, such as 20"
@@ -80,7 +81,7 @@ class AsyncWorkers:
         return await self._request("request_stacks", workers, "stacks", SYSTEM_RANDOM.below(2**48), timeout)
 
     async def get_stacks(self, worker: WorkerInfo) -> StackDump | None:
-        """Return the stacks that a worker has stored on request in the last 10 minutes, if any."""
+        """Return the stacks that one process has stored on request in the last 10 minutes, if any."""
         (stored,) = await self._runner.run(read_reports([self._keys(worker).stacks(worker.id)]))
         try:
             return msgspec.json.decode(stored or b"", type=StackDump)
@@ -96,40 +97,45 @@ class AsyncWorkers:
     ) -> dict[str, ControlOutcome]:
         wait_s = to_ms("timeout", wait) / 1000
         workers = await find_workers(targets, self._list_workers)
-        calls = {w.id: set_control(self._keys(w), w.control_id, field, value) for w in workers if w.control_id}
+        controls = {(w.control_id, w.queues[:1]): w for w in workers}.values()  # A new release may have other queues.
+        calls = [set_control(self._keys(w), w.control_id, field, value) for w in controls if w.control_id]
         log, labels = AsyncAuditLog(self._runner, self._namespace), ", ".join(worker.label for worker in workers)
         async with log.action(name, workers=labels, concurrency=concurrency) as action:
-            await run_or_raise(self._runner, list(calls.values()))
+            await run_or_raise(self._runner, calls)
             deadline = SYSTEM_CLOCK.monotonic() + wait_s
-            pending = list(calls)
-            while pending and SYSTEM_CLOCK.monotonic() < deadline:
+            outcomes = {w.id: ControlOutcome.PENDING if w.control_id else ControlOutcome.UNSUPPORTED for w in workers}
+            while ControlOutcome.PENDING in outcomes.values() and SYSTEM_CLOCK.monotonic() < deadline:
                 await AsyncWaits.sleep(_POLL_INTERVAL_S)
-                pending = await self._unconfirmed(pending, field, value)
-            outcomes = {w.id: ControlOutcome.APPLIED if w.id in calls else ControlOutcome.UNSUPPORTED for w in workers}
-            outcomes |= dict.fromkeys(pending, ControlOutcome.PENDING)
-            action.outcome, action.message = "done" if calls else "no effect", describe_outcomes(outcomes)
+                await self._update_outcomes(outcomes, workers, field, value)
+            action.outcome, action.message = "done" if calls else "no effect", describe_outcomes(workers, outcomes)
         return outcomes
 
-    async def _unconfirmed(self, ids: Sequence[str], field: ControlField, value: int) -> list[str]:
-        """Return the workers whose reports do not show the value yet. One that was to exit may have no report."""
+    async def _update_outcomes(
+        self, outcomes: dict[str, ControlOutcome], workers: Sequence[WorkerInfo], field: ControlField, value: int
+    ) -> None:
+        """Mark the processes whose reports show the value, and those that have exited and need not confirm it."""
+        ids = [worker_id for worker_id, outcome in outcomes.items() if outcome is ControlOutcome.PENDING]
         stored = await run_or_raise(self._runner, [read_reports([worker_key(worker_id)]) for worker_id in ids])
-        pending = []
+        exited = set()
         for worker_id, (data,) in zip(ids, stored, strict=True):
-            control = report.control if (report := decode_report(data)) else None
-            if not (field in ("drain", "stop") if control is None else getattr(control.applied, field) == value):
-                pending.append(worker_id)
-        return pending
+            if (report := decode_report(data)) is None or report.control is None:
+                exited.add(worker_id)
+            elif getattr(report.control.applied, field) == value:
+                outcomes[worker_id] = ControlOutcome.APPLIED
+        for group in group_processes(workers):
+            if field in ("drain", "stop") or any(outcomes[each.id] is ControlOutcome.APPLIED for each in group):
+                outcomes |= {each.id: ControlOutcome.APPLIED for each in group if each.id in exited}
 
 
 async def find_workers(workers: Targets, list_workers: Callable[[], Awaitable[list[WorkerInfo]]]) -> list[WorkerInfo]:
-    """Return the running workers with these names.
+    """Return all processes of the running workers with these names.
 
     Raises:
         InvalidOptionError: A name matches no worker.
     """
     targets = [workers] if isinstance(workers, str | WorkerInfo) else list(workers)
-    running = [] if all(isinstance(target, WorkerInfo) for target in targets) else await list_workers()
-    found: dict[str, WorkerInfo] = {}
+    running = await list_workers()
+    found: list[WorkerInfo] = []
     for target in targets:
         matches = [target] if isinstance(target, WorkerInfo) else [w for w in running if target in _names(w)]
         if not matches:
@@ -137,8 +143,8 @@ async def find_workers(workers: Targets, list_workers: Callable[[], Awaitable[li
             hint = did_you_mean(str(target), {name for worker in running for name in _names(worker)})
             expected = f"the name of a running worker, such as {example!r}"
             raise InvalidOptionError("worker", target, expected, hint=hint or "`echomq workers` lists them.")
-        found |= {worker.id: worker for worker in matches}
-    return list(found.values())
+        found += matches
+    return with_siblings(found, running)
 
 
 def _names(worker: WorkerInfo) -> tuple[str, ...]:

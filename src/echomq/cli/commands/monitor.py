@@ -14,8 +14,9 @@ from echomq._utils.text import ellipsize, pluralize
 from echomq.admin.inspection.health import HealthFinding, group_findings
 from echomq.admin.inspection.queues import count_by_state
 from echomq.admin.workers.activity import RunningJob, WorkerInfo
+from echomq.admin.workers.grouping import count_workers, merge_processes
 from echomq.app import EchoMQ, state_of
-from echomq.cli.commands.workers import format_age, server_time, worker_fields, worker_row
+from echomq.cli.commands.workers import format_age, server_time, worker_fields, worker_rows
 from echomq.cli.exit_codes import ExitCode
 from echomq.cli.lookup import open_app, warn_if_queue_unknown
 from echomq.cli.options import JsonOption, NamespaceOption, UrlOption
@@ -85,8 +86,9 @@ class _Snapshot:
 
     @property
     def title(self) -> str:
-        busy, slots = sum(worker.active for worker in self.workers), sum(worker.concurrency for worker in self.workers)
-        load = f"{pluralize(len(self.workers), 'worker')}, {busy:,} of {pluralize(slots, 'slot')} busy"
+        merged = merge_processes(self.workers)
+        busy, slots = sum(worker.active for worker in merged), sum(worker.concurrency for worker in merged)
+        load = f"{count_workers(self.workers)}, {busy:,} of {pluralize(slots, 'slot')} busy"
         return f"{self.server}  {self.now:%H:%M:%S} UTC  {load}"
 
     def to_json(self) -> Record:
@@ -95,7 +97,7 @@ class _Snapshot:
 
     def tables(self) -> dict[str, list[Record]]:
         columns = ("worker", "state", "busy", "completed", "failed", "memory", "queues")
-        rows = [worker_row(worker, self.now) for worker in self.workers]
+        rows = worker_rows(self.workers, self.now)
         has_blocked = any(queue["blocked"] for queue in self.queues)
         return {
             "queues": [
@@ -167,7 +169,7 @@ def _read_queue(app: EchoMQ, queue: str, found: Sequence[WorkerInfo]) -> tuple[R
         "oldest_wait": backlog.oldest_wait,
         "completed_per_minute": current.completed + round(previous.completed * share),
         "failed_per_minute": current.failed + round(previous.failed * share),
-        "workers": sum(queue in worker.queues and worker.state != "paused" for worker in found),
+        "workers": sum(queue in worker.queues and worker.state != "paused" for worker in merge_processes(found)),
         "findings": msgspec.to_builtins(findings),
     }, findings
 

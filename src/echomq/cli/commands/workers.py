@@ -3,7 +3,6 @@
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from contextlib import contextmanager
 from datetime import UTC, datetime
-from functools import partial
 from typing import Annotated, Any
 
 import typer
@@ -13,8 +12,9 @@ from typer.core import TyperGroup
 from echomq._utils.redaction import Redactor
 from echomq._utils.text import pluralize
 from echomq.admin.workers.activity import WorkerInfo
-from echomq.admin.workers.control import ControlOutcome, StackDump, describe_outcomes, redact_stacks
+from echomq.admin.workers.control import ControlOutcome, StackDump, redact_stacks
 from echomq.admin.workers.control_sync import find_workers
+from echomq.admin.workers.grouping import count_workers, describe_outcomes, find_shared
 from echomq.app import EchoMQ, state_of
 from echomq.cli.base import command, command_group
 from echomq.cli.exit_codes import CommandError, ExitCode
@@ -45,12 +45,15 @@ group.info.cls = _ListByDefault
 
 _Names = Annotated[
     list[str] | None,
-    typer.Argument(metavar="[WORKER]...", help="HOST:PID as listed, a worker's name, or a host for all its workers."),
+    typer.Argument(
+        metavar="[WORKER]...",
+        help="A worker's name, a host for all its workers, or HOST:PID of any process for its whole command.",
+    ),
 ]
 _QueueOption = Annotated[str | None, typer.Option(help="Only workers that consume this queue.")]
 _AllOption = Annotated[bool, typer.Option("--all", help="All workers in the namespace.")]
 _TimeoutOption = Annotated[float, typer.Option(min=0, help="Seconds to wait for the workers to confirm.")]
-_DryRunOption = Annotated[bool, typer.Option("--dry-run", help="Only list the selected workers.")]
+_DryRunOption = Annotated[bool, typer.Option("--dry-run", help="Only list the processes of the selected workers.")]
 
 
 @command(group, "list", examples=["echomq workers list", "echomq workers list --queue mail --json"])
@@ -59,7 +62,8 @@ def list_workers(
 ) -> None:
     """List the running worker processes.
 
-    A worker that was killed stays listed for about 20 seconds. --json adds each worker's tasks and running jobs.
+    The processes of one `echomq worker` command share its slots. A process that was killed stays listed for about 20
+    seconds. --json adds the tasks and running jobs of each process.
     """
     with open_app(url, namespace, only_reads=True) as app:
         _print_workers(app, found := app.inspector().workers(queue), json=json)
@@ -117,7 +121,7 @@ def _add_shutdown_command(verb: str, request: Callable[..., dict[str, ControlOut
                 _print_workers(app, found, json=json)
                 return ExitCode.OK
             jobs = pluralize(sum(worker.active for worker in found), "running job")
-            confirm(f"{verb} {pluralize(len(found), 'worker')} with {jobs}, which cannot be undone", yes=yes)
+            confirm(f"{verb} {count_workers(found)} with {jobs}, which cannot be undone", yes=yes)
             return _print_outcomes(found, request(app.workers(), found, timeout=timeout), json=json)
 
     shut_down.__doc__ = help_text
@@ -146,7 +150,7 @@ def concurrency(
     namespace: NamespaceOption = None,
     json: JsonOption = False,
 ) -> ExitCode:
-    """Change how many jobs each worker runs at a time. Lowering it interrupts no job."""
+    """Change how many jobs each worker runs at a time, in all of its processes. Lowering it interrupts no job."""
     *names, text = arguments
     try:
         count = None if text == "none" else int(text)
@@ -177,7 +181,7 @@ def stacks(
         print_json({"workers": [_outcome_row(w, outcomes) | _dump_fields(dumps.get(w.id)) for w in found]})
     else:
         print_lines(line for worker in found for line in _describe_dump(worker, outcomes, dumps.get(worker.id)))
-    return _exit_code(outcomes)
+    return _exit_code(found, outcomes)
 
 
 @contextmanager
@@ -192,27 +196,29 @@ def _select(
         found = find_workers(names, app.inspector().workers) if names else app.inspector().workers(queue)
         if not (found := [worker for worker in found if queue is None or queue in worker.queues]):
             raise CommandError(f"no such workers are running on {app.server}; `echomq workers` lists those that are")
+        if find_shared(found):
+            notice(f"selected {count_workers(found)}; a request applies to all processes of an `echomq worker` command")
         yield app, found
 
 
 def _print_workers(app: EchoMQ, workers: Sequence[WorkerInfo], *, json: bool) -> None:
-    describe = worker_fields if json else partial(worker_row, now=server_time(app))
-    print_table("workers", [describe(worker) for worker in workers], {}, json=json, fit_last_column=True)
+    rows = list(map(worker_fields, workers)) if json else worker_rows(workers, server_time(app))
+    print_table("workers", rows, {}, json=json, fit_last_column=True)
 
 
 def _print_outcomes(workers: Sequence[WorkerInfo], outcomes: Mapping[str, ControlOutcome], *, json: bool) -> ExitCode:
     print_table("workers", [_outcome_row(worker, outcomes) for worker in workers], {}, json=json)
-    return _exit_code(outcomes)
+    return _exit_code(workers, outcomes)
 
 
 def _outcome_row(worker: WorkerInfo, outcomes: Mapping[str, ControlOutcome]) -> Record:
     return {"worker": worker.label, "outcome": str(outcomes[worker.id])}
 
 
-def _exit_code(outcomes: Mapping[str, ControlOutcome]) -> ExitCode:
-    if set(outcomes.values()) == {ControlOutcome.APPLIED}:
+def _exit_code(workers: Sequence[WorkerInfo], outcomes: Mapping[str, ControlOutcome]) -> ExitCode:
+    if all(outcomes[worker.id] is ControlOutcome.APPLIED for worker in workers):
         return ExitCode.OK
-    notice(describe_outcomes(outcomes))
+    notice(describe_outcomes(workers, outcomes))
     return ExitCode.FAILED
 
 
@@ -233,12 +239,17 @@ def _describe_dump(worker: WorkerInfo, outcomes: Mapping[str, ControlOutcome], d
     yield ""
 
 
-def worker_row(worker: WorkerInfo, now: datetime) -> Record:
-    """Return a worker's row in a table."""
+def worker_rows(workers: Sequence[WorkerInfo], now: datetime) -> list[Record]:
+    """Return a table with a row for each process."""
+    shared = find_shared(workers)
+    return [_worker_row(worker, now, shares_slots=worker.id in shared) for worker in workers]
+
+
+def _worker_row(worker: WorkerInfo, now: datetime, *, shares_slots: bool) -> Record:
     return {
         "worker": f"{worker.label} ({worker.name})" if worker.name else worker.label,
         "state": worker.state,
-        "busy": f"{worker.active}/{worker.concurrency}",
+        "busy": f"{worker.active}/{worker.concurrency}{' shared' if shares_slots else ''}",
         "completed": worker.completed,
         "failed": worker.failed,
         "memory": f"{worker.rss_bytes / 2**20:,.0f} MiB",
@@ -255,6 +266,7 @@ def worker_fields(worker: WorkerInfo) -> Record:
     names = ("id", "name", "host", "pid", "state", "version", "python", "queues", "tasks", "concurrency", "active")
     return {
         **{name: getattr(worker, name) for name in (*names, "release", "completed", "failed", "rss_bytes")},
+        "control_id": worker.control_id,
         "configured_concurrency": worker.configured_concurrency,
         "queue_concurrency": {queue: cap for queue, _, cap in worker.capped_queues},
         "started_at": format_datetime(worker.started_at),

@@ -12,6 +12,7 @@ from starlette.routing import Route
 from echomq._utils.clock import SYSTEM_CLOCK
 from echomq.admin.inspection.health import HealthFinding, group_findings
 from echomq.admin.inspection.queues import Backlog, QueueInfo
+from echomq.admin.workers.grouping import merge_processes
 from echomq.dashboard.charts import PERIODS, activity_charts, period_param, rate_chart
 from echomq.dashboard.listing import read_queue_info
 from echomq.dashboard.web import get_app, get_clients, paginate, read_backlog, read_each, render
@@ -49,6 +50,7 @@ async def _overview(request: Request) -> Response:
     now = max((info.now for info in infos), default=SYSTEM_CLOCK.now())
     findings = group_findings({name: row.findings for name, row in rows.items()})
     notices = [(finding, names) for finding, names in findings.items() if finding.is_problem or finding.job_id]
+    merged = merge_processes(workers or ())
     return render(
         request,
         "overview.html",
@@ -59,10 +61,10 @@ async def _overview(request: Request) -> Response:
         next_page=next_page,
         rows=rows,
         unreachable=unreachable,
-        workers=workers or [],
+        workers=merged,
         knows_workers=workers is not None,
         notices=sorted(notices, key=lambda pair: not pair[0].is_problem),
-        workers_by_queue=Counter(queue for worker in workers or () for queue in worker.queues),
+        workers_by_queue=Counter(queue for worker in merged for queue in worker.queues),
         minutes=minutes,
         rate=rate_chart(
             now, completed=sum(info.completed for info in infos), dead=sum(info.dead_lettered for info in infos)

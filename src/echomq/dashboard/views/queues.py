@@ -9,6 +9,7 @@ from starlette.responses import Response
 from starlette.routing import Route
 
 from echomq._utils.clock import from_unix_ms
+from echomq.admin.workers.grouping import merge_processes
 from echomq.dashboard.limits import LIMIT_LABELS, describe_limits, limit_params
 from echomq.dashboard.listing import read_jobs, read_queue_info
 from echomq.dashboard.web import (
@@ -65,7 +66,7 @@ async def _queue_page(request: Request) -> Response:
         limit_labels=LIMIT_LABELS,
         paused_until=limits.paused_until_ms and from_unix_ms(limits.paused_until_ms),
         backlog=backlog,
-        workers=workers,
+        workers=workers and merge_processes(workers),
         state=state,
         filters=filters,
         filter=wanted,

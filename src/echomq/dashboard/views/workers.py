@@ -13,7 +13,8 @@ from echomq._utils.clock import from_unix_ms
 from echomq._utils.validation import MAX_CONCURRENCY
 from echomq.admin.inspection.outliers import find_outliers
 from echomq.admin.workers.activity import WorkerInfo
-from echomq.admin.workers.control import ControlOutcome, describe_outcomes, redact_stacks
+from echomq.admin.workers.control import ControlOutcome, redact_stacks
+from echomq.admin.workers.grouping import count_workers, describe_outcomes, find_shared, merge_processes, with_siblings
 from echomq.app import state_of
 from echomq.client import AsyncWorkers
 from echomq.dashboard.web import ActionResult, action, get_app, int_param, paginate, render, text_param, url
@@ -36,7 +37,9 @@ async def _workers(request: Request) -> Response:
         now=from_unix_ms(await state_of(app).backend.sessions.anow_ms()),
         queue=queue,
         queues=await inspector.queues(),
-        all_workers=all_workers,
+        merged=merge_processes(all_workers),
+        subject=count_workers(all_workers),
+        shared=find_shared(all_workers),
         failing=_find_failing(all_workers),
         rows=rows,
         next_page=next_page,
@@ -45,16 +48,19 @@ async def _workers(request: Request) -> Response:
 
 
 async def _worker(request: Request) -> Response:
-    """Show one worker, with the stacks that it has last stored. The page stays open when the worker exits."""
+    """Show one process, with the stacks that it has last stored. The page stays open when the process exits."""
     app, worker_id = get_app(request), request.path_params["worker_id"]
     all_workers = await app.ainspector().workers()
     worker = next((worker for worker in all_workers if worker.id == worker_id), None)
+    shared = find_shared(all_workers)
     dump = worker and await app.aworkers().get_stacks(worker)
     return render(
         request,
         "worker.html",
         now=from_unix_ms(await state_of(app).backend.sessions.anow_ms()),
         worker=worker,
+        shared=shared,
+        total=merge_processes(shared[worker_id])[0] if worker_id in shared else worker,
         failing=_find_failing(all_workers),
         dump=dump and redact_stacks(dump, request.state.redact),
         max_concurrency=MAX_CONCURRENCY,
@@ -71,10 +77,11 @@ async def _control(
 ) -> ActionResult:
     """Send a request to the form's worker, or with `all` to those of its queue or of every queue."""
     app, queue, worker_id = get_app(request), text_param(form, "queue"), text_param(form, "worker")
-    found = [worker for worker in await app.ainspector().workers(queue) if "all" in form or worker.id == worker_id]
+    running = await app.ainspector().workers(queue)
+    found = with_siblings([worker for worker in running if "all" in form or worker.id == worker_id], running)
     outcomes = await send(app.aworkers(), found, timeout=_CONFIRMATION_TIMEOUT_S, **options)
     is_sent = any(outcome is not ControlOutcome.UNSUPPORTED for outcome in outcomes.values())
-    message = describe_outcomes(outcomes) or "No such worker is running."
+    message = describe_outcomes(found, outcomes) or "No such worker is running."
     return ActionResult(message, url(request, "workers", queue=queue), ok=is_sent)
 
 
