@@ -81,14 +81,20 @@ def worker(
     ] = None,
     concurrency: Annotated[
         int,
-        typer.Option("--concurrency", "-c", envvar="ECHOMQ_CONCURRENCY", help="Maximum concurrent jobs per process."),
+        typer.Option(
+            "--concurrency",
+            "-c",
+            envvar="ECHOMQ_CONCURRENCY",
+            help="Maximum concurrent jobs, in all processes together.",
+        ),
     ] = _DEFAULTS.concurrency,
     queue_concurrency: Annotated[
         list[str] | None,
         typer.Option(
             envvar="ECHOMQ_QUEUE_CONCURRENCY",
             metavar="NAME=N,...",
-            help="Maximum concurrent jobs of a queue per process. The other slots stay free for the other queues.",
+            help="Maximum concurrent jobs of a queue, in all processes together."
+            " The other slots stay free for the other queues.",
         ),
     ] = None,
     max_prefetch: Annotated[
@@ -248,8 +254,8 @@ def worker(
         int | None,
         typer.Option(
             envvar="ECHOMQ_PROCESS_POOL_SIZE",
-            help="Maximum subprocesses for process tasks, per worker process."
-            " Defaults to the CPUs that the container may use, divided by --processes.",
+            help="Maximum subprocesses for process tasks, for all worker processes together."
+            " Defaults to the CPUs that the container may use, or to the number of worker processes if that is higher.",
         ),
     ] = None,
     max_jobs_per_child: Annotated[
