@@ -121,6 +121,8 @@ class RunResult(msgspec.Struct, tag=True, omit_defaults=True):
     has_standard_streams: bool = True
     has_ended_program: bool = False
     """Whether a subprocess of the task ended during a failed attempt, which a shutdown signal may have caused."""
+    cpu_time: float | None = None
+    """The CPU seconds that the process, and the programs that it has waited for, used during the attempt."""
 
 
 ProcessMessage = UpdateRequest | WaitReport | RunResult

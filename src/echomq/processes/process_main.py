@@ -78,6 +78,8 @@ MAIN_MODULE_NAME: Final = "__mp_main__"
 """The name under which the worker's main script is imported, so that its `__main__` block does not run."""
 
 if sys.platform != "win32":
+    import resource
+
     INTERRUPT_SIGNAL: Final = signal.SIGURG
     """Sent by the worker after it has set `SharedFlag.IS_INTERRUPTED`. Operators have no reason to send it."""
 
@@ -129,15 +131,17 @@ def main(
         DEADLOCK_CHECK.set(channel)
         tasks = _TaskCache(ModuleLoader(main_file, main_package, app_target))
         while (request := channel.receive_request()) is not None:
+            cpu_before = _read_cpu_time()
             result = _load(request, tasks) if isinstance(request, LoadRequest) else _run(request, channel, tasks)
             if channel.is_fork:  # The task forked and both sides returned. Only the parent reports.
                 os._exit(0)
+            result.cpu_time = cpu_time = _read_cpu_time() - cpu_before
             try:
                 channel.send_result(result)
             except ValueError as error:
                 too_large = InvalidResultError(request.task_name, f"returned a result that is too large: {error}")
-                failure = BuryAction(str(too_large))
-                channel.send_result(RunResult(request.run_id, failure=failure, error=_capture(too_large)))
+                failure, info = BuryAction(str(too_large)), _capture(too_large)
+                channel.send_result(RunResult(request.run_id, failure=failure, error=info, cpu_time=cpu_time))
         for started in tasks.hooks.values():
             started.stop()
 
@@ -206,6 +210,12 @@ def _report_stack(flags: mmap.mmap) -> None:
         flags[SharedFlag.WANTS_STACK] = False
     elif job is not None:
         log_stack(job, stack)
+
+
+def _read_cpu_time() -> float:
+    """Return the CPU seconds of all threads of this process, and of the programs that it has waited for."""
+    own, programs = resource.getrusage(resource.RUSAGE_SELF), resource.getrusage(resource.RUSAGE_CHILDREN)
+    return own.ru_utime + own.ru_stime + programs.ru_utime + programs.ru_stime
 
 
 def _load(request: LoadRequest, tasks: _TaskCache) -> RunResult:

@@ -227,6 +227,7 @@ class ProcessPool:
         on_update: _UpdateHandler,
         start_deadline: StartDeadline | None = None,
         on_acquired: Callable[[], None] | None = None,
+        on_result: Callable[[RunResult], None] | None = None,
     ) -> RunResult:
         """Run one attempt and return its result. Cancelling this call kills the process.
 
@@ -237,6 +238,7 @@ class ProcessPool:
             on_update: Handles the task's progress, output and checkpoints.
             start_deadline: When the job expires if it is still waiting for a process.
             on_acquired: Called when the job no longer has to wait for other jobs.
+            on_result: Called with the process's result, even if that is a failure.
 
         Raises:
             EndAttempt: The task raised an exception, the job expired, or no process could run it.
@@ -268,6 +270,8 @@ class ProcessPool:
             sent_at = SYSTEM_CLOCK.monotonic()
             result = await process.exchange(msgspec.structs.replace(request, load=None), on_update)
             self.has_short_jobs = SYSTEM_CLOCK.monotonic() - sent_at < _SHORT_JOB_S
+            if on_result is not None:
+                on_result(result)
         except BaseException:
             if process is not None:
                 self._discard(process)

@@ -8,7 +8,7 @@ from echomq.engine.worker.execution.features import WorkerResources
 from echomq.engine.worker.execution.progress import ProgressSender
 from echomq.engine.worker.job import ActiveJob, JobProcess
 from echomq.errors import EchoMQError
-from echomq.processes.ipc import TASK_PROCESS_HOOKS, LoadRequest, RunRequest, UpdateReply, UpdateRequest
+from echomq.processes.ipc import TASK_PROCESS_HOOKS, LoadRequest, RunRequest, RunResult, UpdateReply, UpdateRequest
 from echomq.processes.process_pool import ProcessPool
 from echomq.steps.attempt import LocalStepBackend
 from echomq.steps.replay import JournalReply
@@ -47,15 +47,19 @@ class PoolRunner:
             key_prefix=self._steps.keys.base,
             needs_result=self._needs_results,
         )
+
+        def record(result: RunResult) -> None:
+            job.cpu_time, job.recorded_retry = result.cpu_time, result.recorded_retry
+
         forward = partial(self._forward_update, job)
         result = await self.pool.run(
             request,
             on_acquired=on_acquired,
             on_started=on_started,
             on_update=forward,
+            on_result=record,
             start_deadline=job.start_deadline,
         )
-        job.recorded_retry = result.recorded_retry
         return result.value
 
     async def _forward_update(self, job: ActiveJob, request: UpdateRequest) -> UpdateReply:

@@ -1,7 +1,7 @@
 """The format of the job statistics that workers store per minute and hour. See docs/protocol/monitoring.md.
 
-A *record* has the numbers of one task in one such *period*: counts of outcomes, and histograms of waiting and running
-times. It is stored as `<column> <value>` pairs, so `2 40 3 1` means 40 completions and 1 failure.
+A *record* has the numbers of one task in one such *period*: counts of outcomes, histograms of waiting and running
+times, and CPU time. It is stored as `<column> <value>` pairs, so `2 40 3 1` means 40 completions and 1 failure.
 """
 
 from collections.abc import Iterable, Sequence
@@ -42,8 +42,10 @@ FAILED: Final = 3
 DEAD: Final = 4
 WAIT: Final = Columns(max=0, sum=5, buckets=slice(7, 30))
 RUN: Final = Columns(max=1, sum=6, buckets=slice(30, 53))
+CPU_TIME: Final = 53  # In microseconds.
+CPU_ATTEMPTS: Final = 54  # The attempts that were measured, which tells no CPU time from an unknown one.
 
-_WIDTH: Final = RUN.buckets.stop
+_WIDTH: Final = CPU_ATTEMPTS + 1
 _MAX_VALUE: Final = 10**15 - 1
 
 

@@ -132,6 +132,7 @@ def _combine(left: TaskMetrics, right: TaskMetrics, *, sign: int = 1) -> TaskMet
         counts = tuple(a + sign * b for a, b in zip(first.counts, second.counts, strict=True))
         return Histogram(counts, first.sum + sign * second.sum)
 
+    cpu_time = left.cpu_time if right.cpu_time is None else (left.cpu_time or 0.0) + sign * right.cpu_time
     return replace(
         left,
         completed=left.completed + sign * right.completed,
@@ -139,4 +140,6 @@ def _combine(left: TaskMetrics, right: TaskMetrics, *, sign: int = 1) -> TaskMet
         dead=left.dead + sign * right.dead,
         wait=histogram(left.wait, right.wait),
         run=histogram(left.run, right.run),
+        cpu_time=cpu_time,
+        cpu_attempts=left.cpu_attempts + sign * right.cpu_attempts,
     )

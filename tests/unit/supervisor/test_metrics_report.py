@@ -1,5 +1,7 @@
 """Adding up the metrics of processes."""
 
+from dataclasses import replace
+
 from echomq.engine.worker.metrics import Histogram, TaskMetrics
 from echomq.protocol.series import BUCKET_BOUNDS, MAX_TASKS, OTHER_TASKS
 from echomq.supervisor.metrics_report import ExitCause, MetricsAggregator, MetricsReport
@@ -12,6 +14,18 @@ def report(*names: str, completed: int = 1, seconds: float = 0.0) -> MetricsRepo
         for name in names
     ]
     return MetricsReport(tasks=tasks, counts={"completed": completed}, running=2, slots=10, rss_bytes=100)
+
+
+def test_cpu_time_is_added_up_only_where_it_was_measured() -> None:
+    aggregator, (unmeasured,) = MetricsAggregator(), report("send").tasks
+    aggregator.update("a", report("send"))
+    assert aggregator.total().tasks[0].cpu_time is None
+
+    for process, seconds in (("a", 1), ("a", 3), ("b", 2)):
+        task = replace(unmeasured, cpu_time=seconds, cpu_attempts=seconds)
+        aggregator.update(process, MetricsReport(tasks=[task]))
+    aggregator.update("c", report("send"))
+    assert [(task.cpu_time, task.cpu_attempts) for task in aggregator.total().tasks] == [(5, 5)]
 
 
 def test_an_exit_keeps_counters_and_drops_gauges() -> None:

@@ -56,6 +56,8 @@ from echomq.protocol.monitoring.usage import UsageRecord, UsageSummary
 from echomq.protocol.series import (
     ALL_TASKS,
     COMPLETED,
+    CPU_ATTEMPTS,
+    CPU_TIME,
     DEAD,
     FAILED,
     MINUTE_MS,
@@ -459,6 +461,7 @@ def _describe_job(job: ActiveJob, started_at: float) -> ReportedJob:
 def _to_row(task: TaskMetrics) -> list[int]:
     row = merge_records(())
     row[COMPLETED], row[FAILED], row[DEAD] = task.completed, task.failed, task.dead
+    row[CPU_TIME], row[CPU_ATTEMPTS] = _to_microseconds(task.cpu_time or 0.0), task.cpu_attempts
     for columns, histogram in ((WAIT, task.wait), (RUN, task.run)):
         row[columns.sum], row[columns.buckets] = _to_microseconds(histogram.sum), histogram.counts
     return row

@@ -9,7 +9,19 @@ from msgspec import Struct
 
 from echomq.admin.workers.control import DesiredState, ReportedControl
 from echomq.protocol.ids import JobId
-from echomq.protocol.series import BUCKET_BOUNDS, COMPLETED, DEAD, FAILED, MINUTE_MS, RUN, WAIT, Columns, merge_records
+from echomq.protocol.series import (
+    BUCKET_BOUNDS,
+    COMPLETED,
+    CPU_ATTEMPTS,
+    CPU_TIME,
+    DEAD,
+    FAILED,
+    MINUTE_MS,
+    RUN,
+    WAIT,
+    Columns,
+    merge_records,
+)
 from echomq.transactions.table import OutboxStatus
 
 WorkerState = Literal["running", "paused", "draining", "stopping", "unresponsive"]
@@ -165,6 +177,8 @@ class TaskStats(Struct, frozen=True, kw_only=True):
     Attributes:
         queue: The queue name.
         task: The task name. It is empty for jobs without one, and `(other)` for names beyond a queue's first 200.
+        cpu_time: The CPU seconds that the measured attempts have used, or None if there are none, as for an async task.
+        cpu_attempts: How many of the attempts in `run` were measured. One whose task process died was not.
     """
 
     queue: str
@@ -174,6 +188,8 @@ class TaskStats(Struct, frozen=True, kw_only=True):
     dead: int
     wait: Timing | None
     run: Timing | None
+    cpu_time: float | None = None
+    cpu_attempts: int = 0
 
 
 _Count = Annotated[int, msgspec.Meta(ge=0, le=10**14)]
@@ -312,12 +328,14 @@ def _worker_state(report: WorkerReport) -> WorkerState:
 
 def minute_stats(minute: int, records: Iterable[bytes]) -> MinuteStats:
     """Summarize the records of a minute, which is counted from the Unix epoch."""
-    return MinuteStats(minute=_to_datetime(minute * MINUTE_MS), **_summarize(records))
+    return MinuteStats(minute=_to_datetime(minute * MINUTE_MS), **_summarize(merge_records(records)))
 
 
 def task_stats(queue: str, task: str, records: Iterable[bytes]) -> TaskStats:
     """Summarize the records of a task."""
-    return TaskStats(queue=queue, task=task, **_summarize(records))
+    row = merge_records(records)
+    cpu_time = row[CPU_TIME] / 1e6 if row[CPU_ATTEMPTS] else None
+    return TaskStats(queue=queue, task=task, cpu_time=cpu_time, cpu_attempts=row[CPU_ATTEMPTS], **_summarize(row))
 
 
 class _Summary(TypedDict):
@@ -328,8 +346,7 @@ class _Summary(TypedDict):
     run: Timing | None
 
 
-def _summarize(records: Iterable[bytes]) -> _Summary:
-    row = merge_records(records)
+def _summarize(row: Sequence[int]) -> _Summary:
     wait, run = _timing(row, WAIT), _timing(row, RUN)
     return _Summary(completed=row[COMPLETED], failed=row[FAILED], dead=row[DEAD], wait=wait, run=run)
 

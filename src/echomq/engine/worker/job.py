@@ -215,6 +215,8 @@ class ActiveJob(AttemptState):
     # What its code has done.
     started_at: float | None = None
     finished_at: float | None = None
+    cpu_time: float | None = None
+    """The CPU seconds that the handler has used, for its whole batch if it had one. None if they were not measured."""
     batch_size: int = 1
     """The number of jobs that have started in its slot together."""
     recorded_time_us: int = 0

@@ -49,6 +49,8 @@ class TaskMetrics:
         dead: Jobs that were dead-lettered.
         wait: The time from when a job was due until its first attempt started. Retries and raw jobs are left out.
         run: The run time of completed and failed attempts. The jobs of a batch divide its time equally.
+        cpu_time: The CPU seconds that the measured attempts have used, or None if there are none, as for an async task.
+        cpu_attempts: How many of the attempts in `run` were measured.
     """
 
     queue: str
@@ -58,6 +60,8 @@ class TaskMetrics:
     dead: int
     wait: Histogram
     run: Histogram
+    cpu_time: float | None = None
+    cpu_attempts: int = 0
 
 
 class _Distribution:
@@ -85,10 +89,11 @@ class _Distribution:
 
 
 class _Counters:
-    __slots__ = ("completed", "dead", "failed", "run", "wait")
+    __slots__ = ("completed", "cpu_attempts", "cpu_time", "dead", "failed", "run", "wait")
 
     def __init__(self) -> None:
-        self.completed = self.failed = self.dead = 0
+        self.completed = self.failed = self.dead = self.cpu_attempts = 0
+        self.cpu_time = 0.0
         self.wait = _Distribution()
         self.run = _Distribution()
 
@@ -123,6 +128,8 @@ class QueueMetrics:
                 counters.run.peak = max(counters.run.peak, duration)
                 duration /= job.batch_size
             counters.run.samples.append(duration)
+            counters.cpu_time += (job.cpu_time or 0.0) / job.batch_size
+            counters.cpu_attempts += job.cpu_time is not None
 
             # The server does not keep the due time of a retry, and a raw payload does not tell whether it was delayed.
             if job.attempt != 1 or (request := job.request) is None:
@@ -165,6 +172,8 @@ class QueueMetrics:
                 dead=counters.dead,
                 wait=counters.wait.snapshot(),
                 run=counters.run.snapshot(),
+                cpu_time=counters.cpu_time if counters.cpu_attempts else None,
+                cpu_attempts=counters.cpu_attempts,
             )
             for task, counters in self._tasks.copy().items()
         ]

@@ -1,7 +1,9 @@
 """Queues and workers register themselves, and workers keep the series."""
 
 import asyncio
+import gc
 import os
+import time
 from collections.abc import Callable, Iterator
 from typing import Any
 
@@ -246,6 +248,29 @@ async def test_series_count_each_attempt_once_across_workers_and_shards(server: 
             series = await inspector.series(queue, task=task)
             assert (sum(minute.completed for minute in series), sum(minute.failed for minute in series)) == totals
         assert sum(task.completed for worker in workers for task in worker.metrics) == 21
+
+
+async def test_cpu_time_is_not_charged_to_the_next_job_in_the_thread(app: EchoMQ) -> None:
+    @app.task(name="computes", queue="mail")
+    def computes() -> None:
+        end = time.thread_time() + 0.05
+        while time.thread_time() < end:
+            pass
+
+    @app.task(name="sleeps", queue="mail")
+    def sleeps() -> None:
+        time.sleep(0.05)
+
+    for task in (computes, sleeps):
+        await task.aenqueue()
+    gc.disable()  # A collection would be charged to the job that triggers it.
+    try:
+        async with running_worker(Worker(app, options=fast_options(concurrency=1))):
+            await wait_for_counts(app.ajobs("mail"), completed=2)
+    finally:
+        gc.enable()
+    cpu_times = {stats.task: stats.cpu_time for stats in await app.ainspector().task_stats()}
+    assert cpu_times == pytest.approx({"computes": 0.05, "sleeps": 0}, abs=0.024)
 
 
 async def test_nothing_is_recorded_if_metrics_are_off(app: EchoMQ) -> None:

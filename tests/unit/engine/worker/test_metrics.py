@@ -8,7 +8,7 @@ import pytest
 from hypothesis import given, strategies
 
 from echomq import EchoMQ
-from echomq.admin.workers.activity import minute_stats
+from echomq.admin.workers.activity import minute_stats, task_stats
 from echomq.engine.worker.job import ActiveJob
 from echomq.engine.worker.metrics import QueueMetrics, TaskMetrics
 from echomq.protocol.ids import EPOCH_MS, MAX_SNOWFLAKE, JobId, approximate_mint_time
@@ -54,10 +54,27 @@ def test_wait_starts_when_the_job_is_due(due: dict[str, float], wait: float) -> 
 def test_the_time_of_a_batch_counts_once() -> None:
     jobs, metrics = [finished_job(run=8) for _ in range(4)], QueueMetrics("mail")
     for job in jobs:
-        job.batch_size = 4
+        job.batch_size, job.cpu_time = 4, 6
     metrics.record(jobs, completed=True)
     (task,) = metrics.snapshot()
     assert (task.run.count, task.run.sum, metrics.take_peaks("noop")[1]) == pytest.approx((4, 8, 8))
+    assert (task.cpu_time, task.cpu_attempts) == (6, 4)
+
+
+def test_unmeasured_cpu_time_is_not_zero() -> None:
+    idle = finished_job()
+    idle.cpu_time = 0.0
+    assert (record(finished_job()).cpu_time, record(finished_job(), idle).cpu_time) == (None, 0)
+
+
+@pytest.mark.parametrize(
+    ("newer", "expected"),
+    [([], (None, 0)), ([b"2 1 30 1 54 1"], (0, 1)), ([b"2 2 30 2 53 1500000 54 2"] * 2, (3, 4))],
+    ids=["unmeasured", "too short for the clock", "measured"],
+)
+def test_record_without_cpu_time_is_merged_with_others(newer: list[bytes], expected: tuple[float | None, int]) -> None:
+    stats = task_stats("mail", "noop", [b"1 7000 2 1 6 7000 33 1", *newer])
+    assert (stats.cpu_time, stats.cpu_attempts) == expected
 
 
 @given(strategies.integers(0, MAX_SNOWFLAKE))

@@ -18,13 +18,15 @@ all of them have been.
 
 import asyncio
 import logging
+import math
 import sys
 from collections.abc import Callable, Sequence
 from contextlib import nullcontext
 from contextvars import copy_context
 from functools import partial
 from itertools import starmap
-from threading import Lock, get_ident
+from threading import Lock, get_ident, local
+from time import thread_time  # noqa: TID251 - measures CPU use
 from typing import Final, Protocol, TypeVar, cast
 
 from echomq._utils.clock import SYSTEM_CLOCK
@@ -60,6 +62,18 @@ _JOBS_PER_EXTRA_CLAIM: Final = 10
 _LATE_REPORT_INTERVAL_S: Final = 2.0
 _CANCEL_RECHECK_MS: Final = 1_000
 _COMMIT_RECHECK_S: Final = 0.002
+_ASSUME_BUSY_S: Final = 0.0002
+"""For this long, a thread is assumed to use the CPU throughout. Reading its CPU clock is a system call, and two of them
+would add 4% to a job that does nothing."""
+
+
+class _CpuReading(local):
+    """The current thread's CPU time when it was last read before a job, and the monotonic time of that reading."""
+
+    latest = (0.0, -math.inf)
+
+
+_CPU_READING: Final = _CpuReading()
 
 
 class JobOwner(Protocol):
@@ -421,7 +435,12 @@ class Executor:
 
     def _run_in_thread(self, invoker: Invoker, job: ActiveJob) -> AckAction:
         """Call a sync handler and encode its result or error."""
-        job.thread_id = get_ident()
+        job.thread_id, called_at = get_ident(), SYSTEM_CLOCK.monotonic()
+        cpu_before, read_at = _CPU_READING.latest
+        if called_at - read_at < _ASSUME_BUSY_S:
+            cpu_before += called_at - read_at
+        else:
+            _CPU_READING.latest = (cpu_before := thread_time()), called_at
         try:
             with job.allow_interrupt() if job.timeout_ms or job.is_interruptible else _UNINTERRUPTED:
                 with self._start_lock:
@@ -437,7 +456,8 @@ class Executor:
                 raise
             action = self.actions.for_exception(job, self._backend.conclude(job, error))
         finally:
-            job.thread_id = 0
+            job.thread_id, elapsed = 0, SYSTEM_CLOCK.monotonic() - called_at
+            job.cpu_time = elapsed if elapsed < _ASSUME_BUSY_S else max(thread_time() - cpu_before, 0.0)
             if job.interrupt is not None and job.interrupt.has_raised:  # It may have left a transaction half open.
                 self._resources.threads.replace_current_thread()
             if job.timeout_ms is not None and job not in self.stuck:
@@ -572,6 +592,7 @@ class Executor:
         def finish(_batch: ActiveJob, actions: dict[ActiveJob, AckAction]) -> None:
             for job in batch.members:
                 if job.phase is not Phase.FINISHED:
+                    job.cpu_time = batch.cpu_time
                     if batch.state:
                         job.state.update({**batch.state, **job.state})
                     self._exit(job, actions.get(job, action))
