@@ -6,7 +6,9 @@ from collections.abc import Callable
 from playwright.sync_api import Locator, Page, Route, expect
 
 from echomq import EchoMQ, Every, Worker
+from echomq.app import state_of
 from echomq.protocol import NewSchedule
+from echomq.protocol.monitoring.calls import record_series
 from echomq.protocol.schedules.records import StoredSchedule
 from tests.browser.checks import HOSTILE, PHONE, PageMonitor, check_page
 from tests.browser.deployment import Deployment, running
@@ -112,6 +114,27 @@ def test_tasks_can_be_sorted_and_selected(page: Page, deployment: Deployment, da
     page.get_by_label("Queue", exact=True).select_option("reports")
     page.get_by_role("button", name="Filter").click()
     expect(page.get_by_text("No jobs ran")).to_be_visible()
+
+
+def test_tasks_show_their_cpu_time(page: Page, app: EchoMQ, dashboard: Serve) -> None:
+    records = {
+        "awaits": b"1 9000000 2 1 6 9000000 42 1",
+        "computes": b"1 4300000 2 1 6 4300000 41 1 53 4100000 54 1",
+        "crashes": b"1 900000 2 1 3 1 6 1000000 36 1 39 1 53 80000 54 1",
+        "sleeps": b"1 3500000 2 1 6 3500000 41 1 54 1",
+    }
+    jobs, backend = app.jobs("default"), state_of(app).backend
+    jobs.enqueue(b"x")
+    backend.sync.runner.run(record_series(jobs.keys, records, at_ms=backend.sessions.now_ms()))
+
+    page.goto(f"{dashboard(app)}/tasks")
+    page.get_by_role("link", name="CPU time").click()
+    expect(page.get_by_role("rowheader")).to_have_text(["computes", "crashes", "sleeps", "awaits"])
+    expect(row(page, "computes")).to_contain_text("4.3s 24.2% 4.1s")
+    for task, text in {"crashes": "at least 80ms", "sleeps": "<1ms", "awaits": "Not measured"}.items():
+        expect(row(page, task)).to_contain_text(text)
+    expect(row(page, "awaits").get_by_role("button")).to_be_in_viewport(ratio=1)
+    check_page(page)
 
 
 def test_hostile_task_names_are_escaped(page: Page, app: EchoMQ, dashboard: Serve) -> None:

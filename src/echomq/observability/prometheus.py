@@ -290,6 +290,7 @@ def worker_families(report: MetricsReport) -> Iterator[Metric]:
     dead = CounterMetricFamily("echomq_worker_dead_lettered", "Jobs that failed permanently.", labels=labels)
     wait = HistogramMetricFamily("echomq_worker_wait_seconds", "Time from due to the first attempt.", labels=labels)
     run = HistogramMetricFamily("echomq_worker_run_seconds", "Run time of attempts.", labels=labels)
+    cpu = CounterMetricFamily("echomq_worker_cpu_seconds", "CPU time of attempts, except async ones.", labels=labels)
     for task in report.tasks:
         values = [task.queue, task.task]
         attempts.add_metric([*values, "completed"], task.completed)
@@ -297,13 +298,15 @@ def worker_families(report: MetricsReport) -> Iterator[Metric]:
         dead.add_metric(values, task.dead)
         _add_histogram(wait, values, task.wait)
         _add_histogram(run, values, task.run)
+        if task.cpu_time is not None:
+            cpu.add_metric(values, task.cpu_time)
     events = CounterMetricFamily("echomq_worker_events", "The counters of Worker.stats.", labels=["event"])
     for name, count in report.counts.items():
         events.add_metric([name], count)
     exits = CounterMetricFamily("echomq_worker_process_exits", "Worker processes that exited.", labels=["reason"])
     for cause, count in report.exits.items():
         exits.add_metric([cause.value], count)
-    yield from (attempts, dead, wait, run, events, exits)
+    yield from (attempts, dead, wait, run, cpu, events, exits)
     yield GaugeMetricFamily("echomq_worker_running_jobs", "Jobs that are running.", report.running)
     yield GaugeMetricFamily("echomq_worker_slots", "Jobs that can run at a time.", report.slots)
     yield GaugeMetricFamily("echomq_worker_processes", "Running worker processes.", report.processes)

@@ -256,7 +256,7 @@ def test_the_producer_role_is_enough(app: EchoMQ, server: RealServer) -> None:
 
 async def test_in_process_workers_are_added_up_and_every_metric_is_documented(app: EchoMQ) -> None:
     @app.task(queue="mail", max_attempts=1)
-    async def divide(number: int) -> float:
+    def divide(number: int) -> float:
         return 1 / number
 
     workers = Worker(app), Worker(app)

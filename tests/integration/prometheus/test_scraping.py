@@ -160,6 +160,7 @@ async def test_scrapes_a_queue_that_scales_from_zero(prometheus: Prometheus, url
             endpoints.append(await metrics_url(worker))
             prometheus.add_target("echomq-workers", endpoints[1])
             await app.task_by_name(FAIL, queue="mail").aenqueue()
+            await app.task_by_name("sleep", queue="bills").aenqueue(0)  # Only a sync task has a CPU time.
             for query, expected in {
                 'echomq_worker_attempts_total{task="greet", outcome="completed"}': 501,
                 'echomq_queue_completed_total{queue="mail"}': 501,

@@ -4,12 +4,13 @@ from typing import Annotated, Any
 
 import typer
 
+from echomq.admin.workers.activity import TaskStats
 from echomq.app import EchoMQ
 from echomq.cli.base import command, command_group
 from echomq.cli.limits import format_limit_value
 from echomq.cli.lookup import open_app, suggestion, warn_if_queue_unknown
 from echomq.cli.options import JsonOption, NamespaceOption, UrlOption
-from echomq.cli.output import Record, notice, print_record, print_table
+from echomq.cli.output import Record, format_seconds, format_table, notice, print_lines, print_record, print_table
 from echomq.engine.tasks.options.naming import check_task_name
 from echomq.limits.options import check_task_limits
 from echomq.limits.reports import TaskLimitInfo
@@ -25,11 +26,19 @@ def list_tasks(
     namespace: NamespaceOption = None,
     json: JsonOption = False,
 ) -> None:
-    """List the tasks that are paused or limited, by an operator or by a `Limit` that workers have used."""
+    """List the run time and CPU time of tasks in the last hour, and the tasks that are paused or limited.
+
+    The task that has used the most CPU time comes first. The CPU time of async tasks is not measured. The limits are
+    those that an operator has set, and each `Limit` that workers have used.
+    """
     with open_app(url, namespace, only_reads=True) as app:
         queues = app.inspector().queues() if queue is None else [queue]
         rows = [_row(name, info, json=json) for name in queues for info in app.jobs(name).get_task_limits()]
-    print_table("tasks", rows, {}, json=json)
+        stats = sorted(app.inspector().task_stats(queue), key=lambda each: each.cpu_time or 0, reverse=True)
+    statistics = [_statistics_row(each, json=json) for each in stats]
+    if statistics and not json:
+        print_lines([*format_table(statistics), ""])
+    print_table("tasks", rows, {"statistics": statistics}, json=json)
     if not rows and not json:
         notice("no task is paused or limited; `echomq workers list --json` shows the tasks that each worker knows")
 
@@ -74,6 +83,24 @@ def _warn_if_task_unknown(app: EchoMQ, queue: str, task: str) -> bool:
 def _print_rule(app: EchoMQ, queue: str, task: str, *, json: bool) -> None:
     rules = [info for info in app.jobs(queue).get_task_limits() if info.task == task and not info.is_declared]
     print_record(_row(queue, rules[0] if rules else TaskLimitInfo(task=task), json=json), json=json)
+
+
+def _statistics_row(stats: TaskStats, *, json: bool) -> Record:
+    row: Record = {
+        "queue": stats.queue,
+        "task": stats.task,
+        "completed": stats.completed,
+        "failed": stats.failed,
+        "run_time": format_seconds(stats.run.count * stats.run.mean if stats.run else None, json=json),
+        "cpu_time": format_seconds(stats.cpu_time, json=json),
+    }
+    if json:
+        row["cpu_attempts"] = stats.cpu_attempts
+    elif stats.cpu_time is None:
+        row["cpu_time"] = "not measured"
+    elif stats.run and stats.cpu_attempts < stats.run.count:
+        row["cpu_time"] = f"at least {row['cpu_time']}"
+    return row
 
 
 def _row(queue: str, info: TaskLimitInfo, *, json: bool) -> Record:

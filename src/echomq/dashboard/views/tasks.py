@@ -40,6 +40,7 @@ _SORT_KEYS: Final[dict[str, Callable[[TaskStats], float]]] = {
     "wait": lambda stats: stats.wait.p95 if stats.wait else 0,
     "run": lambda stats: stats.run.p95 if stats.run else 0,
     "busy": _busy_seconds,
+    "cpu": lambda stats: -1 if stats.cpu_time is None else stats.cpu_time,
 }
 
 
@@ -70,7 +71,8 @@ async def _tasks(request: Request) -> Response:
         unreachable=unreachable,
         has_charts=has_charts,
         task=task,
-        rows=[(stats, _busy_seconds(stats) / total_busy) for stats in rows],
+        rows=[(stats, _busy_seconds(stats)) for stats in rows],
+        total_busy=total_busy,
         limits=[(name, info) for name, found in limits.items() for info in found if task in (None, info.task)],
         rules={(name, info.task): info for name, found in limits.items() for info in found if not info.is_declared},
         task_names={stats.task for stats in all_stats},
