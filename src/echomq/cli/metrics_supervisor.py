@@ -15,9 +15,9 @@ from echomq.supervisor.main import main as supervise
 from echomq.supervisor.metrics_report import MetricsReport
 
 
-def main(launcher: Launcher) -> int:
+def main(launcher: Launcher, config_json: str) -> int:
     """Run the supervisor and return its exit code."""
-    return supervise(launcher, render_metrics=_render)
+    return supervise(launcher, config_json, render_metrics=_render)
 
 
 def _render(report: MetricsReport) -> bytes:

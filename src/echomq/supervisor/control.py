@@ -29,6 +29,7 @@ from echomq.admin.workers.control import DesiredState, ReportedControl
 from echomq.connector.credentials import Credentials
 from echomq.connector.options import ConnectionOptions
 from echomq.engine.worker.shutdown import ShutdownPhase
+from echomq.supervisor.config import RuntimeConfig
 from echomq.supervisor.exit import ExitReport
 from echomq.supervisor.health import HealthReport
 from echomq.supervisor.metrics_report import MetricsReport
@@ -40,12 +41,14 @@ class Assignment(msgspec.Struct, frozen=True):
     """What a new process has to know before it loads the application. It is in `ProcessFiles`, not on the channel.
 
     Attributes:
+        config: The settings of the command.
         control: The id under which operators address the command, and what they have asked of it so far.
         position: The process's row in the `SiblingTable`.
         supervisor_pid: The supervisor, which is not the parent of a forked process.
         unchanged_since: For a process that is added, the Unix time at which its siblings began to import their code.
     """
 
+    config: RuntimeConfig
     control: ReportedControl
     position: int
     supervisor_pid: int

@@ -52,48 +52,42 @@ class Launcher:
     """Starts worker processes in the current release.
 
     Attributes:
-        config_json: The `RuntimeConfig`.
         release: Finds the current release.
     """
 
-    def __init__(self, config_json: str, *, reload: bool) -> None:
-        self.config_json = config_json
+    def __init__(self, *, reload: bool) -> None:
         # Bytecode caches use one-second timestamps, so they could hide a quick edit.
         self.release = ReleaseLocator({**os.environ, "PYTHONDONTWRITEBYTECODE": "1"} if reload else dict(os.environ))
-        self._waiting: tuple[Launch, ChildInterpreter] | None = None
+        self._waiting: ChildInterpreter | None = None
 
     def start_early(self) -> None:
         """Start the interpreter for the first `start`, which tries again and reports the error if this fails."""
         with contextlib.suppress(OSError):
-            launch = self.release.locate()
-            self._waiting = launch, self.start(launch)
+            self._waiting = self.start(self.release.locate())
 
     def start(self, launch: Launch) -> ChildInterpreter:
         """Return a process that waits for its files. Raises `OSError` if it cannot be started."""
-        if self._waiting is not None and self._waiting[0] == launch:
-            (_, interpreter), self._waiting = self._waiting, None
-            return interpreter
-        self.close()
-        return ChildInterpreter(_ENTRY_POINT, "echomq-worker", {"config_json": self.config_json}, launch=launch)
+        waiting, self._waiting = self._waiting, None
+        return waiting or ChildInterpreter(_ENTRY_POINT, "echomq-worker", {}, launch=launch)
 
     def close(self) -> None:
         """End the interpreter that was started early, if it was never used."""
-        if self._waiting is not None:
-            (_, interpreter), self._waiting = self._waiting, None
-            with interpreter.popen, interpreter.socket, interpreter.liveness_pipe:
-                interpreter.popen.kill()
+        if (waiting := self._waiting) is not None:
+            self._waiting = None
+            with waiting.popen, waiting.socket, waiting.liveness_pipe:
+                waiting.popen.kill()
 
 
 def main(supervisor: str, config_json: str, *, reload: bool) -> int:
     """Start the first interpreter, and pass the `Launcher` to the `module:function` that runs the supervisor."""
     _reserve_standard_fds()
-    with contextlib.closing(Launcher(config_json, reload=reload)) as launcher:
+    with contextlib.closing(Launcher(reload=reload)) as launcher:
         launcher.start_early()
         gc.disable()  # Collecting the imported modules would only delay the start and the exit.
         supervise = pkgutil.resolve_name(supervisor)
         gc.freeze()
         gc.enable()
-        return int(supervise(launcher))
+        return int(supervise(launcher, config_json))
 
 
 def _reserve_standard_fds() -> None:

@@ -28,9 +28,9 @@ _STRAY_SIGNALS: Final = find_signals(
 )
 
 
-def main(launcher: Launcher, render_metrics: MetricsRenderer | None = None) -> int:
+def main(launcher: Launcher, config_json: str, render_metrics: MetricsRenderer | None = None) -> int:
     """Supervise worker processes until shutdown, print the exit report and return the exit code."""
-    config = msgspec.json.decode(launcher.config_json, type=RuntimeConfig)
+    config = msgspec.json.decode(config_json, type=RuntimeConfig)
     try:
         configure_logging(config.log_format, config.log_level, log_completed=config.log_completed, with_pid=True)
         start_queueing()

@@ -48,7 +48,6 @@ from echomq.protocol.declarations.calls import declare
 from echomq.protocol.ids import JobId
 from echomq.protocol.records import Token
 from echomq.supervisor.burst import stop_when_idle
-from echomq.supervisor.config import RuntimeConfig
 from echomq.supervisor.control import (
     Assignment,
     ControlChannel,
@@ -87,21 +86,20 @@ class _Start(NamedTuple):
     assignment: Assignment
 
 
-def main(socket_fd: int, liveness_fd: int, config_json: str) -> int:
+def main(socket_fd: int, liveness_fd: int) -> int:
     """Run until shutdown, send the exit report and return the exit code.
 
     Args:
         socket_fd: The control channel.
         liveness_fd: The pipe for `exit_with_parent`.
-        config_json: The `RuntimeConfig`.
     """
     if (start := _receive_start(socket_fd, liveness_fd)) is None:
         return WorkerExitCode.FAILED
+    config = start.assignment.config
     explain_breakpoints()
     handle_signals(CONTROL_SIGNALS, ignore_signal)
     signal.signal(signal.SIGTERM, signal.SIG_DFL)  # There is nothing to finish while the application is loading.
     unblock_signals()
-    config = msgspec.json.decode(config_json, type=RuntimeConfig)
     configure_logging(config.log_format, config.log_level, log_completed=config.log_completed, with_pid=True)
     shorten_switch_interval()
     started_at, import_s = SYSTEM_CLOCK.monotonic(), 0.0
@@ -112,12 +110,12 @@ def main(socket_fd: int, liveness_fd: int, config_json: str) -> int:
         if (since := start.assignment.unchanged_since) is not None:
             check_code_unchanged(since)
         if config.preload:
-            _start_fork_server(start, config, app, import_s)
+            _start_fork_server(start, app, import_s)
     except ForkExit:
         raise
     except BaseException as error:
         app = error
-    return _run(start, config, app, import_s)
+    return _run(start, app, import_s)
 
 
 def _receive_start(socket_fd: int, liveness_fd: int) -> _Start | None:
@@ -129,7 +127,7 @@ def _receive_start(socket_fd: int, liveness_fd: int) -> _Start | None:
         return _Start(socket_fd, liveness_fd, files, msgspec.json.decode(file.read(), type=Assignment))
 
 
-def _run(start: _Start, config: RuntimeConfig, app: EchoMQ | BaseException, import_s: float) -> int:
+def _run(start: _Start, app: EchoMQ | BaseException, import_s: float) -> int:
     """Run the worker, or report why the application could not be loaded. Return the exit code."""
     fork_fd = start.files.fork_client
     forks = None if fork_fd is None else ForkClient(socket.socket(fileno=fork_fd))
@@ -141,7 +139,7 @@ def _run(start: _Start, config: RuntimeConfig, app: EchoMQ | BaseException, impo
     try:
         if isinstance(app, BaseException):
             raise app  # noqa: TRY301 - it is reported like any later error
-        code = _WorkerProcess(config, timer, channel, start, app=app, fork_server=forks, import_s=import_s).run()
+        code = _WorkerProcess(timer, channel, start, app=app, fork_server=forks, import_s=import_s).run()
     except BaseException as error:
         channel.send(WorkerFailed())
         if not isinstance(error, EchoMQError | OSError):
@@ -156,16 +154,16 @@ def _run(start: _Start, config: RuntimeConfig, app: EchoMQ | BaseException, impo
     return code
 
 
-def _start_fork_server(start: _Start, config: RuntimeConfig, app: EchoMQ, import_s: float) -> None:
+def _start_fork_server(start: _Start, app: EchoMQ, import_s: float) -> None:
     def run_worker(socket_fd: int, liveness_fd: int) -> int:
         if (forked := _receive_start(socket_fd, liveness_fd)) is None:
             return WorkerExitCode.FAILED
         unblock_signals()
-        return _run(forked, config, app, import_s)
+        return _run(forked, app, import_s)
 
     def run_task_process(socket_fd: int, liveness_fd: int, flags_fd: int) -> int:
         os.environ.pop(SETUP_HOOK_VARIABLE, None)  # It would undo the application's logging setup.
-        process_main.main(socket_fd, liveness_fd, flags_fd=flags_fd, app_target=config.app)
+        process_main.main(socket_fd, liveness_fd, flags_fd=flags_fd, app_target=start.assignment.config.app)
         return WorkerExitCode.OK
 
     files = start.files
@@ -194,7 +192,6 @@ class _WorkerProcess:
 
     def __init__(
         self,
-        config: RuntimeConfig,
         timer: ForceExitTimer,
         channel: ControlChannel,
         start: _Start,
@@ -205,7 +202,7 @@ class _WorkerProcess:
     ) -> None:
         self._app = app
         self._fork_server = fork_server
-        self._config = config
+        self._config = config = start.assignment.config
         self._timer = timer
         self._channel = channel
         self._table = JobTable(start.files.table)

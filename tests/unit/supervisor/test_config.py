@@ -77,7 +77,7 @@ def test_tuning_flags_reach_the_worker_and_its_liveness_check(monkeypatch: pytes
 def test_reload_requires_watchfiles(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setitem(sys.modules, "watchfiles", None)
     with pytest.raises(ValidationError, match="pip install watchfiles"):
-        Supervisor(RuntimeConfig(app="x:y", reload=True), Launcher("{}", reload=True), print)
+        Supervisor(RuntimeConfig(app="x:y", reload=True), Launcher(reload=True), print)
 
 
 def test_default_shutdown_ends_before_the_usual_sigkill() -> None:
