@@ -10,6 +10,8 @@ from collections.abc import Generator
 from dataclasses import dataclass, field, replace
 from typing import cast
 
+from msgspec import Struct
+
 from echomq._utils.errors import CredentialsError, unexpected_hello_error
 from echomq.connector.credentials import Credentials, fetch_credentials
 from echomq.connector.options import ConnectionOptions, accepts_version, select_version
@@ -67,8 +69,7 @@ class HandshakeSettings:
         return replace(self, username=username, password=credentials.password.encode())
 
 
-@dataclass(frozen=True, slots=True, kw_only=True)
-class ServerInfo:
+class ServerInfo(Struct, frozen=True, kw_only=True):
     """The result of the handshake.
 
     Attributes:

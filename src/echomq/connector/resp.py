@@ -14,7 +14,6 @@ RESP3 pushes can arrive between replies. RESP3 attributes are not handled, becau
 
 from collections import deque
 from collections.abc import Collection, Sequence
-from dataclasses import dataclass
 from enum import Enum, auto
 from typing import Final, Generic, TypeVar
 
@@ -55,8 +54,7 @@ _CLOSING: Final = ConnectionState.CLOSING
 _DEAD: Final = ConnectionState.DEAD
 
 
-@dataclass(frozen=True, slots=True, kw_only=True)
-class Unanswered(Generic[Entry]):
+class Unanswered(Struct, Generic[Entry], frozen=True, kw_only=True):
     """The entries pending when a connection was aborted. Those in `sent` may or may not have executed."""
 
     sent: Sequence[Entry]

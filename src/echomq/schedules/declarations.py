@@ -8,8 +8,8 @@ changes. `wiring/declarations.py` renews the declarations periodically, and call
 import asyncio
 import logging
 from collections.abc import Sequence
-from dataclasses import dataclass
 
+from msgspec import Struct
 from msgspec.structs import replace
 
 from echomq._utils.errors import NoPermissionError, WrongTypeError
@@ -30,8 +30,7 @@ from echomq.schedules.scheduler import ScheduleFilter
 from echomq.serialization.encryption import Keyring
 
 
-@dataclass(slots=True)
-class DeclaredSchedule:
+class DeclaredSchedule(Struct):
     """A schedule from this worker's code.
 
     Attributes:

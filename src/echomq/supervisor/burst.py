@@ -3,8 +3,9 @@
 import asyncio
 from collections import Counter
 from collections.abc import AsyncIterator
-from dataclasses import dataclass, field
 from typing import Final, TypeAlias
+
+from msgspec import Struct, field
 
 from echomq._utils.clock import SYSTEM_CLOCK, format_unix_ms
 from echomq.app import EchoMQ, state_of
@@ -40,8 +41,7 @@ _BATCH_SIZE: Final = 200
 _MAX_LATER_JOBS: Final = 10_000  # More scheduled jobs of a shard are only read if they are due within `_MAX_WAIT_MS`.
 
 
-@dataclass(frozen=True, slots=True)
-class _Limit:
+class _Limit(Struct, frozen=True):
     """A limit that is worth waiting for. Without a time, it lets a job start when a running job ends."""
 
     name: str
@@ -55,8 +55,7 @@ class _Limit:
 _Cause: TypeAlias = _Limit | LeftReason
 
 
-@dataclass(slots=True)
-class _Remaining:
+class _Remaining(Struct):
     """The jobs that a check has found. It ends at the first limit to wait for, so `left` is then incomplete."""
 
     left: Counter[LeftReason] = field(default_factory=Counter)
@@ -128,8 +127,7 @@ async def _check_queues(app: EchoMQ, worker: Worker) -> _Remaining:
     return remaining
 
 
-@dataclass(frozen=True, slots=True)
-class _Shard:
+class _Shard(Struct, frozen=True):
     """Finds out why the jobs of a shard are not running. `has_running` leaves out stuck jobs, which may never end."""
 
     runner: AsyncCallRunner

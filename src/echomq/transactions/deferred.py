@@ -10,10 +10,11 @@ import threading
 import weakref
 from collections.abc import Callable, Collection, Iterable, Iterator, Mapping, Sequence
 from contextvars import ContextVar, copy_context
-from dataclasses import dataclass, field
 from enum import Enum, auto
 from functools import partial
 from typing import Final, Generic, NamedTuple, Protocol, TypeVar
+
+from msgspec import Struct, field
 
 from echomq._utils.clock import SYSTEM_CLOCK
 from echomq._utils.event_loop import running_task
@@ -33,8 +34,7 @@ CALLER_LOOP: Final = ContextVar[asyncio.AbstractEventLoop | None]("echomq_caller
 _POLL_INTERVAL_S: Final = 0.01
 
 
-@dataclass(slots=True, eq=False)
-class Unsent(Generic[T]):
+class Unsent(Struct, Generic[T], eq=False):
     """A job or workflow whose send has been deferred.
 
     Attributes:

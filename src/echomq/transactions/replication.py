@@ -7,8 +7,9 @@ so that no request is slowed down.
 
 import math
 from collections.abc import Sequence
-from dataclasses import dataclass
 from typing import Final, TypeAlias
+
+from msgspec import Struct
 
 from echomq._utils.clock import SYSTEM_CLOCK
 from echomq.connector.address import Address
@@ -35,8 +36,7 @@ _REFUSED_INTERVAL_S: Final = 3600.0
 _WAIT_TIMEOUT_S: Final = 0.5
 
 
-@dataclass(slots=True)
-class _Failure:
+class _Failure(Struct):
     """Since when the replicas of a primary have not confirmed anything, and when to ask again. Both are monotonic."""
 
     since: float

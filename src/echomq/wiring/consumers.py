@@ -2,9 +2,11 @@
 
 import asyncio
 from collections.abc import Collection, Sequence
-from dataclasses import dataclass, field, replace
+from dataclasses import replace
 from functools import partial
 from typing import Final
+
+from msgspec import Struct, field, structs
 
 from echomq.app import EchoMQ, state_of
 from echomq.clock.worker import ClockMonitor
@@ -69,8 +71,7 @@ def group_name(app: EchoMQ, queues: Collection[str], options: WorkerOptions, *, 
     return digest(sorted(map(repr, facts)))
 
 
-@dataclass(frozen=True, slots=True)
-class ConsumerFactory:
+class ConsumerFactory(Struct, frozen=True):
     """Creates the consumers for one `Worker.run`. `all_keys` comes from `consumed_keys`."""
 
     app: EchoMQ
@@ -101,7 +102,7 @@ class ConsumerFactory:
         queue = create_queue_resources(app, keys, active)
         attached = QueueFeatures(app, queue, resources, self.processes)
         attached.output.retention = self.retention
-        context = replace(self.context, queue=keys.label)
+        context = structs.replace(self.context, queue=keys.label)
 
         limiters = LimiterServices(attached.limiters, context, leadership, 2 * options.maintenance_interval_ms)
         clock = ClockMonitor(

@@ -12,10 +12,11 @@ A schedule that no live worker declares stays on the server, and `ScheduleFilter
 import asyncio
 from collections.abc import Awaitable, Callable, Collection, Sequence
 from contextlib import suppress
-from dataclasses import replace
 from functools import partial
 from math import inf
 from typing import Final
+
+from msgspec.structs import replace
 
 from echomq._utils.clock import SYSTEM_RANDOM
 from echomq._utils.errors import ShardCountError

@@ -8,10 +8,12 @@ import signal
 import sys
 import threading
 from collections.abc import Awaitable, Callable, Iterable, Mapping, Sequence
-from dataclasses import dataclass, replace
+from dataclasses import replace
 from functools import partial
 from types import TracebackType
 from typing import Final, Self
+
+from msgspec import Struct, structs
 
 from echomq._utils.clock import SYSTEM_CLOCK, SYSTEM_RANDOM, Clock, RandomSource
 from echomq._utils.errors import ShardCountError, already_running_error
@@ -90,8 +92,7 @@ from echomq.wiring.enqueue_aio import create_retention
 _DEFAULT_OPTIONS: Final = WorkerOptions()
 
 
-@dataclass(frozen=True, slots=True)
-class Supervision:
+class Supervision(Struct, frozen=True):
     """Connects a worker to the supervisor of `echomq worker`.
 
     Attributes:
@@ -543,7 +544,7 @@ class Worker:
         """Create the consumers, and start what runs beside them."""
         app, session, supervision = self._app, self._state.session, self._supervision
         options = scale_poll_interval(app, weights, self._options)
-        resources = replace(resources, options=options)
+        resources = structs.replace(resources, options=options)
         heartbeat = Heartbeat(options, self._stats, clock=self._clock, session=session)
         pool_size = options.concurrency if self._pool is None else options.process_pool_size or self._pool.size
         deadlocks = DeadlockDetector(

@@ -5,6 +5,8 @@ from dataclasses import dataclass, field
 from datetime import UTC, datetime
 from typing import TYPE_CHECKING, Any, Final, Generic, Protocol, Self, TypeVar
 
+from msgspec import Struct
+
 from echomq._utils.blocking import blocking, blocking_wait
 from echomq._utils.clock import SYSTEM_CLOCK
 from echomq._utils.interrupts import shielded_iterator
@@ -32,8 +34,7 @@ NO_LAST_NODE: Final = "it ends in a group, so `output` has no last node to follo
 _MAX_NAME_LENGTH: Final = 128
 
 
-@dataclass(frozen=True, slots=True)
-class WorkflowRequest:
+class WorkflowRequest(Struct, frozen=True):
     """A workflow and the validated options of `Workflow.enqueue`. Internal."""
 
     graph: Graph

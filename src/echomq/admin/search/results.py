@@ -5,7 +5,6 @@ import heapq
 import re
 from collections.abc import Callable, Iterable, Sequence
 from contextlib import suppress
-from dataclasses import dataclass, field
 from datetime import datetime
 from typing import Annotated, Final, NamedTuple
 
@@ -107,13 +106,12 @@ class ErrorSummary(Struct, frozen=True, kw_only=True):
     is_complete: bool
 
 
-@dataclass(slots=True)
-class _Tally:
+class _Tally(msgspec.Struct):
     task: str | None
     error: str
     count: int = 0
     last_failed_at: datetime | None = None
-    sample_ids: list[JobId] = field(default_factory=list)
+    sample_ids: list[JobId] = msgspec.field(default_factory=list)
 
 
 _GroupId = tuple[str, JobState, str]

@@ -3,7 +3,7 @@
 import asyncio
 from collections.abc import AsyncIterator, Callable, Mapping, Sequence
 from contextlib import asynccontextmanager, suppress
-from dataclasses import dataclass, replace
+from dataclasses import dataclass
 from functools import partial
 from itertools import chain, cycle
 from typing import Any, Concatenate, Final, Generic, ParamSpec, TypeVar
@@ -119,7 +119,7 @@ class _RecordingDispatcher(ModuleDispatcher):
         self._uses_module = native
 
     def on_handshake(self, info: ServerInfo) -> None:
-        super().on_handshake(info if self._uses_module else replace(info, module_version=None))
+        super().on_handshake(info if self._uses_module else msgspec.structs.replace(info, module_version=None))
 
     def encode(self, call: AnyCall) -> bytes:
         command = super().encode(call)

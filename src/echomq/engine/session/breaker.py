@@ -7,8 +7,9 @@ Each queue has its own probe, because the other nodes of a cluster may be workin
 import os
 import threading
 from collections.abc import Callable
-from dataclasses import dataclass, field
 from typing import Final
+
+from msgspec import Struct, field
 
 from echomq._utils.clock import SYSTEM_CLOCK
 from echomq._utils.errors import OverloadedError
@@ -22,8 +23,7 @@ _MAX_AGE_S: Final = 30.0
 """An older failure is no reason to refuse a call, so callers wait for the end of the probe."""
 
 
-@dataclass(slots=True)
-class _Probe:
+class _Probe(Struct):
     started_at: float
     has_ended: threading.Event = field(default_factory=threading.Event)
     admits_calls: bool = False

@@ -9,9 +9,11 @@ import asyncio
 import contextlib
 import logging
 from collections.abc import AsyncGenerator, Callable, Mapping, Sequence
-from dataclasses import dataclass, field, replace
+from dataclasses import replace
 from pathlib import Path
 from typing import TYPE_CHECKING, Final, TypedDict, TypeVar, Unpack
+
+from msgspec import Struct, field
 
 from echomq._utils.clock import SYSTEM_RANDOM
 from echomq._utils.event_loop import run_in_thread
@@ -158,8 +160,7 @@ def _announce_fallback(state_dir: Path) -> None:
         )
 
 
-@dataclass(slots=True)
-class _LoopState:
+class _LoopState(Struct):
     connector: AsyncConnector | None = None
     finalizer: AsyncGenerator[None, None] | None = None
     connect_lock: asyncio.Lock = field(default_factory=asyncio.Lock)

@@ -10,8 +10,10 @@ import logging
 import os
 import threading
 from collections.abc import Callable, Sequence
-from dataclasses import dataclass, field, replace
+from dataclasses import replace
 from typing import Any, Final, NamedTuple
+
+from msgspec import Struct, field
 
 from echomq._utils.clock import SYSTEM_CLOCK
 from echomq._utils.errors import NoPermissionError
@@ -37,8 +39,7 @@ class QueueCheck(NamedTuple):
     receive: Callable[[object], None]
 
 
-@dataclass(slots=True)
-class _Background:
+class _Background(Struct):
     """The state of one process. `is_busy` is never waited for, so a signal handler can enqueue too."""
 
     pending: dict[bytes, QueueKeys] = field(default_factory=dict)

@@ -4,7 +4,7 @@ import inspect
 from collections.abc import AsyncIterator, Awaitable, Callable, Iterable, Iterator, Mapping, Sequence
 from contextlib import AbstractAsyncContextManager, AbstractContextManager, suppress
 from contextvars import ContextVar
-from dataclasses import dataclass, field
+from dataclasses import dataclass
 from datetime import datetime
 from functools import partial
 from types import UnionType
@@ -58,8 +58,7 @@ class Signal(Generic[T_co]):
     value: T_co
 
 
-@dataclass(slots=True, eq=False)
-class RunningStep:
+class RunningStep(msgspec.Struct, eq=False):
     """A call of the function of a durable step.
 
     Attributes:
@@ -75,7 +74,7 @@ class RunningStep:
     is_last_attempt: bool
     outer_transactions: Sequence[object] = ()
     has_seen_stop: bool = False
-    nested: list[str] = field(default_factory=list)
+    nested: list[str] = msgspec.field(default_factory=list)
 
     @staticmethod
     def of(job: object) -> "RunningStep | None":

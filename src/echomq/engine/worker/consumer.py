@@ -20,8 +20,9 @@ without running it.
 
 import asyncio
 from collections.abc import Callable, Collection, Sequence
-from dataclasses import dataclass
 from typing import Final
+
+from msgspec import Struct
 
 from echomq._utils.clock import Clock
 from echomq._utils.event_loop import wait_for_any
@@ -68,8 +69,7 @@ SERVICE_STOP_TIMEOUT_MS: Final = 2_000
 _THREAD_EXIT_TIMEOUT_S: Final = 0.1
 
 
-@dataclass(frozen=True, slots=True, kw_only=True)
-class SharedServices:
+class SharedServices(Struct, frozen=True, kw_only=True):
     """What all consumers of a worker use, apart from the `WorkerResources` that run the jobs.
 
     Attributes:

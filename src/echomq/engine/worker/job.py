@@ -664,24 +664,23 @@ class ActiveJobSet:
             return list(self._jobs.values())
 
 
-@dataclass(slots=True)
-class QueueResources:
+class QueueResources(msgspec.Struct):
     """The keys, connections and state shared by all jobs of one queue."""
 
     keys: QueueKeys
     runner: "AsyncCallRunner"
     sync_runner: "SyncCallRunner"
-    active: ActiveJobSet = field(default_factory=ActiveJobSet)
-    fetch: FetchStatus = field(default_factory=FetchStatus)
-    writes: WriteFailures = field(default_factory=WriteFailures)
+    active: ActiveJobSet = msgspec.field(default_factory=ActiveJobSet)
+    fetch: FetchStatus = msgspec.field(default_factory=FetchStatus)
+    writes: WriteFailures = msgspec.field(default_factory=WriteFailures)
     keyring: Keyring = NO_KEYS
     max_payload_bytes: int = MAX_PAYLOAD_BYTES
     also_paused: Sequence[QueueKeys] = ()
     """The other queues to pause when a job without a lane raises `RateLimited`."""
     is_stopping: bool = False
-    lost_handlers: dict[JobId, asyncio.Event] = field(default_factory=dict)
+    lost_handlers: dict[JobId, asyncio.Event] = msgspec.field(default_factory=dict)
     """The jobs whose handler is still running without a lease, each with an event that is set when it has exited."""
-    recently_scheduled: deque[JobId] = field(default_factory=lambda: deque(maxlen=_MAX_RECENTLY_SCHEDULED))
+    recently_scheduled: deque[JobId] = msgspec.field(default_factory=lambda: deque(maxlen=_MAX_RECENTLY_SCHEDULED))
     """Jobs that this worker just retried or deferred, kept for cancellations that race with the acknowledgement."""
 
     def run(

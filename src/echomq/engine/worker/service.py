@@ -4,9 +4,10 @@ import asyncio
 import logging
 from abc import ABC, abstractmethod
 from collections.abc import Awaitable, Callable, Iterable
-from dataclasses import dataclass
 from math import inf
 from typing import Final
+
+from msgspec import Struct
 
 from echomq._utils.backoff import backoff_delay_ms
 from echomq._utils.clock import Clock, RandomSource
@@ -162,8 +163,7 @@ class OutageLogger:
             self._log_throttle.reset()
 
 
-@dataclass(frozen=True, slots=True)
-class BatchResult:
+class BatchResult(Struct, frozen=True):
     """The result of one step of a `PeriodicService`.
 
     Attributes:
@@ -177,8 +177,7 @@ class BatchResult:
     next_ms: float = inf
 
 
-@dataclass(frozen=True, slots=True, kw_only=True)
-class ServiceContext:
+class ServiceContext(Struct, frozen=True, kw_only=True):
     """What the services of one queue have in common.
 
     Attributes:

@@ -1,10 +1,9 @@
 """Records for rate limits, default lane limits, backlog limits and timed pauses."""
 
 from collections.abc import Mapping
-from dataclasses import dataclass, field
 from typing import Final, Literal, TypeAlias
 
-from msgspec import Struct
+from msgspec import Struct, field
 
 from echomq._utils.validation import check_number
 from echomq.protocol.ids import JobId
@@ -115,8 +114,7 @@ class QueueLimits(Struct, frozen=True, kw_only=True):
         return None if lane.rate == UNLIMITED else lane.rate or self.lane_rate
 
 
-@dataclass(frozen=True, slots=True)
-class BacklogLimits:
+class BacklogLimits(Struct, frozen=True):
     """The backlog limits of a queue. None means no limit.
 
     Attributes:

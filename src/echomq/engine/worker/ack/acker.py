@@ -21,11 +21,11 @@ import logging
 from collections import deque
 from collections.abc import Awaitable, Sequence
 from contextlib import suppress
-from dataclasses import replace
 from math import inf
 from typing import Final, Protocol, assert_never
 
 from msgspec import Struct
+from msgspec.structs import replace
 
 from echomq._utils.backoff import ExponentialBackoff, backoff_delay_ms
 from echomq._utils.clock import Clock, RandomSource

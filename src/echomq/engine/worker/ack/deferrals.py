@@ -1,8 +1,9 @@
 """Remembers which jobs a worker could not run, for its report and for one log line per cause and minute."""
 
 import logging
-from dataclasses import dataclass
 from typing import Final
+
+from msgspec import Struct
 
 from echomq._utils.clock import Clock
 from echomq._utils.text import pluralize
@@ -19,8 +20,7 @@ _MAX_REPORTED: Final = 20
 _MAX_EXAMPLES: Final = 3
 
 
-@dataclass(slots=True)
-class _Entry:
+class _Entry(Struct):
     cause: DeferCause
     next_log_ms: int
     last_ms: int = 0

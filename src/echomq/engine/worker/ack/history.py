@@ -9,10 +9,11 @@ import os
 import socket
 from collections import deque
 from collections.abc import Callable, Sequence
-from dataclasses import dataclass, field
 from itertools import groupby
 from operator import attrgetter
 from typing import Final, Protocol, TypeVar
+
+from msgspec import Struct, field
 
 from echomq._utils.clock import SYSTEM_CLOCK, Clock
 from echomq.engine.tasks.definition import DEFAULT_RESULT_TTL_MS
@@ -173,8 +174,7 @@ class HistoryWriter:
         return self._clock.unix_ms() / 1000 - SYSTEM_CLOCK.monotonic()
 
 
-@dataclass(slots=True)
-class _Results:
+class _Results(Struct):
     """Results and receipts of one task that have yet to be indexed."""
 
     names: dict[str, None] = field(default_factory=dict)

@@ -5,8 +5,9 @@ The feature can then add an `Attachment` to the job, through which it takes part
 """
 
 from collections.abc import Awaitable, Callable, Mapping
-from dataclasses import dataclass, field
 from typing import Protocol
+
+from msgspec import Struct, field
 
 from echomq._utils.clock import RandomSource
 from echomq.engine.session.server_clock import ServerClock
@@ -60,8 +61,7 @@ class ProcessRunner(Protocol):
         """Return the encoded result of a prepared job. Cancelling this call kills its process."""
 
 
-@dataclass(frozen=True, slots=True, kw_only=True)
-class AttemptFeatures:
+class AttemptFeatures(Struct, frozen=True, kw_only=True):
     """The features of one queue. A job that succeeds without using any calls none of them.
 
     Attributes:
@@ -87,8 +87,7 @@ class AttemptFeatures:
     close: Callable[[float], Awaitable[None]]
 
 
-@dataclass(frozen=True, slots=True, kw_only=True)
-class WorkerResources:
+class WorkerResources(Struct, frozen=True, kw_only=True):
     """Everything shared by the executors of one worker."""
 
     resolver: Resolver

@@ -13,9 +13,10 @@ import asyncio
 import threading
 from collections.abc import Awaitable, Callable, Iterable
 from contextlib import suppress
-from dataclasses import dataclass, field
 from functools import partial
 from typing import Final
+
+from msgspec import Struct, field
 
 from echomq._utils.clock import Clock
 from echomq._utils.errors import SlotMigratingError
@@ -51,8 +52,7 @@ def failover_grace_ms(options: WorkerOptions, session: Session) -> int:
     return _DEFAULT_FAILOVER_GRACE_MS if session.can_fail_over else 0
 
 
-@dataclass(frozen=True, slots=True, eq=False)
-class _QueueLeases:
+class _QueueLeases(Struct, frozen=True, eq=False):
     keys: QueueKeys
     active: ActiveJobSet
     writes: WriteFailures
