@@ -20,6 +20,9 @@ MAX_ATTEMPTS_LIMIT = 10**15 - 1
 MAX_LEASE_MS = 7 * 24 * 3600 * 1000
 """The longest lease: one week. A crashed worker's jobs are only recovered when their leases expire."""
 
+MAX_PAUSE_MS = 365 * 24 * 3600 * 1000
+"""The longest timed pause: one year."""
+
 MAX_PROGRESS_BYTES = 4 * 1024
 """Progress is kept small because the script scans it and publishes it to every subscriber."""
 

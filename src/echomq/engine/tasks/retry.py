@@ -22,8 +22,7 @@ from echomq.errors import (
     JobFailedError,
     JobTimeoutError,
 )
-from echomq.protocol.limits.calls import MAX_PAUSE_MS
-from echomq.protocol.validation import check_max_attempts
+from echomq.protocol.validation import MAX_PAUSE_MS, check_max_attempts
 
 if TYPE_CHECKING:
     from email import utils as email_utils

@@ -17,7 +17,6 @@ from echomq._utils.clock import SYSTEM_CLOCK
 from echomq._utils.interrupts import Interrupt
 from echomq._utils.redaction import NO_SECRETS, SecretValues
 from echomq.engine.tasks import context
-from echomq.engine.tasks.definition import TaskKind
 from echomq.engine.tasks.retry import DeadLetter, find_control_flow
 from echomq.engine.worker.attempt.lease import Lease
 from echomq.engine.worker.attempt.outcome import (
@@ -339,7 +338,8 @@ class ActiveJob(AttemptState):
     @property
     def is_process_task(self) -> bool:
         """Whether the task has `executor="process"`."""
-        return self.request is not None and self.request.definition.kind is TaskKind.PROCESS
+        # The supervisor imports this module, and `TaskKind` would add all the code that defines tasks.
+        return self.request is not None and self.request.definition.kind == "process"
 
     @property
     def is_decoding(self) -> bool:

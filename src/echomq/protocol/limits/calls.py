@@ -34,13 +34,10 @@ from echomq.protocol.limits.records import (
 )
 from echomq.protocol.records import Token
 from echomq.protocol.sizes import MAX_BATCH_SIZE
-from echomq.protocol.validation import check_limit, check_token
+from echomq.protocol.validation import MAX_PAUSE_MS, check_limit, check_token
 
 UNLIMITED_CONCURRENCY: Final = 999_999_999_999_999
 """The value in `glimit`, and so in `LaneInfo.limit`, of a lane that is exempt from the default concurrency limit."""
-
-MAX_PAUSE_MS: Final = 365 * 86_400_000
-"""The longest timed pause: one year."""
 
 
 SET_LIMITS = Transition(
