@@ -47,6 +47,7 @@ from echomq.processes.subprocesses import SETUP_HOOK_VARIABLE, exit_with_parent,
 from echomq.protocol.declarations.calls import declare
 from echomq.protocol.ids import JobId
 from echomq.protocol.records import Token
+from echomq.protocol.scripts import preload_sources
 from echomq.supervisor.burst import stop_when_idle
 from echomq.supervisor.control import (
     Assignment,
@@ -67,6 +68,7 @@ from echomq.supervisor.metrics_report import MetricsReport
 from echomq.supervisor.monitors import HealthMonitor, Monitor, enforce_memory_limit, run_monitors
 from echomq.supervisor.watchdog import is_suspended
 from echomq.supervisor.worker import CommandLineWorker
+from echomq.wiring import backend  # noqa: F401 - the app would import it later, when nothing runs beside it
 from echomq.wiring.consumers import consumed_keys, poll_scale
 from echomq.wiring.worker import Supervision
 
@@ -93,6 +95,7 @@ def main(socket_fd: int, liveness_fd: int) -> int:
         socket_fd: The control channel.
         liveness_fd: The pipe for `exit_with_parent`.
     """
+    preload_sources()  # The first process has time for this while the supervisor starts.
     if (start := _receive_start(socket_fd, liveness_fd)) is None:
         return WorkerExitCode.FAILED
     config = start.assignment.config
