@@ -84,8 +84,8 @@ def test_one_message_names_all_that_is_missing(plain: Path, command: str, packag
     [
         ("from echomq.cli.app import create_app; create_app('worker')", {"echomq.app", "asyncio", "psutil"}),
         ("from echomq.cli.app import create_app; create_app('job')", {"echomq.supervisor"}),
-        ("import echomq.supervisor.launcher", {"echomq.engine", "asyncio", "msgspec", "psutil"}),
-        ("import echomq.supervisor.main", {"echomq.app", "echomq.engine.session", "typer"}),
+        ("import echomq.cli.main, echomq.supervisor.launcher", {"echomq.engine", "asyncio", "msgspec", "psutil"}),
+        ("import echomq.supervisor.main", {"echomq.engine.tasks.definition", "echomq.engine.session", "typer"}),
     ],
     ids=["worker command", "job command", "launcher", "supervisor"],
 )

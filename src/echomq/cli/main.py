@@ -5,6 +5,7 @@ import io
 import os
 import re
 import sys
+from collections.abc import Iterator
 from itertools import pairwise
 from pathlib import Path
 from typing import Final
@@ -12,7 +13,6 @@ from typing import Final
 from echomq._utils.platforms import IS_WINDOWS
 from echomq._utils.signals import block_signals
 from echomq.cli.exit_codes import ExitCode
-from echomq.cli.output import notice, output_failure
 
 _SERVER_URL: Final = re.compile(r"(redis|valkey|unix)[\w+]*://.*(@|password=)", re.IGNORECASE)
 
@@ -21,27 +21,49 @@ def run() -> None:
     """Run the command given in `sys.argv` and exit."""
     if IS_WINDOWS:
         _use_utf8_output()
+    if os.environ.get("ECHOMQ_CREDENTIALS"):
+        sys.path.append(str(Path.cwd()))  # The callback is usually part of the application.
+    try:
+        with _prepare_worker() if sys.argv[1:2] == ["worker"] else contextlib.nullcontext() as launcher:
+            _dispatch(launcher)
+    except KeyboardInterrupt:  # Ctrl-C during startup, before a command can handle it.
+        sys.exit(ExitCode.INTERRUPTED)
+
+
+def _dispatch(launcher: object) -> None:
+    from echomq.cli.app import create_app  # noqa: PLC0415 - has to follow `_prepare_worker`
+    from echomq.cli.output import notice, output_failure  # noqa: PLC0415 - likewise
+
     if any(_SERVER_URL.match(argument) and option != "--url" for option, argument in pairwise(sys.argv)):
         notice("pass the server URL with --url or ECHOMQ_URL")  # A usage error would quote it, with its password.
         sys.exit(ExitCode.USAGE)
     if hint := _find_celery_hint(sys.argv[1:]):
         notice(hint)
         sys.exit(ExitCode.USAGE)
-    if os.environ.get("ECHOMQ_CREDENTIALS"):
-        sys.path.append(str(Path.cwd()))  # The callback is usually part of the application.
     try:
-        # A worker acts on an early signal once it has its handlers. As PID 1, it would otherwise never see it.
-        with block_signals() if sys.argv[1:2] == ["worker"] else contextlib.nullcontext():
-            from echomq.cli.app import create_app  # noqa: PLC0415 - a signal may arrive during the import
-
-            app = create_app(*sys.argv[1:2])
-            app(windows_expand_args=False)  # Click would expand `*`, `~` and variables in JSON and filters.
-    except KeyboardInterrupt:  # Ctrl-C during startup, before a command can handle it.
-        sys.exit(ExitCode.INTERRUPTED)
+        app = create_app(*sys.argv[1:2])
+        app(obj=launcher, windows_expand_args=False)  # Click would expand `*`, `~` and variables in JSON and filters.
     except OSError as error:  # Printing the help failed. Commands handle their own errors.
         failure = output_failure(error)
         notice(str(failure))
         sys.exit(failure.code)
+
+
+@contextlib.contextmanager
+def _prepare_worker() -> Iterator[object]:
+    """Start the first worker process, so that it imports echomq while this process parses the command line."""
+    # A worker acts on an early signal once it has its handlers. As PID 1, it would otherwise never see it.
+    with block_signals(), contextlib.ExitStack() as stack:
+        from echomq.supervisor.launcher import Launcher  # noqa: PLC0415 - no other command needs it
+
+        launcher = None
+        # Only a guess, so that no debugger attaches to an unused process. The command decides, and ends such a process.
+        is_unused = IS_WINDOWS or "--single-process" in sys.argv or "ECHOMQ_SINGLE_PROCESS" in os.environ
+        if not is_unused and None not in (sys.stdin, sys.stdout, sys.stderr):  # A socket would replace a closed stream.
+            with contextlib.suppress(OSError):  # The command reports a deleted working directory.
+                launcher = stack.enter_context(contextlib.closing(Launcher(reload=False)))
+                launcher.start_early()
+        yield launcher
 
 
 def _find_celery_hint(arguments: list[str]) -> str | None:

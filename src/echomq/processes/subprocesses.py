@@ -11,7 +11,7 @@ import sys
 import threading
 from collections.abc import Iterator, Mapping, Sequence
 from pathlib import Path, PurePosixPath
-from typing import IO, Any, Final, NamedTuple, NoReturn
+from typing import IO, Any, Final, NamedTuple, NoReturn, Self
 
 from echomq._utils.platforms import register_at_fork
 from echomq._utils.signals import CONTROL_SIGNALS, block_signals
@@ -112,6 +112,29 @@ class ChildInterpreter:
                 start_new_session=True,
             )
             on_failure.pop_all()
+
+    def keep_after_exec(self) -> list[int]:
+        """Keep the channels open across `exec_interpreter`, and return the arguments for `adopt`."""
+        fds = [self.socket.fileno(), self.liveness_pipe.fileno()]
+        for fd in fds:
+            os.set_inheritable(fd, True)  # noqa: FBT003 - positional-only
+        return [self.popen.pid, *fds]
+
+    @classmethod
+    def adopt(cls, pid: int, socket_fd: int, pipe_fd: int) -> Self:
+        """Take over an interpreter that this process started before `exec_interpreter`."""
+        for fd in (socket_fd, pipe_fd):
+            os.set_inheritable(fd, False)  # noqa: FBT003 - positional-only
+        child = cls.__new__(cls)
+        child.popen = _AdoptedProcess(sys.executable)
+        child.popen.pid = pid
+        child.socket, child.liveness_pipe = socket.socket(fileno=socket_fd), os.fdopen(pipe_fd, "wb", buffering=0)
+        return child
+
+
+class _AdoptedProcess(subprocess.Popen[bytes]):
+    def _execute_child(self, *_: object) -> None:
+        """Start nothing. `Popen` has no public way to wrap a child that is already running."""
 
 
 def open_child_channels(

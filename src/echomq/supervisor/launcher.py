@@ -1,7 +1,7 @@
-"""Starts the interpreters of worker processes, the first one before the supervisor itself is imported.
+"""Starts the interpreters of worker processes, the first one before the command line is parsed.
 
-The two imports then run side by side, so this module must import little. A worker process does not load the application
-until the supervisor has sent it its files, so starting one early has no other effect.
+Its imports then run beside those of the command and the supervisor, so this module must import little. A worker process
+does not load the application until the supervisor has sent it its files, so starting one early has no other effect.
 """
 
 import contextlib
@@ -60,6 +60,14 @@ class Launcher:
         self.release = ReleaseLocator({**os.environ, "PYTHONDONTWRITEBYTECODE": "1"} if reload else dict(os.environ))
         self._waiting: ChildInterpreter | None = None
 
+    def keep_after_exec(self) -> list[int] | None:
+        """Return the arguments with which the next program of this process can `adopt` the waiting interpreter."""
+        return None if self._waiting is None else self._waiting.keep_after_exec()
+
+    def adopt(self, inherited: list[int]) -> None:
+        """Like `start_early`, with an interpreter that the command has started."""
+        self._waiting = ChildInterpreter.adopt(*inherited)
+
     def start_early(self) -> None:
         """Start the interpreter for the first `start`, which tries again and reports the error if this fails."""
         with contextlib.suppress(OSError):
@@ -78,11 +86,14 @@ class Launcher:
                 waiting.popen.kill()
 
 
-def main(supervisor: str, config_json: str, *, reload: bool) -> int:
-    """Start the first interpreter, and pass the `Launcher` to the `module:function` that runs the supervisor."""
+def main(supervisor: str, config_json: str, *, reload: bool, inherited: list[int] | None) -> int:
+    """Adopt or start the first interpreter, and pass the `Launcher` to the supervisor's `module:function`."""
     _reserve_standard_fds()
     with contextlib.closing(Launcher(reload=reload)) as launcher:
-        launcher.start_early()
+        if inherited is None:
+            launcher.start_early()
+        else:
+            launcher.adopt(inherited)
         gc.disable()  # Collecting the imported modules would only delay the start and the exit.
         supervise = pkgutil.resolve_name(supervisor)
         gc.freeze()

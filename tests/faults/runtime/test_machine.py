@@ -14,7 +14,7 @@ import pytest
 from echomq import JobState
 from echomq.processes.subprocesses import allowed_cpus, available_cpus
 from echomq.supervisor.loader import SWITCH_INTERVAL_S
-from tests.faults.runtime.helpers import ROOT, WorkerCommand, children_of, start_worker
+from tests.faults.runtime.helpers import ROOT, WorkerCommand, children_of, pid_in, start_worker
 from tests.support.servers import RealServer
 
 pytestmark = pytest.mark.slow
@@ -50,6 +50,16 @@ if "-c" in sys.orig_argv and "placed:app" in sys.orig_argv:  # Only in the super
     from echomq.supervisor import supervisor
     supervisor._INITIAL_RESTART_DELAY_MS = supervisor._MAX_RESTART_DELAY_MS = 10
     supervisor._MAX_FAILED_STARTS = 2
+"""
+PRINT_CHILDREN_AT_TYPER = """
+import sys, psutil
+
+class Finder:
+    def find_spec(self, name, path=None, target=None):
+        if name == "typer":
+            print("before parsing:", *(child.pid for child in psutil.Process().children()), flush=True)
+
+sys.meta_path.insert(0, Finder())
 """
 
 
@@ -107,6 +117,19 @@ async def test_switch_interval_is_short_unless_the_application_sets_it(
     project.write(setup)
     async with project.start(flag) as worker:
         assert float((await project.run(worker, "Ada")).split()[-1]) == expected
+
+
+@pytest.mark.parametrize(("flag", "is_kept"), [("--processes=1", True), ("--reload", False)])
+async def test_first_process_starts_before_the_arguments_are_parsed(
+    project: Project, tmp_path: Path, flag: str, *, is_kept: bool
+) -> None:
+    project.write()
+    (tmp_path / "sitecustomize.py").write_text(PRINT_CHILDREN_AT_TYPER)
+    async with project.start(flag, PYTHONPATH=os.pathsep.join([str(tmp_path), *sys.path])) as worker:
+        early = pid_in(await worker.wait_for_output("before parsing:"))
+        await project.run(worker, "Ada")
+        (serving,) = children_of(worker.pid)
+        assert (serving == early) is is_kept
 
 
 async def test_supervisor_that_fails_to_start_loads_no_application_and_leaves_no_process(project: Project) -> None:

@@ -18,7 +18,7 @@ def test_ctrl_c_during_startup_exits_without_traceback() -> None:
     ("arguments", "hint"),
     [
         ("-A proj worker", "worker tasks:app"),
-        ("worker --app proj", "worker tasks:app"),
+        pytest.param("worker --app proj", "worker tasks:app", marks=pytest.mark.slow),
         ("-A proj beat", "schedules"),
         ("beat", "schedules"),
     ],

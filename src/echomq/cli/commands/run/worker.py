@@ -21,6 +21,7 @@ from echomq.supervisor.config import (
     parse_queues,
     parse_size,
 )
+from echomq.supervisor.launcher import Launcher
 
 EXAMPLES: Final = (
     "echomq worker myapp.tasks:app --concurrency 100",
@@ -339,17 +340,21 @@ def worker(
             "Windows implies --single-process, so process tasks run in threads and a blocked task outlasts its"
             " timeout; use WSL for a supervised worker"
         )
+    launcher: Launcher | None = context.obj
+    if launcher is not None and (config.single_process or config.reload):
+        launcher.close()  # With --reload, worker processes need another environment.
     if config.single_process:
         from echomq.supervisor.single_process import run_single_process  # noqa: PLC0415 - imports a whole worker
 
         return run_command(lambda: run_single_process(config))
-    return run_command(lambda: run_supervisor(config))
+    return run_command(lambda: run_supervisor(config, launcher))
 
 
-def run_supervisor(config: RuntimeConfig) -> NoReturn:
+def run_supervisor(config: RuntimeConfig, launcher: Launcher | None = None) -> NoReturn:
     """Turn this process into the supervisor.
 
     It starts over in a fresh interpreter, which frees the command line libraries and whatever `manage.py` has imported.
+    If `launcher` has already started a worker process, the supervisor takes it over.
     """
     require_directory()  # The launcher needs it, and cannot report errors.
     supervisor = "echomq.supervisor.main:main"
@@ -357,4 +362,5 @@ def run_supervisor(config: RuntimeConfig) -> NoReturn:
         require_extra("prometheus", needed_by="--metrics-port")
         supervisor = "echomq.cli.metrics_supervisor:main"
     kwargs = {"supervisor": supervisor, "config_json": msgspec.json.encode(config).decode(), "reload": config.reload}
-    exec_interpreter("echomq.supervisor.launcher:main", kwargs)
+    inherited = None if launcher is None else launcher.keep_after_exec()
+    exec_interpreter("echomq.supervisor.launcher:main", {**kwargs, "inherited": inherited})
