@@ -112,6 +112,7 @@ class ControlChannel:
     def __init__(self, fd: int) -> None:
         self._socket = socket.socket(fileno=fd)
         self._socket.set_inheritable(False)
+        self._socket.settimeout(None)  # The application may have set a default.
         self._send_lock = threading.Lock()  # The force-exit timer sends from its own thread.
         # Unlike `settimeout`, this does not affect reads.
         self._socket.setsockopt(socket.SOL_SOCKET, socket.SO_SNDTIMEO, struct.pack("ll", _SEND_TIMEOUT_S, 0))

@@ -42,6 +42,7 @@ class ProcessFiles(NamedTuple):
 def receive_files(socket_fd: int) -> ProcessFiles | None:
     """In a worker process, wait for its files. Return None if the supervisor no longer needs the process."""
     with socket.socket(fileno=os.dup(socket_fd)) as channel:
+        channel.settimeout(None)  # In a fork, the application may have set a default.
         _, fds, *_ = socket.recv_fds(channel, 1, len(ProcessFiles._fields))
     for fd in (socket_fd, *fds):
         os.set_inheritable(fd, False)  # noqa: FBT003 - positional-only
@@ -65,7 +66,7 @@ class Launcher:
         return None if self._waiting is None else self._waiting.keep_after_exec()
 
     def adopt(self, inherited: list[int]) -> None:
-        """Like `start_early`, with an interpreter that the command has started."""
+        """Take over the interpreter that the command started before it became the supervisor."""
         self._waiting = ChildInterpreter.adopt(*inherited)
 
     def start_early(self) -> None:
