@@ -103,7 +103,7 @@ class ForkClient:
         self._lock = asyncio.Lock()  # The system limits the descriptors in transit.
 
     async def fork_worker(self) -> ForkedChild | None:
-        """Like `fork_task_process`, but without a time limit, because the server only starts after the import."""
+        """Start a worker process like a task process, but without a time limit, since the import may be under way."""
         return await self._fork(_WORKER, [], timeout_s=None)
 
     async def fork_task_process(self, flags_fd: int) -> ForkedChild | None:
@@ -264,7 +264,7 @@ def _exit_afterwards() -> Iterator[None]:
 
 
 def _report(status_fd: int, pid: int, returncode: int) -> None:
-    with contextlib.suppress(OSError):  # The worker no longer waits for this process.
+    with contextlib.suppress(OSError):  # The client no longer waits for this process.
         os.write(status_fd, _STATUS.pack(pid, returncode))
     os.close(status_fd)
 

@@ -47,12 +47,14 @@ class Growth:
 
     Args:
         is_preloaded: Whether a new process is a fork, which shares the memory of the import.
+        max_memory_bytes: The size to which `--max-memory` allows each process to grow, if it is set.
 
     Attributes:
         has_ended: Whether a process has failed to start, so that no more are added.
     """
 
-    def __init__(self, *, is_preloaded: bool) -> None:
+    def __init__(self, *, is_preloaded: bool, max_memory_bytes: int | None = None) -> None:
+        self._max_memory_bytes = max_memory_bytes
         self._is_preloaded = is_preloaded
         self.has_ended = False
         self._contended_since = 0.0
@@ -86,7 +88,7 @@ class Growth:
         self.has_ended = True
         LOG.warning("%s, so no more are added. --processes N sets a fixed number.", failure)
 
-    def restart(self) -> None:
+    def reset(self) -> None:
         """Decide anew, because the processes are about to load new code."""
         self.has_ended = False
         self._logged_obstacles.clear()
@@ -103,11 +105,11 @@ class Growth:
         room = available_memory()
         if not size or room is None:
             return self._decline("unknown", count, "the memory use cannot be read", "--processes N")
-        memory = f"another takes about {size / _MIB:.0f} MiB"
         if size > _MAX_PROCESS_BYTES:
-            reason = f"{memory}, which is more than {_MAX_PROCESS_BYTES // _MIB} MiB"
+            reason = f"another takes about {size / _MIB:.0f} MiB, which is more than {_MAX_PROCESS_BYTES // _MIB} MiB"
             return self._decline("size", count, reason, "--processes N")
-        memory += f" of the {room / _MIB:.0f} MiB that are free"
+        size = max(size, self._max_memory_bytes or 0)
+        memory = f"another may take {size / _MIB:.0f} MiB of the {room / _MIB:.0f} MiB that are free"
         if size * _ROOM_FACTOR > room:
             return self._decline("room", count, f"{memory}, which leaves too little", "--processes N")
         LOG.info(

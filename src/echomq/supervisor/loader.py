@@ -64,10 +64,11 @@ def check_code_unchanged(since: float) -> None:
     for module in list(sys.modules.values()):
         try:
             path = object.__getattribute__(module, "__dict__")["__file__"]  # `getattr` would load a lazy module.
-            has_changed = Path(path).stat().st_ctime > since
+            stat = Path(path).stat()
         except (AttributeError, KeyError, TypeError, OSError):  # The module has no file.
             continue
-        if has_changed:
+        # Deployments can preserve `st_mtime`. But `st_ctime` also changes when uv links a file into another virtualenv.
+        if (stat.st_mtime if stat.st_nlink > 1 else stat.st_ctime) > since:
             raise EchoMQError(
                 f"{path} has changed since the other worker processes started, so this one would run different code."
                 " Restart the worker, or send it SIGUSR2."

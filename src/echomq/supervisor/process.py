@@ -6,6 +6,7 @@ import gc
 import os
 import signal
 import socket
+import sys
 import threading
 from collections.abc import Coroutine, Iterator
 from concurrent.futures import ThreadPoolExecutor
@@ -95,7 +96,7 @@ def main(socket_fd: int, liveness_fd: int) -> int:
         socket_fd: The control channel.
         liveness_fd: The pipe for `exit_with_parent`.
     """
-    preload_sources()  # The first process has time for this while the supervisor starts.
+    preload_sources()  # Read the Lua scripts now, while the supervisor is still starting.
     if (start := _receive_start(socket_fd, liveness_fd)) is None:
         return WorkerExitCode.FAILED
     config = start.assignment.config
@@ -153,7 +154,7 @@ def _run(start: _Start, app: EchoMQ | BaseException, import_s: float) -> int:
             signal.signal(signum, signal.SIG_IGN)  # A late signal must not change the exit code.
         timer.limit_interpreter_shutdown(code)
         if forks is not None:
-            forks.close()
+            forks.socket.detach()  # The fork server has to outlast the exit hooks of this process.
     return code
 
 
@@ -162,7 +163,11 @@ def _start_fork_server(start: _Start, app: EchoMQ, import_s: float) -> None:
         if (forked := _receive_start(socket_fd, liveness_fd)) is None:
             return WorkerExitCode.FAILED
         unblock_signals()
-        return _run(forked, app, import_s)
+        try:
+            return _run(forked, app, import_s)
+        except Exception as error:  # Report it as the interpreter would, and let the exit hooks run.
+            sys.excepthook(type(error), error, error.__traceback__)
+            return WorkerExitCode.FAILED
 
     def run_task_process(socket_fd: int, liveness_fd: int, flags_fd: int) -> int:
         os.environ.pop(SETUP_HOOK_VARIABLE, None)  # It would undo the application's logging setup.

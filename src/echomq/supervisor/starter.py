@@ -44,7 +44,7 @@ class NewProcess(NamedTuple):
             sock.close()
 
 
-class _Release(NamedTuple):
+class _CodeLocation(NamedTuple):
     """Where code is loaded from. The inode tells a directory from another that has since taken its place."""
 
     launch: Launch
@@ -57,7 +57,7 @@ class ProcessStarter:
     def __init__(self, launcher: Launcher, *, preload: bool) -> None:
         self._launcher = launcher
         self._preload = preload
-        self._release: _Release | None = None
+        self._location: _CodeLocation | None = None
         self._loaded_at = 0.0
         self._forks: ForkClient | None = None
 
@@ -67,13 +67,13 @@ class ProcessStarter:
         A fork has to wait until the first process has imported the application, or has exited.
         """
         while True:
-            if self._release is None or not is_added:
-                is_added, release = False, self._locate()
-                if release != self._release:
+            if self._location is None or not is_added:
+                is_added = False  # After a reset, there is no release to match.
+                if (location := self._locate()) != self._location:
                     self.reset()
-                self._release = release
+                self._location = location
             if (forks := self._forks) is None:
-                return self._start_interpreter(self._release.launch, is_added=is_added)
+                return self._start_interpreter(self._location.launch, is_added=is_added)
             forked = await forks.fork_worker()
             if self._forks is not forks:  # The server has been replaced during the wait.
                 if forked is not None:
@@ -85,7 +85,7 @@ class ProcessStarter:
 
     def reset(self) -> None:
         """Have the next process import the current release. The fork server exits after its last process."""
-        self._release = None
+        self._location = None
         self._forget_fork_server()
 
     def _start_interpreter(self, launch: Launch, *, is_added: bool) -> NewProcess:
@@ -107,8 +107,8 @@ class ProcessStarter:
             self._forks.close()
             self._forks = None
 
-    def _locate(self) -> _Release:
+    def _locate(self) -> _CodeLocation:
         launch, inode = self._launcher.release.locate(), None
         with contextlib.suppress(OSError):  # Starting the process reports it.
             inode = Path(launch.cwd or ".").stat().st_ino
-        return _Release(launch, inode)
+        return _CodeLocation(launch, inode)

@@ -58,7 +58,7 @@ _INITIAL_RESTART_DELAY_MS: Final = 1_000
 _MAX_RESTART_DELAY_MS: Final = 30_000
 _MAX_FAILED_STARTS: Final = 6  # In a row. The delays between them add up to about half a minute.
 _MAX_REAPED_PER_SIGNAL: Final = 1_000
-_MAX_SIBLING_ROWS: Final = 4_096  # Each also takes several file descriptors, which run out first.
+_MAX_SIBLING_ROWS: Final = 4_096  # A process needs several file descriptors, so those run out before the rows do.
 _POLL_INTERVAL_S: Final = 0.1
 _HANDOVER_TIMEOUT_S: Final = 60.0  # If no process fails them in this time, timed-out jobs are left to the reaper.
 
@@ -88,7 +88,7 @@ class Supervisor:
         self._config = config
         self._launcher = launcher
         self._starter = ProcessStarter(launcher, preload=config.preload)
-        self._growth = Growth(is_preloaded=config.preload)
+        self._growth = Growth(is_preloaded=config.preload, max_memory_bytes=config.max_memory_bytes)
         self._on_report = on_report
         self._render_metrics = render_metrics
         self._metrics = MetricsAggregator()
@@ -271,7 +271,7 @@ class Supervisor:
         with contextlib.closing(child):
             await child.watch()
             self._children.remove(child)
-            self._siblings.exclude(child.position)
+            self._siblings.exclude(child.position)  # Free its slots now. `close` frees the row, after the recovery.
             self._metrics.remove(child, child.exit_cause)
             if dump := child.read_crash_dump():
                 LOG.error("%s %s", child, describe_crash(child.exit_code, dump))
@@ -470,7 +470,7 @@ class Supervisor:
     def _shut_down_processes(self, phase: ShutdownPhase) -> None:
         """End all processes. Any that replace them load the application again."""
         self._starter.reset()
-        self._growth.restart()
+        self._growth.reset()
         self._wakeup.set()
         self._wakeup = asyncio.Event()
         for child in self._children:

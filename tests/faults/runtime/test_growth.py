@@ -20,10 +20,11 @@ pytestmark = pytest.mark.slow
 
 MIB = 2**20
 APP = """
-import os, socket, tempfile
+import atexit, os, socket, tempfile
 from tests.faults.runtime.spread import app, emit
 
 FOLDER = tempfile.TemporaryDirectory(dir=".")
+atexit.register(lambda: os.path.isdir(FOLDER.name) or emit("deleted too early"))
 {setup}
 emit("imported {release}")
 
@@ -186,6 +187,7 @@ async def test_added_process_stays_in_the_release_of_its_siblings(project: Proje
         project.folder.unlink()
         project.folder.symlink_to(project.root / "2")
         project.write(release="two")
+        (project.root / "2/shared.py").hardlink_to(project.root / "1/grown.py")  # As uv installs packages.
         await project.occupy(worker, 1)
         assert "serving one" in await worker.wait_for_output("serving", times=2)
 
@@ -203,6 +205,15 @@ async def test_code_that_was_changed_in_place_is_not_started_until_a_restart(pro
         await worker.wait_for_log(") started", times=2)
         await project.spread.compute.aenqueue(str(project.root / "gate"))
         await worker.wait_for_output("serving two", times=2)
+
+
+async def test_default_socket_timeout_does_not_cut_processes_off_from_the_supervisor(project: Project) -> None:
+    project.write("socket.setdefaulttimeout(0.001)")
+    async with project.start("--processes=2", "--preload") as worker:
+        await worker.wait_for_log(") started", times=2)
+        await project.run_short_job()
+        worker.signal(signal.SIGTERM)
+        assert await worker.exit_code() == 0
 
 
 async def test_preloaded_import_is_shared(project: Project) -> None:
@@ -237,6 +248,7 @@ async def test_preloaded_import_outlives_its_process_until_usr2(project: Project
         worker.signal(signal.SIGTERM)
         assert await worker.exit_code() == 0
     assert len(printed(worker, "imported")) == 2
+    assert printed(worker, "deleted too early") == []
     assert [path.name for path in project.folder.iterdir()] == ["grown.py"]
 
 

@@ -71,6 +71,13 @@ def test_fork_is_judged_by_the_memory_that_it_does_not_share(command: Command, m
     assert command.grows_within(4)
 
 
+def test_process_needs_room_for_its_memory_limit(command: Command, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(growth, "available_memory", lambda: 400 * MIB)
+    assert command.grows_within(10)
+    command.growth = Growth(is_preloaded=False, max_memory_bytes=230 * MIB)
+    assert not command.grows_within(10)
+
+
 @pytest.mark.parametrize("size", [0, 600 * MIB], ids=["unknown", "large"])
 def test_obstacle_is_logged_once_and_can_go_away(command: Command, caplog: pytest.LogCaptureFixture, size: int) -> None:
     caplog.set_level(logging.INFO, "echomq.runtime")

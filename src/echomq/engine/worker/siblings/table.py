@@ -113,7 +113,7 @@ class SiblingTable:
         return position
 
     def exclude(self, position: int) -> None:
-        """Stop counting the jobs of a process that has been replaced. They may be stuck, and must not stop the rest."""
+        """Stop counting the jobs of a process that has exited, or has been replaced and may be stuck."""
         self.row(position)[NUMBER] = 0
         self.words[_VERSION] += 1
 
