@@ -33,7 +33,11 @@ _INTERNAL_FRAMES: Final = (
 _PACKAGE_DIR: Final = str(Path(__file__).parents[1])
 _MAX_LISTED_NAMES: Final = 10
 _PYTHON_SWITCH_INTERVAL_S: Final = 0.005
-SWITCH_INTERVAL_S: Final = 0.001  # Shorter intervals cost CPU-bound jobs too much of their throughput.
+# Our values are slightly above 1 and 5 ms, so that they differ from any that an application would set.
+SWITCH_INTERVAL_S: Final = 0.00101
+"""For a process that has to run short jobs beside long ones. It costs pure Python a fifth of its throughput."""
+SIBLING_SWITCH_INTERVAL_S: Final = 0.00501
+"""For a process that can leave the short jobs to another."""
 
 
 def shorten_switch_interval() -> None:
@@ -44,6 +48,15 @@ def shorten_switch_interval() -> None:
     """
     if math.isclose(sys.getswitchinterval(), _PYTHON_SWITCH_INTERVAL_S):
         sys.setswitchinterval(SWITCH_INTERVAL_S)
+
+
+def adjust_switch_interval(*, has_siblings: bool) -> None:
+    """Use the short interval only while this process is alone, unless the application has set its own value."""
+    unsuitable, suitable = SWITCH_INTERVAL_S, SIBLING_SWITCH_INTERVAL_S
+    if not has_siblings:
+        unsuitable, suitable = suitable, unsuitable
+    if math.isclose(sys.getswitchinterval(), unsuitable):
+        sys.setswitchinterval(suitable)
 
 
 def load_app(target: str) -> EchoMQ:

@@ -38,7 +38,7 @@ from echomq.engine.worker.job_table import NO_POSITION, JobTable, TableField
 from echomq.engine.worker.log_delivery import start_queueing
 from echomq.engine.worker.shutdown import ShutdownPhase
 from echomq.engine.worker.siblings.contention import watch_contention
-from echomq.engine.worker.siblings.table import Siblings, SiblingTable
+from echomq.engine.worker.siblings.table import SEEN_AT_MS, Siblings, SiblingTable
 from echomq.engine.worker.stats import rss_bytes
 from echomq.errors import EchoMQError, InvalidOptionError
 from echomq.processes import process_main
@@ -63,7 +63,13 @@ from echomq.supervisor.control import (
 )
 from echomq.supervisor.exit import REASON_STUCK, ExitReason, ForceExitTimer, WorkerExitCode, report_fatal_error
 from echomq.supervisor.launcher import ProcessFiles, receive_files
-from echomq.supervisor.loader import check_code_unchanged, load_app, select_queues, shorten_switch_interval
+from echomq.supervisor.loader import (
+    adjust_switch_interval,
+    check_code_unchanged,
+    load_app,
+    select_queues,
+    shorten_switch_interval,
+)
 from echomq.supervisor.log_config import LOG, configure_logging
 from echomq.supervisor.metrics_report import MetricsReport
 from echomq.supervisor.monitors import HealthMonitor, Monitor, enforce_memory_limit, run_monitors
@@ -378,10 +384,11 @@ class _WorkerProcess:
         self._table[TableField.WANTS_REPLACEMENT] = True
 
     async def _tick(self) -> None:
-        """Show the supervisor that the event loop is responsive."""
+        """Show the supervisor that the event loop is responsive, and keep the switch interval up to date."""
         while True:
             self._table[TableField.LOOP_TICKS] += 1
             self._table[TableField.BLOCKING_POSITION] = NO_POSITION
+            adjust_switch_interval(has_siblings=any(row[SEEN_AT_MS] for row in self._siblings.others()))
             await asyncio.sleep(_TICK_S)
 
     async def _crash_if_cancelled(self) -> None:

@@ -1,6 +1,8 @@
 """A worker and its machine: the CPUs, the switch interval, a restricted /proc and a folder that disappears."""
 
+import asyncio
 import contextlib
+import itertools
 import os
 import shutil
 import signal
@@ -14,8 +16,8 @@ import pytest
 
 from echomq import JobState
 from echomq.processes.subprocesses import allowed_cpus, available_cpus
-from echomq.supervisor.loader import SWITCH_INTERVAL_S
-from tests.faults.runtime.helpers import ROOT, WorkerCommand, children_of, pid_in, start_worker
+from echomq.supervisor.loader import SIBLING_SWITCH_INTERVAL_S, SWITCH_INTERVAL_S
+from tests.faults.runtime.helpers import ROOT, WAIT_TIMEOUT_S, WorkerCommand, children_of, pid_in, start_worker
 from tests.support.servers import RealServer
 
 pytestmark = pytest.mark.slow
@@ -131,6 +133,14 @@ async def test_first_process_starts_before_the_arguments_are_parsed(
         await project.run(worker, "Ada")
         (serving,) = children_of(worker.pid)
         assert (serving == early) is is_kept
+
+
+async def test_switch_interval_is_long_while_a_process_has_siblings(project: Project) -> None:
+    project.write()
+    async with project.start("--processes=2") as worker, asyncio.timeout(WAIT_TIMEOUT_S):
+        for number in itertools.count():
+            if float((await project.run(worker, f"Ada {number}")).split()[-1]) == SIBLING_SWITCH_INTERVAL_S:
+                break
 
 
 async def test_supervisor_that_fails_to_start_loads_no_application_and_leaves_no_process(project: Project) -> None:
