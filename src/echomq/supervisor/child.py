@@ -47,7 +47,6 @@ from echomq.supervisor.watchdog import Watchdog, is_suspended
 
 _HEALTHY_UPTIME_S: Final = 60.0  # A crash after this much uptime resets the backoff.
 _HEALTH_TIMEOUT_S: Final = 2.0
-_POLL_INTERVAL_S: Final = 0.1
 _DECODER: Final = msgspec.msgpack.Decoder(WorkerMessage)
 
 
@@ -225,7 +224,7 @@ class ChildProcess:
         self._popen.send_signal(signal.SIGUSR1)
 
     def poll(self) -> None:
-        """Notice if the process has retired itself or exited."""
+        """Notice if the process has retired itself or exited, and resume it if it was suspended with the supervisor."""
         if self._state is not ProcessState.EXITED:
             has_exited = self._popen.poll() is not None
             if self._table[TableField.WANTS_REPLACEMENT] and self.has_started:
@@ -234,6 +233,9 @@ class ChildProcess:
                 self._advance(ProcessState.DRAINING)
             if has_exited:
                 self._advance(ProcessState.EXITED)
+            elif self._table[TableField.IS_SUSPENDED] and is_suspended(self.pid):
+                self._table[TableField.IS_SUSPENDED] = False
+                self._signal_group(signal.SIGCONT)
 
     def send(self, message: SupervisorMessage) -> None:
         """Send a message, unless the channel is not open."""
@@ -253,7 +255,7 @@ class ChildProcess:
         """Follow the process until it has exited. Kill it if a job blocks it beyond a timeout."""
         reader, self._writer = await asyncio.open_connection(sock=self._interpreter.socket)
         reading = asyncio.create_task(self._read_messages(reader))
-        async with in_background(self._follow_table()), in_background(self._watch_jobs()):
+        async with in_background(self._watch_jobs()):
             await self.wait_until(ProcessState.EXITED)
 
         # Do not wait indefinitely for EOF: a process forked by a task may still hold the socket open.
@@ -300,14 +302,6 @@ class ChildProcess:
             async with in_background(self.watchdog.keep_leases(self._is_running)):
                 timed_out = await self.watchdog.wait_until_hung(self._is_running)
             self._kill(f"is blocked by {', '.join(str(record.job_id) for record in timed_out)} beyond a timeout")
-
-    async def _follow_table(self) -> None:
-        while True:
-            self.poll()
-            if self._table[TableField.IS_SUSPENDED] and is_suspended(self.pid):
-                self._table[TableField.IS_SUSPENDED] = False
-                self._signal_group(signal.SIGCONT)
-            await asyncio.sleep(_POLL_INTERVAL_S)
 
     def _is_running(self) -> bool:
         return self._state is not ProcessState.EXITED and not is_suspended(self.pid)

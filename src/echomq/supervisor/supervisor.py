@@ -158,6 +158,8 @@ class Supervisor:
                 done, running = await asyncio.wait(running, timeout=_POLL_INTERVAL_S)
                 for task in done:
                     task.result()
+                for child in self._children:
+                    child.poll()
                 if self._config.processes is None and self._should_grow(len(running)):
                     running.add(await add(len(running) + 1))
         if self._is_quiet:  # Exiting would make the process manager start the command again.

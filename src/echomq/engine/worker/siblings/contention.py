@@ -19,8 +19,8 @@ if sys.platform == "linux":
 
 _BUSY_INTERVAL_S: Final = 0.01
 _CALM_INTERVAL_S: Final = 0.1
-_MIN_BUSY_CORES: Final = 0.1
-"""A process that uses less CPU is sampled at the longer interval, which costs almost nothing."""
+_MIN_BUSY_CORES: Final = 0.5
+"""A process that uses less CPU is sampled at the longer interval until the lock is found taken, to save wake-ups."""
 _MIN_CONTENDED_CORES: Final = 0.6
 """Where blocking is not counted, a process that uses this much CPU is assumed to hold the lock."""
 _SMOOTHING_S: Final = 0.08
