@@ -330,7 +330,7 @@ class AsyncStepRunner:
         finally:
             replay.branches.cancel_calls()  # A timeout does not reach those that `asyncio.gather` has left behind.
         if interruption is not None or replay.is_undoing:
-            return interruption if isinstance(interruption, ControlFlow) else error
+            return replay.respect_backoff(interruption) if isinstance(interruption, ControlFlow) else error
         error, marks = replay.conclude(error)
         with suppress(EchoMQError):  # Then the acknowledgement fails too, and the next attempt comes here again.
             for record in marks:

@@ -368,6 +368,18 @@ class Replay:
         """End the attempt until a wait is over. `error_of` names the record whose retry it includes, if any."""
         return self.interrupt(Suspend(wait, self._replied_at_ms, self._originals.get(error_of or "")))
 
+    def respect_backoff(self, interruption: BaseException) -> BaseException:
+        """Suspend the job if it was to continue at once, as in a shutdown, but a concurrent step waits for its retry.
+
+        The next attempt would otherwise take its early start for an operator's request, and retry that step at once.
+        """
+        retries = [record for record in self.steps.values() if record.kind is RecordKind.RETRYING]
+        first = min(retries, key=lambda record: record.due_ms, default=None)
+        if type(interruption) is not Snooze or self.is_undoing or first is None or first.due_ms <= self.now_ms:
+            return interruption
+        wait = Suspension(first.name, first.due_ms, is_backoff=True)
+        return Suspend(wait, self._replied_at_ms, self._originals.get(first.name))
+
     def check_parked(self) -> None:
         """Suspend the job unless a step is in progress. The waits of all parked steps count."""
         if self.attempt.is_leased and (self.attempt.stop_message is not None or not self.branches.running):
