@@ -253,6 +253,7 @@ def _due_time(facts: Facts, job: Job, previous: Run | None, run: Run) -> float:
     last = confirmed[-1].start if confirmed else 0
     times = [change.start + change.event.seconds for change in changes if change.end >= last]
     times += [each.start for each in job.underwent(["jobs.signal", *CANCELS], last)]
+    times += [stay.end for stay in job.stays if stay.ended_by == "pump" and stay.end >= last]  # Its workflow has ended.
     duplicates = facts.possible_calls(job)[1:]
     times += [call.start for call in duplicates if call.end >= last or not facts.is_certain(call)]
     return min(times if confirmed else [due, *times])
