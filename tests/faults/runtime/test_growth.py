@@ -12,6 +12,7 @@ from types import ModuleType
 import psutil
 import pytest
 
+from echomq import EchoMQ
 from tests.faults.runtime.helpers import ROOT, WAIT_TIMEOUT_S, WorkerCommand, pid_in, start_worker
 from tests.support.servers import RealServer
 from tests.unit.processes.pool_helpers import wait_for_exit
@@ -143,7 +144,9 @@ async def test_no_process_is_added_without_a_slot_for_it(project: Project, flag:
 
 
 async def test_process_whose_first_job_has_loaded_a_model_is_not_copied(project: Project) -> None:
-    @project.spread.app.task(name="load_model")
+    app: EchoMQ = project.spread.app
+
+    @app.task(name="load_model")
     def load_model() -> None:
         raise NotImplementedError
 
@@ -159,10 +162,10 @@ async def test_command_stays_within_the_memory_limit_on_a_large_host(project: Pr
     async with project.start(MEMORY_LIMIT=str(1024 * MIB)) as worker:
         for number in range(1, 6):
             await project.occupy(worker, number)
-            if "Not adding" in (decision := await worker.wait_for_log("dding worker process", times=number)):
+            if "Not adding" in await worker.wait_for_log("dding worker process", times=number):
                 break
-        assert number > 1
-        assert "leaves too little" in decision
+        assert len(decisions(worker)) > 1
+        assert "leaves too little" in decisions(worker)[-1]
         assert total_memory(worker) < 768 * MIB
 
 
