@@ -10,6 +10,7 @@ from itertools import count
 from math import inf
 from random import Random
 from typing import Any, TypeVar
+from unittest import mock
 
 from echomq import Backoff, ConnectionFailedError, JobFilter, OutcomeUnknownError, Worker, WorkerOptions
 from echomq._utils.errors import OutOfMemoryError
@@ -108,6 +109,7 @@ _UNDO = {
 }
 
 
+@mock.patch("echomq.engine.worker.execution.executor.thread_time", float)  # Real CPU time would differ between runs.
 def simulate(plan: Plan, *, verbose: bool = False) -> History:
     """Run a plan. With `verbose`, the history also has every script call and warning."""
     history = History(plan)

@@ -437,7 +437,7 @@ class Executor:
         """Call a sync handler and encode its result or error."""
         job.thread_id, called_at = get_ident(), SYSTEM_CLOCK.monotonic()
         cpu_before, read_at = _CPU_READING.latest
-        if called_at - read_at < _ASSUME_BUSY_S:
+        if 0 <= called_at - read_at < _ASSUME_BUSY_S:
             cpu_before += called_at - read_at
         else:
             _CPU_READING.latest = (cpu_before := thread_time()), called_at
