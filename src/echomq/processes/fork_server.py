@@ -20,8 +20,8 @@ import subprocess
 import sys
 import traceback
 import weakref
-from collections.abc import Callable, Iterator, Sequence
-from typing import IO, Final, NamedTuple, NoReturn
+from collections.abc import Iterator, Sequence
+from typing import IO, Final, NamedTuple, NoReturn, Protocol
 
 import psutil
 
@@ -143,20 +143,23 @@ class ForkClient:
         return None
 
 
-def start_fork_server(
-    requests_fd: int,
-    close_fds: Sequence[int],
-    *,
-    run_worker: Callable[[int, int], int],
-    run_task_process: Callable[[int, int, int], int],
-) -> None:
+class EntryPoints(Protocol):
+    """What the forks run, given the ends of their channels. Each method returns the exit code."""
+
+    def run_worker(self, socket_fd: int, liveness_fd: int) -> int:
+        """Be a worker process."""
+
+    def run_task_process(self, socket_fd: int, liveness_fd: int, flags_fd: int) -> int:
+        """Be a task process."""
+
+
+def start_fork_server(requests_fd: int, close_fds: Sequence[int], entry_points: EntryPoints) -> None:
     """Fork the server. Call this before starting any thread or event loop.
 
     Args:
         requests_fd: The server's end of the socket pair, which this process gives up.
         close_fds: File descriptors that must stay private to this process.
-        run_worker: Runs in a fork with its `socket_fd` and `liveness_fd`, and returns the exit code.
-        run_task_process: The same for a task process, which also gets its `flags_fd`.
+        entry_points: What its forks run.
 
     Raises:
         OSError: The system is out of resources.
@@ -172,14 +175,14 @@ def start_fork_server(
                 os.setsid()
                 for fd in close_fds:
                     os.close(fd)
-                _Server(requests, {_WORKER: run_worker, _TASK_PROCESS: run_task_process}).serve()
+                _Server(requests, entry_points).serve()
     _forget_finalizers()
 
 
 class _Server:
     """The state of the server's process."""
 
-    def __init__(self, requests: socket.socket, entry_points: dict[bytes, Callable[..., int]]) -> None:
+    def __init__(self, requests: socket.socket, entry_points: EntryPoints) -> None:
         self._requests = requests
         requests.settimeout(None)  # The application may have set a default.
         self._entry_points = entry_points
@@ -238,7 +241,8 @@ class _Server:
         _forget_finalizers()
         if (numpy_random := sys.modules.get("numpy.random")) is not None:
             numpy_random.seed()  # Unlike `random`, it would repeat its numbers in every process.
-        code = self._entry_points[kind](*fds)
+        run = self._entry_points.run_worker if kind == _WORKER else self._entry_points.run_task_process
+        code = run(*fds)
         gc.unfreeze()  # Frozen objects, such as a file with buffered data, would not be finalized.
         raise ForkExit(code)
 

@@ -164,30 +164,36 @@ def _run(start: _Start, app: EchoMQ | BaseException, import_s: float) -> int:
     return code
 
 
-def _start_fork_server(start: _Start, app: EchoMQ, import_s: float) -> None:
-    def run_worker(socket_fd: int, liveness_fd: int) -> int:
+class _Preloaded(NamedTuple):
+    """The imported application, as the forks inherit it. Implements `EntryPoints`."""
+
+    app: EchoMQ
+    target: str
+    import_s: float
+
+    def run_worker(self, socket_fd: int, liveness_fd: int) -> int:
         if (forked := _receive_start(socket_fd, liveness_fd)) is None:
             return WorkerExitCode.FAILED
         unblock_signals()
         try:
-            return _run(forked, app, import_s)
+            return _run(forked, self.app, self.import_s)
         except Exception as error:  # Report it as the interpreter would, and let the exit hooks run.
             sys.excepthook(type(error), error, error.__traceback__)
             return WorkerExitCode.FAILED
 
-    def run_task_process(socket_fd: int, liveness_fd: int, flags_fd: int) -> int:
+    def run_task_process(self, socket_fd: int, liveness_fd: int, flags_fd: int) -> int:
         os.environ.pop(SETUP_HOOK_VARIABLE, None)  # It would undo the application's logging setup.
-        process_main.main(socket_fd, liveness_fd, flags_fd=flags_fd, app_target=start.assignment.config.app)
+        process_main.main(socket_fd, liveness_fd, flags_fd=flags_fd, app_target=self.target)
         return WorkerExitCode.OK
 
-    files = start.files
+
+def _start_fork_server(start: _Start, app: EchoMQ, import_s: float) -> None:
+    files, preloaded = start.files, _Preloaded(app, start.assignment.config.app, import_s)
     assert files.fork_client is not None
     assert files.fork_server is not None
     private_fds = [start.socket_fd, start.liveness_fd, files.table, files.siblings, files.lock, files.crash]
     ProcessHooks(state_of(app).middleware).close_connections()
-    start_fork_server(
-        files.fork_server, [*private_fds, files.fork_client], run_worker=run_worker, run_task_process=run_task_process
-    )
+    start_fork_server(files.fork_server, [*private_fds, files.fork_client], preloaded)
     # Counted afterwards, because libraries that are prepared for a fork, such as OpenBLAS, stop their threads for it.
     count = threading.active_count() - 1
     with contextlib.suppress(Exception):  # /proc may be restricted.

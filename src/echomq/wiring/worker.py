@@ -63,7 +63,6 @@ from echomq.engine.worker.metrics import QueueMetrics, TaskMetrics
 from echomq.engine.worker.options import WorkerOptions
 from echomq.engine.worker.service import OutageLogger, ServiceContext
 from echomq.engine.worker.shutdown import ShutdownPhase, ShutdownReport
-from echomq.engine.worker.siblings.placement import Placement
 from echomq.engine.worker.siblings.table import Siblings
 from echomq.engine.worker.stats import ConsumerHealth, WorkerStats
 from echomq.errors import InvalidOptionError
@@ -459,7 +458,7 @@ class Worker:
             if name not in early_middleware and module in imported
         ]
         finish_logging_setup()
-        threads = ThreadPool(options.concurrency, "echomq-job", on_surplus=process_hooks.close_connections)
+        threads = ThreadPool(options.concurrency, "echomq-job", connections=process_hooks)
         stack.callback(threads.close)
         hook_threads = ThreadPool(options.concurrency, "echomq-hook")
         stack.callback(hook_threads.close)
@@ -642,12 +641,7 @@ class Worker:
         )
         can_prefetch = not is_raw and self._job_limit is None  # `max_jobs` counts claims, not starts.
         prefetch = PrefetchLimit(options.max_prefetch if can_prefetch else 0, concurrency=options.concurrency)
-        create_placement = None
-        if (siblings := self._siblings) is not None:
-            create_placement = partial(
-                Placement, siblings, self._options, threads=resources.threads, processes=self._pool
-            )
-        return ConsumerSet(
+        consumers = ConsumerSet(
             weights,
             factory.consume,
             heartbeat,
@@ -656,8 +650,10 @@ class Worker:
             strict=self._strict_priority,
             prefetch=prefetch,
             compares_priorities=self._compares_priorities,
-            create_placement=create_placement,
         )
+        if self._siblings is not None:
+            consumers.share_slots(self._siblings, self._options, threads=resources.threads, processes=self._pool)
+        return consumers
 
     def _create_reporters(
         self, consumers: ConsumerSet, weights: Mapping[str, int], relays: OutboxRelays

@@ -8,12 +8,15 @@ from echomq.engine.tasks.defer_reasons import ReportedDeferral
 from echomq.engine.worker.ack.report import log_report, merge_reports
 from echomq.engine.worker.attempt.state import Phase
 from echomq.engine.worker.consumer import QueueConsumer
+from echomq.engine.worker.execution.thread_pool import ThreadPool
 from echomq.engine.worker.fetch.prefetch import PrefetchLimit
 from echomq.engine.worker.fetch.slots import SlotPool
 from echomq.engine.worker.job import ActiveJob
 from echomq.engine.worker.leases.heartbeat import Heartbeat
+from echomq.engine.worker.options import WorkerOptions
 from echomq.engine.worker.shutdown import ShutdownPhase, ShutdownReport
-from echomq.engine.worker.siblings.placement import Placement
+from echomq.engine.worker.siblings.placement import Placement, TaskProcessPool
+from echomq.engine.worker.siblings.table import Siblings
 from echomq.engine.worker.stats import ConsumerHealth
 from echomq.protocol.ids import JobId
 from echomq.protocol.records import Token
@@ -52,7 +55,6 @@ class ConsumerSet:
         strict: Allocate slots by queue order instead of by weight.
         prefetch: How many jobs may be claimed beyond the slots. By default, none.
         compares_priorities: Apply the order or the weights only among the queues whose next job is most urgent.
-        create_placement: Set if the slots are shared with other processes.
     """
 
     def __init__(
@@ -66,7 +68,6 @@ class ConsumerSet:
         strict: bool,
         prefetch: PrefetchLimit | None = None,
         compares_priorities: bool = False,
-        create_placement: Callable[[SlotPool, Sequence[QueueConsumer]], Placement] | None = None,
     ) -> None:
         self._heartbeat = heartbeat
         self._pool = SlotPool(
@@ -80,10 +81,7 @@ class ConsumerSet:
         self._is_wake_scheduled = False
         self._queues = {name: consume(self._pool, name) for name in weights}
         self.consumers = [consumer for queue in self._queues.values() for consumer in queue.consumers]
-        self._placement = None if create_placement is None else create_placement(self._pool, self.consumers)
-        if self._placement is not None:
-            self._pool.ledger = self._placement
-            self._placement.update()
+        self._placement: Placement | None = None
         if compares_priorities and len(weights) > 1:
             from echomq.engine.worker.fetch.priorities import PriorityReader  # noqa: PLC0415 - few workers need it
 
@@ -145,6 +143,14 @@ class ConsumerSet:
         if self._placement is not None:
             self._placement.concurrency = concurrency
             self._placement.update()
+
+    def share_slots(
+        self, siblings: Siblings, options: WorkerOptions, *, threads: ThreadPool, processes: TaskProcessPool | None
+    ) -> None:
+        """Share the slots with the other processes of the command. Call this before the consumers run."""
+        self._placement = Placement(siblings, options, self._pool, self.consumers, threads=threads, processes=processes)
+        self._pool.ledger = self._placement
+        self._placement.update()
 
     def stop(self, phase: ShutdownPhase) -> None:
         """Begin shutting down all consumers."""

@@ -13,7 +13,7 @@ from collections import deque
 from collections.abc import Callable
 from contextvars import Context, copy_context
 from queue import Empty, SimpleQueue
-from typing import Any, Final, TypeVar
+from typing import Any, Final, Protocol, TypeVar
 
 from echomq._utils.log_throttle import LogThrottle
 from echomq._utils.platforms import register_at_fork
@@ -29,17 +29,24 @@ _MAX_EXTRA_THREADS: Final = 100
 _OnDone = Callable[[Any, Any], None]
 
 
+class ThreadConnections(Protocol):
+    """The connections that the application keeps for each thread, as Django does."""
+
+    def close_connections(self) -> None:
+        """Close those of the calling thread."""
+
+
 class ThreadPool:
     """Up to `size` threads, which are started on demand. Must be used from the event loop.
 
     If the system refuses to start a thread, for example at a container's process limit, calls wait until it does or
-    until another thread is free. A thread that `resize` ends calls `on_surplus` first.
+    until another thread is free. A thread that `resize` ends closes its `connections` first.
     """
 
-    def __init__(self, size: int, name: str, on_surplus: Callable[[], None] = lambda: None) -> None:
+    def __init__(self, size: int, name: str, connections: ThreadConnections | None = None) -> None:
         self.size = size
-        self._on_surplus = on_surplus
-        self._surplus_count = 0  # The threads that are calling `on_surplus`.
+        self._connections = connections
+        self._surplus_count = 0  # The threads that are closing their connections.
         self._name = name
         self._loop = asyncio.get_running_loop()
         self._context_vars = copy_context()
@@ -215,8 +222,8 @@ class ThreadPool:
                     break
                 self._idle.append(wakeup)
             has_woken = wakeup.acquire()
-        if is_surplus:
-            self._on_surplus()
+        if is_surplus and self._connections is not None:
+            self._connections.close_connections()
         with self._lock:
             self._retiring.discard(threading.get_ident())
             self._surplus_count -= is_surplus

@@ -167,7 +167,12 @@ async def test_threads_do_not_queue_up_to_wake_others(pool: ThreadPool) -> None:
 
 async def test_surplus_threads_clean_up_and_exit_once_they_are_idle() -> None:
     exited: list[int] = []
-    pool = ThreadPool(4, "test", on_surplus=lambda: exited.append(threading.get_ident()))
+
+    class Connections:
+        def close_connections(self) -> None:
+            exited.append(threading.get_ident())
+
+    pool = ThreadPool(4, "test", Connections())
     barrier, gate = threading.Barrier(4), threading.Event()
 
     def run() -> int:
