@@ -111,15 +111,15 @@ def test_client_does_not_leak(server: RealServer) -> None:
         try:
             for _ in range(2):
                 run_round(jobs, result_ttl_ms=RESULT_TTL_MS)
-            gc.collect()
-            before, _ = tracemalloc.get_traced_memory()
-            for _ in range(3):
+            sizes = []
+            for _ in range(4):
                 run_round(jobs, result_ttl_ms=RESULT_TTL_MS)
-            gc.collect()
-            after, _ = tracemalloc.get_traced_memory()
+                gc.collect()
+                sizes.append(tracemalloc.get_traced_memory()[0])
         finally:
             tracemalloc.stop()
-    assert after - before < 32 * 1024  # About ten bytes per job.
+    # The whole process is traced, where other threads and caches can grow once. A leak shows in every round.
+    assert min(after - before for before, after in pairwise(sizes)) < 10 * JOBS
 
 
 async def measure_growth(run_round: Callable[[], Awaitable[None]]) -> int:
