@@ -74,8 +74,12 @@ async def start_worker(
     python: str = sys.executable,
     **environ: str,
 ) -> AsyncIterator[WorkerCommand]:
-    """Start `echomq worker`, optionally under a `wrapper` command. Kills it and its children on exit."""
-    inherited = environ_without_settings()
+    """Start `echomq worker`, optionally under a `wrapper` command. Kills it and its children on exit.
+
+    Most tests follow one worker process, and whether a busy one gets a sibling depends on the machine's load. So the
+    number is fixed, unless a test passes `--processes` or an empty `ECHOMQ_PROCESSES`.
+    """
+    inherited = {**environ_without_settings(), "ECHOMQ_PROCESSES": "1"}
     process = await asyncio.create_subprocess_exec(
         *wrapper,
         python,

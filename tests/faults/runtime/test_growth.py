@@ -73,6 +73,7 @@ class Project:
     async def start(self, *flags: str, **environ: str) -> AsyncIterator[WorkerCommand]:
         path = os.pathsep.join(filter(None, [str(self.root), str(ROOT), os.environ.get("PYTHONPATH")]))
         environ |= {"PYTHONPATH": path, "PWD": str(self.folder), "PYTHONDONTWRITEBYTECODE": "1"}
+        environ["ECHOMQ_PROCESSES"] = ""
         async with start_worker(
             self.url, "--queues=default", *flags, app="grown:app", cwd=self.folder, wrapper=(), **environ
         ) as worker:

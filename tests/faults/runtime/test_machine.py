@@ -100,6 +100,7 @@ async def test_default_is_one_worker_process_and_one_task_process_per_cpu(projec
         app="placed:app",
         cwd=project.folder,
         wrapper=("taskset", "-c", ",".join(map(str, sorted(allowed_cpus())[:count]))),
+        ECHOMQ_PROCESSES="",
         ECHOMQ_PROCESS_POOL_SIZE="",
     ) as worker:
         await worker.wait_for_log(") started")
