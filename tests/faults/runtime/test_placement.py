@@ -9,6 +9,7 @@ from contextlib import asynccontextmanager
 from itertools import accumulate
 from pathlib import Path
 from types import ModuleType
+from typing import Any
 
 import pytest
 
@@ -21,11 +22,15 @@ OPEN = "/"  # A gate that exists.
 
 
 @asynccontextmanager
-async def start_two(server: RealServer, queues: str, *flags: str) -> AsyncIterator[WorkerCommand]:
+async def start_two(
+    server: RealServer,
+    queues: str,
+    *flags: str,
+    freezes: bool = False,
+) -> AsyncIterator[WorkerCommand]:
     flags = ("--processes=2", f"--queues={queues}", *flags)
-    async with start_worker(
-        server.url, *flags, app="tests.faults.runtime.spread:app", ECHOMQ_PROCESS_POOL_SIZE="3"
-    ) as worker:
+    environ: dict[str, Any] = {"ECHOMQ_PROCESS_POOL_SIZE": "3"} | ({} if freezes else {"NEVER_FROZEN": "1"})
+    async with start_worker(server.url, *flags, app="tests.faults.runtime.spread:app", **environ) as worker:
         await worker.wait_for_log(") started", times=2)
         yield worker
 
@@ -117,7 +122,7 @@ async def test_process_job_from_another_queue_reaches_the_only_task_process(
 async def test_thread_jobs_pass_those_that_wait_for_the_only_task_process(
     server: RealServer, spread: ModuleType, gate: Path
 ) -> None:
-    async with start_two(server, "mixed", "--process-pool-size=1", "--poll-interval=600") as worker:
+    async with start_two(server, "mixed", "--process-pool-size=1", "--poll-interval=600", freezes=True) as worker:
         await spread.convert.aenqueue_many([(str(gate),)] * 3)
         await spread.upload.aenqueue_many([(OPEN,)] * 3)
         await worker.wait_for_output("ended thread", times=3)
@@ -148,7 +153,7 @@ async def test_slots_and_connections_move_to_a_new_sibling(
 async def test_frozen_sibling_keeps_only_the_slots_of_its_jobs(
     server: RealServer, spread: ModuleType, gate: Path
 ) -> None:
-    async with start_two(server, "default", "--poll-interval=600") as worker:
+    async with start_two(server, "default", "--poll-interval=600", freezes=True) as worker:
         await spread.wait.aenqueue(str(gate))
         os.kill(pid_in(await worker.wait_for_output("began")), signal.SIGSTOP)
         await spread.wait.aenqueue_many([(str(gate),)] * 20)

@@ -34,8 +34,8 @@ async def wait_for_two_jobs(worker: WorkerCommand) -> set[int]:
 
 @pytest.mark.smoke
 async def test_forwards_signal_and_combines_reports(server: RealServer, shop: ModuleType) -> None:
-    async with start_worker(server.url, *JSON_LOGS, *TWO_PROCESSES, "--shutdown-timeout", "0.1") as worker:
-        await worker.wait_for_log("Worker started", times=2)  # Until then, the first process may use both slots.
+    flags = ("--shutdown-timeout", "0.1", "--max-jobs", "1")  # Otherwise one process can run both jobs.
+    async with start_worker(server.url, *JSON_LOGS, *TWO_PROCESSES, *flags) as worker:
         jobs = [(await shop.wait.aenqueue()).job_id for _ in range(2)]
         pids = await wait_for_two_jobs(worker)
         worker.signal(signal.SIGTERM)
@@ -43,8 +43,8 @@ async def test_forwards_signal_and_combines_reports(server: RealServer, shop: Mo
         assert await worker.exit_code() == 0
     assert len(pids) == 2
     assert worker.pid not in pids
-    assert sorted(report["jobs"]["released"]) == sorted(map(str, jobs))
-    assert report["counts"]["claimed"] == 2
+    assert set(report["jobs"]["released"]) == set(map(str, jobs))
+    assert report["counts"]["claimed"] == report["counts"]["released"] >= 2  # One can be released before it starts.
 
 
 async def test_forwards_second_ctrl_c_as_immediate_stop(server: RealServer, shop: ModuleType) -> None:
