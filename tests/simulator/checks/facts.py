@@ -455,7 +455,9 @@ class Facts:
         deadline = self.shutdown_deadline(run)
         stopped_at = min(run.start + self.timeout(run), self.cancelled_at(run))
         stuck_at = min(deadline + CANCEL_TIMEOUT, stopped_at + self.cancel_timeout(run))
-        return max(deadline - SHUTDOWN_TIMEOUT, stuck_at)
+        # A drain has no deadline, but does not wait for a stuck run either.
+        drains = [fault.start for fault in self.faults if fault.process == run.worker and fault.kind == "shutdown"]
+        return max(min([deadline - SHUTDOWN_TIMEOUT, *drains]), stuck_at)
 
     def is_acknowledged(self, run: Run) -> bool:
         return self.kept_lease(run) and run.outcome != "killed" and "kill" not in self.fault_kinds(run)
