@@ -89,7 +89,7 @@ class Growth:
         LOG.warning("%s, so no more are added. --processes N sets a fixed number.", failure)
 
     def reset(self) -> None:
-        """Decide anew, because the processes are about to load new code."""
+        """Allow growth again, because the processes are about to load new code."""
         self.has_ended = False
         self._logged_obstacles.clear()
 
