@@ -56,6 +56,7 @@ def pytest_configure(config: pytest.Config) -> None:
     for marker in (
         "needs(feature): skip unless the server has the feature; see tests/support/features.py",
         "extended: run only with --extended",
+        "keeps_scripts: depends on the order of pipelined calls, which resending one after NOSCRIPT changes",
         *(f"{marker}: run only with --{marker}" for marker in _PROGRAMS),
         "sample(count): without --extended, run only this many parameter sets per implementation",
     ):

@@ -67,5 +67,7 @@ class ScriptFlusher:
         servers = [server for server in self._servers if server.is_running and not server.is_exclusive]
         if (request := self._request) is None:
             return servers
+        if request.node.get_closest_marker("keeps_scripts"):
+            return []
         names = request.fixturenames  # It grows with each `getfixturevalue`.
         return [server for server in servers if server not in self._shared_by or self._shared_by[server] in names]

@@ -22,7 +22,10 @@ from tests.support.workers import WAIT_TIMEOUT_S, running_worker, until
 
 STEPS = 4
 SLOTS = WorkerOptions().concurrency
-KINDS = ["chain", "no lane", "chord", "follow-up", "parent", "ordered", "key", "lane limit", "failure", "output"]
+KINDS = [
+    *("chain", "no lane", "chord", "follow-up", "parent", "ordered", "key", "failure", "output"),
+    pytest.param("lane limit", marks=pytest.mark.keeps_scripts),  # The fetch is pipelined behind the completion.
+]
 
 
 class Tenants:
