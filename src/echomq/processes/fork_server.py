@@ -103,12 +103,16 @@ class ForkClient:
         self._lock = asyncio.Lock()  # The system limits the descriptors in transit.
 
     async def fork_worker(self) -> ForkedChild | None:
-        """Start a worker process like a task process, but without a time limit, since the import may be under way."""
-        return await self._fork(_WORKER, [], timeout_s=None)
+        """Start a worker process like a task process."""
+        return await self._fork(_WORKER, [])
 
     async def fork_task_process(self, flags_fd: int) -> ForkedChild | None:
-        """Start a task process. Return None if the server is gone or cannot fork, or raise `OSError`."""
-        return await self._fork(_TASK_PROCESS, [flags_fd], timeout_s=_FORK_TIMEOUT_S)
+        """Start a task process. Return None if the server is gone or cannot fork.
+
+        Raises:
+            OSError: The system is out of resources. `TimeoutError` means that the server has not replied.
+        """
+        return await self._fork(_TASK_PROCESS, [flags_fd])
 
     async def wait_exited(self) -> None:
         """Wait until the server has died."""
@@ -119,7 +123,7 @@ class ForkClient:
         """Let the server exit, once no other client needs it."""
         self.socket.close()
 
-    async def _fork(self, kind: bytes, extra_fds: list[int], *, timeout_s: float | None) -> ForkedChild | None:
+    async def _fork(self, kind: bytes, extra_fds: list[int]) -> ForkedChild | None:
         async with self._lock:
             if self.socket.fileno() < 0:
                 return None
@@ -134,7 +138,7 @@ class ForkClient:
                 with child_status:
                     on_failure.enter_context(status).settimeout(0)
                     socket.send_fds(self.socket, [kind], [*fds.values(), *extra_fds, child_status.fileno()])
-                async with asyncio.timeout(timeout_s):
+                async with asyncio.timeout(_FORK_TIMEOUT_S):
                     data = await asyncio.get_running_loop().sock_recv(status, _STATUS.size)
                 pid, returncode = _STATUS.unpack(data) if data else (0, 0)
                 if returncode == UNKNOWN_RETURNCODE:

@@ -139,7 +139,7 @@ class ChildProcess:
             os.pwrite(assignment_fd, msgspec.json.encode(assignment), 0)
             process.send_files(self._table.fd, siblings.fd, lock_fd, self._crash_fd, assignment_fd)
             self._files = files.pop_all()
-        self._interpreter = process.child
+        self._process = process
         self._popen = process.child.popen
         self.pid = self._popen.pid
 
@@ -248,12 +248,12 @@ class ChildProcess:
 
     def close(self) -> None:
         """Free the resources of the exited process."""
-        self._interpreter.liveness_pipe.close()
+        self._process.child.liveness_pipe.close()
         self._files.close()
 
     async def watch(self) -> None:
         """Follow the process until it has exited. Kill it if a job blocks it beyond a timeout."""
-        reader, self._writer = await asyncio.open_connection(sock=self._interpreter.socket)
+        reader, self._writer = await asyncio.open_connection(sock=self._process.child.socket)
         reading = asyncio.create_task(self._read_messages(reader))
         async with in_background(self._watch_jobs()):
             await self.wait_until(ProcessState.EXITED)
@@ -284,6 +284,7 @@ class ChildProcess:
         if state <= self._state:
             return False
         self._state = state
+        self._process.close_fork_sockets()
         if state is not ProcessState.EXITED:
             self._last_live_state = state
         for passed, event in self._reached.items():

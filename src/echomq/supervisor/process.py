@@ -233,7 +233,6 @@ class _WorkerProcess:
         replacement = Replacement(retire, start.files.lock) if config.max_draining and not config.burst else None
         supervision = Supervision(
             self._table,
-            self._siblings,
             config.app,
             fork_server,
             import_s,
@@ -244,7 +243,7 @@ class _WorkerProcess:
             on_control=channel.send,
             replacement=replacement,
         )
-        self._worker = CommandLineWorker(self._app, self._queues, config, supervision)
+        self._worker = CommandLineWorker(self._app, self._queues, config, supervision, self._siblings)
         self._health = HealthMonitor(
             self._app, self._worker, stall_ms=config.stall_ms(poll_scale(self._app, self._queues))
         )

@@ -40,7 +40,7 @@ def run_single_process(config: RuntimeConfig) -> int:
     app = load_app(config.app)
     start_queueing()
     survive_stray_signals()
-    worker = CommandLineWorker(app, select_queues(app, config.queues), config, None)
+    worker = CommandLineWorker(app, select_queues(app, config.queues), config)
     reason = ExitReason(worker)
     _stop_on_signals(worker)
 

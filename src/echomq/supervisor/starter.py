@@ -13,6 +13,7 @@ from echomq._utils.clock import SYSTEM_CLOCK
 from echomq.processes.fork_server import ForkClient, ForkedChild
 from echomq.processes.subprocesses import ChildInterpreter, Launch
 from echomq.supervisor.launcher import Launcher
+from echomq.supervisor.log_config import LOG
 
 
 class NewProcess(NamedTuple):
@@ -31,15 +32,15 @@ class NewProcess(NamedTuple):
     def send_files(self, *fds: int) -> None:
         """Have the process load the application, given the first `ProcessFiles` in order. Raises `OSError`."""
         socket.send_fds(self.child.socket, [b"\0"], [*fds, *(sock.fileno() for sock in self.fork_sockets)])
-        self._close_fork_sockets()
 
     def discard(self) -> None:
         """End the process instead."""
-        self._close_fork_sockets()
+        self.close_fork_sockets()
         with self.child.socket, self.child.liveness_pipe:
             self.child.popen.kill()
 
-    def _close_fork_sockets(self) -> None:
+    def close_fork_sockets(self) -> None:
+        """Call this once the process has its files. macOS may shut down a socket that only exists in transit."""
         for sock in self.fork_sockets:
             sock.close()
 
@@ -60,6 +61,7 @@ class ProcessStarter:
         self._location: _CodeLocation | None = None
         self._loaded_at = 0.0
         self._forks: ForkClient | None = None
+        self._is_importing = False  # Whether the process that will leave the fork server behind is still starting.
 
     async def start(self, *, is_added: bool) -> NewProcess:
         """Start a process in the current release, or in that of its siblings if it `is_added`. Raises `OSError`.
@@ -67,31 +69,49 @@ class ProcessStarter:
         A fork has to wait until the first process has imported the application, or has exited.
         """
         while True:
-            if self._location is None or not is_added:
-                is_added = False  # After a reset, there is no release to match.
-                if (location := self._locate()) != self._location:
-                    self.reset()
-                self._location = location
+            is_joining = is_added and self._location is not None  # After a reset, there is no release to match.
+            launch = self._choose_location(is_joining=is_joining).launch
             if (forks := self._forks) is None:
-                return self._start_interpreter(self._location.launch, is_added=is_added)
-            forked = await forks.fork_worker()
-            if self._forks is not forks:  # The server has been replaced during the wait.
-                if forked is not None:
-                    NewProcess(forked).discard()
-            elif forked is None:
-                self._forget_fork_server()
-            else:
+                return self._start_interpreter(launch, is_joining=is_joining)
+            if (forked := await self._fork(forks)) is not None:
                 return NewProcess(forked, (forks.socket.dup(),))
+
+    def record_ready(self) -> None:
+        """Note that a process has started, so the fork server has no more reason to be slow."""
+        self._is_importing = False
 
     def reset(self) -> None:
         """Have the next process import the current release. The fork server exits after its last process."""
         self._location = None
         self._forget_fork_server()
 
-    def _start_interpreter(self, launch: Launch, *, is_added: bool) -> NewProcess:
-        if not is_added:
+    def _choose_location(self, *, is_joining: bool) -> _CodeLocation:
+        if self._location is None or not is_joining:
+            if (location := self._locate()) != self._location:
+                self.reset()
+            self._location = location
+        return self._location
+
+    async def _fork(self, forks: ForkClient) -> ForkedChild | None:
+        """Return a fork, or None to try again. A server that has died or hangs is forgotten."""
+        was_importing, forked = self._is_importing, None
+        try:
+            forked = await forks.fork_worker()
+        except TimeoutError:
+            if was_importing:  # Loading a model can take any time.
+                return None
+            LOG.error("The fork server does not respond; importing the application again")
+        if self._forks is not forks and forked is not None:  # The server has been replaced during the wait.
+            NewProcess(forked).discard()
+            return None
+        if self._forks is forks and forked is None:
+            self._forget_fork_server()
+        return forked
+
+    def _start_interpreter(self, launch: Launch, *, is_joining: bool) -> NewProcess:
+        if not is_joining:
             self._loaded_at = SYSTEM_CLOCK.time()
-        unchanged_since = self._loaded_at if is_added else None
+        unchanged_since = self._loaded_at if is_joining else None
         if not self._preload:
             return NewProcess(self._launcher.start(launch), (), unchanged_since)
         with contextlib.ExitStack() as on_failure:
@@ -99,7 +119,7 @@ class ProcessStarter:
             sockets = on_failure.enter_context(client.dup()), server
             process = NewProcess(self._launcher.start(launch), sockets, unchanged_since)
             on_failure.pop_all()
-        self._forks = ForkClient(client)
+        self._forks, self._is_importing = ForkClient(client), True
         return process
 
     def _forget_fork_server(self) -> None:

@@ -321,6 +321,7 @@ class Supervisor:
     def handle_ready(self, child: ChildProcess) -> None:
         """Implement `ChildListener`."""
         self._started.add(child.number)
+        self._starter.record_ready()
         self._failed_starts.clear()
         for predecessor in self._draining(child.number):
             if predecessor is not child:

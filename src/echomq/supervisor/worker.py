@@ -13,6 +13,7 @@ from echomq.app import EchoMQ, state_of
 from echomq.engine.session.session import keep_sessions_open
 from echomq.engine.worker.job import ActiveJob
 from echomq.engine.worker.shutdown import ShutdownReport
+from echomq.engine.worker.siblings.table import Siblings
 from echomq.processes.subprocesses import available_cpus
 from echomq.protocol.ids import JobId
 from echomq.protocol.records import Token
@@ -40,7 +41,12 @@ class CommandLineWorker(ManagedWorker):
     """A `Worker` that is configured from the command's flags, with the extra methods that `process.py` needs."""
 
     def __init__(
-        self, app: EchoMQ, queues: Mapping[str, int], config: RuntimeConfig, supervision: Supervision | None
+        self,
+        app: EchoMQ,
+        queues: Mapping[str, int],
+        config: RuntimeConfig,
+        supervision: Supervision | None = None,
+        siblings: Siblings | None = None,
     ) -> None:
         options = config.options
         if options.process_pool_size is None:
@@ -57,7 +63,7 @@ class CommandLineWorker(ManagedWorker):
             use_subprocesses=not config.single_process,
         )
         self._supervision = supervision
-        self._siblings = None if supervision is None else supervision.siblings
+        self._siblings = siblings
 
     async def arun(self, *, ctrl_c_raises: bool = True) -> ShutdownReport:
         """Run the worker. If it leaves threads behind, keep the application open for the jobs of their commits."""

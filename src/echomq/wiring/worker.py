@@ -96,7 +96,6 @@ class Supervision(Struct, frozen=True):
 
     Attributes:
         table: Shows the worker's jobs to the supervisor.
-        siblings: Shares the command's slots with its other worker processes.
         app_target: The application's `module:attribute`, which task processes import.
         fork_server: Starts the task processes with `--preload`. If None, they are fresh interpreters.
         import_s: How long the import took.
@@ -109,7 +108,6 @@ class Supervision(Struct, frozen=True):
     """
 
     table: JobTable
-    siblings: Siblings
     app_target: str
     fork_server: ForkClient | None
     import_s: float
@@ -191,7 +189,7 @@ class Worker:
         self._clock = clock
         self._rng = rng
         self._supervision: Supervision | None = None  # Set by the subclass that `echomq worker` runs.
-        self._siblings: Siblings | None = None  # Set by the same subclass.
+        self._siblings: Siblings | None = None  # Set by that subclass, and by the simulator, which has no supervisor.
         self._readiness_error: str | None = None  # Set by the owner of a `ManagedWorker`.
         self._raw_invoker: RawInvoker | None = None
         self._shutdown_callbacks: list[Callable[[ShutdownPhase], None]] = []

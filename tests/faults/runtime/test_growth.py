@@ -46,6 +46,7 @@ MACHINE = """
 import os, sys
 if "-c" in sys.orig_argv and "grown:app" in sys.orig_argv:
     import psutil
+    from echomq.processes import fork_server
     from echomq.supervisor import growth
 
     def used():
@@ -53,6 +54,7 @@ if "-c" in sys.orig_argv and "grown:app" in sys.orig_argv:
 
     if "WHOLE_CORES" not in os.environ:
         growth._MIN_USED_CORES = 0.01
+    fork_server._FORK_TIMEOUT_S = float(os.environ.get("FORK_TIMEOUT_S", fork_server._FORK_TIMEOUT_S))
     growth.available_cpus = lambda: int(os.environ.get("CPUS", 12))
     growth.available_memory = lambda: int(os.environ.get("MEMORY_LIMIT", 2**40)) - used()
 """
@@ -254,6 +256,24 @@ async def test_preloaded_import_outlives_its_process_until_usr2(project: Project
     assert len(printed(worker, "imported")) == 2
     assert printed(worker, "deleted too early") == []
     assert [path.name for path in project.folder.iterdir()] == ["grown.py"]
+
+
+async def test_fork_server_that_hangs_is_given_up_but_a_slow_import_is_not(project: Project) -> None:
+    project.write("import time; time.sleep(2.5)")
+    async with project.start("--processes=2", "--preload", FORK_TIMEOUT_S="1") as worker:
+        await worker.wait_for_output("serving", times=2)
+        await worker.wait_for_log(") started", times=2)
+        [importer] = printed(worker, "imported")
+        [forked] = set(printed(worker, "serving")) - {importer}
+        fork_server = psutil.Process(psutil.Process(forked).ppid())
+        fork_server.suspend()
+        try:
+            os.kill(importer, signal.SIGKILL)
+            await worker.wait_for_log("The fork server does not respond")
+            await worker.wait_for_log(") started", times=3)
+        finally:
+            fork_server.resume()
+    assert len(printed(worker, "imported")) == 2
 
 
 @pytest.mark.parametrize(("setup", "code"), [("raise ValueError", 2), ("emit('hanging'); os.read(os.pipe()[0], 1)", 0)])
