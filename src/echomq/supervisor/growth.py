@@ -24,6 +24,8 @@ _MIN_USED_CORES: Final = 0.75
 """Below this, the jobs mostly wait, or other programs leave no core for another process."""
 _MAX_BYTES_GAINED_PER_S: Final = 20 * _MIB
 """A process that has grown faster since the contention began may be loading a model, so its size is not known yet."""
+_RECHECK_AFTER_S: Final = 5.0
+"""A busy worker may meet the same obstacle for days, and reading the memory of large processes is slow."""
 _MAX_PROCESS_BYTES: Final = 512 * _MIB
 """A larger process probably holds a model, possibly on a GPU, whose free memory is unknown."""
 _ROOM_FACTOR: Final = 3
@@ -57,7 +59,7 @@ class Growth:
         self._max_memory_bytes = max_memory_bytes
         self._is_preloaded = is_preloaded
         self.has_ended = False
-        self._contended_since = 0.0
+        self._contended_since = self._next_check_at = 0.0
         self._initial_usage: dict[int, _Usage] = {}  # At that time, by pid. Empty unless all processes are contended.
         self._logged_obstacles: set[str] = set()
 
@@ -68,7 +70,7 @@ class Growth:
             rows: Each process's row in the `SiblingTable`, by pid. Empty while any is starting or stopping.
             now: The monotonic clock, in seconds.
         """
-        if self.has_ended or not rows or not all(map(is_contended, rows.values())):
+        if self.has_ended or now < self._next_check_at or not rows or not all(map(is_contended, rows.values())):
             self._initial_usage = {}
             return False
         usage = {pid: _read_usage(pid) for pid in rows}
@@ -81,7 +83,10 @@ class Growth:
         self._initial_usage = {}
         if any(0 < usage[pid].cpu_s < initial[pid].cpu_s + elapsed_s * _MIN_USED_CORES for pid in rows):
             return False
-        return self._decide(usage, slots=min(row[TOTAL_SLOTS] for row in rows.values()))
+        if self._decide(usage, slots=min(row[TOTAL_SLOTS] for row in rows.values())):
+            return True
+        self._next_check_at = now + _RECHECK_AFTER_S
+        return False
 
     def end(self, failure: str) -> None:
         """Add no more processes, because the latest one has failed to start."""

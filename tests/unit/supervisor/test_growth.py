@@ -88,6 +88,12 @@ def test_obstacle_is_logged_once_and_can_go_away(command: Command, caplog: pytes
     assert command.grows_within(100)
 
 
+def test_lasting_obstacle_is_measured_rarely(command: Command, monkeypatch: pytest.MonkeyPatch) -> None:
+    readings = iter([0, 0])
+    monkeypatch.setattr(growth, "available_memory", lambda: next(readings))
+    assert not command.grows_within(100)
+
+
 @pytest.mark.parametrize(
     ("membership", "files", "expected"),
     [
