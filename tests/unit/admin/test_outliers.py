@@ -4,6 +4,7 @@ from unittest.mock import Mock
 
 import pytest
 
+from echomq.admin.inspection.health import _check_outliers
 from echomq.admin.inspection.outliers import find_outliers
 from echomq.admin.reporting.reporter import RecentOutcomes
 
@@ -35,3 +36,13 @@ def test_outcomes_are_forgotten_after_ten_minutes() -> None:
     for minute in range(12):
         recent.update(minute * 60_000)
         assert recent.rows == ((("ai", "a", 1, 63),) if minute <= 10 else ())
+
+
+@pytest.mark.parametrize(("peer_control_id", "advice"), [("other", "Pause it"), ("own", "kill 7")])
+def test_pause_is_not_advised_if_it_would_stop_the_healthy_peer(peer_control_id: str, advice: str) -> None:
+    failing = Mock(id="a", pid=7, state="running", control_id="own", recent=[("ai", "a", 0, 63)])
+    peer = Mock(id="b", control_id=peer_control_id, recent=[("ai", "a", 60, 1)])
+    facts = Mock(workers=[failing, peer])
+    facts.info.name = "ai"
+    [finding] = _check_outliers(facts)
+    assert advice in str(finding.hint)

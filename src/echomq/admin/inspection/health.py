@@ -12,6 +12,7 @@ from echomq.admin.inspection.deferrals import DeferredTask, is_stuck, knows_task
 from echomq.admin.inspection.outliers import find_outliers
 from echomq.admin.inspection.queues import Backlog, JobDetails, QueueInfo
 from echomq.admin.workers.activity import MinuteStats, RunningJob, WorkerInfo
+from echomq.admin.workers.grouping import find_shared
 from echomq.engine.tasks.defer_reasons import DeferCause, DeferReason
 from echomq.history.budget import ServerMemory
 from echomq.limits.reports import LaneLimitInfo, QueueLimitInfo
@@ -163,7 +164,7 @@ def assess_schedule(queue: str, schedule: StoredSchedule, now_ms: int) -> Health
 
 def describe_unready(worker: WorkerInfo, count: int) -> HealthFinding:
     """Return the finding for one of `count` workers that have a `readiness_error`."""
-    others = f", one of {count:,} such workers," if count > 1 else ""
+    others = f", one of {count:,} such worker processes," if count > 1 else ""
     message = f"Worker {worker.label}{others} cannot work. {worker.readiness_error}"
     return HealthFinding("worker_not_ready", message, is_problem=True, worker_id=worker.id)
 
@@ -211,9 +212,14 @@ def _check_outliers(facts: QueueFacts) -> Iterator[HealthFinding]:
         message = f"Worker {name} has failed {failed:,} of {attempts:,} recent attempts{task and f' of {task}'},"
         message += f" while other workers fail {peer_rate:.0%} of the same work."
         if len(outliers) > 1:
-            message += f" It is one of {len(outliers):,} such workers."
+            message += f" It is one of {len(outliers):,} such worker processes."
         is_running = worker.state == "running"
-        hint = "Pause it, and see" if is_running else f"It is {worker.state}. See"
+        if not is_running:
+            hint = f"It is {worker.state}. See"
+        elif worker.id in find_shared(facts.workers or ()):  # A pause would also stop its healthy siblings.
+            hint = f"Replace this process with `kill {worker.pid}` on its host, or pause its whole worker, and see"
+        else:
+            hint = "Pause it, and see"
         hint += f" `echomq job list {facts.info.name} worker:{worker.label}`."
         yield HealthFinding("worker_failing", message, hint, is_running, worker_id=worker.id)
 

@@ -8,6 +8,7 @@ import typer
 from echomq._utils.clock import SYSTEM_CLOCK
 from echomq._utils.redaction import Redactor
 from echomq._utils.text import did_you_mean, ellipsize, pluralize
+from echomq.admin.workers.grouping import merge_processes
 from echomq.app import EchoMQ
 from echomq.cli.job_data import value_fields
 from echomq.cli.lookup import open_app, warn_if_queue_unknown
@@ -68,7 +69,7 @@ def _explain_silence(app: EchoMQ, queues: Sequence[str]) -> None:
     """Warn about the queues whose workers do not publish events, which is the default."""
     for queue in queues:
         try:
-            workers = app.inspector().workers(queue)
+            workers = merge_processes(app.inspector().workers(queue))
         except EchoMQError as error:  # The registry's cluster node may be down while the queue's is up.
             notice(f"cannot check whether workers publish events ({error}); to enable them, {_HOW_TO_ENABLE}")
             return
