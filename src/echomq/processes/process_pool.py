@@ -173,9 +173,9 @@ class ProcessPool:
         """Change the number of processes, and how many are kept ready. Surplus ones exit as soon as they are idle."""
         while self._idle and len(self._processes) > size:
             self._retire(self._idle.pop(0))
-        if size != self.size:
-            self.size = size
-            self._min_size = min(max_ready, size) if self._loads else 0
+        min_size = min(max_ready, size) if self._loads else 0
+        if (size, min_size) != (self.size, self._min_size):
+            self.size, self._min_size = size, min_size
             self._pass_turns()
             self._replenish()
 
@@ -193,7 +193,7 @@ class ProcessPool:
             if error := next(filter(None, (task.result() for task in starting if task.done())), None):
                 raise EchoMQError(
                     f"{error}. Each task process imports the application again, so move what can only be done once,"
-                    " such as listening on a port, to a lifespan."
+                    " such as listening on a port, to a lifespan, and pass --processes 1."
                 )
         await self._measure_memory()
 

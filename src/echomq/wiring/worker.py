@@ -563,7 +563,7 @@ class Worker:
             state = "paused" if is_paused else "fetching"
             LOG.info("An operator has changed this worker: %s, concurrency %d", state, concurrency)
             for pool in filter(None, (resources.threads, resources.hook_threads, resources.callback_threads)):
-                pool.size = concurrency
+                pool.resize(concurrency)
             deadlocks.concurrency = concurrency
             consumers.set_capacity(concurrency, is_paused=is_paused or self._is_suspended)
 

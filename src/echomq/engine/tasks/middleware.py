@@ -257,8 +257,8 @@ class Middleware:
     def after_hooks(self) -> None:
         """Run in a worker's thread to close its connections: after sync hooks outside an attempt, and before a fork.
 
-        It also runs in a callback thread after code such as a validator or a `retry_strategy`, and in the threads that
-        pass the worker's log records to your handlers, whenever they become idle.
+        It also runs before a surplus thread for jobs exits, in a callback thread after code such as a validator or a
+        `retry_strategy`, and in the threads that pass the worker's log records to your handlers, when they become idle.
         """
 
     def on_process_start(self) -> None:

@@ -294,7 +294,7 @@ class RunQueue:
 
     @property
     def accepts_any_job(self) -> bool:
-        """Whether a job of any task could start, given a slot."""
+        """Whether a job of any task could start, given a slot. A full pool only counts soon after a process job."""
         if self._uses_processes:
             limit = self.executor.process_fetch_limit(only_processes=True, has_backlog=True, is_prefetching=False)
             return limit > 0 and not self.is_blocked

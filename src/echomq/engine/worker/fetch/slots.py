@@ -127,7 +127,7 @@ class SlotPool:
 
     @property
     def has_backlog(self) -> bool:
-        """Whether any queue is backlogged."""
+        """Whether any queue is asking for a share of the free slots."""
         return any(queue.is_backlogged for queue in self.queues.values())
 
     @property

@@ -104,7 +104,8 @@ class Placement:
         self._context_vars = copy_context()
         self._timer: asyncio.Handle | None = None
         self._timer_at = inf
-        self._part = self._allowed = options.concurrency
+        self._part = options.concurrency  # An equal part of the slots, whether or not the siblings are available.
+        self._allowed = options.concurrency  # The share, less what the siblings still occupy.
         self._deferring_since_ms = inf
         self._forced_limit = 0  # The slots to fill regardless of the siblings, until a fetch has used the chance.
 
@@ -155,6 +156,7 @@ class Placement:
         total = min(self.concurrency, sum(self._caps.get(queue, self.concurrency) for queue in pool.queues))
 
         unused = total - sum(row[ALL_QUEUES.running] for row in others) - sum(row[ALL_QUEUES.reserved] for row in awake)
+        # A sibling's idle threads count until they have exited, because they may hold database connections.
         room = max(0, unused - sum(map(_count_idle_threads, available)))
         share, peers = self._find_share(total, available)
         self._own[SHARE], self._own[TOTAL_SLOTS] = share, total
@@ -179,11 +181,11 @@ class Placement:
     def _write_row(self, now_ms: int) -> None:
         own, pool = self._own, self._pool
         own[IS_AVAILABLE] = all(consumer.fetcher.is_available(now_ms) for consumer in self._consumers)
-        own[LOAD] = max(pool.running, min(own[LOAD], self._allowed)) if self._has_backlog() else pool.running
+        own[LOAD] = max(pool.running, min(own[LOAD], self._allowed)) if self._server_has_more_jobs() else pool.running
         own[THREADS] = self._threads.thread_count
         own[SEEN_AT_MS] = now_ms
 
-    def _has_backlog(self) -> bool:
+    def _server_has_more_jobs(self) -> bool:
         return any(consumer.queue.fetch.has_backlog for consumer in self._consumers)
 
     def _find_share(self, total: int, available: list[memoryview]) -> tuple[int, list[memoryview]]:
@@ -193,7 +195,7 @@ class Placement:
         free = [row for row in available if not is_contended(row)]
         if is_contended(self._own):
             return (0, []) if any(row[LOAD] < row[SHARE] for row in free) else (share, available)
-        if self._pool.running >= share and not self._has_backlog():
+        if self._pool.running >= share and not self._server_has_more_jobs():
             share = min(self._pool.running + 1, split_evenly(total, number, (row[NUMBER] for row in free)))
         return share, free
 

@@ -160,7 +160,9 @@ class Siblings:
         """
         self.own[field] = count = self.own[field] + 1
         if others := self.others():
-            with self._barrier:  # Taking a lock keeps the CPU from moving the reads ahead of the write.
+            with self._barrier:  # Releasing a lock and taking it again keeps the reads behind the write, even on ARM.
+                pass
+            with self._barrier:
                 for row in others:
                     count += row[field]
         if count > total:
