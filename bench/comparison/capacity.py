@@ -81,7 +81,7 @@ def _example(lua: Row, module: Row) -> str:
         ("Worker CPU", f"{peak} × ({TASK_CPU_MS} + {worker_ms}) ms", f"{worker_cores} cores"),
         ("Worker processes", f"{worker_cores} / {WORKER_LOAD}", f"{processes}"),
         (
-            "`--concurrency`",
+            "Slots per process",
             f"{peak} × {TASK_MS} ms / {WORKER_LOAD} / {processes}",
             f"{PEAK_RATE * TASK_MS / 1000 / WORKER_LOAD / processes:.0f}",
         ),
@@ -101,6 +101,7 @@ def _example(lua: Row, module: Row) -> str:
         f"That is {primaries} primaries with a replica each, "
         f'[`shards={{"jobs": {primaries}}}`](../how-to/high-availability.md), and '
         f"{processes} worker processes with a core each.\n"
+        "`--concurrency` is the total for a worker, so multiply the slots by its number of processes.\n"
         "Server CPU decides the size of this cluster, and you can reduce it:\n\n"
         f"{table(('Change', 'Server CPU', 'Primaries'), savings, is_numeric=True)}"
     )
