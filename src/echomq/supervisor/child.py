@@ -32,6 +32,7 @@ from echomq.supervisor.control import (
     Assignment,
     CredentialsUpdate,
     HealthRequest,
+    ModuleFiles,
     ShutdownRequest,
     SupervisorMessage,
     WorkerFailed,
@@ -80,7 +81,7 @@ _STATE_BY_PHASE: Final = {
 class ChildListener(Protocol):
     """Receives what a worker process tells its supervisor."""
 
-    def handle_ready(self, child: "ChildProcess") -> None:
+    def handle_ready(self, child: "ChildProcess", code: ModuleFiles) -> None:
         """Answer a process that has loaded the application."""
 
     def handle_control(self, state: DesiredState) -> None:
@@ -135,7 +136,7 @@ class ChildProcess:
             files.callback(os.close, assignment_fd)
             self.position = siblings.add(number)
             files.callback(siblings.remove, self.position)
-            assignment = Assignment(config, control, self.position, os.getpid(), process.unchanged_since)
+            assignment = Assignment(config, control, self.position, os.getpid(), process.expected_code or {})
             os.pwrite(assignment_fd, msgspec.json.encode(assignment), 0)
             process.send_files(self._table.fd, siblings.fd, lock_fd, self._crash_fd, assignment_fd)
             self._files = files.pop_all()
@@ -342,7 +343,7 @@ class ChildProcess:
                 )
                 self._ready_at = SYSTEM_CLOCK.monotonic()
                 self._advance(ProcessState.SERVING)
-                self._listener.handle_ready(self)
+                self._listener.handle_ready(self, ready.code)
                 LOG.info("%s started", self)
             case CredentialsUpdate(credentials):
                 self._credentials = credentials

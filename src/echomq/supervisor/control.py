@@ -36,6 +36,9 @@ from echomq.supervisor.metrics_report import MetricsReport
 
 _SEND_TIMEOUT_S: Final = 10
 
+ModuleFiles = dict[str, tuple[int, int, int]]
+"""The inode, the size and the modification time in nanoseconds of each imported module's file, by module name."""
+
 
 class Assignment(msgspec.Struct, frozen=True):
     """What a new process has to know before it loads the application. It is in `ProcessFiles`, not on the channel.
@@ -45,14 +48,14 @@ class Assignment(msgspec.Struct, frozen=True):
         control: The id under which operators address the command, and what they have asked of it so far.
         position: The process's row in the `SiblingTable`.
         supervisor_pid: The supervisor, which is not the parent of a forked process.
-        unchanged_since: For a process that is added, the Unix time at which its siblings began to import their code.
+        expected_code: For a process that is added, the code that its siblings run. Otherwise empty.
     """
 
     config: RuntimeConfig
     control: ReportedControl
     position: int
     supervisor_pid: int
-    unchanged_since: float | None
+    expected_code: ModuleFiles
 
 
 class HealthRequest(msgspec.Struct, frozen=True, tag=True):
@@ -88,6 +91,8 @@ class WorkerReady(msgspec.Struct, frozen=True, tag=True):
     key_prefixes: list[bytes]
     """The `QueueKeys.base` of each queue, by its number in the `JobTable`."""
     has_credentials_callback: bool = False
+    code: ModuleFiles = {}
+    """What the process has imported, unless the number of processes is fixed."""
 
 
 class WorkerFailed(msgspec.Struct, frozen=True, tag=True):

@@ -1,18 +1,20 @@
 """Decides when `--processes auto` adds a worker process, and logs each decision.
 
 Another process only helps if each of the present ones uses a whole core, and has threads that wait for its interpreter
-lock. It costs a copy of their memory, which is measured at that moment, because the first job often loads a model.
+lock, and if some jobs have to share a process. It costs a copy of their memory, which is measured at that moment,
+because the first job often loads a model.
 """
 
 import contextlib
+import math
 from collections.abc import Mapping
 from pathlib import Path
 from typing import Final, NamedTuple
 
 import psutil
 
-from echomq._utils.text import pluralize
-from echomq.engine.worker.siblings.table import TOTAL_SLOTS, is_contended
+from echomq._utils.text import format_rough_duration, pluralize
+from echomq.engine.worker.siblings.table import ALL_QUEUES, TOTAL_SLOTS, is_contended
 from echomq.engine.worker.stats import private_bytes
 from echomq.processes.subprocesses import available_cpus, list_cgroups
 from echomq.supervisor.log_config import LOG
@@ -26,6 +28,8 @@ _MAX_BYTES_GAINED_PER_S: Final = 20 * _MIB
 """A process that has grown faster since the contention began may be loading a model, so its size is not known yet."""
 _RECHECK_AFTER_S: Final = 5.0
 """A busy worker may meet the same obstacle for days, and reading the memory of large processes is slow."""
+_INITIAL_RETRY_DELAY_S: Final = 60
+"""It doubles with each failed start, because the cause may be a port that the first process listens on."""
 _MAX_PROCESS_BYTES: Final = 512 * _MIB
 """A larger process probably holds a model, possibly on a GPU, whose free memory is unknown."""
 _ROOM_FACTOR: Final = 3
@@ -52,15 +56,17 @@ class Growth:
         max_memory_bytes: The size to which `--max-memory` allows each process to grow, if it is set.
 
     Attributes:
-        has_ended: Whether a process has failed to start, so that no more are added.
+        has_failed: Whether the process that was last asked for has failed to start.
     """
 
     def __init__(self, *, is_preloaded: bool, max_memory_bytes: int | None = None) -> None:
         self._max_memory_bytes = max_memory_bytes
         self._is_preloaded = is_preloaded
-        self.has_ended = False
+        self.has_failed = False
+        self._retry_delay_s: int = _INITIAL_RETRY_DELAY_S
         self._contended_since = self._next_check_at = 0.0
         self._initial_usage: dict[int, _Usage] = {}  # At that time, by pid. Empty unless all processes are contended.
+        self._most_running = 0  # Since then.
         self._logged_obstacles: set[str] = set()
 
     def should_add(self, rows: Mapping[int, memoryview], now: float) -> bool:
@@ -70,12 +76,13 @@ class Growth:
             rows: Each process's row in the `SiblingTable`, by pid. Empty while any is starting or stopping.
             now: The monotonic clock, in seconds.
         """
-        if self.has_ended or now < self._next_check_at or not rows or not all(map(is_contended, rows.values())):
+        if now < self._next_check_at or not rows or not all(map(is_contended, rows.values())):
             self._initial_usage = {}
             return False
         usage = {pid: _read_usage(pid) for pid in rows}
         if usage.keys() != self._initial_usage.keys():
-            self._contended_since, self._initial_usage = now, usage
+            self._contended_since, self._initial_usage, self._most_running = now, usage, 0
+        self._most_running = max(self._most_running, sum(row[ALL_QUEUES.running] for row in rows.values()))
         initial, elapsed_s = self._initial_usage, now - self._contended_since
         gained_bytes = max(usage[pid].resident_bytes - initial[pid].resident_bytes for pid in rows)
         if elapsed_s < _MIN_CONTENDED_S or gained_bytes > elapsed_s * _MAX_BYTES_GAINED_PER_S:
@@ -83,19 +90,26 @@ class Growth:
         self._initial_usage = {}
         if any(0 < usage[pid].cpu_s < initial[pid].cpu_s + elapsed_s * _MIN_USED_CORES for pid in rows):
             return False
-        if self._decide(usage, slots=min(row[TOTAL_SLOTS] for row in rows.values())):
+        slots = min(row[TOTAL_SLOTS] for row in rows.values())
+        if self._most_running <= len(rows) and self._most_running < slots:  # Each job has a process to itself.
+            return False
+        if self._decide(usage, slots=slots):
+            self.has_failed = False
             return True
         self._next_check_at = now + _RECHECK_AFTER_S
         return False
 
-    def end(self, failure: str) -> None:
-        """Add no more processes, because the latest one has failed to start."""
-        self.has_ended = True
-        LOG.warning("%s, so no more are added. --processes N sets a fixed number.", failure)
+    def record_failure(self, failure: str, now: float, *, is_final: bool) -> None:
+        """Add no process for a while, or none until `reset` if the failure `is_final`."""
+        self.has_failed = True
+        self._next_check_at = math.inf if is_final else now + self._retry_delay_s
+        until = "until SIGUSR2 or a restart" if is_final else f"for {format_rough_duration(self._retry_delay_s)}"
+        self._retry_delay_s *= 2
+        LOG.warning("%s, so no more are added %s. --processes N sets a fixed number.", failure, until)
 
     def reset(self) -> None:
         """Allow growth again, because the processes are about to load new code."""
-        self.has_ended = False
+        self.has_failed, self._next_check_at, self._retry_delay_s = False, 0.0, _INITIAL_RETRY_DELAY_S
         self._logged_obstacles.clear()
 
     def _decide(self, usage: Mapping[int, _Usage], *, slots: int) -> bool:

@@ -4,6 +4,7 @@ import contextlib
 import importlib
 import math
 import operator
+import os
 import pkgutil
 import sys
 import traceback
@@ -20,6 +21,7 @@ from echomq.engine.tasks.context import Lifespan
 from echomq.engine.worker.execution import dependencies
 from echomq.errors import EchoMQError, ValidationError
 from echomq.processes.subprocesses import require_directory
+from echomq.supervisor.control import ModuleFiles
 from echomq.supervisor.log_config import LOG
 
 _INTERNAL_FRAMES: Final = (
@@ -72,20 +74,22 @@ def load_app(target: str) -> EchoMQ:
     return _check_app(target, import_target(target))
 
 
-def check_code_unchanged(since: float) -> None:
-    """Raise `EchoMQError` if the file of any imported module was written or replaced after a Unix time."""
-    for module in list(sys.modules.values()):
+def identify_code(expected: ModuleFiles) -> ModuleFiles:
+    """Return the files of the imported modules. Raise `ValidationError` if one differs from what is `expected`."""
+    code = {}
+    for name, module in list(sys.modules.items()):
         try:
             path = object.__getattribute__(module, "__dict__")["__file__"]  # `getattr` would load a lazy module.
-            stat = Path(path).stat()
+            stat = os.stat(path)  # noqa: PTH116 - a `Path` would triple the time, which delays the start
         except (AttributeError, KeyError, TypeError, OSError):  # The module has no file.
             continue
-        # Deployments can preserve `st_mtime`. But `st_ctime` also changes when uv links a file into another virtualenv.
-        if (stat.st_mtime if stat.st_nlink > 1 else stat.st_ctime) > since:
-            raise EchoMQError(
+        code[name] = identity = stat.st_ino, stat.st_size, stat.st_mtime_ns
+        if expected.get(name, identity) != identity:
+            raise ValidationError(
                 f"{path} has changed since the other worker processes started, so this one would run different code."
                 " Restart the worker, or send it SIGUSR2."
             )
+    return code
 
 
 def import_target(target: str) -> object:
@@ -241,6 +245,6 @@ class _LifespanWrapper(contextlib.AbstractAsyncContextManager[object]):
         LOG.error("Lifespan %s raised an exception", name, exc_info=(type(error), error, tb))
         (frame,) = traceback.extract_tb(tb, limit=1)
         return EchoMQError(
-            f"The worker stopped because lifespan {name} failed at {frame.filename}:{frame.lineno}:"
+            f"The worker process stopped because lifespan {name} failed at {frame.filename}:{frame.lineno}:"
             f" {type(error).__name__}: {str(error)[:500]}"
         )

@@ -56,6 +56,7 @@ from echomq.supervisor.control import (
     CredentialsUpdate,
     Handover,
     HealthRequest,
+    ModuleFiles,
     ShutdownRequest,
     SupervisorMessage,
     WorkerFailed,
@@ -65,7 +66,7 @@ from echomq.supervisor.exit import REASON_STUCK, ExitReason, ForceExitTimer, Wor
 from echomq.supervisor.launcher import ProcessFiles, receive_files
 from echomq.supervisor.loader import (
     adjust_switch_interval,
-    check_code_unchanged,
+    identify_code,
     load_app,
     select_queues,
     shorten_switch_interval,
@@ -95,6 +96,14 @@ class _Start(NamedTuple):
     assignment: Assignment
 
 
+class _Import(NamedTuple):
+    """The application, how long it took to import, and its files if processes may be added."""
+
+    app: EchoMQ
+    seconds: float
+    code: ModuleFiles
+
+
 def main(socket_fd: int, liveness_fd: int) -> int:
     """Run until shutdown, send the exit report and return the exit code.
 
@@ -112,20 +121,19 @@ def main(socket_fd: int, liveness_fd: int) -> int:
     unblock_signals()
     configure_logging(config.log_format, config.log_level, log_completed=config.log_completed, with_pid=True)
     shorten_switch_interval()
-    started_at, import_s = SYSTEM_CLOCK.monotonic(), 0.0
-    app: EchoMQ | BaseException  # An error waits for the control channel, which a fork must not inherit.
+    started_at = SYSTEM_CLOCK.monotonic()
+    imported: _Import | BaseException  # An error waits for the control channel, which a fork must not inherit.
     try:
         app = load_app(config.app)
-        import_s = SYSTEM_CLOCK.monotonic() - started_at
-        if (since := start.assignment.unchanged_since) is not None:
-            check_code_unchanged(since)
+        code = identify_code(start.assignment.expected_code) if config.processes is None else {}
+        imported = _Import(app, SYSTEM_CLOCK.monotonic() - started_at, code)
         if config.preload:
-            _start_fork_server(start, app, import_s)
+            _start_fork_server(start, imported)
     except ForkExit:
         raise
     except BaseException as error:
-        app = error
-    return _run(start, app, import_s)
+        imported = error
+    return _run(start, imported)
 
 
 def _receive_start(socket_fd: int, liveness_fd: int) -> _Start | None:
@@ -137,7 +145,7 @@ def _receive_start(socket_fd: int, liveness_fd: int) -> _Start | None:
         return _Start(socket_fd, liveness_fd, files, msgspec.json.decode(file.read(), type=Assignment))
 
 
-def _run(start: _Start, app: EchoMQ | BaseException, import_s: float) -> int:
+def _run(start: _Start, imported: _Import | BaseException) -> int:
     """Run the worker, or report why the application could not be loaded. Return the exit code."""
     fork_fd = start.files.fork_client
     forks = None if fork_fd is None else ForkClient(socket.socket(fileno=fork_fd))
@@ -147,9 +155,9 @@ def _run(start: _Start, app: EchoMQ | BaseException, import_s: float) -> int:
     start_queueing()
     code: int = WorkerExitCode.FAILED
     try:
-        if isinstance(app, BaseException):
-            raise app  # noqa: TRY301 - it is reported like any later error
-        code = _WorkerProcess(timer, channel, start, app=app, fork_server=forks, import_s=import_s).run()
+        if isinstance(imported, BaseException):
+            raise imported  # noqa: TRY301 - it is reported like any later error
+        code = _WorkerProcess(timer, channel, start, imported, forks).run()
     except BaseException as error:
         channel.send(WorkerFailed())
         if not isinstance(error, EchoMQError | OSError):
@@ -167,16 +175,15 @@ def _run(start: _Start, app: EchoMQ | BaseException, import_s: float) -> int:
 class _Preloaded(NamedTuple):
     """The imported application, as the forks inherit it. Implements `EntryPoints`."""
 
-    app: EchoMQ
+    imported: _Import
     target: str
-    import_s: float
 
     def run_worker(self, socket_fd: int, liveness_fd: int) -> int:
         if (forked := _receive_start(socket_fd, liveness_fd)) is None:
             return WorkerExitCode.FAILED
         unblock_signals()
         try:
-            return _run(forked, self.app, self.import_s)
+            return _run(forked, self.imported)
         except Exception as error:  # Report it as the interpreter would, and let the exit hooks run.
             sys.excepthook(type(error), error, error.__traceback__)
             return WorkerExitCode.FAILED
@@ -187,12 +194,12 @@ class _Preloaded(NamedTuple):
         return WorkerExitCode.OK
 
 
-def _start_fork_server(start: _Start, app: EchoMQ, import_s: float) -> None:
-    files, preloaded = start.files, _Preloaded(app, start.assignment.config.app, import_s)
+def _start_fork_server(start: _Start, imported: _Import) -> None:
+    files, preloaded = start.files, _Preloaded(imported, start.assignment.config.app)
     assert files.fork_client is not None
     assert files.fork_server is not None
     private_fds = [start.socket_fd, start.liveness_fd, files.table, files.siblings, files.lock, files.crash]
-    ProcessHooks(state_of(app).middleware).close_connections()
+    ProcessHooks(state_of(imported.app).middleware).close_connections()
     start_fork_server(files.fork_server, [*private_fds, files.fork_client], preloaded)
     # Counted afterwards, because libraries that are prepared for a fork, such as OpenBLAS, stop their threads for it.
     count = threading.active_count() - 1
@@ -202,7 +209,8 @@ def _start_fork_server(start: _Start, app: EchoMQ, import_s: float) -> None:
         names = [thread.name for thread in threading.enumerate() if thread is not threading.current_thread()]
         LOG.warning(
             "The import has started threads that the forks of --preload will lack: %s."
-            " A task that needs one, or a lock that it holds, can hang. Start them on first use, or remove --preload.",
+            " Their work, such as writing log records, is not done there, and a task that waits for one can hang."
+            " Start them on first use, or remove --preload.",
             ", ".join([*names, f"{count - len(names)} in native code"] if count > len(names) else names),
         )
 
@@ -215,12 +223,10 @@ class _WorkerProcess:
         timer: ForceExitTimer,
         channel: ControlChannel,
         start: _Start,
-        *,
-        app: EchoMQ,
+        imported: _Import,
         fork_server: ForkClient | None,
-        import_s: float,
     ) -> None:
-        self._app = app
+        self._app, self._code = imported.app, imported.code
         self._fork_server = fork_server
         self._config = config = start.assignment.config
         self._timer = timer
@@ -235,7 +241,7 @@ class _WorkerProcess:
             self._table,
             config.app,
             fork_server,
-            import_s,
+            imported.seconds,
             on_started=self._report_ready,
             on_stuck=self._retire_when_replaced,
             on_directory_lost=partial(self._retire, "the working directory has been deleted"),
@@ -304,7 +310,7 @@ class _WorkerProcess:
         await self._send_credentials(options)  # Before the first job, which may never release the GIL.
         connection, has_callback = replace(options, credentials=None), options.credentials is not None
         prefixes = [keys.base for keys in consumed_keys(self._app, self._queues)]
-        self._channel.send(WorkerReady(connection, prefixes, has_callback))
+        self._channel.send(WorkerReady(connection, prefixes, has_callback, self._code))
         await self._handed_over.wait()
         if self._config.processes != 1:
             row = self._siblings.own

@@ -9,9 +9,9 @@ import socket
 from pathlib import Path
 from typing import NamedTuple
 
-from echomq._utils.clock import SYSTEM_CLOCK
 from echomq.processes.fork_server import ForkClient, ForkedChild
 from echomq.processes.subprocesses import ChildInterpreter, Launch
+from echomq.supervisor.control import ModuleFiles
 from echomq.supervisor.launcher import Launcher
 from echomq.supervisor.log_config import LOG
 
@@ -22,12 +22,12 @@ class NewProcess(NamedTuple):
     Attributes:
         child: The process and its channels.
         fork_sockets: `ProcessFiles.fork_client` and `ProcessFiles.fork_server`, as far as the process needs them.
-        unchanged_since: See `Assignment`.
+        expected_code: See `Assignment`.
     """
 
     child: ChildInterpreter | ForkedChild
     fork_sockets: tuple[socket.socket, ...] = ()
-    unchanged_since: float | None = None
+    expected_code: ModuleFiles | None = None
 
     def send_files(self, *fds: int) -> None:
         """Have the process load the application, given the first `ProcessFiles` in order. Raises `OSError`."""
@@ -59,7 +59,7 @@ class ProcessStarter:
         self._launcher = launcher
         self._preload = preload
         self._location: _CodeLocation | None = None
-        self._loaded_at = 0.0
+        self._code: ModuleFiles = {}
         self._forks: ForkClient | None = None
         self._is_importing = False  # Whether the process that will leave the fork server behind is still starting.
 
@@ -76,9 +76,9 @@ class ProcessStarter:
             if (forked := await self._fork(forks)) is not None:
                 return NewProcess(forked, (forks.socket.dup(),))
 
-    def record_ready(self) -> None:
-        """Note that a process has started, so the fork server has no more reason to be slow."""
-        self._is_importing = False
+    def record_ready(self, code: ModuleFiles) -> None:
+        """Note that a process has started with this code, so the fork server has no more reason to be slow."""
+        self._code, self._is_importing = code, False
 
     def reset(self) -> None:
         """Have the next process import the current release. The fork server exits after its last process."""
@@ -109,15 +109,13 @@ class ProcessStarter:
         return forked
 
     def _start_interpreter(self, launch: Launch, *, is_joining: bool) -> NewProcess:
-        if not is_joining:
-            self._loaded_at = SYSTEM_CLOCK.time()
-        unchanged_since = self._loaded_at if is_joining else None
+        expected_code = self._code if is_joining else None
         if not self._preload:
-            return NewProcess(self._launcher.start(launch), (), unchanged_since)
+            return NewProcess(self._launcher.start(launch), (), expected_code)
         with contextlib.ExitStack() as on_failure:
             client, server = map(on_failure.enter_context, socket.socketpair())
             sockets = on_failure.enter_context(client.dup()), server
-            process = NewProcess(self._launcher.start(launch), sockets, unchanged_since)
+            process = NewProcess(self._launcher.start(launch), sockets, expected_code)
             on_failure.pop_all()
         self._forks, self._is_importing = ForkClient(client), True
         return process

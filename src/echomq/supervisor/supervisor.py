@@ -43,7 +43,7 @@ from echomq.processes.debugging import describe_crash
 from echomq.processes.subprocesses import current_directory, describe_exit
 from echomq.supervisor.child import ChildProcess, ProcessState
 from echomq.supervisor.config import RuntimeConfig
-from echomq.supervisor.control import Handover, TimedOutJob
+from echomq.supervisor.control import Handover, ModuleFiles, TimedOutJob
 from echomq.supervisor.exit import REASON_OPERATOR, REASON_SIGNAL, ExitReport, WorkerExitCode
 from echomq.supervisor.growth import Growth
 from echomq.supervisor.health import HealthReport, serve_health
@@ -94,6 +94,7 @@ class Supervisor:
         self._metrics = MetricsAggregator()
         self._children: set[ChildProcess] = set()
         self._siblings = SiblingTable.create(_MAX_SIBLING_ROWS)
+        self._siblings.record_kept(config.processes or 1)
         self._timed_out: dict[TimedOutJob, ChildProcess | None] = {}  # With the process that was asked to fail each.
         self._control_id = SYSTEM_RANDOM.token_hex(8)
         self._desired = DesiredState()
@@ -177,7 +178,7 @@ class Supervisor:
         return self._config.processes is None and number > 1 and number not in self._started
 
     def _is_wanted(self, number: int) -> bool:
-        is_given_up = self._is_being_added(number) and self._growth.has_ended
+        is_given_up = self._is_being_added(number) and self._growth.has_failed
         return not (self._stopping.is_set() or self._is_out_of_service or is_given_up)
 
     async def _start_child(self, number: int, lock_fd: int) -> ChildProcess | None:
@@ -318,10 +319,11 @@ class Supervisor:
             self._timed_out.pop(job, None)
         await watchdog.abandon_remaining()
 
-    def handle_ready(self, child: ChildProcess) -> None:
+    def handle_ready(self, child: ChildProcess, code: ModuleFiles) -> None:
         """Implement `ChildListener`."""
         self._started.add(child.number)
-        self._starter.record_ready()
+        self._siblings.record_kept(self._config.processes or len(self._started))
+        self._starter.record_ready(code)
         self._failed_starts.clear()
         for predecessor in self._draining(child.number):
             if predecessor is not child:
@@ -344,7 +346,9 @@ class Supervisor:
         is_invalid = code == WorkerExitCode.USAGE and not (is_replacement and self._has_working_process())
         has_failed_to_start = not child.has_started and code != -signal.SIGTERM
         if self._is_being_added(child.number):
-            self._growth.end(f"{child} {describe_exit(code)} during startup")
+            failure = f"{child} {describe_exit(code)} during startup"
+            is_outage = child.has_reported_error and code != WorkerExitCode.USAGE
+            self._growth.record_failure(failure, SYSTEM_CLOCK.monotonic(), is_final=not is_outage)
         elif has_failed_to_start and not self._config.reload and (is_invalid or not self._started):
             # A replacement would fail in the same way. Exiting lets a deployment notice.
             if code < 0:
@@ -366,7 +370,7 @@ class Supervisor:
     async def _retry_start(self, number: int, failure: str, backoff: ExponentialBackoff, wakeup: asyncio.Event) -> None:
         """Wait for the next attempt to start a process, or give up, so that the process manager notices."""
         if self._is_being_added(number):
-            self._growth.end(failure)
+            self._growth.record_failure(failure, SYSTEM_CLOCK.monotonic(), is_final=False)
             return
         if not (self._config.reload or self._has_working_process()):
             self._failed_starts[number] += 1

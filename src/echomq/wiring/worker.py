@@ -462,8 +462,9 @@ class Worker:
         stack.callback(hook_threads.close)
         callback_threads = ThreadPool(options.concurrency, "echomq-callback")
         stack.callback(callback_threads.close)
+        pool_size = options.process_pool_size or available_cpus()
         processes = ProcessPool(
-            self._part_of(options.process_pool_size or available_cpus()),
+            pool_size if self._siblings is None else self._siblings.task_process_limit(pool_size),
             app_target=locate_app(app) if self._supervision is None else self._supervision.app_target,
             fork_server=None if self._supervision is None else self._supervision.fork_server,
             on_directory_lost=None if self._supervision is None else self._supervision.on_directory_lost,
@@ -494,12 +495,9 @@ class Worker:
             on_interrupt=self._handle_interrupt if ctrl_c_raises and is_main_thread else None,
         )
 
-    def _part_of(self, total: int) -> int:
-        return total if self._siblings is None else self._siblings.part_of(total)
-
     async def _start_task_processes(self, resources: WorkerResources, weights: Mapping[str, int]) -> None:
         """Under `echomq worker`, have them import the application, so that a ready worker can run every job at once."""
-        if self._supervision is None or self._pool is None or self.is_stopping:
+        if self._supervision is None or self._siblings is None or self._pool is None or self.is_stopping:
             return
         options, middleware = self._options, resources.middleware.origins(*TASK_PROCESS_HOOKS)
         defaults = RetryDefaults(options.max_attempts, options.backoff)
@@ -510,7 +508,7 @@ class Worker:
         ]:
             self._starting_pool = self._pool
             try:
-                await self._pool.start(self._part_of(options.concurrency), loads)
+                await self._pool.start(self._siblings.part_of(options.concurrency), loads)
             finally:
                 self._starting_pool = None
 

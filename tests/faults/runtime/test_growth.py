@@ -15,6 +15,7 @@ import pytest
 from echomq import EchoMQ
 from tests.faults.runtime.helpers import ROOT, WAIT_TIMEOUT_S, WorkerCommand, pid_in, start_worker
 from tests.support.servers import RealServer
+from tests.support.workers import until
 from tests.unit.processes.pool_helpers import wait_for_exit
 
 pytestmark = pytest.mark.slow
@@ -40,6 +41,13 @@ def load_model() -> None:
     global model
     model = b"x" * (600 * 2**20)
 """
+FAILING_LIFESPAN = """
+@app.lifespan
+def connect():
+    if os.path.exists(os.environ["ERROR"]):
+        raise ConnectionError
+    yield
+"""
 # The supervisor sees a host with 12 cores, and a container whose limit applies to the command's real memory.
 # The other tests may not leave a whole core for each process, so those that want growth accept a part of one.
 MACHINE = """
@@ -55,6 +63,7 @@ if "-c" in sys.orig_argv and "grown:app" in sys.orig_argv:
     if "WHOLE_CORES" not in os.environ:
         growth._MIN_USED_CORES = 0.01
     fork_server._FORK_TIMEOUT_S = float(os.environ.get("FORK_TIMEOUT_S", fork_server._FORK_TIMEOUT_S))
+    growth._INITIAL_RETRY_DELAY_S = 1
     growth.available_cpus = lambda: int(os.environ.get("CPUS", 12))
     growth.available_memory = lambda: int(os.environ.get("MEMORY_LIMIT", 2**40)) - used()
 """
@@ -89,7 +98,10 @@ class Project:
             while await self.run_short_job() in printed(worker, "computing"):
                 pass
         await self.spread.compute.aenqueue(str(self.root / "gate"))
-        return pid_in(await worker.wait_for_output("computing", times=number))
+        pid = pid_in(await worker.wait_for_output("computing", times=number))
+        if number == 1:  # From now on, there is one more job than there are processes.
+            await self.spread.wait.aenqueue(str(self.root / "gate"))
+        return pid
 
     async def run_short_job(self) -> int:
         pid: int = await (await self.spread.wait.aenqueue("/")).aresult(timeout=WAIT_TIMEOUT_S)
@@ -186,6 +198,33 @@ async def test_import_that_binds_a_port_ends_the_growth_and_not_the_worker(proje
     assert len(decisions(worker)) == 1
 
 
+async def test_task_processes_are_only_handed_over_to_a_start_that_succeeds(project: Project) -> None:
+    hold, error = project.root / "hold", project.root / "error"
+    project.write(FAILING_LIFESPAN)
+    flags = "--queues=default,video", "--process-pool-size=2"
+    async with project.start(*flags, CPUS="2", HOLD=str(hold), ERROR=str(error)) as worker:
+        first = pid_in(await worker.wait_for_output("serving"))
+        task_processes = set(psutil.Process(first).children())
+        hold.touch()
+        error.touch()
+        await project.occupy(worker, 1)
+        await worker.wait_for_output("held")
+        await project.spread.render.aenqueue_many([(str(project.root / "rendered"),)] * 2)
+        await worker.wait_for_output("began video", times=2)
+        (project.root / "rendered").touch()
+        hold.unlink()
+        await worker.wait_for_log("so no more are added for")
+        assert set(psutil.Process(first).children()) == task_processes
+
+        error.unlink()
+        await worker.wait_for_log(") started", times=2)
+        await until(lambda: len(psutil.Process(first).children()) == 1)
+        await project.spread.render.aenqueue_many([(str(project.root / "gate"),)] * 2)
+        await worker.wait_for_output("began video", times=4)
+        added = sum("Adding" in line for line in decisions(worker))
+        assert len(printed(worker, "imported")) == 1 + added + 3  # No task process was started in vain.
+
+
 async def test_added_process_stays_in_the_release_of_its_siblings(project: Project) -> None:
     project.folder.symlink_to(project.root / "1")
     project.write()
@@ -194,14 +233,24 @@ async def test_added_process_stays_in_the_release_of_its_siblings(project: Proje
         project.folder.symlink_to(project.root / "2")
         project.write(release="two")
         (project.root / "2/shared.py").hardlink_to(project.root / "1/grown.py")  # As uv installs packages.
+        (project.root / "1/grown.py").chmod(0o600)
         await project.occupy(worker, 1)
         assert "serving one" in await worker.wait_for_output("serving", times=2)
 
 
-async def test_code_that_was_changed_in_place_is_not_started_until_a_restart(project: Project) -> None:
+@pytest.mark.parametrize("is_rollback", [False, True])
+async def test_code_that_was_changed_in_place_is_not_started_until_a_restart(
+    project: Project, *, is_rollback: bool
+) -> None:
+    project.write(release="two")
+    older = (project.folder / "grown.py").rename(project.root / "older.py")
     project.write()
     async with project.start(CPUS="2") as worker:
-        project.write(release="two")
+        if is_rollback:
+            (project.folder / "grown.py").unlink()
+            (project.folder / "grown.py").hardlink_to(older)
+        else:
+            project.write(release="two")
         await project.occupy(worker, 1)
         await worker.wait_for_log("so no more are added")
         assert any("grown.py has changed" in line for line in worker.log)
@@ -209,7 +258,7 @@ async def test_code_that_was_changed_in_place_is_not_started_until_a_restart(pro
 
         worker.signal(signal.SIGUSR2)
         await worker.wait_for_log(") started", times=2)
-        await project.spread.compute.aenqueue(str(project.root / "gate"))
+        await project.spread.compute.aenqueue_many([(str(project.root / "gate"),)] * 2)
         await worker.wait_for_output("serving two", times=2)
 
 

@@ -7,7 +7,7 @@ from types import SimpleNamespace
 import psutil
 import pytest
 
-from echomq.engine.worker.siblings.table import IS_CONTENDED, LOAD, TOTAL_SLOTS, SiblingTable
+from echomq.engine.worker.siblings.table import ALL_QUEUES, IS_CONTENDED, TOTAL_SLOTS, SiblingTable
 from echomq.errors import InvalidOptionError
 from echomq.supervisor import growth
 from echomq.supervisor.config import parse_processes
@@ -24,7 +24,7 @@ class Command:
         table = SiblingTable.create(2)
         self.rows = {pid: table.row(table.add(pid)) for pid in (1, 2)}
         for row in self.rows.values():
-            row[IS_CONTENDED], row[LOAD], row[TOTAL_SLOTS] = 1, 1, 10
+            row[IS_CONTENDED], row[ALL_QUEUES.running], row[TOTAL_SLOTS] = 1, 2, 10
         self.growth, self.size, self.now = Growth(is_preloaded=False), 100 * MIB, 0.0
         self.cpu_s = 1.0
         monkeypatch.setattr(growth, "available_cpus", lambda: 8)
@@ -52,6 +52,27 @@ def test_every_process_has_to_be_contended_for_more_than_a_moment(command: Comma
         assert not command.grows_within(20)
     command.rows[2][IS_CONTENDED] = 1
     assert command.grows_within(4)
+
+
+def test_jobs_have_to_share_a_process_for_a_moment(command: Command) -> None:
+    for row in command.rows.values():
+        row[ALL_QUEUES.running] = 1
+    assert not command.grows_within(101)
+    command.rows[1][ALL_QUEUES.running] = 2
+    assert not command.grows_within(1)
+    command.rows[1][ALL_QUEUES.running] = 1
+    assert command.grows_within(3)
+
+
+def test_failed_start_is_retried_ever_more_rarely_unless_it_is_final(command: Command) -> None:
+    for delay_s in (60, 120):
+        command.growth.record_failure("It failed", command.now, is_final=False)
+        assert not command.grows_within(10 * delay_s)
+        assert command.grows_within(6)
+    command.growth.record_failure("It failed", command.now, is_final=True)
+    assert not command.grows_within(10_000)
+    command.growth.reset()
+    assert command.grows_within(6)
 
 
 def test_contention_without_a_whole_core_is_not_enough(command: Command) -> None:

@@ -168,7 +168,7 @@ class Placement:
         caps = self._find_caps(others, awake)
 
         self._resize_threads(limit, total - sum(max(row[SHARE], row[LOAD]) for row in available))
-        self._resize_part(others)
+        self._resize_part()
         self._resize_slots(limit, caps, allowed=min(share, room))
         is_capped = any(pool.queues[queue].running == cap < self._caps[queue] for queue, cap in caps.items())
         if is_capped or limit <= pool.running < share:
@@ -236,15 +236,14 @@ class Placement:
         needed = max(limit, self._pool.running + self._pool.reserved)
         self._threads.resize(max(needed, min(self._threads.thread_count, left_by_siblings)))
 
-    def _resize_part(self, others: Sequence[memoryview]) -> None:
+    def _resize_part(self) -> None:
         """Adjust what only depends on the number of siblings."""
         self._part = max(1, self._siblings.part_of(self.concurrency))
         if self._consumers[0].run_queue.concurrency != self._part:
             for consumer in self._consumers:
                 consumer.run_queue.resize(self._part)
         if (processes := self._processes) is not None and (total := self._options.process_pool_size):
-            left = total - sum(row[TASK_PROCESSES] for row in others)
-            processes.resize(max(0, min(self._siblings.part_of(total), left)), max_ready=self._part)
+            processes.resize(self._siblings.task_process_limit(total), max_ready=self._part)
             self._own[TASK_PROCESSES] = max(processes.size, processes.busy)
 
     def _update_within(self, delay_s: float) -> None:

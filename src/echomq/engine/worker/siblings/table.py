@@ -13,9 +13,9 @@ from typing import Final, NamedTuple, Self
 from echomq.engine.worker.job_table import create_anonymous_file
 from echomq.engine.worker.options import MAX_QUEUES
 
-# The header has the number of rows that have ever been in use, and counts the supervisor's changes.
-_SIZE, _VERSION = range(2)
-_HEADER_WORDS: Final = 2
+# The header counts the rows that have ever been in use, the supervisor's changes, and the processes that it keeps.
+_SIZE, _VERSION, _KEPT = range(3)
+_HEADER_WORDS: Final = 3
 _WORD_BYTES: Final = 8
 
 NUMBER: Final = 0
@@ -112,6 +112,10 @@ class SiblingTable:
         self.words[_VERSION] += 1
         return position
 
+    def record_kept(self, count: int) -> None:
+        """Publish how many processes the supervisor replaces if they exit. One that is being added is not yet kept."""
+        self.words[_KEPT] = count
+
     def exclude(self, position: int) -> None:
         """Stop counting the jobs of a process that has exited, or has been replaced and may be stuck."""
         self.row(position)[NUMBER] = 0
@@ -151,6 +155,16 @@ class Siblings:
     def part_of(self, total: int) -> int:
         """Return this process's part of one of the command's totals. The parts of all siblings add up to it."""
         return split_evenly(total, self.number, (row[NUMBER] for row in self.others()))
+
+    def task_process_limit(self, total: int) -> int:
+        """Return how many of the command's task processes this process may have now.
+
+        Starting one is costly and takes memory, so the parts do not change when a sibling restarts or fails to be
+        added. A process whose part is zero only borrows one, if no sibling could run those jobs.
+        """
+        kept = range(1, max(self._words[_KEPT], self.number) + 1)
+        part = split_evenly(total, self.number, kept) or min(1, self.part_of(total))
+        return max(0, min(part, total - sum(row[TASK_PROCESSES] for row in self.others())))
 
     def try_increment(self, field: int, total: int) -> bool:
         """Add one to a field of the own row, unless its sum over all rows would then exceed `total`.
