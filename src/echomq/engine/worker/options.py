@@ -50,7 +50,7 @@ class WorkerOptions:
         queue_concurrency: How many of those jobs may come from one queue, by queue name. For example, `{"bulk": 2}`
             keeps all but two slots for the worker's other queues. The worker must consume each queue that is named.
         max_prefetch: Maximum number of jobs to claim ahead of the free slots, up to 1,000. Jobs are only prefetched
-            from a backlog, and only while they take less than 20 ms on average. 0 disables prefetching.
+            from a backlog, and only while they are short, which means about 20 ms on average. 0 disables prefetching.
         process_pool_size: Maximum number of subprocesses for process tasks. None uses one per CPU that the process may
             use, given its affinity and the CPU limit of its container.
         max_jobs_per_child: Replace a task process after it has run this many jobs. None sets no limit.

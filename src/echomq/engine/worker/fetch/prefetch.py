@@ -4,6 +4,10 @@ Without this, a worker with ten slots moves at most ten jobs per round trip, and
 number of prefetched jobs follows the measured throughput, so that they amount to a fixed time's worth of work. If they
 wait much longer than that, the jobs have become slower. The run queue then releases them for other workers.
 
+Jobs that compute take turns with the interpreter lock, so each holds its slot for several times its CPU time. They
+would end one at a time, and a claim and an acknowledgement for each cost a tenth of the core. In a contended process,
+the CPU time therefore decides whether jobs are short.
+
 Prefetching also pauses while the waiting jobs have as many bytes as one claim may return.
 """
 
@@ -18,6 +22,10 @@ _BUFFER_S: Final = 0.02
 _SAMPLE_S: Final = 0.05
 """The shortest interval over which the throughput is measured."""
 _SUSPENSION_S: Final = 10
+# The same for jobs that are only short by their CPU time. There are fewer of those, so batches and samples take longer.
+_CONTENDED_BUFFER_S: Final = 0.1
+_CONTENDED_SAMPLE_S: Final = 0.5
+_MAX_CONTENDED_PER_SLOT: Final = 2
 
 
 class PrefetchLimit:
@@ -31,6 +39,7 @@ class PrefetchLimit:
     Attributes:
         finished: The jobs that have freed a slot since the last sample. The caller increments it.
         waiting_bytes: The size of the payloads that are waiting for a slot. The caller keeps it up to date.
+        is_contended: Whether jobs keep the interpreter lock busy. Only known in the processes of `echomq worker`.
     """
 
     def __init__(self, maximum: int = 0, *, concurrency: int = 1, now_s: Callable[[], float] | None = None) -> None:
@@ -41,6 +50,7 @@ class PrefetchLimit:
         self._limit = 0
         self.finished = 0
         self.waiting_bytes = 0
+        self.is_contended = False
 
     def available(self, waiting: int) -> int:
         """Return how many more jobs may be prefetched. To keep fetches large, it is 0 while over half are waiting."""
@@ -49,11 +59,20 @@ class PrefetchLimit:
     def update(self) -> None:
         """Adjust the limit to the recent throughput."""
         now_s = self._now_s()
-        if (elapsed_s := now_s - self._sampled_at_s) >= _SAMPLE_S:
-            jobs = int(self.finished / elapsed_s * _BUFFER_S)
-            is_worthwhile = jobs >= self.concurrency and now_s >= self._resumes_at_s
-            self._limit = min(jobs, self._maximum) if is_worthwhile else 0
-            self._sampled_at_s, self.finished = now_s, 0
+        if (elapsed_s := now_s - self._sampled_at_s) < _SAMPLE_S:
+            return
+        per_second, max_contended = self.finished / elapsed_s, _MAX_CONTENDED_PER_SLOT * self.concurrency
+        if per_second * _BUFFER_S >= self.concurrency:
+            jobs = int(per_second * _BUFFER_S)
+        elif self.is_contended and elapsed_s < _CONTENDED_SAMPLE_S:
+            self._limit = min(self._limit, max_contended)
+            return
+        elif self.is_contended and per_second * _BUFFER_S >= 1:  # The process has one core, whatever its slots.
+            jobs = min(int(per_second * _CONTENDED_BUFFER_S), max_contended)
+        else:
+            jobs = 0
+        self._limit = min(jobs, self._maximum) if now_s >= self._resumes_at_s else 0
+        self._sampled_at_s, self.finished = now_s, 0
 
     def suspend(self) -> None:
         """Stop prefetching for a while, so that a mix of short and long jobs does not cause constant releases."""

@@ -150,7 +150,7 @@ class Placement:
         """Write this process's row, read the others, and resize the pools."""
         pool, now_ms, others = self._pool, SYSTEM_CLOCK.monotonic_ms(), self._siblings.others()
         self._write_row(now_ms)
-        self.has_siblings = bool(others)
+        self.has_siblings, pool.prefetch.is_contended = bool(others), is_contended(self._own)
         awake = [row for row in others if now_ms - row[SEEN_AT_MS] < _FROZEN_AFTER_MS]
         available = [row for row in awake if row[IS_AVAILABLE]]
         total = min(self.concurrency, sum(self._caps.get(queue, self.concurrency) for queue in pool.queues))
