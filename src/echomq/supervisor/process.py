@@ -312,8 +312,7 @@ class _WorkerProcess:
         prefixes = [keys.base for keys in consumed_keys(self._app, self._queues)]
         self._channel.send(WorkerReady(connection, prefixes, has_callback, self._code))
         await self._handed_over.wait()
-        row = self._siblings.own
-        threading.Thread(target=watch_contention, args=(row,), name="echomq-contention", daemon=True).start()
+        threading.Thread(target=watch_contention, args=(self._siblings,), name="echomq-contention", daemon=True).start()
 
     async def _check_scripts(self) -> None:
         """Fail the startup on a server that can run no job. Once this process is ready, it would be restarted."""

@@ -12,7 +12,7 @@ from time import process_time  # noqa: TID251 - measures CPU use
 from typing import Final, NoReturn
 
 from echomq._utils.clock import SYSTEM_CLOCK
-from echomq.engine.worker.siblings.table import IS_CONTENDED
+from echomq.engine.worker.siblings.table import ALL_QUEUES, IS_CONTENDED, Siblings
 
 if sys.platform == "linux":
     import resource
@@ -54,10 +54,13 @@ class ContentionMeter:
         self.interval_s = _BUSY_INTERVAL_S if is_busy else _CALM_INTERVAL_S
 
 
-def watch_contention(row: memoryview) -> NoReturn:
+def watch_contention(siblings: Siblings) -> NoReturn:
     """Keep `IS_CONTENDED` up to date in this process's row. Run it in a daemon thread."""
-    meter = ContentionMeter()
+    meter, row = ContentionMeter(), siblings.own
     while True:
+        siblings.job_started.clear()
+        if not (meter.is_contended or row[ALL_QUEUES.running]):  # Waking up would be a fifth of an idle worker's cost.
+            siblings.job_started.wait()
         started_at, cpu_s, blocks = SYSTEM_CLOCK.monotonic(), process_time(), _count_blocks()
         SYSTEM_CLOCK.sleep(meter.interval_s)
         blocks = _count_blocks() - blocks

@@ -43,10 +43,12 @@ from echomq.engine.worker.siblings.table import (
     split_evenly,
 )
 
-# How often a process reads the table while it waits for a sibling, while it has siblings, and while it is alone.
+# How often a process reads the table while it waits for a sibling, while it has siblings, while it is alone, and
+# while it is also idle.
 _WAITING_INTERVAL_S: Final = 0.01
 _INTERVAL_S: Final = 0.1
 _ALONE_INTERVAL_S: Final = 0.25
+_IDLE_INTERVAL_S: Final = 1.0
 _FROZEN_AFTER_MS: Final = 500
 
 
@@ -121,6 +123,9 @@ class Placement:
         """Count a job that is about to start, unless the command has no slot for it."""
         if self._siblings.try_increment(ALL_QUEUES.running, self.concurrency):
             if queue not in self._caps or self._siblings.try_increment(self._fields[queue].running, self._caps[queue]):
+                if not self._siblings.job_started.is_set():
+                    self._siblings.job_started.set()
+                    self._update_within(_ALONE_INTERVAL_S)
                 return True
             self._own[ALL_QUEUES.running] -= 1
         self._update_within(_WAITING_INTERVAL_S)
@@ -173,8 +178,10 @@ class Placement:
         is_capped = any(pool.queues[queue].running == cap < self._caps[queue] for queue, cap in caps.items())
         if is_capped or limit <= pool.running < share:
             self._update_within(_WAITING_INTERVAL_S)
+        elif others:
+            self._update_within(_INTERVAL_S)
         else:
-            self._update_within(_INTERVAL_S if others else _ALONE_INTERVAL_S)
+            self._update_within(_ALONE_INTERVAL_S if pool.running else _IDLE_INTERVAL_S)
 
     # Deciding
 

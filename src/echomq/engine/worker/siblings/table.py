@@ -133,11 +133,13 @@ class Siblings:
     Attributes:
         own: Its row.
         number: Its number.
+        job_started: Wakes the thread that keeps `IS_CONTENDED` up to date.
     """
 
     def __init__(self, table: SiblingTable, position: int) -> None:
         self.own = table.row(position)
         self.number = self.own[NUMBER]
+        self.job_started = threading.Event()
         self._table = table
         self._words = table.words
         self._version = -1
