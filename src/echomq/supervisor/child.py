@@ -32,7 +32,6 @@ from echomq.supervisor.control import (
     Assignment,
     CredentialsUpdate,
     HealthRequest,
-    ModuleFiles,
     ShutdownRequest,
     SupervisorMessage,
     WorkerFailed,
@@ -43,6 +42,7 @@ from echomq.supervisor.exit import REASON_STUCK, ExitReport, WorkerExitCode
 from echomq.supervisor.health import HealthReport
 from echomq.supervisor.log_config import LOG
 from echomq.supervisor.metrics_report import ExitCause, MetricsReport
+from echomq.supervisor.release import ModuleFiles
 from echomq.supervisor.starter import NewProcess
 from echomq.supervisor.watchdog import Watchdog, is_suspended
 

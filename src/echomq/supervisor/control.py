@@ -33,11 +33,9 @@ from echomq.supervisor.config import RuntimeConfig
 from echomq.supervisor.exit import ExitReport
 from echomq.supervisor.health import HealthReport
 from echomq.supervisor.metrics_report import MetricsReport
+from echomq.supervisor.release import ModuleFiles
 
 _SEND_TIMEOUT_S: Final = 10
-
-ModuleFiles = dict[str, tuple[int, int, int]]
-"""The inode, the size and the modification time in nanoseconds of each imported module's file, by module name."""
 
 
 class Assignment(msgspec.Struct, frozen=True):

@@ -21,8 +21,8 @@ from echomq.engine.tasks.context import Lifespan
 from echomq.engine.worker.execution import dependencies
 from echomq.errors import EchoMQError, ValidationError
 from echomq.processes.subprocesses import require_directory
-from echomq.supervisor.control import ModuleFiles
 from echomq.supervisor.log_config import LOG
+from echomq.supervisor.release import ModuleFiles
 
 _INTERNAL_FRAMES: Final = (
     str(Path(importlib.__file__).parent),

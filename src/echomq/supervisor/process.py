@@ -56,7 +56,6 @@ from echomq.supervisor.control import (
     CredentialsUpdate,
     Handover,
     HealthRequest,
-    ModuleFiles,
     ShutdownRequest,
     SupervisorMessage,
     WorkerFailed,
@@ -74,6 +73,7 @@ from echomq.supervisor.loader import (
 from echomq.supervisor.log_config import LOG, configure_logging
 from echomq.supervisor.metrics_report import MetricsReport
 from echomq.supervisor.monitors import HealthMonitor, Monitor, enforce_memory_limit, run_monitors
+from echomq.supervisor.release import ModuleFiles
 from echomq.supervisor.watchdog import is_suspended
 from echomq.supervisor.worker import CommandLineWorker
 from echomq.wiring import backend  # noqa: F401 - the app would import it later, when nothing runs beside it

@@ -15,6 +15,9 @@ from typing import Final
 
 from echomq.processes.subprocesses import Launch, current_directory, require_directory
 
+ModuleFiles = dict[str, tuple[int, int, int]]
+"""The inode, the size and the modification time in nanoseconds of each imported module's file, by module name."""
+
 _PATH_VARIABLES: Final = ("PWD", "PATH", "PYTHONPATH", "VIRTUAL_ENV")
 
 

@@ -11,9 +11,9 @@ from typing import NamedTuple
 
 from echomq.processes.fork_server import ForkClient, ForkedChild
 from echomq.processes.subprocesses import ChildInterpreter, Launch
-from echomq.supervisor.control import ModuleFiles
 from echomq.supervisor.launcher import Launcher
 from echomq.supervisor.log_config import LOG
+from echomq.supervisor.release import ModuleFiles
 
 
 class NewProcess(NamedTuple):

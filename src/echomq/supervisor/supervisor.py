@@ -43,7 +43,7 @@ from echomq.processes.debugging import describe_crash
 from echomq.processes.subprocesses import current_directory, describe_exit
 from echomq.supervisor.child import ChildProcess, ProcessState
 from echomq.supervisor.config import RuntimeConfig
-from echomq.supervisor.control import Handover, ModuleFiles, TimedOutJob
+from echomq.supervisor.control import Handover, TimedOutJob
 from echomq.supervisor.exit import REASON_OPERATOR, REASON_SIGNAL, ExitReport, WorkerExitCode
 from echomq.supervisor.growth import Growth
 from echomq.supervisor.health import HealthReport, serve_health
@@ -51,6 +51,7 @@ from echomq.supervisor.launcher import Launcher
 from echomq.supervisor.log_config import LOG
 from echomq.supervisor.metrics import MetricsRenderer, serve_metrics
 from echomq.supervisor.metrics_report import MetricsAggregator, MetricsReport
+from echomq.supervisor.release import ModuleFiles
 from echomq.supervisor.starter import ProcessStarter
 from echomq.supervisor.watchdog import Watchdog
 
