@@ -680,7 +680,9 @@ class Facts:
         is_in_step = any(step.end == inf for step in self.steps[run.serial])
         if not self.starts_once(run) and (is_in_step or (len(run.batch) > 1 and "dead" in failure)):
             failure.add("wait")  # Limit: shared attempts.
-        failure = self._apply_shutdown(run, failure)
+        # A shutdown does not release a run that is already stuck, so its timeout counts.
+        is_stuck_first = run.start + self.timeout(run) + self.cancel_timeout(run) <= self.shutdown_deadline(run) + TICK
+        failure = self._apply_shutdown(run, failure) | (failure if is_stuck_first else set())
         if is_in_step and run.outcome == "suspended":
             failure.add("wait")
         return self._overrule(run, verdicts, failure, run.start + self.timeout(run) - TICK)
