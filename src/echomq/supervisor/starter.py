@@ -101,10 +101,11 @@ class ProcessStarter:
             if was_importing:  # Loading a model can take any time.
                 return None
             LOG.error("The fork server does not respond; importing the application again")
-        if self._forks is not forks and forked is not None:  # The server has been replaced during the wait.
-            NewProcess(forked).discard()
+        if self._forks is not forks:  # The server has been replaced during the wait.
+            if forked is not None:
+                NewProcess(forked).discard()
             return None
-        if self._forks is forks and forked is None:
+        if forked is None:
             self._forget_fork_server()
         return forked
 

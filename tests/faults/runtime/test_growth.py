@@ -222,7 +222,7 @@ async def test_task_processes_are_only_handed_over_to_a_start_that_succeeds(proj
         await project.spread.render.aenqueue_many([(str(project.root / "gate"),)] * 2)
         await worker.wait_for_output("began video", times=4)
         added = sum("Adding" in line for line in decisions(worker))
-        assert len(printed(worker, "imported")) == 1 + added + 3  # No task process was started in vain.
+        assert len(printed(worker, "imported")) == 1 + added + 3  # Two task processes, and one after the handover.
 
 
 async def test_added_process_stays_in_the_release_of_its_siblings(project: Project) -> None:

@@ -22,7 +22,7 @@ _BUFFER_S: Final = 0.02
 _SAMPLE_S: Final = 0.05
 """The shortest interval over which the throughput is measured."""
 _SUSPENSION_S: Final = 10
-# The same for jobs that are only short by their CPU time. There are fewer of those, so batches and samples take longer.
+# Jobs that are only short by their CPU time end less often, so their buffer and their sample cover more time.
 _CONTENDED_BUFFER_S: Final = 0.1
 _CONTENDED_SAMPLE_S: Final = 0.5
 _MAX_CONTENDED_PER_SLOT: Final = 2
