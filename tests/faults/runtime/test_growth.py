@@ -94,11 +94,19 @@ class Project:
     async def occupy(self, worker: WorkerCommand, number: int) -> int:
         """Wait until this process gets the new jobs, and give it one that computes. Return its pid."""
         await worker.wait_for_log(") started", times=number)
+        occupied = set(printed(worker, "computing"))
         async with asyncio.timeout(WAIT_TIMEOUT_S):
-            while await self.run_short_job() in printed(worker, "computing"):
-                pass
-        await self.spread.compute.aenqueue(str(self.root / "gate"))
-        pid = pid_in(await worker.wait_for_output("computing", times=number))
+            while True:
+                while await self.run_short_job() in occupied:
+                    pass
+                count = len(printed(worker, "computing")) + 1
+                gate = self.root / f"gate-{count}"
+                gate.symlink_to(self.root / "gate")
+                await self.spread.compute.aenqueue(str(gate))
+                if (pid := pid_in(await worker.wait_for_output("computing", times=count))) not in occupied:
+                    break
+                gate.unlink()  # A busy process may still claim a job, so end that one and send another.
+                gate.touch()
         if number == 1:  # From now on, there is one more job than there are processes.
             await self.spread.wait.aenqueue(str(self.root / "gate"))
         return pid
