@@ -107,7 +107,7 @@ test-postgres: $(DEV)
 	$(BIN)/python $(PYTEST) --postgres -m postgres tests/integration/django $(ARGS)
 
 test-databases: $(DEV)
-	$(BIN)/python $(PYTEST) --postgres --mariadb --extended -m "postgres or mariadb or extended" tests/integration/transactions $(ARGS)
+	$(BIN)/python $(PYTEST) --postgres --mariadb --extended -m "postgres or mariadb or extended" tests/integration/features/transactions $(ARGS)
 
 test-prometheus: $(DEV)
 	$(BIN)/python $(PYTEST) --prometheus -m prometheus tests/integration/prometheus $(ARGS)

@@ -86,7 +86,7 @@ async def _measure(server: RealServer, kind: str, variant: str, count: int) -> C
     task = app.task(sync_noop) if kind == "sync" else app.task(async_noop)
     worker = Worker(app, options=WorkerOptions() if kind == "sync" else WorkerOptions(concurrency=TUNED_CONCURRENCY))
     receipt_ttl_ms = 0 if variant == "no receipts" else DEFAULT_RESULT_TTL_MS
-    with patch("echomq.history.worker.DEFAULT_RESULT_TTL_MS", receipt_ttl_ms):
+    with patch("echomq.features.history.worker.DEFAULT_RESULT_TTL_MS", receipt_ttl_ms):
         async with app:
             await task.aenqueue_many([(number, "Welcome aboard") for number in range(count)])
             before = _counters(server)

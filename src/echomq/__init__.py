@@ -26,13 +26,13 @@ from echomq.errors import (
 # Importing any module of the package runs this file, and the command and the supervisor need few of these.
 if TYPE_CHECKING:
     from echomq._utils.version import __version__ as __version__
-    from echomq.admin.search.filters import JobFilter
     from echomq.app import EchoMQ
     from echomq.connector.options import ConnectionOptions, Durability
     from echomq.engine.tasks.options.limit import Limit, Rate
     from echomq.engine.tasks.states import JobState
     from echomq.engine.tasks.status import JobStatus
-    from echomq.history.record import JobRecord
+    from echomq.features.admin.search.filters import JobFilter
+    from echomq.features.history.record import JobRecord
     from echomq.protocol.ids import JobId
     from echomq.protocol.timing.misfire import MisfirePolicy
     from echomq.protocol.timing.triggers import Cron, Every
@@ -62,13 +62,13 @@ else:
         __name__,
         {
             "echomq._utils.version": ["__version__"],
-            "echomq.admin.search.filters": ["JobFilter"],
+            "echomq.features.admin.search.filters": ["JobFilter"],
             "echomq.app": ["EchoMQ"],
             "echomq.connector.options": ["ConnectionOptions", "Durability"],
             "echomq.engine.tasks.options.limit": ["Limit", "Rate"],
             "echomq.engine.tasks.states": ["JobState"],
             "echomq.engine.tasks.status": ["JobStatus"],
-            "echomq.history.record": ["JobRecord"],
+            "echomq.features.history.record": ["JobRecord"],
             "echomq.protocol.ids": ["JobId"],
             "echomq.protocol.timing.misfire": ["MisfirePolicy"],
             "echomq.protocol.timing.triggers": ["Cron", "Every"],

@@ -52,8 +52,20 @@ from echomq.engine.tasks.message import Message
 from echomq.engine.tasks.middleware import Middleware
 from echomq.engine.tasks.registry import TaskRegistry, check_import_path
 from echomq.errors import InvalidOptionError
-from echomq.history.policy import OTHER_QUEUES, RetentionOptions, check_policies
-from echomq.limits.options import DeclaredLimits, LaneLimitOptions, LimitOptions
+from echomq.features.history.policy import OTHER_QUEUES, RetentionOptions, check_policies
+from echomq.features.limits.options import DeclaredLimits, LaneLimitOptions, LimitOptions
+from echomq.features.schedules.decorators import (
+    PeriodicRegistry,
+    ScheduleDecorator,
+    ScheduleOptions,
+    TriggerOptions,
+    build_schedule,
+    build_trigger,
+)
+from echomq.features.task_api.decorator import BatchTaskDecorator, TaskDecorator
+from echomq.features.task_api.registry import MutableTaskRegistry
+from echomq.features.task_api.task import Task, TaskBackend
+from echomq.features.transactions.selection import TransactionalStack
 from echomq.protocol import Deferred, NewSchedule
 from echomq.protocol.ids import JobId
 from echomq.protocol.keys import MAX_SHARDS, QueueKeys, check_namespace, check_queue
@@ -62,47 +74,35 @@ from echomq.protocol.schedules.records import ScheduleRegistered
 from echomq.protocol.sizes import MAX_PAYLOAD_BYTES
 from echomq.protocol.timing.misfire import DEFAULT_MISFIRE_POLICY, MisfirePolicy
 from echomq.protocol.timing.triggers import DstFoldPolicy, DstGapPolicy, Trigger
-from echomq.schedules.decorators import (
-    PeriodicRegistry,
-    ScheduleDecorator,
-    ScheduleOptions,
-    TriggerOptions,
-    build_schedule,
-    build_trigger,
-)
 from echomq.serialization.encryption import Keyring
 from echomq.serialization.secrets import check_registered_class
-from echomq.task_api.decorator import BatchTaskDecorator, TaskDecorator
-from echomq.task_api.registry import MutableTaskRegistry
-from echomq.task_api.task import Task, TaskBackend
-from echomq.transactions.selection import TransactionalStack
 
 if TYPE_CHECKING:
-    from echomq.admin.bulk.aio import AsyncBulk
-    from echomq.admin.bulk.sync import Bulk
-    from echomq.admin.inspection.inspector_aio import AsyncInspector
-    from echomq.admin.inspection.inspector_sync import Inspector
-    from echomq.admin.shared_state_aio import AsyncSharedState
-    from echomq.admin.shared_state_sync import SharedState
-    from echomq.admin.workers.control_aio import AsyncWorkers
-    from echomq.admin.workers.control_sync import Workers
-    from echomq.audit.aio import AsyncAuditLog
-    from echomq.audit.sync import AuditLog
     from echomq.engine.session.session import Session
-    from echomq.events.subscription import AsyncSubscription, EventGap, Subscription
-    from echomq.history.lookup_aio import AsyncHistory
-    from echomq.history.lookup_sync import History
-    from echomq.queues.jobs_aio import AsyncJobs
-    from echomq.queues.jobs_sync import Jobs
-    from echomq.queues.lanes_aio import AsyncLanes
-    from echomq.queues.lanes_sync import Lanes
-    from echomq.schedules.aio import AsyncSchedules
-    from echomq.schedules.sync import Schedules
+    from echomq.features.admin.bulk.aio import AsyncBulk
+    from echomq.features.admin.bulk.sync import Bulk
+    from echomq.features.admin.inspection.inspector_aio import AsyncInspector
+    from echomq.features.admin.inspection.inspector_sync import Inspector
+    from echomq.features.admin.shared_state_aio import AsyncSharedState
+    from echomq.features.admin.shared_state_sync import SharedState
+    from echomq.features.admin.workers.control_aio import AsyncWorkers
+    from echomq.features.admin.workers.control_sync import Workers
+    from echomq.features.audit.aio import AsyncAuditLog
+    from echomq.features.audit.sync import AuditLog
+    from echomq.features.events.subscription import AsyncSubscription, EventGap, Subscription
+    from echomq.features.history.lookup_aio import AsyncHistory
+    from echomq.features.history.lookup_sync import History
+    from echomq.features.queue_clients.jobs_aio import AsyncJobs
+    from echomq.features.queue_clients.jobs_sync import Jobs
+    from echomq.features.queue_clients.lanes_aio import AsyncLanes
+    from echomq.features.queue_clients.lanes_sync import Lanes
+    from echomq.features.schedules.aio import AsyncSchedules
+    from echomq.features.schedules.sync import Schedules
+    from echomq.features.workflows.handle import WorkflowHandle
+    from echomq.features.workflows.queue_aio import AsyncWorkflows
+    from echomq.features.workflows.queue_sync import Workflows
     from echomq.wiring.backend import ClientBackend
     from echomq.wiring.enqueue import EnqueueBackend
-    from echomq.workflows.handle import WorkflowHandle
-    from echomq.workflows.queue_aio import AsyncWorkflows
-    from echomq.workflows.queue_sync import Workflows
 
 
 _Manager = AbstractAsyncContextManager[object] | AbstractContextManager[object]
@@ -415,7 +415,7 @@ class EchoMQ:
         def create_enqueue_backend() -> EnqueueBackend:
             from echomq.engine.session.connections import ServerAddress  # noqa: PLC0415
             from echomq.engine.session.session import SessionManager, WritePolicy  # noqa: PLC0415
-            from echomq.sharding.counts import ShardCounts  # noqa: PLC0415
+            from echomq.features.sharding.counts import ShardCounts  # noqa: PLC0415
             from echomq.wiring.enqueue import EnqueueBackend  # noqa: PLC0415 - see the module docstring
             from echomq.wiring.settings import ClientSettings  # noqa: PLC0415
 

@@ -7,11 +7,11 @@ Besides the names in this module, it consists of:
 * The task option `outlive_lease`, for an attempt that cannot be interrupted.
 """
 
-from echomq.admin.shared_state_aio import AsyncSharedState
-from echomq.admin.shared_state_sync import SharedState
 from echomq.app import EchoMQ, state_of
 from echomq.engine.tasks.retry import Cancel, ControlFlow
 from echomq.engine.worker.shutdown import ShutdownPhase
+from echomq.features.admin.shared_state_aio import AsyncSharedState
+from echomq.features.admin.shared_state_sync import SharedState
 from echomq.protocol.catalog import TRANSITIONS
 from echomq.protocol.scripts import load_script
 from echomq.serialization.envelope import is_unauthenticated

@@ -12,20 +12,20 @@ from echomq.engine.tasks.middleware import DiscardedJob, EnqueueRequest, Middlew
 from echomq.engine.tasks.options.limit import Limit, Rate
 from echomq.engine.tasks.options.unique import Unique
 from echomq.engine.tasks.retry import Backoff, Fail, RateLimited, Retry, Snooze
-from echomq.history.policy import RetentionOptions
+from echomq.features.history.policy import RetentionOptions
+from echomq.features.task_api.task import Task
 from echomq.protocol.notices.records import DiscardReason
-from echomq.task_api.task import Task
 
 if TYPE_CHECKING:
-    from echomq.admin.search.filters import JobFilter
     from echomq.engine.tasks.status import JobChanged, JobProgressed, JobStatus
-    from echomq.history.record import JobRecord
+    from echomq.features.admin.search.filters import JobFilter
+    from echomq.features.history.record import JobRecord
 else:
     __getattr__, __dir__ = lazy_exports(
         __name__,
         {
-            "echomq.admin.search.filters": ["JobFilter"],
-            "echomq.history.record": ["JobRecord"],
+            "echomq.features.admin.search.filters": ["JobFilter"],
+            "echomq.features.history.record": ["JobRecord"],
             "echomq.engine.tasks.status": ["JobChanged", "JobProgressed", "JobStatus"],
         },
     )

@@ -10,7 +10,7 @@ import pytest
 from playwright.sync_api import Page, expect
 
 from echomq import EchoMQ, JobId, JobState
-from echomq.admin.bulk.aio import AsyncBulkRunner
+from echomq.features.admin.bulk.aio import AsyncBulkRunner
 from echomq.protocol import Claimed
 from tests.browser.checks import HOSTILE, HOSTILE_STRINGS, PageMonitor, check_page
 from tests.browser.deployment import HOSTILE_LANE, Deployment

@@ -6,8 +6,8 @@ import pytest
 from playwright.sync_api import Locator, Page, expect
 
 from echomq import EchoMQ, Worker
-from echomq.admin.workers.control import ReportedControl
 from echomq.dashboard.views import workers
+from echomq.features.admin.workers.control import ReportedControl
 from echomq.wiring import worker as wiring
 from tests.browser.checks import check_page
 from tests.browser.deployment import Deployment, running

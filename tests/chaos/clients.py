@@ -21,8 +21,8 @@ import psutil
 from echomq.cli.commands.run import worker as worker_command
 from echomq.cli.main import run
 from echomq.errors import EchoMQError
+from echomq.features.sharding.router_sync import SyncQueueRouter
 from echomq.protocol import sizes
-from echomq.sharding.router_sync import SyncQueueRouter
 from echomq.workflows import Workflow
 from tests.chaos.application import FIRST_WITH_STEPS, PAUSED_LANE, Application, Settings
 from tests.chaos.history import Accepted, Rejected, Submitted, Submitting

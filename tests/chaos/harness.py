@@ -13,7 +13,7 @@ from typing import Any, TypeVar, cast
 import msgspec
 
 from echomq import JobFilter
-from echomq.queues.advance_sync import SyncFlowAdvancer
+from echomq.features.queue_clients.advance_sync import SyncFlowAdvancer
 from tests.chaos.application import (
     FAILS_EVERY,
     FIRST_WITH_STEPS,

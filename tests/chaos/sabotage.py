@@ -7,9 +7,9 @@ from pathlib import Path
 from typing import Any
 from unittest.mock import patch
 
+from echomq.features.queue_clients import advance_aio
 from echomq.protocol import scripts
 from echomq.protocol.workflows.calls import deliver
-from echomq.queues import advance_aio
 
 
 def remove_lua_fencing() -> None:

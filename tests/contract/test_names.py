@@ -10,11 +10,11 @@ import pytest
 from echomq._utils.errors import InvalidIdError
 from echomq.client import ConsumerClient
 from echomq.errors import InvalidNameError, ValidationError
+from echomq.features.queue_clients.jobs_sync import Jobs
 from echomq.protocol import Completion, NewJob, UniqueKey
 from echomq.protocol.ids import JobId
 from echomq.protocol.keys import QueueKeys
 from echomq.protocol.records import Token
-from echomq.queues.jobs_sync import Jobs
 from tests.support.fakes import OfflineLease
 
 INVALID_NAMES = ["a:b", "a:b:c", "{x}", "", "x" * 300, "é", " ", "\n", "a\n", "\x00", "a b", "a/b"]

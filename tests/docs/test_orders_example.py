@@ -28,7 +28,7 @@ from pathlib import Path
 
 import services
 from echomq.engine.session.runner_sync import SyncSessionRunner
-from echomq.steps import sync as steps
+from echomq.features.steps import sync as steps
 
 def log(event):
     with open("events", "a") as file:

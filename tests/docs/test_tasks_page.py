@@ -5,8 +5,8 @@ import re
 
 from echomq import EchoMQ, Task, WorkerOptions, errors
 from echomq.engine.tasks.definition import define_task
+from echomq.features.task_api.decorator import TaskDecorator
 from echomq.serialization.envelope import CompressingWriter, Envelope, decode_envelope
-from echomq.task_api.decorator import TaskDecorator
 from echomq.tasks import EnqueueOptions, TaskOptions
 from tests.docs.pages import page
 

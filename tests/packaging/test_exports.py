@@ -18,8 +18,8 @@ from echomq.client import (
     Lanes,
     Schedules,
 )
-from echomq.workflows.queue_aio import AsyncWorkflows
-from echomq.workflows.queue_sync import Workflows
+from echomq.features.workflows.queue_aio import AsyncWorkflows
+from echomq.features.workflows.queue_sync import Workflows
 
 TOP_LEVEL_NAMES = [
     "EchoMQ", "ConnectionOptions", "DiscardReason", "DiscardedJob", "Durability",

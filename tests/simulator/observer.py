@@ -3,9 +3,9 @@
 from typing import Any
 
 from echomq import EchoMQ, JobFilter
-from echomq.admin.inspection.queues import sum_scheduled
 from echomq.errors import UNFINISHED_MOVE
-from echomq.history.record import is_tombstone
+from echomq.features.admin.inspection.queues import sum_scheduled
+from echomq.features.history.record import is_tombstone
 from echomq.protocol.queries.records import StoredJob
 from echomq.protocol.steps.records import Record, parse_journal
 from tests.simulator.application import Behavior

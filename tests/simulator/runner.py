@@ -19,13 +19,13 @@ from echomq.app import state_of
 from echomq.contrib.sqlalchemy import install
 from echomq.engine.worker.shutdown import ShutdownPhase
 from echomq.errors import DurabilityError, PartialEnqueueError, QueueFullError, ValidationError, WorkflowNotFoundError
-from echomq.history.policy import check_policies
+from echomq.features.history.policy import check_policies
+from echomq.features.queue_clients.advance_aio import advance_queues
+from echomq.features.queue_clients.purge_aio import shrink
 from echomq.protocol import MoreToObliterate
 from echomq.protocol.keys import QueueKeys
 from echomq.protocol.retention.calls import index_results, retention_policy
 from echomq.protocol.retention.records import RetentionPolicy
-from echomq.queues.advance_aio import advance_queues
-from echomq.queues.purge_aio import shrink
 from echomq.tasks import RetentionOptions
 from echomq.workflows import WorkflowState
 from tests.simulator import actions

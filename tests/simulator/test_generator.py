@@ -8,14 +8,14 @@ import msgspec
 import pytest
 
 from echomq import Context, Limit, Unique
-from echomq.admin.bulk.selection import BulkAction
 from echomq.client import AsyncBulk, AsyncJobs, AsyncLanes, AsyncSchedules, AsyncWorkers
 from echomq.engine.tasks.message import EnqueueOptions
-from echomq.limits.options import LaneLimitOptions, LimitOptions, TaskLimitOptions
-from echomq.schedules.decorators import TriggerOptions
-from echomq.task_api.decorator import BatchTaskOptions
+from echomq.features.admin.bulk.selection import BulkAction
+from echomq.features.limits.options import LaneLimitOptions, LimitOptions, TaskLimitOptions
+from echomq.features.schedules.decorators import TriggerOptions
+from echomq.features.task_api.decorator import BatchTaskOptions
+from echomq.features.workflows.queue_aio import AsyncWorkflows
 from echomq.workflows import Workflow
-from echomq.workflows.queue_aio import AsyncWorkflows
 from tests.simulator.actions import ACTIONS
 from tests.simulator.application import OUTCOMES
 from tests.simulator.generator import generate

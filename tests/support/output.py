@@ -6,7 +6,7 @@ from typing import Any, cast
 from echomq import JobId
 from echomq.client import Jobs
 from echomq.engine.tasks.chunk import Chunk
-from echomq.output.chunks import encode_chunk_value
+from echomq.features.output.chunks import encode_chunk_value
 from echomq.protocol.output.records import LOG, pack_chunk
 from echomq.serialization.tags import TypeRegistry
 

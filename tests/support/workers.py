@@ -14,9 +14,9 @@ from typing import Any, Final
 import pytest
 
 from echomq import EchoMQ, Worker
-from echomq.admin.inspection.queues import JobDetails
+from echomq.features.admin.inspection.queues import JobDetails
+from echomq.features.queue_clients.jobs_aio import AsyncJobs
 from echomq.protocol.ids import JobId
-from echomq.queues.jobs_aio import AsyncJobs
 from echomq.worker import ShutdownReport, WorkerOptions
 from tests.support.subprocesses import WAIT_TIMEOUT_S, Subprocess
 

@@ -3,14 +3,14 @@
 from collections.abc import Sequence
 from typing import Any, Final, cast
 
+from echomq.features.queue_clients.advance_sync import advance_queues
+from echomq.features.workflows.queue_sync import Workflows
 from echomq.protocol.call import Call
 from echomq.protocol.ids import JobId
 from echomq.protocol.keys import QueueKeys
 from echomq.protocol.steps.records import NewRecord, RecordKind
 from echomq.protocol.workflows.calls import draft_workflow
 from echomq.protocol.workflows.records import NewNode, NodeJob, Submission, Trigger
-from echomq.queues.advance_sync import advance_queues
-from echomq.workflows.queue_sync import Workflows
 from tests.support.memory_body import MemoryBody
 from tests.support.state import HOUR, Seed, make_job_id
 

@@ -17,6 +17,7 @@ from typing import Any
 from unittest.mock import patch
 
 from echomq.app import state_of
+from echomq.features.transactions import producer
 from echomq.protocol import StoredState
 from echomq.protocol.claim.calls import claim
 from echomq.protocol.enqueue.records import FlowJob
@@ -26,7 +27,6 @@ from echomq.testing import MemoryApp, memory_app
 from echomq.testing.clock import ManualClock
 from echomq.testing.fakes import MemorySyncConnector
 from echomq.testing.server.store import SortedSet, Store, Stream, Value
-from echomq.transactions import producer
 from echomq.wiring.backend import ClientBackend
 from tests.upgrade.application import Application
 

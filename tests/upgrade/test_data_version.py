@@ -9,9 +9,9 @@ import pytest
 from echomq import EchoMQ
 from echomq.connector import handshake
 from echomq.errors import ProtocolVersionError
+from echomq.features.transactions import rows as outbox
+from echomq.features.transactions import sender
 from echomq.protocol.keys import DATA_VERSION_KEY
-from echomq.transactions import rows as outbox
-from echomq.transactions import sender
 from tests.support.connection import RawConnection
 from tests.support.servers import RealServer
 from tests.upgrade.application import Application

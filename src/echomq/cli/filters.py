@@ -7,7 +7,7 @@ from typing import Annotated
 
 import typer
 
-from echomq.admin.search.filters import JobFilter
+from echomq.features.admin.search.filters import JobFilter
 
 FilterArgument = Annotated[
     list[str] | None,

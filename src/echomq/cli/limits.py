@@ -9,8 +9,8 @@ import typer
 from echomq._utils.validation import parse_duration_ms
 from echomq.cli.output import JsonValue, Record, format_limit, format_timestamp
 from echomq.errors import InvalidOptionError
-from echomq.limits.options import LimitValue, parse_limit
-from echomq.limits.reports import LaneLimitInfo, QueueLimitInfo
+from echomq.features.limits.options import LimitValue, parse_limit
+from echomq.features.limits.reports import LaneLimitInfo, QueueLimitInfo
 
 PauseForOption = Annotated[
     str | None, typer.Option("--for", metavar="DURATION", help="Resume automatically after this long, such as 10m.")

@@ -12,12 +12,12 @@ from itertools import islice
 from typing import Final, get_args
 
 from echomq.app import EchoMQ, state_of
-from echomq.audit.entries import Actor, acting_as
 from echomq.cli.exit_codes import CommandError
 from echomq.cli.output import notice
 from echomq.connector.options import DURABILITY_VARIABLE, Durability, DurabilityLevel, select_durability
 from echomq.engine.tasks.states import LISTED_STATES
 from echomq.errors import EchoMQError, ValidationError
+from echomq.features.audit.entries import Actor, acting_as
 from echomq.protocol.ids import JobId
 from echomq.protocol.lanes.records import LaneInfo
 
@@ -54,7 +54,7 @@ def select_app(target: str | None, url: str | None, namespace: str | None) -> Ec
     for option, value, variable in (("--url", url, "ECHOMQ_URL"), ("--namespace", namespace, "ECHOMQ_NAMESPACE")):
         if value and value != os.environ.get(variable):
             raise ValidationError(f"{option} cannot be combined with APP, which has its own")
-    from echomq.supervisor.loader import load_app  # noqa: PLC0415 - most commands load no application
+    from echomq.supervisor.worker_process.loader import load_app  # noqa: PLC0415 - most commands load no application
 
     return load_app(target)
 

@@ -6,7 +6,7 @@ from contextlib import AbstractContextManager
 from starlette.requests import Request
 
 from echomq.app import EchoMQ, state_of
-from echomq.audit.entries import Actor, Outcome, acting_as
+from echomq.features.audit.entries import Actor, Outcome, acting_as
 
 
 def as_user(request: Request) -> AbstractContextManager[None]:

@@ -15,11 +15,11 @@ import msgspec
 from echomq._utils.clock import SYSTEM_RANDOM
 from echomq._utils.errors import OutOfMemoryError
 from echomq._utils.event_loop import allow_abandoning, wait_event
-from echomq.admin.bulk.selection import BulkAction, BulkPhase, BulkProgress, BulkRequest
 from echomq.app import EchoMQ, state_of
 from echomq.dashboard.formatting import clip
 from echomq.dashboard.scans import Scans
 from echomq.errors import EchoMQError
+from echomq.features.admin.bulk.selection import BulkAction, BulkPhase, BulkProgress, BulkRequest
 from echomq.protocol.call import Reply
 from echomq.protocol.decoding import decode_int, decode_list
 from echomq.protocol.keys import shared_key

@@ -4,8 +4,8 @@ from collections.abc import Mapping, Sequence
 from datetime import datetime
 from typing import Any, Final, NotRequired, TypedDict
 
-from echomq.admin.workers.activity import MinuteStats, Timing
 from echomq.dashboard.web import choice_param
+from echomq.features.admin.workers.activity import MinuteStats, Timing
 from echomq.protocol.monitoring.calls import Mark
 
 PERIODS: Final = {"15m": 15, "1h": 60, "6h": 360, "24h": 1440}

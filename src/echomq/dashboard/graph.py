@@ -10,8 +10,8 @@ from itertools import count, pairwise
 from statistics import fmean
 from typing import Final, NamedTuple
 
+from echomq.features.workflows.outline import Stage
 from echomq.protocol.workflows.records import Trigger
-from echomq.workflows.outline import Stage
 
 _BOX_WIDTH: Final = 168
 _BOX_HEIGHT: Final = 48

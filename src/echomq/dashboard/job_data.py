@@ -8,7 +8,7 @@ from typing import Final, NamedTuple
 from echomq._utils.redaction import ENCRYPTED, Redactor
 from echomq.dashboard.formatting import clip, size
 from echomq.errors import DecodeError
-from echomq.output.snapshot import StoredOutput
+from echomq.features.output.snapshot import StoredOutput
 from echomq.serialization.envelope import decode_envelope, find_undecrypted
 from echomq.serialization.results import decode_stored_result
 from echomq.tasks import JobRecord

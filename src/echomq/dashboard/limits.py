@@ -6,7 +6,7 @@ from typing import Any, Final
 from starlette.datastructures import FormData
 
 from echomq.dashboard.web import text_param
-from echomq.limits.options import parse_limit
+from echomq.features.limits.options import parse_limit
 
 LIMIT_LABELS: Final = {
     "concurrency": "Concurrency limit",

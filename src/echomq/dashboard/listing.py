@@ -8,15 +8,15 @@ from typing import Final, NamedTuple, TypeVar
 from starlette.requests import Request
 
 from echomq._utils.redaction import Redactor
-from echomq.admin.inspection.queues import QueueInfo, add_scheduled
-from echomq.admin.search.filters import JobFilter
-from echomq.admin.search.results import ErrorSummary
 from echomq.client import ListedJob
 from echomq.dashboard.formatting import clip
 from echomq.dashboard.job_data import summarize_arguments
 from echomq.dashboard.scans import Scans
 from echomq.dashboard.web import get_app, get_clients, text_param
 from echomq.engine.tasks.states import JobState
+from echomq.features.admin.inspection.queues import QueueInfo, add_scheduled
+from echomq.features.admin.search.filters import JobFilter
+from echomq.features.admin.search.results import ErrorSummary
 from echomq.protocol.ids import JobId
 from echomq.protocol.search.records import ScheduledCounts
 from echomq.protocol.sizes import MAX_BATCH_SIZE

@@ -5,9 +5,9 @@ from typing import TypeVar
 
 from starlette.requests import Request
 
-from echomq.admin.workers.activity import WorkerInfo
 from echomq.app import EchoMQ, state_of
 from echomq.errors import ConnectionFailedError, OutcomeUnknownError
+from echomq.features.admin.workers.activity import WorkerInfo
 
 T = TypeVar("T")
 

@@ -22,16 +22,16 @@ from starlette.staticfiles import StaticFiles
 from echomq._utils.clock import SYSTEM_CLOCK
 from echomq._utils.errors import UnconfirmedError, UnexpectedReplyError
 from echomq._utils.platforms import IS_WINDOWS
-from echomq.admin.bulk.selection import BulkAction, suitable_actions
-from echomq.admin.inspection.queues import Backlog
-from echomq.admin.search.filters import mask_filter
 from echomq.app import EchoMQ, state_of
-from echomq.audit.entries import MAX_TARGET_FIELDS, within_action
 from echomq.dashboard import audit
 from echomq.dashboard.formatting import FILTERS, clip
 from echomq.dashboard.scans import Scans
 from echomq.engine.tasks.states import SUSPENDED_STATES
 from echomq.errors import ConnectionFailedError, DurabilityError, EchoMQError, OutcomeUnknownError, ValidationError
+from echomq.features.admin.bulk.selection import BulkAction, suitable_actions
+from echomq.features.admin.inspection.queues import Backlog
+from echomq.features.admin.search.filters import mask_filter
+from echomq.features.audit.entries import MAX_TARGET_FIELDS, within_action
 from echomq.wiring.clients_aio import AsyncClients
 
 T = TypeVar("T")

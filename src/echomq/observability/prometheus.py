@@ -14,16 +14,16 @@ from prometheus_client.registry import Collector
 from prometheus_client.utils import floatToGoString
 
 from echomq._utils.validation import Duration, check_number, check_type, to_ms
-from echomq.admin.inspection.queues import count_by_state
 from echomq.app import EchoMQ, state_of, with_stored_shards
 from echomq.engine.worker.metrics import Histogram
 from echomq.errors import InvalidOptionError
+from echomq.features.admin.inspection.queues import count_by_state
+from echomq.features.transactions.table import OutboxStatus
 from echomq.observability.queue_reader import QueueReader, QueueReading, Reading
 from echomq.protocol.keys import check_queue
 from echomq.protocol.retention.records import RETAINED_KINDS
 from echomq.protocol.series import BUCKET_BOUNDS
 from echomq.supervisor.metrics_report import MetricsReport
-from echomq.transactions.table import OutboxStatus
 from echomq.worker import Worker
 
 __all__ = ["QueueCollector", "WorkerCollector"]

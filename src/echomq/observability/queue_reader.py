@@ -16,11 +16,11 @@ from echomq._utils.clock import SYSTEM_CLOCK
 from echomq._utils.event_loop import LoopThread
 from echomq._utils.locks import ForkSafeLock
 from echomq._utils.log_throttle import LogThrottle
-from echomq.admin.inspection.health import HealthFinding
-from echomq.admin.inspection.queues import Backlog, QueueInfo, add_scheduled
-from echomq.admin.workers.activity import WorkerInfo
 from echomq.app import EchoMQ, state_of
 from echomq.errors import DisconnectedError, EchoMQError
+from echomq.features.admin.inspection.health import HealthFinding
+from echomq.features.admin.inspection.queues import Backlog, QueueInfo, add_scheduled
+from echomq.features.admin.workers.activity import WorkerInfo
 from echomq.protocol.retention.records import QueueMemory
 from echomq.protocol.search.records import ScheduledCounts
 

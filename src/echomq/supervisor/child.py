@@ -18,14 +18,14 @@ import msgspec
 from echomq._utils.clock import SYSTEM_CLOCK
 from echomq._utils.event_loop import in_background
 from echomq._utils.framing import RECV_BYTES, FrameBuffer, encode_frame
-from echomq.admin.workers.control import DesiredState, ReportedControl
 from echomq.connector.credentials import Credentials
 from echomq.engine.worker.fetch.slots import MAX_CONSUMERS
 from echomq.engine.worker.job_table import JobTable, TableField, create_anonymous_file
 from echomq.engine.worker.options import MAX_PENDING_ACKS
 from echomq.engine.worker.shutdown import ShutdownPhase
 from echomq.engine.worker.siblings.table import SiblingTable
-from echomq.processes.debugging import MAX_DUMP_BYTES
+from echomq.features.admin.workers.control import DesiredState, ReportedControl
+from echomq.features.task_processes.debugging import MAX_DUMP_BYTES
 from echomq.protocol.sizes import MAX_BATCH_SIZE
 from echomq.supervisor.config import RuntimeConfig
 from echomq.supervisor.control import (

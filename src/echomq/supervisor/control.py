@@ -11,8 +11,8 @@
                 <-------------  MetricsReport   every second and before exiting, with --metrics-port
                 <-------------  ExitReport      or WorkerFailed; after a crash, neither
 
-The channel is a socket pair with the framing of `echomq.processes.ipc`. Anything that the supervisor must know
-about a process that can no longer send messages is in the `JobTable` instead.
+The channel is a socket pair with the framing of `echomq.features.task_processes.ipc`. Anything that the supervisor
+must know about a process that can no longer send messages is in the `JobTable` instead.
 """
 
 import contextlib
@@ -25,10 +25,10 @@ from typing import Final, TypeAlias
 import msgspec
 
 from echomq._utils.framing import FrameBuffer, encode_frame
-from echomq.admin.workers.control import DesiredState, ReportedControl
 from echomq.connector.credentials import Credentials
 from echomq.connector.options import ConnectionOptions
 from echomq.engine.worker.shutdown import ShutdownPhase
+from echomq.features.admin.workers.control import DesiredState, ReportedControl
 from echomq.supervisor.config import RuntimeConfig
 from echomq.supervisor.exit import ExitReport
 from echomq.supervisor.health import HealthReport

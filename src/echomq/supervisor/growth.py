@@ -16,7 +16,7 @@ import psutil
 from echomq._utils.text import format_rough_duration, pluralize
 from echomq.engine.worker.siblings.table import ALL_QUEUES, TOTAL_SLOTS, is_contended
 from echomq.engine.worker.stats import private_bytes
-from echomq.processes.subprocesses import available_cpus, list_cgroups
+from echomq.features.task_processes.subprocesses import available_cpus, list_cgroups
 from echomq.supervisor.log_config import LOG
 
 _MIB: Final = 2**20

@@ -1,4 +1,4 @@
-"""The `/live` and `/ready` endpoints. The checks themselves are in `monitors.py`.
+"""The `/live` and `/ready` endpoints. The checks themselves are in `worker_process/monitors.py`.
 
 The supervisor serves the endpoints and collects a `HealthReport` from each worker process.
 """

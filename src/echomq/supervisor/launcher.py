@@ -11,10 +11,10 @@ import pkgutil
 import socket
 from typing import Final, NamedTuple
 
-from echomq.processes.subprocesses import ChildInterpreter, Launch
+from echomq.features.task_processes.subprocesses import ChildInterpreter, Launch
 from echomq.supervisor.release import ReleaseLocator
 
-_ENTRY_POINT: Final = "echomq.supervisor.process:main"
+_ENTRY_POINT: Final = "echomq.supervisor.worker_process.main:main"
 
 
 class ProcessFiles(NamedTuple):

@@ -20,7 +20,7 @@ from echomq.engine.worker.log import (
 )
 from echomq.engine.worker.log_delivery import guard_handlers
 from echomq.errors import InvalidOptionError
-from echomq.processes.subprocesses import SETUP_HOOK_VARIABLE
+from echomq.features.task_processes.subprocesses import SETUP_HOOK_VARIABLE
 from echomq.supervisor.config import LEVELS, LogFormat
 
 LOG: Final = logging.getLogger("echomq.runtime")

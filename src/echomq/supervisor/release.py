@@ -13,7 +13,7 @@ from collections.abc import Mapping
 from pathlib import Path
 from typing import Final
 
-from echomq.processes.subprocesses import Launch, current_directory, require_directory
+from echomq.features.task_processes.subprocesses import Launch, current_directory, require_directory
 
 ModuleFiles = dict[str, tuple[int, int, int]]
 """The inode, the size and the modification time in nanoseconds of each imported module's file, by module name."""

@@ -9,8 +9,8 @@ import socket
 from pathlib import Path
 from typing import NamedTuple
 
-from echomq.processes.fork_server import ForkClient, ForkedChild
-from echomq.processes.subprocesses import ChildInterpreter, Launch
+from echomq.features.task_processes.fork_server import ForkClient, ForkedChild
+from echomq.features.task_processes.subprocesses import ChildInterpreter, Launch
 from echomq.supervisor.launcher import Launcher
 from echomq.supervisor.log_config import LOG
 from echomq.supervisor.release import ModuleFiles

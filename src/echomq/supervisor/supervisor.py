@@ -34,13 +34,13 @@ from echomq._utils.signals import (
     respect_nohup,
     unblock_signals,
 )
-from echomq.admin.workers.control import DesiredState, ReportedControl
 from echomq.engine.worker.job_table import create_anonymous_file
 from echomq.engine.worker.shutdown import ShutdownPhase
 from echomq.engine.worker.siblings.table import SiblingTable
 from echomq.errors import ValidationError
-from echomq.processes.debugging import describe_crash
-from echomq.processes.subprocesses import current_directory, describe_exit
+from echomq.features.admin.workers.control import DesiredState, ReportedControl
+from echomq.features.task_processes.debugging import describe_crash
+from echomq.features.task_processes.subprocesses import current_directory, describe_exit
 from echomq.supervisor.child import ChildProcess, ProcessState
 from echomq.supervisor.config import RuntimeConfig
 from echomq.supervisor.control import Handover, TimedOutJob

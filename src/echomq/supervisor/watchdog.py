@@ -18,7 +18,7 @@ from echomq.connector.aio.connector import AsyncConnector
 from echomq.engine.worker.job_table import JobTable, RecordState, TableField, TableRecord
 from echomq.engine.worker.options import renewal_timeout_ms
 from echomq.errors import EchoMQError
-from echomq.processes.debugging import describe_crash
+from echomq.features.task_processes.debugging import describe_crash
 from echomq.protocol.ack.calls import RELEASE, RETRY, CutOff, bury, release, release_cut_off, retry
 from echomq.protocol.ack.records import Abandoned, Released
 from echomq.protocol.attempt.calls import EXTEND_MANY, MARK_STARTED, extend_many, mark_started

@@ -13,9 +13,9 @@ from echomq.connector.isolation import allow_test_server
 from echomq.engine.tasks.context import DependencyOverrides
 from echomq.engine.worker.options import WorkerOptions
 from echomq.errors import InvalidTaskError
+from echomq.features.schedules.sync import register_schedules
 from echomq.protocol.ids import JobId
 from echomq.protocol.states import SetName
-from echomq.schedules.sync import register_schedules
 from echomq.tasks import Task
 from echomq.testing.assertions import EnqueuedJob, JobMatcher, list_enqueued, read_started
 from echomq.testing.clock import NO_JITTER, ManualClock

@@ -13,13 +13,13 @@ from echomq.engine.tasks.arguments import Arguments
 from echomq.engine.tasks.options.unique import build_unique_key
 from echomq.engine.tasks.registry import TaskRegistry, TaskRequest
 from echomq.errors import EchoMQError
+from echomq.features.task_api.registry import MutableTaskRegistry
+from echomq.features.workflows.submission_sync import load_inputs
 from echomq.protocol.ids import JobId
 from echomq.protocol.queries.records import BrowsedJob, StoredJob
 from echomq.protocol.states import SetName
 from echomq.serialization.envelope import peek_node_link, peek_task_name
-from echomq.task_api.registry import MutableTaskRegistry
 from echomq.tasks import Task
-from echomq.workflows.submission_sync import load_inputs
 
 _MAX_JOBS_SHOWN: Final = 20
 _PAGE_SIZE: Final = 1_000

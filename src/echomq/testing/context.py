@@ -15,13 +15,13 @@ from echomq.engine.session.waits import AsyncWaits
 from echomq.engine.tasks.context import Context, Signal, StepRunner
 from echomq.engine.tasks.retry import Fail, Retry
 from echomq.errors import InvalidOptionError, StepFailedError
-from echomq.output.chunks import decode_chunk_value, encode_chunk_value
+from echomq.features.output.chunks import decode_chunk_value, encode_chunk_value
+from echomq.features.steps.iteration import check_iterable
+from echomq.features.workflows.builder import Workflow, build_graph
 from echomq.protocol.ids import JobId
 from echomq.protocol.output.records import LOG
 from echomq.protocol.validation import check_step_name
 from echomq.serialization.tags import TypeRegistry
-from echomq.steps.iteration import check_iterable
-from echomq.workflows.builder import Workflow, build_graph
 
 _DEFAULT_JOB_ID: Final = JobId.from_snowflake(0)
 

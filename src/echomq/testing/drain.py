@@ -45,18 +45,18 @@ from echomq.engine.worker.maintenance.hook_requests import HookRequestReader
 from echomq.engine.worker.options import WorkerOptions
 from echomq.engine.worker.stats import WorkerStats
 from echomq.errors import EchoMQError
-from echomq.events.worker import EventPublisher
-from echomq.history.worker import create_history_writer
-from echomq.limits.attempt import record_burial
+from echomq.features.events.worker import EventPublisher
+from echomq.features.history.worker import create_history_writer
+from echomq.features.limits.attempt import record_burial
+from echomq.features.queue_clients.jobs_aio import AsyncJobs
+from echomq.features.schedules.aio import register_schedules
+from echomq.features.schedules.scheduler import ScheduleFilter, Scheduler
 from echomq.protocol import Claimed, Completed, Completion, Dead, Paused, Scheduled
 from echomq.protocol.ack.records import Delayed, Released
 from echomq.protocol.ids import JobId
 from echomq.protocol.records import Token
 from echomq.protocol.retention.calls import retention_policy
 from echomq.protocol.validation import MAX_LEASE_MS
-from echomq.queues.jobs_aio import AsyncJobs
-from echomq.schedules.aio import register_schedules
-from echomq.schedules.scheduler import ScheduleFilter, Scheduler
 from echomq.serialization.envelope import encrypt_payload, peek_task_name
 from echomq.tasks import Task
 from echomq.wiring.attempt import QueueFeatures, create_queue_resources

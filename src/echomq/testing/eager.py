@@ -10,8 +10,8 @@ from typing import Final
 from echomq._utils.event_loop import run_coroutine
 from echomq.engine.tasks.retry import ControlFlow
 from echomq.errors import JobTimeoutError
+from echomq.features.transactions.deferred import CALLER_LOOP
 from echomq.testing.drain import DrainReport, hide_event_loop
-from echomq.transactions.deferred import CALLER_LOOP
 
 _DEPTH: Final = ContextVar("echomq_drain_depth", default=0)
 """How many drains enclose the caller."""

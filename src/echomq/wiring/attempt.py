@@ -11,17 +11,17 @@ from echomq.engine.tasks.retry import Backoff
 from echomq.engine.worker.execution.features import AttemptFeatures, WorkerResources
 from echomq.engine.worker.execution.progress import ProgressSender
 from echomq.engine.worker.job import ActiveJob, ActiveJobSet, QueueResources
-from echomq.limits.admission import LimiterClient
-from echomq.limits.attempt import LimitChecker
-from echomq.limits.options import accepts_by_name
-from echomq.output.writer import OutputChannel
-from echomq.processes.process_pool import ProcessPool
-from echomq.processes.runner import PoolRunner
+from echomq.features.limits.admission import LimiterClient
+from echomq.features.limits.attempt import LimitChecker
+from echomq.features.limits.options import accepts_by_name
+from echomq.features.output.writer import OutputChannel
+from echomq.features.steps.attempt import LocalStepBackend, end_steps
+from echomq.features.task_processes.process_pool import ProcessPool
+from echomq.features.task_processes.runner import PoolRunner
+from echomq.features.workflows.attempt import NodeAttempt
+from echomq.features.workflows.queue_aio import AsyncWorkflows, pin_for_job
 from echomq.protocol.keys import QueueKeys
 from echomq.serialization.envelope import NodeLink
-from echomq.steps.attempt import LocalStepBackend, end_steps
-from echomq.workflows.attempt import NodeAttempt
-from echomq.workflows.queue_aio import AsyncWorkflows, pin_for_job
 
 
 def create_queue_resources(app: EchoMQ, keys: QueueKeys, active: ActiveJobSet) -> QueueResources:

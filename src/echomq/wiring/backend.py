@@ -14,16 +14,6 @@ from typing import Any
 from echomq._utils.blocking import blocking_client
 from echomq._utils.clock import SYSTEM_CLOCK
 from echomq._utils.interrupts import limit_wait
-from echomq.admin.bulk.aio import AsyncBulk
-from echomq.admin.bulk.sync import Bulk
-from echomq.admin.inspection.inspector_aio import AsyncInspector
-from echomq.admin.inspection.inspector_sync import Inspector
-from echomq.admin.shared_state_aio import AsyncSharedState
-from echomq.admin.shared_state_sync import SharedState
-from echomq.admin.workers.control_aio import AsyncWorkers
-from echomq.admin.workers.control_sync import Workers
-from echomq.audit.aio import AsyncAuditLog
-from echomq.audit.sync import AuditLog
 from echomq.engine.session.encryption import decrypt_verdict
 from echomq.engine.session.results import diagnostics
 from echomq.engine.session.results.common import MAX_POLL_INTERVAL_S, TerminalState
@@ -38,36 +28,46 @@ from echomq.engine.tasks.chunk import Chunk
 from echomq.engine.tasks.handle import JobHandle
 from echomq.engine.tasks.status import JobChanged, JobEvent
 from echomq.errors import EchoMQError
-from echomq.events.job_stream import astream_events, stream_events
-from echomq.events.subscription import AsyncSubscription, Subscription
-from echomq.history.lookup_aio import AsyncHistory
-from echomq.history.lookup_sync import History
-from echomq.output.reader import afollow_output, follow_output
+from echomq.features.admin.bulk.aio import AsyncBulk
+from echomq.features.admin.bulk.sync import Bulk
+from echomq.features.admin.inspection.inspector_aio import AsyncInspector
+from echomq.features.admin.inspection.inspector_sync import Inspector
+from echomq.features.admin.shared_state_aio import AsyncSharedState
+from echomq.features.admin.shared_state_sync import SharedState
+from echomq.features.admin.workers.control_aio import AsyncWorkers
+from echomq.features.admin.workers.control_sync import Workers
+from echomq.features.audit.aio import AsyncAuditLog
+from echomq.features.audit.sync import AuditLog
+from echomq.features.events.job_stream import astream_events, stream_events
+from echomq.features.events.subscription import AsyncSubscription, Subscription
+from echomq.features.history.lookup_aio import AsyncHistory
+from echomq.features.history.lookup_sync import History
+from echomq.features.output.reader import afollow_output, follow_output
+from echomq.features.queue_clients.consumer_aio import AsyncConsumerClient
+from echomq.features.queue_clients.consumer_sync import ConsumerClient
+from echomq.features.queue_clients.jobs_aio import AsyncJobs
+from echomq.features.queue_clients.jobs_sync import Jobs
+from echomq.features.queue_clients.lanes_aio import AsyncLanes
+from echomq.features.queue_clients.lanes_sync import Lanes
+from echomq.features.schedules.aio import AsyncSchedules
+from echomq.features.schedules.sync import Schedules
+from echomq.features.sharding.counts import RecentShardCounts, ShardCounts
+from echomq.features.transactions.database import GuardedDatabase
+from echomq.features.transactions.deferred import DeferredSends
+from echomq.features.transactions.producer import OutboxProducer
+from echomq.features.transactions.relay import Relay
+from echomq.features.transactions.sender import RowSender
+from echomq.features.workflows.backend import ClientWorkflowBackend
+from echomq.features.workflows.handle import WorkflowHandle, WorkflowStatus
+from echomq.features.workflows.queue_aio import AsyncWorkflows
+from echomq.features.workflows.queue_sync import Workflows
 from echomq.protocol import Waiting
 from echomq.protocol.keys import QueueKeys
 from echomq.protocol.states import StoredState
-from echomq.queues.consumer_aio import AsyncConsumerClient
-from echomq.queues.consumer_sync import ConsumerClient
-from echomq.queues.jobs_aio import AsyncJobs
-from echomq.queues.jobs_sync import Jobs
-from echomq.queues.lanes_aio import AsyncLanes
-from echomq.queues.lanes_sync import Lanes
-from echomq.schedules.aio import AsyncSchedules
-from echomq.schedules.sync import Schedules
-from echomq.sharding.counts import RecentShardCounts, ShardCounts
-from echomq.transactions.database import GuardedDatabase
-from echomq.transactions.deferred import DeferredSends
-from echomq.transactions.producer import OutboxProducer
-from echomq.transactions.relay import Relay
-from echomq.transactions.sender import RowSender
 from echomq.wiring.clients_aio import AsyncClients
 from echomq.wiring.clients_sync import SyncClients
 from echomq.wiring.enqueue import EnqueueBackend
 from echomq.wiring.enqueue_aio import AsyncEnqueueClients
-from echomq.workflows.backend import ClientWorkflowBackend
-from echomq.workflows.handle import WorkflowHandle, WorkflowStatus
-from echomq.workflows.queue_aio import AsyncWorkflows
-from echomq.workflows.queue_sync import Workflows
 
 
 class ClientBackend:

@@ -7,17 +7,6 @@ from typing import Any, Protocol
 
 from echomq._utils.clock import SYSTEM_CLOCK
 from echomq._utils.interrupts import shield
-from echomq.admin.bulk.aio import AsyncBulk, AsyncBulkRunner
-from echomq.admin.inspection.health import HealthFinding
-from echomq.admin.inspection.inspector_aio import AsyncInspector, assess_queue
-from echomq.admin.inspection.merged_aio import AsyncMergedQueue
-from echomq.admin.inspection.queues import Backlog, QueueInfo
-from echomq.admin.inspection.status_aio import AsyncStatusReader
-from echomq.admin.shared_state_aio import AsyncSharedState
-from echomq.admin.workers.activity import WorkerInfo
-from echomq.admin.workers.activity_aio import AsyncActivityReader, read_marks, read_namespaces
-from echomq.admin.workers.control_aio import AsyncWorkers
-from echomq.audit.aio import AsyncAuditLog, record_action
 from echomq.engine.producer.aio import AsyncJobWriter
 from echomq.engine.session.results.common import TerminalState
 from echomq.engine.session.session import SessionManager
@@ -27,11 +16,37 @@ from echomq.engine.tasks.message import Message
 from echomq.engine.tasks.states import JobState
 from echomq.engine.tasks.status import JobStatus
 from echomq.errors import EchoMQError, ResultNotFoundError, ResultTimeoutError, WorkflowNotFoundError
-from echomq.history.budget import ServerMemory
-from echomq.history.lookup_aio import AsyncHistory, find_completed
-from echomq.limits.options import check_placement
-from echomq.output.aio import AsyncOutputReader, AsyncWorkflowOutputReader, read_stored_output
-from echomq.output.snapshot import StoredOutput
+from echomq.features.admin.bulk.aio import AsyncBulk, AsyncBulkRunner
+from echomq.features.admin.inspection.health import HealthFinding
+from echomq.features.admin.inspection.inspector_aio import AsyncInspector, assess_queue
+from echomq.features.admin.inspection.merged_aio import AsyncMergedQueue
+from echomq.features.admin.inspection.queues import Backlog, QueueInfo
+from echomq.features.admin.inspection.status_aio import AsyncStatusReader
+from echomq.features.admin.shared_state_aio import AsyncSharedState
+from echomq.features.admin.workers.activity import WorkerInfo
+from echomq.features.admin.workers.activity_aio import AsyncActivityReader, read_marks, read_namespaces
+from echomq.features.admin.workers.control_aio import AsyncWorkers
+from echomq.features.audit.aio import AsyncAuditLog, record_action
+from echomq.features.history.budget import ServerMemory
+from echomq.features.history.lookup_aio import AsyncHistory, find_completed
+from echomq.features.limits.options import check_placement
+from echomq.features.output.aio import AsyncOutputReader, AsyncWorkflowOutputReader, read_stored_output
+from echomq.features.output.snapshot import StoredOutput
+from echomq.features.queue_clients.advance_aio import AsyncFlowAdvancer
+from echomq.features.queue_clients.base_aio import pin, router_of
+from echomq.features.queue_clients.jobs_aio import AsyncJobs
+from echomq.features.queue_clients.lanes_aio import AsyncLanes
+from echomq.features.queue_clients.moves_aio import describe_move, find_copy
+from echomq.features.schedules.aio import AsyncSchedules, apply_schedule_change, register_schedules
+from echomq.features.schedules.firing_aio import AsyncScheduleFirer
+from echomq.features.transactions.aio import AsyncChangeDeferrer
+from echomq.features.transactions.deferred import DeferredSends
+from echomq.features.transactions.requests_aio import AsyncJobRequests, AsyncRequestBackend, check_applied
+from echomq.features.transactions.rows import Action, Change, encode_schedule
+from echomq.features.transactions.selection import check_beside_outbox
+from echomq.features.workflows.handle import WorkflowHandle, WorkflowStatus
+from echomq.features.workflows.queue_aio import AsyncWorkflows
+from echomq.features.workflows.submission_aio import AsyncGraphClient
 from echomq.protocol import Deferred, Finished, Gone
 from echomq.protocol.ids import JobId
 from echomq.protocol.jobs.records import Removed
@@ -40,24 +55,9 @@ from echomq.protocol.queries.records import StoredJob
 from echomq.protocol.results.calls import get_result
 from echomq.protocol.schedules.records import NewSchedule, ScheduleRegistered
 from echomq.protocol.sizes import check_size
-from echomq.queues.advance_aio import AsyncFlowAdvancer
-from echomq.queues.base_aio import pin, router_of
-from echomq.queues.jobs_aio import AsyncJobs
-from echomq.queues.lanes_aio import AsyncLanes
-from echomq.queues.moves_aio import describe_move, find_copy
-from echomq.schedules.aio import AsyncSchedules, apply_schedule_change, register_schedules
-from echomq.schedules.firing_aio import AsyncScheduleFirer
 from echomq.serialization.envelope import check_task
-from echomq.transactions.aio import AsyncChangeDeferrer
-from echomq.transactions.deferred import DeferredSends
-from echomq.transactions.requests_aio import AsyncJobRequests, AsyncRequestBackend, check_applied
-from echomq.transactions.rows import Action, Change, encode_schedule
-from echomq.transactions.selection import check_beside_outbox
 from echomq.wiring.enqueue_aio import AsyncEnqueueClients, create_retention
 from echomq.wiring.settings import ClientSettings
-from echomq.workflows.handle import WorkflowHandle, WorkflowStatus
-from echomq.workflows.queue_aio import AsyncWorkflows
-from echomq.workflows.submission_aio import AsyncGraphClient
 
 
 class _Backend(AsyncRequestBackend, Protocol):

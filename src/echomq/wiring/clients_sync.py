@@ -8,17 +8,6 @@ from typing import Any, Protocol
 
 from echomq._utils.clock import SYSTEM_CLOCK
 from echomq._utils.interrupts import shield
-from echomq.admin.bulk.sync import Bulk, SyncBulkRunner
-from echomq.admin.inspection.health import HealthFinding
-from echomq.admin.inspection.inspector_sync import Inspector, assess_queue
-from echomq.admin.inspection.merged_sync import SyncMergedQueue
-from echomq.admin.inspection.queues import Backlog, QueueInfo
-from echomq.admin.inspection.status_sync import SyncStatusReader
-from echomq.admin.shared_state_sync import SharedState
-from echomq.admin.workers.activity import WorkerInfo
-from echomq.admin.workers.activity_sync import SyncActivityReader, read_marks, read_namespaces
-from echomq.admin.workers.control_sync import Workers
-from echomq.audit.sync import AuditLog, record_action
 from echomq.engine.producer.sync import SyncJobWriter
 from echomq.engine.session.results.common import TerminalState
 from echomq.engine.session.session import SessionManager
@@ -28,11 +17,37 @@ from echomq.engine.tasks.message import Message
 from echomq.engine.tasks.states import JobState
 from echomq.engine.tasks.status import JobStatus
 from echomq.errors import EchoMQError, ResultNotFoundError, ResultTimeoutError, WorkflowNotFoundError
-from echomq.history.budget import ServerMemory
-from echomq.history.lookup_sync import History, find_completed
-from echomq.limits.options import check_placement
-from echomq.output.snapshot import StoredOutput
-from echomq.output.sync import SyncOutputReader, SyncWorkflowOutputReader, read_stored_output
+from echomq.features.admin.bulk.sync import Bulk, SyncBulkRunner
+from echomq.features.admin.inspection.health import HealthFinding
+from echomq.features.admin.inspection.inspector_sync import Inspector, assess_queue
+from echomq.features.admin.inspection.merged_sync import SyncMergedQueue
+from echomq.features.admin.inspection.queues import Backlog, QueueInfo
+from echomq.features.admin.inspection.status_sync import SyncStatusReader
+from echomq.features.admin.shared_state_sync import SharedState
+from echomq.features.admin.workers.activity import WorkerInfo
+from echomq.features.admin.workers.activity_sync import SyncActivityReader, read_marks, read_namespaces
+from echomq.features.admin.workers.control_sync import Workers
+from echomq.features.audit.sync import AuditLog, record_action
+from echomq.features.history.budget import ServerMemory
+from echomq.features.history.lookup_sync import History, find_completed
+from echomq.features.limits.options import check_placement
+from echomq.features.output.snapshot import StoredOutput
+from echomq.features.output.sync import SyncOutputReader, SyncWorkflowOutputReader, read_stored_output
+from echomq.features.queue_clients.advance_sync import SyncFlowAdvancer
+from echomq.features.queue_clients.base_sync import pin, router_of
+from echomq.features.queue_clients.jobs_sync import Jobs
+from echomq.features.queue_clients.lanes_sync import Lanes
+from echomq.features.queue_clients.moves_sync import describe_move, find_copy
+from echomq.features.schedules.firing_sync import SyncScheduleFirer
+from echomq.features.schedules.sync import Schedules, apply_schedule_change, register_schedules
+from echomq.features.transactions.deferred import DeferredSends
+from echomq.features.transactions.requests_sync import SyncJobRequests, SyncRequestBackend, check_applied
+from echomq.features.transactions.rows import Action, Change, encode_schedule
+from echomq.features.transactions.selection import check_beside_outbox
+from echomq.features.transactions.sync import SyncChangeDeferrer
+from echomq.features.workflows.handle import WorkflowHandle, WorkflowStatus
+from echomq.features.workflows.queue_sync import Workflows
+from echomq.features.workflows.submission_sync import SyncGraphClient
 from echomq.protocol import Deferred, Finished, Gone
 from echomq.protocol.ids import JobId
 from echomq.protocol.jobs.records import Removed
@@ -41,24 +56,9 @@ from echomq.protocol.queries.records import StoredJob
 from echomq.protocol.results.calls import get_result
 from echomq.protocol.schedules.records import NewSchedule, ScheduleRegistered
 from echomq.protocol.sizes import check_size
-from echomq.queues.advance_sync import SyncFlowAdvancer
-from echomq.queues.base_sync import pin, router_of
-from echomq.queues.jobs_sync import Jobs
-from echomq.queues.lanes_sync import Lanes
-from echomq.queues.moves_sync import describe_move, find_copy
-from echomq.schedules.firing_sync import SyncScheduleFirer
-from echomq.schedules.sync import Schedules, apply_schedule_change, register_schedules
 from echomq.serialization.envelope import check_task
-from echomq.transactions.deferred import DeferredSends
-from echomq.transactions.requests_sync import SyncJobRequests, SyncRequestBackend, check_applied
-from echomq.transactions.rows import Action, Change, encode_schedule
-from echomq.transactions.selection import check_beside_outbox
-from echomq.transactions.sync import SyncChangeDeferrer
 from echomq.wiring.enqueue_sync import SyncEnqueueClients, create_retention
 from echomq.wiring.settings import ClientSettings
-from echomq.workflows.handle import WorkflowHandle, WorkflowStatus
-from echomq.workflows.queue_sync import Workflows
-from echomq.workflows.submission_sync import SyncGraphClient
 
 
 class _Backend(SyncRequestBackend, Protocol):

@@ -9,7 +9,6 @@ from typing import Final
 from msgspec import Struct, field, structs
 
 from echomq.app import EchoMQ, state_of
-from echomq.clock.worker import ClockMonitor
 from echomq.engine.tasks.definition import TaskDefinition, TaskKind
 from echomq.engine.worker.consumer import QueueConsumer, SharedServices
 from echomq.engine.worker.consumer_set import ConsumedQueue
@@ -21,21 +20,22 @@ from echomq.engine.worker.log import LOG
 from echomq.engine.worker.options import WorkerOptions
 from echomq.engine.worker.service import ServiceContext
 from echomq.errors import InvalidOptionError
-from echomq.events.worker import EventPublisher
-from echomq.history.worker import RetentionKeeper
-from echomq.limits.reports import rule_of
-from echomq.limits.worker import LimiterServices, StoredLimits
-from echomq.processes.process_pool import ProcessPool
+from echomq.features.clock_jumps.worker import ClockMonitor
+from echomq.features.events.worker import EventPublisher
+from echomq.features.history.worker import RetentionKeeper
+from echomq.features.limits.reports import rule_of
+from echomq.features.limits.worker import LimiterServices, StoredLimits
+from echomq.features.queue_clients.cleanup import Cleanup
+from echomq.features.schedules.scheduler import Scheduler
+from echomq.features.sharding.worker import ShardedQueue, list_shards
+from echomq.features.task_processes.process_pool import ProcessPool
+from echomq.features.workflows.worker import WorkflowServices
 from echomq.protocol.declarations.calls import digest
 from echomq.protocol.keys import QueueKeys
 from echomq.protocol.schedules.calls import register_schedule
-from echomq.queues.cleanup import Cleanup
-from echomq.schedules.scheduler import Scheduler
-from echomq.sharding.worker import ShardedQueue, list_shards
 from echomq.wiring.attempt import QueueFeatures, create_queue_resources
 from echomq.wiring.deadlock import DeadlockDetector
 from echomq.wiring.declarations import Declarations
-from echomq.workflows.worker import WorkflowServices
 
 _MAX_SHARD_POLL_SCALE: Final = 6
 _MAX_LOGGED_TASKS: Final = 20

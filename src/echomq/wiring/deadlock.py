@@ -26,7 +26,9 @@ from echomq.engine.worker.siblings.table import (
     Siblings,
     fields_by_queue,
 )
-from echomq.limits.attempt import LimitedAttempt
+from echomq.features.limits.attempt import LimitedAttempt
+from echomq.features.queue_clients.base_aio import router_of
+from echomq.features.queue_clients.jobs_aio import AsyncJobs
 from echomq.protocol.ids import JobId
 from echomq.protocol.keys import is_lane_name, split_pair
 from echomq.protocol.queries.records import StoredJob
@@ -34,8 +36,6 @@ from echomq.protocol.search.calls import scan_jobs
 from echomq.protocol.search.records import ScanSource
 from echomq.protocol.states import StoredState
 from echomq.protocol.workflows.records import NodeState
-from echomq.queues.base_aio import router_of
-from echomq.queues.jobs_aio import AsyncJobs
 from echomq.serialization.envelope import peek_task_name
 
 _NEEDS_SLOT: Final = (StoredState.PENDING, StoredState.SCHEDULED, StoredState.BLOCKED, StoredState.ACTIVE)

@@ -25,16 +25,16 @@ from echomq.app import EchoMQ, state_of
 from echomq.engine.worker.maintenance.leadership import Leadership
 from echomq.engine.worker.service import BatchResult, PeriodicService, ServiceContext
 from echomq.errors import EchoMQError
-from echomq.history.policy import declare_policy
-from echomq.history.worker import warn_about_undeclared_policy
-from echomq.limits.options import declare_task_limits
-from echomq.limits.worker import warn_about_undeclared_limits
+from echomq.features.history.policy import declare_policy
+from echomq.features.history.worker import warn_about_undeclared_policy
+from echomq.features.limits.options import declare_task_limits
+from echomq.features.limits.worker import warn_about_undeclared_limits
+from echomq.features.schedules.declarations import DeclaredSchedule, declare_schedule, reconcile_schedules
+from echomq.features.schedules.decorators import PeriodicTask
+from echomq.features.schedules.scheduler import ScheduleFilter
 from echomq.protocol.declarations.calls import declare
 from echomq.protocol.declarations.records import InEffect
 from echomq.protocol.keys import QueueKeys
-from echomq.schedules.declarations import DeclaredSchedule, declare_schedule, reconcile_schedules
-from echomq.schedules.decorators import PeriodicTask
-from echomq.schedules.scheduler import ScheduleFilter
 from echomq.wiring.enqueue_aio import create_retention
 
 _INTERVAL_MS: Final = 5_000

@@ -12,8 +12,8 @@ from echomq._utils.interrupts import shield
 from echomq.engine.session.session import SessionManager
 from echomq.engine.tasks.handle import HandleBackend
 from echomq.engine.tasks.status import JobStatus
-from echomq.sharding.counts import ShardCounts
-from echomq.transactions.deferred import DeferredSends, Outbox
+from echomq.features.sharding.counts import ShardCounts
+from echomq.features.transactions.deferred import DeferredSends, Outbox
 from echomq.wiring.enqueue_sync import SyncEnqueueClients
 from echomq.wiring.settings import ClientSettings
 

@@ -12,15 +12,15 @@ from echomq.engine.session.runner_aio import AsyncSessionRunner
 from echomq.engine.session.session import SessionManager
 from echomq.engine.tasks.handle import HandleBackend
 from echomq.engine.tasks.status import JobStatus
-from echomq.events.publisher_aio import publish_enqueued
-from echomq.history.retention_aio import AsyncRetention
-from echomq.limits.aio import AsyncLimitDeclarer
-from echomq.limits.references_aio import AsyncReferenceChecker
+from echomq.features.events.publisher_aio import publish_enqueued
+from echomq.features.history.retention_aio import AsyncRetention
+from echomq.features.limits.aio import AsyncLimitDeclarer
+from echomq.features.limits.references_aio import AsyncReferenceChecker
+from echomq.features.sharding.counts import ShardCounts
+from echomq.features.sharding.directory_aio import AsyncShardDirectory, list_stored_keys
+from echomq.features.transactions.deferral_aio import AsyncJobDeferrer
+from echomq.features.transactions.deferred import DeferredSends, Outbox
 from echomq.protocol.keys import QueueKeys
-from echomq.sharding.counts import ShardCounts
-from echomq.sharding.directory_aio import AsyncShardDirectory, list_stored_keys
-from echomq.transactions.deferral_aio import AsyncJobDeferrer
-from echomq.transactions.deferred import DeferredSends, Outbox
 from echomq.wiring.settings import ClientSettings
 
 

@@ -13,15 +13,15 @@ from echomq.engine.session.runner_sync import SyncSessionRunner
 from echomq.engine.session.session import SessionManager
 from echomq.engine.tasks.handle import HandleBackend
 from echomq.engine.tasks.status import JobStatus
-from echomq.events.publisher_sync import publish_enqueued
-from echomq.history.retention_sync import SyncRetention
-from echomq.limits.references_sync import SyncReferenceChecker
-from echomq.limits.sync import SyncLimitDeclarer
+from echomq.features.events.publisher_sync import publish_enqueued
+from echomq.features.history.retention_sync import SyncRetention
+from echomq.features.limits.references_sync import SyncReferenceChecker
+from echomq.features.limits.sync import SyncLimitDeclarer
+from echomq.features.sharding.counts import ShardCounts
+from echomq.features.sharding.directory_sync import SyncShardDirectory, list_stored_keys
+from echomq.features.transactions.deferral_sync import SyncJobDeferrer
+from echomq.features.transactions.deferred import DeferredSends, Outbox
 from echomq.protocol.keys import QueueKeys
-from echomq.sharding.counts import ShardCounts
-from echomq.sharding.directory_sync import SyncShardDirectory, list_stored_keys
-from echomq.transactions.deferral_sync import SyncJobDeferrer
-from echomq.transactions.deferred import DeferredSends, Outbox
 from echomq.wiring.settings import ClientSettings
 
 

@@ -31,8 +31,13 @@ from echomq.engine.worker.job import CURRENT_JOB, ActiveBatch, ActiveJob, Earlie
 from echomq.engine.worker.log import finish_logging_setup
 from echomq.engine.worker.options import WorkerOptions
 from echomq.errors import EchoMQError
-from echomq.history.record import JobRecord
-from echomq.output.writer import OutputChange
+from echomq.features.history.record import JobRecord
+from echomq.features.output.writer import OutputChange
+from echomq.features.steps.aio import AsyncStepRunner
+from echomq.features.steps.attempt import StepBackend
+from echomq.features.steps.sync import SyncStepRunner
+from echomq.features.workflows.queue_sync import Workflows, pin_for_job
+from echomq.features.workflows.submission_sync import load_inputs
 from echomq.protocol.keys import QueueKeys
 from echomq.protocol.queries.records import StoredJob
 from echomq.protocol.records import Token
@@ -41,11 +46,6 @@ from echomq.protocol.steps.calls import load_journal
 from echomq.protocol.steps.records import Journal, NewRecord, Record, RecordKind
 from echomq.serialization.encryption import check_decrypted
 from echomq.serialization.envelope import peek_node_link
-from echomq.steps.aio import AsyncStepRunner
-from echomq.steps.attempt import StepBackend
-from echomq.steps.sync import SyncStepRunner
-from echomq.workflows.queue_sync import Workflows, pin_for_job
-from echomq.workflows.submission_sync import load_inputs
 
 
 class Outcome(NamedTuple):

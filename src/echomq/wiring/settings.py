@@ -4,9 +4,9 @@ from collections.abc import Mapping
 
 from msgspec import Struct
 
-from echomq.limits.options import DeclaredLimits
-from echomq.task_api.registry import MutableTaskRegistry
-from echomq.transactions.selection import TransactionalStack
+from echomq.features.limits.options import DeclaredLimits
+from echomq.features.task_api.registry import MutableTaskRegistry
+from echomq.features.transactions.selection import TransactionalStack
 
 
 class ClientSettings(Struct, frozen=True, kw_only=True):

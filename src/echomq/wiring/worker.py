@@ -29,10 +29,6 @@ from echomq._utils.signals import (
 )
 from echomq._utils.text import pluralize
 from echomq._utils.validation import check_flag, check_number, check_type
-from echomq.admin.reporting.listener import RemoteControl
-from echomq.admin.reporting.reporter import MarkWriter, SeriesWriter, StatusReporter, run_reporters
-from echomq.admin.reporting.stacks import StackReader
-from echomq.admin.workers.control import DesiredState, ReportedControl
 from echomq.app import EchoMQ, state_of
 from echomq.engine.session.results.diagnostics import DEADLOCK_CHECK
 from echomq.engine.tasks.context import Lifespan
@@ -66,15 +62,19 @@ from echomq.engine.worker.shutdown import ShutdownPhase, ShutdownReport
 from echomq.engine.worker.siblings.table import Siblings
 from echomq.engine.worker.stats import ConsumerHealth, WorkerStats
 from echomq.errors import InvalidOptionError
-from echomq.history.worker import RetentionKeeper, create_history_writer
-from echomq.processes.fork_server import ForkClient
-from echomq.processes.ipc import TASK_PROCESS_HOOKS, LoadRequest
-from echomq.processes.process_main import is_task_process
-from echomq.processes.process_pool import ProcessPool, check_process_tasks, locate_app
-from echomq.processes.subprocesses import available_cpus, default_signals_in_forks
+from echomq.features.admin.reporting.listener import RemoteControl
+from echomq.features.admin.reporting.reporter import MarkWriter, SeriesWriter, StatusReporter, run_reporters
+from echomq.features.admin.reporting.stacks import StackReader
+from echomq.features.admin.workers.control import DesiredState, ReportedControl
+from echomq.features.history.worker import RetentionKeeper, create_history_writer
+from echomq.features.task_processes.fork_server import ForkClient
+from echomq.features.task_processes.ipc import TASK_PROCESS_HOOKS, LoadRequest
+from echomq.features.task_processes.process_main import is_task_process
+from echomq.features.task_processes.process_pool import ProcessPool, check_process_tasks, locate_app
+from echomq.features.task_processes.subprocesses import available_cpus, default_signals_in_forks
+from echomq.features.transactions.worker import OutboxRelays
 from echomq.protocol.keys import check_queue
 from echomq.protocol.scripts import preload_sources
-from echomq.transactions.worker import OutboxRelays
 from echomq.wiring.consumers import (
     ConsumerFactory,
     check_capped_queues,

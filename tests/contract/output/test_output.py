@@ -4,7 +4,7 @@ import pytest
 
 from echomq import JobId
 from echomq.errors import ServerError
-from echomq.output.position import OutputPosition
+from echomq.features.output.position import OutputPosition
 from echomq.protocol import Gone, Stale
 from echomq.protocol.call import Call
 from echomq.protocol.jobs.calls import remove

@@ -10,10 +10,10 @@ import sqlalchemy as sa
 from echomq import Limit, Unique
 from echomq.app import state_of
 from echomq.errors import EchoMQError
-from echomq.transactions import producer, replication
-from echomq.transactions.sender import RowSender
+from echomq.features.transactions import producer, replication
+from echomq.features.transactions.sender import RowSender
 from tests.faults.failover.test_loading_replica import loading
-from tests.integration.transactions.shop import Recorder, Shop, create_engine
+from tests.integration.features.transactions.shop import Recorder, Shop, create_engine
 from tests.support.connection import RawConnection
 from tests.support.failover import FailoverPair
 from tests.support.topologies import sentinel_deployment, wait_until
@@ -138,7 +138,7 @@ def test_new_primary_does_not_confirm_rows_that_it_lacks(pair: FailoverPair, sho
 def test_rows_are_deleted_if_the_replica_does_not_return(
     pair: FailoverPair, shop: RelayedShop, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr("echomq.transactions.replication.MAX_REPLICA_WAIT_S", 0.5)
+    monkeypatch.setattr("echomq.features.transactions.replication.MAX_REPLICA_WAIT_S", 0.5)
     recorder = Recorder()
     shop.app.add_middleware(recorder)
     pair.detach()

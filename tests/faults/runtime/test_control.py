@@ -12,9 +12,9 @@ import httpx
 import pytest
 
 from echomq import EchoMQ
-from echomq.admin.workers.activity import WorkerInfo
-from echomq.admin.workers.control import ControlOutcome
 from echomq.dashboard import Dashboard
+from echomq.features.admin.workers.activity import WorkerInfo
+from echomq.features.admin.workers.control import ControlOutcome
 from tests.faults.runtime.helpers import WAIT_TIMEOUT_S, WorkerCommand, start_signalled_worker, start_worker
 from tests.support.cli import cli
 from tests.support.connection import execute

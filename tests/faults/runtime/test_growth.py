@@ -16,7 +16,7 @@ from echomq import EchoMQ
 from tests.faults.runtime.helpers import ROOT, WAIT_TIMEOUT_S, WorkerCommand, pid_in, start_worker
 from tests.support.servers import RealServer
 from tests.support.workers import until
-from tests.unit.processes.pool_helpers import wait_for_exit
+from tests.unit.features.task_processes.pool_helpers import wait_for_exit
 
 pytestmark = pytest.mark.slow
 
@@ -54,7 +54,7 @@ MACHINE = """
 import os, sys
 if "-c" in sys.orig_argv and "grown:app" in sys.orig_argv:
     import psutil
-    from echomq.processes import fork_server
+    from echomq.features.task_processes import fork_server
     from echomq.supervisor import growth
 
     def used():

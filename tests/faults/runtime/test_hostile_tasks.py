@@ -20,7 +20,7 @@ from tests.faults.runtime.helpers import WAIT_TIMEOUT_S, WorkerCommand, children
 from tests.support.server_probe import open_probe
 from tests.support.servers import RealServer
 from tests.support.subprocesses import is_running
-from tests.unit.processes.pool_helpers import wait_for_exit
+from tests.unit.features.task_processes.pool_helpers import wait_for_exit
 
 pytestmark = pytest.mark.slow
 

@@ -15,8 +15,8 @@ import psutil
 import pytest
 
 from echomq import JobState
-from echomq.processes.subprocesses import allowed_cpus, available_cpus
-from echomq.supervisor.loader import SIBLING_SWITCH_INTERVAL_S, SWITCH_INTERVAL_S
+from echomq.features.task_processes.subprocesses import allowed_cpus, available_cpus
+from echomq.supervisor.worker_process.loader import SIBLING_SWITCH_INTERVAL_S, SWITCH_INTERVAL_S
 from tests.faults.runtime.helpers import ROOT, WAIT_TIMEOUT_S, WorkerCommand, children_of, pid_in, start_worker
 from tests.support.servers import RealServer
 

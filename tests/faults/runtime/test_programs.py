@@ -11,7 +11,7 @@ import pytest
 from echomq import JobState
 from tests.faults.runtime.helpers import pid_in, start_signalled_worker
 from tests.support.servers import RealServer
-from tests.unit.processes.pool_helpers import wait_for_exit
+from tests.unit.features.task_processes.pool_helpers import wait_for_exit
 
 pytestmark = pytest.mark.slow
 

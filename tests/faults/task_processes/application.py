@@ -14,7 +14,7 @@ import time
 from pathlib import Path
 
 from echomq import Context, EchoMQ, Middleware
-from echomq.processes import process_main, process_pool
+from echomq.features.task_processes import process_main, process_pool
 
 app = EchoMQ()
 IMPORTED_BY = os.getpid()

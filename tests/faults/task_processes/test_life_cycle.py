@@ -15,10 +15,10 @@ import psutil
 import pytest
 
 from echomq import JobFailedError
-from echomq.processes.subprocesses import available_cpus
+from echomq.features.task_processes.subprocesses import available_cpus
 from tests.faults.runtime.helpers import WAIT_TIMEOUT_S, children_of, parse_report, pid_in, start_worker
 from tests.support.servers import RealServer
-from tests.unit.processes.pool_helpers import wait_for_exit
+from tests.unit.features.task_processes.pool_helpers import wait_for_exit
 
 pytestmark = pytest.mark.slow
 

@@ -13,7 +13,7 @@ import time
 from unittest.mock import patch
 
 from echomq import Context, EchoMQ, Worker
-from echomq.schedules.firing_aio import AsyncScheduleFirer
+from echomq.features.schedules.firing_aio import AsyncScheduleFirer
 from echomq.worker import WorkerOptions, arun_until_signal
 
 

@@ -10,7 +10,7 @@ import pytest
 from echomq import ConnectionOptions, Context, EchoMQ, Worker, WorkerOptions
 from echomq.engine.worker import consumer
 from echomq.protocol.keys import VERSION_KEY, QueueKeys
-from echomq.supervisor.monitors import HealthMonitor
+from echomq.supervisor.worker_process.monitors import HealthMonitor
 from tests.faults.runtime import sharded
 from tests.faults.runtime.helpers import start_worker
 from tests.integration.engine.worker.helpers import poll_until

@@ -8,10 +8,10 @@ import time
 import pytest
 
 from echomq import Context, EchoMQ, Worker
+from echomq.features.queue_clients.jobs_aio import AsyncJobs
 from echomq.protocol import Claimed, Finished
 from echomq.protocol.claim.calls import claim
 from echomq.protocol.ids import JobId
-from echomq.queues.jobs_aio import AsyncJobs
 from echomq.worker import WorkerOptions
 from tests.support.server_probe import ServerProbe
 from tests.support.servers import RealServer, valkey_server

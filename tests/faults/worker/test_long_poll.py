@@ -13,8 +13,8 @@ import pytest
 
 from echomq import Context, EchoMQ, Worker
 from echomq.connector.dispatch import MODULE_VERSION
+from echomq.features.queue_clients.jobs_aio import AsyncJobs
 from echomq.protocol.queries.records import StoredJob
-from echomq.queues.jobs_aio import AsyncJobs
 from echomq.worker import WorkerOptions
 from tests.support.connection import RawConnection
 from tests.support.server_probe import ServerProbe, open_probe

@@ -14,8 +14,8 @@ from echomq import Context, EchoMQ, JobHandle, Worker
 from echomq.app import state_of
 from echomq.engine.tasks.chunk import Chunk
 from echomq.errors import OutcomeUnknownError
-from echomq.output import reader as job_output
-from echomq.output.writer import OutputWriter
+from echomq.features.output import reader as job_output
+from echomq.features.output.writer import OutputWriter
 from echomq.protocol.call import Call
 from echomq.protocol.keys import QueueKeys
 from echomq.protocol.retention.calls import measure_records
@@ -162,7 +162,7 @@ async def test_full_buffer_waits_out_an_outage_or_leaves_a_gap(
             ctx.emit(number)
 
     monkeypatch.setattr(OutputWriter, "_next_call", fail_while_full)
-    monkeypatch.setattr("echomq.output.writer._MAX_OUTAGE_S", 0 if is_long else 3_600)
+    monkeypatch.setattr("echomq.features.output.writer._MAX_OUTAGE_S", 0 if is_long else 3_600)
     async with EchoMQ(own.url) as app:
         job = await app.task(name="task")(task).aenqueue()
         async with running_worker(worker := Worker(app, options=fast_options())):
@@ -206,7 +206,7 @@ async def test_jobs_that_emit_nothing_send_nothing(own: RealServer, monkeypatch:
         ctx.sleep("nap", 0.001)
 
     sent: list[Call[Any]] = []
-    monkeypatch.setattr("echomq.output.writer.append_output", lambda *call, **_: sent.append(call))
+    monkeypatch.setattr("echomq.features.output.writer.append_output", lambda *call, **_: sent.append(call))
     async with EchoMQ(own.url) as app:
         job = await app.task(name="task")(task).aenqueue()
         async with running_worker(Worker(app, options=fast_options())):

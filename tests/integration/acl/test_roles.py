@@ -16,7 +16,7 @@ from echomq import EchoMQ, JobCancelledError, Unique
 from echomq._utils.errors import NoPermissionError
 from echomq.app import state_of
 from echomq.errors import JobFailedError
-from echomq.limits.options import LaneLimitOptions
+from echomq.features.limits.options import LaneLimitOptions
 from echomq.protocol.call import ErrorReply
 from echomq.protocol.keys import MAX_SHARDS, QueueKeys
 from echomq.protocol.states import CountName

@@ -9,10 +9,10 @@ from celery import chain, chord
 from celery.exceptions import ChordError, TaskRevokedError
 
 from echomq import JobId
-from echomq.admin.workers.activity import WorkerInfo
-from echomq.admin.workers.control_sync import find_workers
 from echomq.app import state_of
 from echomq.contrib.celery.revocation import EXPORTED
+from echomq.features.admin.workers.activity import WorkerInfo
+from echomq.features.admin.workers.control_sync import find_workers
 from echomq.protocol.notices.calls import take_notices
 from echomq.protocol.notices.records import Subscription
 from tests.support.celery import CeleryProject, celery_project

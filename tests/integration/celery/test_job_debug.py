@@ -8,7 +8,7 @@ import pytest
 from celery import Celery
 
 from echomq._utils.errors import InvalidAppError
-from echomq.supervisor.loader import import_target
+from echomq.supervisor.worker_process.loader import import_target
 from tests.support.celery import celery_project
 from tests.support.search import find_jobs
 from tests.support.servers import RealServer

@@ -92,7 +92,7 @@ def test_checks_the_server_and_settings_of_an_application(healthy_server: RealSe
             namespace="shop",
             durability="replicated",
         )
-        with mock.patch("echomq.supervisor.loader.load_app", return_value=app):
+        with mock.patch("echomq.supervisor.worker_process.loader.load_app", return_value=app):
             result = cli("doctor shop:app --json", code=1, ECHOMQ_URL="unix:///nonexistent")
     messages = {check["check"]: check["message"] for check in result.data["checks"]}
     assert "clerk" in messages["permissions"]

@@ -12,10 +12,10 @@ import httpx
 import pytest
 
 from echomq import ConnectionOptions, EchoMQ, Every, JobId, Retry, Worker
-from echomq.admin.bulk.aio import AsyncBulkRunner
 from echomq.app import state_of
 from echomq.dashboard import REDACTED, Dashboard
 from echomq.dashboard.bulk import BulkRun, BulkRuns
+from echomq.features.admin.bulk.aio import AsyncBulkRunner
 from echomq.protocol import NewSchedule, StoredState, Taken, UniqueKey
 from echomq.protocol.queries.records import StoredJob
 from echomq.protocol.records import Token

@@ -11,7 +11,7 @@ import pytest
 from echomq import Context, EchoMQ, Secret, Worker
 from echomq.dashboard import REDACTED, Dashboard
 from echomq.errors import JobFailedError, WorkflowFailedError
-from echomq.events.subscription import Subscription
+from echomq.features.events.subscription import Subscription
 from echomq.protocol import Claimed
 from echomq.protocol.events import QueueEvent
 from echomq.testing import server_app

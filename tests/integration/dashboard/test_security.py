@@ -15,11 +15,11 @@ from starlette.routing import Route
 
 from echomq import EchoMQ
 from echomq.app import with_stored_shards
-from echomq.audit import entries as audit
 from echomq.dashboard import BasicAuth, Dashboard, User
 from echomq.dashboard.security import CSRF_COOKIE, MAX_BODY_BYTES
 from echomq.dashboard.views import routes
 from echomq.errors import ValidationError
+from echomq.features.audit import entries as audit
 from echomq.testing import memory_app
 from tests.support.connection import execute
 from tests.support.servers import RealServer
@@ -278,7 +278,7 @@ async def test_action_succeeds_if_its_audit_entry_cannot_be_stored(
 async def test_follows_shard_counts_that_the_application_does_not_declare(
     app: EchoMQ, server: RealServer, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr("echomq.sharding.counts._STORED_LAYOUT_TTL_S", 0.01)
+    monkeypatch.setattr("echomq.features.sharding.counts._STORED_LAYOUT_TTL_S", 0.01)
     view = with_stored_shards(app)
     assert len(await view.ajobs("mail").shards()) == 1
     server.execute("FLUSHALL")

@@ -30,7 +30,7 @@ from echomq.workflows import group
 from tests.browser.deployment import seed_workflows, seeded_deployment
 from tests.integration.cli.test_doctor import problems, run_doctor
 from tests.integration.dashboard.test_every_route import crawl
-from tests.integration.transactions.shop import Order, Shop, create_engine
+from tests.integration.features.transactions.shop import Order, Shop, create_engine
 from tests.support.celery import celery_project
 from tests.support.cli import cli
 from tests.support.serverless import ServerlessProxy

@@ -12,6 +12,8 @@ import pytest
 from echomq import Context, EchoMQ, Worker
 from echomq.app import state_of
 from echomq.errors import QueueFullError
+from echomq.features.queue_clients.advance_aio import AsyncFlowAdvancer
+from echomq.features.workflows.queue_aio import store_draft
 from echomq.protocol import Completion, FlowJob, NewSchedule, UniqueKey
 from echomq.protocol.ack.calls import complete, complete_recorded
 from echomq.protocol.ack.records import Retention
@@ -32,8 +34,6 @@ from echomq.protocol.steps.records import NewRecord, RecordKind, Suspension
 from echomq.protocol.timing.triggers import Every
 from echomq.protocol.workflows.calls import start_child
 from echomq.protocol.workflows.records import NewNode, NodeJob
-from echomq.queues.advance_aio import AsyncFlowAdvancer
-from echomq.workflows.queue_aio import store_draft
 from tests.support.workers import WAIT_TIMEOUT_S, fast_options, running_worker
 from tests.support.workflows import child_step
 

@@ -1,4 +1,4 @@
-"""The transactional outbox in a Django project. `tests/integration/transactions` covers what the integrations share."""
+"""The transactional outbox in a Django project. The feature's own tests cover what the integrations share."""
 
 import json
 

@@ -12,7 +12,7 @@ from threading import Thread
 import pytest
 
 from echomq import EchoMQ, Fail, Worker, WorkerOptions
-from echomq.clock.worker import Reading, find_earlier_run, measure_jump, measure_unrecorded_jump
+from echomq.features.clock_jumps.worker import Reading, find_earlier_run, measure_jump, measure_unrecorded_jump
 from echomq.protocol.clock.calls import ClockState
 from echomq.protocol.schedules.records import StoredSchedule
 from echomq.protocol.timing.triggers import Every

@@ -18,14 +18,14 @@ from prometheus_client import CollectorRegistry
 
 from echomq import EchoMQ, Every, Worker
 from echomq._utils.errors import MissingKeyError
-from echomq.admin.inspection.health import HealthFinding
 from echomq.dashboard import Dashboard
 from echomq.engine.tasks.defer_reasons import DeferCause, DeferReason
 from echomq.engine.worker.ack.deferrals import DeferralTracker
 from echomq.engine.worker.execution.isolation import Isolation
 from echomq.engine.worker.job import ActiveJob
+from echomq.features.admin.inspection.health import HealthFinding
+from echomq.features.task_processes.process_pool import ProcessPool
 from echomq.observability.prometheus import QueueCollector
-from echomq.processes.process_pool import ProcessPool
 from echomq.protocol.ids import JobId
 from echomq.protocol.records import Token
 from tests.support.cli import cli
@@ -135,7 +135,7 @@ def test_key_that_a_running_job_lacks(app: EchoMQ) -> None:
 
 
 def test_schedule_of_a_renamed_task(app: EchoMQ, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr("echomq.admin.inspection.health._SKIPPED_AFTER_MS", 0)
+    monkeypatch.setattr("echomq.features.admin.inspection.health._SKIPPED_AFTER_MS", 0)
     app.task(name="shop.renamed")(notify)
     app.schedules("mail").register("often", Every.from_ms(20), json.dumps({"task": TASK}).encode())
     with worker(app):

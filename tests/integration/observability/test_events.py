@@ -12,8 +12,8 @@ import pytest
 from echomq import Context, EchoMQ, JobState, Snooze, Task, Worker
 from echomq.cli.permissions import Role
 from echomq.errors import ServerError
-from echomq.events import worker as worker_events
-from echomq.events.subscription import AsyncSubscription, EventGap, Subscription
+from echomq.features.events import worker as worker_events
+from echomq.features.events.subscription import AsyncSubscription, EventGap, Subscription
 from echomq.protocol import Claimed
 from echomq.protocol.events import QueueEvent
 from echomq.protocol.keys import QueueKeys

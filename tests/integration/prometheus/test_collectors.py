@@ -17,17 +17,17 @@ import pytest
 from prometheus_client import CollectorRegistry
 
 from echomq import EchoMQ, Worker
-from echomq.admin.inspection.merged_aio import AsyncMergedQueue
 from echomq.app import state_of
 from echomq.cli.exit_codes import ExitCode
 from echomq.cli.permissions import Role
 from echomq.errors import ValidationError
+from echomq.features.admin.inspection.merged_aio import AsyncMergedQueue
+from echomq.features.transactions.table import OutboxStatus
 from echomq.observability import queue_reader
 from echomq.observability.prometheus import QueueCollector, WorkerCollector, _outbox_families, worker_families
 from echomq.protocol import Claimed
 from echomq.protocol.retention.calls import measure_records
 from echomq.supervisor.metrics_report import MetricsAggregator, MetricsReport
-from echomq.transactions.table import OutboxStatus
 from tests.integration.prometheus.helpers import REFERENCE, start_exporter
 from tests.support.acl import role_rules
 from tests.support.cli import cli

@@ -14,7 +14,7 @@ from echomq.app import state_of
 from echomq.connector.options import ConnectionOptions
 from echomq.connector.sync.connector import SyncConnector
 from echomq.errors import EchoMQError
-from echomq.queues.jobs_sync import Jobs
+from echomq.features.queue_clients.jobs_sync import Jobs
 from echomq.tasks import Task
 from echomq.testing import memory_app, private_server, server_app
 from tests.faults.embedded.harness import StateDir

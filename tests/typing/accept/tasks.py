@@ -7,9 +7,9 @@ from typing import Any, assert_never, assert_type
 
 from echomq import EchoMQ, JobState, MisfirePolicy
 from echomq.engine.tasks.handle import CancelResult
+from echomq.features.task_api.decorator import TaskDecorator
 from echomq.protocol import AlreadyDead, Cancelled, CancelRequested, Deferred, Gone, Locked
 from echomq.protocol.schedules.records import ScheduleRegistered
-from echomq.task_api.decorator import TaskDecorator
 from echomq.tasks import (
     Backoff,
     BatchItem,

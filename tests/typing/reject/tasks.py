@@ -1,6 +1,6 @@
 """Misuse of tasks and job handles."""
 
-from echomq.task_api.decorator import BatchTaskDecorator, TaskDecorator
+from echomq.features.task_api.decorator import BatchTaskDecorator, TaskDecorator
 from echomq.tasks import BatchItem, Context, JobHandle, Task
 
 

@@ -2,8 +2,8 @@
 
 import pytest
 
-from echomq.queues.jobs_sync import Jobs
-from echomq.queues.lanes_sync import Lanes
+from echomq.features.queue_clients.jobs_sync import Jobs
+from echomq.features.queue_clients.lanes_sync import Lanes
 from tests.unit.cli.helpers import FakeApp
 
 

@@ -8,18 +8,24 @@ from typing import Any, Self, TypeVar, cast
 
 from echomq import EchoMQ
 from echomq._utils.errors import NoPermissionError
-from echomq.admin.bulk.sync import SyncBulkRunner
-from echomq.admin.inspection.inspector_sync import Inspector
-from echomq.admin.inspection.merged_sync import SyncMergedQueue
-from echomq.admin.inspection.status_sync import SyncStatusReader
-from echomq.admin.workers.activity_sync import read_namespaces
-from echomq.audit.sync import AuditLog
 from echomq.engine.session.node_id_lease import NodeIdLease
 from echomq.errors import EchoMQError, OutcomeUnknownError
-from echomq.history.lookup_sync import History
-from echomq.limits.references_sync import SyncReferenceChecker
-from echomq.output.snapshot import StoredOutput
-from echomq.output.sync import read_stored_output
+from echomq.features.admin.bulk.sync import SyncBulkRunner
+from echomq.features.admin.inspection.inspector_sync import Inspector
+from echomq.features.admin.inspection.merged_sync import SyncMergedQueue
+from echomq.features.admin.inspection.status_sync import SyncStatusReader
+from echomq.features.admin.workers.activity_sync import read_namespaces
+from echomq.features.audit.sync import AuditLog
+from echomq.features.history.lookup_sync import History
+from echomq.features.limits.references_sync import SyncReferenceChecker
+from echomq.features.output.snapshot import StoredOutput
+from echomq.features.output.sync import read_stored_output
+from echomq.features.queue_clients.jobs_sync import Jobs
+from echomq.features.queue_clients.lanes_sync import Lanes
+from echomq.features.queue_clients.moves_sync import describe_move
+from echomq.features.schedules.sync import Schedules
+from echomq.features.sharding.layout import ShardLayout
+from echomq.features.workflows.queue_sync import Workflows
 from echomq.protocol import Claimed, Taken
 from echomq.protocol.call import Call
 from echomq.protocol.ids import JobId
@@ -27,12 +33,6 @@ from echomq.protocol.keys import QueueKeys
 from echomq.protocol.monitoring.calls import register_queues
 from echomq.protocol.records import Token
 from echomq.protocol.sizes import MAX_PAYLOAD_BYTES
-from echomq.queues.jobs_sync import Jobs
-from echomq.queues.lanes_sync import Lanes
-from echomq.queues.moves_sync import describe_move
-from echomq.schedules.sync import Schedules
-from echomq.sharding.layout import ShardLayout
-from echomq.workflows.queue_sync import Workflows
 from tests.support.fakes import OfflineLease
 from tests.support.memory_body import MemoryBody
 

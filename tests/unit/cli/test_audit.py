@@ -6,8 +6,8 @@ import pytest
 
 from echomq._utils.errors import NoPermissionError
 from echomq.errors import InvalidOptionError, OutcomeUnknownError
-from echomq.queues.jobs_sync import Jobs
-from echomq.queues.lanes_sync import Lanes
+from echomq.features.queue_clients.jobs_sync import Jobs
+from echomq.features.queue_clients.lanes_sync import Lanes
 from echomq.testing import memory_app
 from tests.support.cli import cli
 from tests.unit.cli.helpers import UNKNOWN_ID, FakeApp, dead_job, pending_job

@@ -6,14 +6,14 @@ import pytest
 
 from echomq.cli.exit_codes import ExitCode
 from echomq.engine.session.node_id_lease import NodeIdLease
+from echomq.features.queue_clients.jobs_sync import Jobs
+from echomq.features.queue_clients.lanes_sync import Lanes
 from echomq.protocol import StoredState, UniqueKey
 from echomq.protocol.attempt.calls import get_attempt_info
 from echomq.protocol.attempt.records import AttemptInfo
 from echomq.protocol.ids import JobId
 from echomq.protocol.moves.calls import begin_move
 from echomq.protocol.records import Token
-from echomq.queues.jobs_sync import Jobs
-from echomq.queues.lanes_sync import Lanes
 from tests.support.cli import cli
 from tests.support.output import store_chunks, store_log_lines
 from tests.unit.cli.helpers import (
@@ -256,7 +256,7 @@ def test_retry_all_skips_cancelled_and_expired_jobs(jobs: Jobs) -> None:
 
 
 def test_retry_all_spans_batches(jobs: Jobs, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr("echomq.admin.bulk.sync._BATCH_SIZE", 10)
+    monkeypatch.setattr("echomq.features.admin.bulk.sync._BATCH_SIZE", 10)
     for number in range(25):
         dead_job(jobs, "boom" if number % 10 else "expired")
 

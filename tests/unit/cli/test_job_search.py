@@ -5,11 +5,11 @@ from typing import Any
 
 import pytest
 
-from echomq.admin.search.results import JobScan
 from echomq.cli.exit_codes import ExitCode
 from echomq.client import Inspector
+from echomq.features.admin.search.results import JobScan
+from echomq.features.queue_clients.jobs_sync import Jobs
 from echomq.protocol import Claimed
-from echomq.queues.jobs_sync import Jobs
 from tests.support.cli import cli
 from tests.unit.cli.helpers import column
 

@@ -3,9 +3,9 @@
 import pytest
 
 from echomq.cli.exit_codes import ExitCode
+from echomq.features.queue_clients.jobs_sync import Jobs
+from echomq.features.queue_clients.lanes_sync import Lanes
 from echomq.protocol import NewJob
-from echomq.queues.jobs_sync import Jobs
-from echomq.queues.lanes_sync import Lanes
 from tests.support.cli import cli
 from tests.unit.cli.helpers import SERVER_NAME, UNKNOWN_ID, FakeApp, active_job, column, pending_job, take_all
 

@@ -5,11 +5,11 @@ from unittest import mock
 import pytest
 
 from echomq.cli.exit_codes import ExitCode
-from echomq.limits.options import DeclaredLimits
+from echomq.features.limits.options import DeclaredLimits
+from echomq.features.queue_clients.jobs_sync import Jobs
+from echomq.features.queue_clients.lanes_sync import Lanes
 from echomq.protocol.call import Call
 from echomq.protocol.queues.calls import declared_limits
-from echomq.queues.jobs_sync import Jobs
-from echomq.queues.lanes_sync import Lanes
 from tests.support.cli import cli
 from tests.unit.cli.helpers import SERVER_NAME, FakeApp, active_job, pending_job, take_all
 

@@ -8,12 +8,12 @@ from echomq._utils.validation import parse_duration_ms
 from echomq.cli.exit_codes import ExitCode
 from echomq.cli.timing import parse_timestamp_ms
 from echomq.errors import InvalidOptionError
-from echomq.limits.options import declare_limited_task
+from echomq.features.limits.options import declare_limited_task
+from echomq.features.schedules.sync import Schedules
 from echomq.protocol import NewSchedule
 from echomq.protocol.declarations.calls import declare
 from echomq.protocol.schedules.records import StoredSchedule
 from echomq.protocol.timing.triggers import Cron, DstFoldPolicy, DstGapPolicy, Every
-from echomq.schedules.sync import Schedules
 from tests.support.cli import cli
 from tests.support.memory_body import START_MS
 from tests.unit.cli.helpers import SERVER_NAME, FakeApp, column

@@ -8,9 +8,9 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from echomq.errors import DecodeError, InvalidArgumentsError, UnknownTaskError
+from echomq.features.task_api.registry import MutableTaskRegistry
+from echomq.features.task_api.task import TaskFunction
 from echomq.serialization.codecs import Encoding
-from echomq.task_api.registry import MutableTaskRegistry
-from echomq.task_api.task import TaskFunction
 from echomq.tasks import Context
 from echomq.testing import FakeJob
 from tests.unit.engine.tasks.helpers import FakeApp, make_app, round_trip

@@ -244,8 +244,8 @@ def test_accepts_descriptive_field_metadata() -> None:
 def test_pydantic_is_not_imported_by_tasks_without_models() -> None:
     program = """
 import sys
-from echomq.task_api.registry import MutableTaskRegistry
-from echomq.task_api.decorator import TaskDecorator
+from echomq.features.task_api.registry import MutableTaskRegistry
+from echomq.features.task_api.decorator import TaskDecorator
 @TaskDecorator(MutableTaskRegistry(), None)
 def welcome(user_id: int) -> None: ...
 welcome.message(1).payload()

@@ -9,7 +9,7 @@ import pytest
 
 from echomq.engine.worker.stats import ConsumerHealth
 from echomq.supervisor.health import HealthReport, build_response
-from echomq.supervisor.monitors import HealthMonitor
+from echomq.supervisor.worker_process.monitors import HealthMonitor
 
 IDLE = ConsumerHealth(queue="mail", last_fetch_ms=1_000, last_successful_fetch_ms=0, has_capacity=True, is_idle=False)
 BUSY = replace(IDLE, has_capacity=False)

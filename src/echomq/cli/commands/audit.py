@@ -2,10 +2,10 @@
 
 from typing import Final
 
-from echomq.audit.entries import MAX_ENTRIES, AuditEntry
 from echomq.cli.lookup import open_app
 from echomq.cli.options import JsonOption, LimitOption, NamespaceOption, UrlOption
 from echomq.cli.output import Record, format_datetime, notice, notice_truncated, print_table
+from echomq.features.audit.entries import MAX_ENTRIES, AuditEntry
 
 EXAMPLES: Final = ["echomq audit", "echomq audit --limit 1000 --json | jq '.entries[].action'"]
 

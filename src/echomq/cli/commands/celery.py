@@ -17,7 +17,7 @@ from echomq.cli.base import command, command_group, require_extra
 from echomq.cli.exit_codes import CommandError, ExitCode
 from echomq.cli.options import JsonOption, YesOption
 from echomq.cli.output import Record, confirm, format_datetime, notice, print_table, progress_bar
-from echomq.supervisor.loader import import_target
+from echomq.supervisor.worker_process.loader import import_target
 
 if TYPE_CHECKING:
     from echomq.contrib.celery.migration import Migration, Move

@@ -8,13 +8,13 @@ import typer
 from echomq._utils.clock import SYSTEM_CLOCK
 from echomq._utils.redaction import Redactor
 from echomq._utils.text import did_you_mean, ellipsize, pluralize
-from echomq.admin.workers.grouping import merge_processes
 from echomq.app import EchoMQ
 from echomq.cli.job_data import value_fields
 from echomq.cli.lookup import open_app, warn_if_queue_unknown
 from echomq.cli.options import NamespaceOption, UrlOption
 from echomq.cli.output import Record, format_datetime, notice, print_json, print_lines
 from echomq.errors import EchoMQError
+from echomq.features.admin.workers.grouping import merge_processes
 from echomq.protocol.events import EventType, QueueEvent
 
 EXAMPLES: Final = (

@@ -11,7 +11,6 @@ import typer
 
 from echomq._utils.text import pluralize
 from echomq._utils.validation import parse_duration_ms
-from echomq.admin.search.filters import JobFilter
 from echomq.app import EchoMQ, state_of
 from echomq.cli.base import command, command_group
 from echomq.cli.exit_codes import CommandError
@@ -35,14 +34,15 @@ from echomq.cli.output import (
     print_table,
 )
 from echomq.errors import InvalidOptionError, ValidationError
-from echomq.limits.options import check_lane_limits
-from echomq.limits.reports import LaneLimitInfo
+from echomq.features.admin.search.filters import JobFilter
+from echomq.features.limits.options import check_lane_limits
+from echomq.features.limits.reports import LaneLimitInfo
+from echomq.features.queue_clients.lanes_sync import Lanes
 from echomq.protocol.keys import is_lane_name
 from echomq.protocol.lanes.records import LaneInfo
 from echomq.protocol.monitoring.usage import MAX_LANES
 from echomq.protocol.series import MAX_MINUTES, MINUTE_MS
 from echomq.protocol.sizes import MAX_BATCH_SIZE
-from echomq.queues.lanes_sync import Lanes
 
 group = command_group("lane", "Inspect lanes. To change one, pass --lane to a queue command.")
 

@@ -11,10 +11,6 @@ import typer
 
 from echomq._utils.clock import SYSTEM_CLOCK
 from echomq._utils.text import ellipsize, pluralize
-from echomq.admin.inspection.health import HealthFinding, group_findings
-from echomq.admin.inspection.queues import count_by_state
-from echomq.admin.workers.activity import RunningJob, WorkerInfo
-from echomq.admin.workers.grouping import count_workers, merge_processes
 from echomq.app import EchoMQ, state_of
 from echomq.cli.commands.workers import format_age, server_time, worker_fields, worker_rows
 from echomq.cli.exit_codes import ExitCode
@@ -28,6 +24,10 @@ from echomq.cli.output import (
     terminal_width,
 )
 from echomq.errors import EchoMQError, ValidationError
+from echomq.features.admin.inspection.health import HealthFinding, group_findings
+from echomq.features.admin.inspection.queues import count_by_state
+from echomq.features.admin.workers.activity import RunningJob, WorkerInfo
+from echomq.features.admin.workers.grouping import count_workers, merge_processes
 
 EXAMPLES: Final = ["echomq top", "echomq top mail reports --once"]
 

@@ -14,9 +14,9 @@ from echomq.cli.exit_codes import CommandError, ExitCode
 from echomq.cli.options import JsonOption, LimitOption, YesOption
 from echomq.cli.output import Record, confirm, format_timestamp, notice, notice_truncated, print_record, print_table
 from echomq.errors import EchoMQError
+from echomq.features.transactions.relay import Relay
 from echomq.protocol.ids import JobId
-from echomq.supervisor.loader import load_app
-from echomq.transactions.relay import Relay
+from echomq.supervisor.worker_process.loader import load_app
 
 group = command_group("outbox", "Inspect the transactional outbox, and retry or drop the jobs that cannot leave it.")
 

@@ -7,9 +7,7 @@ from typing import Annotated, Final
 import typer
 
 from echomq._utils.text import format_bytes, format_duration_ms, pluralize
-from echomq.admin.inspection.queues import Backlog, QueueInfo, count_by_state, sum_scheduled
 from echomq.app import EchoMQ, state_of
-from echomq.audit.entries import set_outcome
 from echomq.cli.base import command, command_group
 from echomq.cli.commands import lane as lane_commands
 from echomq.cli.commands import task as task_commands
@@ -35,7 +33,9 @@ from echomq.cli.output import (
 )
 from echomq.engine.tasks.states import SUSPENDED_STATES
 from echomq.errors import InvalidOptionError, ValidationError
-from echomq.limits.options import check_queue_limits
+from echomq.features.admin.inspection.queues import Backlog, QueueInfo, count_by_state, sum_scheduled
+from echomq.features.audit.entries import set_outcome
+from echomq.features.limits.options import check_queue_limits
 from echomq.protocol import HasActiveJobs, MoreToObliterate, NotPaused
 from echomq.protocol.monitoring.calls import register_queues
 from echomq.protocol.retention.records import RETAINED_KINDS, QueueMemory

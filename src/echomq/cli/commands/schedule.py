@@ -39,6 +39,7 @@ from echomq.cli.output import (
 )
 from echomq.cli.timing import describe_policies, describe_runs, parse_timestamp_ms
 from echomq.errors import DecodeError, InvalidOptionError, ValidationError
+from echomq.features.schedules.sync import Schedules, register_schedules
 from echomq.protocol import Deferred, Duplicate, NewSchedule, ScheduleGone
 from echomq.protocol.ids import JobId
 from echomq.protocol.schedules.records import StoredSchedule
@@ -46,7 +47,6 @@ from echomq.protocol.sizes import MAX_BATCH_SIZE
 from echomq.protocol.timing.cron import describe_day_conflict
 from echomq.protocol.timing.misfire import MisfireMode, MisfirePolicy
 from echomq.protocol.timing.triggers import Cron, DstFoldPolicy, DstGapPolicy, Every, Trigger
-from echomq.schedules.sync import Schedules, register_schedules
 from echomq.serialization.envelope import decode_envelope, peek_task_name
 
 group = command_group("schedule", "Manage cron and interval schedules.")

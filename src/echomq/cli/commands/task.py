@@ -4,7 +4,6 @@ from typing import Annotated, Any
 
 import typer
 
-from echomq.admin.workers.activity import TaskStats
 from echomq.app import EchoMQ
 from echomq.cli.base import command, command_group
 from echomq.cli.limits import format_limit_value
@@ -12,8 +11,9 @@ from echomq.cli.lookup import open_app, suggestion, warn_if_queue_unknown
 from echomq.cli.options import JsonOption, NamespaceOption, UrlOption
 from echomq.cli.output import Record, format_seconds, format_table, notice, print_lines, print_record, print_table
 from echomq.engine.tasks.options.naming import check_task_name
-from echomq.limits.options import check_task_limits
-from echomq.limits.reports import TaskLimitInfo
+from echomq.features.admin.workers.activity import TaskStats
+from echomq.features.limits.options import check_task_limits
+from echomq.features.limits.reports import TaskLimitInfo
 
 group = command_group("task", "Inspect tasks. To pause or limit one, pass --task to a queue command.")
 

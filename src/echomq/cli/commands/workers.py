@@ -11,10 +11,6 @@ from typer.core import TyperGroup
 
 from echomq._utils.redaction import Redactor
 from echomq._utils.text import pluralize
-from echomq.admin.workers.activity import WorkerInfo
-from echomq.admin.workers.control import ControlOutcome, StackDump, redact_stacks
-from echomq.admin.workers.control_sync import find_workers
-from echomq.admin.workers.grouping import count_workers, describe_outcomes, find_shared
 from echomq.app import EchoMQ, state_of
 from echomq.cli.base import command, command_group
 from echomq.cli.exit_codes import CommandError, ExitCode
@@ -32,6 +28,10 @@ from echomq.cli.output import (
 )
 from echomq.client import Workers
 from echomq.errors import InvalidOptionError
+from echomq.features.admin.workers.activity import WorkerInfo
+from echomq.features.admin.workers.control import ControlOutcome, StackDump, redact_stacks
+from echomq.features.admin.workers.control_sync import find_workers
+from echomq.features.admin.workers.grouping import count_workers, describe_outcomes, find_shared
 
 
 class _ListByDefault(TyperGroup):

@@ -5,7 +5,6 @@ from typing import Annotated, Final
 import typer
 
 from echomq._utils.redaction import Redactor, redact
-from echomq.admin.inspection.inspector_sync import scan_workflow
 from echomq.app import EchoMQ
 from echomq.cli.base import command, command_group
 from echomq.cli.exit_codes import CommandError
@@ -13,11 +12,12 @@ from echomq.cli.lookup import open_app, warn_if_queue_unknown
 from echomq.cli.options import JsonOption, LimitOption, NamespaceOption, UrlOption, YesOption
 from echomq.cli.output import Record, confirm, format_timestamp, notice, notice_truncated, print_record, print_table
 from echomq.errors import ValidationError
+from echomq.features.admin.inspection.inspector_sync import scan_workflow
+from echomq.features.workflows.handle import workflow_status
+from echomq.features.workflows.outline import Stage
 from echomq.protocol.ids import JobId
 from echomq.protocol.sizes import MAX_BATCH_SIZE
 from echomq.protocol.workflows.records import NodeState, Trigger, WorkflowInfo, WorkflowState
-from echomq.workflows.handle import workflow_status
-from echomq.workflows.outline import Stage
 
 group = command_group("workflow", "Inspect, cancel, delete and retry workflows.")
 

@@ -6,16 +6,16 @@ from itertools import islice
 from typing import Final
 
 from echomq._utils.text import ellipsize, format_bytes, format_rough_duration, pluralize
-from echomq.admin.inspection.health import MAX_OUTBOX_LAG_S, describe_unready, group_findings
-from echomq.admin.inspection.merged_sync import merge_memory
 from echomq.app import EchoMQ, state_of
 from echomq.cli.doctor.snapshot import Finding, Level, Permission, join_words, note, ok, problem
 from echomq.connector.address import Address
-from echomq.history.budget import WARNING_SHARE, ServerMemory
+from echomq.features.admin.inspection.health import MAX_OUTBOX_LAG_S, describe_unready, group_findings
+from echomq.features.admin.inspection.merged_sync import merge_memory
+from echomq.features.history.budget import WARNING_SHARE, ServerMemory
+from echomq.features.transactions.producer import USE_MARKER
 from echomq.protocol.keys import workers_key
 from echomq.protocol.retention.calls import measure_records
 from echomq.protocol.retention.records import QueueMemory, RetainedKind
-from echomq.transactions.producer import USE_MARKER
 
 _OUTBOX_IDLE_AFTER_S: Final = 3_600
 _OUTBOX_UNUSED_AFTER_S: Final = 7 * 86_400

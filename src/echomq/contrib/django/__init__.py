@@ -9,7 +9,7 @@ from typing import TYPE_CHECKING
 
 from echomq.app import EchoMQ
 from echomq.contrib.django.conf import get_app
-from echomq.task_api.decorator import TaskDecorator
+from echomq.features.task_api.decorator import TaskDecorator
 
 __all__ = ["app", "task"]
 

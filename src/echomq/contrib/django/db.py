@@ -1,7 +1,7 @@
 """Enqueue jobs when the transaction commits, and manage database connections around jobs.
 
 An enqueue inside `atomic()` becomes an `on_commit` callback. With the outbox, it is also inserted into a table just
-before the commit, so that a worker can send it if this process dies. `transactions/selection.py` chooses the
+before the commit, so that a worker can send it if this process dies. `features/transactions/selection.py` chooses the
 transaction, and defines the `Transaction` and `TransactionSource` interfaces.
 """
 
@@ -27,11 +27,11 @@ from echomq.engine.tasks.context import Context
 from echomq.engine.tasks.middleware import Middleware
 from echomq.engine.tasks.options.on_commit import Deferral
 from echomq.errors import InvalidOptionError, PartialEnqueueError, QueueFullError
-from echomq.transactions.selection import Transaction, TransactionSource, ambiguity_error, is_write
+from echomq.features.transactions.selection import Transaction, TransactionSource, ambiguity_error, is_write
 
 if TYPE_CHECKING:
-    from echomq.transactions.database import Execute
-    from echomq.transactions.deferred import DeferredSend
+    from echomq.features.transactions.database import Execute
+    from echomq.features.transactions.deferred import DeferredSend
 
 
 T = TypeVar("T")
@@ -351,7 +351,7 @@ class _RelayDatabase:
         self._alias = alias
 
     def run(self, work: "Callable[[Execute, str], T]") -> T:
-        from echomq.transactions.database import limit_idle_time  # noqa: PLC0415 - `django.setup` must stay fast
+        from echomq.features.transactions.database import limit_idle_time  # noqa: PLC0415 - `django.setup` must stay fast
 
         connection = connections[self._alias]
         reset_queries()  # With DEBUG, Django records every query.

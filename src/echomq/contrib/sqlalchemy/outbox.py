@@ -9,8 +9,8 @@ import sqlalchemy as sa
 from sqlalchemy.dialects import mysql
 from sqlalchemy.util import greenlet_spawn
 
-from echomq.transactions.database import Execute, limit_idle_time
-from echomq.transactions.table import TABLE_NAME
+from echomq.features.transactions.database import Execute, limit_idle_time
+from echomq.features.transactions.table import TABLE_NAME
 
 T = TypeVar("T")
 

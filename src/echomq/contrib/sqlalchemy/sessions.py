@@ -1,7 +1,7 @@
 """`install`, and the middleware that finds the SQLAlchemy transaction whose commit an enqueue should wait for.
 
-It implements the interfaces in `transactions/selection.py`. There, to *join* a transaction is to wait for its commit.
-One is *unintended* if SQLAlchemy has begun it automatically for a read, so that it may never be committed.
+It implements the interfaces in `features/transactions/selection.py`. There, to *join* a transaction is to wait for
+its commit. One is *unintended* if SQLAlchemy has begun it automatically for a read, so that it may never be committed.
 """
 
 from collections.abc import Callable, Sequence
@@ -25,7 +25,7 @@ from echomq.contrib.sqlalchemy.transactions import (
 from echomq.engine.tasks.middleware import Middleware
 from echomq.engine.tasks.options.on_commit import Deferral
 from echomq.errors import InvalidOptionError
-from echomq.transactions.selection import Transaction, TransactionSource, ambiguity_error
+from echomq.features.transactions.selection import Transaction, TransactionSource, ambiguity_error
 
 if TYPE_CHECKING:
     from sqlalchemy.ext.asyncio import AsyncEngine

@@ -25,11 +25,11 @@ from echomq._utils.interrupts import block_if_exiting, protect_commits, shielded
 from echomq.app import EchoMQ, state_of
 from echomq.contrib.sqlalchemy.outbox import execute
 from echomq.engine.tasks.context import CURRENT_JOB
-from echomq.transactions.selection import is_write
+from echomq.features.transactions.selection import is_write
 
 if TYPE_CHECKING:
     from echomq.engine.worker.job import ActiveJob
-    from echomq.transactions.deferred import DeferredSend
+    from echomq.features.transactions.deferred import DeferredSend
 
 
 _KEY: Final = "echomq.transaction"

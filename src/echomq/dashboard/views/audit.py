@@ -6,8 +6,8 @@ from starlette.requests import Request
 from starlette.responses import Response
 from starlette.routing import Route
 
-from echomq.audit.entries import MAX_ENTRIES
 from echomq.dashboard.web import get_app, int_param, render
+from echomq.features.audit.entries import MAX_ENTRIES
 
 _PAGE_SIZE: Final = 50
 

@@ -13,8 +13,6 @@ from starlette.routing import Route
 
 from echomq._utils.clock import from_unix_ms
 from echomq._utils.validation import MAX_SAFE_INTEGER
-from echomq.admin.bulk.selection import BulkAction, BulkPhase, BulkProgress, BulkRequest, parse_selection
-from echomq.admin.search.filters import JobFilter, fix_window
 from echomq.dashboard.web import (
     ActionResult,
     action,
@@ -25,7 +23,9 @@ from echomq.dashboard.web import (
     text_param,
     url,
 )
-from echomq.history.record import summarize_error
+from echomq.features.admin.bulk.selection import BulkAction, BulkPhase, BulkProgress, BulkRequest, parse_selection
+from echomq.features.admin.search.filters import JobFilter, fix_window
+from echomq.features.history.record import summarize_error
 from echomq.protocol.sizes import MAX_BATCH_SIZE
 from echomq.protocol.validation import MAX_TIMESTAMP_MS
 

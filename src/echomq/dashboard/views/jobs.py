@@ -12,7 +12,6 @@ from starlette.responses import Response
 from starlette.routing import Route
 
 from echomq._utils.clock import from_unix_ms
-from echomq.admin.inspection.queues import JobDetails, redact_errors
 from echomq.app import state_of
 from echomq.client import AsyncJobs
 from echomq.dashboard.formatting import split_error
@@ -21,8 +20,11 @@ from echomq.dashboard.web import ActionResult, action, get_app, int_param, rende
 from echomq.engine.tasks.states import JobState
 from echomq.engine.tasks.status import parse_progress
 from echomq.errors import COMPENSATED, ServerError, ending_detail, is_expiry
-from echomq.history.record import error_group, has_due_time, is_tombstone, list_attempts, summarize_error
-from echomq.output.snapshot import StoredOutput
+from echomq.features.admin.inspection.queues import JobDetails, redact_errors
+from echomq.features.history.record import error_group, has_due_time, is_tombstone, list_attempts, summarize_error
+from echomq.features.output.snapshot import StoredOutput
+from echomq.features.queue_clients.base_aio import router_of
+from echomq.features.steps.timeline import describe_journal
 from echomq.protocol import (
     AlreadyDead,
     Cancelled,
@@ -48,10 +50,8 @@ from echomq.protocol.jobs.records import (
 )
 from echomq.protocol.states import StoredState
 from echomq.protocol.steps.records import SignalSent
-from echomq.queues.base_aio import router_of
 from echomq.serialization.durable import signal_from_json
 from echomq.serialization.secrets import redactor_for
-from echomq.steps.timeline import describe_journal
 
 _LOG_PAGE_SIZE: Final = 100
 _MAX_LOG_START: Final = 10**9

@@ -9,7 +9,6 @@ from starlette.responses import Response
 from starlette.routing import Route
 
 from echomq._utils.clock import from_unix_ms
-from echomq.admin.inspection.queues import LaneStats
 from echomq.client import AsyncInspector
 from echomq.dashboard.charts import PERIODS, period_param
 from echomq.dashboard.limits import LIMIT_LABELS, describe_limits, limit_params
@@ -26,7 +25,8 @@ from echomq.dashboard.web import (
     text_param,
     url,
 )
-from echomq.limits.options import LaneLimitOptions
+from echomq.features.admin.inspection.queues import LaneStats
+from echomq.features.limits.options import LaneLimitOptions
 from echomq.protocol.keys import is_lane_name, lane_name
 from echomq.protocol.validation import MAX_LANE_WEIGHT
 

@@ -10,13 +10,13 @@ from starlette.responses import Response
 from starlette.routing import Route
 
 from echomq._utils.clock import SYSTEM_CLOCK
-from echomq.admin.inspection.health import HealthFinding, group_findings
-from echomq.admin.inspection.queues import Backlog, QueueInfo
-from echomq.admin.workers.grouping import merge_processes
 from echomq.dashboard.charts import PERIODS, activity_charts, period_param, rate_chart
 from echomq.dashboard.listing import read_queue_info
 from echomq.dashboard.web import get_app, get_clients, paginate, read_backlog, read_each, render
 from echomq.engine.tasks.states import SUSPENDED_STATES
+from echomq.features.admin.inspection.health import HealthFinding, group_findings
+from echomq.features.admin.inspection.queues import Backlog, QueueInfo
+from echomq.features.admin.workers.grouping import merge_processes
 
 _QUEUES_PER_PAGE: Final = 50
 

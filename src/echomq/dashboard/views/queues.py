@@ -9,7 +9,6 @@ from starlette.responses import Response
 from starlette.routing import Route
 
 from echomq._utils.clock import from_unix_ms
-from echomq.admin.workers.grouping import merge_processes
 from echomq.dashboard.limits import LIMIT_LABELS, describe_limits, limit_params
 from echomq.dashboard.listing import read_jobs, read_queue_info
 from echomq.dashboard.web import (
@@ -23,7 +22,8 @@ from echomq.dashboard.web import (
     text_param,
     url,
 )
-from echomq.limits.options import LimitOptions
+from echomq.features.admin.workers.grouping import merge_processes
+from echomq.features.limits.options import LimitOptions
 from echomq.tasks import JobFilter
 
 _STATES: Final = (

@@ -9,12 +9,12 @@ from starlette.responses import Response
 from starlette.routing import Route
 
 from echomq._utils.clock import from_unix_ms
-from echomq.admin.inspection.health import assess_schedule
 from echomq.app import EchoMQ, state_of
 from echomq.client import AsyncSchedules
 from echomq.dashboard.registry import tolerate_outage
 from echomq.dashboard.web import ActionResult, action, get_app, paginate, read_each, render, text_param, url
 from echomq.errors import InvalidOptionError
+from echomq.features.admin.inspection.health import assess_schedule
 from echomq.protocol import Duplicate, ScheduleGone
 from echomq.protocol.schedules.records import ScheduleCursor, SchedulePage
 from echomq.serialization.celery_calls import BEAT_INDEX, BeatEntry, read_beat_entries

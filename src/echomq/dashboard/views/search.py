@@ -10,13 +10,13 @@ from starlette.responses import RedirectResponse, Response
 from starlette.routing import Route
 
 from echomq._utils.clock import from_unix_ms
-from echomq.admin.search.filters import JobFilter
-from echomq.admin.search.results import ErrorGroup
 from echomq.app import state_of
 from echomq.dashboard.listing import read_errors, read_jobs
 from echomq.dashboard.views.jobs import find_job
 from echomq.dashboard.web import get_app, paginate, read_each, render, text_param, url
 from echomq.errors import ValidationError
+from echomq.features.admin.search.filters import JobFilter
+from echomq.features.admin.search.results import ErrorGroup
 from echomq.protocol.ids import JobId
 from echomq.serialization.celery_calls import is_celery_id
 

@@ -8,7 +8,6 @@ from starlette.requests import Request
 from starlette.responses import Response
 from starlette.routing import Route
 
-from echomq.admin.workers.activity import TaskStats
 from echomq.dashboard.charts import PERIODS, activity_charts, period_param
 from echomq.dashboard.limits import LIMIT_LABELS, describe_limits, limit_params
 from echomq.dashboard.web import (
@@ -24,7 +23,8 @@ from echomq.dashboard.web import (
     url,
 )
 from echomq.engine.tasks.options.naming import check_task_name
-from echomq.limits.options import TaskLimitOptions
+from echomq.features.admin.workers.activity import TaskStats
+from echomq.features.limits.options import TaskLimitOptions
 
 _TASKS_PER_PAGE: Final = 100
 

@@ -11,13 +11,19 @@ from starlette.routing import Route
 
 from echomq._utils.clock import from_unix_ms
 from echomq._utils.validation import MAX_CONCURRENCY
-from echomq.admin.inspection.outliers import find_outliers
-from echomq.admin.workers.activity import WorkerInfo
-from echomq.admin.workers.control import ControlOutcome, redact_stacks
-from echomq.admin.workers.grouping import count_workers, describe_outcomes, find_shared, merge_processes, with_siblings
 from echomq.app import state_of
 from echomq.client import AsyncWorkers
 from echomq.dashboard.web import ActionResult, action, get_app, int_param, paginate, render, text_param, url
+from echomq.features.admin.inspection.outliers import find_outliers
+from echomq.features.admin.workers.activity import WorkerInfo
+from echomq.features.admin.workers.control import ControlOutcome, redact_stacks
+from echomq.features.admin.workers.grouping import (
+    count_workers,
+    describe_outcomes,
+    find_shared,
+    merge_processes,
+    with_siblings,
+)
 
 _WORKERS_PER_PAGE: Final = 50
 _MAX_JOBS: Final = 100

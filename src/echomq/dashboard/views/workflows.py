@@ -10,7 +10,6 @@ from starlette.responses import Response
 from starlette.routing import Route
 
 from echomq._utils.clock import from_unix_ms
-from echomq.admin.inspection.inspector_aio import scan_workflow
 from echomq.app import state_of
 from echomq.dashboard.formatting import split_error
 from echomq.dashboard.graph import draw
@@ -25,10 +24,11 @@ from echomq.dashboard.web import (
     text_param,
     url,
 )
+from echomq.features.admin.inspection.inspector_aio import scan_workflow
+from echomq.features.workflows.handle import workflow_status
+from echomq.features.workflows.queue_aio import AsyncWorkflows
 from echomq.protocol.ids import JobId
 from echomq.protocol.workflows.records import WorkflowPage, WorkflowState
-from echomq.workflows.handle import workflow_status
-from echomq.workflows.queue_aio import AsyncWorkflows
 
 _PAGE_SIZE: Final = 50
 _MAX_QUEUES: Final = 100

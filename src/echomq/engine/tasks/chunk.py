@@ -1,4 +1,4 @@
-"""The value that `JobHandle.output` yields. `echomq.output` stores and reads it."""
+"""The value that `JobHandle.output` yields. `echomq.features.output` stores and reads it."""
 
 import json
 import math

@@ -42,7 +42,8 @@ _DUMPED_FRAME: Final = re.compile(r'^  File "(.*)", line (\d+) in (.*)$', re.MUL
 
 _UNQUALIFIED_MODULES: Final = ("builtins", "__main__", "__mp_main__")
 _EXECUTION_DIRS: Final = tuple(
-    f"{Path(__file__).parents[2] / name}{os.sep}" for name in ("engine/worker/execution", "processes", "steps")
+    f"{Path(__file__).parents[2] / name}{os.sep}"
+    for name in ("engine/worker/execution", "features/task_processes", "features/steps")
 )
 _EXECUTION_FILES: Final = (
     contextlib.__file__,

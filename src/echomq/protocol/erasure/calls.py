@@ -1,4 +1,4 @@
-"""Transitions that erase the data of jobs. `admin/bulk/erasure/` decides their order.
+"""Transitions that erase the data of jobs. `features/admin/bulk/erasure/` decides their order.
 
 `tagged` stands for members of the key `tags:due`, each of which is a job's tags followed by its id.
 """

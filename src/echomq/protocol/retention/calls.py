@@ -1,7 +1,8 @@
 """Transitions that measure and drop the records of finished work.
 
-*Records* are what finished jobs leave on the server, such as results, history and dead jobs. `history/budget.py` uses
-these calls to keep them within a memory *budget*. A *receipt* notes the completion of a job that stores no result.
+*Records* are what finished jobs leave on the server, such as results, history and dead jobs.
+`features/history/budget.py` uses these calls to keep them within a memory *budget*. A *receipt* notes the completion
+of a job that stores no result.
 """
 
 import re

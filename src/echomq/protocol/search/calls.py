@@ -1,7 +1,7 @@
 """Transitions that search for jobs and maintain the tag index. See docs/protocol/search.md.
 
 A search scans the jobs in batches. The server only compares bytes in their payloads, so it returns candidates, which
-`admin/search/` decodes and filters exactly. Only tags, the labels given at an enqueue, have an index.
+`features/admin/search/` decodes and filters exactly. Only tags, the labels given at an enqueue, have an index.
 """
 
 from collections.abc import Sequence

@@ -15,9 +15,9 @@ from echomq import ConnectionOptions, Context, Durability, EchoMQ, OutcomeUnknow
 from echomq.app import state_of
 from echomq.engine.session import registrar
 from echomq.errors import DisconnectedError, DurabilityError, InvalidOptionError
+from echomq.features.queue_clients.advance_aio import AsyncFlowAdvancer
 from echomq.protocol import Completed, Finished, Gone, Stale
 from echomq.protocol.queries.records import StoredJob
-from echomq.queues.advance_aio import AsyncFlowAdvancer
 from echomq.testing import memory_app, server_app
 from tests.integration.engine.helpers import LEASE_MS, claim_one, define_double
 from tests.integration.engine.producer.test_enqueue_retry import PATIENT, both, call

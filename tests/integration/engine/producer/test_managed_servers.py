@@ -14,7 +14,7 @@ from echomq.app import state_of
 from echomq.connector.dispatch import AnyCall
 from echomq.connector.sync.connection import SyncConnection
 from echomq.errors import ConnectionFailedError, DisconnectedError, ValidationError
-from echomq.events import job_stream
+from echomq.features.events import job_stream
 from echomq.protocol import Cancelled, Enqueued
 from tests.support.servers import RealServer, valkey_server
 from tests.support.topologies import wait_until

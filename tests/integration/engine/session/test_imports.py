@@ -45,7 +45,7 @@ def test_defining_tasks_imports_neither_client_nor_worker(server: RealServer) ->
 
 def test_sync_enqueue_imports_no_other_clients(server: RealServer) -> None:
     modules = run(server, APP, "ping.enqueue(); ping.enqueue_many([ping.message(2)]); app.close()")
-    assert not modules & {"echomq.wiring.backend", "echomq.admin", "echomq.workflows"}
+    assert not modules & {"echomq.wiring.backend", "echomq.features.admin", "echomq.features.workflows"}
 
 
 @pytest.mark.parametrize("first_use", ["app.open()", "asyncio.run(ping.aenqueue())"])

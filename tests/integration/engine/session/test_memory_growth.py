@@ -14,10 +14,10 @@ from typing import cast
 import pytest
 
 from echomq import EchoMQ
+from echomq.features.queue_clients.jobs_sync import Jobs
 from echomq.protocol import Completed, Completion, Finished, Taken
 from echomq.protocol.keys import QueueKeys
 from echomq.protocol.monitoring.calls import check_continuity, record_series, record_usage
-from echomq.queues.jobs_sync import Jobs
 from echomq.testing.clock import ManualClock
 from echomq.testing.server.memory import MemoryServer
 from echomq.worker import Worker, WorkerOptions

@@ -13,12 +13,12 @@ from typing import Any
 import pytest
 
 from echomq import ConnectionOptions, EchoMQ, Worker
-from echomq.admin.inspection.status_aio import AsyncStatusReader
-from echomq.admin.inspection.status_sync import SyncStatusReader
 from echomq.app import state_of
 from echomq.connector.sync.connector import SyncConnector
 from echomq.engine.session.results import diagnostics
 from echomq.errors import ClosedError, DecodeError, JobFailedError, ResultNotFoundError, ResultTimeoutError
+from echomq.features.admin.inspection.status_aio import AsyncStatusReader
+from echomq.features.admin.inspection.status_sync import SyncStatusReader
 from echomq.tasks import JobHandle, JobStatus
 from echomq.workflows import chain
 from tests.integration.engine.helpers import claim_one, define_double, define_no_result, run_ready_jobs

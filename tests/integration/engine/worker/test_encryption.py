@@ -21,7 +21,7 @@ from echomq.errors import DecodeError, JobFailedError, WorkflowFailedError
 from echomq.tasks import JobProgressed
 from echomq.workflows import NodeFailure, chain, group
 from tests.integration.engine.worker import serialization_tasks as samples
-from tests.integration.transactions.shop import Recorder, Shop, create_engine
+from tests.integration.features.transactions.shop import Recorder, Shop, create_engine
 from tests.support.cli import cli
 from tests.support.proxy import fault_proxy
 from tests.support.servers import RealServer, valkey_server

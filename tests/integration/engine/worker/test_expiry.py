@@ -11,7 +11,7 @@ from echomq.engine.worker.attempt.expiry import StartDeadline
 from echomq.engine.worker.execution.executor import Executor
 from echomq.engine.worker.shutdown import ShutdownPhase
 from echomq.errors import JobFailedError
-from echomq.processes.process_pool import ProcessPool
+from echomq.features.task_processes.process_pool import ProcessPool
 from echomq.protocol import Failed
 from echomq.protocol.ids import JobId
 from echomq.worker import Worker

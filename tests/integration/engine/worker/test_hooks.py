@@ -29,7 +29,7 @@ from echomq import (
 )
 from echomq._utils.declaration import Declaration
 from echomq.errors import DecodeError, InvalidTaskError, TaskProcessExitedError
-from echomq.processes import process_pool
+from echomq.features.task_processes import process_pool
 from echomq.protocol import Failed, Finished
 from echomq.protocol.schedules.records import StoredSchedule
 from tests.integration.engine.worker import hook_setup, hook_tasks

@@ -12,14 +12,14 @@ from echomq._utils.errors import InvalidIdError, WrongTypeError
 from echomq.engine.producer.bulk_sync import plan_round_trips
 from echomq.engine.worker.job import QueueResources
 from echomq.errors import EchoMQError
+from echomq.features.queue_clients.jobs_sync import Jobs
+from echomq.features.queue_clients.lanes_sync import Lanes
+from echomq.features.schedules.sync import Schedules
 from echomq.protocol import Completed, Completion, Gone, NewJob
 from echomq.protocol.call import Call, Reply
 from echomq.protocol.ids import JobId
 from echomq.protocol.keys import QueueKeys
 from echomq.protocol.records import Token
-from echomq.queues.jobs_sync import Jobs
-from echomq.queues.lanes_sync import Lanes
-from echomq.schedules.sync import Schedules
 from tests.support.fakes import OfflineLease
 
 T = TypeVar("T")

@@ -13,7 +13,7 @@ from echomq._utils.errors import MissingKeyError
 from echomq.app import state_of
 from echomq.engine.session.encryption import ENCRYPTED_ARGS
 from echomq.errors import InvalidOptionError
-from echomq.output.position import OutputPosition
+from echomq.features.output.position import OutputPosition
 from echomq.protocol.catalog import TRANSITIONS
 from echomq.protocol.output.calls import read_output
 from echomq.serialization.durable import signal_from_json

@@ -10,10 +10,10 @@ from echomq._utils.clock import SYSTEM_RANDOM
 from echomq._utils.errors import NodeLeaseExpiredError
 from echomq.engine.session.node_id_lease import LEASE_WAIT_MS, LeaseRequest, NodeIdLease
 from echomq.errors import DisconnectedError, EchoMQError
+from echomq.features.queue_clients.jobs_sync import Jobs
 from echomq.protocol.ids import EPOCH_MS, MAX_ID_TIMESTAMP_MS, JobId
 from echomq.protocol.nodes.records import NodeLeased, NoNodeAvailable
 from echomq.protocol.sizes import MAX_PAYLOAD_BYTES
-from echomq.queues.jobs_sync import Jobs
 from tests.support.fakes import FakeClock
 from tests.support.memory_body import MemoryDatabase
 

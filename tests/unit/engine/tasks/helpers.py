@@ -7,11 +7,11 @@ from unittest.mock import AsyncMock, Mock
 
 from echomq._utils.blocking import BlockingCallGuard
 from echomq.engine.tasks.definition import TaskDefinition
+from echomq.features.task_api.decorator import TaskDecorator
+from echomq.features.task_api.registry import MutableTaskRegistry
+from echomq.features.transactions.selection import TransactionalStack
 from echomq.protocol.ids import JobId
-from echomq.task_api.decorator import TaskDecorator
-from echomq.task_api.registry import MutableTaskRegistry
 from echomq.tasks import JobHandle, Message, Task
-from echomq.transactions.selection import TransactionalStack
 
 __all__ = ["JOB_ID", "FakeApp", "FakeBackend", "make_app", "round_trip"]
 

@@ -12,7 +12,7 @@ import pytest
 from echomq import EchoMQ
 from echomq._utils.errors import InvalidAppError
 from echomq.errors import InvalidOptionError
-from echomq.supervisor.loader import load_app
+from echomq.supervisor.worker_process.loader import load_app
 from echomq.testing import memory_app
 
 TASK = "from mall.app import app\n@app.task\ndef send(): ...\n"

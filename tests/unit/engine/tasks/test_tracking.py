@@ -21,8 +21,8 @@ from echomq.errors import (
     PayloadTooLargeError,
     QueueFullError,
 )
+from echomq.features.schedules.scheduler import Scheduler
 from echomq.protocol.notices.calls import take_notices
-from echomq.schedules.scheduler import Scheduler
 from echomq.testing import MemoryApp, memory_app
 from echomq.workflows import chain
 from tests.support.tracking import Tracking

@@ -22,12 +22,12 @@ from echomq.engine.worker.options import WorkerOptions
 from echomq.engine.worker.service import BatchResult, OutageLogger, ServiceContext
 from echomq.engine.worker.stats import FetchStatus, WorkerStats
 from echomq.errors import ClosedError, DisconnectedError, ServerError
+from echomq.features.queue_clients.cleanup import Cleanup, LaneReconciler
 from echomq.protocol.call import Call
 from echomq.protocol.clock.calls import ClockState
 from echomq.protocol.ids import JobId
 from echomq.protocol.keys import QueueKeys
 from echomq.protocol.maintenance.records import LanesIndexed, PromotedMany, Purged, Reaped
-from echomq.queues.cleanup import Cleanup, LaneReconciler
 from echomq.serialization.encryption import NO_KEYS
 from tests.support.fakes import FakeClock, FixedRandom
 from tests.unit.engine.worker.helpers import FakeResources, ManualLoopTime, make_job_id, wait_until

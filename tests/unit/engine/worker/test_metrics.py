@@ -8,9 +8,9 @@ import pytest
 from hypothesis import given, strategies
 
 from echomq import EchoMQ
-from echomq.admin.workers.activity import minute_stats, task_stats
 from echomq.engine.worker.job import ActiveJob
 from echomq.engine.worker.metrics import QueueMetrics, TaskMetrics
+from echomq.features.admin.workers.activity import minute_stats, task_stats
 from echomq.protocol.ids import EPOCH_MS, MAX_SNOWFLAKE, JobId, approximate_mint_time
 from echomq.protocol.records import Token
 from echomq.protocol.series import BUCKET_BOUNDS, MAX_TASKS, RUN, WAIT, covering_periods, encode_record, merge_records

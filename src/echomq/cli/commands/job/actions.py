@@ -9,9 +9,6 @@ import typer
 from echomq._utils.errors import InvalidIdError
 from echomq._utils.redaction import Redactor
 from echomq._utils.text import pluralize
-from echomq.admin.bulk.selection import BulkAction, BulkPhase, BulkProgress, BulkRequest, parse_selection
-from echomq.admin.inspection.queues import redact_errors
-from echomq.admin.search.filters import JobFilter
 from echomq.app import EchoMQ, state_of
 from echomq.cli.base import command
 from echomq.cli.commands.job.common import find_job, get_state, group, has_completed, locate, resolve_target
@@ -22,6 +19,12 @@ from echomq.cli.options import JsonOption, NamespaceOption, UrlOption, YesOption
 from echomq.cli.output import Record, confirm, notice, print_record, progress_bar
 from echomq.engine.tasks.states import JobState
 from echomq.errors import ValidationError
+from echomq.features.admin.bulk.selection import BulkAction, BulkPhase, BulkProgress, BulkRequest, parse_selection
+from echomq.features.admin.inspection.queues import redact_errors
+from echomq.features.admin.search.filters import JobFilter
+from echomq.features.queue_clients.advance_sync import apply_change
+from echomq.features.queue_clients.base_sync import router_of
+from echomq.features.queue_clients.jobs_sync import Jobs
 from echomq.protocol import (
     AlreadyDead,
     Cancelled,
@@ -36,9 +39,6 @@ from echomq.protocol import (
 from echomq.protocol.ids import JobId
 from echomq.protocol.jobs.records import Promoted, Reprocessed
 from echomq.protocol.lanes.records import Reassigned
-from echomq.queues.advance_sync import apply_change
-from echomq.queues.base_sync import router_of
-from echomq.queues.jobs_sync import Jobs
 from echomq.serialization.celery_calls import is_celery_id
 
 _Selection = Annotated[

@@ -2,19 +2,19 @@
 
 from collections.abc import Sequence
 
-from echomq.admin.inspection.queues import JobDetails
 from echomq.app import EchoMQ
 from echomq.cli.base import command_group
 from echomq.cli.lookup import job_not_found
 from echomq.engine.tasks.states import JobState, to_job_state
 from echomq.errors import ValidationError
-from echomq.history.lookup_sync import find_completed
-from echomq.history.record import Attempt
+from echomq.features.admin.inspection.queues import JobDetails
+from echomq.features.history.lookup_sync import find_completed
+from echomq.features.history.record import Attempt
+from echomq.features.queue_clients.jobs_sync import Jobs
 from echomq.protocol import Failed, Finished
 from echomq.protocol.ids import JobId
 from echomq.protocol.queries.records import StoredJob
 from echomq.protocol.states import StoredState
-from echomq.queues.jobs_sync import Jobs
 from echomq.serialization.celery_calls import is_celery_id
 from echomq.tasks import JobFilter
 

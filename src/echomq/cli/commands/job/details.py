@@ -8,7 +8,6 @@ import typer
 from msgspec import structs
 
 from echomq._utils.redaction import REDACTED, Redactor
-from echomq.admin.inspection.queues import redact_errors
 from echomq.app import EchoMQ, state_of
 from echomq.cli.base import command
 from echomq.cli.commands.job.common import duration_s, find_job, group, has_completed, resolve_target
@@ -27,12 +26,13 @@ from echomq.cli.output import (
     print_record,
 )
 from echomq.engine.tasks.states import JobState
-from echomq.history.record import Attempt, has_due_time, list_attempts
+from echomq.features.admin.inspection.queues import redact_errors
+from echomq.features.history.record import Attempt, has_due_time, list_attempts
+from echomq.features.steps.timeline import TimelineEntry, describe_journal
 from echomq.protocol import Gone
 from echomq.protocol.ids import JobId
 from echomq.protocol.queries.records import StoredJob
 from echomq.serialization.secrets import redactor_for
-from echomq.steps.timeline import TimelineEntry, describe_journal
 from echomq.tasks import JobRecord
 
 _MAX_OUTPUT_LENGTH: Final = 4 * 1024 * 1024

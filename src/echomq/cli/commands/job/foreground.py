@@ -15,8 +15,8 @@ from echomq.engine.worker.log import finish_logging_setup
 from echomq.engine.worker.tracebacks import user_traceback
 from echomq.serialization.envelope import find_undecrypted, is_unauthenticated
 from echomq.supervisor.config import LogFormat
-from echomq.supervisor.loader import import_target, is_celery_app, load_app
 from echomq.supervisor.log_config import configure_logging
+from echomq.supervisor.worker_process.loader import import_target, is_celery_app, load_app
 from echomq.tasks import JobRecord
 from echomq.wiring.foreground import Outcome, run_in_foreground
 

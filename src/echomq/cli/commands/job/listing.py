@@ -8,8 +8,6 @@ import typer
 
 from echomq._utils.redaction import Redactor
 from echomq._utils.text import ellipsize, pluralize
-from echomq.admin.search.filters import JobFilter
-from echomq.admin.search.results import ErrorGroup, ErrorSummary, JobScan
 from echomq.app import EchoMQ
 from echomq.cli.base import command
 from echomq.cli.commands.job.common import duration_s, group
@@ -31,6 +29,8 @@ from echomq.cli.output import (
 )
 from echomq.client import ListedJob
 from echomq.engine.tasks.states import JobState
+from echomq.features.admin.search.filters import JobFilter
+from echomq.features.admin.search.results import ErrorGroup, ErrorSummary, JobScan
 from echomq.protocol.keys import is_lane_name
 from echomq.serialization.secrets import redactor_for
 

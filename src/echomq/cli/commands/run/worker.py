@@ -11,7 +11,7 @@ from echomq.cli.base import require_extra, run_command
 from echomq.cli.exit_codes import ExitCode
 from echomq.cli.output import notice
 from echomq.engine.worker.options import WorkerOptions
-from echomq.processes.subprocesses import exec_interpreter, require_directory
+from echomq.features.task_processes.subprocesses import exec_interpreter, require_directory
 from echomq.supervisor.config import (
     LEVELS,
     LogFormat,
@@ -344,7 +344,7 @@ def worker(
     if launcher is not None and (config.single_process or config.reload):
         launcher.close()  # With --reload, worker processes need another environment.
     if config.single_process:
-        from echomq.supervisor.single_process import run_single_process  # noqa: PLC0415 - imports a whole worker
+        from echomq.supervisor.worker_process.single_process import run_single_process  # noqa: PLC0415 - slow import
 
         return run_command(lambda: run_single_process(config))
     return run_command(lambda: run_supervisor(config, launcher))

@@ -1,4 +1,4 @@
-"""The schema of the outbox table, for migrations. `echomq.transactions.table` has the queries."""
+"""The schema of the outbox table, for migrations. `echomq.features.transactions.table` has the queries."""
 
 # mypy: disable-error-code="var-annotated"
 

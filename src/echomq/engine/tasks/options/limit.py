@@ -1,4 +1,4 @@
-"""The `limit` option of a task. Jobs that share a limit name the same *limiter*, which `echomq.limits` enforces."""
+"""The `limit` option of a task. Jobs that share a limit name the same *limiter*, which `features/limits/` enforces."""
 
 import hashlib
 import re

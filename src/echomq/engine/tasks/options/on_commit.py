@@ -1,4 +1,4 @@
-"""The `on_commit` option, which delays an enqueue until a database commit. `echomq.transactions` implements it."""
+"""The `on_commit` option, which delays an enqueue until a database commit. `features/transactions/` implements it."""
 
 from collections.abc import Awaitable, Callable
 from typing import NamedTuple, Protocol, runtime_checkable

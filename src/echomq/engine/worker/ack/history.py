@@ -2,7 +2,7 @@
 
 A completed job leaves a record in the history, and either its result or a *receipt*, which only says that it completed.
 Receipts share one key per id prefix. The server also has an *index* of each task's results and receipts, which lets
-`history/budget.py` measure them and drop them when memory is short.
+`features/history/budget.py` measure them and drop them when memory is short.
 """
 
 import os

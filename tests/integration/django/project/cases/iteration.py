@@ -74,7 +74,7 @@ async def aread_in_order(ctx: Context) -> None:
 
 class IterationTests(TransactionTestCase):
     def test_continues_after_the_last_finished_row(self):
-        self.enterContext(mock.patch("echomq.steps.iteration._PAGE_SIZE", 2))
+        self.enterContext(mock.patch("echomq.features.steps.iteration._PAGE_SIZE", 2))
         jobs = self.enterContext(memory_app(app))
         Note.objects.bulk_create(Note(text=text) for text in "abcdefg")
         for task in (read, purge):
@@ -84,7 +84,7 @@ class IterationTests(TransactionTestCase):
             assert "".join(seen) == "acdefg"
 
     def test_continues_in_the_order_of_the_query(self):
-        self.enterContext(mock.patch("echomq.steps.iteration._PAGE_SIZE", 2))
+        self.enterContext(mock.patch("echomq.features.steps.iteration._PAGE_SIZE", 2))
         jobs = self.enterContext(memory_app(app))
         for task, kwargs in ((aread_in_order, {}), *((read_in_order, {"as_list": each}) for each in (True, False))):
             Note.objects.all().delete()
@@ -95,7 +95,7 @@ class IterationTests(TransactionTestCase):
             assert "".join(seen) == "gfedcba"
 
     def test_continues_with_values(self):
-        self.enterContext(mock.patch("echomq.steps.iteration._PAGE_SIZE", 2))
+        self.enterContext(mock.patch("echomq.features.steps.iteration._PAGE_SIZE", 2))
         jobs = self.enterContext(memory_app(app))
         Note.objects.bulk_create(Note(text=text) for text in "abcdefg")
         seen.clear()

@@ -16,8 +16,8 @@ from echomq.app import state_of
 from echomq.contrib.django import app
 from echomq.contrib.django.outbox.models import Row
 from echomq.errors import InvalidOptionError
+from echomq.features.transactions import producer
 from echomq.protocol import Cancelled
-from echomq.transactions import producer
 from echomq.workflows import chain
 
 

@@ -27,7 +27,7 @@ from echomq.engine.worker.shutdown import ShutdownReport
 from echomq.engine.worker.stats import WorkerStats
 from echomq.engine.worker.write_failures import WriteFailures
 from echomq.errors import DisconnectedError, EchoMQError, OutcomeUnknownError, ServerError
-from echomq.history.worker import create_history_writer
+from echomq.features.history.worker import create_history_writer
 from echomq.protocol import Completed, Completion, Corrupt, Dead, Gone, Scheduled, Stale
 from echomq.protocol.ack.records import Released
 from echomq.protocol.ids import JobId

@@ -11,9 +11,9 @@ from echomq.engine.worker.ack.delay import AckDelay
 from echomq.engine.worker.attempt.outcome import ReleaseAction
 from echomq.engine.worker.stats import FetchStatus
 from echomq.errors import DisconnectedError
+from echomq.features.workflows.attempt import NodeAttempt
 from echomq.protocol import Completion
 from echomq.protocol.keys import QueueKeys
-from echomq.workflows.attempt import NodeAttempt
 from tests.unit.engine.worker.ack.test_acker import AckerHarness
 from tests.unit.engine.worker.helpers import ManualLoopTime, make_active_job
 

@@ -31,7 +31,7 @@ from tests.unit.engine.worker.execution.harness import (
     payload_for,
 )
 from tests.unit.engine.worker.helpers import wait_until
-from tests.unit.processes.pool_helpers import (
+from tests.unit.features.task_processes.pool_helpers import (
     wait_for_exit,
     wait_for_pids,
 )

@@ -9,7 +9,7 @@ from hypothesis import strategies as st
 from echomq.engine.worker.fetch.slots import QueueSlots, SlotPool
 from echomq.engine.worker.options import check_weights
 from echomq.errors import InvalidNameError, InvalidOptionError
-from echomq.sharding.worker import ShardRotation, ShardSlots
+from echomq.features.sharding.worker import ShardRotation, ShardSlots
 from tests.support.fakes import FakeClock
 
 WEIGHTS = {"critical": 6, "default": 3, "low": 1}

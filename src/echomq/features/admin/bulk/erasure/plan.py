@@ -1,0 +1,141 @@
+"""What an erasure has found, and how it rewrites the values that several jobs share."""
+
+from collections import Counter, defaultdict
+from collections.abc import Sequence
+from contextlib import suppress
+from dataclasses import dataclass, field
+from typing import Final, NamedTuple
+
+import msgspec
+
+from echomq._utils.text import pluralize
+from echomq.engine.tasks.options.job_tags import to_text
+from echomq.errors import ValidationError
+from echomq.features.admin.search.filters import JobFilter, mask_filter
+from echomq.features.audit.entries import AuditEntry
+from echomq.features.history.record import JobRecord
+from echomq.protocol.ids import JobId
+from echomq.protocol.keys import QueueKeys
+from echomq.protocol.states import StoredState
+from echomq.serialization.secrets import list_parts
+
+_MAX_AUDITED_LENGTH: Final = 150
+_GAPS: Final = {
+    "unreadable": "The arguments of {jobs} could not be searched, because they are not recorded, too large or encrypted"
+    " with a missing key.",
+    "unrecorded": "The history has no record of {jobs} that completed, so this filter can miss their results and"
+    " output. Those expire after their result_ttl, or you can erase them by id.",
+    "unlisted": "The history may have records whose index was evicted. Finding them requires SCAN, so erase again with"
+    " the admin role.",
+    "unscanned": "A job that changed its state during the search may have been missed. Ruling that out requires SCAN,"
+    " so erase again with the admin role.",
+    "corrupt": "The search could not read {jobs} whose stored data is corrupt. Use `echomq job remove` for those.",
+    "notices": "The arguments of {jobs} that had been deleted wait for an on_discard hook, and this filter cannot"
+    " select them. A worker deletes them when it runs the hook.",
+    "siblings": "Their workflows keep {jobs} that did not match, and may have received their results.",
+    "celery": "Celery's result backend may have the results of {jobs}. Delete them with AsyncResult(id).forget().",
+    "outbox": "The outbox in your database has {rows} waiting. Erase again once they are relayed.",
+}
+_ELSEWHERE: Final = "Erasure does not reach your database, including its outbox, or logs and backups."
+_HIDDEN: Final = (
+    "A search does not see steps, output, or results that the history has left out. Select such a job by its id, tag"
+    " or lane. A hidden secret is only found if the contains: condition has all of it."
+)
+
+
+class Target(NamedTuple):
+    """A job to erase: the shards that may have it, and the state that it must still have, if any."""
+
+    shards: Sequence[QueueKeys]
+    state: StoredState | None = None
+
+
+class Node(NamedTuple):
+    """The place of a job in a workflow. It `goes_first` unless a repeated erasure would need it to find the job."""
+
+    home: QueueKeys
+    workflow_id: JobId
+    goes_first: bool
+
+
+@dataclass(slots=True)
+class ErasurePlan:
+    """Everything that one erasure changes or reports.
+
+    Attributes:
+        shards: Those of the queues that it covers.
+        tagged: The members of the tag index, by shard and job.
+        values: The tags and short arguments of the jobs, which an operator may have typed into a filter.
+        orphans: The other members of the tag index whose jobs are gone, except perhaps from the history. Nothing
+            tells whether a removed or moved job would have matched, so the tags of all of them are erased.
+        entries: The key of a list, an entry, and its replacement.
+        last_entries: The same, for the entries through which a job was found.
+        unlisted: The shard, number and records of each batch that the history has lost. No search shows those.
+        gaps: The number of items out of reach, by their key in `_GAPS`.
+        schedules: The names of the schedules that would create matching jobs again.
+    """
+
+    shards: list[QueueKeys] = field(default_factory=list)
+    jobs: dict[JobId, Target] = field(default_factory=dict)
+    nodes: dict[JobId, Node] = field(default_factory=dict)
+    tagged: defaultdict[tuple[QueueKeys, JobId], set[bytes]] = field(default_factory=lambda: defaultdict(set))
+    values: set[str] = field(default_factory=set)
+    orphans: defaultdict[QueueKeys, set[bytes]] = field(default_factory=lambda: defaultdict(set))
+    entries: list[tuple[bytes, bytes, bytes]] = field(default_factory=list)
+    last_entries: list[tuple[bytes, bytes, bytes]] = field(default_factory=list)
+    unlisted: list[tuple[QueueKeys, int, bytes]] = field(default_factory=list)
+    gaps: Counter[str] = field(default_factory=Counter)
+    schedules: list[str] = field(default_factory=list)
+
+    def add(self, job: JobRecord, target: Target) -> None:
+        """Select a job."""
+        self.jobs[job.job_id] = target
+        self.gaps["celery"] += job.external_id is not None
+        texts = map(to_text, list_parts([tags := job.tags, job.display_arguments or {}]))
+        self.values.update(text for text in texts if text and len(text) <= _MAX_AUDITED_LENGTH)
+        for keys in target.shards if tags else ():
+            self.tagged[keys, job.job_id].add(" ".join([*tags, str(job.job_id)]).encode())
+
+    def is_quoted_in(self, filter_text: str) -> bool:
+        """Return whether a filter has one of the `values`."""
+        with suppress(ValidationError):
+            return not self.values.isdisjoint(searched_values(JobFilter.parse(filter_text)))
+        return False
+
+    def tags_of(self, keys: QueueKeys, *job_ids: JobId) -> list[bytes]:
+        """Return the members that jobs have in the tag index of a shard."""
+        return sorted(member for job_id in job_ids for member in self.tagged.get((keys, job_id), ()))
+
+    def describe_gaps(self, wanted: JobFilter | None) -> tuple[str, ...]:
+        """Return a note on each kind of data that the erasure cannot reach."""
+        notes = [
+            _GAPS[name].format(jobs=pluralize(count, "job"), rows=pluralize(count, "row"))
+            for name, count in (+self.gaps).items()
+        ]
+        if self.schedules:
+            notes.insert(
+                0, f"Remove the matching schedules, which keep their arguments: {', '.join(self.schedules[:10])}."
+            )
+        if wanted and (wanted.contains or wanted.args or wanted.error):
+            notes.append(_HIDDEN)
+        return (*notes, _ELSEWHERE)
+
+
+def searched_values(wanted: JobFilter | None) -> list[str]:
+    """Return the parts of a filter that are data of jobs."""
+    values = (*wanted.tags, *wanted.args.values(), wanted.contains, wanted.error) if wanted else ()
+    return [str(value) for value in values if value]
+
+
+def clean_audit_entry(stored: bytes, entry: AuditEntry, plan: ErasurePlan, wanted: JobFilter | None) -> bytes:
+    """Drop the free text from an entry that concerns the erased jobs. `entry` is `stored`, decrypted."""
+    text, fields = " ".join(entry.target.values()), msgspec.json.decode(stored)
+    lane = f"lane:{wanted.lane}" if wanted and wanted.lane else None
+    is_related = any(word == lane or JobId.from_server(word.encode()) in plan.jobs for word in text.split())
+    is_related |= any(value in text for value in searched_values(wanted))
+    for name, value in entry.target.items():
+        if name in ("reason", "key") and (is_related or value in plan.values):
+            del fields["target"][name]
+        elif name in ("jobs", "q") and mask_filter(value) != value and (is_related or plan.is_quoted_in(value)):
+            fields["target"][name] = mask_filter(value)
+    return msgspec.json.encode(fields)

@@ -1,0 +1,324 @@
+"""What a bulk action selects, and its progress."""
+
+from collections import Counter
+from collections.abc import Callable, Iterable, Mapping, Sequence
+from dataclasses import dataclass, field, replace
+from datetime import datetime
+from enum import StrEnum
+from typing import Final, TypeAlias, TypedDict
+
+from echomq._utils.redaction import Redactor
+from echomq._utils.text import pluralize
+from echomq._utils.validation import check_number, check_type
+from echomq.engine.tasks.states import LISTED_STATES, SCHEDULED_STATES, JobState
+from echomq.errors import CANCELLED, COMPENSATED, EXPIRED, InvalidOptionError, is_expiry
+from echomq.features.admin.search.filters import JobFilter, mask_filter
+from echomq.features.admin.search.results import JobScan, ListedJob
+from echomq.features.history.record import JobRecord, has_cancel_request, has_due_time, is_tombstone
+from echomq.features.limits.options import BY_NAME_ERROR
+from echomq.protocol.ids import JobId
+from echomq.protocol.keys import check_queue
+from echomq.protocol.states import StoredState
+from echomq.serialization.envelope import find_undecrypted
+
+JobSelection: TypeAlias = JobFilter | str | Iterable[JobId | str]
+"""A filter, the text of one, or a list of job ids."""
+
+LEFT_STATE: Final = "left_state"
+"""Why a job is skipped if its state has changed since it was selected."""
+
+
+class BulkAction(StrEnum):
+    """What happens to the selected jobs."""
+
+    RUN = "run"
+    RETRY = "retry"
+    CANCEL = "cancel"
+    REMOVE = "remove"
+    MOVE = "move"
+    RERUN = "rerun"
+    ERASE = "erase"
+
+    @property
+    def states(self) -> tuple[JobState, ...]:
+        """The states in which a job can be changed."""
+        return _STATES[self]
+
+
+_MAX_SAMPLES: Final = 5
+_UNFINISHED: Final = (*SCHEDULED_STATES, JobState.BLOCKED, JobState.PENDING, JobState.ACTIVE)
+_STATES: Final = {
+    BulkAction.RUN: (JobState.PENDING, *SCHEDULED_STATES),
+    BulkAction.RETRY: (JobState.RETRYING, JobState.DEAD, JobState.CANCELLED),
+    BulkAction.RERUN: (JobState.COMPLETED,),
+    BulkAction.ERASE: LISTED_STATES,
+    BulkAction.CANCEL: _UNFINISHED,
+    BulkAction.REMOVE: (*_UNFINISHED, JobState.DEAD, JobState.CANCELLED),
+    BulkAction.MOVE: (*SCHEDULED_STATES, JobState.BLOCKED, JobState.PENDING, JobState.DEAD, JobState.CANCELLED),
+}
+# Reordering pending jobs, retrying cancelled ones and deleting unfinished ones have to be asked for.
+# A move reports the jobs that it leaves.
+_DEFAULT_STATES: Final = {
+    **_STATES,
+    BulkAction.RUN: SCHEDULED_STATES,
+    BulkAction.RETRY: (JobState.RETRYING, JobState.DEAD),
+    BulkAction.REMOVE: (JobState.DEAD,),
+    BulkAction.MOVE: _STATES[BulkAction.REMOVE],
+}
+_PAST_TENSE: Final = dict(
+    zip(BulkAction, ("Brought forward", "Retried", "Cancelled", "Deleted", "Moved", "Reran", "Erased"), strict=True)
+)
+_SKIP_REASONS: Final = {
+    LEFT_STATE: "no longer in the state that matched",
+    "gone": "no longer in the queue",
+    "locked": "locked, being moved, or running and must be cancelled first",
+    "deleted": "cancelled while waiting, which deletes the arguments",
+    CANCELLED: "failed after a request to cancel; add the state cancelled to retry regardless",
+    "replaced": "replaced by another job with the same unique key",
+    COMPENSATED: "cleaned up, which a retry would not reverse; force it to continue regardless",
+    "no_argument": "enqueued without an argument of the filter, whose default may match; select with without:NAME",
+    "by_name": "enqueued by name without its task's limit or uniqueness; add error:refused to run regardless",
+    "behind_ordered": "behind an earlier job with the same ordered key, which has to finish or be cancelled first",
+    "behind_blocked": "behind jobs that already wait for a limit or pause of the task; raise the limit, or resume it",
+    "blocked": "blocked by a limit, a pause or an ordered key, which `echomq job why` names",
+    "workflow": "part of a workflow",
+    "unique": "bound to the queue by a unique key",
+    "limited": "bound to the queue by the limit of its task",
+    "schedule": "bound to the queue by a schedule",
+    "steps": "with durable steps, which cannot change their id; let a worker on the old queue finish them",
+    "logs": "with a low-level log list, which a copy would lose; let a worker on the old queue finish them",
+    "no_payload": "recorded without arguments, because of their size or the task's `history`",
+    "encrypted": "unreadable here, so a copy cannot be encrypted for its new id; set ECHOMQ_ENCRYPTION_KEYS",
+    "foreign": "enqueued by Celery or as a raw payload",
+    "copied": "with a copy that is waiting, running or dead",
+    "rerun": "already rerun, or created by a rerun; force it to run those once more",
+    "no_worker": "of a task that no running worker has; start one first",
+    "needs_task": "unique or limited in a way that needs the task's own `enqueue`",
+    "running": "running; wait or cancel, and erase again",
+    "undo": "with undos to run; cancel (or if dead, retry), and erase again",
+    "moved": "moved meanwhile; erase again",
+    "recent": "enqueued after the preview; erase again",
+    "undelivered": "on the way to or from a workflow; erase again",
+    "template": "stored in a schedule, which you have to remove",
+    "same_queue": "already in the target queue",
+}
+
+
+class BulkPhase(StrEnum):
+    """How far an action has got. It finds all of its jobs before it changes any.
+
+    Attributes:
+        FINDING: Reading jobs.
+        FOUND: The selection is complete. A dry run ends here.
+        CHANGING: Changing the selected jobs.
+        DONE: Every selected job was changed or skipped.
+    """
+
+    FINDING = "finding"
+    FOUND = "found"
+    CHANGING = "changing"
+    DONE = "done"
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class BulkProgress:
+    """The progress of a bulk action, or its result.
+
+    Attributes:
+        action: The action.
+        phase: How far it has got.
+        scanned: The number of jobs read.
+        total: The number of jobs to read.
+        selected: The number of jobs that match and can be changed.
+        processed: How many of those have been changed or skipped.
+        changed: How many of those have been changed.
+        samples: The first five selected jobs.
+        skipped: The number of matching jobs that were left alone, by reason, such as `{"active": 2}`.
+        notes: For a rerun, how far back the history goes and which arguments it lacks. For an erasure, what it
+            cannot reach.
+        window: In the result of a dry run whose filter has ages, the period that was counted, as the conditions `since`
+            and `until`. Use them instead of the ages to act on the same period later. None if the period is empty.
+    """
+
+    action: BulkAction
+    phase: BulkPhase = BulkPhase.FINDING
+    scanned: int = 0
+    total: int = 0
+    selected: int = 0
+    processed: int = 0
+    changed: int = 0
+    samples: tuple[ListedJob, ...] = field(default=(), repr=False)
+    skipped: Mapping[str, int] = field(default_factory=dict)
+    notes: tuple[str, ...] = ()
+    window: str | None = None
+
+    @property
+    def summary(self) -> str:
+        """What has been changed, such as `Retried 5,000 jobs`."""
+        return f"{_PAST_TENSE[self.action]} {pluralize(self.changed, 'job')}"
+
+    def describe_skipped(self) -> list[str]:
+        """Return a phrase for each reason in `skipped`, such as `2 active`."""
+        reasons = sorted(self.skipped.items())
+        return [f"{count:,} {_SKIP_REASONS.get(name, name.replace('_', ' '))}" for name, count in reasons]
+
+
+def after_scan(
+    progress: BulkProgress, scan: JobScan, selected: Sequence[ListedJob], reasons: Iterable[str]
+) -> BulkProgress:
+    """Add a batch of jobs that were read."""
+    return replace(
+        progress,
+        scanned=scan.scanned,
+        total=scan.total,
+        selected=progress.selected + len(selected),
+        samples=(*progress.samples, *selected)[:_MAX_SAMPLES],
+        skipped=dict(Counter(progress.skipped) + Counter(reasons)),
+    )
+
+
+def after_changes(progress: BulkProgress, reasons: Sequence[str | None]) -> BulkProgress:
+    """Add a batch of jobs that were changed, or else skipped for these reasons."""
+    return replace(
+        progress,
+        phase=BulkPhase.CHANGING,
+        processed=progress.processed + len(reasons),
+        changed=progress.changed + reasons.count(None),
+        skipped=dict(Counter(progress.skipped) + Counter(filter(None, reasons))),
+    )
+
+
+class BulkOptions(TypedDict, total=False):
+    """The options of every bulk action.
+
+    Attributes:
+        limit: Select at most this many jobs. Within a state and a queue, the oldest come first, or the newest
+            of completed jobs.
+        dry_run: Only count the jobs.
+        confirm: Called once before the first change, unless nothing is selected. Return False to change nothing.
+        on_progress: Called after each batch. Raise an exception from it, or cancel the call, to stop.
+    """
+
+    limit: int | None
+    dry_run: bool
+    confirm: Callable[[BulkProgress], bool] | None
+    on_progress: Callable[[BulkProgress], None] | None
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class BulkRequest:
+    """A validated action with its arguments, which the methods of `Bulk` describe. Internal.
+
+    Attributes:
+        before: Leave alone the jobs that were enqueued or dead-lettered after this time.
+        redactor: Hides values from the filter.
+    """
+
+    action: BulkAction
+    jobs: JobFilter | tuple[JobId, ...]
+    limit: int | None = None
+    before: datetime | None = None
+    to: str | None = None
+    reason: str = ""
+    reset_attempts: bool = False
+    force: bool = False
+    redactor: Redactor | None = None
+
+    def __post_init__(self) -> None:
+        if self.limit is not None:
+            check_number("limit", self.limit, minimum=1)
+        if self.to is not None:
+            check_queue(self.to)
+        check_type("reason", self.reason, str, "a string")
+
+    @property
+    def filter(self) -> JobFilter | None:
+        """The filter, unless the jobs are given by id."""
+        return self.jobs if isinstance(self.jobs, JobFilter) else None
+
+    @property
+    def text(self) -> str:
+        """The filter, or the first of the ids."""
+        return str(self.jobs) if isinstance(self.jobs, JobFilter) else " ".join(map(str, self.jobs[:20]))
+
+    @property
+    def stored_text(self) -> str:
+        """What may be stored of `text`."""
+        return mask_filter(self.text) if self.action is BulkAction.ERASE else self.text
+
+    @property
+    def audit_target(self) -> dict[str, object]:
+        """The arguments that were given, for the audit log."""
+        names = ("limit", "to", "reason", "reset_attempts", "force")
+        return {"jobs": self.stored_text} | {name: getattr(self, name) or None for name in names}
+
+    def skip_reason(self, job: ListedJob) -> str | None:
+        """Return why a matching job cannot be changed, as far as the client can tell."""
+        if job.record.state not in self.action.states:
+            return str(job.record.state)
+        if self.action not in (BulkAction.REMOVE, BulkAction.ERASE) and is_tombstone(job.record):
+            return "deleted"
+        if job.record.queue == self.to:
+            return "same_queue"
+        if self.action in (BulkAction.MOVE, BulkAction.RERUN) and find_undecrypted(job.record.payload):
+            return "encrypted"
+        if self.action is BulkAction.RETRY and job.record.state is JobState.DEAD and isinstance(self.jobs, JobFilter):
+            return self._retry_skip_reason(job, self.jobs)
+        return None
+
+    def _retry_skip_reason(self, job: ListedJob, wanted: JobFilter) -> str | None:
+        error = job.record.error or ""
+        if is_expiry(error) and not (self.force and wanted.error):
+            return EXPIRED
+        if has_cancel_request(job.record) and JobState.CANCELLED not in wanted.states:
+            return CANCELLED
+        if error.startswith(BY_NAME_ERROR) and not wanted.error:
+            return "by_name"
+        return COMPENSATED if error.startswith(f"{COMPENSATED}:") and not self.force else None
+
+    def is_too_recent(self, job: ListedJob) -> bool:
+        """Return whether `before` excludes a job."""
+        if self.before is None:
+            return False
+        return any(at is not None and at > self.before for at in (job.record.enqueued_at, job.record.finished_at))
+
+
+def row_state(job: JobRecord) -> StoredState:
+    """Return the state that the job's row must still have when it is changed."""
+    if has_due_time(job) or job.state is JobState.BLOCKED:
+        return StoredState.SCHEDULED
+    if job.state is JobState.CANCELLED:
+        return StoredState.DEAD
+    return StoredState.ABSENT if job.state is JobState.COMPLETED else StoredState(job.state)
+
+
+def suitable_actions(job_filter: JobFilter) -> list[BulkAction]:
+    """Return the actions to offer for a filter. Without dead jobs, retrying is running and deleting is cancelling."""
+    states = {*(job_filter.states or LISTED_STATES)}
+    redundant = [] if states & {JobState.DEAD, JobState.CANCELLED} else [BulkAction.RETRY, BulkAction.REMOVE]
+    redundant += [] if states == {JobState.COMPLETED} else [BulkAction.RERUN]  # It has to be asked for.
+    if states.isdisjoint(SCHEDULED_STATES) and replace(job_filter, queues=(), states=(), lane=None) == JobFilter():
+        redundant.append(BulkAction.RUN)  # All the jobs of a lane have no others to overtake.
+    return [action for action in BulkAction if action not in redundant and not states.isdisjoint(action.states)]
+
+
+def parse_selection(action: BulkAction, jobs: JobSelection) -> JobFilter | tuple[JobId, ...]:
+    """Return the job ids, or the filter with the states to read. Raises a `ValidationError`."""
+    if isinstance(jobs, JobId) or (isinstance(jobs, str) and jobs.startswith("JOB") and jobs.isalnum()):
+        return (JobId.parse(jobs),)
+    if not isinstance(jobs, JobFilter | str):
+        return tuple(dict.fromkeys(map(JobId.parse, jobs)))
+    typical = JobState.DEAD if JobState.DEAD in action.states else action.states[-1]
+    found, example = JobFilter.parse(jobs), f"'queue:mail state:{typical}'"
+    if found == JobFilter():
+        raise InvalidOptionError("filter", str(found), f"a filter with at least one term, such as {example}")
+    if action is BulkAction.ERASE:
+        return found
+    is_rerun = action is BulkAction.RERUN
+    states = tuple(
+        state for state in found.states or _DEFAULT_STATES[action] if (state is JobState.COMPLETED) == is_rerun
+    )
+    if set(states).isdisjoint(action.states):
+        expected = f"a filter for jobs in one of the states {', '.join(action.states)}, such as {example}"
+        raise InvalidOptionError("filter", str(found), expected)
+    return replace(found, states=states)

@@ -1,0 +1,433 @@
+# Generated from aio.py by tools/generate_sync.py. Do not edit.
+"""Change all jobs that match a filter.
+
+An action first collects the ids and then changes those jobs, each in its own atomic transition. It therefore ends even
+if the jobs that it has changed fail again and match once more, and a confirmation covers exactly the jobs it counted.
+"""
+
+from collections import defaultdict
+from collections.abc import Callable, Iterable, Iterator
+from dataclasses import replace
+from functools import cache
+from itertools import product
+from typing import Any, Final, NamedTuple, Unpack
+
+from echomq._utils.errors import CorruptCounterError, MissingKeyError, WrongTypeError
+from echomq._utils.paths import parse_path
+from echomq.engine.producer.sync import SyncJobWriter
+from echomq.engine.session.runner_sync import SyncSessionRunner
+from echomq.engine.tasks.registry import TaskRegistry
+from echomq.engine.tasks.states import LISTED_STATES
+from echomq.errors import COMPENSATED, EchoMQError
+from echomq.features.admin.bulk.erasure.plan import ErasurePlan
+from echomq.features.admin.bulk.erasure.survey_sync import SyncSources, SyncSurvey
+from echomq.features.admin.bulk.erasure.sync import erase_planned
+from echomq.features.admin.bulk.rerun_sync import SyncRerun
+from echomq.features.admin.bulk.selection import (
+    LEFT_STATE,
+    BulkAction,
+    BulkOptions,
+    BulkPhase,
+    BulkProgress,
+    BulkRequest,
+    JobSelection,
+    after_changes,
+    after_scan,
+    parse_selection,
+    row_state,
+)
+from echomq.features.admin.inspection.inspector_sync import Inspector
+from echomq.features.admin.search.filters import JobFilter, fix_window, has_ages
+from echomq.features.admin.search.results import JobScan, ListedJob
+from echomq.features.audit.sync import AuditLog
+from echomq.features.events.publisher_sync import publish
+from echomq.features.history.lookup_sync import History
+from echomq.features.history.record import JobRecord
+from echomq.features.limits.references_sync import SyncReferenceChecker
+from echomq.features.queue_clients.advance_sync import apply_change
+from echomq.features.queue_clients.base_sync import router_of
+from echomq.features.queue_clients.jobs_sync import Jobs
+from echomq.features.queue_clients.moves_sync import finish_moves, move_jobs
+from echomq.features.sharding.directory_sync import SyncShardDirectory
+from echomq.protocol import AlreadyDead, Cancelled, Compensated, Duplicate, Gone, Locked, NotDead, NotScheduled
+from echomq.protocol.call import Call
+from echomq.protocol.events import EventType, encode_event
+from echomq.protocol.ids import JobId
+from echomq.protocol.jobs.calls import cancel_in_state, move_to_front, promote_now, remove_in_state, reprocess
+from echomq.protocol.jobs.records import BehindBlocked, BehindOrdered, StateChanged
+from echomq.protocol.keys import QueueKeys, is_lane_name
+from echomq.protocol.monitoring.calls import read_audit
+from echomq.protocol.moves.calls import Movable, begin_move
+from echomq.protocol.queues.calls import is_paused
+from echomq.protocol.states import StoredState
+
+_BATCH_SIZE: Final = 250
+_REASONS: Final[dict[type, str]] = {
+    Gone: "gone",
+    Duplicate: "replaced",
+    Locked: "locked",
+    BehindOrdered: "behind_ordered",
+    BehindBlocked: "behind_blocked",
+    Compensated: COMPENSATED,
+    **dict.fromkeys((StateChanged, NotDead, NotScheduled, AlreadyDead), LEFT_STATE),
+}
+
+
+class _Route(NamedTuple):
+    """What the jobs of one batch have in common."""
+
+    source: QueueKeys
+    state: StoredState
+
+
+_Batch = dict[JobId, JobRecord | str | None]
+"""Selected jobs, each with what `_needed_for_change` has kept of its record."""
+
+_Selected = defaultdict[_Route, _Batch]
+
+
+class Bulk:
+    """Changes many jobs at once. Returned by `EchoMQ.abulk` (asyncio) or `EchoMQ.bulk`.
+
+    Every method takes a `JobFilter`, the text of one, or a list of job ids, and the `BulkOptions`. It returns the final
+    `BulkProgress`. A job that has left the state in which it matched is skipped.
+
+    An action is not atomic as a whole. If it is interrupted, every job is intact and it can simply be repeated.
+    Methods raise a `ValidationError` before any change, and `ConnectionFailedError`, `OutcomeUnknownError` or
+    `ServerError` at any time.
+    """
+
+    def __init__(self, runner: "SyncBulkRunner") -> None:
+        self._runner = runner
+
+    def run_now(self, jobs: JobSelection, **options: Unpack[BulkOptions]) -> BulkProgress:
+        """Make delayed and retrying jobs pending immediately, and send pending ones to the front of their lane.
+
+        A delayed or retrying job goes to the front too if it is given by id. A filter only selects pending jobs if it
+        names that state. Jobs at the front are ahead of every priority, for one claim.
+        Pauses and limits still apply, and a job that its ordered key or its task's limit puts behind others is skipped.
+        """
+        return self._start(BulkAction.RUN, jobs, options)
+
+    def retry(
+        self,
+        jobs: JobSelection,
+        *,
+        reset_attempts: bool = False,
+        force: bool = False,
+        **options: Unpack[BulkOptions],
+    ) -> BulkProgress:
+        """Make dead and retrying jobs pending. A filter skips expired jobs, and cancelled ones unless it names them.
+
+        Args:
+            jobs: The jobs to retry.
+            reset_attempts: Give dead jobs their full number of attempts. Otherwise those that have none left get one.
+            force: Also retry jobs that have cleaned up, for example with the undo of a step, and expired ones if the
+                filter has an `error`.
+            **options: See `BulkOptions`.
+        """
+        return self._start(BulkAction.RETRY, jobs, options, reset_attempts=reset_attempts, force=force)
+
+    def cancel(self, jobs: JobSelection, *, reason: str = "", **options: Unpack[BulkOptions]) -> BulkProgress:
+        """Cancel waiting jobs, and ask workers to stop active ones. `reason` is shown with each."""
+        return self._start(BulkAction.CANCEL, jobs, options, reason=reason)
+
+    def remove(self, jobs: JobSelection, **options: Unpack[BulkOptions]) -> BulkProgress:
+        """Delete jobs with their output. A filter that names no state only selects dead jobs."""
+        return self._start(BulkAction.REMOVE, jobs, options)
+
+    def move(self, jobs: JobSelection, *, to: str, **options: Unpack[BulkOptions]) -> BulkProgress:
+        """Replace waiting and dead jobs with copies in the queue `to`, which have new ids.
+
+        A copy has the job's state, due time, lane, priority, attempts and output. Active jobs are skipped, and so are
+        those with steps, and those that a workflow, a schedule or a key binds to their queue.
+
+        During its move, a job is dead with the error `unfinished move`. After an interruption, a worker of its queue
+        finishes the move, and so does the next move out of that queue.
+        """
+        return self._start(BulkAction.MOVE, jobs, options, to=to)
+
+    def rerun(self, jobs: JobSelection, *, force: bool = False, **options: Unpack[BulkOptions]) -> BulkProgress:
+        """Enqueue a copy of each completed job from the history, unless it has one. Read the `notes` of the result.
+
+        Args:
+            jobs: The jobs to run again.
+            force: Also run the jobs whose earlier copies have completed.
+            **options: See `BulkOptions`.
+        """
+        return self._start(BulkAction.RERUN, jobs, options, force=force)
+
+    def erase(self, jobs: JobSelection, **options: Unpack[BulkOptions]) -> BulkProgress:
+        """Delete jobs in any state, and their data in results, output, the history, tags and workflows.
+
+        Running jobs and those with outstanding undos are left. Read `skipped` and `notes` in the result for what it
+        could not reach. An id also selects the job's moved and rerun copies, and that of a workflow selects its jobs.
+        """
+        return self._start(BulkAction.ERASE, jobs, options)
+
+    def _start(self, action: BulkAction, jobs: JobSelection, options: BulkOptions, **arguments: Any) -> BulkProgress:
+        limit = options.pop("limit", None)
+        request = BulkRequest(action=action, jobs=parse_selection(action, jobs), limit=limit, **arguments)
+        return self._runner.apply(request, **options)  # type: ignore[misc]  # `limit` was removed
+
+
+class SyncBulkRunner:
+    """Selects the jobs of a request, and changes them in batches."""
+
+    def __init__(
+        self,
+        runner: SyncSessionRunner,
+        directory: SyncShardDirectory,
+        get_jobs: Callable[[str], Jobs],
+        inspector: Inspector,
+        history: History,
+        *,
+        writer: SyncJobWriter,
+        references: SyncReferenceChecker,
+        registry: TaskRegistry,
+        namespace: str | None,
+        command: Callable[..., object],
+        now_ms: Callable[[], int],
+        publishes_events: bool,
+    ) -> None:
+        self._sources = SyncSources(runner, command, inspector, history, get_jobs, registry.keyring, namespace, now_ms)
+        self._runner = runner
+        self._directory = directory
+        self._get_jobs = get_jobs
+        self._inspector = inspector
+        self._history = history
+        self._writer = writer
+        self._references = references
+        self._registry = registry
+        self._audit_log = AuditLog(runner, namespace)
+        self._keys = cache(lambda queue, shard: QueueKeys(queue, namespace, shard))
+        self._publishes_events = publishes_events
+
+    def preview(self, request: BulkRequest) -> Iterator[BulkProgress]:
+        """Yield the progress of a dry run."""
+        selected = _Selected(dict)
+        for progress in self._find(request, selected, self._new_rerun(request), ErasurePlan()):
+            selected.clear()
+            yield progress
+
+    def apply(
+        self,
+        request: BulkRequest,
+        *,
+        dry_run: bool = False,
+        confirm: Callable[[BulkProgress], bool] | None = None,
+        on_progress: Callable[[BulkProgress], None] | None = None,
+    ) -> BulkProgress:
+        """Carry out a request."""
+        report, selected = on_progress or (lambda _: None), _Selected(dict)
+        if request.action is BulkAction.MOVE and not dry_run:
+            self._finish_moves(request.jobs)
+        window = None
+        if dry_run and request.filter and has_ages(request.filter):
+            fixed = fix_window(request.filter, self._sources.now_ms())
+            request = replace(request, jobs=fixed)
+            window = None if has_ages(fixed) else str(JobFilter(since=fixed.since, until=fixed.until))
+        rerun, erasure = self._new_rerun(request), ErasurePlan()
+        for progress in self._find(request, selected, rerun, erasure):
+            report(progress)
+        if dry_run or (progress.selected and confirm is not None and not confirm(progress)):
+            return replace(progress, window=window)
+        deletes = request.action in (BulkAction.CANCEL, BulkAction.REMOVE)
+        with self._audit_log.action(f"bulk_{request.action}", **request.audit_target) as action:
+            if request.action is BulkAction.ERASE:
+                for reasons in erase_planned(self._sources, request, erasure):
+                    report(progress := after_changes(progress, reasons))
+            for route, jobs in selected.items():
+                # Workers run meanwhile, so go oldest first. Delete newest first, or a deletion could unblock the next.
+                # Each job that goes to the front overtakes the previous one, so those also go newest first.
+                job_ids = sorted(jobs, reverse=deletes or _moves_to_front(request, route))
+                for start in range(0, len(job_ids), _BATCH_SIZE):
+                    batch = {job_id: jobs[job_id] for job_id in job_ids[start : start + _BATCH_SIZE]}
+                    reasons = self._change(request, route, batch, rerun)
+                    progress = after_changes(progress, reasons)
+                    report(progress)
+                if deletes:  # Workflows may have lost nodes.
+                    apply_change(self._runner, route.source, len(job_ids))
+            self.confirm_queues(request.filter.queues if request.filter else ())
+            action.message, action.outcome = f"{progress.summary}.", "done" if progress.changed else "no effect"
+        return replace(progress, phase=BulkPhase.DONE)
+
+    def confirm_queues(self, queues: Iterable[str]) -> None:
+        """Confirm every earlier write to these queues and to the shared keys. No queues means all of them.
+
+        If an action was applied but not confirmed, a second try finds nothing to change and writes nothing. Without
+        this wait, it would report success although a failover can still undo the first try.
+        """
+        if self._runner.is_durable:
+            names = [*queues] or self._inspector.queues()
+            shards = [keys for name in names for keys in self._directory.list_keys(name)]
+            self._runner.confirm([*map(is_paused, shards), read_audit(self._sources.namespace, start=0, count=1)])
+
+    def _new_rerun(self, request: BulkRequest) -> SyncRerun | None:
+        if request.action is not BulkAction.RERUN:
+            return None
+        return SyncRerun(request, self._inspector, self._directory, self._references, self._registry)
+
+    def _find(
+        self, request: BulkRequest, selected: _Selected, rerun: SyncRerun | None, erasure: ErasurePlan
+    ) -> Iterator[BulkProgress]:
+        if request.action is BulkAction.ERASE:
+            return SyncSurvey(self._sources, request, erasure).run()
+        return self._select(request, selected, rerun)
+
+    def _select(self, request: BulkRequest, selected: _Selected, rerun: SyncRerun | None) -> Iterator[BulkProgress]:
+        """Add the jobs to change to `selected`, and yield the progress after each batch."""
+        progress = BulkProgress(action=request.action, notes=rerun.survey() if rerun else ())
+        tasks: set[str | None] = set()
+        for scan in self._scan(request):
+            jobs = [job for job in scan.jobs if not request.is_too_recent(job)]
+            routes = [self._route(job) for job in jobs]
+            reasons = self._skip_reasons(request, jobs, routes, rerun)
+            chosen: list[ListedJob] = []
+            skipped = [] if isinstance(request.jobs, JobFilter) else ["gone"] * (len(request.jobs) - len(jobs))
+            for job, route, reason in zip(jobs, routes, reasons, strict=True):
+                if progress.selected + len(chosen) == request.limit:
+                    break
+                if reason is not None:
+                    skipped.append(reason)
+                elif job.record.job_id not in selected[route]:
+                    selected[route][job.record.job_id] = _needed_for_change(request, job.record)
+                    chosen.append(job)
+            progress = after_scan(progress, scan, chosen, skipped)
+            tasks.update(job.record.task for job in jobs)
+            if scan.is_complete or progress.selected == request.limit:
+                if scan.is_complete and (count := self._count_without_arguments(request, tasks)):
+                    progress = replace(progress, skipped={**progress.skipped, "no_argument": count})
+                yield replace(progress, phase=BulkPhase.FOUND)
+                return
+            yield progress
+
+    def _count_without_arguments(self, request: BulkRequest, matched_tasks: set[str | None]) -> int:
+        """Count the jobs that were enqueued without an argument that the filter compares.
+
+        Defaults are not stored, so `region=eu` misses the jobs for which that is the default. Only `matched_tasks` are
+        searched, unless there are none.
+        """
+        if not isinstance(wanted := request.jobs, JobFilter) or wanted.without is not None:
+            return 0
+        names, job_ids = {path: parse_path(path)[0] for path in wanted.args}, set[JobId]()
+        for name, task in product(set(names.values()), matched_tasks or [wanted.task]):
+            others = {path: value for path, value in wanted.args.items() if names[path] != name}
+            lacking = replace(wanted, task=task, args=others, without=name)
+            for scan in self._inspector.scan(lacking, newest_first=True, redactor=request.redactor):
+                job_ids.update(job.record.job_id for job in scan.jobs)
+        return len(job_ids)
+
+    def _scan(self, request: BulkRequest) -> Iterator[JobScan]:
+        if isinstance(request.jobs, JobFilter):
+            # Newest first, new jobs cannot keep the scan from ending. The history can only be read that way.
+            newest_first = request.limit is None or request.action is BulkAction.RERUN
+            yield from self._inspector.scan(request.jobs, newest_first=newest_first, redactor=request.redactor)
+            return
+        jobs = []
+        for job_id in request.jobs:
+            if (record := self._history.get(job_id)) is not None and record.state in LISTED_STATES:
+                client = self._get_jobs(record.queue)
+                jobs.append(ListedJob(record, (router_of(client).locate_job(job_id)).shard))
+        yield JobScan(tuple(jobs), len(jobs), len(request.jobs), None)
+
+    def _route(self, job: ListedJob) -> _Route:
+        return _Route(self._keys(job.record.queue, job.shard), row_state(job.record))
+
+    def _skip_reasons(
+        self, request: BulkRequest, jobs: list[ListedJob], routes: list[_Route], rerun: SyncRerun | None
+    ) -> list[str | None]:
+        """Return why each job cannot be changed. Only the server knows what keeps a job from being moved."""
+        reasons = [request.skip_reason(job) for job in jobs]
+        if rerun is not None:
+            return [reason or rerun.select(job.record) for job, reason in zip(jobs, reasons, strict=True)]
+        if request.to is not None:
+            indexes = [index for index, reason in enumerate(reasons) if reason is None]
+            # Without a target, `begin_move` changes nothing.
+            checks = [
+                begin_move(routes[at].source, jobs[at].record.job_id, routes[at].state).exempt() for at in indexes
+            ]
+            for index, verdict in zip(indexes, self._runner.run_all(checks), strict=True):
+                if isinstance(verdict, Movable):
+                    has_keys = verdict.key_ids.issubset(self._registry.keyring.key_ids)
+                    reasons[index] = None if has_keys else "encrypted"
+                else:
+                    reasons[index] = _reason_for(verdict)
+        return reasons
+
+    def _change(self, request: BulkRequest, route: _Route, batch: _Batch, rerun: SyncRerun | None) -> list[str | None]:
+        """Change one batch, and return for each job why it was skipped, or None."""
+        if rerun is not None:
+            jobs = [job for job in batch.values() if isinstance(job, JobRecord)]
+            return rerun.enqueue(self._writer, route.source.queue, jobs)
+        if request.to is not None:
+            return self._move(route, batch, request.to)
+        verdicts = self._runner.run_all([_build_call(request, route, *job) for job in batch.items()])
+        if request.action is BulkAction.RUN and request.filter is None and not _moves_to_front(request, route):
+            # These jobs have changed even if they cannot overtake, or if a worker has claimed them already.
+            pending = _Route(route.source, StoredState.PENDING)
+            self._change(request, pending, dict(reversed(batch.items())), rerun)
+        if self._publishes_events:  # The worker of an active job publishes its own.
+            deleted = [verdict.job_id for verdict in verdicts if isinstance(verdict, Cancelled)]
+            publish(self._runner, {route.source: [encode_event(EventType.CANCELLED, id_) for id_ in deleted]})
+        return list(map(_reason_for, verdicts))
+
+    def _move(self, route: _Route, batch: _Batch, queue: str) -> list[str | None]:
+        # The target may belong to another application, or be a sharded queue that has not been used yet.
+        if self._directory.declared_count(queue) not in (None, 1):
+            self._directory.get(queue)
+        layout = self._directory.load_stored(queue)
+        # If another move used the same ids, the target would treat our copies as already delivered.
+        self._writer.minter.require_renewal()
+        copies = {
+            job_id: (layout.for_job(copy_id, lane if isinstance(lane, str) else None), copy_id)
+            for (job_id, lane), copy_id in zip(batch.items(), self._writer.minter.mint_many(len(batch)), strict=True)
+        }
+        return list(map(_reason_for, move_jobs(self._runner, self._registry.keyring, *route, copies)))
+
+    def _finish_moves(self, jobs: JobFilter | tuple[JobId, ...]) -> None:
+        """The jobs of an interrupted move may no longer match its filter, and their queue may have no workers."""
+        queues = jobs.queues if isinstance(jobs, JobFilter) else ()
+        for queue in queues or self._inspector.queues():
+            for keys in router_of(self._get_jobs(queue)).list_keys():
+                try:
+                    finish_moves(self._runner, self._registry.keyring, keys)
+                except MissingKeyError:
+                    if queues:  # Any other queue may belong to another application, which must not block this move.
+                        raise
+
+
+def _needed_for_change(request: BulkRequest, job: JobRecord) -> JobRecord | str | None:
+    """Return the record for a rerun (it may leave the history), the lane for a move, or the task for a run."""
+    if request.action is BulkAction.RERUN:
+        return job
+    if request.action is BulkAction.RUN:
+        return job.task
+    return job.lane if request.to and job.lane is not None and is_lane_name(job.lane) else None
+
+
+def _moves_to_front(request: BulkRequest, route: _Route) -> bool:
+    return request.action is BulkAction.RUN and route.state is StoredState.PENDING
+
+
+def _build_call(request: BulkRequest, route: _Route, job_id: JobId, kept: JobRecord | str | None) -> Call[object]:
+    if _moves_to_front(request, route):
+        return move_to_front(route.source, job_id, task=kept if isinstance(kept, str) else None)
+    if request.action is BulkAction.CANCEL:
+        return cancel_in_state(route.source, job_id, route.state, reason=request.reason)
+    if request.action is BulkAction.REMOVE:
+        return remove_in_state(route.source, job_id, route.state)
+    if route.state is StoredState.DEAD:
+        return reprocess(route.source, job_id, reset_attempts=request.reset_attempts, force=request.force)
+    return promote_now(route.source, job_id)
+
+
+def _reason_for(verdict: object) -> str | None:
+    """Return why a job was skipped. Raises an error that is not about this job alone."""
+    if isinstance(verdict, str):
+        return verdict
+    if not isinstance(verdict, EchoMQError):
+        return _REASONS.get(type(verdict))
+    if isinstance(verdict, WrongTypeError | CorruptCounterError):
+        return "corrupt"
+    raise verdict

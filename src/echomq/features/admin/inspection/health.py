@@ -1,0 +1,364 @@
+"""Judges the health of a queue, for the dashboard, `top`, `doctor` and the metrics alike. No I/O."""
+
+from collections.abc import Iterator, Mapping, Sequence
+from datetime import datetime
+from typing import Final
+
+from msgspec import Struct
+
+from echomq._utils.clock import from_unix_ms
+from echomq._utils.text import format_rough_duration, pluralize
+from echomq.engine.tasks.defer_reasons import DeferCause, DeferReason
+from echomq.features.admin.inspection.deferrals import DeferredTask, is_stuck, knows_task
+from echomq.features.admin.inspection.outliers import find_outliers
+from echomq.features.admin.inspection.queues import Backlog, JobDetails, QueueInfo
+from echomq.features.admin.workers.activity import MinuteStats, RunningJob, WorkerInfo
+from echomq.features.admin.workers.grouping import find_shared
+from echomq.features.history.budget import ServerMemory
+from echomq.features.limits.reports import LaneLimitInfo, QueueLimitInfo
+from echomq.protocol.ids import JobId
+from echomq.protocol.monitoring.calls import Mark, describe_jump
+from echomq.protocol.queries.records import StoredJob
+from echomq.protocol.schedules.records import StoredSchedule
+from echomq.serialization.envelope import peek_task_name
+
+MAX_WAIT_S: Final = 600
+"""A wait or a run that is shorter than this is never reported."""
+MAX_OUTBOX_LAG_S: Final = 60
+RECENT_MINUTES: Final = 5
+
+_MIN_FAILURES: Final = 5
+_FULL_SHARE: Final = 0.95
+_SKIPPED_AFTER_MS: Final = 5_000
+_MIN_SKIPS: Final = 3
+_LOSS_IS_PROBLEM_S: Final = 3_600
+_LOSS_IS_SHOWN_S: Final = 86_400
+
+
+class HealthFinding(Struct, frozen=True):
+    """Something that keeps a queue from working normally.
+
+    Attributes:
+        code: A stable name, such as `long_wait`. The guide to monitoring lists them.
+        message: What was found.
+        hint: What to do about it, if anything.
+        is_problem: False if it may well be intended, such as a pause.
+        job_id: The id of the job that has caused a pause, or of one that is deferred.
+        worker_id: The `WorkerInfo.id` of a worker that is failing or not ready.
+        task: The task whose jobs are deferred.
+        reason: Why the jobs are deferred, such as `unknown_task`. The monitoring reference lists the reasons.
+    """
+
+    code: str
+    message: str
+    hint: str | None = None
+    is_problem: bool = False
+    job_id: str | None = None
+    worker_id: str | None = None
+    task: str | None = None
+    reason: str | None = None
+
+    @property
+    def label(self) -> str:
+        """The code for display, such as `Long wait`."""
+        return self.code.replace("_", " ").capitalize()
+
+
+class QueueFacts(Struct, frozen=True, kw_only=True):
+    """What the findings are derived from.
+
+    Attributes:
+        lane_limits: The limits of the largest lanes. Only needed if lanes are throttled.
+        workers: The workers of this queue, or None if they are unknown.
+        marks: The recorded deploys and losses of data, oldest first.
+        recent: The statistics of each of the last `RECENT_MINUTES`.
+        longest_runs: The longest run of each task in the last day, in seconds. Only needed if there are `long_jobs`.
+        oldest_blocked: The oldest blocked job, if any.
+        deferred: What workers could not run, each with a job that still waits.
+    """
+
+    info: QueueInfo
+    backlog: Backlog
+    limits: QueueLimitInfo
+    lane_limits: Mapping[str, LaneLimitInfo]
+    workers: Sequence[WorkerInfo] | None
+    servers: Sequence[ServerMemory]
+    marks: Sequence[Mark]
+    schedules: Sequence[StoredSchedule]
+    recent: Sequence[MinuteStats]
+    longest_runs: Mapping[str, float]
+    oldest_blocked: JobDetails | None
+    deferred: Sequence[tuple[DeferredTask, StoredJob]]
+
+    @property
+    def is_paused(self) -> bool:
+        """Whether the queue is paused, for good or for a while."""
+        return self.info.paused or self.limits.paused_until_ms is not None
+
+
+def assess(facts: QueueFacts) -> list[HealthFinding]:
+    """Return the most serious finding of each code and task. Problems come first, and causes before their effects."""
+    now_ms = int(facts.info.now.timestamp() * 1000)
+    findings = [
+        *_check_memory(facts.servers),
+        *_check_pauses(facts),
+        *_check_readiness(facts),
+        *_check_workers(facts),
+        *_check_deferrals(facts),
+        *_check_outliers(facts),
+        *_check_jobs(facts),
+        *_check_limits(facts),
+        *_check_schedules(facts, now_ms),
+        *_check_losses(facts.marks, now_ms),
+        *_check_clock(facts.marks, now_ms),
+    ]
+    by_code: dict[tuple[str | None, ...], HealthFinding] = {}
+    for finding in sorted(findings, key=lambda finding: not finding.is_problem):
+        by_code.setdefault((finding.code, finding.task, finding.reason), finding)
+    return list(by_code.values())
+
+
+def group_findings(by_queue: Mapping[str, Sequence[HealthFinding]]) -> dict[HealthFinding, list[str]]:
+    """Return the findings with their queues, so that one which concerns them all is shown once."""
+    grouped: dict[HealthFinding, list[str]] = {}
+    for queue, findings in by_queue.items():
+        for finding in findings:
+            grouped.setdefault(finding, []).append(queue)
+    return grouped
+
+
+def long_jobs(info: QueueInfo, workers: Sequence[WorkerInfo]) -> list[tuple[RunningJob, WorkerInfo]]:
+    """Return the queue's jobs that may be hung, oldest first."""
+    jobs = [(job, worker) for worker in workers for job in worker.jobs if job.queue == info.name]
+    return sorted(
+        (pair for pair in jobs if _age_s(pair[0].started_at, info) > MAX_WAIT_S), key=lambda pair: pair[0].started_at
+    )
+
+
+def assess_schedule(queue: str, schedule: StoredSchedule, now_ms: int) -> HealthFinding | None:
+    """Return why a schedule creates no jobs, or None if it works normally or has been paused."""
+    state, subject = schedule.state(now_ms), f"Schedule {schedule.name}"
+    if state == "undeclared":
+        hint = f"Start one, or run `echomq schedule remove {queue} {schedule.name}`."
+        return HealthFinding(
+            "schedule_undeclared", f"{subject} does not fire, because no live worker declares it.", hint
+        )
+    if state in ("corrupt", "disabled"):
+        return _problem("schedule_corrupt", f"{subject} cannot be read.", "Register it again.")
+    if schedule.is_overdue(now_ms):
+        return _problem("schedule_overdue", f"{subject} is overdue.", "Start a worker that has its task.")
+    if not (skipped := schedule.count_skipped()):
+        return None
+    if not schedule.overlaps and schedule.last_job_id is not None:
+        cause, hint = "its previous job is unfinished", f"See `echomq job why {schedule.last_job_id}`."
+    elif schedule.unique is not None:
+        cause, hint = "another job holds its unique key", f"Look for it with `echomq job list {queue}`."
+    elif schedule.misfire.mode == "skip":
+        cause, hint = "no worker fires it in time", "Keep a worker running, or change its `misfire` policy."
+    else:
+        return None  # It was paused.
+    message = f"{subject} has skipped at least {pluralize(skipped, 'tick')} in a row, as it does while {cause}."
+    is_problem = skipped >= _MIN_SKIPS and now_ms - (schedule.last_at_ms or 0) > MAX_WAIT_S * 1000
+    return HealthFinding("schedule_skipping", message, hint, is_problem)
+
+
+def describe_unready(worker: WorkerInfo, count: int) -> HealthFinding:
+    """Return the finding for one of `count` workers that have a `readiness_error`."""
+    others = f", one of {count:,} such worker processes," if count > 1 else ""
+    message = f"Worker {worker.label}{others} cannot work. {worker.readiness_error}"
+    return HealthFinding("worker_not_ready", message, is_problem=True, worker_id=worker.id)
+
+
+def describe_loss(lost_from_ms: int) -> str:
+    """Describe a server's loss of everything written since `lost_from_ms`. 0 means that it lost all data."""
+    if not lost_from_ms or (moment := from_unix_ms(lost_from_ms)) is None:
+        return "a server came back empty, and all its earlier jobs are gone"
+    return (
+        f"a server went back to about {moment:%Y-%m-%d %H:%M:%S} UTC, so its later jobs are gone and others may repeat"
+    )
+
+
+def _check_memory(servers: Sequence[ServerMemory]) -> Iterator[HealthFinding]:
+    if any(server.used >= _FULL_SHARE * server.limit > 0 for server in servers):
+        hint = "Let workers process the backlog, or give it more memory."
+        yield _problem("server_full", "The server is running out of memory, and may reject new jobs.", hint)
+
+
+def _check_pauses(facts: QueueFacts) -> Iterator[HealthFinding]:
+    info = facts.info
+    if facts.limits.paused_by is not None and not info.paused:
+        yield _paused_by_job("paused", "the queue", info.name, facts.limits.paused_by)
+    elif facts.is_paused:
+        yield HealthFinding("paused", "The queue is paused.", f"Run `echomq queue resume {info.name}`.")
+    for lane, limits in facts.lane_limits.items():
+        if limits.paused_by is not None:
+            yield _paused_by_job("lane_rate_limited", f"lane {lane}", f"{info.name} --lane {lane}", limits.paused_by)
+    if facts.backlog.is_all_in_paused_lanes and not info.active:
+        yield HealthFinding(
+            "lanes_paused", "Every pending job is in a paused lane.", f"See `echomq lane list {info.name}`."
+        )
+
+
+def _paused_by_job(code: str, subject: str, target: str, job_id: JobId) -> HealthFinding:
+    message = f"Job {job_id} has paused {subject} by raising RateLimited."
+    hint = f"If only that job is refused, cancel it and then resume {subject} (`echomq queue resume {target}`)."
+    return HealthFinding(code, message, hint, job_id=str(job_id))
+
+
+def _check_outliers(facts: QueueFacts) -> Iterator[HealthFinding]:
+    outliers = find_outliers(facts.workers or (), facts.info.name)
+    for worker, task, failed, attempts, peer_rate in outliers:
+        name = f"{worker.name} ({worker.label})" if worker.name else worker.label
+        message = f"Worker {name} has failed {failed:,} of {attempts:,} recent attempts{task and f' of {task}'},"
+        message += f" while other workers fail {peer_rate:.0%} of the same work."
+        if len(outliers) > 1:
+            message += f" It is one of {len(outliers):,} such worker processes."
+        is_running = worker.state == "running"
+        if not is_running:
+            hint = f"It is {worker.state}. See"
+        elif worker.id in find_shared(facts.workers or ()):  # A pause would also stop its healthy siblings.
+            hint = f"Replace this process with `kill {worker.pid}` on its host, or pause its whole worker, and see"
+        else:
+            hint = "Pause it, and see"
+        hint += f" `echomq job list {facts.info.name} worker:{worker.label}`."
+        yield HealthFinding("worker_failing", message, hint, is_running, worker_id=worker.id)
+
+
+def _check_readiness(facts: QueueFacts) -> Iterator[HealthFinding]:
+    if workers := [worker for worker in facts.workers or () if worker.readiness_error]:
+        yield describe_unready(workers[0], len(workers))
+
+
+def _check_workers(facts: QueueFacts) -> Iterator[HealthFinding]:
+    info, workers = facts.info, facts.workers
+    if workers is None:
+        return
+    if not workers and facts.backlog.runnable and not facts.is_paused:
+        # Other implementations are not listed, and an autoscaler takes a while.
+        is_late = (facts.backlog.oldest_wait or 0) > MAX_WAIT_S
+        hint = f"Start one with `--queues {info.name}`, or move the jobs."
+        yield HealthFinding("no_workers", "Jobs are ready, but no worker consumes the queue.", hint, is_late)
+    for worker in (worker for worker in workers if worker.unencrypted):
+        message = f"Worker {worker.label} has read {pluralize(worker.unencrypted, 'unencrypted value')}."
+        hint = "Its log has examples. Give their writer the encryption keys, then restart the worker to clear this."
+        yield _problem("jobs_unencrypted", message, hint)
+    if workers and all(worker.state == "paused" for worker in workers):
+        yield HealthFinding(
+            "workers_paused", "All of its workers are paused.", f"Run `echomq workers resume --queue {info.name}`."
+        )
+    for worker in (worker for worker in workers if worker.state == "unresponsive"):
+        message = f"A job is blocking the event loop of worker {worker.label}."
+        yield _problem("worker_unresponsive", message, f"See `echomq workers stacks {worker.label}`.")
+    outboxes = [worker.outbox for worker in workers if worker.outbox is not None]
+    if any(status.error or status.failed or status.lag > MAX_OUTBOX_LAG_S for status in outboxes):
+        yield _problem("outbox_stalled", "Jobs are not leaving the outbox.", "See `echomq doctor`.")
+
+
+def _check_deferrals(facts: QueueFacts) -> Iterator[HealthFinding]:
+    if (key := facts.backlog.corrupt_key) is not None:
+        hint = "Another application may have overwritten it. Delete the key, and enqueue the lane's jobs again."
+        yield _problem("lane_corrupt", f"Workers skip a lane, because its key {key!r} has the wrong type.", hint)
+    for deferred, job in facts.deferred:
+        task, cause, is_problem = deferred.task, deferred.cause, is_stuck(deferred, job, facts.workers or ())
+        subject, cure = f"Jobs of {task or 'the queue'}", cause.describe_cure(task)
+        if is_problem:
+            message, hint = f"{subject} cannot run, because {cause.describe()}.", f"To fix this, {cure}."
+        else:
+            message = f"{subject} wait for another worker, because {cause.describe()}."
+            hint = f"If this lasts, {cure}."
+        yield HealthFinding(
+            "jobs_deferred", message, hint, is_problem, job_id=str(job.job_id), task=task, reason=cause.reason.code
+        )
+
+
+def _check_schedules(facts: QueueFacts, now_ms: int) -> Iterator[HealthFinding]:
+    for schedule in facts.schedules:
+        task = peek_task_name(schedule.payload) if schedule.state(now_ms - _SKIPPED_AFTER_MS) == "due" else None
+        if (
+            task
+            and facts.workers
+            and schedule.source is None
+            and not any(knows_task(each, task) for each in facts.workers)
+        ):
+            cause = DeferCause(DeferReason.UNKNOWN_TASK)
+            message = f"Schedule {schedule.name} is overdue, because no worker knows its task {task}."
+            hint = f"To fix this, {cause.describe_cure(task)}."
+            yield HealthFinding("schedule_overdue", message, hint, is_problem=True, task=task, reason=cause.reason.code)
+        elif (finding := assess_schedule(facts.info.name, schedule, now_ms)) is not None:
+            yield finding
+
+
+def _check_jobs(facts: QueueFacts) -> Iterator[HealthFinding]:
+    info = facts.info
+    for job, worker in long_jobs(info, facts.workers or ()):
+        if (age_s := _age_s(job.started_at, info)) > 2 * facts.longest_runs.get(job.task, 0):
+            message = f"Job {job.job_id} has run for {format_rough_duration(age_s)}"
+            is_unusual = job.task in facts.longest_runs
+            message += f", far longer than others of {job.task or 'the queue'}." if is_unusual else "."
+            hint = f"See `echomq workers stacks {worker.label}`, and give the task a `timeout`."
+            yield HealthFinding("hung_job" if is_unusual else "long_job", message, hint, is_unusual)
+    failed, completed = sum(each.failed for each in facts.recent), sum(each.completed for each in facts.recent)
+    if failed >= max(completed, _MIN_FAILURES):
+        message = f"{failed:,} of {failed + completed:,} attempts have failed in the last {RECENT_MINUTES} minutes."
+        yield _problem("jobs_failing", message, f"See `echomq job errors {info.name}`.")
+    elif info.retrying and not (info.active and completed):
+        yield HealthFinding(
+            "jobs_retrying",
+            f"{pluralize(info.retrying, 'job')} will be retried.",
+            f"See `echomq job errors {info.name}`.",
+        )
+    if (wait_s := facts.backlog.oldest_wait or 0) > MAX_WAIT_S and not facts.is_paused:
+        message = f"A job has been ready for {format_rough_duration(int(wait_s))}."
+        is_paced = completed and (facts.limits.rate or facts.limits.lane_rate)
+        hint = "Ask `echomq job why` about a pending job, then add workers or raise the limit that it names."
+        yield HealthFinding("long_wait", message, hint, not is_paced)
+
+
+def _check_limits(facts: QueueFacts) -> Iterator[HealthFinding]:
+    info, limits, pending, oldest = facts.info, facts.limits, facts.backlog.pending, facts.oldest_blocked
+    if limits.max_backlog and pending + info.blocked >= limits.max_backlog:
+        yield _problem("backlog_full", "New jobs are rejected.", "Add workers, or raise `max_backlog`.")
+    if info.concurrency is not None and info.active >= info.concurrency:
+        yield HealthFinding("at_limit", "The queue is at its concurrency limit.")
+    if limits.limited_until_ms and pending:
+        yield HealthFinding("rate_limited", "The queue is at its rate limit.")
+    if limits.throttled_lanes and not info.active:
+        yield HealthFinding("lanes_throttled", "The lanes that have jobs are at their rate limits.")
+    if oldest is None:
+        return
+    is_late = _age_s(oldest.record.enqueued_at or info.now, info) > MAX_WAIT_S
+    if any(reason.code == "behind_dead_job" for reason in oldest.reasons):
+        hint = f"See `echomq job why {oldest.record.job_id}`."
+        yield HealthFinding("order_blocked", "A dead or cancelled job holds back an ordered key.", hint, is_late)
+    elif is_late or not info.active:
+        message = f"A limit or a pause of their task holds back {pluralize(info.blocked, 'job')}."
+        yield HealthFinding("jobs_blocked", message, f"See `echomq job list {info.name} blocked`.")
+
+
+def _check_losses(marks: Sequence[Mark], now_ms: int) -> Iterator[HealthFinding]:
+    for mark in reversed(marks):
+        if mark.lost_from_ms is not None and (age_s := (now_ms - mark.at_ms) // 1000) < _LOSS_IS_SHOWN_S:
+            message = f"By {from_unix_ms(mark.at_ms):%H:%M} UTC, {describe_loss(mark.lost_from_ms)}."
+            hint = "Enqueue the lost work again, and check the server's persistence with `echomq doctor`."
+            yield HealthFinding("data_lost", message, hint, age_s < _LOSS_IS_PROBLEM_S)
+
+
+def _check_clock(marks: Sequence[Mark], now_ms: int) -> Iterator[HealthFinding]:
+    jumps = [mark for mark in marks if mark.jump_ms]
+    for mark in reversed(jumps):
+        if not mark.jump_ms or not 0 <= (age_s := (now_ms - mark.at_ms) // 1000) < _LOSS_IS_SHOWN_S:
+            continue
+        # A jump that was taken back is marked with the false time, and must not be reported again when that comes.
+        if mark.jump_ms > 0 and any(0 < mark.at_ms - back.at_ms <= -(back.jump_ms or 0) for back in jumps):
+            continue
+        message = f"By {from_unix_ms(mark.at_ms):%H:%M} UTC, {describe_jump(mark.jump_ms)}."
+        hint = "Check its time synchronization. Purging stops for an hour, but results and history may have expired."
+        yield HealthFinding("clock_jumped", message, hint, age_s < _LOSS_IS_PROBLEM_S)
+
+
+def _problem(code: str, message: str, hint: str) -> HealthFinding:
+    return HealthFinding(code, message, hint, is_problem=True)
+
+
+def _age_s(moment: datetime, info: QueueInfo) -> int:
+    return int((info.now - moment).total_seconds())

@@ -1,0 +1,340 @@
+"""Merge what the shards of a queue report, so that the inspector and its callers see one queue."""
+
+import heapq
+from collections import Counter
+from collections.abc import AsyncIterator, Awaitable, Callable, Sequence
+from datetime import UTC, datetime
+from itertools import pairwise
+from typing import Final
+
+from msgspec.structs import replace
+
+from echomq._utils.clock import from_unix_ms
+from echomq._utils.validation import check_number
+from echomq.engine.session.runner_aio import AsyncCallRunner, run_or_raise
+from echomq.errors import InvalidOptionError, ServerError
+from echomq.features.admin.inspection.queues import (
+    MAX_RANKED_LANES,
+    Backlog,
+    LaneStats,
+    LaneStatsPage,
+    QueueTotals,
+    earliest,
+    enqueued_at_ms,
+    lane_stats,
+    seconds_since,
+)
+from echomq.features.admin.inspection.usage import LaneUsageReport, describe_usage
+from echomq.features.history.budget import ServerMemory
+from echomq.features.limits.aio import AsyncLimitStore
+from echomq.features.limits.reports import LaneLimitInfo, QueueLimitInfo
+from echomq.features.queue_clients.reconcile_aio import AsyncLaneIndexer, find_miscounts
+from echomq.features.sharding.directory_aio import AsyncShardDirectory
+from echomq.features.sharding.layout import ShardLayout
+from echomq.protocol.gates.calls import count_blocked
+from echomq.protocol.gates.records import BlockedJobs
+from echomq.protocol.ids import JobId
+from echomq.protocol.keys import LaneName, QueueKeys, check_lane
+from echomq.protocol.lanes.calls import IDLE_LANES, get_lane, lanes, waiting
+from echomq.protocol.lanes.records import LaneInfo, WaitingLane
+from echomq.protocol.maintenance.records import MiscountedLane
+from echomq.protocol.monitoring.calls import MAX_PERIODS_WITH_ALL_TASKS, read_series
+from echomq.protocol.monitoring.usage import USAGE_MINUTES, UsageSummary, usage_period
+from echomq.protocol.queries.calls import count_lanes_ahead, get_job, overview
+from echomq.protocol.queries.records import Overview, StoredJob
+from echomq.protocol.retention.calls import measure_records
+from echomq.protocol.retention.records import RETAINED_KINDS, QueueMemory
+from echomq.protocol.schedules.calls import list_schedules
+from echomq.protocol.schedules.records import StoredSchedule
+from echomq.protocol.search.calls import count_scheduled, estimate_jobs
+from echomq.protocol.search.records import ScheduledCounts
+from echomq.protocol.series import MINUTE_MS, covering_periods, minute_period
+from echomq.protocol.sizes import MAX_BATCH_SIZE
+
+_LANES_PER_BATCH: Final = 500  # Blocks the server for about 5 ms, and an exporter pipelines several batches.
+_MIN_LANES_PER_SHARD: Final = 100
+_SCHEDULES_PER_SHARD: Final = 200
+_MAX_IDLE_REQUESTS: Final = 20
+
+
+class AsyncMergedQueue:
+    """Reads the shards that a queue has on the server, whatever the application declares.
+
+    It remembers their number, so create one for each reading. `read_servers` returns the memory of their servers.
+    """
+
+    def __init__(
+        self,
+        runner: AsyncCallRunner,
+        directory: AsyncShardDirectory,
+        read_servers: Callable[[Sequence[QueueKeys]], Awaitable[list[ServerMemory]]],
+        queue: str,
+    ) -> None:
+        self._runner = runner
+        self._directory = directory
+        self._read_servers = read_servers
+        self._queue = queue
+        self._layout: ShardLayout | None = None
+
+    async def list_keys(self) -> Sequence[QueueKeys]:
+        """Return the keys of each shard."""
+        return (await self._load_layout()).shards
+
+    async def memory(self) -> QueueMemory:
+        """Estimate the memory that the records of finished work take."""
+        return merge_memory(await run_or_raise(self._runner, [*map(measure_records, await self.list_keys())]))
+
+    async def servers(self) -> list[ServerMemory]:
+        """Return the memory of each server that holds a shard."""
+        return await self._read_servers(await self.list_keys())
+
+    async def limits(self) -> QueueLimitInfo:
+        """Return the limits of the queue and the defaults of its lanes."""
+        return await AsyncLimitStore(self._runner, await self._load_layout()).read_queue()
+
+    async def lane_limits(self, names: Sequence[LaneName]) -> dict[str, LaneLimitInfo]:
+        """Return the limits that apply to lanes, by their names as strings."""
+        return await AsyncLimitStore(self._runner, await self._load_layout()).read_lanes(names)
+
+    async def next_schedules(self) -> list[StoredSchedule]:
+        """Return the schedules that are due soonest in each shard."""
+        calls = [list_schedules(keys, limit=_SCHEDULES_PER_SHARD) for keys in await self.list_keys()]
+        return [schedule for page in await run_or_raise(self._runner, calls) for schedule in page.schedules]
+
+    async def count_scheduled(self, *, max_exact: int = 10_000) -> ScheduledCounts:
+        """Return how many of the queue's scheduled jobs are retrying, sleeping or awaiting.
+
+        Args:
+            max_exact: The number of scheduled jobs to examine in each shard, soonest first. If more than 1,000 others
+                follow, their share is estimated from a sample. `count` is always exact.
+        """
+        check_number("max_exact", max_exact)
+        shards = await self.list_keys()
+        sizes = await run_or_raise(self._runner, [estimate_jobs(keys) for keys in shards])
+        calls = []
+        for keys, size in zip(shards, sizes, strict=True):
+            bounds = sorted({*range(0, min(size.scheduled, max_exact + 1), MAX_BATCH_SIZE), size.scheduled})
+            calls += [count_scheduled(keys, start=start, count=stop - start) for start, stop in pairwise(bounds)]
+        counts = await run_or_raise(self._runner, calls, pipeline_size=len(shards))
+        return ScheduledCounts(*map(sum, zip(*counts, strict=True)))
+
+    async def find_row(self, job_id: JobId) -> StoredJob | None:
+        """Return a job's row from whichever shard has it."""
+        rows = await run_or_raise(self._runner, [get_job(keys, job_id) for keys in await self.list_keys()])
+        return next((row for row in rows if isinstance(row, StoredJob)), None)
+
+    async def miscounted_lanes(self) -> list[MiscountedLane]:
+        """Return lanes whose count of active jobs is wrong, which other client implementations can cause.
+
+        Workers and `repair` correct the counts. This returns at most 500 lanes per shard, and skips shards with more
+        than 10,000 active jobs.
+        """
+        return await find_miscounts(self._runner, await self.list_keys())
+
+    async def totals(self) -> QueueTotals:
+        """Return the part of `QueueInfo` that takes two requests per shard."""
+        await self._update_index()
+        parts = await self._overviews()
+        now = from_unix_ms(parts[0].now_ms)
+        assert now is not None
+        return QueueTotals(
+            name=self._queue,
+            paused=all(part.paused for part in parts),
+            concurrency=sum(part.concurrency or 0 for part in parts) or None,
+            shards=len(parts),
+            active=sum(part.active for part in parts),
+            scheduled=sum(part.scheduled for part in parts),
+            due=sum(part.due for part in parts),
+            dead=sum(part.dead for part in parts),
+            cancelled=sum(part.cancelled for part in parts),
+            cancellations=sum(part.cancellations for part in parts),
+            completed=sum(part.completed for part in parts),
+            blocked=sum(part.blocked for part in parts),
+            dead_lettered=sum(part.failed for part in parts),
+            lanes=sum(part.lanes for part in parts),
+            now=now,
+        )
+
+    async def _update_index(self) -> None:
+        """Update the index of lanes, which other implementations do not maintain. With many lanes, only the newest."""
+        await AsyncLaneIndexer(self._runner, await self.list_keys()).advance()
+
+    async def scan_backlog(self) -> AsyncIterator[Backlog]:
+        """Yield a cumulative snapshot after about every 500 lanes, and at least one. The last is complete."""
+        indexer = AsyncLaneIndexer(self._runner, await self.list_keys())
+        await indexer.advance()
+        async for snapshot in self._scan_index():
+            if indexer.is_done:
+                yield snapshot
+                continue
+            # The index may lack lanes. Yield an early figure, finish the index, and scan again if that is needed.
+            yield replace(snapshot, is_complete=False)
+            if await indexer.finish() or snapshot.is_complete:
+                async for corrected in self._scan_index():
+                    yield corrected
+                return
+
+    async def _scan_index(self) -> AsyncIterator[Backlog]:
+        """Page through the indexed lanes of all shards at once, and yield the running totals after each page."""
+        parts = dict(zip(await self.list_keys(), await self._overviews(), strict=True))
+        now_ms = max(part.now_ms for part in parts.values())
+        without_lane = sum(part.pending for part in parts.values())
+        lane_count = sum(part.lanes for part in parts.values())
+        ready = {keys: part.pending + part.due + part.expired + part.due_maintenance for keys, part in parts.items()}
+        since_ms = earliest(part.since_ms for part in parts.values())
+        in_lanes = paused = scanned = 0
+        corrupt_key: str | None = None
+        ranked: list[WaitingLane] = []
+        cursors: dict[QueueKeys, bytes | None] = {keys: None for keys, part in parts.items() if part.lanes}
+        while True:
+            limit = max(_LANES_PER_BATCH // max(len(cursors), 1), _MIN_LANES_PER_SHARD)
+            calls = [waiting(keys, after=after, limit=limit, top=MAX_RANKED_LANES) for keys, after in cursors.items()]
+            batches = dict(zip(cursors, await run_or_raise(self._runner, calls), strict=True))
+            for keys, batch in batches.items():
+                in_lanes += batch.count
+                paused += batch.paused
+                scanned += batch.lanes
+                corrupt_key = corrupt_key or batch.corrupt_key
+                ready[keys] += batch.count - batch.paused - batch.limited
+                since_ms = earliest([since_ms, batch.since_ms])
+                ranked += (lane for lane in batch.top if lane.info.depth)
+            cursors = {keys: batch.after for keys, batch in batches.items() if batch.after is not None}
+            ranked.sort(key=lambda lane: lane.info.lane)
+            largest = heapq.nlargest(MAX_RANKED_LANES, ranked, key=lambda lane: lane.info.depth)
+            slowest = heapq.nsmallest(MAX_RANKED_LANES, ranked, key=lambda lane: lane.since_ms or now_ms)
+            ranked = [*{lane.info.lane: lane for lane in largest + slowest}.values()]  # No other can still rank.
+            yield Backlog(
+                pending=without_lane + in_lanes,
+                pending_in_lanes=in_lanes,
+                pending_in_paused_lanes=paused,
+                runnable=sum(_count_runnable(parts[keys], count) for keys, count in ready.items()),
+                oldest_wait=seconds_since(since_ms, now_ms),
+                lanes_scanned=scanned,
+                lanes_total=max(lane_count, scanned) if cursors else scanned,
+                largest_lanes=tuple(lane_stats(lane, now_ms) for lane in largest),
+                slowest_lanes=tuple(lane_stats(lane, now_ms) for lane in slowest),
+                is_complete=not cursors,
+                corrupt_key=corrupt_key,
+            )
+            if not cursors:
+                return
+
+    async def lane(self, name: LaneName, now_ms: int) -> LaneStats:
+        """Read one lane from its shard."""
+        keys, after = (await self._load_layout()).for_lane(name), _just_before(check_lane(name))
+        info = await self.lane_info(name)
+        batch = await self._runner.run(waiting(keys, after=after, limit=1, top=1))
+        since_ms = earliest(lane.since_ms for lane in batch.top if lane.info.lane == info.lane)
+        return lane_stats(WaitingLane(info, since_ms or enqueued_at_ms(info)), now_ms)
+
+    async def lane_info(self, name: LaneName) -> LaneInfo:
+        """Return a lane's counts, settings and first job."""
+        return await self._runner.run(get_lane((await self._load_layout()).for_lane(name), name))
+
+    async def count_blocked(self, name: LaneName) -> BlockedJobs:
+        """Count a lane's jobs that wait for the limits of their tasks."""
+        return await self._runner.run(count_blocked((await self._load_layout()).for_lane(name), name))
+
+    async def lane_usage(self, minutes: int, limit: int, now_ms: int) -> LaneUsageReport:
+        """Rank the lanes by worker time, and read the backlog of each from its shard."""
+        layout, current, summary = await self._load_layout(), now_ms // MINUTE_MS, UsageSummary()
+        first = current - minutes + 1
+        if minutes > USAGE_MINUTES:
+            first -= first % 60
+        for period in await self._read_usage(covering_periods(first, current)):
+            summary.merge(period)
+        names = heapq.nsmallest(limit, summary.lanes, key=lambda name: (-summary.lanes[name].time_us, name))
+        infos = await run_or_raise(self._runner, [get_lane(layout.for_lane(name), name) for name in names])
+        blocked = await run_or_raise(self._runner, [count_blocked(layout.for_lane(name), name) for name in names])
+        backlogs, recent = [*zip(infos, blocked, strict=True)], []
+        has_backlog = any(info.depth or jobs.count for info, jobs in backlogs)
+        if has_backlog and not all(part.paused for part in await self._overviews()):
+            recent = await self._read_usage([minute_period(current - age) for age in range(USAGE_MINUTES)])
+        return describe_usage(summary, backlogs, recent, since=datetime.fromtimestamp(first * 60, UTC), now_ms=now_ms)
+
+    async def _read_usage(self, periods: Sequence[bytes]) -> list[UsageSummary]:
+        keys = (await self.list_keys())[0]  # The first shard has the statistics of the whole queue.
+        names, size = [*map(usage_period, periods)], MAX_PERIODS_WITH_ALL_TASKS
+        calls = [read_series(keys, names[start : start + size], task=None) for start in range(0, len(names), size)]
+        return [UsageSummary.decode(records) for batch in await run_or_raise(self._runner, calls) for records in batch]
+
+    async def lanes_ahead(self, name: LaneName) -> int:
+        """Return how many lanes go first because this one has had its share of worker time."""
+        return await self._runner.run(count_lanes_ahead((await self._load_layout()).for_lane(name), name))
+
+    async def lanes(self, prefix: str, cursor: str | None, limit: int, now_ms: int) -> LaneStatsPage:
+        """Return a page of lanes: first those with jobs, by name across all shards, then the idle ones shard by shard.
+
+        The cursor is `live:<next name>` in the first section, and `<shard>:<that shard's cursor>` in the second.
+        """
+        shards = await self.list_keys()
+        section, separator, position = ("live:" if cursor is None else str(cursor)).partition(":")
+        if not separator or section not in ("live", *map(str, range(len(shards)))):
+            raise InvalidOptionError("cursor", cursor, "the `cursor` of the previous page")
+        if cursor is None:
+            await self._update_index()
+        found: list[LaneStats] = []
+        if section == "live":
+            live, following = await self._live_lanes(max(prefix, position), limit)
+            live = [lane for lane in live if lane.info.depth or lane.info.in_flight]
+            found = [lane_stats(lane, now_ms) for lane in live if lane.info.lane.startswith(prefix)]
+            if following is not None and following.startswith(prefix):
+                return LaneStatsPage(tuple(found), f"live:{following}")
+            section, position = "0", IDLE_LANES
+        shard, shard_count = int(section), len(shards)
+        for _ in range(_MAX_IDLE_REQUESTS + shard_count):
+            keys = shards[shard]
+            # With a full page, look ahead to find out whether another one follows.
+            try:
+                page = await self._runner.run(lanes(keys, cursor=position, limit=max(limit - len(found), 1)))
+            except ServerError as error:
+                if "the cursor must be" in str(error):
+                    raise InvalidOptionError("cursor", cursor, "the `cursor` of the previous page") from error
+                raise
+            matching = [info for info in page.lanes if info.lane.startswith(prefix)]
+            idle = [lane_stats(WaitingLane(info, enqueued_at_ms(info)), now_ms) for info in matching]
+            if len(found) + len(idle) > limit:
+                break
+            found += idle
+            shard, position = (shard + 1, IDLE_LANES) if page.cursor is None else (shard, page.cursor)
+            if shard == shard_count:
+                return LaneStatsPage(tuple(found), None)
+        return LaneStatsPage(tuple(found), f"{shard}:{position}")
+
+    async def _live_lanes(self, first: str, limit: int) -> tuple[list[WaitingLane], str | None]:
+        """Return up to `limit` (at most 999) lanes with jobs from the name `first` on, and the name of the next."""
+        after = _just_before(first.encode(errors="replace"))
+        calls = [waiting(keys, after=after, limit=limit + 1, top=limit + 1) for keys in await self.list_keys()]
+        found = [lane for batch in await run_or_raise(self._runner, calls) for lane in batch.top]
+        found.sort(key=lambda lane: lane.info.lane)
+        return found[:limit], found[limit].info.lane if len(found) > limit else None
+
+    async def _overviews(self) -> list[Overview]:
+        return await run_or_raise(self._runner, [overview(keys, exact=True) for keys in await self.list_keys()])
+
+    async def _load_layout(self) -> ShardLayout:
+        self._layout = self._layout or await self._directory.load_stored(self._queue)
+        return self._layout
+
+
+def merge_memory(shards: Sequence[QueueMemory]) -> QueueMemory:
+    """Add up the shards of a queue."""
+    return QueueMemory(
+        {kind: sum(shard.sizes[kind] for shard in shards) for kind in RETAINED_KINDS},
+        dict(sum((Counter(shard.results) for shard in shards), Counter[str]()).most_common()),
+        max(shard.budget or 0 for shard in shards) or None,
+        {kind: sum(shard.dropped[kind] for shard in shards) for kind in RETAINED_KINDS},
+        shards[0].failed_ms,
+        any(shard.keeps_results for shard in shards),
+    )
+
+
+def _count_runnable(shard: Overview, ready: int) -> int:
+    return 0 if shard.paused else min(ready, shard.startable or ready)
+
+
+def _just_before(name: bytes) -> bytes | None:
+    """Return an exclusive lower bound that admits `name` and no UTF-8 string before it."""
+    if not name or not name[-1]:
+        return name[:-1] or None
+    return name[:-1] + bytes([name[-1] - 1, 0xFF])

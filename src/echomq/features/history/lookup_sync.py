@@ -1,0 +1,114 @@
+# Generated from lookup_aio.py by tools/generate_sync.py. Do not edit.
+"""Look up jobs by id."""
+
+from collections.abc import Callable, Iterable
+from dataclasses import replace
+
+from echomq.engine.session.runner_sync import SyncCallRunner
+from echomq.errors import InvalidOptionError
+from echomq.features.history.record import JobRecord, record_from_completion, record_from_result, record_from_row
+from echomq.features.queue_clients.base_sync import pin, router_of
+from echomq.features.queue_clients.jobs_sync import Jobs
+from echomq.features.transactions.deferred import Outbox
+from echomq.features.transactions.sync import find_or_send
+from echomq.protocol import Failed, Finished
+from echomq.protocol.ids import JobId
+from echomq.protocol.keys import QueueKeys
+from echomq.protocol.queries.calls import get_tombstone
+from echomq.protocol.queries.records import StoredJob
+from echomq.protocol.results.calls import read_history
+from echomq.serialization.history import decode_completions
+
+
+class History:
+    """Reads job records. Returned by `EchoMQ.ahistory` (asyncio) or `EchoMQ.history`.
+
+    Methods make as many small requests as they need, so they never block the server for long, and their results are
+    not atomic snapshots. They can raise `ConnectionFailedError`, `OutcomeUnknownError` and `ServerError`.
+    """
+
+    def __init__(
+        self,
+        get_jobs: Callable[[str], Jobs],
+        get_foreign_jobs: Callable[[str], Jobs],
+        list_queues: Callable[[], list[str]],
+        known_queues: Callable[[], Iterable[str]],
+        get_outbox: Callable[[], Outbox | None] = lambda: None,
+    ) -> None:
+        self._get_jobs = get_jobs
+        self._get_foreign_jobs = get_foreign_jobs  # Needs no settings, so the queue may be another application's.
+        self._list_queues = list_queues
+        self._known_queues = known_queues
+        self._get_outbox = get_outbox
+
+    def get(self, job_id: JobId | str, *, queues: Iterable[str] | None = None) -> JobRecord | None:
+        """Return a job in any state. One that is still in the transactional outbox is sent first.
+
+        Args:
+            job_id: The id of the job.
+            queues: The queues to search. By default, the queues of the application's tasks are searched first, and then
+                all other registered queues.
+
+        Returns:
+            The job, or None if it was removed, has been dropped from the history or never existed.
+
+        Raises:
+            ValidationError: The id is malformed.
+        """
+        job_id = JobId.parse(job_id)
+        if isinstance(queues, str):
+            raise InvalidOptionError("queues", queues, "a list of queue names")
+        names = None if queues is None else list(queues)
+        return find_or_send(job_id, lambda: self._find(job_id, names), self._get_outbox())
+
+    def _find(self, job_id: JobId, queues: list[str] | None) -> JobRecord | None:
+        first = sorted(self._known_queues()) if queues is None else queues
+        record = find_job(job_id, [self._get_jobs(queue) for queue in first])
+        if record is None and queues is None:
+            others = [self._get_foreign_jobs(name) for name in self._list_queues() if name not in first]
+            record = find_job(job_id, others)
+        return record
+
+
+def find_job(job_id: JobId, queues: list[Jobs]) -> JobRecord | None:
+    """Return a job in any state from the first of these queues that has it."""
+    # Reading a row or a result is cheap, so try those in every queue before searching whole histories.
+    for queue in queues:
+        jobs = pin(queue, [router_of(queue).locate_job(job_id)])
+        if isinstance(row := jobs.get_job(job_id), StoredJob):
+            return record_from_row(jobs.queue, row)
+        if isinstance(finished := jobs.get_result(job_id), Finished):
+            record = find_completed(jobs, job_id) or record_from_result(jobs.queue, finished)
+            return replace(record, result=finished.result or record.result)
+        if isinstance(finished, Failed):
+            row = router_of(jobs).runner.run(get_tombstone(jobs.keys, job_id))
+            if isinstance(row, StoredJob):  # Its id may have been used again since.
+                return find_completed(jobs, job_id) or record_from_row(jobs.queue, row)
+    for queue in queues:
+        if (completed := find_completed(queue, job_id)) is not None:
+            return completed
+    return None
+
+
+def find_completed(jobs: Jobs, job_id: JobId) -> JobRecord | None:
+    """Return a job's most recent record in the history of one queue."""
+    router = router_of(jobs)
+    for keys in router.list_keys():
+        if found := search_history(router.runner, keys, {job_id}):
+            return found[job_id]
+    return None
+
+
+def search_history(runner: SyncCallRunner, keys: QueueKeys, job_ids: set[JobId]) -> dict[JobId, JobRecord]:
+    """Return the most recent records of up to 1,000 jobs."""
+    found: dict[JobId, JobRecord] = {}
+    before = None
+    while missing := sorted(job_ids - found.keys()):
+        page = runner.run(read_history(keys, limit=len(missing), before=before, job_ids=missing))
+        for batch in page.batches:
+            for job_id, completion in decode_completions(batch):
+                if job_id in job_ids and job_id not in found:
+                    found[job_id] = record_from_completion(keys.queue, job_id, completion)
+        if (before := page.before) is None:
+            break
+    return found

@@ -1,0 +1,181 @@
+"""Read and write the limits of a queue and its lanes, over all of its shards.
+
+Each shard keeps the last `app.limits()` declaration, and only the limits that differ from it are written. An operator's
+change therefore survives restarts, until the code changes that same limit.
+"""
+
+import logging
+import math
+from collections.abc import Callable, Iterable, Mapping, Sequence
+from typing import Any, Final
+
+from echomq._utils.clock import SYSTEM_CLOCK
+from echomq.engine.session.runner_aio import AsyncCallRunner, run_or_raise
+from echomq.errors import EchoMQError, ServerError
+from echomq.features.limits.options import DeclaredLimits, LimitChanges
+from echomq.features.limits.reports import (
+    LaneLimitInfo,
+    QueueLimitInfo,
+    TaskLimitInfo,
+    describe_changes,
+    lane_limit_calls,
+    merge_lane_limits,
+    merge_queue_limits,
+    merge_task_rules,
+    queue_limit_calls,
+    share_of,
+)
+from echomq.features.sharding.directory_aio import AsyncShardDirectory
+from echomq.features.sharding.layout import ShardLayout
+from echomq.protocol.call import Call
+from echomq.protocol.declarations.calls import declare
+from echomq.protocol.gates.calls import advance_gates, get_task_rules, set_task_rule
+from echomq.protocol.keys import LaneName, QueueKeys, lane_name
+from echomq.protocol.limits.calls import (
+    get_limits,
+    get_max_backlog,
+    recheck_lanes,
+)
+from echomq.protocol.limits.records import KEEP, Keep, LimitsUpdated
+from echomq.protocol.queues.calls import declared_limits
+from echomq.protocol.sizes import MAX_BATCH_SIZE
+
+_PRODUCER_RETRY_S: Final = 10.0
+
+_log: Final = logging.getLogger("echomq.worker")
+
+
+class AsyncLimitStore:
+    """Implements the methods for limits of the jobs and lanes clients. Values must have been validated."""
+
+    def __init__(self, runner: AsyncCallRunner, layout: ShardLayout) -> None:
+        self._runner = runner
+        self._layout = layout
+
+    async def read_queue(self) -> QueueLimitInfo:
+        """Return the limits of the queue and the defaults of its lanes."""
+        shards = self._layout.shards
+        calls: list[Call[Any]] = [declared_limits(shards[0]), *map(get_limits, shards), *map(get_max_backlog, shards)]
+        declared, *parts = await run_or_raise(self._runner, calls)
+        return merge_queue_limits(parts[: len(shards)], parts[len(shards) :], DeclaredLimits.decode(declared))
+
+    async def read_lanes(self, lanes: Sequence[LaneName]) -> dict[str, LaneLimitInfo]:
+        """Return the limits of lanes."""
+        by_shard: dict[QueueKeys, list[str]] = {}
+        for lane in lanes:
+            by_shard.setdefault(self._layout.for_lane(lane), []).append(lane_name(lane))
+        found: dict[str, LaneLimitInfo] = {}
+        for keys, names in by_shard.items():
+            for start in range(0, len(names), MAX_BATCH_SIZE):
+                batch = names[start : start + MAX_BATCH_SIZE]
+                calls: list[Call[Any]] = [get_limits(keys, batch), get_max_backlog(keys, batch)]
+                limits, backlog = await run_or_raise(self._runner, calls)
+                found |= {lane.lane: merge_lane_limits(limits, backlog, lane) for lane in limits.lanes}
+        return found
+
+    async def read_tasks(self) -> list[TaskLimitInfo]:
+        """Return the rules of tasks."""
+        return merge_task_rules(await run_or_raise(self._runner, [*map(get_task_rules, self._layout.shards)]))
+
+    async def write_task(self, task: str, changes: LimitChanges, *, paused: bool | Keep = KEEP) -> bool:
+        """Change an operator's rule for a task, unblock the jobs that it now admits, and return whether it differed."""
+        shards, calls = self._layout.shards, []
+        for index, keys in enumerate(shards):
+            shares: dict[str, Any] = {name: share_of(value, index, len(shards)) for name, value in changes.items()}
+            calls.append(set_task_rule(keys, task, paused=paused, **shares))
+        is_changed = any(await run_or_raise(self._runner, calls))
+        while shards:
+            verdicts = await run_or_raise(self._runner, [advance_gates(keys, [(task, None)]) for keys in shards])
+            shards = tuple(keys for keys, verdict in zip(shards, verdicts, strict=True) if verdict.more)
+        return is_changed
+
+    async def write(
+        self, queue: LimitChanges, lanes: Mapping[str, LimitChanges], *, shards: Sequence[QueueKeys] | None = None
+    ) -> None:
+        """Change limits on these shards, or else on all. None removes a limit."""
+        targets = self._layout.shards if shards is None else shards
+        lane_calls = [
+            call
+            for lane, changes in lanes.items()
+            if (home := self._layout.for_lane(lane)) in targets
+            for call in lane_limit_calls(home, lane, changes)
+        ]
+        # Overrides come first, so that a new default never holds back a lane that is exempt from it.
+        await run_or_raise(self._runner, lane_calls)
+        count = len(self._layout.shards)
+        calls = [(keys, call) for keys in targets for call in queue_limit_calls(keys, queue, keys.shard % count, count)]
+        verdicts = await run_or_raise(self._runner, [call for _, call in calls])
+        for (keys, _), verdict in zip(calls, verdicts, strict=True):
+            needs_recheck = isinstance(verdict, LimitsUpdated) and verdict.needs_recheck
+            while needs_recheck:
+                needs_recheck = (await self._runner.run(recheck_lanes(keys))).needs_recheck
+
+
+class AsyncLimitDeclarer:
+    """Stores the limits that an application declares.
+
+    Each shard remembers the declaration that it last received. Only limits that differ from it are written, so a
+    restart keeps what an operator has changed, and a limit that is removed from the code is removed from the server.
+    While live workers have another declaration in effect, only a shard that has lost its limits is written.
+
+    Attributes:
+        declared: The declarations by queue.
+    """
+
+    def __init__(
+        self,
+        runner: AsyncCallRunner,
+        directory: AsyncShardDirectory,
+        declared: Mapping[str, DeclaredLimits],
+        due_at: Callable[[], dict[str, float]],
+    ) -> None:
+        self._runner = runner
+        self._directory = directory
+        self._due_at = due_at  # When the current session's producers next have to store a queue's limits.
+        self.declared = declared
+
+    async def before_enqueue(self, queues: Iterable[str]) -> None:
+        """Store limits that affect producers, once per session. A failure does not fail the enqueue."""
+        due_at = self._due_at()
+        for queue in self.declared.keys() & queues if self.declared else ():
+            if due_at.get(queue, 0) > SYSTEM_CLOCK.monotonic():
+                continue
+            try:
+                if self.declared[queue].affects_producers:
+                    await self.store(queue)
+            except EchoMQError as error:
+                level = logging.WARNING if isinstance(error, ServerError) else logging.DEBUG
+                _log.log(level, "Queue %s: failed to store the declared limits: %s", queue, error)
+                due_at[queue] = SYSTEM_CLOCK.monotonic() + _PRODUCER_RETRY_S
+            else:
+                due_at[queue] = math.inf
+
+    async def store(self, queue: str, shard: int | None = None) -> None:
+        """Bring one shard of a queue, or else all, up to date. Idempotent."""
+        if (declared := self.declared.get(queue)) is None:
+            return
+        layout = self._directory.checked().get(queue) or await self._directory.load(
+            queue, lambda layout: layout.shards[shard or 0]
+        )
+        shards = layout.shards if shard is None else [layout.shards[shard]]
+        encoded = declared.encode()
+        stored = await run_or_raise(self._runner, [declared_limits(keys) for keys in shards])
+        for keys, previous in zip(shards, stored, strict=True):
+            if previous == encoded or (previous and await self._is_superseded(keys, declared)):
+                continue
+            changes, lanes = declared.changes_since(DeclaredLimits.decode(previous))
+            await AsyncLimitStore(self._runner, layout).write(changes, lanes, shards=[keys])
+            # Written last, so that nobody relies on limits that are not stored yet.
+            await self._runner.run(declared_limits(keys, encoded))
+            if changes or lanes:
+                where = f" on shard {keys.shard}" if layout.only is None else ""
+                _log.info("Queue %s: stored the declared limits%s (%s)", queue, where, describe_changes(changes, lanes))
+
+    async def _is_superseded(self, keys: QueueKeys, limits: DeclaredLimits) -> bool:
+        """Return whether the declaration in effect is that of live workers with other code."""
+        own = limits.to_declared(keys.queue)
+        try:
+            (in_effect,) = await self._runner.run(declare(keys.namespace, [own]))
+        except EchoMQError:  # Another cluster node has the answer. The stored limits apply until it is back.
+            return True
+        return in_effect is not None and in_effect.version != own.version

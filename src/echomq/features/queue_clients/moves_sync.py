@@ -1,0 +1,88 @@
+# Generated from moves_aio.py by tools/generate_sync.py. Do not edit.
+"""Move jobs to another queue by copying and removing them. See docs/protocol/moves.md."""
+
+from collections.abc import Callable, Mapping, Sequence
+
+from echomq._utils.errors import MissingKeyError
+from echomq.engine.session.encryption import transfer_copy
+from echomq.engine.session.runner_sync import SyncCallRunner, run_or_raise
+from echomq.errors import EchoMQError
+from echomq.features.queue_clients.base_sync import router_of
+from echomq.features.queue_clients.jobs_sync import Jobs
+from echomq.protocol.ids import JobId
+from echomq.protocol.keys import QueueKeys
+from echomq.protocol.moves.calls import JobCopy, accept_move, begin_move, finish_move, get_move, list_moves
+from echomq.protocol.states import StoredState
+from echomq.serialization.encryption import Keyring
+
+
+def move_jobs(
+    runner: SyncCallRunner,
+    keyring: Keyring,
+    source: QueueKeys,
+    state: StoredState,
+    jobs: Mapping[JobId, tuple[QueueKeys, JobId] | None],
+) -> list[object]:
+    """Move those of the jobs that are in `state`, and return the verdicts of `begin_move`.
+
+    `jobs` has the queue and the id for each copy, or None to only continue a move that has begun. A job whose copy
+    cannot be stored does not hold up the others. Its error is raised at the end.
+    """
+    verdicts = runner.run_all([begin_move(source, job_id, state, to) for job_id, to in jobs.items()])
+    copies: dict[JobId, JobCopy] = {}
+    unreadable = []
+    for job_id, verdict in zip(jobs, verdicts, strict=True):
+        if isinstance(verdict, JobCopy):
+            try:
+                copies[job_id] = transfer_copy(keyring, job_id, verdict)
+            except MissingKeyError as error:  # A process that has the key finishes this move.
+                unreadable.append(error)
+    # An error is no reason to revive a job: its copy may have been stored, or another client may store it.
+    stored = runner.run_all([accept_move(copy) for copy in copies.values()])
+    copied = [job_id for job_id, reply in zip(copies, stored, strict=True) if not isinstance(reply, EchoMQError)]
+    removed = runner.run_all([finish_move(source, job_id, copies[job_id].job_id) for job_id in copied])
+    for reply in (*stored, *removed, *unreadable):
+        if isinstance(reply, EchoMQError):
+            raise reply
+    return [*verdicts]
+
+
+def finish_moves(runner: SyncCallRunner, keyring: Keyring, source: QueueKeys) -> int:
+    """Complete the unfinished moves out of a queue, and return the number of jobs.
+
+    It is harmless if the client that began them is still running. A job that fails does not hold up the others. Its
+    error is raised at the end.
+    """
+    failures: list[EchoMQError] = []
+    count, after = 0, None
+    while job_ids := runner.run(list_moves(source, after=after)):
+        after = job_ids[-1]
+        try:
+            verdicts = move_jobs(runner, keyring, source, StoredState.DEAD, dict.fromkeys(job_ids))
+        except EchoMQError as error:
+            verdicts = [error]
+        count += sum(isinstance(verdict, JobCopy) for verdict in verdicts)
+        failures += [verdict for verdict in verdicts if isinstance(verdict, EchoMQError)]
+    if failures:
+        raise failures[0]
+    return count
+
+
+def find_copy(runner: SyncCallRunner, sources: Sequence[QueueKeys], job_id: JobId) -> JobCopy | None:
+    """Return the copy of a job that was moved out of one of these queues within the last day."""
+    copies = run_or_raise(runner, [get_move(keys, job_id) for keys in sources])
+    return next(filter(None, copies), None)
+
+
+def describe_move(
+    get_jobs: Callable[[str], Jobs],
+    list_queues: Callable[[], list[str]],
+    job_id: JobId,
+    queue: str | None,
+) -> str | None:
+    """Tell an operator where a missing job is now, if it was moved out of this queue, or out of any."""
+    for name in [queue] if queue else list_queues():
+        router = router_of(get_jobs(name))
+        if copy := find_copy(router.runner, router.list_keys(), job_id):
+            return f"{job_id} was moved to queue {copy.target.queue}, where it is job {copy.job_id}"
+    return None

@@ -1,0 +1,169 @@
+"""Delete the waiting jobs of a queue or a lane, or the records of finished ones, in batches.
+
+Blocked jobs go first, because deleting the jobs ahead of them would let them start. Each loop ends after about as many
+jobs as were there when it began, because producers may enqueue faster than it deletes. A final step fails the
+workflows that have lost a node, whose callers would otherwise wait for a worker to notice.
+"""
+
+import logging
+import math
+from collections import Counter, defaultdict
+from collections.abc import Awaitable, Callable, Sequence
+from heapq import heappop, heappush
+from typing import Any, Final
+
+from echomq.engine.session.runner_aio import AsyncCallRunner, run_or_raise
+from echomq.features.queue_clients.advance_aio import apply_change
+from echomq.protocol.call import Call
+from echomq.protocol.jobs.calls import remove_in_state
+from echomq.protocol.jobs.records import Removed
+from echomq.protocol.keys import QueueKeys
+from echomq.protocol.lanes.calls import depth, gdrain, lanes
+from echomq.protocol.queries.calls import overview
+from echomq.protocol.queues.calls import drain
+from echomq.protocol.records import Drained
+from echomq.protocol.retention.calls import drop_failures, drop_records, list_failures
+from echomq.protocol.retention.records import DroppedFailures, Failure, FailurePage, FailureSource, RetainedKind
+from echomq.protocol.search.calls import scan_jobs
+from echomq.protocol.search.records import ScanPosition, ScanSource
+from echomq.protocol.sizes import MAX_BATCH_SIZE, PIPELINE_SIZE
+from echomq.protocol.states import StoredState
+from echomq.serialization.envelope import peek_task_name
+
+_MAX_BATCHES: Final = 10_000
+_MAX_LOGGED_IDS: Final = 100
+_MAX_CANDIDATES: Final = 100_000
+_CANDIDATES_PER_CALL: Final = 100
+
+_log: Final = logging.getLogger("echomq.retention")
+
+
+async def purge_queue(runner: AsyncCallRunner, keys: QueueKeys, *, schedule: bool) -> int:
+    """Delete the blocked and pending jobs of a queue, with `schedule` also the scheduled ones, and count them."""
+    count = await _remove_blocked(runner, keys)
+    sizes = await runner.run(overview(keys))
+    size = sizes.pending + (sizes.scheduled if schedule else 0)
+    calls, cursor = [(drain(keys, schedule=schedule), size)], None
+    while True:  # All lanes are listed first, because emptying one can make the next page skip another.
+        page = await runner.run(lanes(keys, cursor=cursor, limit=MAX_BATCH_SIZE))
+        calls += [(gdrain(keys, info.lane), info.depth) for info in page.lanes if info.depth]
+        if (cursor := page.cursor) is None:
+            break
+    count += await _repeat(runner, calls)
+    await apply_change(runner, keys, count)
+    return count
+
+
+async def purge_lane(runner: AsyncCallRunner, keys: QueueKeys, lane: str) -> int:
+    """Delete the blocked and pending jobs that a lane has on a queue, and count them."""
+    count = await _remove_blocked(runner, keys, lane)
+    count += await _repeat(runner, [(gdrain(keys, lane), await runner.run(depth(keys, lane)))])
+    await apply_change(runner, keys, count)
+    return count
+
+
+async def _remove_blocked(runner: AsyncCallRunner, keys: QueueKeys, lane: str = "") -> int:
+    count, left = 0, (await runner.run(overview(keys))).blocked
+    after: ScanPosition | None = ScanPosition()
+    while left > 0 and after is not None:
+        batch = await runner.run(scan_jobs(keys, ScanSource.BLOCKED, lane=lane, after=after))
+        calls = [remove_in_state(keys, job.job_id, StoredState.SCHEDULED) for job in batch.jobs]
+        verdicts = await run_or_raise(runner, calls, pipeline_size=MAX_BATCH_SIZE)
+        count += sum(isinstance(verdict, Removed) for verdict in verdicts)
+        left, after = left - batch.examined, batch.after
+    return count
+
+
+async def _repeat(runner: AsyncCallRunner, calls: Sequence[tuple[Call[Drained], int]]) -> int:
+    """Run each call until it has deleted the given number of jobs or finds no more, and return the total."""
+    count = 0
+    while calls:
+        verdicts = await run_or_raise(runner, [call for call, _ in calls], pipeline_size=PIPELINE_SIZE)
+        count += sum(verdict.count for verdict in verdicts)
+        pairs = zip(calls, verdicts, strict=True)
+        calls = [(call, left - done.count) for (call, left), done in pairs if done.more and left > done.count]
+    return count
+
+
+async def shrink(
+    run: Callable[[Call[Any]], Awaitable[Any]], keys: QueueKeys, kind: RetainedKind, keep_bytes: int
+) -> int:
+    """Drop the oldest records of a queue until the rest fit, and return their number."""
+    if kind == "dead":
+        return await _shrink_failures(run, keys, keep_bytes)
+    skip, counts, ids = 0, Counter[str](), defaultdict[str, list[str]](list)
+    for _ in range(_MAX_BATCHES):
+        dropped = await run(drop_records(keys, kind, keep_bytes=keep_bytes, skip=skip))
+        if (dropped.count, dropped.skip) == (0, skip):
+            break
+        skip = dropped.skip
+        counts[dropped.task] += dropped.count
+        ids[dropped.task] += dropped.ids[: _MAX_LOGGED_IDS - len(ids[dropped.task])]
+    for task, count in (+counts).items():
+        subject = f"{kind} of task {task}" if task else kind
+        named = f", starting with {' '.join(ids[task])}" if ids[task] else ""
+        _log.info("Queue %s: dropped %s (%d) to free memory%s", keys.queue, subject, count, named)
+    return counts.total()
+
+
+async def _shrink_failures(run: Callable[[Call[Any]], Awaitable[Any]], keys: QueueKeys, keep_bytes: int) -> int:
+    count, scan = 0, _FailureScan(keys)
+    for _ in range(_MAX_BATCHES):
+        scan.add(await run(scan.next_call()))
+        failures, start = scan.take_earliest(), 0
+        while batch := failures[start : start + _CANDIDATES_PER_CALL]:
+            dropped = await run(drop_failures(keys, batch, keep_bytes=keep_bytes))
+            if not dropped.examined:
+                return count
+            _log_dropped(keys.queue, dropped)
+            count, start = count + len(dropped.jobs) + len(dropped.workflows), start + dropped.examined
+        if not scan.sources:
+            if scan.forgotten_from_ms == math.inf:
+                break
+            scan = _FailureScan(keys)
+    return count
+
+
+class _FailureScan:
+    """Puts the pages of a queue's failures in the order of failure.
+
+    An index by time would miss the jobs that base clients dead-letter. But no job dies before its id is minted, so the
+    earliest failures are usually known after the first pages of dead jobs.
+    """
+
+    def __init__(self, keys: QueueKeys) -> None:
+        self.sources: list[FailureSource] = ["workflows", "dead"]
+        self.forgotten_from_ms = math.inf
+        self._keys = keys
+        self._heap: list[Failure] = []
+        self._after, self._bound_ms = b"", 0
+
+    def next_call(self) -> Call[FailurePage]:
+        return list_failures(self._keys, self.sources[0], self._after)
+
+    def add(self, page: FailurePage) -> None:
+        for failure in page.failures:
+            heappush(self._heap, failure)
+        if len(self._heap) > 2 * _MAX_CANDIDATES:
+            self._heap = sorted(self._heap)[:_MAX_CANDIDATES]
+            self.forgotten_from_ms = min(self.forgotten_from_ms, self._heap[-1].failed_at_ms)
+        self._after, self._bound_ms = page.after, page.bound_ms
+        if not page.after:
+            del self.sources[0]
+
+    def take_earliest(self) -> list[Failure]:
+        """Remove and return those that no unread or forgotten failure precedes."""
+        until_ms, earliest = min(self._bound_ms if self.sources else math.inf, self.forgotten_from_ms), []
+        while self._heap and self._heap[0].failed_at_ms <= until_ms:
+            earliest.append(heappop(self._heap))
+        return earliest
+
+
+def _log_dropped(queue: str, dropped: DroppedFailures) -> None:
+    groups = defaultdict[str, list[str]](list)
+    for job_id, payload in dropped.jobs.items():
+        groups[f"dead jobs of task {task}" if (task := peek_task_name(payload)) else "dead jobs"].append(job_id)
+    for workflow_id, name in dropped.workflows.items():
+        groups[f"failed workflows named {name}"].append(workflow_id)
+    for subject, ids in groups.items():
+        _log.warning("Queue %s: dropped %s to free memory: %s", queue, subject, " ".join(ids))

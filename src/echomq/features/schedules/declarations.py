@@ -1,0 +1,164 @@
+"""Keeps a schedule from `@app.cron` or `@app.every` registered, unless other workers' version of it has precedence.
+
+During a deploy, old and new workers can disagree about a schedule. Each declares its version under some names, called
+*subjects*, and the server chooses the version that is *in effect* for each. An *epoch* rises whenever that choice
+changes. `wiring/declarations.py` renews the declarations periodically, and calls `update` and `reconcile_schedules`.
+"""
+
+import asyncio
+import logging
+from collections.abc import Sequence
+
+from msgspec import Struct
+from msgspec.structs import replace
+
+from echomq._utils.errors import NoPermissionError, WrongTypeError
+from echomq.engine.session.encryption import encrypt_call
+from echomq.engine.session.session import Session
+from echomq.engine.worker.log import LOG
+from echomq.engine.worker.service import PeriodicService
+from echomq.features.queue_clients.base_aio import router_of
+from echomq.features.schedules.aio import AsyncSchedules, register_schedules
+from echomq.features.schedules.scheduler import ScheduleFilter
+from echomq.protocol import NewSchedule
+from echomq.protocol.declarations.calls import digest
+from echomq.protocol.declarations.records import Declared, InEffect
+from echomq.protocol.keys import QueueKeys
+from echomq.protocol.schedules.calls import confirm_schedules, hand_over_schedule, register_schedule
+from echomq.protocol.schedules.records import ScheduleChange, ScheduleVersion
+from echomq.protocol.sizes import MAX_BATCH_SIZE
+from echomq.serialization.encryption import Keyring
+
+
+class DeclaredSchedule(Struct):
+    """A schedule from this worker's code.
+
+    Attributes:
+        new: Its settings.
+        keys: The queue that stores it.
+        subjects: `schedule <queue> <name>`, and `task <task> <name>`, which identifies it if its queue changes.
+        in_effect: The server's choice for each subject if this version has won them all, otherwise empty.
+        rival: The declaration that is in effect instead, if any.
+        registered_epoch: The epoch in which this worker last registered it, or 0.
+    """
+
+    new: NewSchedule
+    keys: QueueKeys
+    subjects: Sequence[Declared]
+    in_effect: Sequence[InEffect] = ()
+    rival: InEffect | None = None
+    registered_epoch: int = 0
+
+    @property
+    def _epoch(self) -> int:
+        return max(found.epoch for found in self.in_effect)
+
+    @property
+    def is_elsewhere(self) -> bool:
+        """Whether the declaration in effect stores the schedule under another queue or name."""
+        return self.rival is not None and self.rival.location != self.subjects[0].location
+
+    @property
+    def version(self) -> str:
+        """A digest of its settings and its place."""
+        return self.subjects[0].version
+
+    def update(self, found: Sequence[InEffect], schedule_filter: ScheduleFilter) -> None:
+        """Take in the declarations that are in effect for its subjects."""
+        queue, name, previous = self.keys.queue, self.new.name, self.rival
+        self.rival = next((item for item in found if item.version != self.version), None)
+        self.in_effect = () if self.rival else found
+        # Either release may fire a schedule that has stayed in place, so that a rollback leaves no gap.
+        names = schedule_filter.declared
+        (names.discard if self.is_elsewhere else names.add)(name)
+        if self.rival is not None and previous is None:
+            other_queue, _, other_name = self.rival.location.split("/")
+            LOG.log(
+                logging.WARNING if self.is_elsewhere else logging.INFO,
+                "Queue %s: schedule %s is superseded by workers with other code, which declare it as %s in queue %s;"
+                " unless this is a deployment, give each its own name or namespace",
+                *(queue, name, other_name, other_queue),
+            )
+
+    async def register(
+        self, client: AsyncSchedules, session: Session, schedule_filter: ScheduleFilter, *, is_outdated: bool
+    ) -> bool:
+        """Register it if necessary, and once at startup in case the rules of its time zone have changed.
+
+        Returns:
+            Whether the server has refused it, because a later declaration is in effect.
+        """
+        if not self.in_effect or (self._epoch == self.registered_epoch and not is_outdated):
+            return False
+        queue, name, epoch, state = self.keys.queue, self.new.name, self._epoch, b""
+        await router_of(client).check_count()
+        # A new worker that finds its version in place has nothing to take over.
+        if epoch != self.registered_epoch and (is_outdated or self.registered_epoch):
+            for found in sorted(self.in_effect, key=lambda found: found.epoch):
+                if found.previous_location not in ("", found.location):
+                    state = await self._hand_over(session, found.previous_location, found.epoch) or state
+        new = replace(self.new, version=ScheduleVersion(self.version, epoch, state))
+        (verdict,) = await register_schedules(client, [new])
+        if verdict.change is ScheduleChange.SUPERSEDED:
+            return True
+        if verdict.change is not ScheduleChange.KEPT:
+            is_lost = self.registered_epoch and verdict.change is ScheduleChange.CREATED
+            LOG.log(
+                logging.WARNING if is_lost else logging.INFO,
+                "Queue %s: schedule %s %s (declared in %s%s)",
+                queue,
+                name,
+                "was missing on the server and has been restored" if is_lost else verdict.change,
+                new.source,
+                ", paused" if verdict.next_at_ms is None else "",
+            )
+        self.registered_epoch = epoch
+        schedule_filter.reset()
+        return False
+
+    async def _hand_over(self, session: Session, location: str, epoch: int) -> bytes:
+        """Delete the schedule from its previous location, and return its next run and pause state to carry over."""
+        queue, index, name = location.split("/")
+        keys = QueueKeys(queue, self.keys.namespace, int(index))
+        try:
+            return await session.aio.run(hand_over_schedule(keys, name, epoch=epoch))
+        except (NoPermissionError, WrongTypeError) as error:  # Its workers stop firing it when they next renew.
+            LOG.warning("Queue %s: cannot take over the next run and pause of schedule %s: %s", queue, name, error)
+            return b""
+
+
+def declare_schedule(
+    new: NewSchedule, keys: QueueKeys, identities: Sequence[tuple[str, str]], keyring: Keyring
+) -> DeclaredSchedule:
+    """Declare a schedule by queue and name, and also by task, so that it is recognized after a change of queue."""
+    location = f"{keys.queue}/{keys.shard}/{new.name}"
+    # A digest of the plain arguments would let anyone test a guess, and would not change with the encryption key.
+    version = digest([location, *encrypt_call(keyring, register_schedule(keys, new)).args])
+    subjects = [f"schedule {keys.queue} {new.name}", *(f"task {task} {name}" for task, name in identities)]
+    return DeclaredSchedule(new, keys, [Declared(subject, version, location) for subject in subjects])
+
+
+async def reconcile_schedules(
+    schedules: Sequence[DeclaredSchedule],
+    client: AsyncSchedules,
+    session: Session,
+    schedule_filter: ScheduleFilter,
+    renewal: PeriodicService,
+) -> None:
+    """Register those of a client's schedules that are missing or outdated. `renewal` finds out which are in effect."""
+    versions = [(schedule.new.name, schedule.version) for schedule in schedules if schedule.in_effect]
+    outdated: set[str] = set()
+    for start in range(0, len(versions), MAX_BATCH_SIZE):
+        call = confirm_schedules(client.keys, dict(versions[start : start + MAX_BATCH_SIZE]))
+        outdated.update(await session.aio.run(call))
+    if any(schedule.registered_epoch and schedule.new.name in outdated for schedule in schedules):
+        await renewal.run_batch_now()  # Other code may have taken over since the last renewal.
+
+    async def register(schedule: DeclaredSchedule) -> None:
+        if await schedule.register(client, session, schedule_filter, is_outdated=schedule.new.name in outdated):
+            renewal.trigger()
+
+    steps = map(register, schedules)
+    for error in await asyncio.gather(*steps, return_exceptions=True):  # A corrupt record must not block others.
+        if error is not None:
+            raise error

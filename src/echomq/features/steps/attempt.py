@@ -1,0 +1,285 @@
+"""Connects the durable steps of an attempt to its job, to its output and to the server.
+
+`Context` gets a step runner (`aio.py`) from here whenever a task makes a durable call. The runners of an attempt share
+one `Replay`, their state in memory, and read and write the job's *journal*, the stored outcomes of its steps.
+"""
+
+import threading
+from abc import ABC, abstractmethod
+from functools import partial
+from typing import Final
+
+from msgspec.structs import replace
+
+from echomq.engine.tasks.retry import Backoff, RetryPolicy
+from echomq.engine.worker.ack.history import RecordedSteps
+from echomq.engine.worker.attempt.outcome import (
+    DeferAction,
+    EndAttempt,
+)
+from echomq.engine.worker.job import ActiveBatch, ActiveJob, QueueResources
+from echomq.features.output.chunks import encode_chunk_value
+from echomq.features.output.writer import OutputChange, OutputChannel, OutputWriter
+from echomq.features.steps import aio as async_steps
+from echomq.features.steps import sync as sync_steps
+from echomq.features.steps.aio import MAX_WORKFLOW_WAIT_MS
+from echomq.features.steps.replay import JournalReply, Replay, build_checkpoint, may_finish_steps
+from echomq.features.workflows.handle import WorkflowBackend
+from echomq.features.workflows.queue_aio import AsyncWorkflows
+from echomq.protocol.ids import JobId
+from echomq.protocol.keys import QueueKeys
+from echomq.protocol.output.records import LOG
+from echomq.protocol.steps.calls import load_journal, save_step
+from echomq.protocol.steps.records import Journal, NewRecord, Record, RecordKind, Suspension
+from echomq.protocol.workflows.records import WorkflowState
+from echomq.serialization.tags import TypeRegistry
+
+_NO_TYPES: Final = TypeRegistry()
+
+
+class _StepState(RecordedSteps):
+    """The steps of one attempt. Only the process that runs the handler has the `replay`."""
+
+    replay: Replay | None = None
+    last_outcome: Record | None = None
+    """The latest outcome that this attempt has stored."""
+
+    def resists_cancellation(self) -> bool:
+        """Return whether a cancellation has to wait for a step. A task process that uses steps may always be in one."""
+        return self.records is not None if self.replay is None else bool(self.replay.branches.running)
+
+    def needs_cleanup(self) -> bool:
+        return self.records is not None
+
+    def is_resumable(self) -> bool:
+        return self.replay is not None
+
+    def check_return(self, job: ActiveJob) -> None:
+        if self.replay is not None and self.replay.interruption is not None and job.is_leased:
+            raise self.replay.interruption
+
+
+class StepBackend(ABC):
+    """Creates the step runners. Subclasses decide how their requests reach the server."""
+
+    _always_loads_journal = False
+
+    def __init__(self, workflow_backend: WorkflowBackend, keys: QueueKeys, backoff: Backoff) -> None:
+        self._backoff = backoff
+        self._workflow_backend = workflow_backend
+        self.keys = keys
+        self._lock = threading.Lock()
+
+    @property
+    @abstractmethod
+    def stopping(self) -> bool:
+        """Whether the worker is shutting down."""
+
+    def steps(self, job: ActiveJob) -> sync_steps.SyncStepRunner:
+        """Return the synchronous runner of a job's steps."""
+        children = partial(self._workflow_backend.children, self.keys, job.job_id)
+        request = partial(self.request_journal, job)
+        return sync_steps.SyncStepRunner(self._replay(job), request, children, lambda: self.stopping)
+
+    def asteps(self, job: ActiveJob) -> async_steps.AsyncStepRunner:
+        """Return the asynchronous runner of a job's steps."""
+        children = partial(self._workflow_backend.achildren, self.keys, job.job_id)
+        request = partial(self.arequest_journal, job)
+        return async_steps.AsyncStepRunner(self._replay(job), request, children, lambda: self.stopping)
+
+    def checkpoint(self, job: ActiveJob, data: bytes) -> None:
+        """Replace the checkpoint. A lost lease only shows in `Context.cancelled`."""
+        record, owner = self._begin_checkpoint(job, data)
+        self.request_journal(job, record)
+        self._end_checkpoint(job, record, owner)
+
+    async def acheckpoint(self, job: ActiveJob, data: bytes) -> None:
+        """Asynchronous version of `checkpoint`."""
+        record, owner = self._begin_checkpoint(job, data)
+        await self.arequest_journal(job, record)
+        self._end_checkpoint(job, record, owner)
+
+    def _begin_checkpoint(self, job: ActiveJob, data: bytes) -> tuple[NewRecord, str]:
+        """Return the record, and the owner whose output it makes final. A `Replay` would slow down a short job."""
+        if self._workflow_backend.middleware.transactions.list_open():
+            self._replay(job).check_committed("checkpoint")
+        record, replay = build_checkpoint(job, data), _find_replay(job)
+        owner = "" if replay is None else replay.output.find_checkpoint_owner()
+        self._change_output(job, OutputChange("checkpoint", owner, record.value))
+        return record, owner
+
+    def _end_checkpoint(self, job: ActiveJob, record: NewRecord, owner: str) -> None:
+        job.checkpoint_data, job.has_saved_checkpoint = record.value, True
+        self._change_output(job, OutputChange("keep", owner))
+
+    def conclude(self, job: ActiveJob, error: BaseException) -> BaseException:
+        """Return the exception that decides the outcome of an attempt whose handler has raised `error`."""
+        return self.steps(job).conclude(error) if _uses_steps(job) else error
+
+    async def aconclude(self, job: ActiveJob, error: BaseException) -> BaseException:
+        """Asynchronous version of `conclude`."""
+        return await self.asteps(job).conclude(error) if _uses_steps(job) else error
+
+    def _state(self, job: ActiveJob) -> _StepState:
+        with self._lock:
+            if (state := job.find(_StepState)) is None:
+                job.attachments.append(state := _StepState())
+            return state
+
+    def _record_journal(self, job: ActiveJob, written: NewRecord | None, reply: JournalReply) -> None:
+        """Keep the records of a reply on the job. After progress, earlier attempts no longer count toward its limit."""
+        if not isinstance(reply, Journal):
+            return
+        if written is not None and written.is_progress and job.retries:
+            job.earlier = job.earlier._replace(uncounted=job.token - 1)
+        if written is None or written.kind is not RecordKind.CHECKPOINT:
+            if written is not None and written.is_progress and job.earlier.rate_limits:
+                job.earlier = job.earlier._replace(rate_limits=0)
+            if (state := self._state(job)).records is None:
+                state.records = {}
+            for record in (*reply.steps, *reply.signals):
+                state.records[record.kind is RecordKind.SIGNAL, record.name] = record
+                if written is not None and record.kind.is_outcome:
+                    state.last_outcome = record
+
+    def _replay(self, job: ActiveJob) -> Replay:
+        state = self._state(job)
+        with self._lock:
+            if state.replay is None:
+                types, policy = _NO_TYPES, RetryPolicy()
+                if job.request is not None:
+                    types, policy = job.request.definition.schema.types, job.request.definition.policy
+                policy = replace(policy, max_attempts=job.max_attempts, backoff=policy.backoff or self._backoff)
+                backend, change_output = self._workflow_backend, partial(self._change_output, job)
+                state.replay = Replay(
+                    job, backend.with_handles(types), policy, backend.middleware.transactions, change_output
+                )
+                if job.token == 1 and not self._always_loads_journal:
+                    state.replay.journal = Journal()  # A first attempt has no stored steps.
+            return state.replay
+
+    def _chunk(self, job: ActiveJob, type_name: str, value: object) -> OutputChange:
+        if type_name == LOG:
+            value = job.secrets.hide(value)
+        data = encode_chunk_value(value, _NO_TYPES if job.request is None else job.request.definition.schema.types)
+        replay = _find_replay(job)
+        return OutputChange("emit", "", data, type_name) if replay is None else replay.output.chunk(type_name, data)
+
+    @abstractmethod
+    def _change_output(self, job: ActiveJob, change: OutputChange) -> None: ...
+
+    @abstractmethod
+    def request_journal(self, job: ActiveJob, record: NewRecord | None) -> JournalReply:
+        """Store a record, or load the journal if given None."""
+
+    @abstractmethod
+    async def arequest_journal(self, job: ActiveJob, record: NewRecord | None) -> JournalReply:
+        """Store a record, or load the journal if given None."""
+
+
+class LocalStepBackend(StepBackend):
+    """For jobs in the worker process. Their output passes through here, because a chunk belongs to the running step."""
+
+    def __init__(
+        self, queue: QueueResources, output: OutputChannel, workflow_backend: WorkflowBackend, backoff: Backoff
+    ) -> None:
+        super().__init__(workflow_backend, queue.keys, backoff)
+        self._queue = queue
+        self._output = output
+
+    @property
+    def stopping(self) -> bool:
+        """Whether the worker is shutting down."""
+        return self._queue.is_stopping
+
+    def emit(self, job: ActiveJob, type_name: str, value: object) -> None:
+        """Buffer a chunk for a job, or for each job of a batch, and wait while a buffer is full."""
+        for writer in self._output.apply(job, self._chunk(job, type_name, value)):
+            writer.make_room()
+
+    async def aemit(self, job: ActiveJob, type_name: str, value: object) -> None:
+        """Asynchronous version of `emit`."""
+        await self.achange_output(job, self._chunk(job, type_name, value))
+
+    async def achange_output(self, job: ActiveJob, change: OutputChange) -> None:
+        """Buffer a change, and wait while a buffer is full."""
+        for writer in self._output.apply(job, change):
+            if writer.is_full:
+                await writer.amake_room()
+
+    def _change_output(self, job: ActiveJob, change: OutputChange) -> None:
+        if job.attachments or isinstance(job, ActiveBatch):  # Any other job has no output to change.
+            self._output.apply(job, change)
+
+    def request_journal(self, job: ActiveJob, record: NewRecord | None) -> JournalReply:
+        """Store a record, or load the journal if given None."""
+        queue = self._queue
+        reply: JournalReply = "lost"
+        for member in job.members:  # The checkpoint of a batch is that of each of its jobs.
+            if record is not None and (output := member.find(OutputWriter)):
+                output.flush(partial(_is_stopped, member))  # A stored step never emits its output again.
+            request = _after_last_outcome(member, record)
+            reply = sync_steps.request_journal(
+                queue.sync_runner, queue.keys, member, request, max_bytes=queue.max_payload_bytes
+            )
+            if reply == "lost":
+                member.lease.reject_update()
+            self._record_journal(member, record, reply)
+        return reply
+
+    async def arequest_journal(self, job: ActiveJob, record: NewRecord | None) -> JournalReply:
+        """Store a record, or load the journal if given None."""
+        queue = self._queue
+        reply: JournalReply = "lost"
+        for member in job.members:
+            if record is not None and (output := member.find(OutputWriter)):
+                await output.aflush(partial(_is_stopped, member))
+            request = _after_last_outcome(member, record)
+            reply = await async_steps.request_journal(
+                queue.runner, queue.keys, member, request, max_bytes=queue.max_payload_bytes
+            )
+            if reply == "lost":
+                member.lease.reject_update()
+            self._record_journal(member, record, reply)
+        return reply
+
+
+async def end_steps(queue: QueueResources, workflows: AsyncWorkflows, job: ActiveJob) -> bool:
+    """Cancel the workflows of a job that is ending, and return whether it has undos to run.
+
+    Raises:
+        EndAttempt: The job has to wait until a workflow has stopped.
+    """
+    journal = await queue.runner.run(load_journal(queue.keys, job.job_id).from_primary())
+    for step in journal.steps:
+        if step.kind is not RecordKind.WORKFLOW:
+            continue
+        workflow_id = JobId.from_server(step.value)
+        if (info := await workflows.get(workflow_id)) is not None and info.state is WorkflowState.RUNNING:
+            mark = NewRecord(step.name, step.kind, step.value, revival=journal.revivals + 1, is_progress=False)
+            # A retry continues the workflow.
+            await queue.run(save_step, job.job_id, job.token, mark, queue.max_payload_bytes)
+            await workflows.cancel(workflow_id)
+            due_ms = journal.now_ms + MAX_WORKFLOW_WAIT_MS
+            wait = Suspension(step.name, due_ms, workflows=(str(workflow_id),), is_cleanup=True)
+            raise EndAttempt(DeferAction(MAX_WORKFLOW_WAIT_MS, wait=wait))
+    return bool(journal.outstanding or journal.unsettled)
+
+
+def _after_last_outcome(job: ActiveJob, record: NewRecord | None) -> NewRecord | None:
+    """Make a write depend on the last stored outcome. That covers the earlier ones, which replicate first."""
+    if record is None or (state := job.find(_StepState)) is None:
+        return record
+    return replace(record, after=state.last_outcome)
+
+
+def _find_replay(job: ActiveJob) -> Replay | None:
+    return None if (state := job.find(_StepState)) is None else state.replay
+
+
+def _uses_steps(job: ActiveJob) -> bool:
+    return job.earlier.ending is not None or _find_replay(job) is not None
+
+
+def _is_stopped(job: ActiveJob) -> bool:
+    return not may_finish_steps(job)

@@ -1,0 +1,515 @@
+# Generated from aio.py by tools/generate_sync.py. Do not edit.
+"""Implements `ctx.step`, `ctx.sleep` and the other durable calls, which `Context` documents.
+
+Each call looks up its name in the job's *journal*, the outcomes that earlier attempts have stored. If it is not there,
+the call does its work and stores the outcome. This module does the I/O, and `Replay` holds the state and the rules.
+
+A *branch* is an asyncio task or thread that calls steps. One that has to wait is *parked* until no other is in a step.
+Then the job is *suspended*: the attempt ends, and a later one runs the task again from the top.
+"""
+
+import asyncio
+import logging
+import math
+from collections.abc import Callable, Collection, Iterator, Mapping, Sequence
+from contextlib import contextmanager, suppress
+from functools import partial
+from typing import Any, Final, NoReturn
+
+from msgspec.structs import replace
+
+from echomq._utils.clock import SYSTEM_CLOCK
+from echomq._utils.errors import MissingKeyError, OutOfMemoryError
+from echomq.engine.session.runner_sync import SyncCallRunner
+from echomq.engine.session.waits import SyncWaits
+from echomq.engine.tasks.context import CURRENT_STEP, RunningStep, Signal
+from echomq.engine.tasks.retry import ControlFlow, Snooze
+from echomq.engine.worker.attempt.state import Event
+from echomq.engine.worker.job import ActiveJob
+from echomq.errors import DurabilityError, EchoMQError, WorkflowFailedError
+from echomq.features.steps.exceptions import FailedCalls
+from echomq.features.steps.iteration import create_iteration, identify_item
+from echomq.features.steps.replay import JournalReply, Replay, may_finish_steps
+from echomq.features.steps.undo import StepCall
+from echomq.features.workflows.submission_sync import SyncChildWorkflows
+from echomq.protocol.ids import JobId
+from echomq.protocol.keys import QueueKeys
+from echomq.protocol.records import Updated
+from echomq.protocol.steps.calls import load_journal, save_step
+from echomq.protocol.steps.records import (
+    IN_BRANCH,
+    SMALL_VALUE_BYTES,
+    Journal,
+    JournalFull,
+    NewRecord,
+    Record,
+    RecordKind,
+    StepFinished,
+    StepMissing,
+    Suspension,
+    UndoChange,
+    undo_name,
+)
+from echomq.protocol.workflows.calls import start_child
+from echomq.protocol.workflows.records import WorkflowState
+from echomq.serialization.durable import OVERSIZED_RESULT, describe_shape, return_hint
+from echomq.serialization.values import ValueCodec
+
+_RETRY_DELAY_S: Final = 0.1
+_MIN_POLL_S: Final = 0.002
+_MAX_POLL_S: Final = 0.1
+_FULL_SERVER_WAIT_MS: Final = 5_000
+_RECHECK_MS: Final = 2_000
+"""How often a parked branch looks for its signal or workflow while other branches keep the job running."""
+MAX_WORKFLOW_WAIT_MS: Final = 86_400_000
+"""The end of a workflow wakes the job. In case that is lost, it also checks this often."""
+_REPLIES: Final[dict[type, JournalReply]] = {Updated: Journal(), JournalFull: "full", StepMissing: "missing"}
+_FINISHED_WORK: Final = (RecordKind.RESULT, RecordKind.FAILED, RecordKind.RETRYING, RecordKind.CURSOR, RecordKind.KEYS)
+"""The records that are stored even while they cannot be confirmed, because the work would repeat if the attempt ended.
+
+A checkpoint is not among them, since it may announce work that has yet to start.
+"""
+
+_log: Final = logging.getLogger("echomq.worker")
+
+
+def request_journal(
+    runner: SyncCallRunner, keys: QueueKeys, attempt: ActiveJob, record: NewRecord | None, *, max_bytes: int
+) -> JournalReply:
+    """Store a step or load the journal. The step's work is done, so wait out an outage while the attempt lasts."""
+    while True:
+        try:
+            if record is None:
+                return runner.run(load_journal(keys, attempt.job_id).from_primary())
+            if record.submission is not None:
+                call = start_child(keys, attempt.job_id, attempt.token, record)
+            else:
+                call = save_step(keys, attempt.job_id, attempt.token, record, max_bytes)
+            verdict = runner.run(call)
+            if isinstance(verdict, StepFinished):  # Usually an earlier try stored it, and its reply was lost.
+                journal = runner.run(load_journal(keys, attempt.job_id).from_primary())
+                stored = tuple(step for step in journal.steps if step.name == record.name)
+                return Journal(journal.now_ms, stored) if stored else "missing"
+        except EchoMQError as error:
+            if isinstance(error, DurabilityError) and record is not None and record.kind in _FINISHED_WORK:
+                with suppress(EchoMQError):
+                    runner.run(save_step(keys, attempt.job_id, attempt.token, record, max_bytes).exempt())
+            _wait_to_repeat(attempt, error, outlasts_cancellation=record is not None)
+        else:
+            return verdict if isinstance(verdict, Journal) else _REPLIES.get(type(verdict), "lost")
+
+
+def _wait_to_repeat(attempt: ActiveJob, error: EchoMQError, *, outlasts_cancellation: bool = False) -> None:
+    """Pause before a request is sent again, or raise its error if that is permanent or the attempt is over."""
+    is_stopped = attempt.stop_message is not None and not outlasts_cancellation
+    if is_stopped or not (error.is_transient and may_finish_steps(attempt)):
+        raise error
+    _log.debug("Job %s: a step failed to reach the server, retrying: %s", attempt.job_id, error)
+    SyncWaits.sleep(_RETRY_DELAY_S)
+
+
+def _call_function(job: ActiveJob, step: RunningStep, function: Callable[[], Any]) -> Any:
+    previous = CURRENT_STEP.set(step)
+    try:
+        result = SyncWaits.call_step(function)
+    finally:
+        CURRENT_STEP.reset(previous)
+    # It has returned early. After a cancellation, the job does not continue, and the undo needs any partial result.
+    if step.has_seen_stop and (result is None or job.stop_event is not Event.CANCEL):
+        raise asyncio.CancelledError
+    return result
+
+
+class SyncStepRunner:
+    """Implements `StepRunner`.
+
+    Args:
+        replay: The state of the attempt's steps.
+        request: Stores a step, or loads the journal if given None.
+        get_workflows: Returns the client for the job's workflows.
+        is_stopping: Returns whether the worker is shutting down.
+    """
+
+    def __init__(
+        self,
+        replay: Replay,
+        request: Callable[[NewRecord | None], JournalReply],
+        get_workflows: Callable[[], SyncChildWorkflows],
+        is_stopping: Callable[[], bool],
+    ) -> None:
+        self._replay = replay
+        self._request = request
+        self._get_workflows = get_workflows
+        self._is_stopping = is_stopping
+
+    def step(self, name: str, function: Callable[[], Any], options: Mapping[str, Any]) -> Any:
+        """Return the stored result or raise the final error, after calling the function until there is one."""
+        replay = self._replay
+        with self._enter(name, RecordKind.RESULT):
+            codec = replay.codec(name, return_hint(function))
+            policy = replay.policy.with_options(options) if options else replay.policy
+            call = StepCall(name, function, codec, policy, options.get("undo"), bool(options.get("irreversible")))
+            replay.declare(call, has_options=bool(options))
+            stored = self._find(name, RecordKind.RESULT)
+            record = None if stored is None or replay.is_reopened(stored) else stored
+            if record is None or record.kind is RecordKind.RETRYING:
+                self._check_may_start(name)
+                if record is None or replay.is_due(record):
+                    record = self._call(call, record)
+            while record.kind is RecordKind.RETRYING:
+                self._park(Suspension(name, record.due_ms, is_backoff=True))
+                replay.log_retry(name)
+                record = self._call(call, record)
+            if record.kind is RecordKind.FAILED:
+                raise self._final_error(record)
+            return replay.decode(name, codec, record.value)  # Every attempt gets the same value.
+
+    def _call(self, call: StepCall, previous: Record | None) -> Record:
+        """Call the function of a step or an undo once, and store the outcome."""
+        replay, enclosing, name = self._replay, self._replay.enclosing_step, call.name
+        failure = FailedCalls.parse(previous.value) if previous else FailedCalls(earlier_steps=len(replay.steps))
+        is_last, outer = failure.calls + 1 >= (call.policy.max_attempts or 1), replay.check_committed(name)
+        step = enclosing or RunningStep(replay.attempt, name, failure.calls, is_last, outer)
+        outer_owner = replay.output.enter(name, is_step=True)
+        replay.branches.begin_call(name)
+        try:
+            if call.affects_undos and not replay.is_undoing:
+                where = b"" if replay.branches.is_main else IN_BRANCH
+                declared = NewRecord(undo_name(name), RecordKind.DECLARED, where, is_progress=False)
+                self._save(replace(declared, undo=UndoChange.BEGIN))
+            replay.check_room(name)
+            started_at_ms, is_first = SYSTEM_CLOCK.monotonic_ms(), not replay.has_saved_call
+            try:
+                result = _call_function(replay.attempt, step, call.function)
+            except BaseException as error:
+                if enclosing:
+                    raise
+                outcome = replay.classify_failure(
+                    step, error, call.policy, earlier_steps=failure.earlier_steps, is_first=is_first
+                )
+            else:
+                replay.check_committed(name)
+                value = b"" if call.codec is None else replay.encode(name, call.codec, result)
+                outcome = NewRecord(name, RecordKind.RESULT, value)
+            change = call.change_for(outcome.kind, is_undoing=replay.is_undoing)
+            duration_ms = SYSTEM_CLOCK.monotonic_ms() - started_at_ms
+            record = self._save(replace(outcome, duration_ms=duration_ms, undo=change))
+        finally:
+            replay.branches.calling.pop(name, None)
+            replay.output.leave(name, outer_owner)
+        if record.kind is RecordKind.RESULT:
+            replay.output.finish(name)
+        replay.has_saved_call = True
+        return record
+
+    def _final_error(self, record: Record, error: BaseException | None = None) -> BaseException:
+        replay = self._replay
+        if replay.attempt.starts_once and replay.attempt.stop_event in (Event.TIME_OUT, Event.RELEASE):
+            self._save(replay.mark(record, ends_job=True))  # No later run may hand the error to the task.
+            replay.check_stop()
+        replay.postpone_if_stopped()
+        if replay.is_undoing:
+            # A `TaskGroup` is about to cancel the other branches.
+            self._run_undos_once_reached(before=record.number)
+        elif record.revival:  # It was marked as having ended the job, but the task may handle it this time.
+            self._save(replay.mark(record, ends_job=False))
+        return replay.final_error(record, error)
+
+    def sleep(self, name: str, delay_ms: int | None, due_ms: int) -> None:
+        """Return once the sleep is over."""
+        with self._enter(name, RecordKind.SLEEP):
+            stored = self._find(name, RecordKind.SLEEP)
+            if stored is not None and stored.kind is RecordKind.SLEPT:
+                return
+            self._check_may_start(name)
+            sleep = stored or self._save(NewRecord(name, RecordKind.SLEEP, b"", delay_ms, due_ms))
+            if sleep.due_ms > self._replay.now_ms:
+                self._park(Suspension(name, sleep.due_ms))
+            self._save(NewRecord(name, RecordKind.SLEPT))
+
+    def wait_for_signal(
+        self, name: str, signals: tuple[str, ...], hint: object, delay_ms: int | None, due_ms: int
+    ) -> Signal[Any] | None:
+        """Return the signal, or None once the wait has timed out."""
+        replay = self._replay
+        with self._enter(name, RecordKind.WAIT):
+            codec, wait = replay.codec(name, hint), self._find(name, RecordKind.WAIT)
+            if wait is None or wait.kind is RecordKind.WAIT:
+                self._check_may_start(name)
+                shape = describe_shape(hint).encode()[:SMALL_VALUE_BYTES]
+                wait = wait or self._save(NewRecord(name, RecordKind.WAIT, shape, delay_ms, due_ms))
+                signal = self._take_signal(wait, signals, codec) or self._await_signal(wait, signals, codec)
+                wait = self._save(NewRecord(name, RecordKind.RECEIVED, signal.name.encode() if signal else b""))
+            signal = replay.signals.get(wait.value.decode(errors="replace"))
+            return None if signal is None else Signal(signal.signal_name, replay.decode(name, codec, signal.value))
+
+    def _await_signal(self, wait: Record, names: tuple[str, ...], codec: ValueCodec) -> Record | None:
+        while True:
+            journal = self._load(wait.name)
+            if (signal := self._take_signal(wait, names, codec)) is not None or wait.due_ms <= journal.now_ms:
+                return signal
+            self._park(Suspension(wait.name, wait.due_ms, names, journal.signal_count))
+
+    def wait_for(self, name: str, workflow: Any) -> Any:
+        """Return the result of a child workflow."""
+        replay = self._replay
+        with self._enter(name, RecordKind.WORKFLOW):
+            self._find(name, RecordKind.WORKFLOW)
+            while True:
+                try:
+                    return self._await_workflow(name, workflow)
+                except WorkflowFailedError as error:
+                    raise self._final_error(replay.steps[name], error) from None
+                except MissingKeyError as error:
+                    raise replay.reject(error) from None
+                except OutOfMemoryError:  # Free the slot, because it takes running jobs to make room.
+                    self._park(Suspension(name, replay.now_ms + _FULL_SERVER_WAIT_MS))
+                except EchoMQError as error:
+                    _wait_to_repeat(replay.attempt, error)
+                    self._load(name)  # Only a reply tells a task process that its attempt is over.
+
+    def _await_workflow(self, name: str, workflow: Any) -> Any:
+        replay, workflows = self._replay, self._get_workflows()
+        if (record := replay.steps.get(name)) is None:
+            self._check_may_start(name)
+            replay.check_committed(name)
+            draft_id, submission = workflows.draft(workflow)
+            record = self._save(NewRecord(name, RecordKind.WORKFLOW, draft_id.encode(), submission=submission))
+        workflow_id = JobId.from_server(record.value)
+        info = workflows.get(workflow_id)
+        while info.state is WorkflowState.RUNNING or replay.is_reopened(record):
+            if info.state is WorkflowState.RUNNING:
+                due_ms = replay.now_ms + MAX_WORKFLOW_WAIT_MS
+                self._park(Suspension(name, due_ms, workflows=(str(workflow_id),)))
+            else:
+                workflows.retry(workflow_id)
+                record = self._save(replay.mark(record, ends_job=False))
+            info = workflows.get(workflow_id)
+        return workflows.result(info)
+
+    def iterate(self, name: str, items: Any, key: Callable[[Any], object] | None) -> Iterator[Any]:
+        """Yield the remaining items, and store each as finished."""
+        replay = self._replay
+        iteration = create_iteration(name, items, key, replay)
+        with self._enter(name, RecordKind.CURSOR):
+            stored = self._find(name, RecordKind.CURSOR)
+            if stored is not None and not stored.value:
+                return
+            self._check_may_start(name)
+            iteration.resume(stored or self._save(iteration.start()))
+        is_first = True
+        while (query := iteration.next_query()) is not None:
+            rows = query if isinstance(query, Sequence) else list(query)
+            for item, finished in iteration.select(rows):
+                replay.check_stop()
+                if self._is_stopping() and not is_first:
+                    raise replay.interrupt(Snooze(0))  # Another worker continues.
+                is_first = False
+                owner = f"{name}\t{identify_item(finished)}"
+                # After a `break`, the item is unfinished and stays the owner.
+                outer_owner = replay.output.enter(owner, is_step=False)
+                yield item
+                replay.output.leave(owner, outer_owner)
+                replay.check_committed(name)
+                self._save(finished)
+                replay.output.finish(owner)
+        for record in iteration.finish():
+            self._save(record)
+
+    def conclude(self, error: BaseException) -> BaseException:
+        """Let the other branches finish after the task has raised, and return the exception to act on."""
+        replay = self._replay
+        if replay.is_undoing and replay.interruption is None and replay.attempt.stop_message is None:
+            try:
+                self._run_undos_after_task(error)
+            except BaseException as outcome:
+                error = outcome
+        interruption = replay.interruption
+        replay.interrupt(asyncio.CancelledError("the task has ended"))
+        try:
+            self._let_finish(replay.branches.running)  # They could not store their results later.
+        finally:
+            replay.branches.cancel_calls()  # A timeout does not reach those that `asyncio.gather` has left behind.
+        if interruption is not None or replay.is_undoing:
+            return replay.respect_backoff(interruption) if isinstance(interruption, ControlFlow) else error
+        error, marks = replay.conclude(error)
+        with suppress(EchoMQError):  # Then the acknowledgement fails too, and the next attempt comes here again.
+            for record in marks:
+                self._request(record)
+        return error
+
+    def _let_finish(self, steps: Collection[str]) -> None:
+        while steps and may_finish_steps(self._replay.attempt):
+            SyncWaits.sleep(_MIN_POLL_S)
+
+    def _take_signal(self, wait: Record, names: Sequence[str], codec: ValueCodec) -> Record | None:
+        """Reserve a signal for a wait, and report those whose values are invalid, even if the journal is full."""
+        replay = self._replay
+        rejections: dict[str, NewRecord] = {}
+        signal = replay.take_signal(wait, names, codec, rejections)
+        for name, record in rejections.items():
+            if (stored := replay.steps.get(record.name)) is None or stored.value != record.value:
+                _log.warning(
+                    "Job %s: rejected the signal %s, whose value has the wrong type", replay.attempt.job_id, name
+                )
+                if (reply := self._request(record)) != "full":
+                    replay.apply(wait.name, reply)
+        return signal
+
+    @contextmanager
+    def _enter(self, name: str, kind: RecordKind) -> Iterator[None]:
+        """Count a step as running."""
+        replay, branches = self._replay, self._replay.branches
+        try:
+            replay.claim(name, kind)
+            branches.running.add(name)
+            yield
+        except BaseException as error:
+            if error is replay.interruption and branches.is_coroutine and not replay.enclosing_step:
+                self._let_finish(branches.calling)  # A `TaskGroup` would cancel them.
+                if isinstance(error, asyncio.CancelledError) and error.args == (replay.attempt.stop_message,):
+                    branches.pass_on_cancellation(replay.attempt.stop_message)
+            raise
+        finally:
+            branches.running.discard(name)
+            replay.output.pass_step()
+
+    def _find(self, name: str, kind: RecordKind) -> Record | None:
+        """Return what an earlier attempt has stored under this name."""
+        replay = self._replay
+        while replay.journal is None:
+            if replay.loader in replay.branches.running:
+                SyncWaits.sleep(_MIN_POLL_S)
+            else:
+                replay.loader = name
+                self._load(name)
+        if replay.is_undoing and not replay.enclosing_step:
+            self._run_undos_once_reached(before=0)
+        return replay.find(name, kind)
+
+    def _check_may_start(self, name: str) -> None:
+        """Raise unless a step that has not finished may run."""
+        replay = self._replay
+        replay.check_stop()
+        if replay.is_undoing and not replay.enclosing_step:
+            replay.undos.refused = replay.undos.refused or name
+            self._run_undos_once_reached(before=math.inf)
+            raise asyncio.CancelledError(replay.attempt.earlier.ending)
+        replay.check_room(name)
+
+    def _park(self, wait: Suspension) -> None:
+        """Wait in the worker for as long as other steps are in progress, and then raise to suspend the job.
+
+        Returns if the wait is due before that, or if it is time to look for its signal or workflow again.
+        """
+        replay, poll_s = self._replay, _MIN_POLL_S
+        until_ms = min(wait.due_ms, replay.now_ms + _RECHECK_MS) if wait.signals or wait.workflows else wait.due_ms
+        with replay.branches.park(wait):
+            SyncWaits.sleep(0)  # The asyncio tasks that were created with this one get to start their steps.
+            replay.check_parked()
+            while replay.now_ms < until_ms:
+                SyncWaits.sleep(poll_s)
+                poll_s = min(2 * poll_s, _MAX_POLL_S)
+                replay.check_waiting()
+                if replay.now_ms < until_ms:
+                    replay.check_parked()
+
+    # After a job has failed for good or was cancelled, one more attempt replays the task to run its undos.
+
+    def _run_undos_once_reached(self, *, before: float) -> None:
+        """If the replay has reached every step with an outstanding undo, run the undos and raise. Otherwise return.
+
+        Running them from a step's call keeps them within the task's middleware. Before returning, this waits for other
+        branches to reach the missing steps whose record numbers are less than `before`.
+        """
+        replay, undos, branches = self._replay, self._replay.undos, self._replay.branches
+        # An async task's undos may need its event loop.
+        may_run = branches.is_coroutine or replay.attempt.asyncio_task is None
+        while True:
+            replay.check_waiting()
+            if not replay.missing_undos and may_run and undos.lock.acquire(blocking=False):
+                # The caller may be in an `asyncio.timeout`, or in a `TaskGroup` whose other branch is about to raise.
+                SyncWaits.ignore_cancellation(self._run_undos, partial(may_finish_steps, replay.attempt))
+            # A coroutine that raised could have its `TaskGroup` cancel the undos.
+            if not ((undos.lock.locked() and branches.is_coroutine) or replay.expects_undos(before)):
+                break
+            SyncWaits.sleep(_MIN_POLL_S)
+        if not replay.missing_undos:
+            raise asyncio.CancelledError(replay.attempt.earlier.ending)
+
+    def _run_undos_after_task(self, error: BaseException) -> NoReturn:
+        """Run the undos that the replay has reached, if the task has ended before a step could run them."""
+        replay = self._replay
+        if replay.journal is None:
+            self._load("undo")
+        while replay.expects_undos(math.inf) or not replay.undos.lock.acquire(blocking=False):
+            SyncWaits.sleep(_MIN_POLL_S)
+            replay.check_waiting()
+        if replay.missing_undos and replay.may_reach_undos(error):
+            raise error
+        self._run_undos()
+
+    def _run_undos(self) -> NoReturn:
+        """Settle the interrupted steps, run the undos and end the job. Releases `Undos.lock`."""
+        replay, reached = self._replay, self._replay.undos.reached
+        try:
+            replay.check_stop()
+            assert replay.journal is not None
+            self._settle([reached[name] for name in replay.journal.unsettled if name in reached])
+            journal = self._load("undo") if replay.journal.unsettled else replay.journal
+            failed, missing = [], replay.missing_undos
+            # A step without an outcome may be irreversible.
+            for name in () if journal.unsettled else reversed(journal.outstanding):
+                if name in missing:
+                    continue
+                step, record = reached[name], replay.steps[undo_name(name)]
+                if record.kind is not RecordKind.FAILED or replay.is_reopened(record):
+                    undo = partial(step.call_undo, replay.steps[name].value)
+                    record = self._call_until_final(StepCall(record.name, undo, None, step.policy))
+                if record.kind is RecordKind.FAILED:
+                    failed.append(self._save(replay.mark(record, ends_job=True)))
+            raise replay.end_undos(failed, missing)
+        finally:
+            replay.undos.lock.release()
+
+    def _settle(self, calls: Sequence[StepCall]) -> None:
+        """Call interrupted steps again to learn their outcome. With `max_attempts=1`, that takes a manual retry."""
+        replay, refused = self._replay, []
+        for call in calls:
+            if replay.policy.max_attempts == call.policy.max_attempts == 1:
+                declared = replay.steps[undo_name(call.name)]
+                is_allowed = replay.is_reopened(declared)
+                self._save(replay.mark(declared, ends_job=not is_allowed))
+                if not is_allowed:
+                    refused.append(call.name)
+                    continue
+            self._call_until_final(call)
+        if refused:
+            raise replay.refuse_second_call(refused)
+
+    def _call_until_final(self, call: StepCall) -> Record:
+        """Return the final outcome of an undo or an interrupted step, or suspend the job until its retry."""
+        replay, previous = self._replay, self._replay.steps.get(call.name)
+        replay.postpone_if_stopped()
+        call = call._replace(function=partial(SyncWaits.call_and_await, call.function))
+        record = self._call(call, previous if previous and previous.kind is RecordKind.RETRYING else None)
+        if record.kind is RecordKind.RETRYING:
+            raise replay.suspend(Suspension(record.subject, record.due_ms, is_backoff=True, is_cleanup=True), call.name)
+        return record
+
+    def _load(self, name: str) -> Journal:
+        self._replay.journal = journal = self._send(name, None)
+        return journal
+
+    def _save(self, record: NewRecord) -> Record:
+        return (self._send(record.subject, record)).steps[0]
+
+    def _send(self, name: str, record: NewRecord | None) -> Journal:
+        try:
+            reply = self._request(record)
+            if reply == "full" and record is not None and record.kind is RecordKind.RESULT:  # Its effect has happened.
+                reply = self._request(replace(record, value=OVERSIZED_RESULT))
+            return self._replay.apply(name, reply)
+        except EchoMQError as error:  # The task must not compensate for a step that has succeeded.
+            self._replay.interrupt(error)
+            raise

@@ -1,0 +1,89 @@
+"""Implements `ctx.progress`, `ctx.emit` and `ctx.step` in a task process, by sending requests to the worker.
+
+`runner.py` answers them. The *journal* is the job's stored list of steps and signals, with one record for each.
+"""
+
+import mmap
+from collections.abc import Callable, Mapping
+
+from echomq.engine.tasks.retry import Backoff
+from echomq.engine.worker.job import ActiveJob
+from echomq.errors import EchoMQError
+from echomq.features.output.writer import OutputChange
+from echomq.features.steps.attempt import StepBackend
+from echomq.features.steps.replay import JournalReply
+from echomq.features.task_processes.ipc import SharedFlag, UpdateReply, UpdateRequest
+from echomq.features.workflows.handle import WorkflowBackend
+from echomq.protocol.keys import QueueKeys
+from echomq.protocol.steps.records import NewRecord
+
+
+class IpcContextBackend(StepBackend):
+    """The backend for one job in a task process. It sends updates through the worker.
+
+    The asynchronous methods are for a task that runs its own event loop, which they block until the worker replies.
+    Only child workflows use this process's own connection.
+    """
+
+    _always_loads_journal = True  # The request tells the worker that the job has steps, which delay a cancellation.
+
+    def __init__(
+        self,
+        run_id: int,
+        send: Callable[[UpdateRequest], UpdateReply],
+        workflow_backend: WorkflowBackend,
+        keys: QueueKeys,
+        backoff: Backoff,
+        flags: mmap.mmap,
+    ) -> None:
+        super().__init__(workflow_backend, keys, backoff)
+        self.lifespan_resources: Mapping[type, object] = {}  # They exist only in the worker process.
+        self._run_id = run_id
+        self._send = send
+        self._flags = flags
+        self._has_emitted = False
+
+    @property
+    def stopping(self) -> bool:
+        """Whether the worker is shutting down."""
+        return bool(self._flags[SharedFlag.IS_STOPPING])
+
+    def update(self, job: ActiveJob, data: bytes) -> None:
+        """Send an update and wait for the worker's reply."""
+        self._exchange(job, UpdateRequest(self._run_id, "progress", data))
+
+    async def aupdate(self, job: ActiveJob, data: bytes) -> None:
+        """Asynchronous version of `update`."""
+        self.update(job, data)
+
+    def emit(self, job: ActiveJob, type_name: str, value: object) -> None:
+        """Pass a chunk to the worker, which replies as soon as it has buffered it."""
+        self._change_output(job, self._chunk(job, type_name, value))
+
+    async def aemit(self, job: ActiveJob, type_name: str, value: object) -> None:
+        """Asynchronous version of `emit`."""
+        self.emit(job, type_name, value)
+
+    def _change_output(self, job: ActiveJob, change: OutputChange) -> None:
+        """Forward a change to the job's output, unless no attempt has emitted anything that it could affect."""
+        self._has_emitted |= change.action == "emit"
+        if self._has_emitted or job.earlier.output_parts is not None:
+            self._exchange(job, UpdateRequest(self._run_id, "output", change=change))
+
+    def request_journal(self, job: ActiveJob, record: NewRecord | None) -> JournalReply:
+        """Store a record, or load the journal if given None."""
+        reply = self._exchange(job, UpdateRequest(self._run_id, "journal", record=record)).journal
+        self._record_journal(job, record, reply)
+        return reply
+
+    async def arequest_journal(self, job: ActiveJob, record: NewRecord | None) -> JournalReply:
+        """Store a record, or load the journal if given None."""
+        return self.request_journal(job, record)
+
+    def _exchange(self, job: ActiveJob, request: UpdateRequest) -> UpdateReply:
+        reply = self._send(request)
+        if reply.error is not None:
+            raise EchoMQError(reply.error)
+        if reply.stop_event is not None and reply.stop_message is not None:
+            job.record_stop(reply.stop_event, reply.stop_message)
+        return reply

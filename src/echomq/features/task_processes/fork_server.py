@@ -1,0 +1,288 @@
+"""The fork server of `--preload`: a copy of the first worker process, made when it has just imported the application.
+
+It forks the other worker processes for the supervisor, and the task processes for all worker processes. Those cannot
+fork themselves, because their threads may hold locks and their connections would be shared. The server has its own
+session, and exits when all of its clients and forks have.
+
+A request is one byte for the kind of process, with its file descriptors. The last is a socket for its status: the
+process reports there that it is running, and the server, as its parent, how it has ended.
+"""
+
+import asyncio
+import contextlib
+import gc
+import os
+import selectors
+import signal
+import socket
+import struct
+import subprocess
+import sys
+import traceback
+import weakref
+from collections.abc import Iterator, Sequence
+from typing import IO, Final, NamedTuple, NoReturn, Protocol
+
+import psutil
+
+from echomq._utils.clock import SYSTEM_CLOCK
+from echomq._utils.signals import block_signals
+from echomq.features.task_processes.subprocesses import kill_session, open_child_channels
+
+UNKNOWN_RETURNCODE: Final = 256
+"""Stands for the return code of a process that is running, or that has outlived the server."""
+
+_STATUS: Final = struct.Struct("ii")  # The pid and the return code.
+_WORKER, _TASK_PROCESS = b"w", b"t"
+_MAX_FDS_PER_REQUEST: Final = 4
+_FORK_TIMEOUT_S: Final = 60.0
+_POLL_INTERVAL_S: Final = 0.005
+
+
+class ForkExit(SystemExit):
+    """Ends a process that the server has forked. It must reach the interpreter, which then exits like any other."""
+
+
+class _ForkedProcess:
+    """The part of `Popen` that the pool and the supervisor use, for a child of the server."""
+
+    def __init__(self, pid: int, status: socket.socket) -> None:
+        self.pid = pid
+        self.returncode: int | None = None
+        self._status = status
+
+    def poll(self) -> int | None:
+        if self.returncode is None:
+            with contextlib.suppress(BlockingIOError):
+                if data := self._status.recv(_STATUS.size):
+                    self.returncode = _STATUS.unpack(data)[1]
+                elif _is_running(self.pid):  # The server has died.
+                    return None
+                else:
+                    kill_session(self.pid)
+                    self.returncode = UNKNOWN_RETURNCODE
+                self._status.close()
+        return self.returncode
+
+    def wait(self, timeout: float = _FORK_TIMEOUT_S) -> int:
+        deadline = SYSTEM_CLOCK.monotonic() + timeout
+        while (returncode := self.poll()) is None:
+            if SYSTEM_CLOCK.monotonic() > deadline:
+                raise subprocess.TimeoutExpired(f"process {self.pid}", timeout)
+            SYSTEM_CLOCK.sleep(_POLL_INTERVAL_S)
+        return returncode
+
+    def send_signal(self, signum: int) -> None:
+        if self.poll() is None:
+            with contextlib.suppress(ProcessLookupError):
+                os.kill(self.pid, signum)
+
+    def kill(self) -> None:
+        if self.poll() is None:
+            kill_session(self.pid)
+
+
+class ForkedChild(NamedTuple):
+    """A forked process, with the attributes of a `ChildInterpreter`."""
+
+    popen: _ForkedProcess
+    socket: socket.socket
+    liveness_pipe: IO[bytes]
+
+
+class ForkClient:
+    """Sends requests to the server.
+
+    Attributes:
+        socket: The end of the socket pair that all clients share.
+    """
+
+    def __init__(self, sock: socket.socket) -> None:
+        self.socket = sock
+        sock.settimeout(0)
+        self._lock = asyncio.Lock()  # The system limits the descriptors in transit.
+
+    async def fork_worker(self) -> ForkedChild | None:
+        """Start a worker process like a task process."""
+        return await self._fork(_WORKER, [])
+
+    async def fork_task_process(self, flags_fd: int) -> ForkedChild | None:
+        """Start a task process. Return None if the server is gone or cannot fork.
+
+        Raises:
+            OSError: The system is out of resources. `TimeoutError` means that the server has not replied.
+        """
+        return await self._fork(_TASK_PROCESS, [flags_fd])
+
+    async def wait_exited(self) -> None:
+        """Wait until the server has died."""
+        with contextlib.suppress(ConnectionError):
+            await asyncio.get_running_loop().sock_recv(self.socket, 1)
+
+    def close(self) -> None:
+        """Let the server exit, once no other client needs it."""
+        self.socket.close()
+
+    async def _fork(self, kind: bytes, extra_fds: list[int]) -> ForkedChild | None:
+        async with self._lock:
+            if self.socket.fileno() < 0:
+                return None
+            with (
+                contextlib.ExitStack() as on_failure,
+                # Keep the child's ends open until the reply: macOS may shut down a socket that only exists in transit.
+                contextlib.ExitStack() as child_ends,
+                contextlib.suppress(ConnectionError),
+            ):
+                sock, liveness_pipe, fds = open_child_channels(on_failure, child_ends)
+                status, child_status = socket.socketpair()
+                with child_status:
+                    on_failure.enter_context(status).settimeout(0)
+                    socket.send_fds(self.socket, [kind], [*fds.values(), *extra_fds, child_status.fileno()])
+                async with asyncio.timeout(_FORK_TIMEOUT_S):
+                    data = await asyncio.get_running_loop().sock_recv(status, _STATUS.size)
+                pid, returncode = _STATUS.unpack(data) if data else (0, 0)
+                if returncode == UNKNOWN_RETURNCODE:
+                    on_failure.pop_all()
+                    return ForkedChild(_ForkedProcess(pid, status), sock, liveness_pipe)
+        return None
+
+
+class EntryPoints(Protocol):
+    """What the forks run, given the ends of their channels. Each method returns the exit code."""
+
+    def run_worker(self, socket_fd: int, liveness_fd: int) -> int:
+        """Be a worker process."""
+
+    def run_task_process(self, socket_fd: int, liveness_fd: int, flags_fd: int) -> int:
+        """Be a task process."""
+
+
+def start_fork_server(requests_fd: int, close_fds: Sequence[int], entry_points: EntryPoints) -> None:
+    """Fork the server. Call this before starting any thread or event loop.
+
+    Args:
+        requests_fd: The server's end of the socket pair, which this process gives up.
+        close_fds: File descriptors that must stay private to this process.
+        entry_points: What its forks run.
+
+    Raises:
+        OSError: The system is out of resources.
+        ForkExit: This is a fork of the server, which has done its work.
+    """
+    for stream in (sys.stdout, sys.stderr):  # Otherwise every process would write the buffered data again.
+        with contextlib.suppress(Exception):  # It is closed, or the application has replaced it.
+            stream.flush()
+    gc.freeze()  # A collection writes to every object, which would copy the shared memory.
+    with socket.socket(fileno=requests_fd) as requests, block_signals():  # The server never unblocks them.
+        if not os.fork():
+            with _exit_afterwards():
+                os.setsid()
+                for fd in close_fds:
+                    os.close(fd)
+                _Server(requests, entry_points).serve()
+    _forget_finalizers()
+
+
+class _Server:
+    """The state of the server's process."""
+
+    def __init__(self, requests: socket.socket, entry_points: EntryPoints) -> None:
+        self._requests = requests
+        requests.settimeout(None)  # The application may have set a default.
+        self._entry_points = entry_points
+        self._forks: dict[int, tuple[bytes, int]] = {}  # The kind and the status socket, by pid.
+        self._wakeup_fds = os.pipe()
+        os.set_blocking(self._wakeup_fds[1], False)
+        signal.set_wakeup_fd(self._wakeup_fds[1])
+        self._app_handlers = {
+            signum: signal.signal(signum, lambda *_: None) for signum in (signal.SIGCHLD, signal.SIGPIPE)
+        }
+
+    def serve(self) -> None:
+        """Fork and reap processes until no client and no fork is left."""
+        selector = selectors.PollSelector()  # It has no descriptor for the forks to inherit.
+        for fd in (self._requests.fileno(), self._wakeup_fds[0]):
+            selector.register(fd, selectors.EVENT_READ)
+        while self._forks or self._requests.fileno() in selector.get_map():
+            for key, _ in selector.select():
+                if key.fd == self._wakeup_fds[0]:
+                    os.read(key.fd, 4096)
+                    self._reap()
+                    continue
+                kind, fds, *_ = socket.recv_fds(self._requests, 1, _MAX_FDS_PER_REQUEST)
+                if kind:
+                    self._fork(kind, fds)
+                else:
+                    selector.unregister(key.fd)
+        weakref.finalize._exitfunc()  # type: ignore[attr-defined]  # noqa: SLF001 - see `_forget_finalizers`
+
+    def _fork(self, kind: bytes, fds: list[int]) -> None:
+        with contextlib.suppress(OSError):  # The client finds the status socket closed.
+            if not (pid := os.fork()):
+                with _exit_afterwards():
+                    self._run_fork(kind, fds)
+            self._forks[pid] = kind, fds.pop()
+        for fd in fds:
+            os.close(fd)
+
+    def _reap(self) -> None:
+        for pid in list(self._forks):
+            reaped, status = os.waitpid(pid, os.WNOHANG)
+            if reaped:
+                kind, status_fd = self._forks.pop(pid)
+                if kind == _TASK_PROCESS:
+                    kill_session(pid)  # By the time the worker notices, the id may belong to another process.
+                _report(status_fd, pid, os.waitstatus_to_exitcode(status))
+
+    def _run_fork(self, kind: bytes, fds: list[int]) -> NoReturn:
+        os.setsid()
+        _report(fds.pop(), os.getpid(), UNKNOWN_RETURNCODE)
+        signal.set_wakeup_fd(-1)
+        for signum, handler in self._app_handlers.items():
+            signal.signal(signum, handler or signal.SIG_DFL)
+        for fd in (self._requests.detach(), *self._wakeup_fds, *(status_fd for _, status_fd in self._forks.values())):
+            os.close(fd)
+        _forget_finalizers()
+        if (numpy_random := sys.modules.get("numpy.random")) is not None:
+            numpy_random.seed()  # Unlike `random`, it would repeat its numbers in every process.
+        run = self._entry_points.run_worker if kind == _WORKER else self._entry_points.run_task_process
+        code = run(*fds)
+        gc.unfreeze()  # Frozen objects, such as a file with buffered data, would not be finalized.
+        raise ForkExit(code)
+
+
+def _forget_finalizers() -> None:
+    """Leave what the import has created, such as a temporary directory, to the server, which exits last."""
+    weakref.finalize._registry.clear()  # type: ignore[attr-defined]  # noqa: SLF001 - there is no public way
+
+
+@contextlib.contextmanager
+def _exit_afterwards() -> Iterator[None]:
+    """Keep a fork from returning into its parent's code."""
+    try:
+        yield
+        os._exit(0)
+    except ForkExit:
+        raise
+    except BaseException:
+        try:
+            traceback.print_exc()
+        finally:
+            os._exit(1)
+
+
+def _report(status_fd: int, pid: int, returncode: int) -> None:
+    with contextlib.suppress(OSError):  # The client no longer waits for this process.
+        os.write(status_fd, _STATUS.pack(pid, returncode))
+    os.close(status_fd)
+
+
+def _is_running(pid: int) -> bool:
+    try:
+        return psutil.Process(pid).status() != psutil.STATUS_ZOMBIE
+    except Exception:  # It has exited, or /proc is restricted.
+        try:
+            os.kill(pid, 0)
+        except OSError:
+            return False
+        return True

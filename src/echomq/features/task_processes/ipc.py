@@ -1,0 +1,162 @@
+"""Messages between a worker and its task processes.
+
+    worker                      task process
+    LoadRequest ------------->                  before the process's first job of each task
+                <-------------  RunResult       the task is imported
+    RunRequest  ------------->                  the attempt and its timeout start
+                <-------------  UpdateRequest   progress, output or step; any number of times
+    UpdateReply ------------->
+                <-------------  WaitReport      the task is waiting for a result; any number of times
+    UpdateReply ------------->
+                <-------------  RunResult
+
+Each message is one frame of `_utils/framing.py`. Nothing is pickled. Every message from a task process carries the
+`run_id` of its request, so a late message cannot be attributed to the next job.
+"""
+
+import mmap
+from enum import IntEnum
+from typing import Final, Literal, Self
+
+import msgspec
+
+from echomq._utils.remote_errors import ExceptionInfo
+from echomq.engine.tasks.definition import TaskDefinition
+from echomq.engine.worker.attempt.outcome import BuryAction, DeferAction, ReleaseAction, RetryAction, RetryDefaults
+from echomq.engine.worker.attempt.state import Event
+from echomq.engine.worker.job import EarlierAttempts
+from echomq.features.output.writer import OutputChange
+from echomq.features.steps.replay import JournalReply
+from echomq.features.task_processes.debugging import MAX_DUMP_BYTES
+from echomq.protocol.keys import QueueKeys
+from echomq.protocol.steps.records import NewRecord
+
+TASK_PROCESS_HOOKS: Final = ("on_enqueue", "around_send", "around", "on_process_start", "on_process_stop")
+
+
+class LoadRequest(msgspec.Struct, frozen=True, array_like=True, tag=0):
+    """Asks a task process to import the application and a task, which `module` and `qualname` locate."""
+
+    task_name: str
+    module: str
+    qualname: str
+    retry_defaults: RetryDefaults
+    middleware: dict[str, str] = {}
+    """The worker's middleware that has hooks for task processes: class name to the module that adds it."""
+    run_id: int = 0
+
+    @classmethod
+    def for_task(cls, task: TaskDefinition, retry_defaults: RetryDefaults, middleware: dict[str, str]) -> Self:
+        """Build the request. `middleware` comes from `MiddlewareStack.origins`."""
+        return cls(task.name, task.function.__module__, task.function.__qualname__, retry_defaults, middleware)
+
+
+class RunRequest(msgspec.Struct, frozen=True, kw_only=True, array_like=True, tag=1):
+    """Asks a task process to run one attempt."""
+
+    load: LoadRequest | None
+    """What to send first to a process that has not imported the task. It is not sent as a part of this request."""
+    task_name: str
+    queue: str
+    job_id: str
+    lane: str | None
+    token: int
+    payload: bytes | None
+    checkpoint: bytes | None
+    earlier: EarlierAttempts
+    tick: str | None = None
+    max_attempts: int | None = None
+    key_prefix: bytes = QueueKeys("default").base
+    needs_result: bool = False
+    """Whether a hook receives the return value, even if it is not stored."""
+    run_id: int = 0
+    """Assigned when the request is sent, counting from 1 for each process."""
+
+
+class UpdateRequest(msgspec.Struct, frozen=True, tag=True):
+    """Asks the worker to send progress or output, to store a step, or to load the stored steps (the journal)."""
+
+    run_id: int
+    kind: Literal["progress", "output", "journal"]
+    data: bytes = b""
+    record: NewRecord | None = None
+    change: OutputChange | None = None
+
+
+class WaitReport(msgspec.Struct, frozen=True, tag=True):
+    """Asks the worker whether waiting for a job's result is a deadlock."""
+
+    run_id: int
+    queue: str
+    job_id: str
+    started_at: float
+    deadline: float
+
+
+class UpdateReply(msgspec.Struct, frozen=True, tag=True):
+    """Reports whether the task should stop, and whether the update failed."""
+
+    stop_event: Event | None = None
+    stop_message: str | None = None
+    error: str | None = None
+    exhausted_resource: str | None = None
+    """Set if a `WaitReport` revealed a deadlock."""
+    is_lane_deadlock: bool = False
+    journal: JournalReply = "lost"
+    """The reply to a request that concerns the journal."""
+
+
+class RunResult(msgspec.Struct, tag=True, omit_defaults=True):
+    """Reports the outcome of an attempt, and the state that the process was left in."""
+
+    run_id: int
+    value: bytes | None = None
+    """The encoded return value, if the task stores results or the request needs it."""
+    failure: RetryAction | DeferAction | BuryAction | ReleaseAction | None = None
+    """The action for the task's exception, or None if the task returned. A release means that it obeyed a stop."""
+    error: ExceptionInfo | None = None
+    """The task's exception."""
+    recorded_retry: tuple[ExceptionInfo, int] | None = None
+    """The error and the delay in milliseconds that the task passed to `Context.record_retry` before it returned."""
+    has_standard_streams: bool = True
+    has_ended_program: bool = False
+    """Whether a subprocess of the task ended during a failed attempt, which a shutdown signal may have caused."""
+    cpu_time: float | None = None
+    """The CPU seconds that the process, and the programs that it has waited for, used during the attempt."""
+
+
+ProcessMessage = UpdateRequest | WaitReport | RunResult
+
+
+class SharedFlag(IntEnum):
+    """The offsets of the bytes that a worker and a task process share, which cost no message or wake-up."""
+
+    HAS_READ_REQUEST = 0
+    """Cleared by the worker and set by the process. After a crash, it shows whether the job can be the cause."""
+    IS_INTERRUPTED = 1
+    """Set by the worker after `SHARED_STOP_REASON`, because its signal may arrive before the process can handle it."""
+    WANTS_STACK = 2
+    """Set by the worker before SIGUSR1, and cleared by the process when it has written to `SHARED_STACK`."""
+    IS_STOPPING = 3
+    """Set by the worker when it begins to shut down."""
+
+
+SHARED_STOP_REASON: Final = slice(len(SharedFlag), 2048)
+"""The next part of that memory: the event that stops the job, a space and its message."""
+
+SHARED_STACK: Final = slice(SHARED_STOP_REASON.stop, 10_240)
+"""The next part: the running job's id, a newline and its stack."""
+
+SHARED_CRASH_DUMP: Final = slice(SHARED_STACK.stop, SHARED_STACK.stop + MAX_DUMP_BYTES)
+"""The rest of that memory: the stack at a fatal signal, which the process writes through the underlying file."""
+
+
+def write_shared(memory: mmap.mmap, part: slice, text: str) -> None:
+    """Store as much of a string as fits in a part of the shared memory."""
+    size = part.stop - part.start
+    memory[part] = text.encode(errors="replace")[:size].ljust(size, b"\0")
+
+
+def read_shared(memory: mmap.mmap, part: slice) -> str:
+    """Return the text that `write_shared` has stored."""
+    return memory[part].rstrip(b"\0").decode(errors="replace")

@@ -1,0 +1,84 @@
+"""Passes jobs to the task processes, and the requests of their `Context` to the server."""
+
+from collections.abc import Awaitable, Callable
+from functools import partial
+
+from echomq.engine.worker.attempt.outcome import RetryDefaults
+from echomq.engine.worker.execution.features import WorkerResources
+from echomq.engine.worker.execution.progress import ProgressSender
+from echomq.engine.worker.job import ActiveJob, JobProcess
+from echomq.errors import EchoMQError
+from echomq.features.steps.attempt import LocalStepBackend
+from echomq.features.steps.replay import JournalReply
+from echomq.features.task_processes.ipc import (
+    TASK_PROCESS_HOOKS,
+    LoadRequest,
+    RunRequest,
+    RunResult,
+    UpdateReply,
+    UpdateRequest,
+)
+from echomq.features.task_processes.process_pool import ProcessPool
+
+
+class PoolRunner:
+    """Runs a queue's jobs with `executor="process"` in the pool. It lives in the worker, and `Executor` calls it."""
+
+    def __init__(
+        self, pool: ProcessPool, resources: WorkerResources, steps: LocalStepBackend, progress: ProgressSender
+    ) -> None:
+        self.pool = pool
+        self._steps = steps
+        self._progress = progress
+        self._retry_defaults = RetryDefaults(resources.options.max_attempts, resources.options.backoff)
+        self._middleware = resources.middleware.origins(*TASK_PROCESS_HOOKS)
+        self._needs_results = bool(resources.middleware.hooks("on_success"))
+
+    async def run(
+        self, job: ActiveJob, *, on_acquired: Callable[[], None], on_started: Callable[[JobProcess], Awaitable[None]]
+    ) -> bytes | None:
+        """Return the encoded result of a prepared job. See `ProcessPool.run`."""
+        assert job.request is not None
+        request = RunRequest(
+            load=LoadRequest.for_task(job.request.definition, self._retry_defaults, self._middleware),
+            task_name=job.task_name,
+            queue=job.queue,
+            job_id=str(job.job_id),
+            lane=job.lane,
+            token=int(job.token),  # The worker sends the writes of a task process, and adds the claim id.
+            payload=job.payload,
+            checkpoint=job.checkpoint_data,
+            earlier=job.earlier,
+            tick=job.tick,
+            max_attempts=job.max_attempts,
+            key_prefix=self._steps.keys.base,
+            needs_result=self._needs_results,
+        )
+
+        def record(result: RunResult) -> None:
+            job.cpu_time, job.recorded_retry = result.cpu_time, result.recorded_retry
+
+        forward = partial(self._forward_update, job)
+        result = await self.pool.run(
+            request,
+            on_acquired=on_acquired,
+            on_started=on_started,
+            on_update=forward,
+            on_result=record,
+            start_deadline=job.start_deadline,
+        )
+        return result.value
+
+    async def _forward_update(self, job: ActiveJob, request: UpdateRequest) -> UpdateReply:
+        """Carry out a task's request for its steps (the journal), output or progress, and tell it whether to stop."""
+        journal: JournalReply = "lost"
+        try:
+            if request.kind == "journal":
+                journal = await self._steps.arequest_journal(job, request.record)
+            elif request.change is not None:
+                await self._steps.achange_output(job, request.change)
+            else:
+                await self._progress.aupdate(job, request.data)
+        except EchoMQError as error:
+            return UpdateReply(error=str(error))
+        return UpdateReply(stop_event=job.stop_event, stop_message=job.stop_message, journal=journal)

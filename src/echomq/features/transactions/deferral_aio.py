@@ -1,0 +1,154 @@
+"""Hold jobs back until their transaction commits, or store them in the outbox.
+
+The producer calls this before it sends jobs. Inside a transaction, the caller gets its handles at once, and the
+database integration (through a `Deferral`) gets two functions: `send` to call after the commit, and `to_outbox`, which
+returns rows to insert before the commit if the application has an outbox table.
+"""
+
+from collections.abc import Callable, Sequence
+from typing import Any, TypeVar
+
+from echomq.engine.producer.aio import AsyncRouter
+from echomq.engine.producer.minter_aio import AsyncMinter
+from echomq.engine.session.waits import AsyncWaits
+from echomq.engine.tasks.handle import DeferredHandle, HandleBackend, JobHandle
+from echomq.engine.tasks.message import Message, build_job
+from echomq.engine.tasks.middleware import MiddlewareStack, id_of
+from echomq.engine.tasks.options.on_commit import Deferral
+from echomq.engine.tasks.states import JobState
+from echomq.engine.tasks.status import JobStatus
+from echomq.features.limits.references_aio import AsyncReferenceChecker
+from echomq.features.transactions.aio import check_routes, divert, mint_ids
+from echomq.features.transactions.deferred import DeferredSends, Outbox, OutboxEntry, Unsent
+from echomq.features.transactions.rows import message_row
+from echomq.protocol.ids import JobId
+from echomq.protocol.sizes import check_sizes
+
+R = TypeVar("R")
+
+
+class AsyncJobDeferrer:
+    """Implements the producer's `AsyncDeferrer`.
+
+    Args:
+        middleware: The application's middleware.
+        minter: Mints the ids.
+        backend: Serves the handles of deferred jobs.
+        send_deferred: The synchronous producer's `send`.
+        router: Finds the keys of queues.
+        references: Checks the jobs that only name their task.
+        deferred: Tracks the deferred jobs.
+        get_outbox: Returns the transactional outbox, if one is in use.
+        max_payload_bytes: The size limit of each payload.
+    """
+
+    def __init__(
+        self,
+        middleware: MiddlewareStack,
+        minter: AsyncMinter,
+        backend: HandleBackend,
+        send_deferred: Callable[[Sequence[Message[Any]], Sequence[Message[Any] | None]], list[JobHandle[Any]]],
+        *,
+        router: AsyncRouter,
+        references: AsyncReferenceChecker,
+        deferred: DeferredSends[JobStatus],
+        get_outbox: Callable[[], Outbox | None],
+        max_payload_bytes: int,
+    ) -> None:
+        self._references = references
+        self._middleware = middleware
+        self._minter = minter
+        self._router = router
+        self._backend = backend
+        self._send_deferred = send_deferred
+        self._deferred = deferred
+        self._get_outbox = get_outbox
+        self._max_payload_bytes = max_payload_bytes
+
+    async def mint_ids(self, count: int) -> list[JobId]:
+        """Return new job ids. With an outbox, that works without the server."""
+        return await mint_ids(self._minter, count, self._get_outbox())
+
+    async def defer(
+        self, messages: Sequence[Message[R]], originals: Sequence[Message[R] | None], deferral: Deferral | None
+    ) -> list[JobHandle[R]] | None:
+        """Return the handles of jobs that will be sent later, or None if the caller has to send them now."""
+        deferral = deferral or await divert(messages, self._get_outbox())
+        return None if deferral is None else await self._hand_over(messages, originals, deferral)
+
+    async def _hand_over(
+        self, messages: Sequence[Message[R]], originals: Sequence[Message[R] | None], deferral: Deferral
+    ) -> list[JobHandle[R]]:
+        """Validate the jobs now, while an error can still roll the transaction back, and pass them to the deferral.
+
+        `originals` has each message as it was before the middleware, or None if the caller chose its id.
+        """
+        with self._middleware.reporting_unsent(messages):
+            payloads = [message.payload() for message in messages]
+            check_sizes("payload", payloads, self._max_payload_bytes)
+            entries = {
+                id_of(message): _describe_unsent(message, payload)
+                for message, payload in zip(messages, payloads, strict=True)
+            }
+            handles = [await self._deferred_handle(message, entries[id_of(message)]) for message in messages]
+        is_first_try, is_sent = True, False
+
+        def find_kept() -> list[int]:
+            return [index for index, message in enumerate(messages) if entries[id_of(message)].cancel_reason is None]
+
+        def send() -> None:
+            nonlocal is_first_try, is_sent
+            if is_sent or not (kept := find_kept()):
+                return
+            # An original lets the producer replace an id that is taken. On a second try, our own job probably has it.
+            unsent, is_first_try = [originals[index] if is_first_try else None for index in kept], False
+            for index, sent in zip(kept, self._send_deferred([messages[index] for index in kept], unsent), strict=True):
+                if sent.job_id != id_of(messages[index]):
+                    handles[index].resolve(sent)
+            is_sent = True
+
+        outbox, now_ms = self._get_outbox(), 0
+        with self._middleware.reporting_unsent(messages):
+            await check_routes(messages, outbox)
+        if outbox is not None and any(message.options.expires_in_ms for message in messages):
+            now_ms = await AsyncWaits.for_call(outbox.server_time_ms)
+
+        def to_outbox() -> list[OutboxEntry]:
+            assert outbox is not None
+            if not (kept := find_kept()):
+                return []
+            with self._middleware.run_send_hooks([messages[index] for index in kept]) as (final, job_ids):
+                rows = [
+                    message_row(message, outbox.route, now_ms, has_chosen_id=originals[index] is None)
+                    for index, message in zip(kept, final, strict=True)
+                ]
+                job_ids.extend(map(id_of, final))
+            return [OutboxEntry(row, handles[index].resolve_duplicate) for index, row in zip(kept, rows, strict=True)]
+
+        await deferral.aapply(self._deferred.add(entries, send, to_outbox))
+        return [*handles]
+
+    async def _deferred_handle(self, message: Message[R], entry: Unsent[JobStatus]) -> DeferredHandle[R]:
+        queue, job = message.definition.queue, build_job(message, id_of(message), b"")
+        if self._get_outbox() is None:
+            await self._references.check([message.definition])
+            await self._router.find_destination(queue, job)  # Raises now what the send would.
+        keys = self._router.expected_keys(queue, job)
+        return DeferredHandle.expecting(
+            JobHandle[R](job.job_id, message.definition, backend=self._backend, routed_to=keys),
+            None if job.unique is None else lambda: self._deferred.find(job.job_id) is entry,
+        )
+
+
+def _describe_unsent(message: Message[Any], payload: bytes) -> Unsent[JobStatus]:
+    definition, options = message.definition, message.options
+    status = JobStatus(
+        job_id=id_of(message),
+        state=JobState.PENDING,
+        queue=definition.queue,
+        task=definition.name,
+        lane=options.lane,
+        priority=options.priority,
+        awaits_commit=True,
+    )
+    return Unsent(definition.name, status, payload)

@@ -1,0 +1,228 @@
+"""The jobs and workflows that wait for a commit, so that their handles can answer before the server knows them.
+
+A database integration or middleware hook that defers an enqueue gets a `DeferredSend` to call after the commit. A
+rollback is not reported, but it drops that object, whose finalizer then removes the jobs from here. From then on, their
+handles ask the server, which correctly says that they do not exist.
+"""
+
+import asyncio
+import threading
+import weakref
+from collections.abc import Callable, Collection, Iterable, Iterator, Mapping, Sequence
+from contextvars import ContextVar, copy_context
+from enum import Enum, auto
+from functools import partial
+from typing import Final, Generic, NamedTuple, Protocol, TypeVar
+
+from msgspec import Struct, field
+
+from echomq._utils.clock import SYSTEM_CLOCK
+from echomq._utils.event_loop import running_task
+from echomq._utils.interrupts import limit_wait
+from echomq.engine.tasks.options.on_commit import Deferral
+from echomq.errors import ResultTimeoutError, UsageError
+from echomq.features.transactions.rows import OutboxRow
+from echomq.protocol import NewJob
+from echomq.protocol.ids import JobId
+from echomq.protocol.keys import QueueKeys
+
+T = TypeVar("T")
+
+CALLER_LOOP: Final = ContextVar[asyncio.AbstractEventLoop | None]("echomq_caller_loop", default=None)
+"""During a deferred send, which a commit may make from another thread, the event loop of the original call."""
+
+_POLL_INTERVAL_S: Final = 0.01
+
+
+class Unsent(Struct, Generic[T], eq=False):
+    """A job or workflow whose send has been deferred.
+
+    Attributes:
+        name: The name of its task or workflow.
+        status: What its handle reports.
+        payload: The payload of a job.
+        cancel_reason: Set if it has been cancelled. It does not change once the send has begun.
+        owner: The thread that enqueued it.
+        sender: The thread that is sending it.
+    """
+
+    name: str
+    status: T
+    payload: bytes | None = None
+    cancel_reason: str | None = None
+    owner: int = field(default_factory=threading.get_ident)
+    sender: int | None = None
+
+
+MAX_SENDS: Final = 3
+"""How often a caller sends the row of a missing job before it gives up. A failover can undo a send, but not the row."""
+
+
+class RowOutcome(Enum):
+    """Why the server does not have the job of a row in the outbox."""
+
+    WAITING = auto()
+    """The server has refused it for now."""
+    CANCELLED = auto()
+    """This call has kept it from being sent."""
+
+
+class Outbox(Protocol):
+    """What an enqueue uses in place of the server if the application has a transactional outbox."""
+
+    def mint_many(self, count: int) -> list[JobId]:
+        """Return new job ids. Blocks for a moment at most."""
+        ...
+
+    def server_time_ms(self) -> int:
+        """Return an estimate of the server's time. Blocks for a moment at most."""
+        ...
+
+    def route(self, queue: str, job: NewJob) -> QueueKeys:
+        """Return the keys for a job's row, from the application's settings alone."""
+        ...
+
+    def unchecked_queues(self, queues: Iterable[str]) -> list[str]:
+        """Return those of the queues that need `check_routes`."""
+        ...
+
+    def check_routes(self, queue: str) -> None:
+        """Raise a `ValidationError` if the server contradicts the settings of `route`. Blocks for a moment at most."""
+        ...
+
+    def divert(self, order_keys: Collection[str], *, in_outage: bool = True) -> Deferral | None:
+        """Return a deferral that stores rows at once, or None if they can be sent directly. Blocks."""
+        ...
+
+    def send_stored(self, job_id: JobId, *, cancel: Collection[str] = ()) -> JobId | RowOutcome:
+        """Send the committed row of a job or workflow, if it has one. Blocks."""
+        ...
+
+
+class OutboxEntry(NamedTuple):
+    """The row of a job or workflow, and a function to call with the id of the job that it turns out to duplicate."""
+
+    row: OutboxRow
+    on_duplicate: Callable[[JobId], None] | None = None
+
+
+class DeferredSend:
+    """The function that a hook gets. It sends the jobs of one call, with the context variables of that call."""
+
+    def __init__(
+        self,
+        send: Callable[[], None],
+        to_outbox: Callable[[], Sequence[OutboxEntry]],
+        *,
+        on_begin: Callable[[], None] = lambda: None,
+        forget: Callable[[], None] = lambda: None,
+    ) -> None:
+        self._context = copy_context()  # By the time of the send, the caller may have left its span or request.
+        if (task := running_task()) is not None:
+            self._context.run(CALLER_LOOP.set, task.get_loop())
+        self._send = send
+        self._to_outbox = to_outbox
+        self._on_begin = on_begin
+        self._forget = weakref.finalize(self, forget)
+
+    def __call__(self) -> None:
+        """Send the jobs."""
+        self._on_begin()
+        try:
+            self._context.copy().run(self._send)
+        finally:
+            self._forget()
+
+    def to_outbox(self) -> Sequence[OutboxEntry]:
+        """Return the rows to store instead of sending the jobs, which can then no longer be cancelled locally."""
+        self._on_begin()
+        return self._context.copy().run(self._to_outbox)
+
+    def replace(self, send: Callable[[], None]) -> None:
+        """Have a call run this function, because the rows have been stored."""
+        self._send = send
+
+
+class DeferredSends(Generic[T]):
+    """The unsent jobs, or workflows, of an application by id. Thread-safe."""
+
+    def __init__(self) -> None:
+        self._unsent: dict[JobId, Unsent[T]] = {}
+        self._lock = threading.Lock()
+
+    def add(
+        self,
+        entries: Mapping[JobId, Unsent[T]],
+        send: Callable[[], None],
+        to_outbox: Callable[[], Sequence[OutboxEntry]],
+    ) -> DeferredSend:
+        """Return the function for the hook. The entries are kept until that has been called or dropped."""
+
+        def begin() -> None:
+            with self._lock:
+                for entry in entries.values():
+                    entry.sender = threading.get_ident()
+
+        self._unsent.update(entries)
+        return DeferredSend(send, to_outbox, on_begin=begin, forget=partial(self._forget, entries))
+
+    def find(self, job_id: JobId) -> Unsent[T] | None:
+        """Return the entry of an unsent id, or None to ask the server. The thread that is sending it also gets None."""
+        entry = self._unsent.get(job_id)
+        return None if entry is None or entry.sender == threading.get_ident() else entry
+
+    def swap_cancel_reason(self, job_id: JobId, reason: str | None) -> tuple[bool, str | None]:
+        """Cancel an entry, or undo that with None. Returns whether its send has yet to begin, and the old reason."""
+        with self._lock:
+            if (entry := self.find(job_id)) is None or entry.sender is not None:
+                return False, None
+            previous, entry.cancel_reason = entry.cancel_reason, reason
+            return True, previous
+
+    def undo_unless_committed(self, job_id: JobId, previous: str | None) -> DeferredSend:
+        """Return a function for a transaction. If a rollback drops it, the entry gets its previous reason back."""
+        to_restore = [entry] if (entry := self.find(job_id)) else []
+
+        def restore() -> None:
+            for each in to_restore:
+                if each.sender is None:
+                    each.cancel_reason = previous
+
+        return DeferredSend(lambda: None, list, on_begin=to_restore.clear, forget=restore)
+
+    def wait(self, job_id: JobId, timeout_ms: int | None = None) -> int | None:
+        """Wait until an id has been sent, dropped or cancelled, and return what is left of the timeout.
+
+        Raises:
+            UsageError: This thread enqueued it, and so would be waiting for its own commit.
+            ResultTimeoutError: The timeout has passed.
+        """
+        for timeout_ms in self._poll(job_id, timeout_ms):  # noqa: B007, B020 - the last value is returned
+            SYSTEM_CLOCK.sleep(limit_wait(_POLL_INTERVAL_S))
+        return timeout_ms
+
+    async def await_(self, job_id: JobId, timeout_ms: int | None = None) -> int | None:
+        """Asynchronous version of `wait`."""
+        for timeout_ms in self._poll(job_id, timeout_ms):  # noqa: B007, B020 - the last value is returned
+            await asyncio.sleep(_POLL_INTERVAL_S)
+        return timeout_ms
+
+    def _poll(self, job_id: JobId, timeout_ms: int | None) -> Iterator[int | None]:
+        """Yield the remaining timeout for as long as the caller has to wait."""
+        start = SYSTEM_CLOCK.monotonic()
+        while (entry := self.find(job_id)) and (entry.cancel_reason is None or entry.sender is not None):
+            if entry.sender is None and entry.owner == threading.get_ident():
+                raise UsageError(
+                    f"Cannot wait for {job_id} ({entry.name}), which is only sent when the current transaction commits."
+                    " Wait after the commit, or enqueue it with `on_commit=False`."
+                )
+            elapsed_ms = int((SYSTEM_CLOCK.monotonic() - start) * 1000)
+            if timeout_ms is not None and elapsed_ms >= timeout_ms:
+                raise ResultTimeoutError(str(job_id), entry.name, timeout_ms, "its transaction has not committed")
+            yield None if timeout_ms is None else timeout_ms - elapsed_ms
+
+    def _forget(self, entries: Mapping[JobId, Unsent[T]]) -> None:
+        """Takes no lock, because the garbage collector can call this at any point."""
+        for job_id, entry in entries.items():
+            if self._unsent.get(job_id) is entry:
+                self._unsent.pop(job_id, None)

@@ -1,0 +1,291 @@
+"""The application's side of the outbox, which never waits long for the server.
+
+Before a commit, `store` inserts the transaction's jobs as rows of the outbox table. After it, they are sent once, for
+low latency. If that fails, nothing is lost: the *relays* in the workers send every row, and delete it.
+"""
+
+import math
+import os
+import queue
+import threading
+from collections import deque
+from collections.abc import Callable, Collection, Iterable, Sequence
+from concurrent.futures import Future
+from contextlib import closing, suppress
+from functools import partial
+from typing import Final, NamedTuple, TypeVar, cast
+
+from echomq._utils.clock import SYSTEM_CLOCK
+from echomq._utils.errors import NodeLeaseExpiredError, ShardCountError
+from echomq._utils.event_loop import run_in_thread, run_into_future
+from echomq._utils.locks import ForkSafeLock
+from echomq._utils.log_throttle import LogThrottle
+from echomq.engine.session.session import Session, SessionManager
+from echomq.engine.tasks.options.on_commit import Deferral
+from echomq.errors import EchoMQError
+from echomq.features.sharding.directory_sync import SyncShardDirectory
+from echomq.features.transactions.database import Database, Execute, GuardedDatabase
+from echomq.features.transactions.deferred import DeferredSend, OutboxEntry, RowOutcome
+from echomq.features.transactions.selection import TransactionalStack
+from echomq.features.transactions.sender import LOG, RowSender
+from echomq.features.transactions.table import OutboxTable
+from echomq.protocol import NewJob
+from echomq.protocol.ids import JobId
+from echomq.protocol.keys import QueueKeys
+from echomq.protocol.outbox.records import Relayed
+from echomq.protocol.sizes import split_batches
+
+T = TypeVar("T")
+
+MAX_WAIT_S = 1.0
+"""How long a caller waits for the server."""
+
+PAUSE_S = 5.0
+"""How long the server is left alone after a failure."""
+
+CHECK_INTERVAL_S = 300.0
+"""How often a producer checks that the table is being relayed, and renews `USE_MARKER`."""
+
+USE_MARKER: Final = "outbox"
+"""A flag in `app.shared()` that tells `echomq doctor`, which cannot read the database, that an outbox is in use."""
+
+_MAX_UNCLAIMED_MS: Final = 300_000
+_MAX_IDLE_S: Final = 0.1
+_MAX_DIRECT_CHANGES: Final = 3
+"""How many signals, cancellations and the like to send after a commit. They are slow, so relays send the rest."""
+
+
+class _Commit(NamedTuple):
+    """The rows of a transaction, and a local time before they were inserted."""
+
+    entries: list[OutboxEntry]
+    read_at_ms: int
+
+
+class OutboxProducer:
+    """Stores the jobs of transactions, and tries to send them after the commit. Thread-safe.
+
+    It is a circuit breaker: after the server has failed or been slow, it is left alone for a few seconds.
+    """
+
+    def __init__(
+        self,
+        sender: RowSender,
+        sessions: SessionManager,
+        directory: SyncShardDirectory,
+        middleware: TransactionalStack,
+        *,
+        mint_many: Callable[[int], list[JobId]],
+        add_markers: Callable[[str, list[str]], object],
+    ) -> None:
+        self._sender = sender
+        self._sessions = sessions
+        self._middleware = middleware
+        self._thread = _RequestThread()
+        self._commits = deque[_Commit]()
+        self._directory = directory
+        self._mint_many = mint_many
+        self._paused: tuple[int, Session, float] | None = None
+        self._add_markers = add_markers
+        self._checked_at = SYSTEM_CLOCK.monotonic()
+        self._marked_at = -math.inf
+        self._log_throttle = LogThrottle()
+
+    def mint_many(self, count: int) -> list[JobId]:
+        """Return new job ids, with a leased node id if the server grants one in time."""
+        if (ids := self._try(partial(self._mint_many, count))) is not None:
+            return ids
+        lease = self._sessions.node_id_lease()
+        try:
+            return lease.mint_many(count)
+        except NodeLeaseExpiredError:
+            lease.proceed_unleased()
+            return lease.mint_many(count)
+
+    def server_time_ms(self) -> int:
+        """Return the server's time, or the local time if it cannot be read."""
+        clock = self._sessions.current.server_clock
+        return clock.cached_ms() or self._try(clock.now_ms) or SYSTEM_CLOCK.unix_ms()
+
+    def unchecked_queues(self, queues: Iterable[str]) -> list[str]:
+        """Return the queues whose shard count has yet to be compared with the server's, unless that is unavailable."""
+        return [] if self._is_paused() else [queue for queue in queues if queue not in self._directory.checked()]
+
+    def check_routes(self, queue: str) -> None:
+        """Raise `ShardCountError` if the server responds in time and has another shard count."""
+        self._try(partial(self._directory.load, queue))
+
+    def route(self, queue: str, job: NewJob) -> QueueKeys:
+        """Return the keys for a job's row. The sender of the row checks them."""
+        return self._directory.route_unchecked(queue, job)
+
+    def store(self, sends: Sequence[DeferredSend], execute: Execute) -> None:
+        """Insert the rows of deferred jobs. After the commit, calling any of `sends` tries to send them all."""
+        read_at_ms = SYSTEM_CLOCK.unix_ms()
+        entries = [entry for send in sends for entry in send.to_outbox()]
+        table = OutboxTable(execute, self._sessions.namespace)
+        table.insert([entry.row for entry in entries])
+        self._check_relays(table)
+        send_once = partial(self._send, [_Commit(entries, read_at_ms)] if entries else [])
+        for send in sends:
+            send.replace(send_once)
+
+    def divert(self, order_keys: Collection[str], *, in_outage: bool = True) -> Deferral | None:
+        """Return a deferral that stores rows in a transaction of their own, or None if they can be sent directly.
+
+        Call this before an enqueue outside a transaction. After a failed send it is too late: the job may have arrived.
+
+        Args:
+            order_keys: The rows join any table that has pending rows with one of these keys.
+            in_outage: Whether to also store them if the server does not respond.
+        """
+        databases = self._middleware.outbox_databases
+
+        def has_pending(execute: Execute) -> bool:
+            table = OutboxTable(execute, self._sessions.namespace)
+            return any(map(table.last_pending, split_batches([*order_keys], len)))
+
+        behind = [create for create in databases if _run_alone(create, has_pending)] if order_keys else []
+        if not behind and (not in_outage or self._responds()):
+            return None
+        store = partial(self._store_alone, (behind or databases)[0])
+        return Deferral(store, lambda send: run_in_thread(partial(store, send)))
+
+    def _responds(self) -> bool:
+        def ask() -> object:
+            self._sessions.current.breaker.check()  # A server that accepts no writes may still tell the time.
+            return self._sessions.current.sync.command("TIME")
+
+        return self._try(ask) is not None
+
+    def _store_alone(self, create: Callable[[], Database], send: Callable[[], None]) -> None:
+        _run_alone(create, partial(self.store, [cast("DeferredSend", send)]))
+        send()
+
+    def send_stored(self, job_id: JobId, *, cancel: Collection[str] = ()) -> JobId | RowOutcome:
+        """Send the committed row of a job or workflow that the server does not know, if it has one.
+
+        This only reads the table, which the caller's own transaction may have locked. A relay deletes the row.
+
+        Args:
+            job_id: The job or workflow.
+            cancel: Cancel the row instead if its task has one of these names.
+
+        Returns:
+            The id to ask the server for, which differs for a duplicate, or why there is no need to ask. Without a row
+            the server has to be asked again too, because a relay may just have deleted it.
+        """
+        read_at_ms = SYSTEM_CLOCK.unix_ms()
+        rows = [
+            row
+            for create in self._middleware.outbox_databases
+            for row in _run_alone(create, lambda execute: OutboxTable(execute, self._sessions.namespace).find(job_id))
+        ]
+        cancels = all(row.name in cancel for row in rows)
+        outcomes = self._sender.send(rows, read_at_ms, is_durable=cancels, cancels=cancels) if rows else []
+        sent = [outcome for outcome in outcomes if isinstance(outcome, Relayed)]
+        if len(sent) < len(outcomes):
+            return RowOutcome.WAITING
+        if cancels and sent and all(outcome.is_first for outcome in sent):
+            return RowOutcome.CANCELLED
+        return (sent and sent[0].duplicate_of) or job_id
+
+    def _check_relays(self, table: OutboxTable) -> None:
+        """Warn if no worker reads the table. Jobs are also sent directly, so only an outage would reveal that."""
+        if SYSTEM_CLOCK.monotonic() - self._checked_at >= CHECK_INTERVAL_S:
+            self._checked_at = SYSTEM_CLOCK.monotonic()
+            if (age_ms := table.unclaimed_for_ms()) > _MAX_UNCLAIMED_MS:
+                LOG.warning(
+                    "No worker has relayed the outbox for %d minutes. Its table keeps growing, and jobs that could not"
+                    " be sent stay there. Check that workers are running, and that they enable the outbox too.",
+                    age_ms // 60_000,
+                )
+
+    def _send(self, unsent: list[_Commit]) -> None:
+        """Send the rows of a transaction, the first time that one of its jobs calls this."""
+        if unsent and not self._is_paused():
+            self._commits.append(unsent.pop())
+            self._try(self._send_commits)
+
+    def _send_commits(self) -> None:
+        """Send the rows of all transactions that are waiting in one pipeline, unless an earlier call has."""
+        if not (commits := [self._commits.popleft() for _ in range(len(self._commits))]):
+            return
+        entries = [entry for commit in commits for entry in commit.entries]
+        left = {*[entry.row for entry in entries if entry.row.is_change][_MAX_DIRECT_CHANGES:]}
+        entries = [entry for entry in entries if entry.row not in left]
+        read_at_ms = min(commit.read_at_ms for commit in commits)
+        outcomes = self._sender.send([entry.row for entry in entries], read_at_ms, is_durable=False)
+        for entry, outcome in zip(entries, outcomes, strict=True):
+            if isinstance(outcome, Relayed) and outcome.duplicate_of is not None and entry.on_duplicate is not None:
+                entry.on_duplicate(outcome.duplicate_of)
+        if errors := [error for error in outcomes if isinstance(error, EchoMQError) and error.is_transient]:
+            raise errors[0]
+        if SYSTEM_CLOCK.monotonic() - self._marked_at >= CHECK_INTERVAL_S:
+            self._marked_at = SYSTEM_CLOCK.monotonic()
+            with suppress(EchoMQError):
+                self._add_markers(USE_MARKER, [USE_MARKER])
+
+    def _try(self, operation: Callable[[], T]) -> T | None:
+        """Return the result of an operation, or None if the server is unavailable.
+
+        It runs in a thread, because resolving, connecting and each request have timeouts that add up to much more.
+        """
+        if self._is_paused():
+            return None
+        try:
+            return self._thread.submit(operation).result(MAX_WAIT_S)
+        except ShardCountError:
+            raise
+        except (EchoMQError, RuntimeError) as error:  # The latter means that no thread can be started.
+            self._pause(error)
+        except TimeoutError:
+            self._pause(f"no reply within {MAX_WAIT_S:g}s")
+        return None
+
+    def _is_paused(self) -> bool:
+        paused = self._paused
+        return (
+            paused is not None
+            and paused[:2] == (os.getpid(), self._sessions.current)
+            and SYSTEM_CLOCK.monotonic() < paused[2]
+        )
+
+    def _pause(self, reason: object) -> None:
+        self._paused = os.getpid(), self._sessions.current, SYSTEM_CLOCK.monotonic() + PAUSE_S
+        level = self._log_throttle.level("unavailable")
+        LOG.log(level, "The server is unavailable, so jobs wait in the outbox until a worker sends them: %s", reason)
+
+
+class _RequestThread:
+    """Runs operations in order. The thread ends when it is idle, but starting one for each costs as much as a send."""
+
+    def __init__(self) -> None:
+        self._lock = ForkSafeLock()
+        # By process id, while the thread is running.
+        self._queues: dict[int, queue.SimpleQueue[Callable[[], None]]] = {}
+
+    def submit(self, operation: Callable[[], T]) -> Future[T]:
+        future = Future[T]()
+        with self._lock:
+            if (inbox := self._queues.get(pid := os.getpid())) is None:
+                inbox = queue.SimpleQueue()
+                threading.Thread(target=self._run, args=(inbox,), name="echomq-outbox", daemon=True).start()
+                self._queues[pid] = inbox
+            inbox.put(partial(run_into_future, future, operation))
+        return future
+
+    def _run(self, inbox: "queue.SimpleQueue[Callable[[], None]]") -> None:
+        while True:
+            try:
+                inbox.get(timeout=_MAX_IDLE_S)()
+            except queue.Empty:
+                with self._lock:
+                    if inbox.empty():
+                        del self._queues[os.getpid()]
+                        return
+
+
+def _run_alone(create: Callable[[], Database], work: Callable[[Execute], T]) -> T:
+    with closing(GuardedDatabase(create)) as database:
+        return database.run(lambda execute, _: work(execute))

@@ -1,0 +1,177 @@
+"""Send and delete the rows of an outbox table. Any number of relays can work on one table, and any of them can die.
+
+Each worker runs a relay. Sending a row sets its *marker*, a key on the server that makes further sends do nothing. Once
+the replicas have that, the relay records the row as done, gives the marker an expiry, and deletes the row. In that
+order, a crash at any point neither repeats a job nor leaves a marker behind forever.
+"""
+
+from collections import defaultdict
+from collections.abc import Callable, Collection, Iterable, Iterator, Sequence
+from typing import Final, TypeVar
+
+from echomq._utils.clock import SYSTEM_CLOCK
+from echomq._utils.errors import ShardCountError
+from echomq._utils.redaction import redact
+from echomq.engine.session.session import SessionManager
+from echomq.engine.tasks.middleware import DiscardedJob, MiddlewareStack
+from echomq.errors import DecodeError, EchoMQError, ServerError
+from echomq.features.transactions.database import Database
+from echomq.features.transactions.replication import Check, ReplicaCheck
+from echomq.features.transactions.rows import OutboxRow
+from echomq.features.transactions.sender import LOG, Outcome, RowSender
+from echomq.features.transactions.table import ClaimedRow, ListedRow, OutboxStatus, OutboxTable, RowState
+from echomq.protocol.notices.records import DiscardReason
+from echomq.protocol.outbox.calls import read_marker
+from echomq.protocol.outbox.records import NotRelayed, Relayed
+
+T = TypeVar("T")
+
+LEASE_MS = 5_000
+"""How long other relays leave claimed rows alone. It only saves work: enqueueing a row twice is harmless."""
+
+_BATCH_SIZE: Final = 200
+_MIN_RETRY_DELAY_MS: Final = 1_000
+_MAX_RETRY_DELAY_MS: Final = 60_000
+_MAX_ERROR_LENGTH: Final = 1_000
+_MAX_WAITING_AGE_MS: Final = 3_600_000
+"""Older rows do not wait for a replica. A relay that keeps being restarted would never reach `MAX_REPLICA_WAIT_S`."""
+
+
+class Relay:
+    """Works on one database, from one thread. Its methods raise the errors of the database driver and of the server."""
+
+    def __init__(
+        self, database: Database, sender: RowSender, middleware: MiddlewareStack, sessions: SessionManager
+    ) -> None:
+        self._database = database
+        self._sender = sender
+        self._middleware = middleware
+        self._namespace = sessions.namespace
+        self._replicas = ReplicaCheck(sessions)
+
+    def step(self) -> bool:
+        """Relay one batch of the rows that are due, and return whether there may be more."""
+        read_at_ms = SYSTEM_CLOCK.unix_ms()
+        rows = self._run(lambda table: table.claim(_BATCH_SIZE, LEASE_MS))
+        sent = self._send([claimed for claimed in rows if claimed.state is RowState.PENDING], read_at_ms)
+        self._delete([*self._confirm(sent), *(claimed for claimed in rows if claimed.state is RowState.DONE)])
+        return len(rows) == _BATCH_SIZE
+
+    def status(self) -> OutboxStatus:
+        """Summarize the table."""
+        return self._run(OutboxTable.status)
+
+    def pending(self, limit: int, *, failed_only: bool = False) -> list[ListedRow]:
+        """Return the oldest rows that no relay has finished with."""
+        return self._run(lambda table: table.pending(limit, failed_only=failed_only))
+
+    def count_failed(self, job_ids: Collection[str] = ()) -> int:
+        """Count the rows that have failed, of these jobs or else of all."""
+        return sum(len(rows) for rows, _ in self._failed(job_ids))
+
+    def retry(self, job_ids: Collection[str] = ()) -> int:
+        """Send the rows that `count_failed` counts now, and return how many have been sent."""
+        count = 0
+        for rows, read_at_ms in self._failed(job_ids):
+            self._delete(self._confirm(sent := self._send(rows, read_at_ms)))
+            count += len(sent)
+        return count
+
+    def drop(self, job_ids: Collection[str] = ()) -> int:
+        """Delete the rows that `count_failed` counts, and return their number."""
+        count = 0
+        for rows, _ in self._failed(job_ids):
+            self._mark_done(rows)
+            for claimed in (each for each in rows if not each.row.is_change):
+                discarded = DiscardedJob(claimed.row.job_id, DiscardReason.NOT_SENT, "dropped from the outbox")
+                self._middleware.run_discard_hooks(discarded)
+            self._delete(rows)
+            count += len(rows)
+        return count
+
+    def close(self) -> None:
+        """Close the relay's own connections. Another call opens new ones."""
+        self._replicas.close()
+        self._database.close()
+
+    def _failed(self, job_ids: Collection[str]) -> Iterator[tuple[list[ClaimedRow], int]]:
+        """Yield pages of rows, with the time at which each was read."""
+        after, read_at_ms = 0, SYSTEM_CLOCK.unix_ms()
+        while rows := self._run(lambda table: table.failed(job_ids, after=after, limit=_BATCH_SIZE)):  # noqa: B023
+            yield rows, read_at_ms
+            after, read_at_ms = rows[-1].id, SYSTEM_CLOCK.unix_ms()
+
+    def _send(self, rows: Sequence[ClaimedRow], read_at_ms: int) -> dict[ClaimedRow, Relayed]:
+        """Return the rows that the primary has. After an outage, the others return when their lease ends."""
+        outcomes = self._sender.send([claimed.row for claimed in rows], read_at_ms, is_durable=True) if rows else []
+        sent: dict[ClaimedRow, Relayed] = {}
+        blocked: list[ClaimedRow] = []
+        rejected: defaultdict[tuple[str, int], list[ClaimedRow]] = defaultdict(list)
+        for claimed, outcome in zip(rows, outcomes, strict=True):
+            if isinstance(outcome, Relayed):
+                sent[claimed] = outcome
+            elif outcome is NotRelayed.BLOCKED:
+                blocked.append(claimed)
+            elif (reason := _describe_rejection(outcome, claimed.row)) is not None:
+                delay_ms = min(_MIN_RETRY_DELAY_MS << min(claimed.failures, 16), _MAX_RETRY_DELAY_MS)
+                rejected[reason, delay_ms].append(claimed)
+        if blocked:
+            self._run(lambda table: table.postpone(blocked, LEASE_MS))
+        for (reason, delay_ms), group in rejected.items():
+            self._mark_failed(group, reason, delay_ms)
+        if not sent and not rejected and (errors := [error for error in outcomes if isinstance(error, Exception)]):
+            raise errors[0]
+        return sent
+
+    def _confirm(self, sent: dict[ClaimedRow, Relayed]) -> list[ClaimedRow]:
+        """Mark the rows that need not stay for a replica as done, and return them. The others are sent again later."""
+        # A cancelled row has no job to lose, and holds back the next row of its order key until it is done.
+        rows = [claimed.row for claimed, outcome in sent.items() if not outcome.is_cancelled]
+        checks = [(read_marker(self._sender.keys_of(row), row.job_id, row.marker_id), [row]) for row in rows]
+        waiting = self._find_waiting(sent, checks)
+        if recovered := [claimed for claimed in waiting if claimed.failures]:
+            self._run(lambda table: table.clear_failures(recovered))
+        done = [claimed for claimed in sent if claimed not in waiting]
+        for claimed in done:
+            if (other := sent[claimed].duplicate_of) not in (None, claimed.row.job_id):
+                self._middleware.run_discard_hooks(
+                    DiscardedJob(claimed.row.job_id, DiscardReason.DUPLICATE, str(other)), catch=BaseException
+                )
+        self._mark_done(done)
+        return done
+
+    def _mark_done(self, rows: Sequence[ClaimedRow]) -> None:
+        if rows:
+            self._run(lambda table: table.mark_done(rows))
+
+    def _mark_failed(self, rows: Sequence[ClaimedRow], reason: str, delay_ms: int) -> None:
+        self._run(lambda table: table.mark_failed(rows, reason, delay_ms))
+        if new := [claimed.row for claimed in rows if not claimed.failures]:
+            others = f" and {len(new) - 1} more" if len(new) > 1 else ""
+            LOG.warning("Job %s (%s)%s cannot leave the outbox yet: %s", new[0].job_id, new[0].name, others, reason)
+
+    def _delete(self, rows: Sequence[ClaimedRow]) -> None:
+        """Delete rows that are done, unless a failover could still undo the expiry of their markers."""
+        finished = self._sender.finish([claimed.row for claimed in rows])
+        rows = [claimed for claimed in rows if claimed.row in finished]
+        waiting = self._find_waiting(rows, self._sender.finish_calls([claimed.row for claimed in rows]))
+        if deletable := [claimed for claimed in rows if claimed not in waiting]:
+            self._run(lambda table: table.delete(deletable))
+
+    def _find_waiting(self, rows: Iterable[ClaimedRow], checks: Sequence[Check]) -> set[ClaimedRow]:
+        unreplicated = self._replicas.find_waiting(checks)
+        oldest_ms = SYSTEM_CLOCK.unix_ms() - _MAX_WAITING_AGE_MS
+        return {claimed for claimed in rows if claimed.row in unreplicated and claimed.created_at_ms > oldest_ms}
+
+    def _run(self, work: Callable[[OutboxTable], T]) -> T:
+        return self._database.run(lambda execute, lock: work(OutboxTable(execute, self._namespace, lock)))
+
+
+def _describe_rejection(outcome: Outcome, row: OutboxRow) -> str | None:
+    """Return why a row was rejected, or None if the reason has nothing to do with that row."""
+    if outcome is NotRelayed.ID_TAKEN:
+        return "Another job has the same id. This one is sent when that has completed or been removed."
+    is_rejection = isinstance(outcome, ServerError) and not outcome.is_server_wide and not outcome.is_transient
+    if is_rejection or isinstance(outcome, EchoMQError if row.is_change else DecodeError | ShardCountError):
+        return redact(str(outcome)).replace("\0", " ")[:_MAX_ERROR_LENGTH]
+    return None

@@ -1,0 +1,228 @@
+"""Wait for, cancel and signal a job that may not have reached the server.
+
+A handle's job need not be in its queue. It may be *deferred* (in this process's memory until a commit), in the *outbox*
+(a table in the application's database) or in another queue, so each request also looks there. A `Change` is a
+cancellation, signal or other update that itself waits for a commit.
+"""
+
+import logging
+from collections.abc import Awaitable, Callable, Sequence
+from functools import partial
+from typing import Any, Final, Protocol, TypeVar
+
+from msgspec.structs import replace
+
+from echomq._utils.clock import SYSTEM_CLOCK, SYSTEM_RANDOM
+from echomq._utils.errors import task_mismatch_error
+from echomq.engine.session.results.common import TerminalState
+from echomq.engine.session.runner_aio import AsyncSessionRunner
+from echomq.engine.session.session import SessionManager
+from echomq.engine.session.waits import AsyncWaits
+from echomq.engine.tasks.definition import TaskDefinition
+from echomq.engine.tasks.handle import CancelResult, HandleBackend, JobHandle
+from echomq.engine.tasks.middleware import DiscardedJob, MiddlewareStack
+from echomq.engine.tasks.options.on_commit import OnCommit
+from echomq.engine.tasks.status import JobStatus
+from echomq.errors import EchoMQError, ResultNotFoundError, WorkflowNotFoundError
+from echomq.features.audit.entries import Actor, acting_as, within_action
+from echomq.features.queue_clients.jobs_aio import AsyncJobs
+from echomq.features.transactions.aio import AsyncChangeDeferrer, follow_duplicate
+from echomq.features.transactions.deferred import MAX_SENDS, DeferredSends, Outbox, RowOutcome
+from echomq.features.transactions.rows import Action, Change
+from echomq.protocol import Cancelled, Deferred, Gone, JournalFull, Locked
+from echomq.protocol.ids import JobId
+from echomq.protocol.jobs.calls import cancel
+from echomq.protocol.keys import QueueKeys
+from echomq.protocol.notices.records import DiscardReason
+from echomq.protocol.schedules.records import ScheduleGone
+from echomq.protocol.steps.calls import SignalResult, check_signal
+from echomq.serialization.durable import encode_signal
+
+T = TypeVar("T")
+
+_OUTBOX_POLL_INTERVAL_MS = 200
+
+_log: Final = logging.getLogger("echomq.outbox")
+
+
+class AsyncRequestBackend(HandleBackend, Protocol):
+    """The parts of `ClientBackend` that the requests use."""
+
+    sessions: SessionManager
+    deferred_jobs: DeferredSends[JobStatus]
+
+    def get_outbox(self) -> Outbox | None:
+        """Return the transactional outbox, if one is in use."""
+        ...
+
+    async def await_finished(self, handle: JobHandle[Any], timeout_ms: int | None) -> TerminalState | str:
+        """Return the job's outcome, or after the timeout the reason why it has none."""
+        ...
+
+
+class _Clients(Protocol):
+    """The parts of the application's clients that find a job on the server."""
+
+    runner: AsyncSessionRunner
+
+    def jobs_for(self, handle: JobHandle[Any]) -> AsyncJobs: ...
+    async def possible_keys(self, handle: JobHandle[Any]) -> Sequence[QueueKeys]: ...
+    async def check_not_moved(self, handle: JobHandle[Any]) -> None: ...
+    async def check_task(self, handle: JobHandle[Any]) -> None: ...
+
+
+class AsyncJobRequests:
+    """Runs the requests of job handles that have to take transactions and the outbox into account.
+
+    Args:
+        clients: Find a job on the server.
+        backend: Has the deferred jobs and the outbox.
+        changes: Defers cancellations and signals.
+        middleware: The application's middleware.
+        search_queues: Returns a handle for another queue that has the job, if any.
+        find_definition: Returns a task's definition, given its name and queue.
+    """
+
+    def __init__(
+        self,
+        clients: _Clients,
+        backend: AsyncRequestBackend,
+        changes: AsyncChangeDeferrer,
+        middleware: MiddlewareStack,
+        *,
+        search_queues: Callable[[JobHandle[Any]], Awaitable[JobHandle[Any] | None]],
+        find_definition: Callable[[str, str], TaskDefinition],
+    ) -> None:
+        self._clients = clients
+        self._backend = backend
+        self._changes = changes
+        self._middleware = middleware
+        self._search_queues = search_queues
+        self._find_definition = find_definition
+
+    async def wait_for_missing(
+        self, handle: JobHandle[Any], started: float, remaining_ms: int | None
+    ) -> tuple[TerminalState | str, JobHandle[Any]]:
+        """Wait for a job that its queue lacks, until `remaining_ms` after `started`. Return its outcome and handle."""
+        sends = 0
+        while (found := await self.find_missing(handle)) is not None:
+            left_ms = remaining_ms and max(remaining_ms - int((SYSTEM_CLOCK.monotonic() - started) * 1000), 0)
+            if isinstance(found, JobHandle):
+                outcome, sends = await self._backend.await_finished(found, left_ms), sends + 1
+                if not isinstance(outcome, Gone) or self._backend.get_outbox() is None or sends == MAX_SENDS:
+                    return outcome, found
+            elif left_ms == 0:
+                return "it is waiting in the outbox", handle
+            else:
+                await AsyncWaits.sleep(min(left_ms or _OUTBOX_POLL_INTERVAL_MS, _OUTBOX_POLL_INTERVAL_MS) / 1000)
+        return Gone(handle.job_id), handle
+
+    def unsent_status(self, handle: JobHandle[Any]) -> JobStatus | None:
+        """Return the status of a job that waits for a commit, or None if the server has the answer."""
+        entry = self._backend.deferred_jobs.find(handle.job_id)
+        if entry is None or entry.cancel_reason is not None:
+            return None
+        if entry.name not in handle.definition.names:
+            raise task_mismatch_error(str(handle.job_id), handle.definition.name, entry.name)
+        return entry.status
+
+    async def cancel(self, handle: JobHandle[Any], reason: str, on_commit: OnCommit) -> CancelResult:
+        """Cancel the job, or keep it from being sent if it is deferred or in the outbox."""
+        if self.unsent_status(handle):
+            is_unsent, previous = await self._changes.swap_cancel_reason(
+                self._backend.deferred_jobs, handle.job_id, reason, on_commit
+            )
+            if is_unsent and previous is None:
+                return self._report_cancelled(handle.job_id, reason)
+        cancel(QueueKeys(handle.queue), handle.job_id, reason=reason)  # Validates the reason.
+        change = Change(Action.CANCEL, handle.queue, str(handle.job_id), handle.definition.name, reason)
+        if self._backend.deferred_jobs.find(handle.job_id) is None and await self._changes.defer(change, on_commit):
+            return Deferred()
+        await self._backend.deferred_jobs.await_(handle.job_id)  # Another thread may be sending it.
+        return await self._cancel_now(handle, reason)
+
+    async def _cancel_now(self, handle: JobHandle[Any], reason: str) -> CancelResult:
+        await self._clients.check_task(handle)
+        verdict = await self._change_job(handle, lambda jobs, id_: jobs.cancel(id_, reason=reason), cancels=True)
+        if verdict is RowOutcome.CANCELLED:
+            return self._report_cancelled(handle.job_id, reason)
+        return Locked(handle.job_id) if isinstance(verdict, RowOutcome) else verdict
+
+    def _report_cancelled(self, job_id: JobId, reason: str) -> Cancelled:
+        """Run the hooks for a job that never reaches the server."""
+        self._middleware.run_discard_hooks(DiscardedJob(job_id, DiscardReason.CANCELLED, reason))
+        return Cancelled(job_id)
+
+    async def signal(
+        self, handle: JobHandle[Any], name: str, value: object, key: str | None, on_commit: OnCommit
+    ) -> SignalResult | Deferred:
+        """Send a signal to the job."""
+        encoded = encode_signal(value, handle.definition.schema.types)
+        check_signal(name, encoded, key)
+        target = handle.queue, str(handle.job_id), handle.definition.name
+        change = Change(Action.SIGNAL, *target, name, encoded, key or SYSTEM_RANDOM.token_hex(16), Actor.current())
+        if await self._changes.defer(change, on_commit, handle):
+            return Deferred()
+        await self._backend.deferred_jobs.await_(handle.job_id)
+        return await self._signal_now(handle, name, encoded, key)
+
+    async def _signal_now(self, handle: JobHandle[Any], name: str, value: bytes, key: str | None) -> SignalResult:
+        await self._clients.check_task(handle)
+        verdict = await self._change_job(handle, lambda jobs, id_: jobs.signal(id_, name, value, key=key))
+        return Locked(handle.job_id) if isinstance(verdict, RowOutcome) else verdict
+
+    async def apply_change(self, change: Change) -> object:
+        """Make a deferred cancellation or signal, and return the verdict."""
+        definition = self._find_definition(change.task, change.home)
+        job_id = JobId.parse(change.target)
+        handle = JobHandle[Any](job_id, definition.on_queue(change.home), is_new=False, backend=self._backend)
+        try:
+            if change.action is Action.CANCEL:
+                return await self._cancel_now(handle, change.text)
+            with acting_as(change.sender or Actor.current()), within_action():
+                return await self._signal_now(handle, change.text, change.value, change.key)
+        except ResultNotFoundError as error:
+            if error.new_job_id is None:
+                return Gone(job_id)
+            # The job was moved, and no caller is left to repeat the change for its copy.
+            return await self.apply_change(replace(change, queue=error.new_queue, target=error.new_job_id))
+
+    async def _change_job(
+        self, handle: JobHandle[Any], change: Callable[[AsyncJobs, JobId], Awaitable[T]], *, cancels: bool = False
+    ) -> T | RowOutcome:
+        """Change a job wherever it is."""
+        verdict = await change(self._clients.jobs_for(handle), handle.job_id)
+        if isinstance(verdict, Gone) and (found := await self.find_missing(handle, cancels=cancels)) is not None:
+            if isinstance(found, RowOutcome):
+                return found
+            if isinstance(verdict := await change(self._clients.jobs_for(found), found.job_id), Gone):
+                await self._clients.check_not_moved(found)
+        if hook := self._backend.sessions.current.hook:
+            await hook.aon_write()
+        return verdict
+
+    async def find_missing(
+        self, handle: JobHandle[Any], *, cancels: bool = False
+    ) -> JobHandle[Any] | RowOutcome | None:
+        """Return the handle with which to repeat a request for a missing job, if it is elsewhere or in the outbox."""
+        await self._clients.check_not_moved(handle)
+        if (outbox := self._backend.get_outbox()) is None:
+            return await self._search_queues(handle)
+        names = handle.definition.names if cancels else ()
+        found = await AsyncWaits.for_call(partial(outbox.send_stored, handle.job_id, cancel=names))
+        if isinstance(found, RowOutcome):
+            return found
+        await self._clients.check_task(handle)
+        if found == handle.job_id:
+            found = await follow_duplicate(self._clients.runner, await self._clients.possible_keys(handle), found)
+        sent = JobHandle[Any](found, handle.definition, handle.is_new, self._backend, handle.routed_to)
+        return await self._search_queues(sent) or sent
+
+
+def check_applied(change: Change, verdict: object) -> None:
+    """Raise `EchoMQError` if a deferred change has to be tried again, and log it if its target is missing."""
+    if isinstance(verdict, Locked | JournalFull):
+        problem = "is locked or still in the outbox" if isinstance(verdict, Locked) else "has too many signals"
+        raise EchoMQError(f"Cannot {change.action} {change.target}, which {problem}.")
+    if isinstance(verdict, Gone | ScheduleGone | WorkflowNotFoundError):
+        _log.warning("Did not %s %s, which has ended or does not exist", change.action, change.target)

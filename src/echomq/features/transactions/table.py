@@ -1,0 +1,230 @@
+"""The SQL of the outbox, which PostgreSQL, MySQL, MariaDB and SQLite all accept.
+
+A row is a job, workflow or change for the *relays* in the workers to send. `marker_id` names the key by which the
+server remembers that it was sent. Rows with the same `order_key` are sent in order, so each names the `previous` one.
+
+Times are from the local clock. They only schedule work and measure the lag, so clock skew cannot lose a job.
+"""
+
+from collections.abc import Collection, Sequence
+from enum import StrEnum
+from typing import Any, Final, NamedTuple
+
+from msgspec import Struct
+
+from echomq._utils.clock import SYSTEM_CLOCK
+from echomq.features.transactions.database import Execute
+from echomq.features.transactions.rows import OutboxRow
+from echomq.protocol.ids import JobId
+from echomq.protocol.sizes import split_batches
+
+TABLE_NAME: Final = "echomq_outbox"
+
+_COLUMNS: Final = "marker_id, job_id, queue, name, order_key, data"
+_MAX_COUNTED_ROWS: Final = 100_000
+_MAX_ROWS_PER_JOB: Final = 200
+
+
+class RowState(StrEnum):
+    """The state of a row. A `DONE` row is never sent again, and is deleted once its marker has been set to expire."""
+
+    PENDING = "pending"
+    DONE = "done"
+
+
+class ClaimedRow(NamedTuple):
+    """A row that a relay has read."""
+
+    id: int
+    state: RowState
+    failures: int
+    created_at_ms: int
+    row: OutboxRow
+
+
+class ListedRow(NamedTuple):
+    """A pending row, for operators. `error` is the reason of the last of its `failures`."""
+
+    job_id: str
+    queue: str
+    name: str
+    created_at_ms: int
+    failures: int
+    error: str | None
+
+
+class OutboxStatus(Struct, frozen=True):
+    """The transactional outbox, as a worker has last read it.
+
+    Attributes:
+        pending: The rows that no worker has relayed yet, or that wait for a replica, up to 100,000 per table.
+        failed: How many of those the server has rejected.
+        lag: The age in seconds of the oldest of the others.
+        error: Why a table could not be read, if it could not.
+    """
+
+    pending: int = 0
+    failed: int = 0
+    lag: float = 0
+    error: str | None = None
+
+
+class OutboxTable:
+    """The rows of one namespace, within one transaction."""
+
+    def __init__(self, execute: Execute, namespace: str | None, lock_clause: str = "") -> None:
+        self._execute = execute
+        self._namespace = namespace or ""
+        self._lock_clause = lock_clause
+
+    def insert(self, rows: Sequence[OutboxRow]) -> None:
+        """Store rows, and set their `previous`."""
+        last: dict[str, str] = {}
+        for batch in split_batches(rows, lambda row: len(row.data)):
+            keys = {key for row in batch for key in (row.order_key, row.other_key) if key}
+            last |= self.last_pending(keys.difference(last))
+            values: list[Any] = []
+            for row in batch:
+                if row.other_key in last:
+                    self._join_other_chain(row, last)
+                if row.order_key:
+                    row.previous, last[row.order_key] = last.get(row.order_key), row.marker_id
+                values += row.marker_id, str(row.job_id), row.queue, row.name, row.order_key, row.data
+                values += self._namespace, SYSTEM_CLOCK.unix_ms()
+            tuples = ", ".join([f"({_placeholders(range(8))}, '{RowState.PENDING}', 0, 0)"] * len(batch))
+            columns = f"{_COLUMNS}, namespace, created_at_ms, state, due_at_ms, failures"
+            self._execute(f"INSERT INTO {TABLE_NAME} ({columns}) VALUES {tuples}", values)
+
+    def _join_other_chain(self, row: OutboxRow, last: dict[str, str]) -> None:
+        """Keep rows in order while encryption is being turned on or off, when an order key has two names.
+
+        The row takes the name that pending rows already use. If they use both, they all get the same one.
+        """
+        row.order_key, row.other_key = row.other_key, row.order_key
+        if row.order_key and row.other_key and last.pop(row.other_key, None):
+            statement = f"UPDATE {TABLE_NAME} SET order_key = %s WHERE order_key = %s"
+            self._execute(statement, [row.order_key, row.other_key])
+            last |= self.last_pending([row.order_key])
+
+    def last_pending(self, order_keys: Collection[str]) -> dict[str, str]:
+        """Return the marker id of the last pending row of each key that has one."""
+        if not order_keys:
+            return {}
+        found = self._execute(
+            f"SELECT order_key, marker_id FROM {TABLE_NAME} JOIN (SELECT MAX(id) AS last_id FROM {TABLE_NAME}"
+            f" WHERE order_key IN ({_placeholders(order_keys)}) AND state = '{RowState.PENDING}' GROUP BY order_key)"
+            " latest ON id = last_id",
+            [*order_keys],
+        )
+        return {row[0]: row[1] for row in found}
+
+    def claim(self, limit: int, lease_ms: int) -> list[ClaimedRow]:
+        """Return the rows that are due, oldest first, and hide them from other relays for a while.
+
+        No lock is held while they are sent, so a relay that hangs delays neither other relays nor the application.
+        """
+        rows = self._read(
+            f"due_at_ms <= %s ORDER BY due_at_ms, id LIMIT {limit} {self._lock_clause}", [SYSTEM_CLOCK.unix_ms()]
+        )
+        self._change(f"UPDATE {TABLE_NAME} SET due_at_ms = %s", [SYSTEM_CLOCK.unix_ms() + lease_ms], rows)
+        return rows
+
+    def find(self, job_id: JobId) -> list[OutboxRow]:
+        """Return the pending rows of a job or workflow. There can be several if the caller chose its id."""
+        condition = f"job_id = %s AND state = '{RowState.PENDING}' ORDER BY id LIMIT {_MAX_ROWS_PER_JOB}"
+        return [claimed.row for claimed in self._read(condition, [str(job_id)]) if not claimed.row.is_change]
+
+    def failed(self, job_ids: Collection[str], *, after: int, limit: int) -> list[ClaimedRow]:
+        """Return a page of the pending rows that have failed, of these jobs or else of all."""
+        selected = f"AND job_id IN ({_placeholders(job_ids)})" if job_ids else ""
+        condition = f"state = '{RowState.PENDING}' AND failures > 0 AND id > %s {selected}"
+        return self._read(f"{condition} ORDER BY id LIMIT {limit}", [after, *job_ids])
+
+    def _read(self, condition: str, values: Sequence[Any]) -> list[ClaimedRow]:
+        previous = (
+            f"SELECT earlier.marker_id FROM {TABLE_NAME} earlier WHERE earlier.order_key = own.order_key"
+            f" AND earlier.id < own.id AND earlier.state = '{RowState.PENDING}' ORDER BY earlier.id DESC LIMIT 1"
+        )
+        found = self._execute(
+            f"SELECT id, state, failures, created_at_ms, {_COLUMNS},"
+            f" CASE WHEN order_key IS NOT NULL THEN ({previous}) END"
+            f" FROM {TABLE_NAME} own WHERE namespace = %s AND {condition}",
+            [self._namespace, *values],
+        )
+        return sorted(
+            ClaimedRow(
+                id_,
+                RowState(state),
+                failures,
+                created_at_ms,
+                OutboxRow(marker_id, JobId.from_server(job_id.encode()), queue, name, order_key, bytes(data), earlier),
+            )
+            for id_, state, failures, created_at_ms, marker_id, job_id, queue, name, order_key, data, earlier in found
+        )
+
+    def mark_done(self, rows: Sequence[ClaimedRow]) -> None:
+        """Keep rows from being sent again."""
+        self._change(f"UPDATE {TABLE_NAME} SET state = '{RowState.DONE}'", [], rows)
+
+    def mark_failed(self, rows: Sequence[ClaimedRow], error: str, delay_ms: int) -> None:
+        """Record why rows could not be sent, and when to try again."""
+        statement = f"UPDATE {TABLE_NAME} SET failures = failures + 1, error = %s, due_at_ms = %s"
+        self._change(statement, [error, SYSTEM_CLOCK.unix_ms() + delay_ms], rows)
+
+    def clear_failures(self, rows: Sequence[ClaimedRow]) -> None:
+        """Stop listing rows as failed."""
+        self._change(f"UPDATE {TABLE_NAME} SET failures = 0, error = NULL", [], rows)
+
+    def postpone(self, rows: Sequence[ClaimedRow], period_ms: int) -> None:
+        """Make rows due at the next multiple of a period, so that rows which wait for each other return together.
+
+        With a lease of its own, each would be as late as the one before it, and a busy key would never catch up.
+        """
+        self._change(
+            f"UPDATE {TABLE_NAME} SET due_at_ms = %s", [(SYSTEM_CLOCK.unix_ms() // period_ms + 1) * period_ms], rows
+        )
+
+    def delete(self, rows: Sequence[ClaimedRow]) -> None:
+        """Delete rows."""
+        self._change(f"DELETE FROM {TABLE_NAME}", [], rows)
+
+    def _change(self, statement: str, values: Sequence[Any], rows: Sequence[ClaimedRow]) -> None:
+        """Run a statement on rows. It also matches the marker id, as a database can reuse ids after a failover."""
+        if rows:
+            listed = _placeholders(rows)
+            identities = [*(claimed.id for claimed in rows), *(claimed.row.marker_id for claimed in rows)]
+            self._execute(f"{statement} WHERE id IN ({listed}) AND marker_id IN ({listed})", [*values, *identities])
+
+    def pending(self, limit: int, *, failed_only: bool) -> list[ListedRow]:
+        """Return the oldest pending rows."""
+        found = self._execute(
+            f"SELECT job_id, queue, name, created_at_ms, failures, error FROM {TABLE_NAME} WHERE namespace = %s"
+            f" AND state = '{RowState.PENDING}' AND failures >= %s ORDER BY id LIMIT {limit}",
+            [self._namespace, int(failed_only)],
+        )
+        return [ListedRow(*row) for row in found]
+
+    def unclaimed_for_ms(self) -> int:
+        """Return the age of the oldest row that no relay has read, or 0 if there is none."""
+        found = self._execute(
+            f"SELECT created_at_ms FROM {TABLE_NAME} WHERE due_at_ms = 0 AND namespace = %s"
+            " ORDER BY due_at_ms, id LIMIT 1",
+            [self._namespace],
+        )
+        return SYSTEM_CLOCK.unix_ms() - int(found[0][0]) if found else 0
+
+    def status(self) -> OutboxStatus:
+        """Summarize the oldest 100,000 pending rows."""
+        [(pending, failed, oldest_ms)] = self._execute(
+            "SELECT COUNT(*), COUNT(CASE WHEN failures > 0 THEN 1 END), MIN(CASE WHEN failures = 0 THEN created_at_ms"
+            f" END) FROM (SELECT failures, created_at_ms FROM {TABLE_NAME} WHERE namespace = %s"
+            f" AND state = '{RowState.PENDING}' ORDER BY id LIMIT {_MAX_COUNTED_ROWS}) oldest",
+            [self._namespace],
+        )
+        return OutboxStatus(
+            pending, failed, 0 if oldest_ms is None else max(SYSTEM_CLOCK.unix_ms() - oldest_ms, 0) / 1000
+        )
+
+
+def _placeholders(items: Collection[object]) -> str:
+    return ", ".join(["%s"] * len(items))

@@ -1,0 +1,111 @@
+"""Runs the relays of the application's transactional outbox, each in a thread, because database drivers block."""
+
+import asyncio
+import contextlib
+import logging
+import threading
+from collections.abc import Sequence
+from typing import Final, Self
+
+from echomq._utils.clock import SYSTEM_CLOCK, RandomSource
+from echomq._utils.event_loop import run_in_thread
+from echomq._utils.log_throttle import LogThrottle
+from echomq._utils.redaction import redact
+from echomq._utils.text import ellipsize
+from echomq.errors import EchoMQError
+from echomq.features.transactions.relay import Relay
+from echomq.features.transactions.sender import LOG
+from echomq.features.transactions.table import OutboxStatus
+
+POLL_INTERVAL_S = 1.0
+
+_STATUS_INTERVAL_S: Final = 5.0
+_START_TIMEOUT_S: Final = 2.0
+_STOP_TIMEOUT_S: Final = 1.0
+_MAX_ERROR_LENGTH: Final = 300
+
+
+class OutboxRelays(contextlib.AbstractAsyncContextManager["OutboxRelays"]):
+    """Sends the outbox's rows during a block. Entering waits briefly for existing rows, so a burst worker runs them."""
+
+    def __init__(self, relays: Sequence[Relay], rng: RandomSource) -> None:
+        self._threads = [_RelayThread(relay, rng) for relay in relays]
+
+    def status(self) -> OutboxStatus | None:
+        """Return the sum of the latest readings of all tables, or None if there are none."""
+        if not (readings := [status for thread in self._threads if (status := thread.status()) is not None]):
+            return None
+        return OutboxStatus(
+            sum(status.pending for status in readings),
+            sum(status.failed for status in readings),
+            max(status.lag for status in readings),
+            next((status.error for status in readings if status.error), None),
+        )
+
+    async def __aenter__(self) -> Self:
+        for thread in self._threads:
+            thread.start()
+        try:
+            await asyncio.gather(*(run_in_thread(thread.wait_until_caught_up) for thread in self._threads))
+        except BaseException:
+            await self.__aexit__()
+            raise
+        return self
+
+    async def __aexit__(self, *_: object) -> None:
+        await asyncio.gather(*(run_in_thread(thread.stop) for thread in self._threads))
+
+
+class _RelayThread(threading.Thread):
+    """Polls one table. No error ends it, and it does not keep the process alive if the database hangs."""
+
+    def __init__(self, relay: Relay, rng: RandomSource) -> None:
+        super().__init__(name="echomq-relay", daemon=True)
+        self._relay = relay
+        self._rng = rng
+        self._stopping = threading.Event()
+        self._caught_up = threading.Event()
+        self._status: OutboxStatus | None = None
+        self._read_at = SYSTEM_CLOCK.monotonic()
+        self._log_throttle = LogThrottle()
+
+    def status(self) -> OutboxStatus | None:
+        return self._status
+
+    def wait_until_caught_up(self) -> None:
+        self._caught_up.wait(_START_TIMEOUT_S)
+
+    def stop(self) -> None:
+        self._stopping.set()
+        self.join(_STOP_TIMEOUT_S)
+
+    def run(self) -> None:
+        try:
+            while not self._stopping.is_set():
+                if not self._step():
+                    self._caught_up.set()
+                    self._stopping.wait(POLL_INTERVAL_S * (0.5 + self._rng.fraction()))
+        finally:
+            self._relay.close()
+
+    def _step(self) -> bool:
+        """Relay a batch, and return whether to continue at once."""
+        has_more = False
+        try:
+            try:
+                has_more = self._relay.step()
+            except EchoMQError as error:
+                # The other services report an outage.
+                level = logging.DEBUG if error.is_transient else self._log_throttle.level(error.__class__.__name__)
+                LOG.log(level, "Failed to relay the outbox, retrying: %s", error)
+            is_outdated = SYSTEM_CLOCK.monotonic() - self._read_at > _STATUS_INTERVAL_S
+            if self._status is None or self._status.error or is_outdated:
+                self._status, self._read_at = self._relay.status(), SYSTEM_CLOCK.monotonic()
+        except BaseException as error:  # Drivers, and the application's code that they call, can raise anything.
+            reason = ellipsize(redact(f"{type(error).__name__}: {error}").partition("\n")[0], _MAX_ERROR_LENGTH)
+            self._status, self._read_at = OutboxStatus(error=reason), SYSTEM_CLOCK.monotonic()
+            LOG.log(self._log_throttle.level(reason), "Failed to use the outbox table, retrying: %s", reason)
+            with contextlib.suppress(Exception):
+                self._relay.close()
+            return False
+        return has_more

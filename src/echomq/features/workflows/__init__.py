@@ -1,0 +1,1 @@
+"""Chains, groups and graphs of tasks. `echomq.workflows` exports the public names."""

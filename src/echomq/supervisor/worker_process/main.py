@@ -1,0 +1,487 @@
+"""The entry point of a worker process, which loads the application and runs a `Worker` under the supervisor."""
+
+import asyncio
+import contextlib
+import gc
+import os
+import signal
+import socket
+import sys
+import threading
+from collections.abc import Coroutine, Iterator
+from concurrent.futures import ThreadPoolExecutor
+from dataclasses import replace
+from functools import partial
+from typing import Any, Final, NamedTuple
+
+import msgspec
+import psutil
+
+from echomq._utils.clock import SYSTEM_CLOCK
+from echomq._utils.errors import CredentialsError, ScriptsRestrictedError
+from echomq._utils.event_loop import new_event_loop, run_in_thread
+from echomq._utils.signals import (
+    CONTROL_SIGNALS,
+    STACK_SIGNALS,
+    STOP_SIGNALS,
+    handle_signals,
+    ignore_signal,
+    unblock_signals,
+)
+from echomq.app import EchoMQ, state_of
+from echomq.connector.credentials import fetch_credentials
+from echomq.connector.options import ConnectionOptions
+from echomq.engine.worker.execution.hooks import ProcessHooks
+from echomq.engine.worker.execution.isolation import Replacement
+from echomq.engine.worker.execution.programs import PROGRAMS
+from echomq.engine.worker.job_table import NO_POSITION, JobTable, TableField
+from echomq.engine.worker.log_delivery import start_queueing
+from echomq.engine.worker.shutdown import ShutdownPhase
+from echomq.engine.worker.siblings.contention import watch_contention
+from echomq.engine.worker.siblings.table import SEEN_AT_MS, Siblings, SiblingTable
+from echomq.engine.worker.stats import rss_bytes
+from echomq.errors import EchoMQError, InvalidOptionError
+from echomq.features.task_processes import process_main
+from echomq.features.task_processes.debugging import dump_stack_on_crash, explain_breakpoints
+from echomq.features.task_processes.fork_server import ForkClient, ForkExit, start_fork_server
+from echomq.features.task_processes.subprocesses import SETUP_HOOK_VARIABLE, exit_with_parent, kill_on_hangup
+from echomq.protocol.declarations.calls import declare
+from echomq.protocol.ids import JobId
+from echomq.protocol.records import Token
+from echomq.protocol.scripts import preload_sources
+from echomq.supervisor.control import (
+    Assignment,
+    ControlChannel,
+    CredentialsUpdate,
+    Handover,
+    HealthRequest,
+    ShutdownRequest,
+    SupervisorMessage,
+    WorkerFailed,
+    WorkerReady,
+)
+from echomq.supervisor.exit import REASON_STUCK, WorkerExitCode, report_fatal_error
+from echomq.supervisor.launcher import ProcessFiles, receive_files
+from echomq.supervisor.log_config import LOG, configure_logging
+from echomq.supervisor.metrics_report import MetricsReport
+from echomq.supervisor.release import ModuleFiles
+from echomq.supervisor.watchdog import is_suspended
+from echomq.supervisor.worker_process.burst import stop_when_idle
+from echomq.supervisor.worker_process.loader import (
+    adjust_switch_interval,
+    identify_code,
+    load_app,
+    select_queues,
+    shorten_switch_interval,
+)
+from echomq.supervisor.worker_process.monitors import HealthMonitor, Monitor, enforce_memory_limit, run_monitors
+from echomq.supervisor.worker_process.shutdown import ExitReason, ForceExitTimer
+from echomq.supervisor.worker_process.worker import CommandLineWorker
+from echomq.wiring import backend  # noqa: F401 - the app would import it later, when nothing runs beside it
+from echomq.wiring.consumers import consumed_keys, poll_scale
+from echomq.wiring.worker import Supervision
+
+_TASK_CANCEL_TIMEOUT_S: Final = 1.0
+_TICK_S: Final = 0.25
+_SCRIPT_CHECK_TIMEOUT_MS: Final = 2_000
+_METRICS_INTERVAL_S: Final = 1.0
+_GC_OBJECTS_PER_SLOT: Final = 20
+
+
+class _Start(NamedTuple):
+    """What a process has received from the supervisor."""
+
+    socket_fd: int
+    liveness_fd: int
+    files: ProcessFiles
+    assignment: Assignment
+
+
+class _Import(NamedTuple):
+    """The application, how long it took to import, and its files if processes may be added."""
+
+    app: EchoMQ
+    seconds: float
+    code: ModuleFiles
+
+
+def main(socket_fd: int, liveness_fd: int) -> int:
+    """Run until shutdown, send the exit report and return the exit code.
+
+    Args:
+        socket_fd: The control channel.
+        liveness_fd: The pipe for `exit_with_parent`.
+    """
+    preload_sources()  # Read the Lua scripts now, while the supervisor is still starting.
+    if (start := _receive_start(socket_fd, liveness_fd)) is None:
+        return WorkerExitCode.FAILED
+    config = start.assignment.config
+    explain_breakpoints()
+    handle_signals(CONTROL_SIGNALS, ignore_signal)
+    signal.signal(signal.SIGTERM, signal.SIG_DFL)  # There is nothing to finish while the application is loading.
+    unblock_signals()
+    configure_logging(config.log_format, config.log_level, log_completed=config.log_completed, with_pid=True)
+    shorten_switch_interval()
+    started_at = SYSTEM_CLOCK.monotonic()
+    imported: _Import | BaseException  # An error waits for the control channel, which a fork must not inherit.
+    try:
+        app = load_app(config.app)
+        code = identify_code(start.assignment.expected_code) if config.processes is None else {}
+        imported = _Import(app, SYSTEM_CLOCK.monotonic() - started_at, code)
+        if config.preload:
+            _start_fork_server(start, imported)
+    except ForkExit:
+        raise
+    except BaseException as error:
+        imported = error
+    return _run(start, imported)
+
+
+def _receive_start(socket_fd: int, liveness_fd: int) -> _Start | None:
+    kill_on_hangup(liveness_fd)
+    if (files := receive_files(socket_fd)) is None:
+        return None
+    dump_stack_on_crash(files.crash)
+    with os.fdopen(files.assignment, "rb") as file:
+        return _Start(socket_fd, liveness_fd, files, msgspec.json.decode(file.read(), type=Assignment))
+
+
+def _run(start: _Start, imported: _Import | BaseException) -> int:
+    """Run the worker, or report why the application could not be loaded. Return the exit code."""
+    fork_fd = start.files.fork_client
+    forks = None if fork_fd is None else ForkClient(socket.socket(fileno=fork_fd))
+    timer, channel = ForceExitTimer(), ControlChannel(start.socket_fd)
+    exit_with_parent(start.liveness_fd)  # This and the timer start threads, so they have to follow the fork.
+    timer.start()
+    start_queueing()
+    code: int = WorkerExitCode.FAILED
+    try:
+        if isinstance(imported, BaseException):
+            raise imported  # noqa: TRY301 - it is reported like any later error
+        code = _WorkerProcess(timer, channel, start, imported, forks).run()
+    except BaseException as error:
+        channel.send(WorkerFailed())
+        if not isinstance(error, EchoMQError | OSError):
+            raise
+        code = report_fatal_error(error)
+    finally:
+        for signum in CONTROL_SIGNALS:
+            signal.signal(signum, signal.SIG_IGN)  # A late signal must not change the exit code.
+        timer.limit_interpreter_shutdown(code)
+        if forks is not None:
+            forks.socket.detach()  # The fork server has to outlast the exit hooks of this process.
+    return code
+
+
+class _Preloaded(NamedTuple):
+    """The imported application, as the forks inherit it. Implements `EntryPoints`."""
+
+    imported: _Import
+    target: str
+
+    def run_worker(self, socket_fd: int, liveness_fd: int) -> int:
+        if (forked := _receive_start(socket_fd, liveness_fd)) is None:
+            return WorkerExitCode.FAILED
+        unblock_signals()
+        try:
+            return _run(forked, self.imported)
+        except Exception as error:  # Report it as the interpreter would, and let the exit hooks run.
+            sys.excepthook(type(error), error, error.__traceback__)
+            return WorkerExitCode.FAILED
+
+    def run_task_process(self, socket_fd: int, liveness_fd: int, flags_fd: int) -> int:
+        os.environ.pop(SETUP_HOOK_VARIABLE, None)  # It would undo the application's logging setup.
+        process_main.main(socket_fd, liveness_fd, flags_fd=flags_fd, app_target=self.target)
+        return WorkerExitCode.OK
+
+
+def _start_fork_server(start: _Start, imported: _Import) -> None:
+    files, preloaded = start.files, _Preloaded(imported, start.assignment.config.app)
+    assert files.fork_client is not None
+    assert files.fork_server is not None
+    private_fds = [start.socket_fd, start.liveness_fd, files.table, files.siblings, files.lock, files.crash]
+    ProcessHooks(state_of(imported.app).middleware).close_connections()
+    start_fork_server(files.fork_server, [*private_fds, files.fork_client], preloaded)
+    # Counted afterwards, because libraries that are prepared for a fork, such as OpenBLAS, stop their threads for it.
+    count = threading.active_count() - 1
+    with contextlib.suppress(Exception):  # /proc may be restricted.
+        count = psutil.Process().num_threads() - 1
+    if count > 0:
+        names = [thread.name for thread in threading.enumerate() if thread is not threading.current_thread()]
+        LOG.warning(
+            "The import has started threads that the forks of --preload will lack: %s."
+            " Their work, such as writing log records, is not done there, and a task that waits for one can hang."
+            " Start them on first use, or remove --preload.",
+            ", ".join([*names, f"{count - len(names)} in native code"] if count > len(names) else names),
+        )
+
+
+class _WorkerProcess:
+    """Connects one `Worker` to signals, monitors and the supervisor."""
+
+    def __init__(
+        self,
+        timer: ForceExitTimer,
+        channel: ControlChannel,
+        start: _Start,
+        imported: _Import,
+        fork_server: ForkClient | None,
+    ) -> None:
+        self._app, self._code = imported.app, imported.code
+        self._fork_server = fork_server
+        self._config = config = start.assignment.config
+        self._timer = timer
+        self._channel = channel
+        self._table = JobTable(start.files.table)
+        self._siblings = Siblings(SiblingTable(start.files.siblings), start.assignment.position)
+        self._supervisor_pid = start.assignment.supervisor_pid
+        self._queues = select_queues(self._app, config.queues)
+        retire = partial(self._retire, "a job has to run alone")
+        replacement = Replacement(retire, start.files.lock) if config.max_draining and not config.burst else None
+        supervision = Supervision(
+            self._table,
+            config.app,
+            fork_server,
+            imported.seconds,
+            on_started=self._report_ready,
+            on_stuck=self._retire_when_replaced,
+            on_directory_lost=partial(self._retire, "the working directory has been deleted"),
+            control=start.assignment.control,
+            on_control=channel.send,
+            replacement=replacement,
+        )
+        self._worker = CommandLineWorker(self._app, self._queues, config, supervision, self._siblings)
+        self._health = HealthMonitor(
+            self._app, self._worker, stall_ms=config.stall_ms(poll_scale(self._app, self._queues))
+        )
+        self._reason = ExitReason(self._worker)
+        self._loop: asyncio.AbstractEventLoop | None = None
+        self._handed_over = asyncio.Event()
+        self._has_reported = False
+
+    def run(self) -> WorkerExitCode:
+        self._timer.limit_worker_shutdown(self._worker, self._config)
+        self._timer.on_timeout = self._send_report
+        self._worker.add_shutdown_callback(self._request_replacement)
+        handle_signals([*STOP_SIGNALS, signal.SIGUSR2], self._handle_signal)
+        handle_signals(STACK_SIGNALS, lambda _: self._worker.log_stacks())
+        self._channel.listen(self._receive)
+
+        with _tune_garbage_collector(self._config.options.concurrency):
+            blockers = run_event_loop(self._serve(), self._reason)
+
+        self._send_report()
+        blockers += [f"job {job_id}" for job_id in self._worker.current_report().still_running]
+        if blockers:
+            self._timer.exit_now(blockers)
+        return self._reason.code if self._reason.build_report().is_clean else WorkerExitCode.FAILED
+
+    async def _serve(self) -> None:
+        loop = self._loop = asyncio.get_running_loop()
+        threading.Thread(target=self._watch, args=(loop,), name="echomq-monitor", daemon=True).start()
+        async with self._app, PROGRAMS.watch(), run_monitors(self._reason, self._create_monitors()):
+            await self._worker.arun(ctrl_c_raises=False)
+
+    def _create_monitors(self) -> list[Monitor]:
+        monitors = [self._health.run(self._retire), self._tick(), self._crash_if_cancelled()]
+        if self._config.max_memory_bytes is not None:
+            monitors.append(enforce_memory_limit(self._config.max_memory_bytes, self._reason, self._handed_over))
+        if state_of(self._app).session.sync.credentials is not None:
+            monitors.append(self._share_credentials())
+        if self._config.metrics_port is not None:
+            monitors.append(self._share_metrics())
+        if self._config.burst:
+            monitors.append(stop_when_idle(self._app, self._worker, self._reason))
+        if self._fork_server is not None:
+            monitors.append(self._watch_fork_server(self._fork_server))
+        return monitors
+
+    async def _watch_fork_server(self, server: ForkClient) -> None:
+        """Have this process replaced if the fork server dies. It has threads by now, so it cannot fork another."""
+        await server.wait_exited()
+        LOG.error("The fork server has died; replacing this worker process")
+        self._retire("the fork server has died")
+
+    async def _report_ready(self) -> None:
+        if (limit := self._config.max_memory_bytes) is not None and (used := rss_bytes()) > limit:
+            expected = f"more than the {used} bytes that a worker process and its task processes have used at startup"
+            raise InvalidOptionError("--max-memory", limit, expected)
+        await self._check_scripts()
+        options = state_of(self._app).session.sync.resolve_options()
+        await self._send_credentials(options)  # Before the first job, which may never release the GIL.
+        connection, has_callback = replace(options, credentials=None), options.credentials is not None
+        prefixes = [keys.base for keys in consumed_keys(self._app, self._queues)]
+        self._channel.send(WorkerReady(connection, prefixes, has_callback, self._code))
+        await self._handed_over.wait()
+        threading.Thread(target=watch_contention, args=(self._siblings,), name="echomq-contention", daemon=True).start()
+
+    async def _check_scripts(self) -> None:
+        """Fail the startup on a server that can run no job. Once this process is ready, it would be restarted."""
+        if (session := state_of(self._app).session).is_connected:
+            call = declare(self._app.namespace, [])  # It only reads, including the clock.
+            try:
+                await session.aio.run_within(call, _SCRIPT_CHECK_TIMEOUT_MS)
+            except ScriptsRestrictedError:
+                raise
+            except EchoMQError:
+                pass  # The worker's services report it.
+
+    async def _share_credentials(self) -> None:
+        options = state_of(self._app).session.sync.resolve_options()
+        while True:
+            is_sent = await self._send_credentials(options)
+            await asyncio.sleep(options.reauth_interval_s if is_sent else options.max_reconnect_delay_s)
+
+    async def _send_credentials(self, options: ConnectionOptions) -> bool:
+        """Send the supervisor the callback's result. A failure is not logged, because the connections report it."""
+        if options.credentials is not None:
+            with contextlib.suppress(CredentialsError, TimeoutError):
+                async with asyncio.timeout(options.connect_timeout_s):
+                    credentials = await run_in_thread(
+                        partial(fetch_credentials, options.credentials, catch=BaseException)
+                    )
+                self._channel.send(CredentialsUpdate(credentials))
+                return True
+        return False
+
+    async def _share_metrics(self) -> None:
+        """Send reports unasked, so that a scrape never waits for this process and a kill loses only the last second."""
+        while True:
+            self._send_metrics()
+            await asyncio.sleep(_METRICS_INTERVAL_S)
+
+    def _send_metrics(self) -> None:
+        tasks = [(task.definition.queue, task.name) for task in self._app.registry]
+        declared = [(queue, name) for queue, name in tasks if queue in self._queues]
+        self._channel.send(MetricsReport.from_workers(self._worker, declared=declared))
+
+    def _receive(self, message: SupervisorMessage) -> None:
+        """Handle a message in the channel's thread, so that a shutdown starts even if the event loop is blocked."""
+        if isinstance(message, ShutdownRequest):
+            if message.phase is not ShutdownPhase.DRAINING:
+                PROGRAMS.record_stop()
+            self._worker.shut_down(message.phase)
+        elif self._loop is not None:
+            with contextlib.suppress(RuntimeError):  # The loop is closed, so the process is already exiting.
+                self._loop.call_soon_threadsafe(self._handle_message, message)
+
+    def _handle_message(self, message: HealthRequest | Handover) -> None:
+        if isinstance(message, HealthRequest):
+            self._channel.send(self._health.report())  # From the event loop, so that a blocked one fails the check.
+        else:
+            for job in message.jobs:
+                self._worker.fail_timed_out(
+                    job.key_prefix, JobId.parse(job.job_id), Token.parse(job.token), reason=job.reason
+                )
+            self._handed_over.set()
+
+    def _handle_signal(self, signum: int) -> None:
+        """Drain. Only the supervisor sets a deadline: a job that signals its own process would restart forever."""
+        if signum in STOP_SIGNALS:
+            PROGRAMS.record_signal()
+        self._worker.shut_down(ShutdownPhase.DRAINING)
+
+    def _request_replacement(self, phase: ShutdownPhase) -> None:
+        if phase is ShutdownPhase.DRAINING:
+            self._table[TableField.IS_RETIRING] = True
+
+    def _retire(self, reason: str = REASON_STUCK) -> None:
+        """Drain and exit, because this process cannot go on running new jobs."""
+        self._reason.request_stop(reason, WorkerExitCode.LIMIT_REACHED)
+
+    def _retire_when_replaced(self) -> None:
+        """Go on fetching until another process is ready, because the application may take long to load."""
+        self._reason.record(REASON_STUCK, WorkerExitCode.LIMIT_REACHED)
+        self._table[TableField.WANTS_REPLACEMENT] = True
+
+    async def _tick(self) -> None:
+        """Show the supervisor that the event loop is responsive, and keep the switch interval up to date."""
+        while True:
+            self._table[TableField.LOOP_TICKS] += 1
+            self._table[TableField.BLOCKING_POSITION] = NO_POSITION
+            adjust_switch_interval(has_siblings=any(row[SEEN_AT_MS] for row in self._siblings.others()))
+            await asyncio.sleep(_TICK_S)
+
+    async def _crash_if_cancelled(self) -> None:
+        """Crash as soon as a job cancels all asyncio tasks, while the table still shows that job as running."""
+        worker, timer = self._worker, self._timer
+
+        class Sentinel(asyncio.Future[None]):
+            def cancel(self, msg: object = None) -> bool:
+                if worker.running:  # A shutdown would release the job that did this, again and again.
+                    timer.exit_now(["a job that has cancelled the worker's asyncio tasks"])
+                return super().cancel(msg)
+
+        await Sentinel()
+
+    def _watch(self, loop: asyncio.AbstractEventLoop) -> None:
+        """Record which job is blocking the event loop, and suspend the process along with the supervisor."""
+        table, ticks = self._table, -1
+        while True:
+            SYSTEM_CLOCK.sleep(2 * _TICK_S)
+            previous, ticks = ticks, table[TableField.LOOP_TICKS]
+            if ticks == previous:
+                job = self._worker.find_job(asyncio.current_task(loop))
+                table[TableField.BLOCKING_POSITION] = NO_POSITION if job is None else job.lease.position
+            if is_suspended(self._supervisor_pid):  # Ctrl-Z and SIGSTOP do not reach this process group.
+                table[TableField.IS_SUSPENDED] = True
+                os.killpg(0, signal.SIGSTOP)
+
+    def _send_report(self) -> None:
+        """Deliver the exit report once, from either the main thread or the force-exit timer."""
+        if not self._has_reported:
+            self._has_reported = True
+            if self._config.metrics_port is not None:
+                self._send_metrics()
+            self._channel.send(self._reason.build_report())
+
+
+@contextlib.contextmanager
+def _tune_garbage_collector(concurrency: int) -> Iterator[None]:
+    """Keep the collector from scanning the loaded application, and from mistaking running jobs for new garbage.
+
+    The threshold grows with the concurrency, so that the garbage of only a few jobs per slot can accumulate.
+    """
+    threshold, *others = gc.get_threshold()
+    if threshold:  # 0 disables automatic collection.
+        gc.set_threshold(threshold + _GC_OBJECTS_PER_SLOT * concurrency, *others)
+    gc.freeze()
+    try:
+        yield
+    finally:
+        gc.unfreeze()  # Frozen objects would not be finalized at exit.
+
+
+def run_event_loop(main: Coroutine[Any, Any, None], reason: ExitReason) -> list[str]:
+    """Like `asyncio.run`, but return the names of coroutines that ignore cancellation instead of waiting for them.
+
+    If other code ends the loop, as `sys.exit` in a background task does, the loop resumes and the worker drains.
+    """
+    loop = new_event_loop()
+    executor = ThreadPoolExecutor(thread_name_prefix="asyncio")
+    loop.set_default_executor(executor)
+    main_task = loop.create_task(main)
+    try:
+        while not main_task.done():
+            try:
+                loop.run_until_complete(main_task)
+            except (SystemExit, KeyboardInterrupt, RuntimeError) as error:  # RuntimeError follows `loop.stop()`.
+                if not main_task.done():
+                    LOG.error("The event loop was interrupted by %r; exiting after the running jobs", error)
+                    reason.request_stop("event loop interrupted", WorkerExitCode.LIMIT_REACHED)
+        main_task.result()
+    finally:
+        stuck = loop.run_until_complete(_cancel_remaining_tasks())
+        executor.shutdown(wait=False, cancel_futures=True)
+        if not stuck:
+            loop.close()
+    return stuck
+
+
+async def _cancel_remaining_tasks() -> list[str]:
+    tasks = asyncio.all_tasks() - {asyncio.current_task()}
+    for task in tasks:
+        task.cancel()
+    tasks.add(asyncio.create_task(asyncio.get_running_loop().shutdown_asyncgens()))
+    _, pending = await asyncio.wait(tasks, timeout=_TASK_CANCEL_TIMEOUT_S)
+    return [f"coroutine {getattr(task.get_coro(), '__qualname__', task.get_name())}" for task in pending]

@@ -1,0 +1,135 @@
+"""Run the background tasks that can stop a worker, such as the health checks and `--max-memory`."""
+
+import asyncio
+import contextlib
+import os
+from collections.abc import AsyncIterator, Callable, Coroutine, Sequence
+from dataclasses import asdict
+from typing import Any, Final, TypeAlias
+
+from echomq._utils.clock import SYSTEM_CLOCK, Clock
+from echomq.app import EchoMQ, state_of
+from echomq.engine.worker.stats import ConsumerHealth, rss_bytes
+from echomq.supervisor.exit import WorkerExitCode
+from echomq.supervisor.health import HealthReport
+from echomq.supervisor.log_config import LOG
+from echomq.supervisor.worker_process.shutdown import ExitReason
+from echomq.wiring.worker import Worker
+
+Monitor: TypeAlias = Coroutine[Any, Any, None]
+
+_SAMPLE_INTERVAL_S: Final = 1.0
+_MEMORY_CHECK_INTERVAL_S: Final = 1.0
+
+
+@contextlib.asynccontextmanager
+async def run_monitors(reason: ExitReason, monitors: Sequence[Monitor]) -> AsyncIterator[None]:
+    """Run monitors for the duration of the block. If one crashes, stop the worker rather than leave it unmonitored."""
+
+    async def run(monitor: Monitor) -> None:
+        try:
+            await monitor
+        except Exception:
+            LOG.critical("Shutting down: a monitor crashed", exc_info=True)
+            reason.request_stop("monitor crashed", WorkerExitCode.FAILED)
+
+    tasks = [asyncio.create_task(run(monitor)) for monitor in monitors]
+    try:
+        yield
+    finally:
+        for task in tasks:
+            task.cancel()
+        await asyncio.gather(*tasks, return_exceptions=True)
+        for monitor in monitors:
+            monitor.close()  # Avoids a "never awaited" warning if the block exited before the monitor started.
+
+
+async def enforce_memory_limit(max_bytes: int, reason: ExitReason, started: asyncio.Event) -> None:
+    """Drain the worker once it exceeds the limit together with its task processes."""
+    await started.wait()  # An excess at startup is an error, because the replacement would have it too.
+    while (used := rss_bytes()) <= max_bytes:  # noqa: ASYNC110 - there is no event to wait for
+        await asyncio.sleep(_MEMORY_CHECK_INTERVAL_S)
+    LOG.warning("Replacing this process: using %.0f MiB of memory, limit is %.0f MiB", used / 2**20, max_bytes / 2**20)
+    reason.request_stop("memory limit reached", WorkerExitCode.LIMIT_REACHED)
+
+
+class HealthMonitor:
+    """Decides whether a worker is live and ready.
+
+    Liveness fails only for problems that a restart would fix: a crashed service, or no fetches despite free slots. A
+    fully busy worker does not fetch and is healthy. An unreachable server and failing writes only affect readiness.
+
+    Args:
+        app: The app whose connection determines readiness.
+        worker: The worker to monitor.
+        stall_ms: How long missing fetches or a worker with only stuck slots are tolerated.
+        clock: The time source, replaceable in tests.
+    """
+
+    def __init__(self, app: EchoMQ, worker: Worker, *, stall_ms: int, clock: Clock = SYSTEM_CLOCK) -> None:
+        self._app = app
+        self._worker = worker
+        self._stall_ms = stall_ms
+        self._clock = clock
+        self._last_healthy_ms: dict[str, int] = {}
+        self._stuck_since_ms: int | None = None
+
+    async def run(self, on_all_slots_stuck: Callable[[], None]) -> None:
+        """Sample the worker continuously, so that the result does not depend on how often probes arrive."""
+        while True:
+            self.check_liveness()
+            if self.are_all_slots_stuck():
+                on_all_slots_stuck()
+            await asyncio.sleep(_SAMPLE_INTERVAL_S)
+
+    def report(self) -> HealthReport:
+        """Run both checks and collect the worker's statistics."""
+        return HealthReport(
+            pid=os.getpid(),
+            liveness_error=self.check_liveness(),
+            readiness_error=self._check_readiness(),
+            running=self._worker.running,
+            rss_bytes=rss_bytes(),
+            counts=asdict(self._worker.stats),
+        )
+
+    def check_liveness(self) -> str | None:
+        """Return why the worker needs a restart, or None."""
+        consumers = self._worker.health()
+        for consumer in consumers:
+            if consumer.crash:
+                return f"queue {consumer.queue}: a worker service crashed: {consumer.crash}"
+        if self._worker.is_stopping:  # A worker that is shutting down is not expected to fetch.
+            return None
+        return next(filter(None, map(self._check_fetching, consumers)), None)
+
+    def are_all_slots_stuck(self) -> bool:
+        """Return whether tasks that ignore cancellation have held every slot that a queue may use for too long."""
+        now_ms, consumers = self._clock.monotonic_ms(), self._worker.health()
+        stuck = sum(consumer.stuck for consumer in consumers)
+        if not any(stuck >= each.slots or 0 < each.stuck == each.queue_slots for each in consumers):
+            self._stuck_since_ms = None
+        elif self._stuck_since_ms is None:
+            self._stuck_since_ms = now_ms
+        return self._stuck_since_ms is not None and now_ms - self._stuck_since_ms > self._stall_ms
+
+    def _check_fetching(self, consumer: ConsumerHealth) -> str | None:
+        # Only time with free slots counts, since a slot may have become free a moment ago.
+        now_ms = healthy_ms = self._clock.monotonic_ms()
+        if consumer.has_capacity:
+            healthy_ms = max(self._last_healthy_ms.get(consumer.queue, now_ms), consumer.last_fetch_ms)
+        self._last_healthy_ms[consumer.queue] = healthy_ms
+        if now_ms - healthy_ms > self._stall_ms:
+            return f"queue {consumer.queue}: no fetch for {(now_ms - healthy_ms) / 1000:.0f}s despite free slots"
+        return None
+
+    def _check_readiness(self) -> str | None:
+        if self._worker.is_stopping:
+            return "the worker is shutting down"
+        if not (consumers := self._worker.health()):
+            return "the worker is not running"
+        if error := next((consumer.write_error for consumer in consumers if consumer.write_error), None):
+            return error
+        if not state_of(self._app).session.is_connected:
+            return "not connected to the server"
+        return None

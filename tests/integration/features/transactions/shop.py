@@ -1,0 +1,111 @@
+"""An application with orders in a database, for the tests in this process."""
+
+import contextlib
+from collections.abc import Callable, Iterator, Sequence
+from typing import Any
+from unittest import mock
+
+import pytest
+import sqlalchemy as sa
+from sqlalchemy.orm import DeclarativeBase, Mapped, Session, mapped_column
+
+from echomq import DiscardedJob, EchoMQ, EnqueueRequest, Middleware
+from echomq.app import state_of
+from echomq.contrib.sqlalchemy import install, outbox_table
+from echomq.features.transactions.producer import OutboxProducer
+from echomq.protocol import Claimed
+from echomq.serialization.envelope import decode_envelope
+from echomq.serialization.values import decode_stored_arguments
+
+
+class Base(DeclarativeBase):
+    pass
+
+
+class Order(Base):
+    __tablename__ = "orders"
+    id: Mapped[int] = mapped_column(primary_key=True, autoincrement=False)
+
+
+ROWS = outbox_table(Base.metadata)
+
+
+def create_engine(url: sa.URL) -> sa.Engine:
+    """Return an engine for a database, after creating the tables."""
+    engine = sa.create_engine(url)
+    if url.drivername == "sqlite":
+        event_listener = sa.event.listens_for(engine, "connect")
+        event_listener(lambda connection, _: connection.execute("PRAGMA synchronous = OFF"))
+    Base.metadata.create_all(engine)
+    return engine
+
+
+class Recorder(Middleware):
+    def __init__(self) -> None:
+        self.discarded: list[DiscardedJob] = []
+
+    @contextlib.contextmanager
+    def around_send(self, requests: Sequence[EnqueueRequest]) -> Iterator[None]:
+        for request in requests:
+            request.headers["trace"] = "abc"
+        yield
+
+    def on_discard(self, job: DiscardedJob) -> None:
+        self.discarded.append(job)
+
+
+class Shop:
+    """An application with one task, `ship`."""
+
+    def __init__(self, url: str, engine: sa.Engine, *, outbox: bool = True, **options: Any) -> None:
+        self.engine = engine
+        self.app = EchoMQ(url, **options)
+        install(self.app, engine, outbox=outbox)
+
+        @self.app.task(name="ship")
+        def ship(order_id: int, note: str = "") -> int:
+            return order_id
+
+        self.ship = ship
+
+    @contextlib.contextmanager
+    def transaction(self) -> Iterator[Session]:
+        with Session(self.engine) as session, session.begin():
+            yield session
+
+    @contextlib.contextmanager
+    def crashing_transaction(self) -> Iterator[Session]:
+        """Commit without sending, like a process that dies in between."""
+        with mock.patch.object(OutboxProducer, "_send"), self.transaction() as session:
+            yield session
+
+    def relay(self) -> None:
+        """Relay one batch, in which every row is due."""
+        self.update_rows(due_at_ms=0)
+        for relay in state_of(self.app).backend.create_relays():
+            with contextlib.closing(relay):
+                relay.step()
+
+    def rows(self) -> list[Any]:
+        with self.engine.connect() as connection:
+            return list(connection.execute(ROWS.select().order_by(ROWS.c.id)))
+
+    def update_rows(self, *conditions: Any, **values: object) -> None:
+        with self.engine.begin() as connection:
+            connection.execute(ROWS.update().where(*conditions).values(values))
+
+    def complete_jobs(self, shard: int = 0) -> list[int]:
+        """Complete the jobs that are ready, and return their orders."""
+        jobs, orders = self.app.jobs("default").shard(shard).consumer, []
+        while isinstance(claimed := jobs.claim(lease_ms=60_000), Claimed):
+            envelope, encoding = decode_envelope(claimed.payload)
+            orders.append(decode_stored_arguments(envelope.arguments(encoding), encoding)["order_id"])
+            jobs.complete(claimed.job_id, claimed.token)
+        return orders
+
+
+OpenShop = Callable[..., Shop]
+sqlite_only = pytest.mark.parametrize("database", ["sqlite"], indirect=True)
+with_async_driver = pytest.mark.parametrize(
+    "database", ["sqlite", pytest.param("postgresql", marks=pytest.mark.postgres)], indirect=True
+)

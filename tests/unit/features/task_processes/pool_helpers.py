@@ -1,0 +1,88 @@
+"""Helpers for using a `ProcessPool` directly, from tests and from the scripts that they start."""
+
+import asyncio
+import contextlib
+import json
+from collections.abc import AsyncIterator, Callable
+from pathlib import Path
+from typing import Any
+
+import msgspec
+
+from echomq import Backoff, JobId, Task
+from echomq.engine.worker.attempt.outcome import (
+    EndAttempt,
+    RetryDefaults,
+)
+from echomq.engine.worker.job import EarlierAttempts
+from echomq.features.task_processes.ipc import LoadRequest, RunRequest, UpdateReply, UpdateRequest
+from echomq.features.task_processes.process_pool import ProcessPool
+from tests.support.subprocesses import is_running
+from tests.unit.engine.worker.execution import cpu_tasks
+
+JOB_ID = str(JobId.from_snowflake(42))
+_TIMEOUT_S = 120
+
+
+@contextlib.asynccontextmanager
+async def open_pool(size: int = 1, *, max_jobs: int | None = None) -> AsyncIterator[ProcessPool]:
+    with contextlib.closing(ProcessPool(size, max_jobs=max_jobs)) as pool:
+        async with asyncio.timeout(_TIMEOUT_S):
+            yield pool
+
+
+def request_for(task: Task[..., Any], *args: object, **overrides: Any) -> RunRequest:
+    function = task.definition.function
+    module, qualname = overrides.pop("module", function.__module__), overrides.pop("qualname", function.__qualname__)
+    request = RunRequest(
+        load=LoadRequest(overrides.get("task_name", task.name), module, qualname, RetryDefaults(9, Backoff.fixed(7))),
+        task_name=task.name,
+        queue="q",
+        job_id=JOB_ID,
+        lane=None,
+        token=1,
+        earlier=EarlierAttempts(),
+        payload=task.message(*args).payload(),
+        checkpoint=None,
+    )
+    return msgspec.structs.replace(request, **overrides)
+
+
+async def start_at_once(_process: object) -> None:
+    """An `on_started` that does nothing."""
+
+
+async def run(pool: ProcessPool, request: RunRequest, updates: list[UpdateRequest] | None = None) -> Any:
+    """Run a request and return its decoded result, or the action if it failed. Updates are added to `updates`."""
+
+    async def on_update(update: UpdateRequest) -> UpdateReply:
+        assert updates is not None
+        updates.append(update)
+        return UpdateReply()
+
+    try:
+        result = (await pool.run(request, on_started=start_at_once, on_update=on_update)).value
+    except EndAttempt as error:
+        return error.action
+    return None if result is None else json.loads(result)
+
+
+async def get_pid(pool: ProcessPool) -> int:
+    """Run a job and return the id of the process that ran it."""
+    return int(await run(pool, request_for(cpu_tasks.pid)))
+
+
+async def wait_for_pids(path: Path) -> list[int]:
+    """Wait for a task to call `cpu_tasks.write_pids`."""
+    await eventually(path.exists)
+    return [int(pid) for pid in path.read_text().split()]  # noqa: ASYNC240 - a tiny local file
+
+
+async def wait_for_exit(*pids: int) -> None:
+    await eventually(lambda: not any(map(is_running, pids)))
+
+
+async def eventually(condition: Callable[[], bool]) -> None:
+    async with asyncio.timeout(_TIMEOUT_S):
+        while not condition():  # noqa: ASYNC110 - other processes offer no event to wait for
+            await asyncio.sleep(0.01)
