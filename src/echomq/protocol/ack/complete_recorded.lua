@@ -27,7 +27,8 @@ local receipt_ttl = parse_int('receipt_ttl_ms', receipt_ttl_ms, 0)
 local job_limit, byte_limit = parse_int('max_jobs', max_jobs, 1), parse_int('max_bytes', max_bytes, 1)
 local max_age = parse_int('max_age_ms', max_age_ms, 1)
 
-local replies, completed, without_result, limits = complete_jobs('complete_recorded', base_key, active_key, more_args_at)
+local replies, completed, without_result, limits =
+  complete_jobs('complete_recorded', base_key, active_key, more_args_at)
 if #completed > 0 and #without_result > 0 and receipt_ttl > 0 then
   --@use add_receipts
   add_receipts(base_key, without_result, receipt_ttl)

@@ -41,8 +41,19 @@
 --@use return_permit
 --@use is_undoing
 
-local job, status, rejection = load_attempt(job_key, token, 'group', 'unspent', 'unstarted_claims', 'crashes',
-  'rate_limits', 'cancel', 'max_attempts', 'started', 'ending')
+local job, status, rejection = load_attempt(
+  job_key,
+  token,
+  'group',
+  'unspent',
+  'unstarted_claims',
+  'crashes',
+  'rate_limits',
+  'cancel',
+  'max_attempts',
+  'started',
+  'ending'
+)
 if not job then
   return status == 'broken' and rejection or { status }
 end
@@ -78,7 +89,12 @@ end
 end_lease(active_key, base_key, id, group, lane)
 redis.call('HSET', job_key, 'unspent', uncounted + 1)
 if unstarted == '1' then
-  redis.call('HSET', job_key, 'unstarted_claims', string.format('%.0f', (parse_counter(job.unstarted_claims or '0') or 0) + 1))
+  redis.call(
+    'HSET',
+    job_key,
+    'unstarted_claims',
+    string.format('%.0f', (parse_counter(job.unstarted_claims or '0') or 0) + 1)
+  )
 end
 if crashed == '1' then
   --@use record_lost_attempt

@@ -41,8 +41,21 @@
 --@use is_undo_incomplete
 --@use is_undoing
 
-local job, _, rejection = load_open_attempt(job_key, token, 'group', 'parent', 'parent_queue', 'parent_policy',
-  'max_attempts', 'unspent', 'resume', 'stage', 'undo', 'ending', 'ending_cancelled')
+local job, _, rejection = load_open_attempt(
+  job_key,
+  token,
+  'group',
+  'parent',
+  'parent_queue',
+  'parent_policy',
+  'max_attempts',
+  'unspent',
+  'resume',
+  'stage',
+  'undo',
+  'ending',
+  'ending_cancelled'
+)
 if not job then
   return rejection
 end
@@ -69,7 +82,10 @@ if job.group then
   --@use or_raise
   lane = or_raise(load_lane(base, job.group))
 end
-local resumes = is_dead and job.resume and job.stage ~= 'compensated' and not is_undo_incomplete(job)
+local resumes = is_dead
+  and job.resume
+  and job.stage ~= 'compensated'
+  and not is_undo_incomplete(job)
   and cancelled == '1'
 local undoes = is_dead and job.undo and not is_undoing(job) and not resumes
 if resumes or undoes then
@@ -103,8 +119,12 @@ elseif is_dead then
   --@use dead_letter
   --@use final_error
   local is_cancelled = cancelled == '1' and not job.undo -- With undos left, it has failed.
-  dead_letter(base, id, now, { last_error = final_error(job, reason), is_counted = not is_cancelled,
-    is_cancelled = is_cancelled, notify_parent = notify_parent })
+  dead_letter(base, id, now, {
+    last_error = final_error(job, reason),
+    is_counted = not is_cancelled,
+    is_cancelled = is_cancelled,
+    notify_parent = notify_parent,
+  })
   if is_cancelled then
     --@use count_cancellation
     count_cancellation(base)
@@ -113,8 +133,14 @@ else
   --@use defer_job
   if crashed == '1' then
     local crashes, known_crashes = unpack(redis.call('HMGET', job_key, 'crashes', 'known_crashes'))
-    redis.call('HSET', job_key, 'crashes', (parse_counter(crashes or '0') or 0) + 1,
-      'known_crashes', (parse_counter(known_crashes or '0') or 0) + 1)
+    redis.call(
+      'HSET',
+      job_key,
+      'crashes',
+      (parse_counter(crashes or '0') or 0) + 1,
+      'known_crashes',
+      (parse_counter(known_crashes or '0') or 0) + 1
+    )
   end
   defer_job(base, id, now + delay, job.attempts, 'retry', nil, delay, 'last_error', reason)
 end

@@ -34,16 +34,40 @@ local function unknown_deferrals(job)
 end
 
 local fields = {
-  'attempts', 'unspent', 'checkpoint', 'cancel', 'wait', 'started', 'unstarted_claims', 'crashes', 'failures',
-  'max_attempts', 'unbatched', 'steps', 'output', 'ending', 'known_crashes', 'rate_limits', 'lost', 'ending_cancelled',
-  'last_error', 'no_expiry', 'undo',
+  'attempts',
+  'unspent',
+  'checkpoint',
+  'cancel',
+  'wait',
+  'started',
+  'unstarted_claims',
+  'crashes',
+  'failures',
+  'max_attempts',
+  'unbatched',
+  'steps',
+  'output',
+  'ending',
+  'known_crashes',
+  'rate_limits',
+  'lost',
+  'ending_cancelled',
+  'last_error',
+  'no_expiry',
+  'undo',
 }
 
 return map_rows('get_attempt_info', base_key, more_args_at, fields, function(job)
   local deferrals = unknown_deferrals(job)
   local entry = {
-    count(job.unspent), job.checkpoint, job.cancel, deferrals, count(job.started), count(job.unstarted_claims),
-    count(job.crashes), job.failures,
+    count(job.unspent),
+    job.checkpoint,
+    job.cancel,
+    deferrals,
+    count(job.started),
+    count(job.unstarted_claims),
+    count(job.crashes),
+    job.failures,
   }
   entry[9], entry[10], entry[11] = job.max_attempts and count(job.max_attempts), job.unbatched, job.steps
   entry[12], entry[13], entry[14] = job.output, job.ending, job.known_crashes and count(job.known_crashes)

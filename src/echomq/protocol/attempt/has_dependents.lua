@@ -15,7 +15,9 @@ local call, pcall = redis.call, redis.pcall
 if #ARGV - more_args_at + 1 > 1000 then
   return redis.error_reply('ERR has_dependents takes at most 1000 jobs')
 end
-if call('EXISTS', base_key .. 'glimit', base_key .. 'unique') > 0 or pcall('HGET', base_key .. 'meta', 'concurrency') then
+if
+  call('EXISTS', base_key .. 'glimit', base_key .. 'unique') > 0 or pcall('HGET', base_key .. 'meta', 'concurrency')
+then
   return 1
 end
 for pos = more_args_at, #ARGV do

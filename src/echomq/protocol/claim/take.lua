@@ -76,8 +76,19 @@ local function read_queue()
     throttle = load_queue_throttle(base, rate, paused_until, now)
     room = throttle and math.min(room, throttle.left) or room
   end
-  local is_plain = 0 == redis.call('EXISTS', wake_key, base .. 'share', base .. 'fresh_next', base .. 'glimit',
-    base .. 'paused', base .. 'schedule', base .. 'schedules', base .. 'repeat', base .. 'watch')
+  local is_plain = 0
+    == redis.call(
+      'EXISTS',
+      wake_key,
+      base .. 'share',
+      base .. 'fresh_next',
+      base .. 'glimit',
+      base .. 'paused',
+      base .. 'schedule',
+      base .. 'schedules',
+      base .. 'repeat',
+      base .. 'watch'
+    )
   if not is_plain then
     --@use try_read
     --@use or_raise

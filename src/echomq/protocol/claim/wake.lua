@@ -37,8 +37,10 @@ if idle and not has_work then
     timers = timers + or_raise(try_read('ZCARD', base_key .. 'schedule'))
   end
   if is_timekeeper then
-    timers = timers + or_raise(try_read('ZCARD', base_key .. 'active'))
-      + (try_read('ZCARD', base_key .. 'schedules') or 0) + (try_read('ZCARD', base_key .. 'repeat') or 0)
+    timers = timers
+      + or_raise(try_read('ZCARD', base_key .. 'active'))
+      + (try_read('ZCARD', base_key .. 'schedules') or 0)
+      + (try_read('ZCARD', base_key .. 'repeat') or 0)
   end
   has_work, count = timers > 0, 1
 end

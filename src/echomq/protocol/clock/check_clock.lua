@@ -52,8 +52,16 @@ end
 if suspends then
   suspended_until = now + HOUR_MS
   call('HDEL', clock_key, 'until') -- It is allowed at maxmemory, and so is every write after the first.
-  call('HSET', clock_key, 'total', format_int(sum), 'until', format_int(suspended_until),
-    'last_at', format_int(last_at))
+  call(
+    'HSET',
+    clock_key,
+    'total',
+    format_int(sum),
+    'until',
+    format_int(suspended_until),
+    'last_at',
+    format_int(last_at)
+  )
   call_in_chunks('ZADD', active_key, leases)
 end
 return { now, sum, now < suspended_until and 1 or 0, last_at }

@@ -143,8 +143,14 @@ local count = 0
 for index = tonumber(first_set or '1'), #SETS do
   local name, set_key = SETS[index], set_keys[index]
   local finite = try_read('ZCOUNT', set_key, '-inf', '(inf') or 0
-  local from = finite > 0 and (after_score and count_before(set_key, after_score, after_member, true)
-    or call('ZCOUNT', set_key, '-inf', now + TOLERANCE_MS)) or 0
+  local from = finite > 0
+      and (after_score and count_before(set_key, after_score, after_member, true) or call(
+        'ZCOUNT',
+        set_key,
+        '-inf',
+        now + TOLERANCE_MS
+      ))
+    or 0
   local found = from < finite and call('ZRANGE', set_key, from, math.min(from + budget, finite) - 1, 'WITHSCORES') or {}
   for i = 1, #found, 2 do
     local time = rewind[name](found[i], tonumber(found[i + 1]))

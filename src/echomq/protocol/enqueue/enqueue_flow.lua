@@ -43,7 +43,8 @@ local function is_expected(id, parent)
     return true
   end
   local key = base .. 'job:' .. parent
-  return call('HGET', key, 'state') == 'awaiting_children' and call('HEXISTS', key .. ':processed', id) == 0
+  return call('HGET', key, 'state') == 'awaiting_children'
+    and call('HEXISTS', key .. ':processed', id) == 0
     and call('HEXISTS', key .. ':unsuccessful', id) == 0
 end
 
@@ -70,9 +71,17 @@ for pos = more_args_at, #ARGV, more_args_width do
       group = group ~= '' and group or nil
       status, added[id] = 1, true
       new_jobs[#new_jobs + 1] = {
-        id = id, key = key, fields = fields, payload = payload, options = job_options, group = group,
-        lane = children == 0 and load_destination(base, group), children = children, parent = parent,
-        parent_queue = parent_queue, policy = policy,
+        id = id,
+        key = key,
+        fields = fields,
+        payload = payload,
+        options = job_options,
+        group = group,
+        lane = children == 0 and load_destination(base, group),
+        children = children,
+        parent = parent,
+        parent_queue = parent_queue,
+        policy = policy,
       }
     end
     if parent ~= '' and (result or reason) then

@@ -69,8 +69,11 @@ for i = 1, count do
   if type(fields) == 'table' and is_wrong_type(fields) then
     return corrupt_row_error(id)
   end
-  if seen[id] or (fields > 0 and call('HEXISTS', job_key, 'attempts') == 1)
-    or (not all_new and is_late_copy(base_key, id)) then
+  if
+    seen[id]
+    or (fields > 0 and call('HEXISTS', job_key, 'attempts') == 1)
+    or (not all_new and is_late_copy(base_key, id))
+  then
     replies[i] = 0
   else
     if backlog and group ~= '' then

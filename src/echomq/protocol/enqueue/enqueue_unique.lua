@@ -70,8 +70,22 @@ local wake_length = or_raise(load_wake_length(base))
 -- Find the holder, and decide whether it counts. `is_fresh` means that it has not started.
 local holder, is_fresh = find_holder(base, did, rule)
 local holder_key, replaces = holder and base .. 'job:' .. holder, rule == 'debounce' and is_fresh
-local job = holder and read_fields(holder_key, 'attempts', 'state', 'wait', 'cancel', 'expires_at', 'started',
-  'no_expiry', 'undo', 'duplicates', 'debounce_until', 'priority', 'group')
+local job = holder
+  and read_fields(
+    holder_key,
+    'attempts',
+    'state',
+    'wait',
+    'cancel',
+    'expires_at',
+    'started',
+    'no_expiry',
+    'undo',
+    'duplicates',
+    'debounce_until',
+    'priority',
+    'group'
+  )
 local predecessor
 if holder then
   local is_active, reason, detail = job.state == 'active', read_wait(job)

@@ -43,8 +43,13 @@ if lanes_key and not may_be_limited then
   local in_flight = try('HGET', base .. 'gactive', group) or '0'
   in_flight = type(in_flight) == 'string' and parse_counter(in_flight)
   -- The general path reports corrupt keys.
-  if in_flight and type(depth) == 'number' and type(wake_length) == 'number'
-    and type(try('LLEN', base .. 'ring')) == 'number' and type(try('ZCARD', base .. 'lanes')) == 'number' then
+  if
+    in_flight
+    and type(depth) == 'number'
+    and type(wake_length) == 'number'
+    and type(try('LLEN', base .. 'ring')) == 'number'
+    and type(try('ZCARD', base .. 'lanes')) == 'number'
+  then
     local added = call('ZADD', set_key, 0 - job_options.priority, id)
     create_job(job_key, fields, 'pending', payload, group, job_options)
     if depth == 0 then

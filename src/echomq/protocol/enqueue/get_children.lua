@@ -28,7 +28,9 @@ for _, suffix in ipairs({ ':processed', ':unsuccessful', ':failed' }) do
   for i = 1, #fields, 2 do
     ids[#ids + 1], values[fields[i]] = fields[i], fields[i + 1]
   end
-  table.sort(ids, function(left, right) return byte_less(left, right) end)
+  table.sort(ids, function(left, right)
+    return byte_less(left, right)
+  end)
   for i, id in ipairs(ids) do
     sorted[2 * i - 1], sorted[2 * i] = id, values[id]
   end

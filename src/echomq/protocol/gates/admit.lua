@@ -94,8 +94,12 @@ local function has_room(each)
       is_next = each.quotas.opens_at(others, reserved_cost, own_cost) == now
     end
   end
-  return each.is_open or (is_next and each.running + others < (each.concurrency or math.huge)
-    and (not each.throttle or each.throttle.left > others))
+  return each.is_open
+    or (
+      is_next
+      and each.running + others < (each.concurrency or math.huge)
+      and (not each.throttle or each.throttle.left > others)
+    )
 end
 
 -- Find the gate that refuses the job, if any.

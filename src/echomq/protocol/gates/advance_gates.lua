@@ -36,7 +36,9 @@ end
 for pos = more_args_at, #ARGV, more_args_width do
   local id, group, used_ms = unpack(ARGV, pos + 1, pos + 3)
   local attempt = {
-    id = id, group = group ~= '' and group, used_ms = used_ms ~= '' and parse_int('used_ms', used_ms, 0),
+    id = id,
+    group = group ~= '' and group,
+    used_ms = used_ms ~= '' and parse_int('used_ms', used_ms, 0),
   }
   if ARGV[pos] ~= '' then
     add_attempt(ARGV[pos], attempt)

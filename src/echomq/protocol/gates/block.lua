@@ -71,8 +71,14 @@ if throttle then
   return_permit(throttle, held)
   throttle.save()
 end
-call('HSET', job_key, 'unspent', format_int(uncounted + 1),
-  'unstarted_claims', format_int((parse_counter(job.unstarted_claims or '0') or 0) + 1))
+call(
+  'HSET',
+  job_key,
+  'unspent',
+  format_int(uncounted + 1),
+  'unstarted_claims',
+  format_int((parse_counter(job.unstarted_claims or '0') or 0) + 1)
+)
 local is_due = job.cancel and not job.steps
 if is_due then
   defer_job(base_key, id, 0, job.attempts, 'delay')

@@ -37,7 +37,12 @@ if gate.quotas then
   fits_at, quota, paced_until = gate.quotas.opens_at(gate.reserved, reserved_cost, own_cost)
 end
 return {
-  name, is_full and gate.concurrency or '', gate.throttle and gate.throttle.refill_at() or '', head or '',
-  head and redis.call('HGET', base_key .. 'job:' .. head, 'state') or '', quota or '', quota and fits_at or '',
+  name,
+  is_full and gate.concurrency or '',
+  gate.throttle and gate.throttle.refill_at() or '',
+  head or '',
+  head and redis.call('HGET', base_key .. 'job:' .. head, 'state') or '',
+  quota or '',
+  quota and fits_at or '',
   paced_until or '',
 }

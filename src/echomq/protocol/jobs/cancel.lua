@@ -39,8 +39,19 @@ local call, base = redis.call, base_key
 if #reason > 8192 then -- Leaves room to encrypt the 4096 bytes that clients allow.
   return redis.error_reply('ERR the reason has ' .. #reason .. ' bytes and the limit is 8192')
 end
-local job, rejection = read_row(job_key, 'attempts', 'state', 'group', 'lock', 'parent', 'parent_queue',
-  'parent_policy', 'payload', 'steps', 'moved_to')
+local job, rejection = read_row(
+  job_key,
+  'attempts',
+  'state',
+  'group',
+  'lock',
+  'parent',
+  'parent_queue',
+  'parent_policy',
+  'payload',
+  'steps',
+  'moved_to'
+)
 if not job then
   return rejection
 end
@@ -57,7 +68,9 @@ end
 if call('ZSCORE', dead_key, id) then
   return { is_moving_job(job) and 'locked' or 'dead' }
 end
-if is_locked(job_key, job.lock, function() return false end) then
+if is_locked(job_key, job.lock, function()
+  return false
+end) then
   return { 'locked' }
 end
 if job.group then

@@ -28,8 +28,8 @@
 --@use is_moving_job
 --@use is_undo_incomplete
 
-local job, rejection = read_row(job_key, 'attempts', 'group', 'unique', 'unique_rule', 'stage', 'undo', 'ending',
-  'moved_to')
+local job, rejection =
+  read_row(job_key, 'attempts', 'group', 'unique', 'unique_rule', 'stage', 'undo', 'ending', 'moved_to')
 if not job then
   return rejection
 end

@@ -132,7 +132,8 @@ local function describe_lane(group, columns, index)
     parse_setting(columns.gweight[index]),
     columns.paused[index] or 0,
     oldest or '',
-  }, depth > 0 or appears_in(2, #SOURCES - 1, columns, index)
+  },
+    depth > 0 or appears_in(2, #SOURCES - 1, columns, index)
 end
 
 if single_lane then

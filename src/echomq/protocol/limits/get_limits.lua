@@ -49,7 +49,13 @@ end
 local function describe_queue()
   local settings = or_raise(read_fields(meta_key, 'concurrency', 'rate', 'paused_until'))
   local throttle = load_queue_throttle(base, settings.rate, settings.paused_until, now)
-  return build_entry(valid_concurrency(settings.concurrency), valid_rate(settings.rate), throttle, meta_key, 'paused_by')
+  return build_entry(
+    valid_concurrency(settings.concurrency),
+    valid_rate(settings.rate),
+    throttle,
+    meta_key,
+    'paused_by'
+  )
 end
 
 local function summarize_lanes()

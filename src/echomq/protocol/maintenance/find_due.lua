@@ -10,7 +10,10 @@
 
 -- Each pair is a name in the reply and the key suffix of a sorted set of due times.
 local TIMED = {
-  { 'leases', 'active' }, { 'delayed', 'schedule' }, { 'schedules', 'schedules' }, { 'workflows', 'workflows:due' },
+  { 'leases', 'active' },
+  { 'delayed', 'schedule' },
+  { 'schedules', 'schedules' },
+  { 'workflows', 'workflows:due' },
   { 'schedules', 'repeat' },
 }
 local keys = { base_key .. 'flow:outbox', base_key .. 'workflows:busy', base_key .. 'workflows:targets' }

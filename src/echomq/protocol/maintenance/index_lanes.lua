@@ -31,11 +31,14 @@ if cursor ~= '' then
 end
 
 local to_add, _, next_search = find_unindexed_lanes(base, search, max_count)
-local groups = has_more == '>' and try_read('ZRANGE', registry_key, range_after(after), '+', 'BYLEX', 'LIMIT', 0,
-  max_count) or {}
+local groups = has_more == '>'
+    and try_read('ZRANGE', registry_key, range_after(after), '+', 'BYLEX', 'LIMIT', 0, max_count)
+  or {}
 local to_remove = {}
 for i, in_flight in ipairs(#groups > 0 and try_read('HMGET', base .. 'gactive', unpack(groups)) or {}) do
-  if (parse_counter(in_flight or '0') or 1) <= 0 and try_read('ZCARD', base .. 'g:' .. groups[i] .. ':pending') == 0 then
+  if
+    (parse_counter(in_flight or '0') or 1) <= 0 and try_read('ZCARD', base .. 'g:' .. groups[i] .. ':pending') == 0
+  then
     to_remove[#to_remove + 1] = groups[i]
   end
 end

@@ -20,8 +20,10 @@
 local call, base, counts_key = redis.call, base_key, base_key .. 'gactive'
 local MAX_CORRECTIONS = 500
 local max_jobs = parse_int('max_active', max_active, 1)
-if call('EXISTS', counts_key, base .. 'lanes', base .. 'ring', base .. 'glimit', base .. 'paused') == 0
-  or not try_read('HLEN', counts_key) then
+if
+  call('EXISTS', counts_key, base .. 'lanes', base .. 'ring', base .. 'glimit', base .. 'paused') == 0
+  or not try_read('HLEN', counts_key)
+then
   return { 'recounted', {} }
 end
 local running = call('ZCARD', base .. 'active')

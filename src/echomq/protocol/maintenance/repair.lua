@@ -23,8 +23,8 @@ local max_count = parse_limit('budget', budget, 1000)
 local base = base_key
 local row_prefix = base .. 'job:'
 local sets = { base .. 'pending', base .. 'active', base .. 'schedule', base .. 'dead' }
-local batch = call('SCAN', parse_cursor(cursor), 'MATCH', prefix_pattern(row_prefix), 'COUNT', max_count, 'TYPE',
-  'hash')
+local batch =
+  call('SCAN', parse_cursor(cursor), 'MATCH', prefix_pattern(row_prefix), 'COUNT', max_count, 'TYPE', 'hash')
 local orphans = {}
 for i = 1, 4 do
   call('ZCARD', sets[i]) -- type check

@@ -24,7 +24,10 @@ end
 local function parse(text)
   local score, time, completed, failed, first = match(text or '', '^(%d+) (%d+) (%d+) (%d+) ?(%d*)$')
   return {
-    tonumber(score or 0), tonumber(time or 0), tonumber(completed or 0), tonumber(failed or 0),
+    tonumber(score or 0),
+    tonumber(time or 0),
+    tonumber(completed or 0),
+    tonumber(failed or 0),
     first ~= '' and first or since,
   }
 end

@@ -97,7 +97,9 @@ local lane = job.group and or_raise(load_lane(base, job.group))
 local due = call('ZSCORE', state == 'pending' and lane and lane.key or base .. SETS[state], id)
 if not due then
   return 'left_state'
-elseif is_locked(job_key, job.lock, function() return false end) then
+elseif is_locked(job_key, job.lock, function()
+  return false
+end) then
   return 'locked'
 end
 for _, tie in ipairs(TIES) do
@@ -113,8 +115,14 @@ end
 
 -- HSET first: a server that is too full to accept the copy must not stop the job.
 -- The copy of a job that an operator's rule has blocked is due at once, and needs `admit` again.
-call('HSET', job_key, 'moved_to', table.concat({ target, copy_id, state, wait_gate(job) and '0' or due }, ' '),
-  'last_error', 'unfinished move: continues as job ' .. copy_id .. ' in ' .. target)
+call(
+  'HSET',
+  job_key,
+  'moved_to',
+  table.concat({ target, copy_id, state, wait_gate(job) and '0' or due }, ' '),
+  'last_error',
+  'unfinished move: continues as job ' .. copy_id .. ' in ' .. target
+)
 if job.last_error then
   call('HSET', job_key, 'moved_error', job.last_error)
 end

@@ -42,7 +42,11 @@ elseif previous_key ~= marker_key and (redis.call('GET', previous_key) or 'cance
 end
 
 -- The directive below adds the script of each supported transition to this table, as a function.
-local wrapped = { none = function() return 1 end }
+local wrapped = {
+  none = function()
+    return 1
+  end,
+}
 --@wrapped
 if not wrapped[transition] then
   return redis.error_reply('ERR this release of echomq cannot relay ' .. transition)

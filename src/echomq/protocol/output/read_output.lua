@@ -63,6 +63,9 @@ for i = 1, math.min(#entries, 1000) do
 end
 local is_watched = string.find(' ' .. (job.watchers or '') .. ' ', ' ' .. id .. ' ', 1, true)
 return {
-  state, is_watched and 1 or 0, not is_continued and after_offset > 0 and 1 or 0,
-  not is_continued and start ~= 0 and 1 or 0, chunks,
+  state,
+  is_watched and 1 or 0,
+  not is_continued and after_offset > 0 and 1 or 0,
+  not is_continued and start ~= 0 and 1 or 0,
+  chunks,
 }

@@ -13,4 +13,9 @@ local score = redis.call('ZSCORE', set_key, id)
 if not score then
   return { 'gone' }
 end
-return { 'position', count_before(set_key, score, id, false), score, redis.call('ZCOUNT', set_key, '-inf', '(' .. score) }
+return {
+  'position',
+  count_before(set_key, score, id, false),
+  score,
+  redis.call('ZCOUNT', set_key, '-inf', '(' .. score),
+}

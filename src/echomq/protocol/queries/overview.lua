@@ -66,18 +66,26 @@ local stopped = dead > 0 and math.min(size('dead:cancelled'), dead) or 0
 local cancellations = read_counter('metrics:cancelled', 'count')
 local limits = read_fields(base_key .. 'meta', 'rate', 'paused_until')
 local throttle = load_queue_throttle(base_key, limits.rate, limits.paused_until, now)
-return { 'overview', now, paused and 1 or 0, concurrency > 0 and concurrency or '', since or '', {
-  size('pending'),
-  size('active'),
-  count_due('active'),
-  size('schedule') - blocked,
-  count_due('schedule'),
-  dead - stopped,
-  (read_counter('metrics:completed', 'count') or 0) - (read_counter('metrics:completed', 'superseded') or 0),
-  read_counter('metrics:failed', 'count') or 0,
-  size('lanes'),
-  count_due('schedules') + count_due('repeat') + count_due('gates'),
-  blocked,
-  stopped + (cancellations and count_tombstones() or 0),
-  cancellations or 0,
-}, throttle and count_startable(throttle) or '' }
+return {
+  'overview',
+  now,
+  paused and 1 or 0,
+  concurrency > 0 and concurrency or '',
+  since or '',
+  {
+    size('pending'),
+    size('active'),
+    count_due('active'),
+    size('schedule') - blocked,
+    count_due('schedule'),
+    dead - stopped,
+    (read_counter('metrics:completed', 'count') or 0) - (read_counter('metrics:completed', 'superseded') or 0),
+    read_counter('metrics:failed', 'count') or 0,
+    size('lanes'),
+    count_due('schedules') + count_due('repeat') + count_due('gates'),
+    blocked,
+    stopped + (cancellations and count_tombstones() or 0),
+    cancellations or 0,
+  },
+  throttle and count_startable(throttle) or '',
+}

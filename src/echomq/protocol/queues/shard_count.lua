@@ -15,9 +15,21 @@ end
 
 local stored = redis.call('HGET', meta_key, 'shards') or ''
 local in_use = redis.call(
-  'EXISTS', meta_key, base_key .. 'pending', base_key .. 'active', base_key .. 'schedule', base_key .. 'dead',
-  base_key .. 'ring', base_key .. 'lanes', base_key .. 'paused', base_key .. 'glimit', base_key .. 'gweight',
-  base_key .. 'gdefaults', base_key .. 'grate', base_key .. 'schedules', base_key .. 'metrics:completed',
+  'EXISTS',
+  meta_key,
+  base_key .. 'pending',
+  base_key .. 'active',
+  base_key .. 'schedule',
+  base_key .. 'dead',
+  base_key .. 'ring',
+  base_key .. 'lanes',
+  base_key .. 'paused',
+  base_key .. 'glimit',
+  base_key .. 'gweight',
+  base_key .. 'gdefaults',
+  base_key .. 'grate',
+  base_key .. 'schedules',
+  base_key .. 'metrics:completed',
   base_key .. 'backlog'
 )
 if count ~= '' and stored == '' then

@@ -41,8 +41,8 @@ end
 
 local function watch(id)
   local row_key = row_prefix .. id
-  local job, row_err = read_fields(row_key, 'attempts', 'state', 'last_error', 'watchers', 'unstarted_claims',
-    'moved_to', 'cancelled')
+  local job, row_err =
+    read_fields(row_key, 'attempts', 'state', 'last_error', 'watchers', 'unstarted_claims', 'moved_to', 'cancelled')
   if row_err then
     return { 'broken' }
   end

@@ -31,7 +31,8 @@ if read_failed_period(base) then
   return { 0, {} }
 end
 
-local size = dead_records(base) + workflow_records(base, 'failed', 'failed')
+local size = dead_records(base)
+  + workflow_records(base, 'failed', 'failed')
   + workflow_records(base, 'cancelled', 'failed')
 local examined, freed, dropped = 0, 0, {}
 for i = more_args_at, #ARGV, more_args_width do

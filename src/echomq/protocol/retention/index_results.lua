@@ -29,7 +29,9 @@ local function keep_until_expiry(name)
 end
 local list_until, sizes_until = keep_until_expiry('results:' .. task), keep_until_expiry('results')
 
-local total = size + pop_results(base_key, task, 100, function(at) return at <= now end)
+local total = size + pop_results(base_key, task, 100, function(at)
+  return at <= now
+end)
 redis.call('RPUSH', list_key, format_int(list_until) .. ' ' .. format_int(size) .. ' ' .. names)
 redis.call('HSET', base_key .. 'results', task, format_int(total))
 delete_at(list_key, list_until)

@@ -27,8 +27,20 @@ local given = budget and parse_int('budget', budget, 1)
 local stored, last_charts, last_dead, failed_ms, keep_results =
   unpack(redis.call('HMGET', state_key, 'budget', 'charts', 'dead', 'failed_ms', 'keep_results'))
 local dropped = {}
-for i, count in ipairs(redis.call('HMGET', state_key, 'dropped_history', 'dropped_charts', 'dropped_workflows',
-  'dropped_output', 'dropped_results', 'dropped_dead')) do
+for i, count in
+  ipairs(
+    redis.call(
+      'HMGET',
+      state_key,
+      'dropped_history',
+      'dropped_charts',
+      'dropped_workflows',
+      'dropped_output',
+      'dropped_results',
+      'dropped_dead'
+    )
+  )
+do
   dropped[i] = count and parse_counter(count) or 0
 end
 
@@ -52,6 +64,15 @@ if given and (budget ~= stored or new_charts ~= last_charts or new_dead ~= last_
 end
 local _, _, output = read_output_size(base, 'total')
 return {
-  history, charts, workflows, output, results, dead, given or parse_counter(stored or '0') or 0,
-  dropped, failed_ms or '', (keep_results or '') ~= '' and 1 or 0, by_task,
+  history,
+  charts,
+  workflows,
+  output,
+  results,
+  dead,
+  given or parse_counter(stored or '0') or 0,
+  dropped,
+  failed_ms or '',
+  (keep_results or '') ~= '' and 1 or 0,
+  by_task,
 }

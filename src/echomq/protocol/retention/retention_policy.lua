@@ -33,8 +33,18 @@ if failed_ms then
   redis.call('ZCARD', base_key .. 'workflows:targets') -- type check
   -- HDEL first, so that HSET succeeds at maxmemory.
   redis.call('HDEL', key, 'failed_ms')
-  redis.call('HSET', key, 'failed_ms', failed_ms, 'budget_bytes', budget_bytes or '', 'history', history or '',
-    'keep_results', keep_results or '')
+  redis.call(
+    'HSET',
+    key,
+    'failed_ms',
+    failed_ms,
+    'budget_bytes',
+    budget_bytes or '',
+    'history',
+    history or '',
+    'keep_results',
+    keep_results or ''
+  )
   for queue in string.gmatch(queues, '%S+') do
     send_instruction(base_key, queue, 'policy\0' .. failed_ms, now_ms())
   end

@@ -53,8 +53,25 @@
 --@use read_fields
 
 -- The settings that a registration replaces. The first six determine the ticks.
-local DECLARED = { 'every_ms', 'phase_ms', 'cron', 'zone', 'skipped', 'repeated', 'template', 'group', 'max_attempts',
-  'priority', 'missed', 'grace_ms', 'most', 'overlap', 'source', 'unique', 'options' }
+local DECLARED = {
+  'every_ms',
+  'phase_ms',
+  'cron',
+  'zone',
+  'skipped',
+  'repeated',
+  'template',
+  'group',
+  'max_attempts',
+  'priority',
+  'missed',
+  'grace_ms',
+  'most',
+  'overlap',
+  'source',
+  'unique',
+  'options',
+}
 local every = every_ms ~= '' and parse_int('every_ms', every_ms, 1, 1e12) or nil
 local phase = phase_ms ~= '' and parse_int('phase_ms', phase_ms, 0, 99999999999999) or nil
 if (every == nil) == (cron == '') then

@@ -32,5 +32,13 @@ if oldest and oldest[1] then
   history = first_total and last_total and math.max(last_total - first_total + first_jobs, 1) or 1
 end
 local blocked = try_read('ZCOUNT', base_key .. 'schedule', '+inf', '+inf') or 0
-return { size('schedule') - blocked, blocked, pending, size('active'), size('dead'), history, size('dead:cancelled'),
-  size('cancelled') }
+return {
+  size('schedule') - blocked,
+  blocked,
+  pending,
+  size('active'),
+  size('dead'),
+  history,
+  size('dead:cancelled'),
+  size('cancelled'),
+}

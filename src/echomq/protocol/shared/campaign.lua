@@ -26,8 +26,18 @@ local is_leader, is_held = leader == candidate, (tonumber(held_until) or 0) > no
 if not is_leader and (ttl == 0 or (is_held and own_rank <= (tonumber(leader_rank) or 0))) then
   return { 'follower', is_held and leader or '' }
 end
-redis.call('HSET', election_key, 'leader', candidate, 'rank', format_int(own_rank), 'until', format_int(now + ttl),
-  'term', format_int(ttl))
+redis.call(
+  'HSET',
+  election_key,
+  'leader',
+  candidate,
+  'rank',
+  format_int(own_rank),
+  'until',
+  format_int(now + ttl),
+  'term',
+  format_int(ttl)
+)
 if not is_leader then
   return { 'elected' }
 elseif state then

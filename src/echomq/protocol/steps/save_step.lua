@@ -44,7 +44,10 @@ if not begin_write then
   return rejection
 end
 local step = {
-  kind = kind, value = data, due = due_time(mode, value), duration = parse_int('duration', duration, 0),
+  kind = kind,
+  value = data,
+  due = due_time(mode, value),
+  duration = parse_int('duration', duration, 0),
   max_bytes = parse_int('max_bytes', max_bytes, 0),
 }
 local write, record

@@ -85,8 +85,26 @@ end
 local key = base_key .. 'workflow:' .. id
 redis.call('ZADD', base_key .. 'workflows:due', now_ms() + 3600000, id)
 if from == 0 then
-  redis.call('HSET', key, 'state', 'draft', 'token', submission_id, 'size', total, 'waiting', jobs, 'retention_ms',
-    retention_ms, 'name', name, 'output', output, 'e-1', roots)
+  redis.call(
+    'HSET',
+    key,
+    'state',
+    'draft',
+    'token',
+    submission_id,
+    'size',
+    total,
+    'waiting',
+    jobs,
+    'retention_ms',
+    retention_ms,
+    'name',
+    name,
+    'output',
+    output,
+    'e-1',
+    roots
+  )
   redis.call('HDEL', key, 'awaits_stop') -- It may be left from a draft that this one replaces.
 end
 if has_always then

@@ -10,8 +10,24 @@
 --
 -- The counts are those of the waiting, enqueued, completed, failed, skipped and cancelled nodes that have a job.
 
-local values = redis.call('HMGET', base_key .. 'workflow:' .. id, 'state', 'name', 'size', 'output', 'created_at',
-  'finished_at', 'failed_step', 'reason', 'waiting', 'enqueued', 'completed', 'failed', 'skipped', 'cancelled')
+local values = redis.call(
+  'HMGET',
+  base_key .. 'workflow:' .. id,
+  'state',
+  'name',
+  'size',
+  'output',
+  'created_at',
+  'finished_at',
+  'failed_step',
+  'reason',
+  'waiting',
+  'enqueued',
+  'completed',
+  'failed',
+  'skipped',
+  'cancelled'
+)
 local state = unpack(values)
 if not state or state == 'draft' or state == 'deleted' then
   return {}

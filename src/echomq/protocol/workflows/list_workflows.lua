@@ -11,8 +11,17 @@
 --@use parse_limit
 
 local upper = cursor == '' and '(' .. state .. ';' or '(' .. state .. ':' .. cursor
-local ids = redis.call('ZRANGE', workflows_key, upper, '(' .. state .. ':', 'BYLEX', 'LIMIT', 0,
-  parse_limit('limit', limit, 100), 'REV')
+local ids = redis.call(
+  'ZRANGE',
+  workflows_key,
+  upper,
+  '(' .. state .. ':',
+  'BYLEX',
+  'LIMIT',
+  0,
+  parse_limit('limit', limit, 100),
+  'REV'
+)
 for i = 1, #ids do
   ids[i] = string.sub(ids[i], #state + 2)
 end

@@ -149,8 +149,8 @@ flush_instructions(base)
 
 local batches, targets = {}, redis.call('ZRANGE', targets_key, 0, 999)
 for _, target in ipairs(targets) do
-  local instructions = read_head(base .. 'workflows:dispatch:' .. target, math.ceil(max_count / #targets),
-    math.floor(4194304 / #targets))
+  local instructions =
+    read_head(base .. 'workflows:dispatch:' .. target, math.ceil(max_count / #targets), math.floor(4194304 / #targets))
   if #instructions == 0 then
     redis.call('ZREM', targets_key, target)
   else

@@ -6,15 +6,23 @@ local execute -- Runs a command on the store of the current call.
 
 -- Return a read-only view of a table. Reading a missing member calls `on_missing`.
 local function read_only(members, on_missing)
-  setmetatable(members, { __index = function(_, name) on_missing(name) end })
+  setmetatable(members, {
+    __index = function(_, name)
+      on_missing(name)
+    end,
+  })
   return setmetatable({}, {
     __index = members,
-    __newindex = function() error('Attempt to modify a readonly table', 2) end,
+    __newindex = function()
+      error('Attempt to modify a readonly table', 2)
+    end,
   })
 end
 
 local function library(name, members)
-  return read_only(members, function(member) unsupported(name .. '.' .. member) end)
+  return read_only(members, function(member)
+    unsupported(name .. '.' .. member)
+  end)
 end
 
 local function pcall_results(ok, ...)
@@ -36,13 +44,21 @@ local globals = {
       end
       return reply
     end,
-    pcall = function(...) return execute(...) end,
-    error_reply = function(text) return { err = string.find(text, ' ') and text or 'ERR ' .. text } end,
+    pcall = function(...)
+      return execute(...)
+    end,
+    error_reply = function(text)
+      return { err = string.find(text, ' ') and text or 'ERR ' .. text }
+    end,
     sha1hex = sha1hex,
-    acl_check_cmd = function() return true end,
+    acl_check_cmd = function()
+      return true
+    end,
   }),
   cjson = library('cjson', { encode = encode_json }),
-  pcall = function(...) return pcall_results(pcall(...)) end,
+  pcall = function(...)
+    return pcall_results(pcall(...))
+  end,
 }
 for name in string.gmatch('bit cmsgpack struct math string table', '%S+') do
   globals[name] = library(name, _G[name] or {})

@@ -18,7 +18,8 @@ local function append_history(base, ids, records, max_jobs, max_bytes, max_age_m
   local number = format_int((last_number or 0) + 1)
   local total_jobs, total_bytes = (last_jobs or 0) + #ids, (last_bytes or 0) + bytes
   local entry = string.format('%s %s %s %d %d ', number, format_int(total_jobs), format_int(total_bytes), #ids, bytes)
-    .. id_list .. ' '
+    .. id_list
+    .. ' '
   if type(pcall('RPUSH', index_key, entry)) ~= 'number' then
     return
   end

@@ -29,7 +29,8 @@ local function complete_jobs(name, base, active_key, jobs_at)
   local history_limits = existing > 0 and redis.pcall('HGET', base .. 'retention', 'history')
   local has_settings_or_flows = existing > (history_limits and 1 or 0)
   -- The jobs are simple if all are leased, none has a parent, and the queue has no concurrency limit.
-  local is_simple = not has_parents and not (has_settings_or_flows and redis.pcall('HGET', base .. 'meta', 'concurrency'))
+  local is_simple = not has_parents
+    and not (has_settings_or_flows and redis.pcall('HGET', base .. 'meta', 'concurrency'))
   for i = 1, count do
     is_simple = is_simple and leases[i]
   end
@@ -60,7 +61,8 @@ local function complete_jobs(name, base, active_key, jobs_at)
     elseif ttls[id] ~= nil then
       replies[i] = 'gone'
     else
-      replies[i] = check_token(row.attempts, claims[i], token) or is_simple and 'completed'
+      replies[i] = check_token(row.attempts, claims[i], token)
+        or is_simple and 'completed'
         or check_follow_ups(id, key, row, leases[i], args[pos + 3])
     end
     if replies[i] == 'completed' then

@@ -8,9 +8,12 @@
 --@use list_groups
 local function plan_lane_counts(base, rows)
   local call, pcall, groups = redis.call, redis.pcall, list_groups(rows)
-  if call('EXISTS', base .. 'glimit', base .. 'paused', base .. 'fresh_next') > 0
-    or type(pcall('LLEN', base .. 'ring')) ~= 'number' or type(pcall('LLEN', base .. 'wake')) ~= 'number'
-    or type(pcall('ZCARD', base .. 'lanes')) ~= 'number' then
+  if
+    call('EXISTS', base .. 'glimit', base .. 'paused', base .. 'fresh_next') > 0
+    or type(pcall('LLEN', base .. 'ring')) ~= 'number'
+    or type(pcall('LLEN', base .. 'wake')) ~= 'number'
+    or type(pcall('ZCARD', base .. 'lanes')) ~= 'number'
+  then
     return nil
   end
   local stored, in_flights, depths = pcall('HMGET', base .. 'gactive', unpack(groups)), {}, {}

@@ -26,7 +26,14 @@ end
 -- to leave an entry on the ring. The `reopened` lanes (see plan_reopen) follow the `stored` entries of the ring.
 local function walk_ring(base, ring_key, window, width, stored, reopened)
   return {
-    base = base, key = ring_key, window = window, width = width, passed = 0, from = 1, stop = 0, stored = stored,
+    base = base,
+    key = ring_key,
+    window = window,
+    width = width,
+    passed = 0,
+    from = 1,
+    stop = 0,
+    stored = stored,
     reopened = reopened,
   }
 end

@@ -117,10 +117,11 @@ local function plan_ring_removal(share, ring, leaving)
   end
   share.popped = (share.popped + count) % COUNTER_RANGE
 
-  return count, count > 0 and function()
-    call('LPOP', ring.key, count)
-    for i = 1, #moved do
-      call('LSET', ring.key, gaps[i] - count - 1, moved[i])
+  return count,
+    count > 0 and function()
+      call('LPOP', ring.key, count)
+      for i = 1, #moved do
+        call('LSET', ring.key, gaps[i] - count - 1, moved[i])
+      end
     end
-  end
 end

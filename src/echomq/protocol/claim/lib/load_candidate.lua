@@ -18,8 +18,8 @@ local function load_candidate(base, id, group, name, invalid)
     local is_fresh = attempt_count <= (uncounted and parse_counter(uncounted) or 0)
     return { id, payload, attempt_count + 1, name }, is_fresh, payload and #payload or 0
   elseif attempts then
-    invalid[#invalid + 1] = { id = id, key = base .. 'job:' .. id, group = row_group,
-      is_misplaced = row_group ~= group }
+    invalid[#invalid + 1] =
+      { id = id, key = base .. 'job:' .. id, group = row_group, is_misplaced = row_group ~= group }
   elseif row.err then
     --@use is_wrong_type
     invalid[#invalid + 1] = is_wrong_type(row) and { id = id }

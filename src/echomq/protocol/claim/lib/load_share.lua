@@ -42,10 +42,25 @@ local function load_share(base)
     clock, ticket, newcomers, length, popped, takes, width = 0, FIRST_TICKET, 0, 0, 0, 0, math.huge
   end
   return {
-    key = key, line_key = line_key, idle_key = key .. ':idle', is_new = is_new, accounts = {}, changed = {},
-    clock = tonumber(clock), ticket = tonumber(ticket), newcomers = tonumber(newcomers), waiting = length,
-    popped = tonumber(popped), takes = (takes + 1) % COUNTER_RANGE, width = tonumber(width),
-    length = length, read = 0, horizon = is_new and math.huge or -math.huge, line = {}, head = 1, beyond = {},
+    key = key,
+    line_key = line_key,
+    idle_key = key .. ':idle',
+    is_new = is_new,
+    accounts = {},
+    changed = {},
+    clock = tonumber(clock),
+    ticket = tonumber(ticket),
+    newcomers = tonumber(newcomers),
+    waiting = length,
+    popped = tonumber(popped),
+    takes = (takes + 1) % COUNTER_RANGE,
+    width = tonumber(width),
+    length = length,
+    read = 0,
+    horizon = is_new and math.huge or -math.huge,
+    line = {},
+    head = 1,
+    beyond = {},
   }
 end
 
@@ -68,8 +83,14 @@ local function load_accounts(share, names)
       used, estimate, position = used + 0, estimate + 0, position + 0 -- tonumber would parse each of them twice.
       local score = ticket == '0' and used or tonumber(ticket)
       accounts[name] = {
-        name = name, used = used, estimate = estimate, position = position, score = score,
-        stored = position > 0 and score, is_listed = false, is_changed = false,
+        name = name,
+        used = used,
+        estimate = estimate,
+        position = position,
+        score = score,
+        stored = position > 0 and score,
+        is_listed = false,
+        is_changed = false,
       }
     end
   end
@@ -170,8 +191,19 @@ end
 local function save_share(share)
   local FILLER_BYTES = 1040 -- More than servers allow in a compact hash or sorted set.
   local format, changed = string.format, share.changed
-  local fields = { '{state}', format('%s %.0f %d %d %d %d %d', format_int(share.clock), share.ticket, share.newcomers,
-    share.waiting, share.popped, share.takes, share.width) }
+  local fields = {
+    '{state}',
+    format(
+      '%s %.0f %d %d %d %d %d',
+      format_int(share.clock),
+      share.ticket,
+      share.newcomers,
+      share.waiting,
+      share.popped,
+      share.takes,
+      share.width
+    ),
+  }
   local scores, idle, arrived, left = {}, {}, {}, {}
   for i = 1, #changed do
     local account = changed[i]

@@ -15,8 +15,19 @@ local function load_flat_set(base, capacity)
   local fresh_next = or_raise(try_read('SISMEMBER', base .. 'fresh_next', '')) == 1
   local depth = redis.call('ZCARD', key)
   return {
-    key = key, group = false, name = '', weight = 1, depth = depth, size = depth, served = 0, oldest = 1,
-    fresh_next = fresh_next, was_fresh_next = fresh_next, visited = true, ids = {}, width = math.min(capacity, 16),
+    key = key,
+    group = false,
+    name = '',
+    weight = 1,
+    depth = depth,
+    size = depth,
+    served = 0,
+    oldest = 1,
+    fresh_next = fresh_next,
+    was_fresh_next = fresh_next,
+    visited = true,
+    ids = {},
+    width = math.min(capacity, 16),
   }
 end
 
@@ -31,7 +42,12 @@ local function plan_claim(base, capacity, reopened, reports)
   local flat = load_flat_set(base, capacity)
   local ring = { key = base .. 'ring', stored = redis.call('LLEN', base .. 'ring'), reopened = reopened }
   local plan = { -- serve_oldest describes the fields that `take` does not read.
-    jobs = {}, has_reopened = #reopened > 0, invalid = {}, reads = capacity + SPARE_ROWS, bytes = 0, interleave = true,
+    jobs = {},
+    has_reopened = #reopened > 0,
+    invalid = {},
+    reads = capacity + SPARE_ROWS,
+    bytes = 0,
+    interleave = true,
     visited = { flat },
   }
   local lanes_left, write_ring_and_share = 0, nil

@@ -29,16 +29,18 @@ local function plan_cleanup(base, invalid)
   if #dead > 0 then
     redis.call('ZCARD', base .. 'dead') -- type check
   end
-  return dead, #misplaced, function()
-    for i = 1, #dead do
-      redis.call('ZADD', base .. 'dead', 0, dead[i])
+  return dead,
+    #misplaced,
+    function()
+      for i = 1, #dead do
+        redis.call('ZADD', base .. 'dead', 0, dead[i])
+      end
+      for i = 1, #to_mark do
+        mark_corrupt(to_mark[i].key, to_mark[i].corruption, now_ms())
+      end
+      for i = 1, #misplaced do
+        local job = misplaced[i]
+        make_ready(base, job.id, job.key, job.group or nil, job.lane)
+      end
     end
-    for i = 1, #to_mark do
-      mark_corrupt(to_mark[i].key, to_mark[i].corruption, now_ms())
-    end
-    for i = 1, #misplaced do
-      local job = misplaced[i]
-      make_ready(base, job.id, job.key, job.group or nil, job.lane)
-    end
-  end
 end

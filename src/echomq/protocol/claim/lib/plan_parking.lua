@@ -13,8 +13,10 @@ local function read_timers(base, request, queue, will_lease)
   if will_lease then
     due_ms = math.min(due_ms, now + request.lease_ms)
   end
-  if queue.is_plain
-    or call('EXISTS', base .. 'schedule', base .. 'schedules', base .. 'repeat', base .. 'watch') == 0 then
+  if
+    queue.is_plain
+    or call('EXISTS', base .. 'schedule', base .. 'schedules', base .. 'repeat', base .. 'watch') == 0
+  then
     return { due_ms = due_ms }
   end
   due_ms = math.min(due_ms, tonumber(call('ZRANGE', base .. 'schedule', '0', '0', 'WITHSCORES')[2] or 'inf'))

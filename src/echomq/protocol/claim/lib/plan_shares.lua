@@ -126,7 +126,8 @@ end
 
 -- Check that only the flat set waits, and that no lane has changed in this call, is running a job or has a debt.
 local function is_flat_alone(base, share)
-  return share.waiting == 1 and #share.changed == (share.accounts[''].is_changed and 1 or 0)
+  return share.waiting == 1
+    and #share.changed == (share.accounts[''].is_changed and 1 or 0)
     and redis.call('EXISTS', base .. 'gactive') == 0
     and try_read('ZCOUNT', share.idle_key, share.clock + 1, '+inf') == 0
 end
@@ -158,21 +159,22 @@ local function plan_shares(base, ring, flat, capacity, plan, reports)
   if has_ended then
     plan.charges = nil
   end
-  return lanes_left, function()
-    if has_ended or share.is_new then
-      redis.call('DEL', share.key, share.line_key, share.idle_key)
-    elseif #plan.jobs == 0 then
-      redis.call('HDEL', share.key, '{state}') -- At maxmemory, the first write has to be a deletion.
+  return lanes_left,
+    function()
+      if has_ended or share.is_new then
+        redis.call('DEL', share.key, share.line_key, share.idle_key)
+      elseif #plan.jobs == 0 then
+        redis.call('HDEL', share.key, '{state}') -- At maxmemory, the first write has to be a deletion.
+      end
+      if ring.reopened[1] then
+        redis.call('ZREM', base .. 'throttled', unpack(ring.reopened))
+        redis.call('RPUSH', ring.key, unpack(ring.reopened))
+      end
+      if remove_lanes then
+        remove_lanes()
+      end
+      if not has_ended then
+        save_share(share)
+      end
     end
-    if ring.reopened[1] then
-      redis.call('ZREM', base .. 'throttled', unpack(ring.reopened))
-      redis.call('RPUSH', ring.key, unpack(ring.reopened))
-    end
-    if remove_lanes then
-      remove_lanes()
-    end
-    if not has_ended then
-      save_share(share)
-    end
-  end
 end

@@ -43,7 +43,11 @@ local function read_ring_lanes(base, groups, is_plain)
     end
     seen[group] = true
     lanes[i] = {
-      group = group, key = base .. 'g:' .. group .. ':pending', in_flight = in_flight, room = math.huge, served = 0,
+      group = group,
+      key = base .. 'g:' .. group .. ':pending',
+      in_flight = in_flight,
+      room = math.huge,
+      served = 0,
       ids = false,
     }
   end

@@ -22,7 +22,9 @@ local function count_backlog(base, limit, wanted)
   -- `left` is the number of jobs that have left the backlog. The pass has reached the lane `cursor` and has `counted`
   -- so many jobs. `pass_total` and `pass_left` are the values of `total` and `left` when it began.
   local flat = size('pending')
-  local left = size('active') + size('schedule') + number(try_read('HGET', base .. 'metrics:completed', 'count'))
+  local left = size('active')
+    + size('schedule')
+    + number(try_read('HGET', base .. 'metrics:completed', 'count'))
     + number(try_read('HGET', base .. 'metrics:failed', 'count'))
   local stored = read_fields(base .. 'backlog', 'total', 'cursor', 'counted', 'pass_total', 'pass_left', 'search')
   local total, cursor = number(stored.total), stored.cursor or ''
@@ -50,14 +52,27 @@ local function count_backlog(base, limit, wanted)
   end
   backlog = math.max(backlog, counted - math.max(departed, 0), flat)
   pass_total = pass_total + backlog + left - total -- A correction is not an arrival.
-  return backlog, function(admitted)
-    redis.call('HSET', base .. 'backlog', 'total', backlog + left + admitted, 'cursor', cursor, 'counted', counted,
-      'pass_total', pass_total, 'pass_left', pass_left)
-    if search then
-      redis.call('HSET', base .. 'backlog', 'search', search)
-    elseif stored.search then
-      redis.call('HDEL', base .. 'backlog', 'search')
+  return backlog,
+    function(admitted)
+      redis.call(
+        'HSET',
+        base .. 'backlog',
+        'total',
+        backlog + left + admitted,
+        'cursor',
+        cursor,
+        'counted',
+        counted,
+        'pass_total',
+        pass_total,
+        'pass_left',
+        pass_left
+      )
+      if search then
+        redis.call('HSET', base .. 'backlog', 'search', search)
+      elseif stored.search then
+        redis.call('HDEL', base .. 'backlog', 'search')
+      end
+      call_in_chunks('ZADD', base .. 'lanes', to_register)
     end
-    call_in_chunks('ZADD', base .. 'lanes', to_register)
-  end
 end

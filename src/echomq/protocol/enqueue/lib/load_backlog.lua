@@ -16,7 +16,11 @@ end
 local function load_backlog(base, wanted)
   local limits = read_fields(base .. 'backlog', 'max', 'lane_max')
   local backlog = {
-    base = base, limit = parse_max_backlog(limits.max), lane_max = limits.lane_max, lanes = {}, admitted = 0,
+    base = base,
+    limit = parse_max_backlog(limits.max),
+    lane_max = limits.lane_max,
+    lanes = {},
+    admitted = 0,
   }
   if backlog.limit then
     backlog.size, backlog.save = count_backlog(base, backlog.limit, wanted)

@@ -67,7 +67,9 @@ local function add_waiting(base, name, id, job, is_ordered)
       clock, score = start_turns(waiting_key, share_key, band), nil
     end
     if clock and (not score or job.overtaken) then
-      local is_valid, gate = pcall(function() return load_gate(base, name, now_ms()) end)
+      local is_valid, gate = pcall(function()
+        return load_gate(base, name, now_ms())
+      end)
       gate = is_valid and gate or {}
       local charge, has_lost_turn = turn_charge(base, gate, id), select(2, read_cost(base, gate, id))
       score = score or clock + charge -- If new lanes started at the clock, a stream of them would starve the others.
@@ -102,12 +104,13 @@ local function next_waiting(base, gate)
     call('ZREM', gate.share, band)
     return false
   end
-  return id, function()
-    if is_clock_lowest then
-      call('ZADD', gate.share, score, CLOCK)
+  return id,
+    function()
+      if is_clock_lowest then
+        call('ZADD', gate.share, score, CLOCK)
+      end
+      write_score(gate.share, tonumber(band), score + turn_charge(base, gate, id))
     end
-    write_score(gate.share, tonumber(band), score + turn_charge(base, gate, id))
-  end
 end
 
 -- Return the least worker time that a job counts as. With a rate or a quota, that is the length at which jobs use up

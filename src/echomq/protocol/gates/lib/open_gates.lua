@@ -169,7 +169,9 @@ local function open_gates(base, names, ended, now)
   local idle = idle_score(math.max(now, changed_at))
   for _, name in ipairs(names) do
     call('ZREM', gates_key, name) -- It is allowed at maxmemory, and so is every write after the first.
-    local is_valid, gate = pcall(function() return load_gate(base, name, now) end)
+    local is_valid, gate = pcall(function()
+      return load_gate(base, name, now)
+    end)
     local time = idle
     if is_valid then
       for _, attempt in ipairs(ended[name] or {}) do

@@ -12,8 +12,10 @@ local function child_completed(base, parent, id, result)
   if redis.call('HEXISTS', parent.key, 'attempts') == 0 then
     return
   end
-  if redis.call('HSETNX', parent.key .. ':processed', id, result) == 1
-    and redis.call('HEXISTS', parent.key .. ':unsuccessful', id) == 0 then
+  if
+    redis.call('HSETNX', parent.key .. ':processed', id, result) == 1
+    and redis.call('HEXISTS', parent.key .. ':unsuccessful', id) == 0
+  then
     resolve_dependency(base, parent)
   end
 end

@@ -40,12 +40,14 @@ local function load_parent(base, parent, queue)
   if found == nil then
     local key = base .. 'job:' .. parent
     local job = read_fields(key, 'attempts', 'group')
-    found = job.attempts and {
-      id = parent,
-      key = key,
-      group = job.group or nil,
-      lane = job.group and load_lane(base, job.group) or nil,
-    } or false
+    found = job.attempts
+        and {
+          id = parent,
+          key = key,
+          group = job.group or nil,
+          lane = job.group and load_lane(base, job.group) or nil,
+        }
+      or false
     if found then
       found.corruption = check_parent_keys(base, found)
     end

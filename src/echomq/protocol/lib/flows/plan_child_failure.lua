@@ -13,5 +13,6 @@ local function plan_child_failure(base, id, job, now)
       -- The policy 'id' ignores the failure, and 'fp' fails the parent.
       child_died(base, parent, id, job.parent_policy == 'id' and 'id' or 'fp', cause, now, is_cancelled)
     end
-  end, corruption
+  end,
+    corruption
 end

@@ -64,8 +64,11 @@ end
 -- The reservation of an overtaken job lasts until its claim. Cheap jobs could otherwise starve one in a slow lane.
 local function keeps_reservation(base, id, now)
   local job = read_fields(base .. 'job:' .. id, 'overtaken', 'attempts', 'wait', 'state', 'group')
-  local is_paused = job.group and (try_read('SISMEMBER', base .. 'paused', job.group) == 1
-    or tonumber(try_read('ZSCORE', base .. 'gpauses', job.group) or 0) > now)
+  local is_paused = job.group
+    and (
+      try_read('SISMEMBER', base .. 'paused', job.group) == 1
+      or tonumber(try_read('ZSCORE', base .. 'gpauses', job.group) or 0) > now
+    )
   return job.overtaken and job.state ~= 'dead' and read_wait(job) == 'unblocked' and not is_paused
 end
 
@@ -74,10 +77,19 @@ local function load_gate(base, name, now, rule)
   local concurrency, rates, mode = split_rule(rule)
   local rate, quotas = string.match(rates or '', '^([^,]*)(.*)$')
   local gate = {
-    name = name, holders = base .. 'gate:holders:' .. name, waiting = base .. 'gate:waiting:' .. name,
-    line = base .. 'gate:line:' .. name, is_open = not mode, concurrency = tonumber(concurrency or ''),
-    throttle = load_throttle(base .. 'gate:bucket:' .. name, rate, nil, now, true), is_paused = mode == 'paused',
-    is_ordered = mode == 'block' or mode == 'skip', running = 0, reserved = 0, expiries = {}, stale = {},
+    name = name,
+    holders = base .. 'gate:holders:' .. name,
+    waiting = base .. 'gate:waiting:' .. name,
+    line = base .. 'gate:line:' .. name,
+    is_open = not mode,
+    concurrency = tonumber(concurrency or ''),
+    throttle = load_throttle(base .. 'gate:bucket:' .. name, rate, nil, now, true),
+    is_paused = mode == 'paused',
+    is_ordered = mode == 'block' or mode == 'skip',
+    running = 0,
+    reserved = 0,
+    expiries = {},
+    stale = {},
     quotas = quotas ~= '' and load_quotas(base, name, quotas, now) or nil,
     share = base .. 'gate:share:' .. name,
   }
@@ -94,8 +106,11 @@ local function load_gate(base, name, now, rule)
   end
   for i, is_active in ipairs(#ids > 0 and redis.call('ZMSCORE', base .. 'active', unpack(ids)) or {}) do
     local id, expiry = ids[i], tonumber(entries[2 * i])
-    if is_active or expiry > now
-      or (expiry > 0 and (is_blocked(base, id) or (gate.quotas and keeps_reservation(base, id, now)))) then
+    if
+      is_active
+      or expiry > now
+      or (expiry > 0 and (is_blocked(base, id) or (gate.quotas and keeps_reservation(base, id, now))))
+    then
       local kind = expiry == 0 and 'running' or 'reserved'
       gate[kind], gate.expiries[id] = gate[kind] + 1, expiry
     else

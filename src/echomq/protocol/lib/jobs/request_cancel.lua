@@ -7,7 +7,10 @@ local function request_cancel(base, id, reason)
   local job_key = base .. 'job:' .. id
   local claim, gate, has_steps = unpack(redis.call('HMGET', job_key, 'claim', 'gate', 'steps'))
   local event = cjson.encode({
-    event = 'cancel', job = to_utf8(id), reason = to_utf8(reason), claim = claim and to_utf8(claim) or nil,
+    event = 'cancel',
+    job = to_utf8(id),
+    reason = to_utf8(reason),
+    claim = claim and to_utf8(claim) or nil,
   })
   redis.call('HDEL', job_key, 'resume') -- It is allowed at maxmemory, and so is every write after the first.
   redis.call('HSET', job_key, 'cancel', reason)

@@ -17,8 +17,13 @@ local function find_unindexed_lanes(base, cursor, count)
         or {}
       positions[source] = #entries == count and string.format('%.0f', from + count) or '-'
     elseif from >= 0 then
-      local batch = try_read(step == 2 and 'HSCAN' or 'SSCAN', base .. name, string.format('%.0f', from), 'COUNT', count)
-        or { '0', {} }
+      local batch = try_read(
+        step == 2 and 'HSCAN' or 'SSCAN',
+        base .. name,
+        string.format('%.0f', from),
+        'COUNT',
+        count
+      ) or { '0', {} }
       entries, positions[source] = batch[2], batch[1] ~= '0' and batch[1] or '-'
     end
 

@@ -67,8 +67,14 @@ local function flush_lanes(base, base_only)
   end
   -- Wake workers for slots freed under the queue's concurrency limit, if any jobs are waiting.
   local free_slots = changes.capacity and math.min(changes.ended, changes.capacity + changes.ended) or 0
-  if free_slots > wakeups and ((try_read('ZCARD', base .. 'pending') or 0) > 0 or (try_read('LLEN', ring_key) or 0) > 0
-    or (try_read('ZCARD', base .. 'throttled') or 0) > 0) then
+  if
+    free_slots > wakeups
+    and (
+      (try_read('ZCARD', base .. 'pending') or 0) > 0
+      or (try_read('LLEN', ring_key) or 0) > 0
+      or (try_read('ZCARD', base .. 'throttled') or 0) > 0
+    )
+  then
     wakeups = free_slots
   end
   push_wakeups(base, #entering, wakeups)

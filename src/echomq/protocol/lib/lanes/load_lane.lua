@@ -37,8 +37,7 @@ local function read_lane(base, group, key)
   if not has_lane_limits then
     lane_limits = false
   end
-  return call('HGET', base .. 'gactive', group), limit, call('SISMEMBER', base .. 'paused', group),
-    call('ZCARD', key)
+  return call('HGET', base .. 'gactive', group), limit, call('SISMEMBER', base .. 'paused', group), call('ZCARD', key)
 end
 
 local function preload_lanes(base, groups)

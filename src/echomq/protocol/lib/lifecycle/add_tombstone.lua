@@ -30,9 +30,25 @@ local function add_tombstone(base, id, reason)
     if excess[1] then
       delete_tombstone(base, excess[1])
     end
-    redis.call('HSET', key, 'state', 'dead', 'attempts', job.attempts, 'cancelled', job.attempts, 'last_error', text,
-      'died_at', now, 'task', task_name(job.payload) or '', 'unstarted_claims', job.unstarted_claims or '0',
-      unpack(job.group and { 'group', job.group } or {}))
+    redis.call(
+      'HSET',
+      key,
+      'state',
+      'dead',
+      'attempts',
+      job.attempts,
+      'cancelled',
+      job.attempts,
+      'last_error',
+      text,
+      'died_at',
+      now,
+      'task',
+      task_name(job.payload) or '',
+      'unstarted_claims',
+      job.unstarted_claims or '0',
+      unpack(job.group and { 'group', job.group } or {})
+    )
     local expires_at = format_int(now + TOMBSTONE_TTL_MS)
     redis.call('ZADD', index_key, expires_at, id)
     redis.call('PEXPIREAT', key, expires_at) -- Producers cancel jobs, and only the worker role has PEXPIRE.

@@ -11,8 +11,19 @@
 --@use delete_and_notify
 local function discard_job(base, id, ending)
   local job_key = base .. 'job:' .. id
-  local job, corruption = read_fields(job_key, 'attempts', 'state', 'parent', 'wait', 'awaited', 'watchers',
-    'output_end', 'unique', 'gate', 'cancelled')
+  local job, corruption = read_fields(
+    job_key,
+    'attempts',
+    'state',
+    'parent',
+    'wait',
+    'awaited',
+    'watchers',
+    'output_end',
+    'unique',
+    'gate',
+    'cancelled'
+  )
   local cause = ending.detail and ending.reason .. ': ' .. ending.detail or ending.reason
   if ending.notify_parent then
     ending.notify_parent(cause, ending.reason == 'cancelled')

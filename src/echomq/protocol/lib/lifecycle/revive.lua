@@ -12,8 +12,18 @@
 local function revive(base, id, job_key, attempts, group, lane, fresh)
   local job = read_fields(job_key, 'last_error', 'steps', 'undo', 'ending', 'revivals', 'gate', 'ordered', 'cancelled')
   local cause = string.match((job.last_error or '') .. ':', '^(%l+):')
-  redis.call('HDEL', job_key, 'last_error', 'died_at', 'crashes', 'known_crashes', 'unbatched', 'resume', 'cancel',
-    'rate_limits')
+  redis.call(
+    'HDEL',
+    job_key,
+    'last_error',
+    'died_at',
+    'crashes',
+    'known_crashes',
+    'unbatched',
+    'resume',
+    'cancel',
+    'rate_limits'
+  )
   redis.call('HSET', job_key, 'revived_after', attempts)
   if not is_undo_incomplete(job) then
     redis.call('HDEL', job_key, 'ending', 'ending_cancelled', 'stage')

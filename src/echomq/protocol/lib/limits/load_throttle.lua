@@ -34,7 +34,12 @@ local function load_throttle(bucket_key, rate, paused_until, now, is_per_call, s
     return nil
   end
   local throttle = {
-    key = bucket_key, left = 0, rate = count and rate, count = count, period = period, paused_until = paused_until,
+    key = bucket_key,
+    left = 0,
+    rate = count and rate,
+    count = count,
+    period = period,
+    paused_until = paused_until,
   }
 
   local debt = 0

@@ -21,9 +21,16 @@ local function plan_record(job_key, family, name, record)
     saved_at = now -- A repeated request takes no time.
   end
   local duration = number and (tonumber(earlier) or 0) + now - saved_at or record.duration or 0
-  local header = string.format('%s %s %.0f %.0f%s ', number or count, record.kind, now, record.due or 0,
-    duration > 0 and string.format('+%.0f', duration) or '')
+  local header = string.format(
+    '%s %s %.0f %.0f%s ',
+    number or count,
+    record.kind,
+    now,
+    record.due or 0,
+    duration > 0 and string.format('+%.0f', duration) or ''
+  )
   return function()
     redis.call('HSET', job_key, field, header .. value, totals_field, string.format('%.0f %.0f', count, bytes))
-  end, header
+  end,
+    header
 end

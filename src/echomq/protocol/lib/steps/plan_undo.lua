@@ -9,7 +9,8 @@
 local UNDO_CHANGES = { begin = true, undoable = true, irreversible = true, failed = true, undone = true }
 
 local function plan_undo(job_key, name, header, change)
-  local declared, list = unpack(redis.call('HMGET', job_key, 'step:' .. string.match(name, '^[^\t]*') .. '\tundo', 'undo'))
+  local declared, list =
+    unpack(redis.call('HMGET', job_key, 'step:' .. string.match(name, '^[^\t]*') .. '\tundo', 'undo'))
   local number = string.match(change == 'begin' and header or declared or '', '^%d+')
   if not UNDO_CHANGES[change] then
     error({ err = 'ERR undo must be begin, undoable, irreversible, failed or undone' })

@@ -11,7 +11,9 @@ local function wake_job(base, id)
   if not job.attempts or not due or is_blocked_score(due) then
     return
   end
-  local is_valid, lane = pcall(function() return load_destination(base, job.group) end)
+  local is_valid, lane = pcall(function()
+    return load_destination(base, job.group)
+  end)
   if is_valid then
     redis.call('ZREM', base .. 'schedule', id)
     make_ready(base, id, job_key, job.group, lane, now_ms())

@@ -10,8 +10,8 @@ local function find_predecessor(base, job)
   if reason ~= 'follow' then
     return nil
   end
-  local other = read_fields(base .. 'job:' .. id, 'attempts', 'state', 'wait', 'last_error', 'steps', 'undo', 'cancel',
-    'crashes')
+  local other =
+    read_fields(base .. 'job:' .. id, 'attempts', 'state', 'wait', 'last_error', 'steps', 'undo', 'cancel', 'crashes')
   if other.state == 'awaiting_children' or type(redis.pcall('ZSCORE', base .. 'active', id)) == 'string' then
     return id, 500
   end

@@ -31,7 +31,8 @@ local function is_provisional_claim(row)
 end
 
 local TIMED_OUT = 'JobTimeoutError: Job timed out, and was still running when its worker stopped'
-local INTERRUPTIONS = { shutdown = 'its worker was shut down', crash = 'its worker crashed', culprit = 'its worker crashed' }
+local INTERRUPTIONS =
+  { shutdown = 'its worker was shut down', crash = 'its worker crashed', culprit = 'its worker crashed' }
 
 -- Return what has cut off the current attempt, and the supervisor's report if it has seen a crash.
 local function read_cut_off(row)
@@ -76,7 +77,9 @@ local function describe(job)
     return final_error(job.row, TIMED_OUT)
   elseif has_used_only_start(job.row) then
     local event = INTERRUPTIONS[job.cut_off] or 'its worker crashed or lost its lease'
-    return 'interrupted: ' .. event .. ' after the job had started, and max_attempts=1 allows no second start'
+    return 'interrupted: '
+      .. event
+      .. ' after the job had started, and max_attempts=1 allows no second start'
       .. (job.crash_report and '. ' .. job.crash_report or '')
   end
   local cause = job.at_crash_limit and 'the crash limit is reached' or 'no attempt is left'
@@ -94,9 +97,24 @@ local function reap_expired(base, active_key, max_count, default_limit, only_gro
   local to_flat = false
   for i = 1, #expired do
     local id = expired[i]
-    local row, corrupt = read_fields(row_prefix .. id, 'attempts', 'group', 'max_attempts', 'unspent', 'parent',
-      'parent_queue', 'parent_policy', 'crashes', 'prefetched', 'undo', 'ending', 'ending_cancelled', 'stage',
-      'started', 'cut_off')
+    local row, corrupt = read_fields(
+      row_prefix .. id,
+      'attempts',
+      'group',
+      'max_attempts',
+      'unspent',
+      'parent',
+      'parent_queue',
+      'parent_policy',
+      'crashes',
+      'prefetched',
+      'undo',
+      'ending',
+      'ending_cancelled',
+      'stage',
+      'started',
+      'cut_off'
+    )
     if not only_group or (row.attempts and row.group == only_group) then
       to_remove[#to_remove + 1] = { id = id, group = row.attempts and row.group }
       if corrupt then
@@ -137,7 +155,12 @@ local function reap_expired(base, active_key, max_count, default_limit, only_gro
     if job.corruption then
       mark_corrupt(job.key, job.corruption, now)
     elseif job.is_dead then
-      dead_letter(base, job.id, now, { last_error = describe(job), is_counted = true, notify_parent = job.notify_parent })
+      dead_letter(
+        base,
+        job.id,
+        now,
+        { last_error = describe(job), is_counted = true, notify_parent = job.notify_parent }
+      )
     elseif job.undoes then
       begin_undo(base, job.id, job.attempts, job.group, job.lane, describe(job), now)
     else

@@ -20,13 +20,14 @@ local function chart_records(base)
     add_hour('series:m', last)
   end
   add_hour('series:lanes:m', current)
-  return total, function(excess)
-    local dropped = 0
-    for _, hour in ipairs(hours) do
-      if excess > 0 and hour.size > 0 then
-        dropped, excess = dropped + redis.call('DEL', unpack(hour.keys)), excess - hour.size
+  return total,
+    function(excess)
+      local dropped = 0
+      for _, hour in ipairs(hours) do
+        if excess > 0 and hour.size > 0 then
+          dropped, excess = dropped + redis.call('DEL', unpack(hour.keys)), excess - hour.size
+        end
       end
+      return dropped
     end
-    return dropped
-  end
 end

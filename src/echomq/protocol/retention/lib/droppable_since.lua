@@ -14,8 +14,13 @@ local function droppable_since(base, set, id)
     return workflow and get_number(workflow, 'finished_at')
   end
   local job = read_fields(base .. 'job:' .. id, 'state', 'died_at', 'gate', 'parent', 'steps', 'undo', 'moved_to')
-  if (job.state and job.state ~= 'dead') or (job.parent and job.steps) or job.undo or is_moving_job(job)
-    or (job.gate and try_read('ZSCORE', base .. 'gate:line:' .. job.gate, id)) then
+  if
+    (job.state and job.state ~= 'dead')
+    or (job.parent and job.steps)
+    or job.undo
+    or is_moving_job(job)
+    or (job.gate and try_read('ZSCORE', base .. 'gate:line:' .. job.gate, id))
+  then
     return nil
   end
   return job.died_at and parse_counter(job.died_at) or minted_at(id)

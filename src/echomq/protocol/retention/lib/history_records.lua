@@ -12,11 +12,12 @@ local function history_records(base)
   local _, first_total, first_end, first_jobs, first_bytes = read_batch(0)
   local _, last_total, last_end = read_batch(-1)
   local start = first_end and first_end - first_bytes
-  return start and last_end and math.max(last_end - start, 0) or 0, function(excess)
-    local before = redis.call('LLEN', key)
-    trim_history(key, 0, start + excess)
-    local _, next_total, _, next_jobs = read_batch(0)
-    local jobs = (next_total and next_total - next_jobs or last_total) - (first_total - first_jobs)
-    return math.max(jobs, before - redis.call('LLEN', key))
-  end
+  return start and last_end and math.max(last_end - start, 0) or 0,
+    function(excess)
+      local before = redis.call('LLEN', key)
+      trim_history(key, 0, start + excess)
+      local _, next_total, _, next_jobs = read_batch(0)
+      local jobs = (next_total and next_total - next_jobs or last_total) - (first_total - first_jobs)
+      return math.max(jobs, before - redis.call('LLEN', key))
+    end
 end

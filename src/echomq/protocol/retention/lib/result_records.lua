@@ -16,23 +16,25 @@ local function result_records(base)
       end
     end
   end
-  return total, function(excess)
-    local dropped, ids = 0, {}
-    pop_results(base, largest, 10, function(_, bytes, names)
-      if excess <= 0 then
-        return false
-      end
-      for name in string.gmatch(names, '%S+') do
-        -- A name is a job id, or the prefix under which jobs without a result have left their receipts.
-        redis.call('DEL', #name == 9 and base .. 'receipts:' .. name or base .. 'job:' .. name .. ':result')
-        dropped = dropped + 1
-        if #name ~= 9 and #ids < 100 then
-          ids[#ids + 1] = name
+  return total,
+    function(excess)
+      local dropped, ids = 0, {}
+      pop_results(base, largest, 10, function(_, bytes, names)
+        if excess <= 0 then
+          return false
         end
-      end
-      excess = excess - bytes
-      return true
-    end)
-    return dropped, ids, largest
-  end, by_task
+        for name in string.gmatch(names, '%S+') do
+          -- A name is a job id, or the prefix under which jobs without a result have left their receipts.
+          redis.call('DEL', #name == 9 and base .. 'receipts:' .. name or base .. 'job:' .. name .. ':result')
+          dropped = dropped + 1
+          if #name ~= 9 and #ids < 100 then
+            ids[#ids + 1] = name
+          end
+        end
+        excess = excess - bytes
+        return true
+      end)
+      return dropped, ids, largest
+    end,
+    by_task
 end

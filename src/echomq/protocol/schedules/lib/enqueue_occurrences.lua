@@ -38,7 +38,18 @@ local function enqueue_occurrences(base, name, record, lane, corruption, jobs, n
   local group = record.group
   for i = 1, #jobs do
     local job = jobs[i]
-    create_job(job.key, job.fields, state, record.template, group, options, 'schedule', name, 'tick', format_int(job.tick))
+    create_job(
+      job.key,
+      job.fields,
+      state,
+      record.template,
+      group,
+      options,
+      'schedule',
+      name,
+      'tick',
+      format_int(job.tick)
+    )
     if state == 'scheduled' then
       set_wait(job.key, '0', 'hooks')
     end
@@ -49,6 +60,16 @@ local function enqueue_occurrences(base, name, record, lane, corruption, jobs, n
     end
   end
   local last = jobs[#jobs]
-  redis.call('HSET', record.key, 'fires', format_int(record.fires + #jobs), 'last_id', last.id, 'last_tick',
-    format_int(last.tick), 'last_at', format_int(now))
+  redis.call(
+    'HSET',
+    record.key,
+    'fires',
+    format_int(record.fires + #jobs),
+    'last_id',
+    last.id,
+    'last_tick',
+    format_int(last.tick),
+    'last_at',
+    format_int(now)
+  )
 end

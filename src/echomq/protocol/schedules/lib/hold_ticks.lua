@@ -6,8 +6,11 @@
 --@use hold_until
 local function hold_ticks(base, ids, now)
   local key = base .. 'notices:ticks'
-  if redis.call('EXISTS', base .. 'subscribed:ticks') == 0 or not try_read('ZCARD', base .. 'schedule')
-    or (try_read('LLEN', key) or math.huge) >= 10000 then
+  if
+    redis.call('EXISTS', base .. 'subscribed:ticks') == 0
+    or not try_read('ZCARD', base .. 'schedule')
+    or (try_read('LLEN', key) or math.huge) >= 10000
+  then
     return false
   end
   local scored = {}

@@ -2,7 +2,10 @@
 --@use read_fields
 --@use read_wait
 local LISTED_WAITS = {
-  retry = 'retrying', backoff = 'retrying', sleep = 'sleeping', signal = 'awaiting_signal',
+  retry = 'retrying',
+  backoff = 'retrying',
+  sleep = 'sleeping',
+  signal = 'awaiting_signal',
   workflow = 'awaiting_children',
 }
 

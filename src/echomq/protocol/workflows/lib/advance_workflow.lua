@@ -126,8 +126,12 @@ local function record_outcome(workflow, id, is_success, value, is_job_cancelled)
       set_field(workflow, 'failed_in', queues .. node.target .. ' ')
     end
   end
-  if node.state == 'enqueued' and not is_success and get_field(workflow, 'awaits_stop')
-    and is_cancelled(workflow, node) then
+  if
+    node.state == 'enqueued'
+    and not is_success
+    and get_field(workflow, 'awaits_stop')
+    and is_cancelled(workflow, node)
+  then
     finish_node(workflow, node, 'cancelled')
   elseif node.state == 'enqueued' then
     set_field(workflow, 'r' .. index, value)
@@ -168,8 +172,11 @@ end
 -- Returns the size of an enqueued job in bytes.
 local function trigger_node(workflow, node, now, last)
   local reason, has_cause = is_cancelled(workflow, node), node.cause ~= '-1'
-  if reason or (node.trigger == 'success' and has_cause)
-    or (node.trigger == 'failure' and (not has_cause or has_cancelled_cause(workflow, node))) then
+  if
+    reason
+    or (node.trigger == 'success' and has_cause)
+    or (node.trigger == 'failure' and (not has_cause or has_cancelled_cause(workflow, node)))
+  then
     local state = reason and 'cancelled' or 'skipped'
     finish_node(workflow, node, state)
     if node.job then
@@ -248,8 +255,11 @@ end
 local function visit_node(workflow, kind, node, now)
   if kind == 'retry' or kind == 'resume' then
     return replay_node(workflow, node, kind == 'retry', now)
-  elseif kind == 'check' and node.job
-    and (node.state == 'enqueued' or node.state == 'failed' or node.state == 'cancelled') then
+  elseif
+    kind == 'check'
+    and node.job
+    and (node.state == 'enqueued' or node.state == 'failed' or node.state == 'cancelled')
+  then
     check_node(workflow, node, now)
   elseif kind == 'cancel' and get_field(workflow, 'awaits_stop') then
     -- A clean-up waits for running jobs to stop. The check reports a job that the cancellation has deleted.
@@ -266,8 +276,17 @@ local function visit_node(workflow, kind, node, now)
     set_node(workflow, node, 'cancelled')
   elseif kind == 'free' then
     local i = node.index
-    redis.call('HDEL', workflow.key, 'd' .. i, 'p' .. i, 'a' .. i, 'e' .. i, 's' .. i, 'r' .. i,
-      'j' .. (node.job or ''))
+    redis.call(
+      'HDEL',
+      workflow.key,
+      'd' .. i,
+      'p' .. i,
+      'a' .. i,
+      'e' .. i,
+      's' .. i,
+      'r' .. i,
+      'j' .. (node.job or '')
+    )
     workflow.is_freed = i == '0'
   end
   return 0
@@ -275,8 +294,10 @@ end
 
 local function finish_workflow(workflow, now)
   local last = load_node(workflow, tostring(get_number(workflow, 'size') - 1))
-  local state = get_field(workflow, 'reason') and 'cancelled' or last.state == 'completed' and 'completed'
-    or has_cancelled_cause(workflow, last) and 'cancelled' or 'failed'
+  local state = get_field(workflow, 'reason') and 'cancelled'
+    or last.state == 'completed' and 'completed'
+    or has_cancelled_cause(workflow, last) and 'cancelled'
+    or 'failed'
   if last.cause ~= '-1' and load_node(workflow, last.cause).state == 'failed' then
     set_field(workflow, 'failed_step', last.cause)
   end

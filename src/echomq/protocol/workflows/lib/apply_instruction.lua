@@ -32,9 +32,19 @@ end
 -- Return the row of a node's job, or nil if there is none, and an error message if the id cannot be used. The third
 -- value is true if another job has the id and has not ended yet.
 local function read_node_row(job_key, workflow_id)
-  local row, corruption =
-    read_fields(job_key, 'attempts', 'state', 'group', 'parent', 'last_error', 'cancel', 'steps', 'stage',
-      'undo', 'ending')
+  local row, corruption = read_fields(
+    job_key,
+    'attempts',
+    'state',
+    'group',
+    'parent',
+    'last_error',
+    'cancel',
+    'steps',
+    'stage',
+    'undo',
+    'ending'
+  )
   if corruption or not row.attempts then
     return nil, corruption
   end
@@ -55,13 +65,39 @@ local function create_node_job(base, job_key, fields, source, workflow_id, id, p
   if delay > 0 then
     redis.call('ZADD', base .. 'schedule', now + delay, id)
     has_scheduled = true
-    create_job(job_key, fields, 'scheduled', payload, group, options, 'parent', workflow_id, 'parent_queue', source,
-      'parent_policy', 'id')
+    create_job(
+      job_key,
+      fields,
+      'scheduled',
+      payload,
+      group,
+      options,
+      'parent',
+      workflow_id,
+      'parent_queue',
+      source,
+      'parent_policy',
+      'id'
+    )
   else
     add_to_ready(base, id, lane, options.priority)
     -- The id was minted at submission, so it does not show since when the job has been ready.
-    create_job(job_key, fields, 'pending', payload, group, options, 'parent', workflow_id, 'parent_queue', source,
-      'parent_policy', 'id', 'ready_at', now)
+    create_job(
+      job_key,
+      fields,
+      'pending',
+      payload,
+      group,
+      options,
+      'parent',
+      workflow_id,
+      'parent_queue',
+      source,
+      'parent_policy',
+      'id',
+      'ready_at',
+      now
+    )
   end
 end
 

@@ -10,6 +10,7 @@ local function start_workflow(workflow)
 end
 
 local function is_complete_draft(workflow, submission_id)
-  return workflow.fields.state == 'draft' and workflow.fields.token == submission_id
+  return workflow.fields.state == 'draft'
+    and workflow.fields.token == submission_id
     and get_number(workflow, 'stored') == get_number(workflow, 'size')
 end
