@@ -12,6 +12,12 @@ repos:
         entry: .venv/bin/ruff format
         language: system
         types: [python]
+      - id: stylua
+        name: format the Lua
+        entry: .venv/bin/python -m tools.lint_lua --format
+        language: system
+        types: [lua]
+        pass_filenames: false
       - id: generate-sync
         name: generate the sync client
         entry: .venv/bin/python tools/generate_sync.py

@@ -65,7 +65,7 @@ CORES := $(shell getconf _NPROCESSORS_ONLN)
 # Many tests spend their time waiting, so run two pytest processes per core.
 export PYTEST_XDIST_AUTO_NUM_WORKERS ?= $(shell expr 2 \* $(CORES))
 
-.PHONY: demo test test-slow lint types pytest test-servers test-browser test-postgres test-databases test-prometheus test-celery test-old-celery django6-env test-django6 test-lowest test-windows test-upgrade test-all test-long simulate chaos soak soak-page fuzz coverage docs dist generate budgets bench bench-page clean
+.PHONY: demo test test-slow lint format types pytest test-servers test-browser test-postgres test-databases test-prometheus test-celery test-old-celery django6-env test-django6 test-lowest test-windows test-upgrade test-all test-long simulate chaos soak soak-page fuzz coverage docs dist generate budgets bench bench-page clean
 .NOTPARALLEL:
 
 demo: $(VENV)/installed
@@ -86,7 +86,12 @@ lint: $(DEV)
 	$(BIN)/ruff format --check $(CODE)
 	$(BIN)/ruff check $(CODE)
 	$(BIN)/lint-imports
+	$(BIN)/python -m tools.lint_lua
 	for name in $(GENERATORS); do $(BIN)/python tools/$$name.py --check || exit 1; done
+
+format: $(EDITING)
+	$(BIN)/ruff format $(CODE)
+	$(BIN)/python -m tools.lint_lua --format
 
 types: $(DEV)
 	$(BIN)/mypy src tests tools

@@ -77,12 +77,14 @@ every_transition = pytest.mark.parametrize("transition", TRANSITIONS, ids=lambda
 
 
 def strip_comments(source: str) -> str:
-    return re.sub(r"--.*", "", source)
+    """Return the code, with each call that the formatter has wrapped on one line."""
+    code = re.sub(r",\s*\n\s*", ", ", re.sub(r"--.*", "", source))
+    return re.sub(r"(?<=\()\s+|\s+(?=\))", "", code)
 
 
 def changes_life_cycle(code: str) -> bool:
     """Return whether the code writes a field `state`, or deletes a key that may be a row."""
-    writes_state = r"'H(?:SET|SETNX|MSET|DEL)',(?:[^\n]|(?<=,)\n)*'state'"
+    writes_state = r"'H(?:SET|SETNX|MSET|DEL)',.*'state'"
     row = r"\b(?:job_key|row_key|(?:job|parent)\.key|(?<!\.)key)|(?:'job:'|row_prefix) \.\. [\w.\[\]]+"
     deletes_row = rf"'(?:DEL|UNLINK)',.*(?:(?:{row})[,)]|unpack\()|\bdelete_job\("
     return re.search(f"{writes_state}|{deletes_row}", code) is not None

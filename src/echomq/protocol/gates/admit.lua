@@ -52,7 +52,8 @@ local rule_name = string.match(gate, '^[^:]+:')
 if gate ~= '' then
   check_rule(rule_name and rule or '')
 end
-local gate, other_name = pick_gate(base, gate, id)
+local other_name
+gate, other_name = pick_gate(base, gate, id)
 local stored_rule = rule_name and call('HGET', gate_rules_key, rule_name)
 local declared, operator = rule_name and load_gate(base, gate, now, rule), task ~= '' and load_gate(base, task, now)
 call('ZCARD', gates_key) -- type check

@@ -19,7 +19,6 @@
 --@use try_read
 --@use priority_heads
 
-local call = redis.call
 local base = base_key
 local max_count = parse_limit('limit', limit, 100)
 local single_lane = group ~= nil and group ~= ''

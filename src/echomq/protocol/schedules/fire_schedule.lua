@@ -58,7 +58,8 @@ elseif expected > now then
 end
 
 -- Work out the ticks to fire, the next run and the number of missed ticks.
-local ticks, next_run, misses = {}, nil, nil
+local ticks = {}
+local next_run, misses
 if record.every then
   if next_ms ~= '' or dropped ~= '' then
     return redis.error_reply('ERR next_ms and dropped must be empty for a period')

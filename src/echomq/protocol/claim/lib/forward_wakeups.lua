@@ -7,13 +7,14 @@
 -- lanes just served.
 --@use parse_counter
 local function forward_wakeups(base, wakeups, plan)
-  local wake_key, claimed, rest = base .. 'wake', #plan.jobs, nil
+  local wake_key, claimed = base .. 'wake', #plan.jobs
   if plan.has_reopened and claimed > 0 then
     wakeups = 'beat' -- No wake-up has counted the jobs of those lanes.
   end
   if not wakeups or redis.call('LLEN', wake_key) > 0 then
     return
   end
+  local rest
   if wakeups == 'beat' then
     local left = redis.call('ZCARD', base .. 'pending') + redis.call('LLEN', base .. 'ring')
     rest = claimed > 0 and math.min(left + (plan.count_lane_jobs and plan.count_lane_jobs() or 0), 1000) or 0
