@@ -90,9 +90,8 @@ local function read_queue()
       base .. 'watch'
     )
   if not is_plain then
-    --@use try_read
-    --@use or_raise
-    or_raise(try_read('LLEN', wake_key)) -- type check
+    --@use read_key
+    read_key('LLEN', wake_key) -- type check
   end
   return { now = now, room = room, throttle = throttle, ruled_tasks = ruled_tasks, is_plain = is_plain }
 end

@@ -1,0 +1,12 @@
+-- Run a read command. If the key has the wrong type, fail the call with an error that names the key, which the server's
+-- own error does not. A script cannot roll back, so use this for the first read of a key, and before the first write.
+local function read_key(command, key, ...)
+  local reply = redis.pcall(command, key, ...)
+  if type(reply) == 'table' and reply.err then
+    if string.sub(reply.err, 1, 9) == 'WRONGTYPE' then
+      reply.err = 'WRONGTYPE the key ' .. key .. ' holds a value of another type'
+    end
+    error(reply)
+  end
+  return reply
+end
