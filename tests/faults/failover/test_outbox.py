@@ -121,7 +121,6 @@ def test_failover_leaves_no_marker_without_an_expiry(
     assert pair.primary.execute("ZCARD", "emq:{default}:expiries") == b":1\r\n"
 
 
-@pytest.mark.extended
 def test_new_primary_does_not_confirm_rows_that_it_lacks(pair: FailoverPair, shop: RelayedShop) -> None:
     pair.detach()
     shop.order(1)

@@ -157,3 +157,22 @@ def test_filter_retries_expired_jobs_only_by_force(test: MemoryApp, wanted: str,
     run_for(test, 3)
     test.app.bulk().retry(f"state:dead {wanted}", force=force)
     assert job.status().state == state
+
+
+@pytest.mark.parametrize("lane", [None, "acme"])
+def test_expiry_does_not_shorten_the_pause_that_a_provider_has_asked_for(test: MemoryApp, lane: str | None) -> None:
+    calls = []
+
+    @test.app.task
+    def call_provider(name: str) -> None:
+        calls.append(name)
+        if name == "expiring":
+            raise RateLimited(20)
+
+    call_provider.options(lane=lane, expires_in=2).enqueue("expiring")
+    run_for(test, 1)
+    call_provider.options(lane=lane).enqueue("other")
+    run_for(test, 18)
+    assert calls == ["expiring"]
+    run_for(test, 3)
+    assert calls == ["expiring", "other"]
