@@ -2,13 +2,22 @@
 
 import asyncio
 import os
+from functools import partial
 
 import pytest
 
 from echomq import EchoMQ, Worker
 from echomq.engine.worker.fetch.fetcher import Fetcher
 from echomq.engine.worker.siblings import placement
-from echomq.engine.worker.siblings.table import IS_AVAILABLE, IS_CONTENDED, SEEN_AT_MS, Siblings, SiblingTable
+from echomq.engine.worker.siblings.table import (
+    ALL_QUEUES,
+    IS_AVAILABLE,
+    IS_CONTENDED,
+    SEEN_AT_MS,
+    Siblings,
+    SiblingTable,
+)
+from echomq.wiring.worker import ManagedWorker
 from tests.simulator.fleet import Fleet, create_worker, run_fleet
 from tests.simulator.history import History, Problem
 from tests.simulator.plan import Plan
@@ -61,3 +70,30 @@ def test_process_fetches_once_per_poll_beside_a_sibling_that_only_seems_free(que
         assert 5 <= len(fleet.starts) <= 7
 
     run_fleet(queues, scenario)
+
+
+@pytest.mark.parametrize(("lag_s", "expected"), [(0.2, [5, 5]), (1, [10, 0])])
+def test_backlog_is_spread_after_a_pause_unless_a_sibling_stays_paused(lag_s: float, expected: list[int]) -> None:
+    table = SiblingTable.create(2)
+    os.close(table.fd)
+    workers: list[ManagedWorker] = []
+
+    def create(app: EchoMQ) -> Worker:
+        workers.append(worker := ManagedWorker(app))
+        worker._siblings = Siblings(table, table.add(len(workers)))
+        return worker
+
+    async def suspend_in_turn(*, is_suspended: bool) -> None:
+        for worker in workers:
+            assert worker._loop is not None
+            worker._loop.call_soon_threadsafe(partial(worker.set_suspended, is_suspended=is_suspended))
+            await asyncio.sleep(lag_s)
+
+    async def scenario(fleet: Fleet) -> None:
+        await fleet.start_workers(2, create)
+        await suspend_in_turn(is_suspended=True)
+        await fleet.tasks[0].aenqueue_many([(60,)] * 20)
+        await suspend_in_turn(is_suspended=False)
+        assert [table.row(position)[ALL_QUEUES.running] for position in (0, 1)] == expected
+
+    run_fleet(1, scenario)

@@ -7,12 +7,13 @@ from collections.abc import Iterator
 from pathlib import Path
 
 from echomq import EchoMQ, Middleware
+from echomq.engine.worker.cancellation import _Subscriber
 from echomq.engine.worker.fetch import fetcher
 from echomq.engine.worker.siblings import placement
 
 if "NEVER_FROZEN" in os.environ:  # A busy test machine can stall a process for as long as it takes to count as frozen.
     vars(placement)["_FROZEN_AFTER_MS"] = vars(fetcher)["_MAX_REPLY_DELAY_MS"] = 60_000
-from echomq.engine.worker.cancellation import _Subscriber
+    vars(placement)["_RESUME_GRACE_MS"] = 60_000
 
 app = EchoMQ()
 _thread_state = threading.local()

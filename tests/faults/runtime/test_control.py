@@ -95,7 +95,7 @@ async def test_request_to_one_process_applies_to_the_command(
     server: RealServer, spread: ModuleType, gate: Path
 ) -> None:
     app, workers = spread.app, spread.app.aworkers()
-    async with start_two(server) as command:
+    async with start_two(server, "--poll-interval=600", NEVER_FROZEN="1") as command:
         first, second = await wait_for_workers(app, 2)
         confirmed = dict.fromkeys([first.id, second.id], ControlOutcome.APPLIED)
         assert await workers.pause(first, timeout=WAIT_TIMEOUT_S) == confirmed

@@ -141,8 +141,7 @@ class ConsumerSet:
         for consumer in self.consumers:
             consumer.set_capacity(concurrency, is_paused=is_paused)
         if self._placement is not None:
-            self._placement.concurrency = concurrency
-            self._placement.update()
+            self._placement.set_capacity(concurrency, is_paused=is_paused)
 
     def share_slots(
         self, siblings: Siblings, options: WorkerOptions, *, threads: ThreadPool, processes: TaskProcessPool | None

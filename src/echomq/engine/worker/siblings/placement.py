@@ -3,7 +3,8 @@
 Jobs are not passed between processes. Each one claims its own, and `Placement` keeps resizing its `SlotPool`:
 
 1. The *available* siblings get equal *shares* of the slots. One that is frozen, paused, draining or disconnected gets
-   none, and nobody waits for it. Only its running jobs count.
+   none, and nobody waits for it. Only its running jobs count. The processes of a command learn of the end of its pause
+   one after another, so the first one leaves the others their shares for a moment.
 2. A process whose interpreter lock is contended gives up its share while a sibling has a free lock and a free slot.
    That sibling may exceed its own share for jobs that arrive one at a time. A backlog needs every process.
 3. Within its share, a process claims little more than its least busy sibling runs. Ten jobs that arrive together are
@@ -50,6 +51,7 @@ _INTERVAL_S: Final = 0.1
 _ALONE_INTERVAL_S: Final = 0.25
 _IDLE_INTERVAL_S: Final = 1.0
 _FROZEN_AFTER_MS: Final = 500
+_RESUME_GRACE_MS: Final = 500
 
 
 class TaskProcessPool(Protocol):
@@ -110,6 +112,16 @@ class Placement:
         self._allowed = options.concurrency  # The share, less what the siblings still occupy.
         self._deferring_since_ms = inf
         self._forced_limit = 0  # The slots to fill regardless of the siblings, until a fetch has used the chance.
+        self._grace_ends_at_ms = -inf  # Until then, siblings are expected to resume. Infinite during a pause.
+
+    def set_capacity(self, concurrency: int, *, is_paused: bool) -> None:
+        """Follow a change of the command's concurrency, or the start or end of its pause."""
+        self.concurrency = concurrency
+        if is_paused:
+            self._grace_ends_at_ms = inf
+        else:
+            self._grace_ends_at_ms = min(self._grace_ends_at_ms, SYSTEM_CLOCK.monotonic_ms() + _RESUME_GRACE_MS)
+        self.update()
 
     def close(self) -> None:
         """Stop updating."""
@@ -157,7 +169,7 @@ class Placement:
         self._write_row(now_ms)
         self.has_siblings, pool.prefetch.is_contended = bool(others), is_contended(self._own)
         awake = [row for row in others if now_ms - row[SEEN_AT_MS] < _FROZEN_AFTER_MS]
-        available = [row for row in awake if row[IS_AVAILABLE]]
+        available = [row for row in awake if row[IS_AVAILABLE] or now_ms < self._grace_ends_at_ms]
         total = min(self.concurrency, sum(self._caps.get(queue, self.concurrency) for queue in pool.queues))
 
         unused = total - sum(row[ALL_QUEUES.running] for row in others) - sum(row[ALL_QUEUES.reserved] for row in awake)
