@@ -3,6 +3,8 @@
 #   make demo          process thousands of real files with two workers, killing one of them
 #   make test          lint, type-check and run the fast tests against the built wheel
 #   make pytest        run selected tests on the source tree, without rebuilding the wheel (ARGS=tests/unit)
+#   make lint          check the Python, the Lua, the import contracts and the generated files
+#   make format        format the Python and the Lua
 #   make types         type-check the tests and tools too
 #   make test-slow     run the tests that start processes or take long
 #   make test-servers  run the server-dependent tests on other Valkey and Redis versions
@@ -30,6 +32,8 @@
 #   make budgets       check that the cost of a job or an idle worker has not risen (needs valgrind; ARGS=--help)
 #   make bench         run the benchmarks, and update the comparison in docs/benchmarks.md
 #   make bench-page    only redraw that page's charts and tables from bench/results.json
+#   make clean         delete the environment and everything that was built
+#   make help          print this list
 
 # An activated .venv is skipped, because it cannot be recreated with its own interpreter.
 PYTHON ?= $(shell PATH="$(subst $(CURDIR)/.venv/bin:,,$(PATH))"; for v in 3.11 3.12 3.13 3.14 3.15 3; do command -v python$$v && break; done)
@@ -65,7 +69,7 @@ CORES := $(shell getconf _NPROCESSORS_ONLN)
 # Many tests spend their time waiting, so run two pytest processes per core.
 export PYTEST_XDIST_AUTO_NUM_WORKERS ?= $(shell expr 2 \* $(CORES))
 
-.PHONY: demo test test-slow lint format types pytest test-servers test-browser test-postgres test-databases test-prometheus test-celery test-old-celery django6-env test-django6 test-lowest test-windows test-upgrade test-all test-long simulate chaos soak soak-page fuzz coverage docs dist generate budgets bench bench-page clean
+.PHONY: demo test test-slow lint format types pytest test-servers test-browser test-postgres test-databases test-prometheus test-celery test-old-celery django6-env test-django6 test-lowest test-windows test-upgrade test-all test-long simulate chaos soak soak-page fuzz coverage docs dist generate budgets bench bench-page clean help
 .NOTPARALLEL:
 
 demo: $(VENV)/installed
@@ -233,6 +237,9 @@ bench-page: $(VENV)/group-bench
 
 clean:
 	rm -rf $(VENV) build dist site .cache .coverage* .hypothesis .*_cache
+
+help:
+	@sed -n '/^$$/q; s/^# \{0,1\}//p' Makefile
 
 $(CREATED):
 	@$(PYTHON) -c 'import sys; sys.exit(sys.version_info < (3, 11))' || \

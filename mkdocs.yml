@@ -172,3 +172,4 @@ nav:
       - protocol/native-module.md
       - reference/module.md
       - architecture.md
+      - making-changes.md

@@ -1,4 +1,4 @@
-"""Shared fixtures, markers and command-line options. See CONTRIBUTING.md for the test tiers."""
+"""Shared fixtures, markers and command-line options. See README.md for the test tiers."""
 
 import gc
 import itertools

@@ -1,4 +1,4 @@
-# Pushing a tag publishes it. A manual run is a rehearsal, which publishes nothing. See CONTRIBUTING.md.
+# Pushing a tag publishes it. A manual run is a rehearsal, which publishes nothing. See RELEASING.md.
 name: Release
 
 on:

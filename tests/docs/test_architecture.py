@@ -18,7 +18,8 @@ def test_referenced_paths_exist(tier: str) -> None:
 
 
 def test_every_package_is_listed() -> None:
-    packages = {f"{path.parent.name}/" for path in SOURCE.glob("*/__init__.py")}
+    files = [*SOURCE.glob("*/__init__.py"), *SOURCE.glob("features/*/__init__.py")]
+    packages = {f"{path.parent.relative_to(SOURCE)}/" for path in files}
     assert packages
     assert packages - PATHS == set()
 

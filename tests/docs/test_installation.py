@@ -7,7 +7,7 @@ from pathlib import Path
 import pytest
 
 ROOT = Path(__file__).resolve().parents[2]
-SOURCES = ("README.md", "CONTRIBUTING.md", "docs/**/*.md", "examples/**/*.md", "examples/**/*.py", "src/**/*.py")
+SOURCES = ("*.md", "tests/**/*.md", "docs/**/*.md", "examples/**/*.md", "examples/**/*.py", "src/**/*.py")
 
 
 @pytest.fixture(scope="module")

@@ -13,6 +13,7 @@ LINK = re.compile(r"\]\((?!https?:)([^)#]*)(?:#([^)]*))?\)")
 CODE_BLOCK = re.compile(r"^```.*?^```", re.DOTALL | re.MULTILINE)
 # The Celery and frameworks guides import untyped packages, and the serialization guide shows unannotated tasks.
 UNTYPED_PAGES = ("celery.md", "frameworks.md", "serialization.md")
+CONTRIBUTOR_PAGES = ("CONTRIBUTING.md", "RELEASING.md", "tests/README.md", "tools/budgets/README.md")
 GUIDES = [path for path in PAGES if path.startswith(("docs/how-to/", "docs/tutorial"))]
 TYPED_PAGES = [path for path in PAGES if "```python" in page(path) and not path.endswith(UNTYPED_PAGES)]
 
@@ -22,7 +23,7 @@ def anchors(text: str) -> set[str]:
     return {re.sub(r"[^\w -]", "", heading.lower()).replace(" ", "-") for heading in headings}
 
 
-@pytest.mark.parametrize("path", PAGES)
+@pytest.mark.parametrize("path", [*PAGES, *CONTRIBUTOR_PAGES])
 def test_relative_links_resolve(path: str) -> None:
     for target, anchor in LINK.findall(CODE_BLOCK.sub("", page(path))):
         file = (ROOT / path).parent / target if target else ROOT / path

@@ -1,4 +1,4 @@
-"""Keeps the tests that start interpreters or deployments out of `make test`. See CONTRIBUTING.md for the tiers."""
+"""Keeps the tests that start interpreters or deployments out of `make test`. See tests/README.md for the tiers."""
 
 import os
 import sys

@@ -1,4 +1,4 @@
-"""Tests of the installed package on Windows. CONTRIBUTING.md says how to run them."""
+"""Tests of the installed package on Windows. README.md says how to run them."""
 
 import os
 import shutil

@@ -1,4 +1,4 @@
-"""Check the costs in budgets.json, and fail if one has risen by more than 5%. See CONTRIBUTING.md."""
+"""Check the costs in budgets.json, and fail if one has risen by more than 5%. See README.md."""
 
 import argparse
 import json

@@ -36,7 +36,7 @@ VERSION_KEY: Final = b"{emq}:version"
 """String holding the deployment's protocol version."""
 
 DATA_VERSION: Final = 1
-"""The version of what echomq stores beyond the base protocol. CONTRIBUTING.md says when to increment it."""
+"""The version of what echomq stores beyond the base protocol. docs/making-changes.md says when to increment it."""
 
 DATA_VERSION_KEY: Final = b"{emq}:data_version"
 """String holding the one or two data versions of the releases that have connected, oldest first."""
