@@ -27,7 +27,6 @@ STATE_CHANGES = [
     (None, "enqueue_flow", StoredState.AWAITING_CHILDREN),
     (None, "schedule", StoredState.SCHEDULED),
     (None, "fire_schedule", StoredState.PENDING),
-    (None, "fire_schedule", StoredState.DEAD),  # the lane is corrupt
     (None, "run_schedule", StoredState.PENDING),
     (None, "fire_repeats", StoredState.PENDING),
     (StoredState.PENDING, "claim", StoredState.ACTIVE),

@@ -1,4 +1,4 @@
-"""A corrupt lane, parent or counter affects only the jobs that depend on it."""
+"""A corrupt job affects only itself and its children. Any other corrupt key fails the call, and is named."""
 
 from collections.abc import Callable
 from dataclasses import dataclass
@@ -9,12 +9,12 @@ from echomq._utils.errors import CorruptCounterError
 from echomq.protocol import Completed, Completion, Corrupt, Stale
 from echomq.protocol.ack.calls import complete, complete_many, delay, release, retry
 from echomq.protocol.call import ErrorReply
-from echomq.protocol.claim.calls import claim, take
+from echomq.protocol.claim.calls import claim, gclaim, take
 from echomq.protocol.claim.records import Taken
 from echomq.protocol.jobs.calls import promote_now, remove, reprocess
 from echomq.protocol.jobs.records import Removed
 from echomq.protocol.maintenance.calls import promote, purge, reap, repair
-from echomq.protocol.maintenance.records import PromotedMany, Reaped
+from echomq.protocol.maintenance.records import Reaped
 from echomq.protocol.records import Token
 from tests.support.case import Case
 from tests.support.jobs import BLUE, J1, J2, J3, PARENT, RED
@@ -80,6 +80,11 @@ LANES = (
     wrong_type("glimit", lambda seed: seed.keys.group_limit),
     wrong_type("paused", lambda seed: seed.keys.paused),
     wrong_type("wake", lambda seed: seed.keys.wake),
+    Corruption(
+        "limit: text",
+        lambda seed: seed.fields(seed.keys.group_limit, **{RED: b"few"}),
+        lambda seed: b"ERR the field %b of %b is not a valid integer" % (red, seed.keys.group_limit),
+    ),
     invalid_in_flight("in flight: text", b"many"),
     invalid_in_flight("in flight: huge", HUGE),
     invalid_in_flight("in flight: int64 min", INT64_MIN),
@@ -99,36 +104,40 @@ parent_corruptions = pytest.mark.parametrize("corruption", PARENTS, ids=str)
 invalid_integers = pytest.mark.parametrize("value", [b"abc", b"", b"1.5", b"01", b" 1", HUGE, INT64_MIN, b"9" * 16])
 
 
-def with_slot_freed(after: Seed, corruption: Corruption) -> Seed:
-    """Expect the lane's in-flight counter to be decremented, unless it is the corrupt part."""
-    if after.keys.group_active in after.hashes and not corruption.name.startswith(("gactive", "in flight")):
-        after.in_flight(RED, 1)
-    return after
-
-
 def with_wakeup(after: Seed, corruption: Corruption) -> Seed:
     """Expect one wake-up, unless `wake` is the corrupt key."""
     return after if corruption.name == "wake" else after.queued_wakeups(1)
 
 
-# --- batch transitions isolate the affected jobs ----------------------------------------------------------------------
+# --- batch transitions ------------------------------------------------------------------------------------------------
 
 
 @lane_corruptions
-def test_complete_many_isolates_corrupt_lane(case: Case, corruption: Corruption) -> None:
-    seed = case.seed().active(J1, 1, expires=1, group=red).active(J2, 1, expires=1).in_flight(RED, 2)
-    seed = corruption.apply(seed.pending(J3, 1))
-    case.given(seed)
-    items = [Completion(job, Token(1)) for job in (J1, J2, J3)]
-    after = seed.copy().delete_job(J2).delete_job(J3).completed(2)
-    case.assert_step(complete_many(case.keys, items), (Corrupt(J1), Completed(J2), Completed(J3)), after)
+def test_corrupt_lane_fails_batches(case: Case, corruption: Corruption) -> None:
+    seed = case.seed().active(J1, 1, expires=-1, group=red).in_flight(RED, 1).scheduled(J2, due=-1, group=red)
+    case.given(corruption.apply(seed.pending(J3, 1)))
+    items = [Completion(job, Token(1)) for job in (J3, J1)]
+    for call in (complete_many(case.keys, items), promote(case.keys), reap(case.keys)):
+        assert_error_starts_with(case, call, corruption.text(seed))
+
+
+@lane_corruptions
+def test_corrupt_lane_fails_claims(case: Case, corruption: Corruption) -> None:
+    seed = case.seed().pending(J1, group=red).pending(J2, group=BLUE.encode()).ring(RED, BLUE)
+    case.given(corruption.apply(seed))
+    for size in (1, 2):  # With one slot, the lanes compete.
+        assert_error_starts_with(case, take(case.keys, lease_ms=HOUR, size=size), corruption.text(seed))
+    assert_error_starts_with(case, gclaim(case.keys, lease_ms=HOUR), corruption.text(seed))
 
 
 def test_corrupt_flat_set_only_affects_late_completions(case: Case) -> None:
     seed = case.seed().active(J1, 1, expires=1).row(J2, state=b"pending", attempts=b"1")
     case.given(seed.string(case.keys.pending, FOREIGN))
     call = complete_many(case.keys, [Completion(job, Token(1)) for job in (J1, J2)])
-    case.assert_step(call, (Completed(J1), Corrupt(J2)), seed.copy().delete_job(J1).completed(1))
+    case.assert_names_corrupt_key(call, case.keys.pending)
+    case.assert_step(
+        complete_many(case.keys, [Completion(J1, Token(1))]), (Completed(J1),), seed.copy().delete_job(J1).completed(1)
+    )
 
 
 @parent_corruptions
@@ -157,27 +166,6 @@ def test_complete_many_reports_stale_before_corruption(case: Case) -> None:
     seed = case.seed().active(J1, 2, expires=1, group=red).string(case.keys.lane(RED), FOREIGN)
     case.given(seed)
     case.assert_no_change(complete_many(case.keys, [Completion(J1, Token(1))]), (Stale(J1),))
-
-
-@lane_corruptions
-def test_promote_dead_letters_job_of_corrupt_lane(case: Case, corruption: Corruption) -> None:
-    seed = corruption.apply(case.seed().scheduled(J1, due=-2, group=red).scheduled(J2, due=-1).in_flight(RED, 1))
-    case.given(seed)
-    after = seed.copy().dead(J1, last_error=corruption.text(seed), died_at=0).ready(J2)
-    case.assert_step(promote(case.keys), PromotedMany(2, more=False), with_wakeup(after, corruption))
-
-
-@lane_corruptions
-def test_reap_dead_letters_job_of_corrupt_lane(case: Case, corruption: Corruption) -> None:
-    seed = case.seed().active(J1, 1, expires=-2, group=red).active(J2, 1, expires=-1).in_flight(RED, 2)
-    seed = corruption.apply(seed)
-    case.given(seed)
-    after = seed.copy().dead(J1, last_error=corruption.text(seed), died_at=0).pending(J2)
-    case.assert_step(
-        reap(case.keys),
-        Reaped((J2,), (J1,), (), more=False),
-        with_wakeup(with_slot_freed(after, corruption), corruption),
-    )
 
 
 @parent_corruptions
@@ -244,37 +232,20 @@ def test_purge_treats_invalid_died_at_as_missing(case: Case) -> None:
         case.assert_state(seed)
 
 
-def test_invalid_metric_does_not_fail_batch(case: Case) -> None:
-    for value in (HUGE, b"%d" % (2**63 - 1), b"abc"):
-        seed = case.seed().active(J1, 1, expires=1).active(J2, 3, expires=-1)
-        seed.fields(case.keys.metrics_completed, count=value).fields(case.keys.metrics_failed, count=value)
-        case.given(seed)
-        after = seed.copy().delete_job(J1)
-        case.assert_step(complete_many(case.keys, [Completion(J1, Token(1))]), (Completed(J1),), after)
-        reason = b"lease lapsed on attempt 3, and no attempt is left"
-        after.dead(J2, last_error=reason, died_at=0)
-        case.assert_step(reap(case.keys, max_attempts=3), Reaped((), (J2,), (), more=False), after)
+@pytest.mark.parametrize("value", [HUGE, b"%d" % (2**63 - 1), b"abc"])
+def test_invalid_metric_fails_batches(case: Case, value: bytes) -> None:
+    keys, seed = case.keys, case.seed().active(J1, 3, expires=-1)
+    case.given(seed.fields(keys.metrics_completed, count=value).fields(keys.metrics_failed, count=value))
+    case.assert_names_corrupt_key(complete_many(keys, [Completion(J1, Token(3))]), keys.metrics_completed)
+    case.assert_names_corrupt_key(reap(keys, max_attempts=3), keys.metrics_failed)
 
 
 @lane_corruptions
-@pytest.mark.parametrize("state", ["leased", "waiting", "dead"])
-def test_remove_deletes_job_of_corrupt_lane(case: Case, corruption: Corruption, state: str) -> None:
-    seed = case.seed().in_flight(RED, 2)
-    match state:
-        case "leased":
-            seed.active(J1, 1, expires=1, group=red)
-        case "waiting":
-            seed.pending(J1, 1, group=red)
-        case _:
-            seed.dead(J1, 1, group=red)
-    seed = corruption.apply(seed)
+def test_remove_only_fails_if_it_has_to_change_the_corrupt_lane(case: Case, corruption: Corruption) -> None:
+    seed = corruption.apply(case.seed().active(J1, 1, expires=1, group=red).in_flight(RED, 1).dead(J2, 1, group=red))
     case.given(seed)
-    after = seed.copy().delete_job(J1)
-    if state == "leased":
-        with_slot_freed(after, corruption)
-    if state == "waiting" and corruption.name == "gactive":
-        after.live_lanes(RED)  # The in-flight count is unknown, so the lane stays indexed.
-    case.assert_step(remove(case.keys, J1), Removed(J1), after)
+    assert_error_starts_with(case, remove(case.keys, J1), corruption.text(seed))
+    case.assert_step(remove(case.keys, J2), Removed(J2), seed.copy().delete_job(J2))
 
 
 # --- single-job transitions fail atomically and name the corrupt key --------------------------------------------------
@@ -328,9 +299,7 @@ def test_corrupt_parent_lane_rejects_child_ack(case: Case, corruption: Corruptio
     seed = corruption.apply(seed.active(J2, 1, expires=1, group=BLUE.encode()).in_flight(BLUE, 1))
     case.given(seed)
     assert_error_starts_with(case, complete(case.keys, J1, Token(1)), corruption.text(seed))
-    verdicts = case.body.run(complete_many(case.keys, [Completion(J1, Token(1))]))
-    assert verdicts == (Corrupt(J1),)
-    case.assert_state(seed)
+    assert_error_starts_with(case, complete_many(case.keys, [Completion(J1, Token(1))]), corruption.text(seed))
 
 
 @invalid_integers

@@ -59,7 +59,6 @@ PLACES: dict[str, Callable[[Seed], Seed]] = {
     "node": lambda seed: seed.pending(J1).row(J1, parent=PARENT, parent_queue=b"home", parent_policy=b"id"),
     "bad token": lambda seed: seed.pending(J1, b"x"),
     "bad counter": lambda seed: seed.active(J1, 1, expires=-1, unspent=b"x"),
-    "bad lane": lambda seed: seed.scheduled(J1, due=-1, group=RED.encode()).string(seed.keys.lane(RED), b"x"),
 }
 
 
@@ -99,7 +98,6 @@ REPORTED_ENDINGS = {
     "child dies": Ending("parent", lambda k: [bury(k, J3, ONE, error="e")], Failed, failures=1),
     "corrupt at claim": Ending("bad token", lambda k: [take(k, lease_ms=HOUR, size=1)], Failed),
     "corrupt at reap": Ending("bad counter", lambda k: [reap(k)], Failed),
-    "corrupt at promote": Ending("bad lane", lambda k: [promote(k)], Failed),
     "cancel": Ending("pending", lambda k: [cancel(k, J1)], Failed, DiscardReason.CANCELLED),
     "cancel a parent": Ending("parent", lambda k: [cancel(k, J1)], Failed, DiscardReason.CANCELLED),
     "remove": Ending("lane", lambda k: [remove(k, J1)], Gone, DiscardReason.REMOVED),

@@ -3,7 +3,17 @@
 from collections.abc import Callable
 from random import Random
 
-__all__ = ["BASE", "GROUPS", "IDS", "JOB_KEY_SUFFIXES", "NUMBERS", "Command", "random_database", "random_key"]
+__all__ = [
+    "BASE",
+    "GROUPS",
+    "IDS",
+    "JOB_KEY_SUFFIXES",
+    "NUMBERS",
+    "Command",
+    "expected_type",
+    "random_database",
+    "random_key",
+]
 
 Command = list[bytes]
 
@@ -41,6 +51,14 @@ _QUEUE_KEYS: list[tuple[bytes, bytes]] = [
     (b"bucket", b"string"),
 ]
 JOB_KEY_SUFFIXES = [b":logs", b":lock", b":dependencies", b":processed", b":failed", b":unsuccessful", b":result"]
+
+
+def expected_type(key: bytes) -> bytes | None:
+    """Return the type of a key that the native commands open, or None for other keys."""
+    suffix = key.removeprefix(BASE)
+    if suffix.startswith(b"job:"):
+        return b"hash" if suffix.endswith(b":result") or not suffix.endswith(tuple(JOB_KEY_SUFFIXES)) else None
+    return b"zset" if suffix.startswith(b"g:") else dict(_QUEUE_KEYS).get(suffix)
 
 
 def random_key(rng: Random) -> bytes:

@@ -28,7 +28,7 @@ from echomq.protocol.call import ErrorReply, Reply
 from echomq.protocol.catalog import TRANSITIONS
 from echomq.protocol.scripts import load_script
 from tests.fuzz.calls import FuzzCall, random_call
-from tests.fuzz.databases import BASE, random_database
+from tests.fuzz.databases import BASE, expected_type, random_database
 from tests.fuzz.server import fuzz_server, wait_for_replication
 from tests.fuzz.state import FuzzError, State, comparable, compare_replica, difference, dump, tokens
 from tests.support.connection import RawConnection
@@ -69,6 +69,18 @@ def _has_unusual_job(call: FuzzCall, state: State) -> bool:
     )
 
 
+def _has_corruption(state: State) -> bool:
+    """Return whether any key has the wrong type, or a counter or concurrency limit is not an integer."""
+    for key, (kind, value, *_) in state.items():
+        if expected_type(key) not in (kind, None):
+            return True
+        for field, text in cast("dict[bytes, bytes]", value).items() if kind == b"hash" else ():
+            is_number = key.endswith((b":gactive", b":glimit")) or field in (b"attempts", b"count", b"concurrency")
+            if is_number and not re.fullmatch(rb"0|[1-9]\d{0,14}|-[1-9]\d{0,13}", text):
+                return True
+    return False
+
+
 def _row(state: State, job: bytes) -> dict[bytes, bytes] | None:
     """Return a job's fields, or None if its row is not a hash."""
     kind, fields, *_ = state.get(BASE + b"job:" + job, (b"hash", {}))
@@ -90,7 +102,8 @@ def _check_decline(call: FuzzCall, reply: Reply, state: State) -> None:
         marks += [b"ring", b"throttled", b"share"]
         has_reports = len(call.parts) == len(call.transition.keys) + len(call.transition.args)
     needs_script = has_reports or any(BASE + mark in state for mark in marks)
-    if is_declined(reply) and not needs_script and not _has_unusual_job(call, state):
+    has_reason = _has_corruption(state) if "a key is corrupt" in str(reply) else _has_unusual_job(call, state)
+    if is_declined(reply) and not needs_script and not has_reason:
         raise FuzzError(f"module declined a call that it implements: {reply}")
     if needs_script and not isinstance(reply, ErrorReply):
         raise FuzzError(f"module ran a call that requires the script: {reply!r:.300}")

@@ -60,8 +60,7 @@ static long long edge_value(void) {
 
 static void fuzz_lane(void) {
     struct emq_lane lane = {.depth = random_below(5), .in_flight = edge_value(), .limit = edge_value()};
-    lane.in_flight_valid = random_below(2), lane.limited = random_below(2), lane.paused = random_below(2),
-    lane.corrupt = random_below(4) == 0;
+    lane.limited = random_below(2), lane.paused = random_below(2);
     lane.initial_servable = emq_servable_count(&lane);
     lane.on_ring = lane.initial_servable > 0;
     assert(emq_servable_count(&lane) >= 0 && emq_servable_count(&lane) <= lane.depth);

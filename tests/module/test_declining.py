@@ -14,7 +14,7 @@ from echomq.connector.sync.connector import SyncConnector
 from echomq.protocol import Completion, Duplicate, Enqueued
 from echomq.protocol.ack.calls import complete_recorded
 from echomq.protocol.claim.calls import take
-from echomq.protocol.enqueue.calls import enqueue
+from echomq.protocol.enqueue.calls import enqueue, genqueue
 from echomq.protocol.ids import JobId
 from echomq.protocol.keys import QueueKeys
 from echomq.protocol.records import Token
@@ -88,6 +88,18 @@ def test_take_declines_while_a_lane_waits(body: ModuleBody, command: tuple[str |
     body.connection.execute(*command)
     before = body.dump()
     assert is_declined(body.connection.execute(*native_command(take(KEYS, lease_ms=60_000, size=3))))
+    assert body.dump() == before
+
+
+@pytest.mark.parametrize(
+    "damage",
+    [("SET", KEYS.lane("a"), "x"), ("HSET", KEYS.group_active, "a", "many"), ("HSET", KEYS.group_limit, "a", "few")],
+    ids=["wrong type", "count", "limit"],
+)
+def test_corrupt_lane_is_left_to_the_script(body: ModuleBody, damage: tuple[str | bytes, ...]) -> None:
+    body.connection.execute(*damage)
+    before = body.dump()
+    assert is_declined(body.connection.execute(*native_command(genqueue(KEYS, JOBS[0], b"x", lane="a"))))
     assert body.dump() == before
 
 

@@ -1,5 +1,6 @@
 """Setup and assertion helpers for contract tests."""
 
+import re
 from typing import TypeVar
 
 import pytest
@@ -59,6 +60,10 @@ class Case:
 
     def assert_wrong_type(self, call: Call[Verdict], *, match: str | None = None) -> None:
         self.assert_raises(call, WrongTypeError, match=match)
+
+    def assert_names_corrupt_key(self, call: Call[Verdict], key: bytes) -> None:
+        """Assert that the call changes nothing, and raises an error that names the key."""
+        self.assert_raises(call, EchoMQError, match=re.escape(f" {key.decode()} "))
 
     def assert_reply(self, call: Call[Verdict], reply: Reply) -> None:
         """Assert the raw reply. Errors are compared by their full text."""

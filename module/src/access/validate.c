@@ -123,7 +123,7 @@ int emq_find_base(const struct emq_spec *spec) {
 
 bool emq_decline_if_exists(struct emq_cmd *cmd, enum emq_key_id key_id, const char *suffix) {
     RedisModuleString *name = emq_queue_key_name(cmd, key_id, suffix);
-    if (emq_reply_if_out_of_memory(cmd)) return true;
+    if (emq_reply_if_aborted(cmd)) return true;
     if (!RedisModule_KeyExists(cmd->ctx, name)) return false;
     char reason[64];
     snprintf(reason, sizeof reason, "the queue has the key %s", suffix);

@@ -30,40 +30,34 @@ struct scan {
     long long attempt_count;
 };
 
-static struct emq_error check_head(struct emq_cmd *cmd, struct scan *scan, RedisModuleString *id) {
-    struct emq_error error = EMQ_NO_ERROR;
+static void check_head(struct emq_cmd *cmd, struct scan *scan, RedisModuleString *id) {
     struct emq_key *row = emq_open_row(cmd, emq_span_of(id));
-    if (row->wrong_type) return emq_corrupt_row_error(id);
     scan->ids[scan->scanned++] = id;
     static const enum emq_interned_id fields[3] = {EMQ_ATTEMPTS, EMQ_GROUP, EMQ_PAYLOAD};
     RedisModuleString *values[3];
     emq_hget3(cmd, row, fields, values);
     RedisModuleString *attempts = values[0], *group = values[1];
-    if (attempts == NULL) return error;
+    if (attempts == NULL) return;
     if (group != NULL) {
         scan->misplaced[scan->misplaced_count++] = (struct misplaced_job){row, id, NULL, group};
-        return error;
+        return;
     }
-    if (!emq_to_counter(attempts, 0, &scan->attempt_count)) return emq_field_error(row, EMQ_ATTEMPTS);
+    if (!emq_to_counter(attempts, 0, &scan->attempt_count)) emq_note_corruption(cmd);
     scan->row = row;
     scan->payload = values[2];
-    return error;
 }
 
-static struct emq_error find_first_job(struct emq_cmd *cmd, struct scan *scan, struct emq_key *pending) {
-    struct emq_error error = EMQ_NO_ERROR;
-    if (emq_length(pending) == 0) return error;
+static void find_first_job(struct emq_cmd *cmd, struct scan *scan, struct emq_key *pending) {
+    if (emq_length(pending) == 0) return;
     RedisModule_ZsetFirstInScoreRange(pending->handle, REDISMODULE_NEGATIVE_INFINITE, REDISMODULE_POSITIVE_INFINITE, 0,
                                       0);
     while (scan->scanned < EMQ_MAX_CLAIM && scan->row == NULL && !RedisModule_ZsetRangeEndReached(pending->handle)) {
         double score;
         RedisModuleString *id = emq_own(cmd, RedisModule_ZsetRangeCurrentElement(pending->handle, &score));
-        error = check_head(cmd, scan, id);
-        if (error.code != EMQ_OK) break;
+        check_head(cmd, scan, id);
         RedisModule_ZsetRangeNext(pending->handle);
     }
     RedisModule_ZsetRangeStop(pending->handle);
-    return error;
 }
 
 static int reply_claim(struct emq_cmd *cmd, struct scan *scan) {
@@ -88,16 +82,13 @@ int emq_claim(struct emq_cmd *cmd) {
     if (!emq_int_arg(cmd, LEASE, "lease_ms", 1, EMQ_MAX_INT, &lease_ms)) return REDISMODULE_OK;
     struct emq_queue_throttle throttle;
     emq_load_queue_throttle(cmd, emq_queue_key(cmd, EMQ_KEY_META), &throttle);
+    if (emq_reply_if_aborted(cmd)) return REDISMODULE_OK;
     if (emq_throttle_allows(&throttle.state, 1) == 0) return reply_claim(cmd, &scan);
     struct emq_key *pending = emq_open_arg(cmd, PENDING, EMQ_ZSET, true);
-    if (pending->wrong_type) return emq_reply_error(cmd, emq_type_error(pending));
-    struct emq_error error = find_first_job(cmd, &scan, pending);
-    if (error.code != EMQ_OK) return emq_reply_error(cmd, error);
+    find_first_job(cmd, &scan, pending);
     struct emq_key *active = emq_open_arg(cmd, ACTIVE, EMQ_ZSET, true);
-    if (active->wrong_type) return emq_reply_error(cmd, emq_type_error(active));
     for (uint32_t i = 0; i < scan.misplaced_count; i++) {
         scan.misplaced[i].lane = emq_load_lane(cmd, scan.misplaced[i].group);
-        if (scan.misplaced[i].lane->state.corrupt) return emq_reply_error(cmd, scan.misplaced[i].lane->error);
     }
     if (!emq_begin_writes(cmd, 4)) return REDISMODULE_OK;
 

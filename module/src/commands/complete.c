@@ -3,8 +3,6 @@
  * The fencing token must match, and the job must be either leased, or reaped but not yet claimed again. */
 #include "commands/complete.h"
 
-#include <limits.h>
-
 #include "core/context.h"
 #include "core/reply.h"
 #include "core/string_cache.h"
@@ -19,7 +17,6 @@
 #include "storage/write.h"
 #include "util/parse.h"
 
-/* The returned key has no handle if this command already opened it as another type. */
 static struct emq_key *open_result(struct emq_cmd *cmd, const struct emq_key *row) {
     struct emq_span parts[] = {row->entry.name, emq_literal(":result")};
     return emq_open(cmd, emq_join(cmd, parts, 2, "", 0), EMQ_HASH, true);
@@ -31,7 +28,6 @@ static void store_result(struct emq_cmd *cmd, struct emq_key *result_key, RedisM
                                   emq_interned[EMQ_ATTEMPTS],     attempts,
                                   emq_interned[EMQ_COMPLETED_AT], emq_timestamp_string(cmd, emq_now(cmd))};
     emq_delete(cmd, result_key);
-    result_key->wrong_type = false;
     emq_hset(cmd, result_key, pairs, 6);
     emq_expire(cmd, result_key, ttl_ms);
 }
@@ -39,7 +35,7 @@ static void store_result(struct emq_cmd *cmd, struct emq_key *result_key, RedisM
 enum { ACTIVE, BASE, RECEIPT_TTL, MAX_JOBS, MAX_BYTES, MAX_AGE, RECORDS, JOBS };
 enum { ID, TOKEN, RESULT_TTL, RESULT, ARGS_PER_JOB }; /* relative to each job */
 
-enum verdict { COMPLETED, GONE, STALE, CORRUPT };
+enum verdict { COMPLETED, GONE, STALE };
 
 struct completion {
     struct emq_key *row, *result_key; /* result_key is NULL if no result is stored */
@@ -71,7 +67,6 @@ static enum verdict check_completion(struct emq_cmd *cmd, struct batch *batch, u
     struct completion *completion = &batch->jobs[pos];
     struct emq_key *row = completion->row;
     double score;
-    if (row->wrong_type) return CORRUPT;
     static const enum emq_interned_id fields[4] = {EMQ_ATTEMPTS, EMQ_GROUP, EMQ_PARENT, EMQ_WATCHERS};
     RedisModuleString *values[4];
     emq_hget4(cmd, row, fields, values);
@@ -82,11 +77,9 @@ static enum verdict check_completion(struct emq_cmd *cmd, struct batch *batch, u
     if (completion->attempts == NULL || was_completed(batch, pos)) return GONE;
     if (!emq_token_matches(cmd, row, completion->attempts, completion->args[TOKEN])) return STALE;
     completion->lane = group != NULL ? emq_load_lane(cmd, group) : NULL;
-    if (completion->lane != NULL && completion->lane->state.corrupt) return CORRUPT;
     completion->leased = emq_zscore(batch->active, *completion->args, &score);
     if (!completion->leased) {
         struct emq_key *ready = completion->lane != NULL ? completion->lane->set : emq_queue_key(cmd, EMQ_KEY_PENDING);
-        if (ready->wrong_type) return CORRUPT;
         if (!emq_zscore(ready, *completion->args, &score)) return STALE;
     }
     return COMPLETED;
@@ -122,7 +115,7 @@ static void write_batch(struct emq_cmd *cmd, struct batch *batch) {
     }
 }
 
-/* Replies and returns false if the call is rejected or declined. Corrupt data affects only the job it belongs to. */
+/* Replies and returns false if the call is rejected or declined. */
 static bool plan_batch(struct emq_cmd *cmd, struct batch *batch) {
     /* Open all rows first, so that `duplicate` can only mean a repeated id. */
     for (uint32_t pos = 0; pos < batch->count; pos++) {
@@ -144,7 +137,6 @@ static bool plan_batch(struct emq_cmd *cmd, struct batch *batch) {
         }
         if (completion->verdict == COMPLETED && completion->ttl_ms > 0) {
             completion->result_key = open_result(cmd, completion->row);
-            if (completion->result_key->handle == NULL) completion->verdict = CORRUPT; /* in use as another type */
         }
         if (completion->verdict != COMPLETED) continue;
         batch->rows[batch->completed++] = completion->row;
@@ -155,7 +147,7 @@ static bool plan_batch(struct emq_cmd *cmd, struct batch *batch) {
 
 static int reply_verdicts(struct emq_cmd *cmd, const struct batch *batch) {
     static const struct emq_span names[] = {
-        [COMPLETED] = {"completed", 9}, [GONE] = {"gone", 4}, [STALE] = {"stale", 5}, [CORRUPT] = {"broken", 6}};
+        [COMPLETED] = {"completed", 9}, [GONE] = {"gone", 4}, [STALE] = {"stale", 5}};
     RedisModule_ReplyWithArray(cmd->ctx, (long)batch->count);
     for (uint32_t i = 0; i < batch->count; i++) {
         struct emq_span name = names[batch->jobs[i].verdict];
@@ -169,33 +161,23 @@ static bool complete_batch(struct emq_cmd *cmd, struct batch *batch) {
     batch->leased = batch->completed = 0;
     if (!emq_batch_count(cmd, JOBS, ARGS_PER_JOB, &batch->count)) return false;
     struct emq_key *active = batch->active = emq_open_arg(cmd, ACTIVE, EMQ_ZSET, true);
-    /* A corrupt wake list does not fail the batch, but a corrupt active set does. */
-    struct emq_error limit_error = emq_load_free_slots(cmd, active);
-    if (active->wrong_type && (batch->count > 0 || limit_error.code != EMQ_OK)) {
-        emq_reply_error(cmd, emq_type_error(active));
-        return false;
-    }
+    emq_load_free_slots(cmd, active);
     if (!plan_batch(cmd, batch)) return false;
-    /* The counter is left unchanged where HINCRBY would fail. */
     struct emq_key *metrics = emq_queue_key(cmd, EMQ_KEY_COMPLETED);
-    RedisModuleString *stored = emq_hget(cmd, metrics, emq_interned[EMQ_COUNT]);
-    long long counter = 0;
-    bool can_count = !metrics->wrong_type &&
-                     (stored == NULL || RedisModule_StringToLongLong(stored, &counter) == REDISMODULE_OK) &&
-                     counter <= LLONG_MAX - batch->completed;
+    long long counter;
+    emq_load_counter(cmd, metrics, emq_interned[EMQ_COUNT], &counter);
     if (!emq_begin_writes(cmd, 2 * (size_t)batch->completed + 8)) return false;
     if (batch->completed == 0) return true;
 
     write_batch(cmd, batch);
-    if (can_count) emq_hincr(cmd, metrics, emq_interned[EMQ_COUNT], counter, batch->completed);
+    emq_hincr(cmd, metrics, emq_interned[EMQ_COUNT], counter, batch->completed);
     emq_flush_lanes(cmd);
     return true;
 }
 
 static bool decline_if_history_is_limited(struct emq_cmd *cmd) {
-    if (!emq_has_arg(cmd, RECORDS)) return false;
     RedisModuleString *limits = emq_hget(cmd, emq_queue_key(cmd, EMQ_KEY_RETENTION), emq_interned[EMQ_HISTORY]);
-    if (limits == NULL || emq_span_of(limits).len == 0) return false;
+    if (!emq_has_arg(cmd, RECORDS) || limits == NULL || emq_span_of(limits).len == 0) return false;
     emq_decline(cmd, "a policy limits the history");
     return true;
 }

@@ -42,10 +42,6 @@ static bool check_new_job(struct emq_cmd *cmd, struct emq_key *row, RedisModuleS
         reply_bad_id(cmd, text);
         return false;
     }
-    if (row->wrong_type) {
-        emq_reply_error(cmd, emq_corrupt_row_error(id));
-        return false;
-    }
     if (!emq_is_absent(row) && emq_hget(cmd, row, emq_interned[EMQ_ATTEMPTS]) != NULL) {
         emq_reply_int(cmd, 0);
         return false;
@@ -90,12 +86,10 @@ int emq_enqueue(struct emq_cmd *cmd) {
     long long max_attempts;
     int priority;
     struct emq_key *row = emq_open_arg(cmd, JOB, EMQ_HASH, true);
+    struct emq_key *wake = emq_open_arg(cmd, WAKE, EMQ_LIST, true);
     if (!check_new_job(cmd, row, id, MAX_ATTEMPTS, &max_attempts)) return REDISMODULE_OK;
     if (!priority_arg(cmd, PRIORITY, &priority)) return REDISMODULE_OK;
-    struct emq_key *wake = emq_open_arg(cmd, WAKE, EMQ_LIST, true);
     struct emq_key *pending = emq_open_arg(cmd, PENDING, EMQ_ZSET, true);
-    if (wake->wrong_type) return emq_reply_error(cmd, emq_type_error(wake));
-    if (pending->wrong_type) return emq_reply_error(cmd, emq_type_error(pending));
     if (!emq_begin_writes(cmd, 2)) return REDISMODULE_OK;
 
     bool wake_was_empty = emq_length(wake) == 0;
@@ -115,7 +109,6 @@ int emq_genqueue(struct emq_cmd *cmd) {
     if (!check_new_job(cmd, row, id, MAX_ATTEMPTS, &max_attempts)) return REDISMODULE_OK;
     if (!priority_arg(cmd, PRIORITY, &priority)) return REDISMODULE_OK;
     struct emq_lane_ref *lane = emq_load_lane(cmd, cmd->argv[GROUP]);
-    if (lane->state.corrupt) return emq_reply_error(cmd, lane->error);
     if (!emq_begin_writes(cmd, 4)) return REDISMODULE_OK;
 
     emq_add_to_lane(cmd, lane, id, priority);
@@ -167,19 +160,11 @@ static bool plan_job(struct emq_cmd *cmd, struct enqueue_batch *batch, uint32_t 
         return false;
     if (!priority_arg(cmd, arg_pos + PRIORITY, &priority)) return false;
     struct emq_key *row = emq_batch_row(cmd, arg_pos, true, &duplicate);
-    if (row->wrong_type) {
-        emq_reply_error(cmd, emq_corrupt_row_error(*args));
-        return false;
-    }
     /* The only rows opened so far belong to this batch, so `duplicate` means a repeated id. */
     batch->is_new[pos] = !duplicate && (emq_is_absent(row) || emq_hget(cmd, row, emq_interned[EMQ_ATTEMPTS]) == NULL);
     if (!batch->is_new[pos]) return true;
     struct emq_lane_ref *lane = emq_has_arg(cmd, arg_pos + GROUP) ? emq_load_lane(cmd, args[GROUP]) : NULL;
     struct new_job new_job = {row, lane, args, priority};
-    if (new_job.lane != NULL && new_job.lane->state.corrupt) {
-        emq_reply_error(cmd, new_job.lane->error);
-        return false;
-    }
     struct emq_ready_entry entry = {*args, priority};
     if (new_job.lane == NULL) {
         batch->flat[batch->flat_count++] = entry;
@@ -222,11 +207,7 @@ int emq_enqueue_many(struct emq_cmd *cmd) {
         if (!plan_job(cmd, &batch, pos)) return REDISMODULE_OK;
     }
     struct emq_key *pending = emq_open_arg(cmd, PENDING, EMQ_ZSET, true);
-    if (batch.flat_count > 0) {
-        if (pending->wrong_type) return emq_reply_error(cmd, emq_type_error(pending));
-        struct emq_key *wake = emq_queue_key(cmd, EMQ_KEY_WAKE);
-        if (wake->wrong_type) return emq_reply_error(cmd, emq_type_error(wake));
-    }
+    if (batch.flat_count > 0) emq_queue_key(cmd, EMQ_KEY_WAKE); /* checks its type */
     if (!emq_begin_writes(cmd, 4)) return REDISMODULE_OK;
 
     emq_add_to_ready_set(cmd, pending, batch.flat, batch.flat_count);

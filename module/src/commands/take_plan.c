@@ -131,12 +131,10 @@ static const struct emq_lane_reader READER = {classify_job, is_fresh, remove_job
 
 /* ---- Planning ---------------------------------------------------------------------------------------------------- */
 
-static struct emq_error plan_jobs(struct take *take) {
+static void plan_jobs(struct take *take) {
     struct emq_cmd *cmd = take->cmd;
     take->pending = emq_open_arg(cmd, TAKE_PENDING, EMQ_ZSET, true);
-    take->fresh_next_key = emq_open_in_queue(cmd, "fresh_next", EMQ_SET, false);
-    if (take->pending->wrong_type) return emq_type_error(take->pending);
-    if (take->fresh_next_key->wrong_type) return emq_type_error(take->fresh_next_key);
+    take->fresh_next_key = emq_queue_key(cmd, EMQ_KEY_FRESH_NEXT);
     take->was_fresh_next = emq_sismember(cmd, take->fresh_next_key, emq_interned[EMQ_EMPTY]);
 
     struct take_cursor cursor = {.take = take, .set = take->pending, .paged_from = -1};
@@ -147,12 +145,11 @@ static struct emq_error plan_jobs(struct take *take) {
     if (cursor.page != NULL) RedisModule_FreeCallReply(cursor.page);
     take->jobs_left = cursor.interleaver.waiting;
     take->fresh_next = cursor.interleaver.fresh_next && take->jobs_left > 0;
-    return EMQ_NO_ERROR;
 }
 
 bool take_has_more(const struct take *take) { return take->jobs_left > 0 && take->served < take->free_slots; }
 
-/* Return the lowest score of at least `from`, or infinity if there is none or the key has the wrong type. */
+/* Return the lowest score of at least `from`, or infinity if there is none. */
 static double first_score(struct emq_key *set, double from) {
     double score = REDISMODULE_POSITIVE_INFINITE;
     if (emq_length(set) == 0) return score;
@@ -169,14 +166,14 @@ static double first_score(struct emq_key *set, double from) {
 static double next_schedule_time(struct emq_cmd *cmd) {
     enum { MAX_OVERDUE_MS = 60000 };
     double from = (double)(emq_now(cmd) - MAX_OVERDUE_MS);
-    double schedules = first_score(emq_open_in_queue(cmd, "schedules", EMQ_ZSET, false), from);
-    double repeats = first_score(emq_open_in_queue(cmd, "repeat", EMQ_ZSET, false), from);
+    double schedules = first_score(emq_queue_key(cmd, EMQ_KEY_SCHEDULES), from);
+    double repeats = first_score(emq_queue_key(cmd, EMQ_KEY_REPEAT), from);
     return schedules < repeats ? schedules : repeats;
 }
 
 static void plan_parking(struct take *take, double due_ms) {
     struct emq_span watch = EMQ_EMPTY_SPAN;
-    if (take->watch != NULL && !emq_is_absent(take->watch)) {
+    if (take->watch != NULL && emq_length(take->watch) > 0) {
         watch.ptr = RedisModule_StringDMA(take->watch->handle, &watch.len, REDISMODULE_READ);
         if (watch.ptr == NULL) watch = EMQ_EMPTY_SPAN;
     }
@@ -197,10 +194,9 @@ bool take_plan_opening_wait(struct take *take) {
     return take->served == take->size && opening_ms <= (double)(emq_now(take->cmd) + take->max_wait_ms);
 }
 
-static struct emq_error load_parking(struct take *take) {
+static void load_parking(struct take *take) {
     struct emq_cmd *cmd = take->cmd;
-    struct emq_key *schedule = emq_open_in_queue(cmd, "schedule", EMQ_ZSET, false);
-    if (schedule->wrong_type) return emq_type_error(schedule);
+    struct emq_key *schedule = emq_queue_key(cmd, EMQ_KEY_SCHEDULE);
     double due = first_score(schedule, REDISMODULE_NEGATIVE_INFINITE), repeats = next_schedule_time(cmd);
     double expiry = first_score(take->active, REDISMODULE_NEGATIVE_INFINITE);
     if (expiry < due) due = expiry;
@@ -209,10 +205,8 @@ static struct emq_error load_parking(struct take *take) {
         due = (double)(emq_now(cmd) + take->lease_ms);
     if (take->timekeeper.len > 0) {
         take->watch = emq_open_in_queue(cmd, "watch", EMQ_STRING, true);
-        if (take->watch->wrong_type) return emq_type_error(take->watch);
     }
     plan_parking(take, due);
-    return EMQ_NO_ERROR;
 }
 
 /* ---- Steps of a take --------------------------------------------------------------------------------------------- */
@@ -255,24 +249,21 @@ bool take_parse_args(struct take *take) {
     return parse_timekeeper(take) && parse_claim_id(take);
 }
 
-static struct emq_error load_and_plan(struct take *take, bool *paused) {
+/* Returns false if the queue is paused. */
+static bool load_and_plan(struct take *take) {
     struct emq_cmd *cmd = take->cmd;
     struct emq_key *meta = emq_open_arg(cmd, TAKE_META, EMQ_HASH, false);
-    struct emq_error error = emq_type_error(meta);
-    *paused = error.code == EMQ_OK && emq_hget(cmd, meta, emq_interned[EMQ_PAUSED_FIELD]) != NULL;
-    if (*paused) return error;
+    if (emq_hget(cmd, meta, emq_interned[EMQ_PAUSED_FIELD]) != NULL) return false;
     take->active = emq_open_arg(cmd, TAKE_ACTIVE, EMQ_ZSET, true);
     take->wake = emq_open_arg(cmd, TAKE_WAKE, EMQ_LIST, true);
-    if (error.code == EMQ_OK) error = emq_type_error(take->active);
-    if (error.code == EMQ_OK) error = emq_type_error(take->wake);
-    if (error.code == EMQ_OK) {
-        long long queue_limit = emq_queue_limit(cmd, meta);
-        emq_load_queue_throttle(cmd, meta, &take->throttle);
-        take->free_slots = emq_throttle_allows(&take->throttle.state,
-                                               queue_limit > 0 ? queue_limit - emq_length(take->active) : LLONG_MAX);
-        take->capacity = emq_min(take->size, take->free_slots);
-    }
-    return error.code == EMQ_OK && take->capacity > 0 ? plan_jobs(take) : error;
+    long long queue_limit = emq_queue_limit(cmd, meta), lane_limit;
+    emq_load_lane_defaults(cmd, &lane_limit); /* No lane is served here, but the script fails if these are corrupt. */
+    emq_load_queue_throttle(cmd, meta, &take->throttle);
+    take->free_slots = emq_throttle_allows(&take->throttle.state,
+                                           queue_limit > 0 ? queue_limit - emq_length(take->active) : LLONG_MAX);
+    take->capacity = emq_min(take->size, take->free_slots);
+    if (take->capacity > 0) plan_jobs(take);
+    return true;
 }
 
 static bool decline_if_lanes(struct emq_cmd *cmd) {
@@ -286,9 +277,8 @@ static bool decline_if_lanes(struct emq_cmd *cmd) {
 
 enum take_status take_plan(struct take *take) {
     if (decline_if_lanes(take->cmd)) return TAKE_FAILED;
-    bool paused;
-    struct emq_error error = load_and_plan(take, &paused);
-    if (emq_reply_if_out_of_memory(take->cmd)) return TAKE_FAILED;
+    bool paused = !load_and_plan(take);
+    if (emq_reply_if_aborted(take->cmd)) return TAKE_FAILED;
     if (paused) return TAKE_PAUSED;
     if (take->needs_repair) {
         emq_decline(take->cmd, "a job is corrupt or misplaced");
@@ -298,9 +288,7 @@ enum take_status take_plan(struct take *take) {
         emq_decline(take->cmd, "the payloads are too large for one claim");
         return TAKE_FAILED;
     }
-    if (error.code == EMQ_OK) return TAKE_PLANNED;
-    emq_reply_error(take->cmd, error);
-    return TAKE_FAILED;
+    return TAKE_PLANNED;
 }
 
 static bool take_begin_writes(struct take *take) {
@@ -309,10 +297,8 @@ static bool take_begin_writes(struct take *take) {
 }
 
 bool take_plan_parking(struct take *take) {
-    struct emq_error error = EMQ_NO_ERROR;
-    if (take->served < take->size && !take_has_more(take)) error = load_parking(take);
-    if (error.code != EMQ_OK) emq_reply_error(take->cmd, error);
-    return error.code == EMQ_OK && take_begin_writes(take);
+    if (take->served < take->size && !take_has_more(take)) load_parking(take);
+    return take_begin_writes(take);
 }
 
 /* The struct is large, so its arrays are deliberately left uninitialized. */

@@ -16,7 +16,7 @@ void emq_cmd_init(struct emq_cmd *cmd, RedisModuleCtx *ctx, const struct emq_spe
     cmd->base = EMQ_EMPTY_SPAN;
     cmd->now_ms = 0;
     cmd->flat_added = cmd->leases_ended = cmd->free_slots = 0;
-    cmd->has_queue_limit = cmd->out_of_memory = cmd->writing = false;
+    cmd->has_queue_limit = cmd->out_of_memory = cmd->met_corruption = cmd->writing = false;
     cmd->lane_limits = EMQ_LIMITS_UNKNOWN;
     memset(cmd->queue_keys, 0, sizeof cmd->queue_keys);
     emq_table_init(&cmd->keys, sizeof(struct emq_key), cmd->inline_keys);

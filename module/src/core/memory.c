@@ -40,10 +40,8 @@ struct emq_key *emq_placeholder_key(struct emq_cmd *cmd, enum emq_key_type type)
 }
 
 struct emq_lane_ref *emq_placeholder_lane(struct emq_cmd *cmd) {
-    cmd->placeholder_lane = (struct emq_lane_ref){.group = emq_interned[EMQ_EMPTY],
-                                                  .set = emq_placeholder_key(cmd, EMQ_ZSET),
-                                                  .state = {.corrupt = true, .set_corrupt = true},
-                                                  .error = {EMQ_WRONG_TYPE, EMQ_EMPTY_SPAN, EMQ_EMPTY_SPAN}};
+    cmd->placeholder_lane =
+        (struct emq_lane_ref){.group = emq_interned[EMQ_EMPTY], .set = emq_placeholder_key(cmd, EMQ_ZSET)};
     return &cmd->placeholder_lane;
 }
 

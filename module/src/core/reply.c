@@ -9,21 +9,21 @@
 #include "util/parse.h"
 
 int emq_reply_int(struct emq_cmd *cmd, long long number) {
-    return emq_reply_if_out_of_memory(cmd) ? REDISMODULE_OK : RedisModule_ReplyWithLongLong(cmd->ctx, number);
+    return emq_reply_if_aborted(cmd) ? REDISMODULE_OK : RedisModule_ReplyWithLongLong(cmd->ctx, number);
 }
 
 int emq_reply_status(struct emq_cmd *cmd, const char *status) {
-    if (emq_reply_if_out_of_memory(cmd)) return REDISMODULE_OK;
+    if (emq_reply_if_aborted(cmd)) return REDISMODULE_OK;
     RedisModule_ReplyWithArray(cmd->ctx, 1);
     return RedisModule_ReplyWithStringBuffer(cmd->ctx, status, strlen(status));
 }
 
-/* Keys and ids are truncated to this length in error messages. */
-#define MAX_QUOTED_BYTES 512
+#define MAX_ERROR_BYTES 2048
 
 int emq_reply_error_text(struct emq_cmd *cmd, const char *text) {
+    if (cmd->met_corruption) text = "EMQDECLINE a key is corrupt, which requires the script";
     if (cmd->out_of_memory) text = "OOM memory allocation failed; no changes were made";
-    char safe[4 * MAX_QUOTED_BYTES];
+    char safe[MAX_ERROR_BYTES];
     size_t len = 0;
     for (; text[len] != '\0' && len + 1 < sizeof safe; len++) {
         safe[len] = text[len] == '\r' || text[len] == '\n' ? ' ' : text[len];
@@ -32,41 +32,16 @@ int emq_reply_error_text(struct emq_cmd *cmd, const char *text) {
     return RedisModule_ReplyWithError(cmd->ctx, safe);
 }
 
-/* These messages are part of the wire format and must match the Lua scripts. */
-static void format_error(struct emq_error error, char *text, size_t capacity) {
-    int key = (int)(error.key.len < MAX_QUOTED_BYTES ? error.key.len : MAX_QUOTED_BYTES);
-    int field = (int)(error.field.len < MAX_QUOTED_BYTES ? error.field.len : MAX_QUOTED_BYTES);
-    switch (error.code) {
-    case EMQ_WRONG_TYPE:
-        snprintf(text, capacity, "WRONGTYPE the key %.*s holds a value of another type", key, error.key.ptr);
-        break;
-    case EMQ_FIELD_NOT_INTEGER:
-        snprintf(text, capacity, "ERR the field %.*s of %.*s is not a valid integer", field, error.field.ptr,
-                 key, error.key.ptr);
-        break;
-    case EMQ_CORRUPT_ROW:
-        snprintf(text, capacity, "WRONGTYPE the row of %.*s is not a hash", key, error.key.ptr);
-        break;
-    case EMQ_OK:
-        break;
-    }
-}
-
-int emq_reply_error(struct emq_cmd *cmd, struct emq_error error) {
-    char text[3 * MAX_QUOTED_BYTES] = "";
-    format_error(error, text, sizeof text);
-    return emq_reply_error_text(cmd, text);
-}
-
 void emq_decline(struct emq_cmd *cmd, const char *reason) {
     char text[160];
     snprintf(text, sizeof text, "EMQDECLINE %s, which requires the script", reason);
     emq_reply_error_text(cmd, text);
 }
 
-bool emq_reply_if_out_of_memory(struct emq_cmd *cmd) {
-    if (cmd->out_of_memory) emq_reply_error_text(cmd, "");
-    return cmd->out_of_memory;
+bool emq_reply_if_aborted(struct emq_cmd *cmd) {
+    bool is_aborted = cmd->out_of_memory || cmd->met_corruption;
+    if (is_aborted) emq_reply_error_text(cmd, "");
+    return is_aborted;
 }
 
 bool emq_int_arg(struct emq_cmd *cmd, int pos, const char *name, long long min, long long max, long long *number) {
@@ -82,7 +57,7 @@ bool emq_has_arg(const struct emq_cmd *cmd, int pos) { return pos < cmd->argc &&
 
 bool emq_begin_writes(struct emq_cmd *cmd, size_t strings) {
     emq_reserve_for_writes(cmd, strings);
-    if (emq_reply_if_out_of_memory(cmd)) return false;
+    if (emq_reply_if_aborted(cmd)) return false;
     cmd->writing = true;
     return true;
 }

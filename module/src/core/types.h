@@ -13,19 +13,6 @@
 #define EMQ_MAX_CLAIM 1000      /* jobs per claim */
 #define EMQ_LANES_PER_WRITE 100 /* lanes covered by one replicated command */
 
-/* Describes corrupt data. The spans are borrowed. */
-struct emq_error {
-    enum {
-        EMQ_OK = 0,
-        EMQ_WRONG_TYPE,
-        EMQ_FIELD_NOT_INTEGER, /* `field` of the hash `key` */
-        EMQ_CORRUPT_ROW /* `key` is the job id */
-    } code;
-    struct emq_span key, field;
-};
-
-#define EMQ_NO_ERROR ((struct emq_error){EMQ_OK, EMQ_EMPTY_SPAN, EMQ_EMPTY_SPAN})
-
 enum emq_key_type { EMQ_STRING = 1, EMQ_LIST, EMQ_HASH, EMQ_SET, EMQ_ZSET }; /* same values as REDISMODULE_KEYTYPE_* */
 
 /* A key opened by the running command. */
@@ -56,6 +43,9 @@ enum emq_key_id {
     EMQ_KEY_GPAUSES,
     EMQ_KEY_EXPIRIES,
     EMQ_KEY_THROTTLED,
+    EMQ_KEY_SCHEDULE,
+    EMQ_KEY_SCHEDULES,
+    EMQ_KEY_REPEAT,
     EMQ_KEY_BACKLOG, /* this and the rest are only for emq_decline_if_exists */
     EMQ_KEY_RESENT,
     EMQ_KEY_SHARE,
@@ -69,7 +59,6 @@ struct emq_lane_ref {
     struct emq_lane state;
     RedisModuleString *group;
     struct emq_key *set;
-    struct emq_error error;
     bool leaves_ring;     /* removal from the ring is pending */
     uint32_t sort_offset; /* scratch space for emq_add_to_lanes; otherwise 0 */
 };
@@ -120,6 +109,7 @@ struct emq_cmd {
     long long free_slots; /* below the queue concurrency limit, before this command; may be negative */
     bool has_queue_limit; /* free_slots is valid */
     bool out_of_memory;   /* an allocation failed: write nothing and reply with OOM */
+    bool met_corruption;  /* a key has the wrong type or an invalid counter: write nothing and decline */
     bool writing;         /* emq_begin_writes has succeeded */
     enum { EMQ_LIMITS_UNKNOWN, EMQ_LIMITS_NONE, EMQ_LIMITS_FOUND } lane_limits;
     struct emq_table keys, lanes;

@@ -22,28 +22,21 @@ long long emq_servable_count(const struct emq_lane *lane) {
 
 bool emq_is_serviceable(const struct emq_lane *lane) { return emq_servable_count(lane) > 0; }
 
-/* The count stops at 0. A malformed count is left unchanged. */
+/* The count stops at 0. */
 void emq_decrement_in_flight(struct emq_lane *lane) {
-    if (!lane->in_flight_valid) return;
     lane->in_flight = lane->in_flight > 0 ? lane->in_flight - 1 : 0;
     lane->in_flight_changed = true;
 }
 
-/* For a corrupt lane, only its intact keys are updated. */
 struct emq_lane_update emq_plan_lane_update(const struct emq_lane *lane) {
     struct emq_lane_update update = {EMQ_COUNT_KEEP, EMQ_RING_KEEP, EMQ_REGISTRY_KEEP, 0};
     if (lane->in_flight_changed) update.count = lane->in_flight > 0 ? EMQ_COUNT_SET : EMQ_COUNT_DROP;
-    if (lane->corrupt) {
-        if (lane->job_removed && lane->depth == 0 && !lane->ring_corrupt) update.ring = EMQ_RING_LEAVE;
-    } else {
-        long long servable = emq_servable_count(lane);
-        if (servable > lane->initial_servable) update.wakeups = servable - lane->initial_servable;
-        if (servable > 0 && !lane->on_ring) update.ring = EMQ_RING_ENTER;
-        if (servable == 0 && lane->on_ring) update.ring = EMQ_RING_LEAVE;
-    }
+    long long servable = emq_servable_count(lane);
+    if (servable > lane->initial_servable) update.wakeups = servable - lane->initial_servable;
+    if (servable > 0 && !lane->on_ring) update.ring = EMQ_RING_ENTER;
+    if (servable == 0 && lane->on_ring) update.ring = EMQ_RING_LEAVE;
     bool has_jobs = lane->depth > 0 || lane->in_flight > 0;
-    if (has_jobs != lane->registered && lane->in_flight_valid && !lane->set_corrupt)
-        update.registered = has_jobs ? EMQ_REGISTRY_ADD : EMQ_REGISTRY_REMOVE;
+    if (has_jobs != lane->registered) update.registered = has_jobs ? EMQ_REGISTRY_ADD : EMQ_REGISTRY_REMOVE;
     return update;
 }
 

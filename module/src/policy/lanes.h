@@ -12,23 +12,18 @@
 /* The state of one lane, including changes made by the running command. */
 struct emq_lane {
     long long depth;            /* waiting jobs */
-    long long in_flight;        /* 0 unless in_flight_valid */
+    long long in_flight;        /* active jobs */
     long long limit;            /* concurrency limit, if `limited` */
     long long initial_servable; /* emq_servable_count when the lane was loaded */
     long long default_limit;    /* applies if it is positive and the lane is not `limited` */
     struct emq_throttle throttle;
     double throttled_until;     /* the lane's score in `throttled`, if it is there */
     bool throttled;
-    bool in_flight_valid;       /* the stored counter is an integer */
-    bool limited;               /* false if the limit is missing or malformed */
+    bool limited;
     bool paused;
     bool on_ring;
     bool registered; /* listed in the `lanes` key */
     bool in_flight_changed;
-    bool job_removed;
-    bool set_corrupt;  /* the lane's ready set has the wrong type */
-    bool ring_corrupt; /* the ring has the wrong type */
-    bool corrupt;      /* any key the lane depends on is corrupt */
 };
 
 /* The writes a lane needs at the end of a command. */

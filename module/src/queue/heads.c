@@ -74,8 +74,7 @@ void emq_lease_all(struct emq_cmd *cmd, struct emq_key *active, struct emq_ready
 
 long long emq_queue_limit(struct emq_cmd *cmd, struct emq_key *meta) {
     long long limit;
-    RedisModuleString *text = emq_hget(cmd, meta, emq_interned[EMQ_CONCURRENCY]);
-    return text != NULL && emq_to_counter(text, 0, &limit) && limit >= 1 ? limit : 0;
+    return emq_load_counter(cmd, meta, emq_interned[EMQ_CONCURRENCY], &limit) && limit >= 1 ? limit : 0;
 }
 
 void emq_reply_job(struct emq_cmd *cmd, const struct emq_ready_job *job) {

@@ -14,8 +14,6 @@
 
 /* ---- Loading ----------------------------------------------------------------------------------------------------- */
 
-static struct emq_error first_error(struct emq_error a, struct emq_error b) { return a.code != EMQ_OK ? a : b; }
-
 static struct emq_lane_ref *new_lane(struct emq_cmd *cmd, RedisModuleString *group) {
     struct emq_span name = emq_span_of(group);
     struct emq_lane_ref *lane = emq_table_add(&cmd->lanes, name, emq_try_alloc, RedisModule_Free);
@@ -28,20 +26,13 @@ static struct emq_lane_ref *new_lane(struct emq_cmd *cmd, RedisModuleString *gro
     return lane;
 }
 
-/* Errors are checked in the same order as in the Lua scripts. */
 static void read_lane(struct emq_cmd *cmd, struct emq_lane_ref *lane) {
     struct emq_key *limits = emq_queue_key(cmd, EMQ_KEY_GLIMIT), *paused = emq_queue_key(cmd, EMQ_KEY_PAUSED);
     struct emq_lane *state = &lane->state;
-    lane->error = emq_load_counter(cmd, emq_queue_key(cmd, EMQ_KEY_GACTIVE), lane->group, &state->in_flight);
-    state->in_flight_valid = lane->error.code == EMQ_OK;
-    RedisModuleString *limit = emq_hget(cmd, limits, lane->group);
-    state->limited = limit != NULL && emq_to_counter(limit, 0, &state->limit);
+    emq_load_counter(cmd, emq_queue_key(cmd, EMQ_KEY_GACTIVE), lane->group, &state->in_flight);
+    state->limited = emq_load_counter(cmd, limits, lane->group, &state->limit);
     state->paused = emq_sismember(cmd, paused, lane->group);
     state->depth = emq_length(lane->set);
-    state->set_corrupt = lane->set->wrong_type;
-    lane->error = first_error(lane->error, emq_type_error(limits));
-    lane->error = first_error(lane->error, emq_type_error(paused));
-    lane->error = first_error(lane->error, emq_type_error(lane->set));
 }
 
 static struct emq_lane_ref *find_lane(struct emq_cmd *cmd, RedisModuleString *group) {
@@ -55,11 +46,10 @@ struct emq_lane_ref *emq_load_lane(struct emq_cmd *cmd, RedisModuleString *group
     if (lane == NULL) return emq_placeholder_lane(cmd);
     read_lane(cmd, lane);
     struct emq_lane *state = &lane->state;
-    state->ring_corrupt = emq_queue_key(cmd, EMQ_KEY_RING)->wrong_type;
-    lane->error = first_error(lane->error, emq_type_error(emq_queue_key(cmd, EMQ_KEY_RING)));
-    lane->error = first_error(lane->error, emq_type_error(emq_queue_key(cmd, EMQ_KEY_WAKE)));
-    lane->error = first_error(lane->error, emq_type_error(emq_queue_key(cmd, EMQ_KEY_LANES)));
-    state->corrupt = lane->error.code != EMQ_OK;
+    /* emq_flush_lanes writes these keys, and opening them checks their types. */
+    emq_queue_key(cmd, EMQ_KEY_RING);
+    emq_queue_key(cmd, EMQ_KEY_WAKE);
+    emq_queue_key(cmd, EMQ_KEY_LANES);
     state->registered = state->depth > 0 || state->in_flight > 0;
     emq_load_lane_limits(cmd, lane);
     /* Time does not move a lane, so its place follows from `throttled` and not from the state of its limits. */
@@ -68,14 +58,13 @@ struct emq_lane_ref *emq_load_lane(struct emq_cmd *cmd, RedisModuleString *group
     return lane;
 }
 
-struct emq_error emq_load_free_slots(struct emq_cmd *cmd, struct emq_key *active) {
+void emq_load_free_slots(struct emq_cmd *cmd, struct emq_key *active) {
     long long limit;
-    RedisModuleString *text = emq_hget(cmd, emq_queue_key(cmd, EMQ_KEY_META), emq_interned[EMQ_CONCURRENCY]);
-    if (text == NULL || !emq_to_counter(text, 0, &limit) || limit < 1) return EMQ_NO_ERROR;
-    if (active->wrong_type) return emq_type_error(active);
+    emq_load_counter(cmd, emq_queue_key(cmd, EMQ_KEY_META), emq_interned[EMQ_CONCURRENCY], &limit);
+    if (limit < 1) return;
     cmd->free_slots = limit - emq_length(active);
     cmd->has_queue_limit = true;
-    return emq_type_error(emq_queue_key(cmd, EMQ_KEY_WAKE));
+    emq_queue_key(cmd, EMQ_KEY_WAKE); /* checks its type */
 }
 
 /* ---- Moving jobs ------------------------------------------------------------------------------------------------- */
@@ -85,9 +74,8 @@ void emq_add_to_lane(struct emq_cmd *cmd, struct emq_lane_ref *lane, RedisModule
 }
 
 bool emq_remove_from_lane(struct emq_cmd *cmd, struct emq_lane_ref *lane, RedisModuleString *id) {
-    if (lane->state.set_corrupt || !emq_zrem(cmd, lane->set, id)) return false;
+    if (!emq_zrem(cmd, lane->set, id)) return false;
     lane->state.depth--;
-    lane->state.job_removed = true;
     return true;
 }
 
@@ -209,7 +197,7 @@ static void write_registry(struct emq_cmd *cmd) {
         struct emq_lane_ref *lane = emq_table_at(&cmd->lanes, i);
         int action = (int)emq_plan_lane_update(&lane->state).registered;
         if (action == EMQ_REGISTRY_ADD) added[batched++] = lane->group;
-        if (action == EMQ_REGISTRY_REMOVE && !emq_queue_key(cmd, EMQ_KEY_LANES)->wrong_type) {
+        if (action == EMQ_REGISTRY_REMOVE) {
             emq_zrem(cmd, emq_queue_key(cmd, EMQ_KEY_LANES), lane->group);
             if (emq_length(emq_queue_key(cmd, EMQ_KEY_FRESH_NEXT)) > 0)
                 emq_srem(cmd, emq_queue_key(cmd, EMQ_KEY_FRESH_NEXT), lane->group);
@@ -244,7 +232,6 @@ static void push_wakeups(struct emq_cmd *cmd, long long entered, long long wakeu
     struct emq_key *wake = emq_queue_key(cmd, EMQ_KEY_WAKE);
     RedisModuleString *values[EMQ_MAX_QUEUED_WAKEUPS + 1];
     size_t count = 0;
-    if (wake->wrong_type) return;
     struct emq_wake_plan plan = emq_plan_wakeups(emq_length(wake), entered, wakeups);
     while (count < (size_t)plan.ones) values[count++] = emq_interned[EMQ_ONE];
     if (plan.rest > 0) values[count++] = emq_int_string(cmd, plan.rest);
@@ -263,8 +250,8 @@ void emq_flush_lanes(struct emq_cmd *cmd) {
     long long free_slots = cmd->has_queue_limit ? cmd->free_slots + cmd->leases_ended : 0;
     if (free_slots > cmd->leases_ended) free_slots = cmd->leases_ended;
     if (free_slots > wakeups &&
-        (emq_length(emq_queue_key(cmd, EMQ_KEY_PENDING)) > 0 || emq_length(emq_queue_key(cmd, EMQ_KEY_RING)) > 0 ||
-         emq_length(emq_queue_key(cmd, EMQ_KEY_THROTTLED)) > 0)) {
+        (!emq_is_absent(emq_queue_key(cmd, EMQ_KEY_PENDING)) || !emq_is_absent(emq_queue_key(cmd, EMQ_KEY_RING)) ||
+         !emq_is_absent(emq_queue_key(cmd, EMQ_KEY_THROTTLED)))) {
         wakeups = free_slots;
     }
     if (entered > 0 || wakeups > 0) push_wakeups(cmd, entered, wakeups);

@@ -10,7 +10,7 @@
 struct emq_lane_ref *emq_load_lane(struct emq_cmd *cmd, RedisModuleString *group);
 
 /* Record the free slots below the queue concurrency limit, so that ending a lease can wake a worker. */
-struct emq_error emq_load_free_slots(struct emq_cmd *cmd, struct emq_key *active);
+void emq_load_free_slots(struct emq_cmd *cmd, struct emq_key *active);
 
 void emq_add_to_lane(struct emq_cmd *cmd, struct emq_lane_ref *lane, RedisModuleString *id, int priority);
 bool emq_remove_from_lane(struct emq_cmd *cmd, struct emq_lane_ref *lane, RedisModuleString *id);

@@ -51,22 +51,21 @@ void emq_start_jobs(struct emq_cmd *cmd, struct emq_queue_throttle *throttle, lo
 
 /* ---- Lanes ------------------------------------------------------------------------------------------------------- */
 
-static bool has_lane_limits(struct emq_cmd *cmd) {
+bool emq_load_lane_defaults(struct emq_cmd *cmd, long long *default_limit) {
     if (cmd->lane_limits == EMQ_LIMITS_UNKNOWN) {
         /* The marker is in a key that loading a lane opens anyway. */
-        bool found = emq_hget(cmd, emq_queue_key(cmd, EMQ_KEY_GLIMIT), emq_interned[EMQ_EMPTY]) != NULL &&
-                     !emq_queue_key(cmd, EMQ_KEY_THROTTLED)->wrong_type;
+        bool found = emq_hget(cmd, emq_queue_key(cmd, EMQ_KEY_GLIMIT), emq_interned[EMQ_EMPTY]) != NULL;
         cmd->lane_limits = found ? EMQ_LIMITS_FOUND : EMQ_LIMITS_NONE;
     }
-    return cmd->lane_limits == EMQ_LIMITS_FOUND;
+    if (cmd->lane_limits == EMQ_LIMITS_NONE) return false;
+    emq_load_counter(cmd, emq_queue_key(cmd, EMQ_KEY_GDEFAULTS), emq_interned[EMQ_CONCURRENCY], default_limit);
+    return true;
 }
 
 void emq_load_lane_limits(struct emq_cmd *cmd, struct emq_lane_ref *lane) {
     struct emq_lane *state = &lane->state;
-    if (state->corrupt || !has_lane_limits(cmd)) return;
+    if (!emq_load_lane_defaults(cmd, &state->default_limit)) return;
     struct emq_key *defaults = emq_queue_key(cmd, EMQ_KEY_GDEFAULTS);
-    if (!emq_to_counter(emq_hget(cmd, defaults, emq_interned[EMQ_CONCURRENCY]), 0, &state->default_limit))
-        state->default_limit = 0;
     RedisModuleString *rate = emq_hget(cmd, emq_queue_key(cmd, EMQ_KEY_GRATE), lane->group);
     if (rate == NULL) rate = emq_hget(cmd, defaults, emq_interned[EMQ_RATE]);
     struct emq_key *bucket = NULL;
@@ -80,7 +79,7 @@ void emq_load_lane_limits(struct emq_cmd *cmd, struct emq_lane_ref *lane) {
 
 bool emq_flush_lane_limits(struct emq_cmd *cmd, struct emq_lane_ref *lane) {
     const struct emq_lane *state = &lane->state;
-    if (cmd->lane_limits != EMQ_LIMITS_FOUND || state->corrupt) return false;
+    if (cmd->lane_limits != EMQ_LIMITS_FOUND) return false;
     struct emq_key *throttled = emq_queue_key(cmd, EMQ_KEY_THROTTLED);
     if (emq_is_serviceable(state) || !emq_is_unblocked(state)) {
         if (state->throttled) emq_zrem(cmd, throttled, lane->group);

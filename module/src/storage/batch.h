@@ -34,7 +34,7 @@ struct emq_lane_job {
     struct emq_ready_entry entry;
 };
 
-/* Add jobs to their lanes with one ZADD per lane. The lanes must not be corrupt. */
+/* Add jobs to their lanes with one ZADD per lane. */
 void emq_add_to_lanes(struct emq_cmd *cmd, const struct emq_lane_job *jobs, uint32_t count);
 
 /* Delete jobs and their auxiliary keys. The rows must exist and be distinct. */

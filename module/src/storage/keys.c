@@ -29,6 +29,9 @@ static const struct {
     [EMQ_KEY_GPAUSES] = {"gpauses", EMQ_ZSET, false},
     [EMQ_KEY_EXPIRIES] = {"expiries", EMQ_ZSET, true},
     [EMQ_KEY_THROTTLED] = {"throttled", EMQ_ZSET, true},
+    [EMQ_KEY_SCHEDULE] = {"schedule", EMQ_ZSET, false},
+    [EMQ_KEY_SCHEDULES] = {"schedules", EMQ_ZSET, false},
+    [EMQ_KEY_REPEAT] = {"repeat", EMQ_ZSET, false},
 };
 
 static void open_handle(struct emq_cmd *cmd, struct emq_key *key, bool for_write) {
@@ -37,6 +40,7 @@ static void open_handle(struct emq_cmd *cmd, struct emq_key *key, bool for_write
         RedisModule_OpenKey(cmd->ctx, key->name, for_write ? REDISMODULE_READ | REDISMODULE_WRITE : REDISMODULE_READ);
     int actual = key->handle == NULL ? REDISMODULE_KEYTYPE_EMPTY : RedisModule_KeyType(key->handle);
     key->wrong_type = actual != REDISMODULE_KEYTYPE_EMPTY && actual != (int)key->type;
+    if (key->wrong_type) emq_note_corruption(cmd);
 }
 
 /* Takes ownership of `name` if `owns` is set. */
@@ -61,6 +65,7 @@ static struct emq_key *reuse_key(struct emq_cmd *cmd, struct emq_key *key, enum 
         struct emq_key *other = emq_table_add(&cmd->keys, key->entry.name, emq_try_alloc, RedisModule_Free);
         if (other == NULL) return emq_placeholder_key(cmd, type);
         *other = (struct emq_key){.entry = other->entry, .name = key->name, .type = type, .wrong_type = true};
+        emq_note_corruption(cmd);
         return other;
     }
     if (for_write && !key->writable) {
@@ -116,12 +121,6 @@ struct emq_key *emq_queue_key(struct emq_cmd *cmd, enum emq_key_id key_id) {
     return cmd->queue_keys[key_id];
 }
 
-struct emq_error emq_type_error(const struct emq_key *key) {
-    struct emq_error error = {EMQ_OK, key->entry.name, EMQ_EMPTY_SPAN};
-    if (key->wrong_type) error.code = EMQ_WRONG_TYPE;
-    return error;
-}
-
 bool emq_is_absent(const struct emq_key *key) {
     return !key->wrong_type && (key->handle == NULL || RedisModule_KeyType(key->handle) == REDISMODULE_KEYTYPE_EMPTY);
 }
@@ -172,13 +171,10 @@ bool emq_sismember(struct emq_cmd *cmd, struct emq_key *key, RedisModuleString *
     return found;
 }
 
-struct emq_error emq_load_counter(struct emq_cmd *cmd, struct emq_key *key, RedisModuleString *field,
-                                  long long *number) {
-    struct emq_error error = emq_type_error(key);
+bool emq_load_counter(struct emq_cmd *cmd, struct emq_key *key, RedisModuleString *field, long long *number) {
+    RedisModuleString *text = emq_hget(cmd, key, field);
+    if (text != NULL && emq_to_counter(text, 0, number)) return true;
+    if (text != NULL) emq_note_corruption(cmd);
     *number = 0;
-    if (error.code == EMQ_OK && !emq_to_counter(emq_hget(cmd, key, field), 0, number)) {
-        error.code = EMQ_FIELD_NOT_INTEGER;
-        error.field = emq_span_of(field);
-    }
-    return error;
+    return false;
 }

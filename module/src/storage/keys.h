@@ -9,6 +9,12 @@
 #include "core/text.h"
 #include "core/types.h"
 
+/* Make the command decline when it replies or begins to write. Opening a key of the wrong type calls this, and the key
+ * then reads as empty, so commands need no checks of their own. After the first write, it is too late to decline. */
+static inline void emq_note_corruption(struct emq_cmd *cmd) {
+    if (!cmd->writing) cmd->met_corruption = true;
+}
+
 struct emq_key *emq_open(struct emq_cmd *cmd, RedisModuleString *name, enum emq_key_type type, bool for_write);
 
 /* Open the key named by argument `pos`. */
@@ -25,7 +31,6 @@ static inline struct emq_key *emq_open_in_queue(struct emq_cmd *cmd, const char 
 }
 
 struct emq_key *emq_queue_key(struct emq_cmd *cmd, enum emq_key_id key_id);
-struct emq_error emq_type_error(const struct emq_key *key); /* EMQ_OK if the key is missing or has the right type */
 bool emq_is_absent(const struct emq_key *key);
 long long emq_length(const struct emq_key *key); /* 0 if the key is missing or has the wrong type */
 RedisModuleString *emq_hget(struct emq_cmd *cmd, struct emq_key *key, RedisModuleString *field);
@@ -39,8 +44,7 @@ void emq_hget4(struct emq_cmd *cmd, struct emq_key *key, const enum emq_interned
 bool emq_zscore(struct emq_key *key, RedisModuleString *member, double *score);
 bool emq_sismember(struct emq_cmd *cmd, struct emq_key *key, RedisModuleString *member);
 
-/* Read a hash field that is about to be incremented (0 if missing). Returns an error if HINCRBY would fail. */
-struct emq_error emq_load_counter(struct emq_cmd *cmd, struct emq_key *key, RedisModuleString *field,
-                                  long long *number);
+/* Read an integer field, and return whether there is one. Otherwise `number` is 0. An invalid value is corruption. */
+bool emq_load_counter(struct emq_cmd *cmd, struct emq_key *key, RedisModuleString *field, long long *number);
 
 #endif

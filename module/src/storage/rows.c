@@ -13,14 +13,6 @@ struct emq_key *emq_open_row(struct emq_cmd *cmd, struct emq_span id) {
     return emq_open_derived(cmd, "job:", id, "", EMQ_HASH, true);
 }
 
-struct emq_error emq_corrupt_row_error(RedisModuleString *id) {
-    return (struct emq_error){EMQ_CORRUPT_ROW, emq_span_of(id), EMQ_EMPTY_SPAN};
-}
-
-struct emq_error emq_field_error(const struct emq_key *key, enum emq_interned_id field) {
-    return (struct emq_error){EMQ_FIELD_NOT_INTEGER, key->entry.name, emq_span_of(emq_interned[field])};
-}
-
 bool emq_token_matches(struct emq_cmd *cmd, struct emq_key *row, const RedisModuleString *attempts,
                        const RedisModuleString *token) {
     if (emq_equal(attempts, token)) return !emq_equal_cstr(token, "0");

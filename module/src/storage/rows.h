@@ -6,8 +6,6 @@
 #include "core/types.h"
 
 struct emq_key *emq_open_row(struct emq_cmd *cmd, struct emq_span id);
-struct emq_error emq_corrupt_row_error(RedisModuleString *id);
-struct emq_error emq_field_error(const struct emq_key *key, enum emq_interned_id field);
 
 /* Return whether `token` is the job's current fencing token. Tokens are compared as bytes. A token is either
  * `<attempts>` or `<attempts>:<claim id>`, where the id is the row's field `claim`. */

@@ -59,7 +59,7 @@ class Gone(Struct, frozen=True, gc=False):
 
 
 class Corrupt(Struct, frozen=True):
-    """The job's row, or a key of its lane or flow parent, is corrupt. `remove` can still delete the job."""
+    """The job's row, or a key of its flow parent, is corrupt. `remove` can still delete the job."""
 
     job_id: JobId
 

@@ -121,9 +121,15 @@ def test_existing_jobs_are_never_rejected(case: Case) -> None:
 
 
 @every_add
-@pytest.mark.parametrize("text", [b"0", b"-1", b"many", None])
-def test_invalid_limits_are_ignored(case: Case, add: Add, text: bytes | None) -> None:
-    seed = case.seed().string(case.keys.backlog, b"x") if text is None else limited(case, max=text, lane_max=text)
+def test_corrupt_limits_fail_the_enqueue(case: Case, add: Add) -> None:
+    case.given(case.seed().string(case.keys.backlog, b"x"))
+    case.assert_names_corrupt_key(add(case.keys, J2, RED), case.keys.backlog)
+
+
+@every_add
+@pytest.mark.parametrize("text", [b"0", b"-1", b"many"])
+def test_invalid_limits_are_ignored(case: Case, add: Add, text: bytes) -> None:
+    seed = limited(case, max=text, lane_max=text)
     case.given(seed.pending(J1, group=RED.encode()))
     case.body.run(add(case.keys, J2, RED))
     assert has_job(case, J2)

@@ -212,39 +212,10 @@ def test_dead_letters_job_with_invalid_attempts(case: Case, make_call: ClaimFact
 
 
 @all_claims
-def test_dead_letters_misplaced_job_with_corrupt_lane(case: Case, make_call: ClaimFactory) -> None:
+def test_misplaced_job_with_corrupt_lane_fails_the_claim(case: Case, make_call: ClaimFactory) -> None:
     seed = case.seed().string(case.keys.lane(BLUE), b"foreign data").row(J1, state=b"pending", group=blue)
-    seed.pending(J2, group=red)
-    case.given(seed.copy().member(case.keys.lane(RED), J1, 0))
-    assert_claims(case, make_call, Claimed(J2, b"p", ONE, RED))
-    text = b"WRONGTYPE the key %b holds a value of another type" % case.keys.lane(BLUE)
-    case.assert_state(seed.copy().dead(J1, last_error=text, died_at=0).active(J2, 1, expires=1).in_flight(RED, 1))
-
-
-@all_claims
-@pytest.mark.parametrize("corruption", ["lane", "in flight"])
-def test_corrupt_lane_is_skipped_but_stays_on_ring(case: Case, make_call: ClaimFactory, corruption: str) -> None:
-    seed = case.seed()
-    if corruption == "lane":
-        seed.string(case.keys.lane(RED), b"foreign data")
-    else:
-        seed.pending(J4, group=red).fields(case.keys.group_active, **{RED: b"many"})
-    seed.pending(J1, group=blue).pending(J2, group=blue).weight(BLUE, 1)
-    case.given(seed.ring(RED, BLUE))
-    found = served(case.body.run(make_call(case.keys)))
-    assert found[0] == Claimed(J1, b"p", ONE, BLUE)
-    after = seed.copy().active(J1, 1, expires=1).in_flight(BLUE, 1)
-    if make_call is claim_lane:
-        after.active(J2, 1, expires=1).in_flight(BLUE, 2)
-    case.assert_state(after.ring(*([RED] if make_call is claim_lane else [RED, BLUE])))
-
-
-@all_claims
-def test_empty_when_all_lanes_are_corrupt(case: Case, make_call: ClaimFactory) -> None:
-    seed = case.seed().string(case.keys.lane(RED), b"x").string(case.keys.lane(BLUE), b"x").ring(RED, BLUE)
-    case.given(seed)
-    assert_claims(case, make_call)
-    case.assert_state(seed)
+    case.given(seed.pending(J2, group=red).member(case.keys.lane(RED), J1, 0))
+    case.assert_names_corrupt_key(make_call(case.keys), case.keys.lane(BLUE))
 
 
 @all_claims
@@ -267,14 +238,6 @@ def test_lane_leaves_ring_at_its_limit(case: Case, make_call: ClaimFactory) -> N
     assert_claims(case, make_call, Claimed(J1, b"p", ONE, RED))
     case.assert_state(seed.copy().active(J1, 1, expires=1).in_flight(RED, 2))
     assert_claims(case, make_call)
-
-
-@all_claims
-def test_invalid_lane_limit_is_ignored(case: Case, make_call: ClaimFactory) -> None:
-    seed = case.seed().pending(J1, group=red).fields(case.keys.group_limit, **{RED: b"few"})
-    case.given(seed)
-    assert_claims(case, make_call, Claimed(J1, b"p", ONE, RED))
-    case.assert_state(seed.active(J1, 1, expires=1).in_flight(RED, 1))
 
 
 @all_claims

@@ -205,8 +205,14 @@ def test_reads_no_sets_at_queue_limit(case: Case) -> None:
         case.assert_state(corrupted)
 
 
-@pytest.mark.parametrize("concurrency", [b"0", b"-1", b"many", b"", b"1.5"])
-def test_invalid_concurrency_limit_is_ignored(case: Case, concurrency: bytes) -> None:
+@pytest.mark.parametrize("concurrency", [b"many", b"", b"1.5"])
+def test_concurrency_limit_that_is_no_integer_fails_the_claim(case: Case, concurrency: bytes) -> None:
+    case.given(case.seed().pending(J1).fields(case.keys.meta, concurrency=concurrency))
+    case.assert_names_corrupt_key(take(case.keys, lease_ms=HOUR, size=1), case.keys.meta)
+
+
+@pytest.mark.parametrize("concurrency", [b"0", b"-1"])
+def test_concurrency_limit_below_one_is_ignored(case: Case, concurrency: bytes) -> None:
     case.given(two_lanes_and_a_flat_job(case).fields(case.keys.meta, concurrency=concurrency))
     assert len(take_jobs(case, 5)) == 5
 
@@ -339,26 +345,6 @@ def test_dead_letters_and_reports_corrupt_jobs(case: Case) -> None:
         text = b"ERR the field attempts of %b is not a valid integer" % case.keys.job(job)
         after.dead(job, last_error=text, died_at=0)
     case.assert_state(mark_leased(after, verdict.jobs))
-
-
-@pytest.mark.parametrize("corruption", ["lane", "in flight"])
-def test_corrupt_lane_stays_on_the_ring(case: Case, corruption: str) -> None:
-    seed = fill_lane(case.seed(), BLUE, 11, 3)
-    if corruption == "lane":
-        seed.string(case.keys.lane(RED), b"foreign data")
-    else:
-        seed.pending(J4, group=red).fields(case.keys.group_active, **{RED: b"many"})
-    case.given(seed.copy().ring(RED, BLUE))
-    verdict = run_take(case, 2)
-    assert taken_ids(verdict) == [make_job_id(11), make_job_id(12)]
-    assert verdict.more
-    case.assert_state_except_share(mark_leased(seed.copy(), verdict.jobs).ring(RED, BLUE))
-    verdict = run_take(case, 2)
-    assert taken_ids(verdict) == [make_job_id(13)]
-    assert not verdict.more, "only corrupt lanes remain"
-    assert case.body.dump()[case.keys.ring].value == (red,)
-    assert not run_take(case, 2).more
-    assert case.body.dump()[case.keys.ring].value == (red,)
 
 
 def test_wrong_key_type_consumes_nothing(case: Case) -> None:

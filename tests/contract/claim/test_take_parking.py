@@ -238,11 +238,8 @@ def test_long_overdue_or_paused_schedule_does_not_prevent_parking(case: Case, ki
     assert case.keys.watch in case.body.dump()
 
 
-@pytest.mark.parametrize("key", ["schedules", "repeat"])
-def test_corrupt_schedule_index_is_ignored(case: Case, key: str) -> None:
-    seed = case.seed().string(getattr(case.keys, key), b"foreign data").active(J1, 1, expires=1)
-    case.given(seed.copy().pending(J2))
-    verdict = case.body.run_exact(take(case.keys, lease_ms=2 * HOUR, size=2, timekeeper="me", park_ms=HOUR))
-    assert isinstance(verdict, Taken)
-    assert ([item.job_id for item in verdict.jobs], verdict.due) == ([J2], False)
-    assert HOUR - MINUTE < verdict.wait_ms <= HOUR
+@pytest.mark.parametrize("name", ["schedules", "repeat"])
+def test_corrupt_schedule_index_fails_the_call(case: Case, name: str) -> None:
+    key = getattr(case.keys, name)
+    case.given(case.seed().string(key, b"foreign data").pending(J2))
+    case.assert_names_corrupt_key(take(case.keys, lease_ms=HOUR, size=2), key)

@@ -139,17 +139,15 @@ def test_share_only_exists_while_lanes_compete(case: Case) -> None:
     assert (tenants.work(5), has_share(case)) == ("a----", False)
 
 
-@pytest.mark.parametrize("key", ["share", "share_line", "share_idle"])
-@pytest.mark.parametrize("is_evicted", [True, False])
-def test_lost_or_corrupt_key_strands_no_lane(case: Case, key: str, is_evicted: bool) -> None:
-    tenants = Tenants(case)
+@pytest.mark.parametrize("name", ["share", "share_line", "share_idle"])
+def test_corrupt_key_fails_the_claim_and_deleting_it_strands_no_lane(case: Case, name: str) -> None:
+    tenants, key = Tenants(case), getattr(case.keys, name)
     tenants.enqueue(*"abbccc")
     order = tenants.work(2)
-    state = {**case.body.dump(), getattr(case.keys, key): Entry("string", b"x")}
-    if is_evicted:
-        del state[getattr(case.keys, key)]
-    case.body.flush()
-    case.body.load(state)
+    case.body.delete([key])
+    case.body.load({key: Entry("string", b"x")})
+    case.assert_names_corrupt_key(take(case.keys, lease_ms=HOUR, size=3), key)
+    case.body.delete([key])
     assert (sorted(order + tenants.work(4)), has_share(case)) == (list("abbccc"), False)
 
 

@@ -98,8 +98,8 @@ def test_departing_timekeeper_wakes_a_replacement(case: Case) -> None:
         )
 
 
-@pytest.mark.parametrize("key", ["schedules", "repeat"])
-def test_corrupt_schedule_index_is_ignored(case: Case, key: str) -> None:
-    seed = case.seed().string(getattr(case.keys, key), b"foreign data")
-    case.given(seed.copy().watched("me", until=1))
-    case.assert_step(wake(case.keys, wakeups=9, timekeeper="me"), verdict=False, after=seed)
+@pytest.mark.parametrize("name", ["schedules", "repeat"])
+def test_corrupt_schedule_index_fails_the_call(case: Case, name: str) -> None:
+    key = getattr(case.keys, name)
+    case.given(case.seed().string(key, b"foreign data").watched("me", until=1))
+    case.assert_names_corrupt_key(wake(case.keys, wakeups=9, timekeeper="me"), key)

@@ -17,7 +17,7 @@ from tests.support.case import Case
 from tests.support.jobs import J1, J2, J3, J4, J5, J6, RED
 from tests.support.state import HOUR, NEVER, Seed
 
-ENQUEUED, DUPLICATE, OVERLAP, DEAD = OccurrenceOutcome
+ENQUEUED, DUPLICATE, OVERLAP = OccurrenceOutcome
 red = RED.encode()
 Fired = ScheduleFired | ScheduleMoved | ScheduleEarly | ScheduleGone
 
@@ -230,14 +230,9 @@ def test_ticks_do_not_repeat_when_the_clock_returns_after_a_rewind(case: Case) -
     assert (len(verdict.occurrences), verdict.dropped) == (1, 2)
 
 
-def test_corrupt_lane_dead_letters_occurrence_and_advances(case: Case) -> None:
-    seed = case.seed().schedule("s", due=0, group=red).string(case.keys.lane(RED), b"foreign data")
-    case.given(seed)
-    verdict = ScheduleFired("s", (Occurrence(J1, 0, DEAD),), 0, 1)
-    after = fired(case, seed, [], 1).dead(J1, schedule=b"s", tick=0, group=red, died_at=0)
-    after.schedule("s", due=1, fires=1, last_id=J1, last_tick=0, last_at=0)
-    error = b"WRONGTYPE the key %b holds a value of another type" % case.keys.lane(RED)
-    case.assert_step(fire_interval(case, 0, J1), verdict, after.row(J1, last_error=error))
+def test_corrupt_lane_leaves_the_tick_due(case: Case) -> None:
+    case.given(case.seed().schedule("s", due=0, group=red).string(case.keys.lane(RED), b"foreign data"))
+    case.assert_names_corrupt_key(fire_interval(case, 0, J1), case.keys.lane(RED))
 
 
 # --- skipped occurrences never stall the schedule ---------------------------------------------------------------------

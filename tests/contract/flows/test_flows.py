@@ -14,7 +14,7 @@ from echomq.protocol.ids import JobId
 from echomq.protocol.jobs.calls import remove
 from echomq.protocol.keys import QueueKeys
 from echomq.protocol.lanes.calls import gdrain
-from echomq.protocol.maintenance.calls import promote, reap
+from echomq.protocol.maintenance.calls import reap
 from echomq.protocol.queries.calls import get_state
 from echomq.protocol.queues.calls import drain
 from echomq.protocol.records import Token
@@ -107,19 +107,15 @@ def test_removing_a_dead_child_does_not_report_it_again(case: Case) -> None:
     assert outbox(case) == []
 
 
-@pytest.mark.parametrize("transition", ["take", "promote", "reap"])
+@pytest.mark.parametrize("transition", ["take", "reap"])
 def test_child_that_is_buried_as_corrupt_is_reported_as_failed(case: Case, transition: str) -> None:
     keys, fields = case.keys, {"parent": PARENT.encode(), "parent_queue": b"other", "group": RED.encode()}
-    seed = case.seed().string(keys.lane(RED), b"not a sorted set")
     call: Call[object]
-    if transition == "promote":
-        seed, call = seed.scheduled(J1, due=-1, **fields), promote(keys)
-    elif transition == "reap":
-        seed, call = seed.active(J1, 1, expires=-1, **fields), reap(keys)
-    else:  # Another client has put it in the flat set.
-        seed.pending(J1).fields(keys.job(J1), **fields)
-        call = take(keys, lease_ms=HOUR, size=1)
-    case.given(seed)
+    if transition == "reap":
+        seed, call = case.seed().active(J1, 1, expires=-1, **fields), reap(keys)
+    else:
+        seed, call = case.seed().pending(J1, 0, **fields), take(keys, lease_ms=HOUR, size=1)
+    case.given(seed.row(J1, attempts=b"many"))
     case.body.run(call)
     assert case.body.run(get_state(keys, J1)) is StoredState.DEAD
     assert outbox(case) == [failure("other", J1, b"fp", b"corrupt data")]

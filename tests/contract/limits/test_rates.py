@@ -19,7 +19,7 @@ from echomq.protocol.records import Token
 from tests.contract.claim.helpers import mark_leased, run_take, take_jobs
 from tests.support.case import Case
 from tests.support.jobs import BLUE, J1, J2, J3, J4, J5, J6, RED
-from tests.support.state import HOUR, Seed, make_job_id
+from tests.support.state import HOUR, Entry, Seed, make_job_id
 
 HOURLY = RateLimit(1, HOUR)
 PAIR = RateLimit(1, HOUR, burst=2)
@@ -331,17 +331,18 @@ def test_invalid_stored_rate_is_no_limit(case: Case, rate: bytes) -> None:
     assert take_jobs(case, 5) == [J1, J2, J3, J4]
 
 
-@pytest.mark.parametrize("bucket", [b"", b"1 3600000 1 x 5", b"1 3600000 1 0 " + b"9" * 20, None])
-def test_corrupt_bucket_is_replaced(case: Case, bucket: bytes | None) -> None:
+@pytest.mark.parametrize("bucket", [b"", b"1 3600000 1 x 5", b"1 3600000 1 0 " + b"9" * 20])
+def test_malformed_bucket_is_replaced(case: Case, bucket: bytes) -> None:
     key, seed = case.keys.lane_bucket(RED), limited(case)
-    case.given(seed.fields(key, x=1) if bucket is None else seed.string(key, bucket))
+    case.given(seed.string(key, bucket))
     assert take_jobs(case, 5) == [J1]
     assert take_jobs(case, 5) == []
 
 
-@pytest.mark.parametrize("name", ["throttled", "group_defaults", "group_rate", "group_pauses"])
-def test_limit_key_of_the_wrong_type_does_not_stop_the_queue(case: Case, name: str) -> None:
-    key = getattr(case.keys, name)
-    case.given(backlog(case).string(key, b"foreign"))
-    assert take_jobs(case, 5) == [J1, J2, J3, J4]
-    assert case.body.dump()[key].value == b"foreign"
+@pytest.mark.parametrize("suffix", ["throttled", "gdefaults", "grate", "gpauses", f"bucket:{RED}"])
+def test_limit_key_of_the_wrong_type_does_not_switch_the_limits_off(case: Case, suffix: str) -> None:
+    key, seed = case.keys.base + suffix.encode(), limited(case)
+    case.given(seed)
+    case.body.delete([key])
+    case.body.load({key: Entry("list", (b"foreign",))})
+    case.assert_names_corrupt_key(take(case.keys, lease_ms=HOUR, size=5), key)

@@ -68,12 +68,9 @@ def test_limit_counts_expired_leases_of_all_lanes(case: Case) -> None:
     )
 
 
-def test_dead_letters_job_of_corrupt_lane(case: Case) -> None:
-    seed = case.seed().active(J1, 1, expires=-1, group=red).in_flight(RED, 1).string(case.keys.lane(RED), b"x")
-    case.given(seed)
-    text = b"WRONGTYPE the key %b holds a value of another type" % case.keys.lane(RED)
-    after = seed.copy().dead(J1, last_error=text, died_at=0).in_flight(RED, None)
-    case.assert_step(greap_group(case.keys, RED), 1, after.live_lanes(RED))
+def test_corrupt_lane_fails_the_call(case: Case) -> None:
+    case.given(case.seed().active(J1, 1, expires=-1, group=red).in_flight(RED, 1).string(case.keys.lane(RED), b"x"))
+    case.assert_names_corrupt_key(greap_group(case.keys, RED), case.keys.lane(RED))
 
 
 def test_accepts_arbitrary_lane_names(case: Case) -> None:

@@ -54,7 +54,7 @@ async def test_corrupt_lanes_are_logged_and_resume_after_repair(
         await eventually(has_failed)
         await probe.client.command("DEL", jobs.keys.group_active)
         await wait_for_counts(jobs, completed=total, active=0)
-    assert f"Queue {queue}: cannot claim pending jobs" in caplog.text
+    assert jobs.keys.group_active.decode() in caplog.text
 
 
 @pytest.mark.parametrize("outcome", ["returns", "raises"])

@@ -194,15 +194,16 @@ def test_rolling_deploy_of_an_enum_member_is_no_problem(app: EchoMQ) -> None:
             wait_until(lambda: [it.is_problem for it in findings(app)] == [False])
 
 
-def test_lane_that_claims_skip_is_a_problem(app: EchoMQ, own_server: RealServer) -> None:
+def test_corrupt_lane_is_a_problem_until_it_is_deleted(app: EchoMQ, own_server: RealServer) -> None:
     task, key = app.task(name=TASK)(notify), app.jobs("mail").keys.lane("acme").decode()
     task.options(lane="acme").enqueue()
     own_server.execute("SET", key, "overwritten")
     with worker(app):
-        task.options(lane="other").enqueue().result(60)
+        other = task.options(lane="other").enqueue()
         assert [it.code for it in app.inspector().health("mail") if it.is_problem] == ["lane_corrupt"]
         assert key in cli("doctor", code=1).stdout
         own_server.execute("DEL", key)
+        other.result(60)
         task.options(lane="acme").enqueue().result(60)
         assert not any(it.is_problem for it in app.inspector().health("mail"))
 

@@ -477,8 +477,8 @@ def _turn(number: int, exchange: Exchange[object], lanes: list[str]) -> Step:
     lines = [
         Mark("gclaim.lua", "= claim_turn(", "One turn, of one job.", last="end"),
         Mark("lib/claim_turn.lua", "= serve_oldest(", "Serve the lane at the head."),
-        Mark("lib/claim_turn.lua", "lane.on_ring = is_serviceable", "It stays only if it has more work.", "tail["),
-        Mark("lib/claim_turn.lua", "'LPOP', ring_key", "Off the head, and onto the tail if it stays.", "'RPUSH'"),
+        Mark("lib/claim_turn.lua", "lane.on_ring = is_serviceable", "It stays only if it has more work."),
+        Mark("lib/claim_turn.lua", "'LPOP', ring.key", "Off the head, and onto the tail if it stays.", "'RPUSH'"),
     ]
     return Step(f"Turn {number}: {lane}", text, exchange, lines, focus=["ring"], lanes=lanes)
 

@@ -36,7 +36,7 @@ class WorkerStats:
         spurious_wakeups: Wake-ups after which there was no job to claim.
         corrupt: Corrupt jobs and schedules encountered.
         dropped_updates: Progress reports and chunks of output that the server could not store.
-        errors: Failed server calls, failed maintenance steps and fetches blocked by corrupt lanes.
+        errors: Failed server calls and failed maintenance steps.
     """
 
     claimed: int = 0

@@ -26,7 +26,6 @@ from echomq.protocol.schedules.records import (
 )
 from echomq.serialization.envelope import peek_task_name
 
-_JOB_CREATED: Final = (OccurrenceOutcome.ENQUEUED, OccurrenceOutcome.DEAD)
 _MISSED_TICKS_LOG_INTERVAL_MS: Final = 60_000
 _MIN_RESCAN_INTERVAL_MS: Final = 15_000
 _RESCAN_MS_PER_SCHEDULE: Final = 10
@@ -190,7 +189,7 @@ class Scheduler(Feature):
         return BatchResult(moved=bool(result.occurrences), more=result.more)
 
     def _record_fired(self, fired: ScheduleFired, now_ms: int) -> None:
-        created = sum(occurrence.outcome in _JOB_CREATED for occurrence in fired.occurrences)
+        created = sum(occurrence.outcome is OccurrenceOutcome.ENQUEUED for occurrence in fired.occurrences)
         self._stats.fired += created
         self._stats.skipped += fired.dropped + len(fired.occurrences) - created
         for occurrence in fired.occurrences:
@@ -209,8 +208,6 @@ class Scheduler(Feature):
                 LOG.debug("Queue %s: schedule %s enqueued %s for tick %s", queue, name, job_id, tick)
             case OccurrenceOutcome.OVERLAP:
                 LOG.info("Queue %s: schedule %s skipped tick %s: its previous job is unfinished", queue, name, tick)
-            case OccurrenceOutcome.DEAD:
-                LOG.error("Queue %s: schedule %s has a corrupt lane; dead-lettered %s", queue, name, job_id)
             case _:
                 LOG.error("Queue %s: schedule %s failed to create a job for tick %s", queue, name, tick)
 

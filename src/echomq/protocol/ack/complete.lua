@@ -24,7 +24,6 @@
 --@use load_counter
 --@use load_concurrency
 --@use ack_error
---@use or_raise
 --@use load_lane
 --@use end_lease
 --@use complete_job
@@ -40,11 +39,14 @@ if result_ttl_ms and result_ttl_ms ~= '' then
   ttl_ms = parse_int('result_ttl_ms', result_ttl_ms, 0)
 end
 local metrics_key = base .. 'metrics:completed'
-local _, corruption = load_counter(metrics_key, 'count')
-corruption = corruption or load_concurrency(base, active_key)
-local lane = group and or_raise(load_lane(base, group))
-local parent
-if job.parent and not corruption then
+load_counter(metrics_key, 'count')
+if superseded == '1' then
+  load_counter(metrics_key, 'superseded')
+end
+load_concurrency(base, active_key)
+local lane = group and load_lane(base, group)
+local parent, corruption
+if job.parent then
   --@use load_parent
   parent, corruption = load_parent(base, job.parent, job.parent_queue)
 end
@@ -57,7 +59,7 @@ if not end_lease(active_key, base, id, group, lane) then
 end
 complete_job(base, id, job, parent, result or '', ttl_ms)
 if superseded == '1' then
-  redis.pcall('HINCRBY', metrics_key, 'superseded', 1) -- It may be corrupt.
+  redis.call('HINCRBY', metrics_key, 'superseded', 1)
 end
 flush_lanes(base)
 return 1

@@ -9,7 +9,7 @@
 --   {result_ttl_ms}  how long to store the result; empty or 0 stores none
 --   {result}         the job's result
 -- Reply:
---   `[status, ...]`: per job, "completed", "gone", "stale" or "broken" (a corrupt row, lane or flow parent)
+--   `[status, ...]`: per job, "completed", "gone", "stale" or "broken" (a corrupt row or flow parent)
 --
 -- A corrupt job does not affect the others. A repeated id is "gone" the second time.
 --@use complete_jobs

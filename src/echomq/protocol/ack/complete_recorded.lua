@@ -34,7 +34,7 @@ if #completed > 0 and #without_result > 0 and receipt_ttl > 0 then
   add_receipts(base_key, without_result, receipt_ttl)
 end
 if #completed > 0 and records ~= '' then
-  if type(limits) == 'string' then
+  if limits then
     --@use parse_history_limits
     local jobs, bytes, age = parse_history_limits(limits)
     job_limit, byte_limit, max_age = jobs or job_limit, bytes or byte_limit, age or max_age

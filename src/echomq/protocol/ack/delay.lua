@@ -26,7 +26,6 @@
 --@use due_time
 --@use parse_int
 --@use queue_base
---@use or_raise
 --@use parse_counter
 --@use bad_counter_message
 --@use load_lane
@@ -36,6 +35,7 @@
 --@use flush_lanes
 --@use format_int
 --@use defer_job
+--@use read_key
 
 if string.sub(id, 1, 3) ~= 'JOB' then
   return redis.error_reply('EMQKIND ' .. id .. ' does not begin with JOB')
@@ -48,14 +48,13 @@ local group = job.group
 local due = due_time(mode, value)
 local deferrals = unknown and unknown ~= '' and parse_int('unknown', unknown, 1, 999999999999999)
 local base = queue_base(job_key, id)
-local lane = group and or_raise(load_lane(base, group))
+local lane = group and load_lane(base, group)
 local uncounted = parse_counter(job.unspent or '0')
-local corruption = unspent == '1' and not uncounted and bad_counter_message(job_key, 'unspent')
-  or load_concurrency(base, active_key)
-if corruption then
-  return ack_error(corruption, active_key, base, id, lane)
+if unspent == '1' and not uncounted then
+  return ack_error(bad_counter_message(job_key, 'unspent'), active_key, base, id, lane)
 end
-redis.call('ZCARD', schedule_key) -- type check
+load_concurrency(base, active_key)
+read_key('ZCARD', schedule_key)
 
 -- end_lease only writes if it finds the job, so it is both the last check and the first write.
 if not end_lease(active_key, base, id, group, lane) then

@@ -28,7 +28,6 @@
 -- The attempt of a `culprit` always counts.
 --@use load_attempt
 --@use end_lease
---@use or_raise
 --@use parse_counter
 --@use bad_counter_message
 --@use load_destination
@@ -36,10 +35,10 @@
 --@use make_ready
 --@use flush_lanes
 --@use parse_int
---@use try_read
 --@use load_queue_throttle
 --@use return_permit
 --@use is_undoing
+--@use read_key
 
 local job, status, rejection = load_attempt(
   job_key,
@@ -64,9 +63,9 @@ if not uncounted then
 end
 local lane = load_destination(base_key, group)
 local held = held_ms and held_ms ~= '' and parse_int('held_ms', held_ms, 0)
-local throttle = held and load_queue_throttle(base_key, try_read('HGET', base_key .. 'meta', 'rate'))
-or_raise(nil, load_concurrency(base_key, active_key))
-if not redis.call('ZSCORE', active_key, id) then
+local throttle = held and load_queue_throttle(base_key, read_key('HGET', base_key .. 'meta', 'rate'))
+load_concurrency(base_key, active_key)
+if not read_key('ZSCORE', active_key, id) then
   return { 'stale' }
 end
 

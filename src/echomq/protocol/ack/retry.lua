@@ -35,11 +35,11 @@
 --@use now_ms
 --@use attempts_exhausted
 --@use load_concurrency
---@use load_lane
 --@use end_lease
 --@use flush_lanes
 --@use is_undo_incomplete
 --@use is_undoing
+--@use read_key
 
 local job, _, rejection = load_open_attempt(
   job_key,
@@ -63,24 +63,27 @@ local delay = parse_int('delay_ms', delay_ms, 0)
 local attempt_limit = parse_int('max_attempts', max_attempts, 0)
 local now = now_ms()
 
-local is_dead, corruption, _ = attempt_limit == 0, nil, nil
+local is_dead, corruption = attempt_limit == 0, nil
 -- Only the crash limit ends an undo that crashes.
 if not is_dead and not (is_undoing(job) and crashed == '1') then
   is_dead, corruption = attempts_exhausted(job_key, job.attempts, job.unspent, job.max_attempts, attempt_limit)
 end
 if is_dead then
   --@use load_counter
-  redis.call('ZCARD', dead_key) -- type check
-  _, corruption = load_counter(base .. 'metrics:failed', 'count')
+  read_key('ZCARD', dead_key)
+  load_counter(base .. 'metrics:failed', 'count')
+  if cancelled == '1' then
+    load_counter(base .. 'metrics:cancelled', 'count')
+  end
 elseif not corruption then
-  redis.call('ZCARD', schedule_key) -- type check
+  read_key('ZCARD', schedule_key)
 end
-corruption = corruption or load_concurrency(base, active_key)
+load_concurrency(base, active_key)
 
 local lane
 if job.group then
-  --@use or_raise
-  lane = or_raise(load_lane(base, job.group))
+  --@use load_lane
+  lane = load_lane(base, job.group)
 end
 local resumes = is_dead
   and job.resume

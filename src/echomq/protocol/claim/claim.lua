@@ -21,12 +21,12 @@
 --@use parse_counter
 --@use bad_counter_message
 --@use call_in_chunks
---@use try_read
 --@use load_queue_throttle
 --@use lease_jobs
+--@use read_key
 
 local lease = parse_int('lease_ms', lease_ms, 1)
-local rate, paused_until = unpack(try_read('HMGET', base_key .. 'meta', 'rate', 'paused_until') or {})
+local rate, paused_until = unpack(read_key('HMGET', base_key .. 'meta', 'rate', 'paused_until'))
 local throttle = load_queue_throttle(base_key, rate, paused_until)
 if throttle and throttle.left == 0 then
   return {}
@@ -36,7 +36,7 @@ local consumed, misplaced, served = {}, {}, nil
 local from, width = 0, 1
 
 while from < 1000 and not served do
-  local heads = redis.call('ZRANGE', pending_key, from, from + width - 1)
+  local heads = read_key('ZRANGE', pending_key, from, from + width - 1)
   for i = 1, #heads do
     local id = heads[i]
     local job_key = row_prefix .. id
@@ -62,16 +62,15 @@ while from < 1000 and not served do
   end
   from, width = from + width, math.min(width * 10, 1000 - from - width)
 end
-redis.call('ZCARD', active_key) -- type check
+read_key('ZCARD', active_key)
 
 local move_misplaced
 if #misplaced > 0 then
-  --@use or_raise
   --@use load_lane
   --@use make_ready
   --@use flush_lanes
   for _, job in ipairs(misplaced) do
-    job.lane = or_raise(load_lane(base_key, job.group))
+    job.lane = load_lane(base_key, job.group)
   end
   move_misplaced = function()
     for _, job in ipairs(misplaced) do

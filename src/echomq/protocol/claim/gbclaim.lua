@@ -14,10 +14,11 @@
 --@use parse_int
 --@use parse_limit
 --@use claim_turn
+--@use read_key
 
 local lease = parse_int('lease_ms', lease_ms, 1)
 local max_count = parse_limit('cap', cap, 100)
-if meta_key and redis.call('HEXISTS', meta_key, 'paused') == 1 then
+if meta_key and read_key('HEXISTS', meta_key, 'paused') == 1 then
   return { 'paused' }
 end
 return claim_turn(base, ring_key, active_key, lease, function()

@@ -12,11 +12,12 @@
 --   `["paused"]`: the queue is paused
 --@use parse_int
 --@use claim_turn
+--@use read_key
 
 local lease = parse_int('lease_ms', lease_ms, 1)
-if meta_key and redis.call('HEXISTS', meta_key, 'paused') == 1 then
+if meta_key and read_key('HEXISTS', meta_key, 'paused') == 1 then
   return { 'paused' }
 end
-return claim_turn(base, ring_key, active_key, lease, function(lane)
-  return lane.weight
+return claim_turn(base, ring_key, active_key, lease, function(weight)
+  return weight
 end)

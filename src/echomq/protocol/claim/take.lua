@@ -35,11 +35,11 @@
 -- While lanes compete, that string is followed by a list of the milliseconds that were charged for each job.
 --@use parse_int
 --@use parse_limit
---@use parse_counter
 --@use now_ms
 --@use plan_parking
 --@use plan_uncontended
 --@use lease_jobs
+--@use read_key
 
 -- A *lane* holds the ready jobs of one group, usually a tenant, in `g:<group>:pending`. The *flat set*, `pending`,
 -- holds those without a group. A job's *token* is the new value of its `attempts`. These keys under `base` also matter:
@@ -58,42 +58,52 @@ local base = base_key
 --   now           the server's time
 --   room          how many jobs the queue's own limits let start now
 --   throttle      its rate limit and timed pause, if it has either (see load_throttle)
+--   lane_limits   the rate limits, timed pauses and default limits of its lanes, if it has any (see load_lane_limits)
 --   ruled_tasks   the tasks that operators have paused or limited, which are only passed on to the caller
 --   is_plain      whether it has no wake-ups, state from earlier claims, lane limits or timers, so that none are read
 local function read_queue()
   local paused, concurrency, rate, paused_until, ruled_tasks =
-    unpack(redis.call('HMGET', meta_key, 'paused', 'concurrency', 'rate', 'paused_until', 'ruled_tasks'))
+    unpack(read_key('HMGET', meta_key, 'paused', 'concurrency', 'rate', 'paused_until', 'ruled_tasks'))
   if paused then
     return nil
   end
   local now, room, throttle = now_ms(), math.huge, nil
-  local max_active = concurrency and parse_counter(concurrency) or 0
-  if max_active >= 1 then
-    room = math.max(max_active - redis.call('ZCARD', active_key), 0)
+  if concurrency then
+    --@use check_counter
+    local max_active = check_counter(meta_key, 'concurrency', concurrency)
+    room = max_active >= 1 and math.max(max_active - read_key('ZCARD', active_key), 0) or room
   end
   if rate or paused_until then
     --@use load_queue_throttle
     throttle = load_queue_throttle(base, rate, paused_until, now)
     room = throttle and math.min(room, throttle.left) or room
   end
-  local is_plain = 0
-    == redis.call(
-      'EXISTS',
-      wake_key,
-      base .. 'share',
-      base .. 'fresh_next',
-      base .. 'glimit',
-      base .. 'paused',
-      base .. 'schedule',
-      base .. 'schedules',
-      base .. 'repeat',
-      base .. 'watch'
-    )
+  local optional_keys = redis.call(
+    'EXISTS',
+    wake_key,
+    base .. 'share',
+    base .. 'fresh_next',
+    base .. 'glimit',
+    base .. 'paused',
+    base .. 'schedule',
+    base .. 'schedules',
+    base .. 'repeat',
+    base .. 'watch'
+  )
+  local is_plain, lane_limits = optional_keys == 0, nil
   if not is_plain then
-    --@use read_key
-    read_key('LLEN', wake_key) -- type check
+    --@use load_lane_limits
+    read_key('LLEN', wake_key)
+    lane_limits = load_lane_limits(base, now)
   end
-  return { now = now, room = room, throttle = throttle, ruled_tasks = ruled_tasks, is_plain = is_plain }
+  return {
+    now = now,
+    room = room,
+    throttle = throttle,
+    lane_limits = lane_limits,
+    ruled_tasks = ruled_tasks,
+    is_plain = is_plain,
+  }
 end
 
 -- Choose the jobs, without writing. Returns a *plan*, in which only the first field is always set:
@@ -110,16 +120,16 @@ local function choose_jobs(request, queue)
     return { jobs = {} }
   end
   local reopened = {}
-  if capacity > 0 and not queue.is_plain then
+  if capacity > 0 and queue.lane_limits then
     --@use plan_reopen
-    reopened = plan_reopen(base, queue.now)
+    reopened = plan_reopen(base, queue.lane_limits)
   end
-  local plan = #reopened == 0 and plan_uncontended(base, capacity, queue.is_plain)
+  local plan = #reopened == 0 and plan_uncontended(base, capacity, queue)
   if plan then
     return plan
   end
   --@use plan_claim
-  return plan_claim(base, capacity, reopened, request.reports)
+  return plan_claim(base, capacity, queue.lane_limits, reopened, request.reports)
 end
 
 -- Return whether another call could claim a job at once.
@@ -130,7 +140,7 @@ end
 -- Return what plan_parking needs if the caller is going to park, or nil if it gets `size` jobs or can fetch again.
 local function read_timers_if_idle(request, queue, plan)
   if #plan.jobs == request.size or has_more(queue, plan) then
-    redis.call('ZCARD', active_key) -- type check
+    read_key('ZCARD', active_key)
     return nil
   end
   return read_timers(base, request, queue, #plan.jobs > 0)
@@ -158,7 +168,7 @@ local function wake_workers(request, queue, plan, timers)
     forward_wakeups(base, request.wakeups, plan)
     return 1, 0, 0
   end
-  local opening_ms = find_next_opening(base, queue.throttle, #plan.jobs < queue.room)
+  local opening_ms = find_next_opening(base, queue, #plan.jobs < queue.room)
   local parking = timers and plan_parking(request, timers, opening_ms, queue.now) or { wait_ms = 0 }
   local may_have_wakeups = not queue.is_plain or plan.corrupt -- Clearing away invalid jobs can push some.
   if parking.watch or may_have_wakeups and redis.call('LLEN', wake_key) > 0 then

@@ -20,27 +20,26 @@
 --
 -- DEL comes first so that this works at maxmemory.
 --@use parse_int
---@use or_raise
---@use try_read
+--@use read_key
 
 local call = redis.call
 local count = math.min(parse_int('wakeups', wakeups, 1), 1000)
 local watch_key = base_key .. 'watch'
-local watching = timekeeper and timekeeper ~= '' and or_raise(try_read('GET', watch_key))
-local idle = or_raise(try_read('LLEN', wake_key)) == 0
-local has_work = or_raise(try_read('LLEN', ring_key)) > 0 or or_raise(try_read('ZCARD', pending_key)) > 0
+local watching = timekeeper and timekeeper ~= '' and read_key('GET', watch_key)
+local idle = read_key('LLEN', wake_key) == 0
+local has_work = read_key('LLEN', ring_key) > 0 or read_key('ZCARD', pending_key) > 0
 
 local is_timekeeper = watching and string.match(watching, '^(%S+) ') == timekeeper
 if idle and not has_work then
-  local timers = try_read('ZCARD', base_key .. 'throttled') or 0
+  local timers = read_key('ZCARD', base_key .. 'throttled')
   if timekeeper and timekeeper ~= '' then
-    timers = timers + or_raise(try_read('ZCARD', base_key .. 'schedule'))
+    timers = timers + read_key('ZCARD', base_key .. 'schedule')
   end
   if is_timekeeper then
     timers = timers
-      + or_raise(try_read('ZCARD', base_key .. 'active'))
-      + (try_read('ZCARD', base_key .. 'schedules') or 0)
-      + (try_read('ZCARD', base_key .. 'repeat') or 0)
+      + read_key('ZCARD', base_key .. 'active')
+      + read_key('ZCARD', base_key .. 'schedules')
+      + read_key('ZCARD', base_key .. 'repeat')
   end
   has_work, count = timers > 0, 1
 end

@@ -86,12 +86,10 @@ rewind.expiries = function(name)
   return time and time + 1000
 end
 
+local lane_limits = load_lane_limits(base, now)
 rewind.throttled = function(group, score)
-  local lane = { group = group }
-  if load_lane_limits(base, now) then
-    lane_limits.apply(lane)
-  end
-  return rewound(lane.throttle and lane.throttle.opens_at() - now or 0, score)
+  local throttle = lane_limits and lane_limits.read_throttle(group)
+  return rewound(throttle and throttle.opens_at() - now or 0, score)
 end
 
 -- A gate corrects its quotas and reservations when it is checked. An idle one's score can be ahead for a good reason.

@@ -19,30 +19,29 @@
 -- A partial row (one without `attempts`) is replaced. Otherwise a stray write could block the id forever.
 --@use count_enqueue_keys
 --@use create_job
+--@use read_key
 
 local base = string.sub(pending_key, 1, -#'pending' - 1)
 -- Idle workers block on the list `wake`, so one can only be waiting if that is empty. To save commands, one EXISTS
 -- covers that list and the keys that could reject the job: its row, a backlog limit and the marks of resent ids.
 local found_keys = count_enqueue_keys(base, job_key, wake_key or job_key)
-local wake_length = wake_key and (found_keys == 0 and 0 or redis.pcall('LLEN', wake_key))
+local wake_length = wake_key and (found_keys == 0 and 0 or read_key('LLEN', wake_key))
 local may_be_limited = found_keys > (wake_key and wake_length ~= 0 and 1 or 0)
 local reply, fields, job_options = check_new_job(job_key, id, max_attempts, options, base, may_be_limited)
 if reply then
   return reply
 end
-if type(wake_length) == 'table' then
-  return wake_length -- the error from LLEN
-end
 if may_be_limited then
   --@use check_backlog
-  redis.call('ZCARD', pending_key) -- type check
+  read_key('ZCARD', pending_key)
   local rejection = check_backlog(base)
   if rejection then
     return rejection
   end
 end
 
-redis.call('ZADD', pending_key, 0 - job_options.priority, id)
+-- This is the first write, so it can also be the check of the key's type.
+read_key('ZADD', pending_key, 0 - job_options.priority, id)
 create_job(job_key, fields, 'pending', payload, nil, job_options)
 if wake_length == 0 then
   redis.call('LPUSH', wake_key, '1')

@@ -29,6 +29,8 @@
 --@use queue_name
 --@use flush_lanes
 --@use read_fields
+--@use or_raise
+--@use read_key
 
 local call, base = redis.call, base_key
 if (#ARGV - more_args_at + 1) / more_args_width > 1000 then
@@ -66,7 +68,7 @@ for pos = more_args_at, #ARGV, more_args_width do
         or other.state == 'dead' and (other.last_error or '')
     elseif not (result or (has_resent_ids and is_late_copy(base, id))) then
       if children > 0 then
-        call('GET', key .. ':dependencies') -- type check
+        read_key('GET', key .. ':dependencies')
       end
       group = group ~= '' and group or nil
       status, added[id] = 1, true
@@ -93,9 +95,9 @@ for pos = more_args_at, #ARGV, more_args_width do
   end
   replies[#replies + 1] = status
 end
-call('ZCARD', pending_key) -- type check
+read_key('ZCARD', pending_key)
 if #entries > 0 then
-  call('LLEN', base .. 'flow:outbox') -- type check
+  read_key('LLEN', base .. 'flow:outbox')
   call('RPUSH', base .. 'flow:outbox', unpack(entries))
 end
 

@@ -19,7 +19,6 @@
 --@use corrupt_row_error
 --@use is_late_copy
 --@use create_job
---@use or_raise
 --@use load_lane
 --@use load_wake_length
 --@use add_many_to_lane
@@ -28,6 +27,7 @@
 --@use flush_lanes
 --@use load_backlog
 --@use check_options
+--@use read_key
 
 local call, pcall, sub = redis.call, redis.pcall, string.sub
 local count = (#ARGV - more_args_at + 1) / more_args_width
@@ -44,7 +44,7 @@ for pos = more_args_at + 3, #ARGV, more_args_width do
     seen_groups[group], groups[#groups + 1] = true, group
   end
 end
-preload_lanes(base_key, groups)
+local batch, new_ids_by_lane = { groups = groups }, {}
 local keys = {}
 for i = 1, count do
   keys[i] = row_prefix .. ARGV[more_args_at + (i - 1) * more_args_width]
@@ -77,7 +77,7 @@ for i = 1, count do
     replies[i] = 0
   else
     if backlog and group ~= '' then
-      or_raise(load_lane(base_key, group))
+      load_lane(base_key, group, batch)
     end
     replies[i], seen[id] = backlog and admit_job(backlog, group) or 1, true
   end
@@ -94,15 +94,15 @@ for i = 1, count do
       local used = #ready
       ready[used + 1], ready[used + 2] = priority and 0 - priority or '0', id -- a string needs no formatting
     else
-      local lane = or_raise(load_lane(base_key, group))
-      lane.new_ids = lane.new_ids or {}
-      lane.new_ids[#lane.new_ids + 1] = id
+      local lane = load_lane(base_key, group, batch)
+      local new_ids = new_ids_by_lane[lane] or {}
+      new_ids_by_lane[lane], new_ids[#new_ids + 1] = new_ids, id
     end
   end
 end
 if #ready > 0 then
-  call('ZCARD', pending_key) -- type check
-  or_raise(load_wake_length(base_key))
+  read_key('ZCARD', pending_key)
+  load_wake_length(base_key)
 end
 
 if backlog then
@@ -110,9 +110,9 @@ if backlog then
 end
 call_in_chunks('ZADD', pending_key, ready)
 changes.flat = #ready / 2
-for _, lane in ipairs(loaded_lanes) do
-  if lane.new_ids then
-    add_many_to_lane(lane, lane.new_ids, priorities)
+for _, lane in ipairs(list_tracked_lanes()) do
+  if new_ids_by_lane[lane] then
+    add_many_to_lane(lane, new_ids_by_lane[lane], priorities)
   end
 end
 for _, i in ipairs(new_indexes) do

@@ -38,7 +38,6 @@
 --@use due_time
 --@use format_int
 --@use parse_counter
---@use or_raise
 --@use load_wake_length
 --@use wake_if_earliest
 --@use count_enqueue_keys
@@ -48,6 +47,7 @@
 --@use hasten_holder
 --@use raise_priority
 --@use set_wait
+--@use read_key
 
 local call, base, now = redis.call, base_key, now_ms()
 if rule ~= 'finished' and rule ~= 'started' and rule ~= 'debounce' then
@@ -62,10 +62,10 @@ local reply, fields, job_options = check_new_job(job_key, id, max_attempts, opti
 if reply then
   return reply
 end
-call('GET', dedup_key) -- type check
-call('ZCARD', unique_key) -- type check
-call('ZCARD', schedule_key) -- type check
-local wake_length = or_raise(load_wake_length(base))
+read_key('GET', dedup_key)
+read_key('ZCARD', unique_key)
+read_key('ZCARD', schedule_key)
+local wake_length = load_wake_length(base)
 
 -- Find the holder, and decide whether it counts. `is_fresh` means that it has not started.
 local holder, is_fresh = find_holder(base, did, rule)

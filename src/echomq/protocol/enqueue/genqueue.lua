@@ -26,6 +26,7 @@
 --@use queue_base
 --@use count_enqueue_keys
 --@use create_job
+--@use read_key
 
 local call, base = redis.call, queue_base(job_key, id)
 local may_be_limited = count_enqueue_keys(base, job_key, base .. 'glimit', base .. 'paused') > 0
@@ -37,40 +38,37 @@ end
 -- Fast path: no lane is limited or paused, so a lane is on the ring whenever it has waiting jobs. Returning before the
 -- includes below saves over a quarter of the script's CPU instructions.
 if lanes_key and not may_be_limited then
-  --@use parse_counter
-  local try, set_key = redis.pcall, base .. 'g:' .. group .. ':pending'
-  local depth, wake_length = try('ZCARD', set_key), try('LLEN', base .. 'wake')
-  local in_flight = try('HGET', base .. 'gactive', group) or '0'
-  in_flight = type(in_flight) == 'string' and parse_counter(in_flight)
-  -- The general path reports corrupt keys.
-  if
-    in_flight
-    and type(depth) == 'number'
-    and type(wake_length) == 'number'
-    and type(try('LLEN', base .. 'ring')) == 'number'
-    and type(try('ZCARD', base .. 'lanes')) == 'number'
-  then
-    local added = call('ZADD', set_key, 0 - job_options.priority, id)
-    create_job(job_key, fields, 'pending', payload, group, job_options)
-    if depth == 0 then
-      call('RPUSH', base .. 'ring', group)
-    end
-    if depth == 0 and in_flight <= 0 then
-      call('ZADD', base .. 'lanes', '0', group)
-    end
-    if (depth == 0 or (added == 1 and wake_length == 0)) and call('LPUSH', base .. 'wake', '1') > 64 then
-      call('LTRIM', base .. 'wake', '0', '63')
-    end
-    return 1
+  local set_key = base .. 'g:' .. group .. ':pending'
+  local depth, wake_length = read_key('ZCARD', set_key), read_key('LLEN', base .. 'wake')
+  local in_flight = read_key('HGET', base .. 'gactive', group)
+  if in_flight then
+    --@use check_counter
+    in_flight = check_counter(base .. 'gactive', group, in_flight)
   end
+  if depth == 0 then -- The lane is going to enter these.
+    read_key('LLEN', base .. 'ring')
+    read_key('ZCARD', base .. 'lanes')
+  end
+
+  local added = call('ZADD', set_key, 0 - job_options.priority, id)
+  create_job(job_key, fields, 'pending', payload, group, job_options)
+  if depth == 0 then
+    call('RPUSH', base .. 'ring', group)
+  end
+  if depth == 0 and (in_flight or 0) <= 0 then
+    call('ZADD', base .. 'lanes', '0', group)
+  end
+  if (depth == 0 or (added == 1 and wake_length == 0)) and call('LPUSH', base .. 'wake', '1') > 64 then
+    call('LTRIM', base .. 'wake', '0', '63')
+  end
+  return 1
 end
 
---@use or_raise
 --@use load_lane
 --@use add_to_lane
 --@use flush_lanes
 
-local lane = or_raise(load_lane(base, group))
+local lane = load_lane(base, group)
 if may_be_limited and call('EXISTS', base .. 'backlog') == 1 then
   --@use check_backlog
   local rejection = check_backlog(base, group)

@@ -26,6 +26,7 @@
 --@use wake_if_earliest
 --@use count_enqueue_keys
 --@use create_job
+--@use read_key
 
 local due = due_time(mode, value)
 local base = string.sub(schedule_key, 1, -#'schedule' - 1)
@@ -37,7 +38,7 @@ end
 local wake_length = wake_key and redis.call('LLEN', wake_key)
 if may_be_limited then
   --@use check_backlog
-  redis.call('ZCARD', schedule_key) -- type check
+  read_key('ZCARD', schedule_key)
   local rejection = check_backlog(base, group)
   if rejection then
     return rejection

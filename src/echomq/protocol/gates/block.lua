@@ -23,7 +23,6 @@
 -- so that the next claim ends it.
 --@use load_attempt
 --@use end_lease
---@use or_raise
 --@use parse_counter
 --@use add_waiting
 --@use bad_counter_message
@@ -54,11 +53,11 @@ local uncounted = parse_counter(job.unspent or '0')
 if not uncounted then
   return redis.error_reply(bad_counter_message(job_key, 'unspent'))
 end
-local lane = job.group and or_raise(load_lane(base_key, job.group))
+local lane = job.group and load_lane(base_key, job.group)
 local held = parse_int('held_ms', held_ms, 0)
 local throttle = load_queue_throttle(base_key, try_read('HGET', base_key .. 'meta', 'rate'))
 local rule = call('HGET', base_key .. 'gate_rules', string.match(gate, '^[^:]*:?'))
-or_raise(nil, load_concurrency(base_key, active_key))
+load_concurrency(base_key, active_key)
 for _, key in ipairs({ schedule_key, waiting_key, gates_key }) do
   call('ZCARD', key) -- type check
 end

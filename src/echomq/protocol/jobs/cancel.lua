@@ -74,7 +74,7 @@ end) then
   return { 'locked' }
 end
 if job.group then
-  or_raise(load_lane(base, job.group))
+  load_lane(base, job.group)
 end
 local notify_parent = or_raise(plan_child_failure(base, id, job, now_ms()))
 call('ZCARD', pending_key) -- type check

@@ -14,13 +14,12 @@
 -- Active jobs and the lane's settings are not affected. A flow parent treats a deleted child as failed.
 --@use discard_job
 --@use parse_limit
---@use or_raise
 --@use load_lane
 --@use call_in_chunks
 --@use flush_lanes
 
 local max_count = parse_limit('limit', limit, 1000)
-local lane = or_raise(load_lane(base_key, group))
+local lane = load_lane(base_key, group)
 local ids = redis.call('ZRANGE', lane_key, 0, max_count - 1)
 call_in_chunks('ZREM', lane_key, ids)
 lane.depth = lane.depth - #ids

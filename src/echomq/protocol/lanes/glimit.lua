@@ -16,7 +16,6 @@
 --
 -- Jobs that are already active keep running. HDEL comes first so that this works at maxmemory.
 --@use parse_int
---@use or_raise
 --@use load_lane
 --@use flush_lanes
 
@@ -24,7 +23,7 @@ local limit
 if most ~= '' then
   limit = parse_int('most', most, 1, 999999999999999)
 end
-local lane = or_raise(load_lane(base, group))
+local lane = load_lane(base, group)
 redis.call('HDEL', glimit_key, group)
 if limit then
   redis.call('HSET', glimit_key, group, string.format('%.0f', limit))

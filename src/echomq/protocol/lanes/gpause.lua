@@ -9,12 +9,15 @@
 --   `1`: paused
 --
 -- Active jobs keep running. Takes time linear in the ring length. LREM comes first so that this works at maxmemory.
---@use try_read
+--@use read_key
 
-redis.call('SISMEMBER', paused_key, group) -- type check
+local throttled_key = string.sub(ring_key, 1, -#'ring' - 1) .. 'throttled'
+local is_throttled = read_key('ZSCORE', throttled_key, group)
+read_key('SCARD', paused_key)
+read_key('LLEN', ring_key)
+
 redis.call('LREM', ring_key, 0, group)
-local throttled_key = string.sub(ring_key, 1, -5) .. 'throttled'
-if try_read('ZSCORE', throttled_key, group) then
+if is_throttled then
   redis.call('ZREM', throttled_key, group)
 end
 redis.call('SADD', paused_key, group)

@@ -19,7 +19,6 @@
 --   `-2`: the job is not waiting in its lane
 --   `WRONGTYPE`: a key has the wrong type
 --@use read_row
---@use or_raise
 --@use parse_priority
 --@use load_lane
 --@use add_to_lane
@@ -36,7 +35,7 @@ end
 if job.group == destination then
   return 0
 end
-local from, to = or_raise(load_lane(base, job.group)), or_raise(load_lane(base, destination))
+local from, to = load_lane(base, job.group), load_lane(base, destination)
 -- ZREM is both the last check and the first write, and is allowed at maxmemory.
 if not remove_from_lane(from, id) then
   return -2

@@ -12,11 +12,10 @@
 -- Reply:
 --   `1`: the lane is not paused
 --   `WRONGTYPE`: a key has the wrong type
---@use or_raise
 --@use load_lane
 --@use flush_lanes
 
-local lane = or_raise(load_lane(base, group))
+local lane = load_lane(base, group)
 if lane.paused then
   redis.call('SREM', paused_key, group)
   lane.paused = false

@@ -10,8 +10,10 @@
 --
 -- HDEL comes first so that this works at maxmemory.
 --@use parse_int
+--@use read_key
 
 local share = weight ~= '' and parse_int('weight', weight, 1, 1000)
+read_key('HLEN', gweight_key)
 redis.call('HDEL', gweight_key, group)
 if share then
   redis.call('HSET', gweight_key, group, share)

@@ -31,7 +31,10 @@ if #groups == 0 then
 end
 
 local paused = try_read('SMISMEMBER', base_key .. 'paused', unpack(groups)) or {}
-local limits = load_lane_limits(base_key)
+-- The health checks call this script to find corrupt lanes, so it must not fail on corrupt limits.
+local are_limits_intact, limits = pcall(function()
+  return load_lane_limits(base_key)
+end)
 local jobs, paused_jobs, limited_jobs, earliest = 0, 0, 0, math.huge
 local depths, times, heads, corrupt_key = {}, {}, {}, nil
 for i = 1, #groups do
@@ -48,10 +51,11 @@ for i = 1, #groups do
     paused_jobs = paused_jobs + depth
   else
     earliest = math.min(earliest, times[i])
-    if limits and depth > 1 then
-      local lane = { group = groups[i] }
-      limits.apply(lane)
-      limited_jobs = limited_jobs + (lane.throttle and math.max(depth - count_startable(lane.throttle), 0) or 0)
+    if are_limits_intact and limits and depth > 1 then
+      local is_intact, throttle = pcall(limits.read_throttle, groups[i])
+      if is_intact and throttle then
+        limited_jobs = limited_jobs + math.max(depth - count_startable(throttle), 0)
+      end
     end
   end
 end

@@ -7,27 +7,27 @@
 --   {group}  lane names, at most 1000
 -- Reply:
 --   `["limits", now, queue, [lane_concurrency, lane_rate, throttled, next], [lane, ...]]`: unset values are empty
---   `WRONGTYPE`: `meta` has the wrong type
+--   `WRONGTYPE`: a key has the wrong type
 --
 -- The queue and each lane are `[concurrency, rate, paused_until, limited_until]`. `limited_until` is when an exhausted
 -- rate limit next allows a job. A lane only reports its own concurrency and rate: `lane_concurrency` and `lane_rate` are
 -- the defaults. `throttled` is the number of throttled lanes, and `next` is when the first of them may start a job.
 -- If a job has asked for the pause of the queue or a lane, its id follows as a fifth item.
 --@use parse_counter
---@use try_read
 --@use now_ms
 --@use load_throttle
 --@use load_queue_throttle
 --@use load_lane_limits
---@use or_raise
---@use read_fields
+--@use read_key
 
 local base, now = base_key, now_ms()
 if #ARGV > 1000 then
   return redis.error_reply('ERR at most 1000 lanes are allowed')
 end
 
--- Claims ignore a stored limit that is invalid, so these two return nil for it.
+local limits = load_lane_limits(base, now)
+
+-- These two return nil for a stored limit that is invalid.
 local function valid_concurrency(text)
   local count = text and parse_counter(text)
   return count and count >= 1 and count or nil
@@ -42,25 +42,18 @@ end
 local function build_entry(concurrency, rate, throttle, cause_key, cause_field)
   local paused_until = throttle and throttle.paused_until
   local limited_until = throttle and throttle.refill_at()
-  local paused_by = paused_until and try_read('HGET', cause_key, cause_field) or nil
+  local paused_by = paused_until and read_key('HGET', cause_key, cause_field) or nil
   return { concurrency or '', rate or '', paused_until or '', limited_until or '', paused_by }
 end
 
 local function describe_queue()
-  local settings = or_raise(read_fields(meta_key, 'concurrency', 'rate', 'paused_until'))
-  local throttle = load_queue_throttle(base, settings.rate, settings.paused_until, now)
-  return build_entry(
-    valid_concurrency(settings.concurrency),
-    valid_rate(settings.rate),
-    throttle,
-    meta_key,
-    'paused_by'
-  )
+  local concurrency, rate, paused_until = unpack(read_key('HMGET', meta_key, 'concurrency', 'rate', 'paused_until'))
+  local throttle = load_queue_throttle(base, rate, paused_until, now)
+  return build_entry(valid_concurrency(concurrency), valid_rate(rate), throttle, meta_key, 'paused_by')
 end
 
 local function summarize_lanes()
-  local defaults = load_lane_limits(base, now)
-  if not defaults then
+  if not limits then
     return { '', '', 0, '' }
   end
   -- A throttled lane's score is when it may start a job, or infinite if it waits for a running job to finish.
@@ -68,20 +61,17 @@ local function summarize_lanes()
   local throttled_count = redis.call('ZCARD', throttled_key)
   local earliest = redis.call('ZRANGE', throttled_key, 0, '(1e15', 'BYSCORE', 'LIMIT', 0, 1, 'WITHSCORES')[2]
   local next_ms = earliest and math.floor(earliest)
-  return { defaults.concurrency or '', valid_rate(defaults.rate) or '', throttled_count, next_ms or '' }
+  return { limits.concurrency or '', valid_rate(limits.rate) or '', throttled_count, next_ms or '' }
 end
 
 local function describe_lane(group)
-  local concurrency = try_read('HGET', base .. 'glimit', group)
-  local rate = try_read('HGET', base .. 'grate', group)
+  local concurrency = read_key('HGET', base .. 'glimit', group)
+  local rate = read_key('HGET', base .. 'grate', group)
   if rate and not valid_rate(rate) then
     rate = 'unlimited' -- Any stored value overrides the default rate.
   end
-  local lane, limits = { group = group }, load_lane_limits(base, now)
-  if limits then
-    limits.apply(lane) -- Sets `lane.throttle`.
-  end
-  return build_entry(valid_concurrency(concurrency), rate, lane.throttle, base .. 'gpaused_by', group)
+  local throttle = limits and limits.read_throttle(group)
+  return build_entry(valid_concurrency(concurrency), rate, throttle, base .. 'gpaused_by', group)
 end
 
 local lanes = {}

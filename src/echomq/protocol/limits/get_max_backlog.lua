@@ -7,17 +7,14 @@
 --   {group}   lane name
 -- Reply:
 --   `[max, lane_max, limit, ...]`: the stored values, or empty where there is none
---
--- A key of the wrong type has no limits, as for an enqueue.
---@use try_read
---@use read_fields
+--@use read_key
 
 if #ARGV > 1000 then
   return redis.error_reply('ERR get_max_backlog takes at most 1000 lanes')
 end
-local queue = read_fields(backlog_key, 'max', 'lane_max')
-local own = #ARGV > 0 and try_read('HMGET', gbacklog_key, unpack(ARGV, more_args_at)) or {}
-local values = { queue.max or '', queue.lane_max or '' }
+local max, lane_max = unpack(read_key('HMGET', backlog_key, 'max', 'lane_max'))
+local own = #ARGV > 0 and read_key('HMGET', gbacklog_key, unpack(ARGV, more_args_at)) or {}
+local values = { max or '', lane_max or '' }
 for i = 1, #ARGV do
   values[i + 2] = own[i] or ''
 end

@@ -19,7 +19,6 @@
 --@use parse_counter
 --@use format_int
 --@use now_ms
---@use or_raise
 --@use call_in_chunks
 --@use store_limit
 --@use load_lane
@@ -28,7 +27,7 @@
 --@use mark_lane_limits
 --@use estimate_claimable
 --@use push_wakeups
---@use read_fields
+--@use read_key
 
 local call, base, now = redis.call, base_key, now_ms()
 local duration = parse_int('duration_ms', duration_ms, 0, 31536000000)
@@ -49,11 +48,11 @@ local function save_duration(until_ms)
   end
 end
 
-call('GET', base .. 'pause:' .. (group or '')) -- type check
+read_key('GET', base .. 'pause:' .. (group or ''))
 if not group or group == '' then
-  local settings = or_raise(read_fields(meta_key, 'paused_until', 'paused'))
-  local until_ms = extend_pause(settings.paused_until and parse_counter(settings.paused_until))
-  local resumes = duration == 0 and settings.paused_until and not settings.paused
+  local paused_until, is_paused = unpack(read_key('HMGET', meta_key, 'paused_until', 'paused'))
+  local until_ms = extend_pause(paused_until and parse_counter(paused_until))
+  local resumes = duration == 0 and paused_until and not is_paused
   local waiting = resumes and estimate_claimable(base) or 0
   store_limit(meta_key, 'paused_until', duration > 0 and format_int(until_ms) or '')
   store_limit(meta_key, 'paused_by', cause_of(until_ms))
@@ -63,12 +62,12 @@ if not group or group == '' then
 end
 
 local pauses_key, causes_key = base .. 'gpauses', base .. 'gpaused_by'
-local lane = or_raise(load_lane(base, group))
+local lane = load_lane(base, group)
+check_limit_keys(base, group)
 local stored = call('ZSCORE', pauses_key, group)
 local until_ms = extend_pause(stored and tonumber(stored))
 local to_remove = call('ZRANGE', pauses_key, '-inf', now, 'BYSCORE', 'LIMIT', 0, 100)
-call('ZCARD', base .. 'throttled') -- type check
-call('HLEN', causes_key) -- type check
+read_key('HLEN', causes_key)
 
 -- HDEL first: it is allowed at maxmemory, and so is every write after the first.
 call_in_chunks('HDEL', causes_key, to_remove)

@@ -11,23 +11,23 @@
 --
 -- A *throttled* lane has left the ring until its limits allow another job. After `set_limits` has changed the defaults,
 -- that may be earlier, so the client repeats this call until all lanes are checked. The pass follows the `lanes`
--- registry, whose order does not change. The field `recheck` of `gdefaults` holds the last name examined. Corrupt lanes
--- are skipped.
+-- registry, whose order does not change. The field `recheck` of `gdefaults` holds the last name examined.
 --@use parse_limit
 --@use range_after
 --@use load_lane
 --@use flush_lanes
 --@use mark_lane_limits
+--@use read_key
 
 local call, base, defaults_key = redis.call, base_key, base_key .. 'gdefaults'
 local max_count = parse_limit('limit', limit, 1000)
-local after = call('HGET', defaults_key, 'recheck')
+local after = read_key('HGET', defaults_key, 'recheck')
 if not after then
   return 0
 end
-call('HLEN', base .. 'glimit') -- type check
-local groups = call('ZRANGE', base .. 'lanes', range_after(after), '+', 'BYLEX', 'LIMIT', 0, max_count)
-for i, score in ipairs(#groups > 0 and call('ZMSCORE', base .. 'throttled', unpack(groups)) or {}) do
+read_key('HLEN', base .. 'glimit')
+local groups = read_key('ZRANGE', base .. 'lanes', range_after(after), '+', 'BYLEX', 'LIMIT', 0, max_count)
+for i, score in ipairs(#groups > 0 and read_key('ZMSCORE', base .. 'throttled', unpack(groups)) or {}) do
   if score then
     -- flush_lanes applies the current limits to every lane that has been loaded.
     load_lane(base, groups[i])

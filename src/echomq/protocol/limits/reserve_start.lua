@@ -21,23 +21,22 @@
 --@use load_throttle
 --@use load_lane_limits
 --@use return_permit
+--@use read_key
 
 local held, now = parse_int('held_ms', held_ms, 0), now_ms()
 local job, status, rejection = load_attempt(job_key, token, 'group')
 if not job then
   return status == 'broken' and rejection or 0
 end
-local lane = { group = job.group }
-if load_lane_limits(base_key, now) and lane.group then
-  lane_limits.apply(lane)
-end
-local queue_throttle = load_throttle(base_key .. 'bucket', redis.call('HGET', meta_key, 'rate'), nil, now)
+local lane_limits = load_lane_limits(base_key, now)
+local lane_throttle = lane_limits and job.group and lane_limits.read_throttle(job.group) or nil
+local queue_throttle = load_throttle(base_key .. 'bucket', read_key('HGET', meta_key, 'rate'), nil, now)
 if not queue_throttle and not (lane_limits and (lane_limits.rate or redis.call('EXISTS', base_key .. 'grate') > 0)) then
   return false
 end
 
 local wait_ms = 0
-for _, throttle in pairs({ queue_throttle, lane.throttle }) do
+for _, throttle in pairs({ queue_throttle, lane_throttle }) do
   if throttle.rate then
     return_permit(throttle, held)
     wait_ms = math.max(wait_ms, (throttle.refill_at() or now) - now)

@@ -13,7 +13,6 @@
 --@use format_int
 --@use parse_rate
 --@use store_limit
---@use or_raise
 --@use load_lane
 --@use reload_lane_limits
 --@use flush_lanes
@@ -26,9 +25,8 @@ end
 if concurrency ~= 'keep' and concurrency ~= '' then
   concurrency = format_int(parse_int('concurrency', concurrency, 1, 999999999999999))
 end
-local lane = or_raise(load_lane(base, group))
-redis.call('HLEN', base .. 'grate') -- type check
-redis.call('ZCARD', base .. 'throttled') -- type check
+local lane = load_lane(base, group)
+check_limit_keys(base, group)
 
 redis.call('HDEL', base .. 'glimit', '') -- A deletion first, so that this works at maxmemory.
 store_limit(base .. 'grate', group, rate)

@@ -21,7 +21,7 @@
 --@use mark_lane_limits
 --@use estimate_claimable
 --@use push_wakeups
---@use read_fields
+--@use read_key
 
 local base, defaults_key = base_key, base_key .. 'gdefaults'
 parse_rate('rate', rate)
@@ -29,17 +29,17 @@ parse_rate('lane_rate', lane_rate)
 if lane_concurrency ~= 'keep' and lane_concurrency ~= '' then
   lane_concurrency = format_int(parse_int('lane_concurrency', lane_concurrency, 1, 999999999999999))
 end
-local settings = or_raise(read_fields(meta_key, 'rate', 'paused'))
-local defaults = or_raise(read_fields(defaults_key, 'rate', 'concurrency', 'recheck'))
-local has_throttled = redis.call('ZCARD', base .. 'throttled') > 0
-redis.call('HLEN', base .. 'glimit') -- type check
+local old_rate, is_paused = unpack(read_key('HMGET', meta_key, 'rate', 'paused'))
+local old_lane_rate, old_concurrency, recheck =
+  unpack(read_key('HMGET', defaults_key, 'rate', 'concurrency', 'recheck'))
+local has_throttled = read_key('ZCARD', base .. 'throttled') > 0
+read_key('HLEN', base .. 'glimit')
 
 local function differs(value, stored)
   return value ~= 'keep' and value ~= (stored or '')
 end
-local waiting = differs(rate, settings.rate) and not settings.paused and estimate_claimable(base) or 0
-local restarts = has_throttled
-  and (differs(lane_rate, defaults.rate) or differs(lane_concurrency, defaults.concurrency))
+local waiting = differs(rate, old_rate) and not is_paused and estimate_claimable(base) or 0
+local restarts = has_throttled and (differs(lane_rate, old_lane_rate) or differs(lane_concurrency, old_concurrency))
 
 redis.call('HDEL', base .. 'glimit', '') -- A deletion first, so that this works at maxmemory.
 store_limit(meta_key, 'rate', rate)
@@ -50,4 +50,4 @@ if restarts then
 end
 mark_lane_limits(base)
 push_wakeups(base, 0, waiting)
-return (restarts or defaults.recheck) and 1 or 0
+return (restarts or recheck) and 1 or 0

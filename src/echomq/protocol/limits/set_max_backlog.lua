@@ -15,6 +15,7 @@
 -- check. Its field `overrides` keeps it in existence while lanes have their own limits. HDEL comes first so that this
 -- works at maxmemory.
 --@use parse_int
+--@use read_key
 
 if scope ~= 'max' and scope ~= 'lane_max' and (scope ~= 'lane' or not group or group == '') then
   return redis.error_reply('ERR scope must be max, lane_max, or lane with a group')
@@ -23,7 +24,8 @@ local value = most
 if most ~= '' and most ~= 'unlimited' then
   value = string.format('%.0f', parse_int('most', most, 1, 999999999999999))
 end
-redis.call('HLEN', gbacklog_key) -- type check
+read_key('HLEN', backlog_key)
+read_key('HLEN', gbacklog_key)
 local key, field = backlog_key, scope
 if scope == 'lane' then
   key, field = gbacklog_key, group

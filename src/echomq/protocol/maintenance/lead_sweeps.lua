@@ -13,9 +13,10 @@
 -- only saves work, and it does no harm if the server evicts the key.
 --@use parse_int
 --@use format_int
+--@use read_key
 
 local ttl = parse_int('ttl_ms', ttl_ms, 0, 3600000)
-if (redis.call('GET', leader_key) or id) ~= id then
+if (read_key('GET', leader_key) or id) ~= id then
   if ttl > 0 then -- If the clock has gone back, a dead leader's term would last that much longer.
     redis.call('PEXPIRE', leader_key, format_int(ttl), 'LT')
   end

@@ -9,26 +9,24 @@
 -- Reply:
 --   `count`: due ids; call again if it equals the limit
 --
--- Ghosts are dropped. Jobs with a corrupt row or lane are dead-lettered. A unique job may have a *predecessor*, an
+-- Ghosts are dropped. Jobs with a corrupt row are dead-lettered. A unique job may have a *predecessor*, an
 -- unfinished job that had the same key. It stays scheduled while that is in progress, and replaces (supersedes) one
 -- that is only waiting; see [unique jobs](unique.md#following).
 --@use is_wrong_type
 --@use parse_limit
 --@use now_ms
---@use load_lane
---@use mark_corrupt
 --@use call_in_chunks
---@use supersede
 --@use flush_lanes
 --@use find_predecessor
 --@use make_many_ready
 --@use format_int
+--@use read_key
 
-local call, pcall = redis.call, redis.pcall
+local call = redis.call
 local max_count = parse_limit('limit', limit, 100)
 local row_prefix = base .. 'job:'
 local now = now_ms()
-local due = call('ZRANGE', schedule_key, '-inf', now, 'BYSCORE', 'LIMIT', 0, max_count)
+local due = read_key('ZRANGE', schedule_key, '-inf', now, 'BYSCORE', 'LIMIT', 0, max_count)
 if #due == 0 then
   return 0
 end
@@ -36,10 +34,10 @@ end
 local jobs, corrupt, groups, seen_groups, is_superseded = {}, {}, {}, {}, {}
 for _, id in ipairs(due) do
   local key = row_prefix .. id
-  local row = pcall('HMGET', key, 'attempts', 'group', 'priority', 'wait')
+  local row = redis.pcall('HMGET', key, 'attempts', 'group', 'priority', 'wait')
   local attempts, group, priority, wait = unpack(row)
   if row.err and is_wrong_type(row) then
-    corrupt[#corrupt + 1] = { id = id }
+    corrupt[#corrupt + 1] = id
   elseif attempts then
     local job = { id = id, key = key, attempts = attempts, group = group, priority = priority, wait = wait }
     jobs[#jobs + 1] = job
@@ -47,28 +45,33 @@ for _, id in ipairs(due) do
       job.predecessor, job.recheck_ms = find_predecessor(base, job)
     end
     if job.predecessor and not job.recheck_ms then
-      is_superseded[job.predecessor] = pcall('HGET', row_prefix .. job.predecessor, 'state') == 'scheduled'
+      is_superseded[job.predecessor] = redis.pcall('HGET', row_prefix .. job.predecessor, 'state') == 'scheduled'
     end
     if group and not seen_groups[group] then
       seen_groups[group], groups[#groups + 1] = true, group
     end
   end
 end
-preload_lanes(base, groups)
 
 local ready, has_flat = {}, false
 for _, job in ipairs(jobs) do
   if not (job.recheck_ms or is_superseded[job.id]) then
-    job.lane = job.group and load_lane(base, job.group)
-    local list = job.lane and job.lane.corruption and corrupt or ready
-    list[#list + 1], has_flat = job, has_flat or not job.group
+    ready[#ready + 1], has_flat = job, has_flat or not job.group
+  end
+end
+if #groups > 0 then
+  --@use load_lane
+  local batch = { groups = groups }
+  for _, job in ipairs(ready) do
+    job.lane = job.group and load_lane(base, job.group, batch)
   end
 end
 if has_flat then
-  call('ZCARD', pending_key) -- type check
+  load_wake_length(base)
+  read_key('ZCARD', pending_key)
 end
 if #corrupt > 0 then
-  call('ZCARD', base .. 'dead') -- type check
+  read_key('ZCARD', base .. 'dead')
 end
 
 -- ZREM first: it is allowed at maxmemory, and so is every write after the first.
@@ -79,16 +82,13 @@ for _, job in ipairs(jobs) do
     --@use format_delay
     call('HSET', job.key, 'delays', format_delay(job.recheck_ms, now + job.recheck_ms))
   elseif job.predecessor then
+    --@use supersede
     supersede(base, job.predecessor, job.id)
   end
 end
 make_many_ready(base, ready, format_int(now))
-for _, job in ipairs(corrupt) do
-  if job.lane then
-    mark_corrupt(job.key, job.lane.corruption, now)
-  else
-    call('ZADD', base .. 'dead', 0, job.id) -- Its row cannot be written.
-  end
+for _, id in ipairs(corrupt) do
+  call('ZADD', base .. 'dead', 0, id) -- Its row cannot be written.
 end
 flush_lanes(base)
 return #due

@@ -26,6 +26,7 @@
 --@use call_in_chunks
 --@use prune_cancelled
 --@use is_moving_job
+--@use read_key
 
 local max_count = parse_limit('limit', limit, 100)
 local default_age = parse_int('age_ms', age_ms, 0)
@@ -35,7 +36,7 @@ if is_check_outdated(checked_ms, now) then
 end
 local cutoff = now - (read_failed_period(base_key) or default_age)
 local row_prefix = base_key .. 'job:'
-local ids = redis.call('ZRANGE', dead_key, range_after(after), '+', 'BYLEX', 'LIMIT', 0, max_count)
+local ids = read_key('ZRANGE', dead_key, range_after(after), '+', 'BYLEX', 'LIMIT', 0, max_count)
 local next_after = #ids == max_count and ids[max_count] or ''
 local old = {}
 for i = 1, #ids do

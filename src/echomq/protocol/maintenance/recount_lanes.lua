@@ -8,7 +8,7 @@
 -- Reply:
 --   `["recounted", [[group, stored, actual], ...]]`: the wrong counts; call again until there are none
 --   `["skipped"]`: too many jobs are active
---   `WRONGTYPE`: `active` has the wrong type
+--   `WRONGTYPE`: `active` or a key of a lane to correct has the wrong type
 --
 -- Base clients leave `gactive` wrong when they delay, remove or reprocess a job in a lane. All active jobs are read in
 -- one call, because a count taken in batches would miss concurrent claims. The work does not depend on the number of
@@ -16,6 +16,7 @@
 --@use parse_int
 --@use parse_counter
 --@use try_read
+--@use read_key
 
 local call, base, counts_key = redis.call, base_key, base_key .. 'gactive'
 local MAX_CORRECTIONS = 500
@@ -26,7 +27,7 @@ if
 then
   return { 'recounted', {} }
 end
-local running = call('ZCARD', base .. 'active')
+local running = read_key('ZCARD', base .. 'active')
 if running > max_jobs then
   return { 'skipped' }
 end
@@ -72,14 +73,14 @@ if #wrong > 0 and dry_run ~= '1' then
   --@use flush_lanes
   -- load_lane infers a lane's place from the wrong count, so look it up if the ring is short. On a long ring, a lane
   -- can enter twice, which the next claim corrects.
-  local ring, is_on_ring = try_read('LRANGE', base .. 'ring', 0, 999) or {}, {}
+  local ring, is_on_ring = read_key('LRANGE', base .. 'ring', 0, 999), {}
   for i = 1, #ring do
     is_on_ring[ring[i]] = true
   end
   for _, group in ipairs(wrong_groups) do
     local lane = load_lane(base, group)
     lane.on_ring = is_on_ring[group] or (#ring == 1000 and lane.on_ring)
-    lane.registered = try_read('ZSCORE', base .. 'lanes', group) and true or false
+    lane.registered = call('ZSCORE', base .. 'lanes', group) ~= false
     lane.in_flight, lane.dirty = actual[group], true
   end
   call('HDEL', counts_key, unpack(wrong_groups)) -- A deletion first lets the other writes succeed at maxmemory.

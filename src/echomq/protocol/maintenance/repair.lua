@@ -12,11 +12,13 @@
 -- and jobs in corrupt lanes are skipped. The ring and the `lanes` registry are corrected for every lane in the batch.
 --@use read_fields
 --@use parse_limit
---@use load_lane
 --@use make_ready
 --@use prefix_pattern
 --@use parse_cursor
 --@use flush_lanes
+--@use read_key
+--@use try_load_lane
+--@use try_read
 
 local call = redis.call
 local max_count = parse_limit('budget', budget, 1000)
@@ -27,7 +29,7 @@ local batch =
   call('SCAN', parse_cursor(cursor), 'MATCH', prefix_pattern(row_prefix), 'COUNT', max_count, 'TYPE', 'hash')
 local orphans = {}
 for i = 1, 4 do
-  call('ZCARD', sets[i]) -- type check
+  read_key('ZCARD', sets[i])
 end
 
 local function is_in_a_set(id, lane)
@@ -36,7 +38,7 @@ local function is_in_a_set(id, lane)
       return true
     end
   end
-  return lane and (lane.corruption or call('ZSCORE', lane.key, id))
+  return lane and call('ZSCORE', lane.key, id)
 end
 
 local seen = {}
@@ -46,31 +48,28 @@ for _, key in ipairs(batch[2]) do
   if not seen[id] and not string.find(id, ':', 1, true) then
     seen[id] = true
     local row = read_fields(key, 'attempts', 'state', 'group')
-    local group, lane = row.attempts and row.group or nil, nil
-    if group then
-      lane = load_lane(base, group)
-    end
-    if row.attempts and row.state ~= 'awaiting_children' and not is_in_a_set(id, lane) then
+    local group = row.attempts and row.group or nil
+    local lane = group and try_load_lane(base, group)
+    local has_ready_set = lane or not group
+    if row.attempts and has_ready_set and row.state ~= 'awaiting_children' and not is_in_a_set(id, lane) then
       orphans[#orphans + 1] = { id = id, key = key, dead = row.state == 'dead', group = group, lane = lane }
     end
   end
 end
 
 -- Replace the inferred ring and registry membership with the actual one. flush_lanes writes the difference.
-local ring_counts, duplicates = {}, {}
-if #loaded_lanes > 0 and not ring_err then
+local lanes, ring_counts, duplicates = list_tracked_lanes(), {}, {}
+if #lanes > 0 then
   for _, group in ipairs(call('LRANGE', base .. 'ring', 0, -1)) do
     ring_counts[group] = (ring_counts[group] or 0) + 1
   end
 end
-for _, lane in ipairs(loaded_lanes) do
-  if not lane.corruption then
-    local times = ring_counts[lane.group] or 0
-    lane.on_ring = times > 0
-    lane.registered = call('ZSCORE', base .. 'lanes', lane.group) ~= false
-    if times > 1 then
-      duplicates[#duplicates + 1] = { group = lane.group, times = times }
-    end
+for _, lane in ipairs(lanes) do
+  local times = ring_counts[lane.group] or 0
+  lane.on_ring = times > 0
+  lane.registered = call('ZSCORE', base .. 'lanes', lane.group) ~= false
+  if times > 1 then
+    duplicates[#duplicates + 1] = { group = lane.group, times = times }
   end
 end
 
@@ -86,5 +85,7 @@ for i, job in ipairs(orphans) do
     make_ready(base, job.id, job.key, job.group, job.lane)
   end
 end
-flush_lanes(base)
+if try_read('LLEN', base .. 'wake') then -- Otherwise no lane has been loaded, and no worker can be woken.
+  flush_lanes(base)
+end
 return { 'repaired', batch[1], ids }

@@ -55,7 +55,7 @@ elseif call('HLEN', job_key) > 0 then
   return redis.error_reply('ERR another job has the id ' .. id)
 end
 check_sets(base)
-local lane = group ~= '' and or_raise(load_lane(base, group)) or nil
+local lane = group ~= '' and load_lane(base, group) or nil
 
 call('SET', receipt_key, receipt .. suffix)
 delete_at(receipt_key, now_ms() + 2592000000)

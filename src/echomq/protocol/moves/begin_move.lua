@@ -93,7 +93,7 @@ elseif is_moving_job(job) then
 end
 check_sets(base)
 call('ZCARD', base .. 'moves') -- type check
-local lane = job.group and or_raise(load_lane(base, job.group))
+local lane = job.group and load_lane(base, job.group)
 local due = call('ZSCORE', state == 'pending' and lane and lane.key or base .. SETS[state], id)
 if not due then
   return 'left_state'

@@ -22,7 +22,7 @@
 -- A *tick* is a time at which the schedule is due, and an *occurrence* is its job. Any worker may call this after
 -- `due_schedules`. The script computes the ticks of an interval, but has no time zone data for those of cron.
 --
--- The outcome is "enqueued", "duplicate", "overlap" or "dead". The compare-and-set on due_ms fires each tick only once.
+-- The outcome is "enqueued", "duplicate" or "overlap". The compare-and-set on due_ms fires each tick only once.
 --@use or_raise
 --@use parse_int
 --@use now_ms
@@ -106,10 +106,7 @@ local function is_unfinished(id)
 end
 
 local group = record.group
-local lane, corruption
-if group then
-  lane, corruption = load_lane(base_key, group)
-end
+local lane = group and load_lane(base_key, group)
 local entries, jobs, taken = {}, {}, {}
 local overlaps = record.overlap == 'skip' and record.last_id and is_unfinished(record.last_id)
 local holder
@@ -121,7 +118,7 @@ if record.did then
 end
 for i = 1, #ticks do
   local id = ARGV[more_args_at + (i - 1) * 2]
-  local job_key, outcome = base_key .. 'job:' .. id, corruption and 'dead' or 'enqueued'
+  local job_key, outcome = base_key .. 'job:' .. id, 'enqueued'
   local reply, fields = check_new_job(job_key, id)
   if type(reply) == 'table' and string.sub(reply.err, 1, 7) == 'EMQKIND' then
     return reply
@@ -132,18 +129,16 @@ for i = 1, #ticks do
   else
     taken[id] = true
     jobs[#jobs + 1] = { id = id, key = job_key, fields = fields, tick = ticks[i] }
-    overlaps = (record.overlap == 'skip' or record.did) and not corruption
+    overlaps = record.overlap == 'skip' or record.did
   end
   entries[i] = { id, format_int(ticks[i]), outcome }
 end
-if corruption and #jobs > 0 then
-  call('ZCARD', base_key .. 'dead') -- type check
-elseif not group and #jobs > 0 then
+if not group and #jobs > 0 then
   load_destination(base_key)
 end
 
 -- Write.
-enqueue_occurrences(base_key, name, record, lane, corruption, jobs, now)
+enqueue_occurrences(base_key, name, record, lane, jobs, now)
 call('ZADD', schedules_key, format_int(next_run), name)
 if holder and #ticks > 0 then
   hasten_holder(base_key, holder, now)

@@ -133,8 +133,6 @@ class OccurrenceOutcome(StrEnum):
     """The job id was already in use."""
     OVERLAP = "overlap"
     """No job was enqueued, because the previous occurrence has not finished, or a job holds the unique key."""
-    DEAD = "dead"
-    """The job was dead-lettered because its lane is corrupt. Reprocess it after repairing the lane."""
 
 
 class Occurrence(Struct, frozen=True):

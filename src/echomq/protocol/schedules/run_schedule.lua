@@ -52,15 +52,7 @@ if record.did then
 end
 local lane = load_destination(base_key, record.group)
 
-enqueue_occurrences(
-  base_key,
-  name,
-  record,
-  lane,
-  nil,
-  { { id = id, key = job_key, fields = fields, tick = tick_ms } },
-  now
-)
+enqueue_occurrences(base_key, name, record, lane, { { id = id, key = job_key, fields = fields, tick = tick_ms } }, now)
 if not tick or tick == '' then -- It must not share its idempotency keys with another run in this millisecond.
   redis.call('HSET', job_key, 'manual', '1')
 end

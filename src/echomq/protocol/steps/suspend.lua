@@ -26,7 +26,6 @@
 -- `last_error` is cleared unless a step waits for its retry.
 --@use load_open_attempt
 --@use stale_error
---@use or_raise
 --@use parse_int
 --@use parse_counter
 --@use bad_counter_message
@@ -65,7 +64,7 @@ for workflow_id in string.gmatch(detail, '\n#([^\n]+)') do
   has_news = has_news or not try_read('ZSCORE', base .. 'workflows', 'running:' .. workflow_id)
 end
 local lane = load_destination(base, group)
-or_raise(nil, load_concurrency(base, active_key))
+load_concurrency(base, active_key)
 call('ZCARD', schedule_key) -- type check
 
 -- end_lease only writes if it finds the job, so it is both the last check and the first write.

@@ -80,16 +80,15 @@ async def test_skipped_ticks_are_counted_and_logged(caplog: pytest.LogCaptureFix
     outcomes = [
         OccurrenceOutcome.OVERLAP,
         OccurrenceOutcome.DUPLICATE,
-        OccurrenceOutcome.DEAD,
         OccurrenceOutcome.ENQUEUED,
     ]
     with caplog.at_level(logging.INFO, "echomq.worker"):
         await harness.step(
             FireDueResult((fired("nightly", *outcomes, dropped=4),), more=False, now_ms=0, next_at_ms=None)
         )
-    assert (harness.stats.fired, harness.stats.skipped) == (2, 6)
+    assert (harness.stats.fired, harness.stats.skipped) == (1, 6)
     levels = [(record.levelname, record.getMessage()) for record in caplog.records]
-    assert [level for level, _ in levels] == ["INFO", "ERROR", "ERROR", "WARNING"]
+    assert [level for level, _ in levels] == ["INFO", "ERROR", "WARNING"]
     assert all("Queue q: schedule nightly " in text for _, text in levels)
     assert "skipped tick 1970-01-01 00:00:0" in levels[0][1]
     assert levels[-1][1].endswith("skipped 4 missed ticks")

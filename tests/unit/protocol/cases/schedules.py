@@ -165,10 +165,10 @@ CASES: tuple[CallCase, ...] = (
             ScheduleFired("n", (Occurrence(JOB, 10), Occurrence(OTHER_JOB, 11, OccurrenceOutcome.OVERLAP)), 3, 12),
         ),
         (
-            [b"fired", b"12", b"0", [[JOB, b"10", b"dead"], [OTHER_JOB, b"11", b"duplicate"]]],
+            [b"fired", b"12", b"0", [[JOB, b"10", b"enqueued"], [OTHER_JOB, b"11", b"duplicate"]]],
             ScheduleFired(
                 "n",
-                (Occurrence(JOB, 10, OccurrenceOutcome.DEAD), Occurrence(OTHER_JOB, 11, OccurrenceOutcome.DUPLICATE)),
+                (Occurrence(JOB, 10), Occurrence(OTHER_JOB, 11, OccurrenceOutcome.DUPLICATE)),
                 0,
                 12,
             ),

@@ -13,7 +13,6 @@ It also parks at the durability level "replicated", where only the connection th
 """
 
 import asyncio
-import logging
 from collections.abc import Sequence
 from contextlib import suppress
 from enum import Enum, auto
@@ -146,7 +145,6 @@ class Fetcher(Service):
         max_ms = min(max(1, options.poll_interval_ms // 2), _MAX_BACKOFF_MS)
         self._stall_backoff = ExponentialBackoff(context.rng, initial_ms=20, max_ms=max_ms, immediate_retries=3)
         self._error_backoff = ExponentialBackoff(context.rng, initial_ms=50, max_ms=MAX_OUTAGE_BACKOFF_MS)
-        self._corrupt_lane_throttle = LogThrottle()
         self._error_throttle = LogThrottle()
 
         self._state = _State.FETCHING
@@ -436,7 +434,7 @@ class Fetcher(Service):
             await asyncio.sleep(0)  # the next fetch is not urgent, so let the handlers start first
         if not self.status.is_idle:
             if not (verdict.jobs or verdict.corrupt):
-                await self._handle_corrupt_lanes()
+                await self._back_off_if_stalled()
             self._skip_batching = len(verdict.jobs) < request.size  # The claim was cut short, so ask for the rest.
             return None
 
@@ -479,11 +477,7 @@ class Fetcher(Service):
             self._stats.corrupt += len(verdict.corrupt)
             LOG.error("Queue %s: dead-lettered corrupt jobs: %s", self._name, ", ".join(map(str, verdict.corrupt)))
         if self._stall_backoff.failures and (verdict.jobs or verdict.corrupt or not (verdict.more or verdict.due)):
-            self._reset_stall()
-
-    def _reset_stall(self) -> None:
-        self._stall_backoff.reset()
-        self._corrupt_lane_throttle.reset()
+            self._stall_backoff.reset()
 
     def _deliver(self, verdict: Taken, request: _FetchRequest) -> None:
         # The local deadline must not be later than the server's.
@@ -509,19 +503,16 @@ class Fetcher(Service):
 
     async def _maintain(self) -> _IdleWait | None:
         if await self._maintenance.catch_up():
-            self._reset_stall()
+            self._stall_backoff.reset()
         elif delay_ms := self._stall_backoff.next_delay_ms():
             # Something is due but cannot be moved. It hides later due times, so periodic maintenance has to resume.
             self.status.is_idle = False
             return _IdleWait(delay_ms, park_only=True)
         return None
 
-    async def _handle_corrupt_lanes(self) -> None:
-        """Back off if the server repeatedly reports pending jobs without returning any."""
+    async def _back_off_if_stalled(self) -> None:
+        """Wait if the server keeps reporting more jobs without returning any, as it does while it drops ghosts."""
         if delay_ms := self._stall_backoff.next_delay_ms():
-            self._stats.errors += 1
-            level = logging.ERROR if self._corrupt_lane_throttle.should_log() else logging.DEBUG
-            LOG.log(level, "Queue %s: cannot claim pending jobs because their lane keys are corrupt", self._name)
             self._cancel_reservation()
             # Parking would spin: the server pushes the unused wake-up again, and this worker would receive it.
             await self._back_off(delay_ms)

@@ -257,7 +257,7 @@ def _check_workers(facts: QueueFacts) -> Iterator[HealthFinding]:
 def _check_deferrals(facts: QueueFacts) -> Iterator[HealthFinding]:
     if (key := facts.backlog.corrupt_key) is not None:
         hint = "Another application may have overwritten it. Delete the key, and enqueue the lane's jobs again."
-        yield _problem("lane_corrupt", f"Workers skip a lane, because its key {key!r} has the wrong type.", hint)
+        yield _problem("lane_corrupt", f"Workers cannot fetch, because the lane {key!r} has the wrong type.", hint)
     for deferred, job in facts.deferred:
         task, cause, is_problem = deferred.task, deferred.cause, is_stuck(deferred, job, facts.workers or ())
         subject, cure = f"Jobs of {task or 'the queue'}", cause.describe_cure(task)

@@ -5,6 +5,7 @@
 --@use check_token
 --@use parse_int
 --@use format_int
+--@use read_key
 local function complete_jobs(name, base, active_key, jobs_at)
   local call, args = redis.call, ARGV
   local count = (#args - jobs_at + 1) / 4
@@ -23,14 +24,13 @@ local function complete_jobs(name, base, active_key, jobs_at)
     claims[i] = claim or false
     has_lanes, has_parents = has_lanes or group, has_parents or parent
   end
-  local leases = count > 0 and call('ZMSCORE', active_key, unpack(ids))
+  local leases = count > 0 and read_key('ZMSCORE', active_key, unpack(ids))
   -- Most queues have none of these keys, so one command rules them all out.
   local existing = call('EXISTS', base .. 'retention', base .. 'meta', unpack(flow_counters))
-  local history_limits = existing > 0 and redis.pcall('HGET', base .. 'retention', 'history')
+  local history_limits = existing > 0 and read_key('HGET', base .. 'retention', 'history')
   local has_settings_or_flows = existing > (history_limits and 1 or 0)
   -- The jobs are simple if all are leased, none has a parent, and the queue has no concurrency limit.
-  local is_simple = not has_parents
-    and not (has_settings_or_flows and redis.pcall('HGET', base .. 'meta', 'concurrency'))
+  local is_simple = not has_parents and not (has_settings_or_flows and read_key('HGET', base .. 'meta', 'concurrency'))
   for i = 1, count do
     is_simple = is_simple and leases[i]
   end
@@ -45,20 +45,20 @@ local function complete_jobs(name, base, active_key, jobs_at)
     check_follow_ups, apply_follow_ups = plan_follow_ups(base, active_key, rows)
   end
 
-  -- `ttls` maps each completed id to the TTL of its result, or to false.
-  local replies, ttls, completed, to_delete, ttl_text, ttl = {}, {}, {}, {}, '', false
+  -- `ttls` maps each completed id to the TTL of its result, which is '0' if none is stored.
+  local replies, ttls, completed, to_delete, ttl_text, ttl = {}, {}, {}, {}, '', '0'
   for i = 1, count do
     local pos = jobs_at + (i - 1) * 4
     local id, token, row, key = ids[i], args[pos + 1], rows[i], keys[i]
     if args[pos + 2] ~= ttl_text then -- Most batches have a single TTL.
       ttl_text = args[pos + 2]
       local ttl_ms = ttl_text == '' and 0 or parse_int('result_ttl_ms', ttl_text, 0)
-      ttl = ttl_ms > 0 and format_int(ttl_ms)
+      ttl = format_int(ttl_ms)
     end
     if row.err then
       --@use is_wrong_type
       replies[i] = is_wrong_type(row) and 'broken'
-    elseif ttls[id] ~= nil then
+    elseif ttls[id] then
       replies[i] = 'gone'
     else
       replies[i] = check_token(row.attempts, claims[i], token)
@@ -69,14 +69,21 @@ local function complete_jobs(name, base, active_key, jobs_at)
       local used = #to_delete
       ttls[id], completed[#completed + 1] = ttl, id
       to_delete[used + 1], to_delete[used + 2], to_delete[used + 3] = key, key .. ':logs', key .. ':lock'
-      to_delete[used + 4], to_delete[used + 5] = key .. ':failed', ttl and key .. ':result' or nil
+      to_delete[used + 4], to_delete[used + 5] = key .. ':failed', ttl ~= '0' and key .. ':result' or nil
     end
   end
   if #completed == 0 then
     return replies, completed
   end
 
-  -- ZREM first: it is allowed at maxmemory, and so is every write after the first.
+  -- Counting first saves a command to check the counter. It fails if the counter is corrupt, or at maxmemory.
+  local metrics_key = base .. 'metrics:completed'
+  local is_counted = type(redis.pcall('HINCRBY', metrics_key, 'count', format_int(#completed))) == 'number'
+  if not is_counted then
+    --@use load_counter
+    load_counter(metrics_key, 'count')
+  end
+  -- ZREM is allowed at maxmemory, and so is every write after the first.
   call('ZREM', active_key, unpack(completed))
   call('DEL', unpack(to_delete))
   local has_flows = has_settings_or_flows and call('EXISTS', unpack(flow_counters)) > 0
@@ -88,11 +95,11 @@ local function complete_jobs(name, base, active_key, jobs_at)
         --@use delete_flow_keys
         delete_flow_keys(keys[i])
       end
-      if not now and (ttls[id] or row.watchers) then
+      if not now and (ttls[id] ~= '0' or row.watchers) then
         --@use now_ms
         now = format_int(now_ms())
       end
-      if ttls[id] then
+      if ttls[id] ~= '0' then
         local result_key = keys[i] .. ':result'
         call('HSET', result_key, 'result', args[pos + 3], 'attempts', row.attempts, 'completed_at', now)
         call('PEXPIRE', result_key, ttls[id])
@@ -105,7 +112,9 @@ local function complete_jobs(name, base, active_key, jobs_at)
       end
     end
   end
-  redis.pcall('HINCRBY', base .. 'metrics:completed', 'count', format_int(#completed)) -- It may be corrupt.
+  if not is_counted then
+    call('HINCRBY', metrics_key, 'count', #completed)
+  end
   if apply_follow_ups then
     apply_follow_ups(replies)
   end

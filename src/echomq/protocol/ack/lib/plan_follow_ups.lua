@@ -4,29 +4,24 @@
 -- status without writing. `apply` performs the writes for the completed jobs, after their rows have been deleted.
 --@use list_groups
 --@use load_concurrency
---@use try_read
 --@use load_lane
 --@use load_parent
 --@use adjust_in_flight
 --@use changes
 --@use flush_lanes
+--@use read_key
 local function plan_follow_ups(base, active_key, rows)
   load_concurrency(base, active_key)
-  preload_lanes(base, list_groups(rows))
+  local batch = { groups = list_groups(rows) }
   -- A job is late if it completes after its lease was reaped, and so is back in its ready set.
   local late_jobs, children = {}, {}
   local function check(id, job_key, row, is_leased, result)
-    local group, lane, parent, corruption = row.group, nil, nil, nil
-    if group then
-      lane, corruption = load_lane(base, group)
+    local group, parent, corruption = row.group, nil, nil
+    local lane = group and load_lane(base, group, batch)
+    if not is_leased and not read_key('ZSCORE', lane and lane.key or base .. 'pending', id) then
+      return 'stale'
     end
-    if not corruption and not is_leased then
-      local is_ready, ready_err = try_read('ZSCORE', lane and lane.key or base .. 'pending', id)
-      if not is_ready then
-        return ready_err and 'broken' or 'stale'
-      end
-    end
-    if not corruption and row.parent then
+    if row.parent then
       parent, corruption = load_parent(base, row.parent, redis.call('HGET', job_key, 'parent_queue'))
     end
     if corruption then

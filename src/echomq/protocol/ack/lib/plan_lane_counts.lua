@@ -3,15 +3,13 @@
 --
 -- Returns a function that takes the jobs' statuses, lowers each lane's count of active jobs in `gactive`, and removes
 -- empty lanes from `lanes`. Returns nil if more may have to change: if any lane has a limit, is paused or is
--- alternating retries with new jobs (`fresh_next`), or if a key is corrupt.
+-- alternating retries with new jobs (`fresh_next`), or if a count or a key is not as expected.
 --@use parse_counter
 --@use list_groups
 local function plan_lane_counts(base, rows)
   local call, pcall, groups = redis.call, redis.pcall, list_groups(rows)
   if
     call('EXISTS', base .. 'glimit', base .. 'paused', base .. 'fresh_next') > 0
-    or type(pcall('LLEN', base .. 'ring')) ~= 'number'
-    or type(pcall('LLEN', base .. 'wake')) ~= 'number'
     or type(pcall('ZCARD', base .. 'lanes')) ~= 'number'
   then
     return nil

@@ -1,129 +1,109 @@
 -- claim_turn claims and returns jobs from one lane: the first on the ring that has any to claim. It implements the base
 -- protocol's gclaim, gwclaim and gbclaim. Workers use `take` instead, which serves many lanes at once.
 --
--- `share_of(lane)` is the maximum number of jobs. Stale ring entries are dropped and corrupt lanes move to the tail.
+-- `turn_size(weight)` returns the maximum number of jobs for a lane of that weight. Stale ring entries are dropped.
 -- Reads at most 100 ring entries and 1000 rows.
 --@use claimable_count
---@use load_lanes
---@use call_in_chunks
 --@use now_ms
 --@use adjust_in_flight
 --@use serve_oldest
 --@use lease_jobs
 --@use flush_lanes
---@use try_read
 --@use load_queue_throttle
 --@use plan_reopen
+--@use load_lane_limits
+--@use open_lane
+--@use read_key
+--@use read_ring
 
 -- Check whether a lane belongs on the ring: it has waiting jobs, is not paused and is below its limits.
 local function is_serviceable(lane)
   return claimable_count(lane) > 0
 end
 
--- A read-only iterator over the first `window` entries of the ring: walk_ring creates it and next_lane advances it.
---
--- Lanes are loaded in batches that start at `width` and double. `walk.passed` counts the consumed entries; decrement it
--- to leave an entry on the ring. The `reopened` lanes (see plan_reopen) follow the `stored` entries of the ring.
-local function walk_ring(base, ring_key, window, width, stored, reopened)
-  return {
-    base = base,
-    key = ring_key,
-    window = window,
-    width = width,
-    passed = 0,
-    from = 1,
-    stop = 0,
-    stored = stored,
-    reopened = reopened,
-  }
+-- Add the jobs of one turn to the plan, and return whether the lane had any.
+local function serve_turn(base, cursor, max_count, plan)
+  local lane = cursor.lane
+  cursor.width = math.min(max_count, claimable_count(lane))
+  local served = serve_oldest(base, cursor, cursor.width, plan)
+  if served > 0 then
+    adjust_in_flight(lane, served)
+  end
+  lane.on_ring = is_serviceable(lane)
+  return served > 0
 end
 
-local function next_lane(walk)
-  local passed = walk.passed
-  if passed == walk.window then
-    return nil
-  elseif passed == walk.stop then
-    walk.from, walk.stop = passed + 1, math.min(passed + walk.width, walk.window)
-    local groups = redis.call('LRANGE', walk.key, passed, walk.stop - 1)
-    for i = #groups + 1, walk.stop - passed do
-      groups[i] = walk.reopened[passed + i - walk.stored]
-    end
-    walk.view = load_lanes(walk.base, groups)
-    walk.width = walk.width * 2
-  end
-  walk.passed = passed + 1
-  return lane_at(walk.base, walk.view, passed + 2 - walk.from)
-end
-
--- Update the ring after a claim, given its iterator from walk_ring. Append the lanes that are no longer throttled, pop
--- those that the claim has passed, and append `tail`, the ones among them that get another turn.
-local function rotate_ring(walk, tail)
-  local ring_key, passed, reopened = walk.key, walk.passed, walk.reopened
-  if #reopened > 0 then
-    redis.call('ZREM', walk.base .. 'throttled', unpack(reopened))
-    redis.call('RPUSH', ring_key, unpack(reopened))
-  end
-  if passed > 0 then
-    redis.call('LPOP', ring_key, passed)
-    call_in_chunks('RPUSH', ring_key, tail)
-  end
-end
-
--- Choose the jobs without writing. Returns the names to push back onto the ring, and the lanes that were examined.
-local function plan_turn(base, walk, plan, share_of)
-  local tail, visited = {}, {}
-  while #plan.jobs == 0 and plan.reads > 0 do
-    local lane = next_lane(walk)
-    if not lane then
-      break
-    elseif not lane.visited then
-      visited[#visited + 1] = lane
-      lane.visited = true
-      if lane.corruption then
-        tail[#tail + 1] = lane.group
-      elseif is_serviceable(lane) then
-        local share = math.min(share_of(lane), claimable_count(lane), plan.capacity)
-        lane.width = share
-        local served = serve_oldest(base, lane, share, plan)
-        if served > 0 then
-          adjust_in_flight(lane, served)
-        end
-        lane.on_ring = is_serviceable(lane)
-        if lane.on_ring and served > 0 then
-          tail[#tail + 1] = lane.group
-        elseif lane.on_ring then
-          -- The read budget ran out before a job was found. The next call continues with this lane.
-          walk.passed = walk.passed - 1
+-- Choose the jobs without writing. Returns how many entries leave the head of the ring, and the name of the lane that
+-- moves to its tail for another turn, if there is one.
+local function plan_turn(base, ring, plan, turn_size)
+  local MAX_ENTRIES = 100
+  local length, passed, batch = math.min(ring.stored + #ring.reopened, MAX_ENTRIES), 0, nil
+  while passed < length do
+    -- The first lane usually has a job, so the batches start with one lane and double.
+    local groups = read_ring(ring, passed + 1, math.min(2 * passed + 1, length))
+    batch = read_claim_batch(base, groups, plan.lane_limits, batch)
+    for _, group in ipairs(groups) do
+      passed = passed + 1
+      if not plan.cursors[group] then -- Otherwise the entry is a duplicate.
+        local cursor = open_lane(base, batch, group)
+        plan.cursors[group], plan.visited[#plan.visited + 1] = cursor, cursor
+        if serve_turn(base, cursor, math.min(turn_size(cursor.weight), plan.capacity), plan) then
+          return passed, cursor.lane.on_ring and group
+        elseif plan.reads == 0 then -- The next call continues with this lane, unless it is empty.
+          return cursor.lane.on_ring and passed - 1 or passed
         end
       end
     end
   end
-  return tail, visited
+  return passed
 end
 
-local function claim_turn(base, ring_key, active_key, lease, share_of)
-  local rate, paused_until = unpack(try_read('HMGET', base .. 'meta', 'rate', 'paused_until') or {})
+-- Append the lanes that are no longer throttled to the ring, and then apply the result of plan_turn.
+local function rotate_ring(base, ring, passed, next_tail)
+  if #ring.reopened > 0 then
+    redis.call('ZREM', base .. 'throttled', unpack(ring.reopened))
+    redis.call('RPUSH', ring.key, unpack(ring.reopened))
+  end
+  if passed > 0 then
+    redis.call('LPOP', ring.key, passed)
+  end
+  if next_tail then
+    redis.call('RPUSH', ring.key, next_tail)
+  end
+end
+
+local function claim_turn(base, ring_key, active_key, lease, turn_size)
+  local rate, paused_until = unpack(read_key('HMGET', base .. 'meta', 'rate', 'paused_until'))
   local throttle = load_queue_throttle(base, rate, paused_until)
   local capacity = throttle and math.min(throttle.left, 1000) or 1000
   if capacity == 0 then
     return {}
   end
-  local length = redis.call('LLEN', ring_key)
-  redis.call('ZCARD', active_key) -- type check
-  local plan = { jobs = {}, invalid = {}, reads = 1000, bytes = 0, interleave = false, capacity = capacity }
-  local reopened = plan_reopen(base)
-  local walk = walk_ring(base, ring_key, math.min(length + #reopened, 100), 1, length, reopened)
-  local tail, visited = plan_turn(base, walk, plan, share_of)
-  local apply_cleanup
+  read_key('ZCARD', active_key)
+  local lane_limits = load_lane_limits(base)
+  local ring = { key = ring_key, stored = read_key('LLEN', ring_key), reopened = plan_reopen(base, lane_limits) }
+  local plan = { -- serve_oldest and plan_claim describe these fields.
+    jobs = {},
+    invalid = {},
+    reads = 1000,
+    bytes = 0,
+    interleave = false,
+    capacity = capacity,
+    lane_limits = lane_limits,
+    visited = {},
+    cursors = {},
+  }
+  local passed, next_tail = plan_turn(base, ring, plan, turn_size)
+  local cleanup
   if #plan.invalid > 0 then
     --@use plan_cleanup
-    apply_cleanup = select(3, plan_cleanup(base, plan.invalid))
+    cleanup = plan_cleanup(base, plan)
   end
 
-  for i = 1, #visited do
-    remove_consumed(visited[i])
+  for _, cursor in ipairs(plan.visited) do
+    remove_consumed(cursor)
   end
-  rotate_ring(walk, tail)
+  rotate_ring(base, ring, passed, next_tail)
   if #plan.jobs > 0 then
     lease_jobs(base, active_key, plan.jobs, now_ms() + lease)
   end
@@ -131,9 +111,9 @@ local function claim_turn(base, ring_key, active_key, lease, share_of)
     throttle.spend(#plan.jobs)
     throttle.save()
   end
-  if apply_cleanup then
-    apply_cleanup()
+  if cleanup then
+    cleanup.commit()
   end
-  flush_lanes(base)
+  flush_lanes(base, false, plan.cursors)
   return plan.jobs
 end

@@ -3,6 +3,7 @@
 -- These functions keep them in step: find_arrivals finds the lanes that have entered the ring, and plan_ring_removal
 -- takes lanes off it.
 --@use load_share
+--@use read_ring
 
 -- Return the accounts of the lanes that are on the ring but not yet in the share's line, in order of arrival.
 --
@@ -68,20 +69,12 @@ local function plan_ring_removal(share, ring, leaving)
   local SEARCH_WIDTHS = { 1, 16, 256 }
   local call = redis.call
 
-  local function read(first, last)
-    local names = call('LRANGE', ring.key, first - 1, last - 1)
-    for index = first + #names, last do
-      names[#names + 1] = ring.reopened[index - ring.stored]
-    end
-    return names
-  end
-
   -- A lane has moved toward the head if other transitions have removed entries.
   local function locate(lane)
     local last = math.min((lane.position - share.popped - 1) % COUNTER_RANGE + 1, ring.stored + #ring.reopened)
     for step = 1, last > 0 and #SEARCH_WIDTHS or 0 do
       local first = math.max(last - SEARCH_WIDTHS[step] + 1, 1)
-      for offset, name in ipairs(read(first, last)) do
+      for offset, name in ipairs(read_ring(ring, first, last)) do
         if name == lane.name then
           return first + offset - 1
         end
@@ -92,7 +85,7 @@ local function plan_ring_removal(share, ring, leaving)
     return index and index + 1
   end
 
-  local heads, index_of, indexes, is_removed = read(1, #leaving), {}, {}, {}
+  local heads, index_of, indexes, is_removed = read_ring(ring, 1, #leaving), {}, {}, {}
   for i = 1, #heads do
     index_of[heads[i]] = i
   end

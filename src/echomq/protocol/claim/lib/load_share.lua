@@ -1,5 +1,5 @@
 -- The *share* records how much worker time each lane has used, for as long as jobs have to wait for workers. These
--- functions read it and change it in memory, and save_share writes it. See docs/protocol/claiming.md.
+-- functions read it and change it in memory, and plan_share_writes saves it. See docs/protocol/claiming.md.
 --
 -- Each lane, and the flat set under the empty name, has an *account*:
 --   used        its worker time in microseconds, divided by its weight
@@ -25,8 +25,8 @@
 --   line, head     the listed accounts up to the horizon, in order, and the index of the first that is still waiting
 --   beyond         the other listed accounts. Most are not served by this call, so they are not sorted.
 --@use call_in_chunks
---@use try_read
 --@use format_int
+--@use read_key
 
 local US_PER_MS = 1000
 local COUNTER_RANGE = 1e9 -- Counters wrap around, so that `%d` can format them on a 32-bit server.
@@ -34,10 +34,10 @@ local COUNTER_RANGE = 1e9 -- Counters wrap around, so that `%d` can format them 
 local function load_share(base)
   local FIRST_TICKET = -1e12 -- Tickets count up, and have to stay negative.
   local key, line_key = base .. 'share', base .. 'share:line'
-  local state, length = redis.pcall('HGET', key, '{state}'), redis.pcall('ZCARD', line_key)
+  local state, length = read_key('HGET', key, '{state}'), read_key('ZCARD', line_key)
   local clock, ticket, newcomers, waiting, popped, takes, width =
-    string.match(type(state) == 'string' and state or '', '^(%d+) (%-%d+) (%d+) (%d+) (%d+) (%d+) (%d+)$')
-  local is_new = length == 0 or tonumber(waiting) ~= length -- This includes keys that are lost or corrupt.
+    string.match(state or '', '^(%d+) (%-%d+) (%d+) (%d+) (%d+) (%d+) (%d+)$')
+  local is_new = length == 0 or tonumber(waiting) ~= length -- The share starts again if one of its keys is lost.
   if is_new then
     clock, ticket, newcomers, length, popped, takes, width = 0, FIRST_TICKET, 0, 0, 0, 0, math.huge
   end
@@ -170,16 +170,12 @@ end
 --
 -- An idle lane keeps its account, so that it cannot shed a debt by being empty for a moment. If there are too many,
 -- those that have used the least time are forgotten.
-local function save_idle_lanes(share, idle, arrived)
+local function save_idle_lanes(share, idle, arrived, old_count)
   local MAX_IDLE_LANES = 10000
   local idle_key, max_added = share.idle_key, #idle / 2
-  local count = try_read('ZCARD', idle_key)
-  if not count then
-    redis.call('DEL', idle_key)
-  end
   call_in_chunks('ZREM', idle_key, arrived)
   call_in_chunks('ZADD', idle_key, idle)
-  if count and count + max_added > MAX_IDLE_LANES then
+  if old_count + max_added > MAX_IDLE_LANES then
     local excess = math.min(redis.call('ZCARD', idle_key) - MAX_IDLE_LANES, max_added)
     local forgotten = excess > 0 and redis.call('ZRANGE', idle_key, 0, excess - 1) or {}
     call_in_chunks('ZREM', idle_key, forgotten)
@@ -187,8 +183,8 @@ local function save_idle_lanes(share, idle, arrived)
   end
 end
 
--- Write the changes to a share. The caller has made the script's first write.
-local function save_share(share)
+-- Return a function that writes the changes to a share. Call that after the script's first write.
+local function plan_share_writes(share)
   local FILLER_BYTES = 1040 -- More than servers allow in a compact hash or sorted set.
   local format, changed = string.format, share.changed
   local fields = {
@@ -223,17 +219,21 @@ local function save_share(share)
       end
     end
   end
-  -- A small hash or sorted set is searched from its start for every entry. A long value converts it for good.
-  local filler = share.is_new and string.rep('----------------', FILLER_BYTES / 16)
-  if filler then
-    redis.call('HSET', share.key, '{state}', filler)
-    scores[#scores + 1], scores[#scores + 2] = '0', filler
-    left[#left + 1] = filler
-  end
-  call_in_chunks('HSET', share.key, fields)
-  call_in_chunks('ZADD', share.line_key, scores)
-  call_in_chunks('ZREM', share.line_key, left)
-  if idle[1] or arrived[1] then
-    save_idle_lanes(share, idle, arrived)
+  local idle_count = (idle[1] or arrived[1]) and read_key('ZCARD', share.idle_key)
+
+  return function()
+    -- A small hash or sorted set is searched from its start for every entry. A long value converts it for good.
+    local filler = share.is_new and string.rep('----------------', FILLER_BYTES / 16)
+    if filler then
+      redis.call('HSET', share.key, '{state}', filler)
+      scores[#scores + 1], scores[#scores + 2] = '0', filler
+      left[#left + 1] = filler
+    end
+    call_in_chunks('HSET', share.key, fields)
+    call_in_chunks('ZADD', share.line_key, scores)
+    call_in_chunks('ZREM', share.line_key, left)
+    if idle_count then
+      save_idle_lanes(share, idle, arrived, idle_count)
+    end
   end
 end

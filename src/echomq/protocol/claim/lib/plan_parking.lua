@@ -1,39 +1,40 @@
 -- A worker that has free slots left *parks*: it blocks until a wake-up arrives. Nothing pushes a wake-up when time
 -- alone makes a job claimable, so these functions work out how long the worker may park. They only read.
---@use load_lane_limits
+--@use read_key
 
 -- Return a table with `due_ms`, the next time that a lease expires or a job or schedule is due, and the value of the
 -- key `watch`. Call this before the writes. `will_lease` says that the caller is about to add leases, which count too.
 --
 -- Schedules that are overdue by more than a minute are ignored, so that one that cannot be fired does not make every
--- worker spin. So are schedule keys of the wrong type.
+-- worker spin.
 local function read_timers(base, request, queue, will_lease)
-  local call, now = redis.call, queue.now
-  local due_ms = tonumber(call('ZRANGE', base .. 'active', '0', '0', 'WITHSCORES')[2] or 'inf')
+  local now = queue.now
+  local due_ms = tonumber(read_key('ZRANGE', base .. 'active', '0', '0', 'WITHSCORES')[2] or 'inf')
   if will_lease then
     due_ms = math.min(due_ms, now + request.lease_ms)
   end
   if
     queue.is_plain
-    or call('EXISTS', base .. 'schedule', base .. 'schedules', base .. 'repeat', base .. 'watch') == 0
+    or redis.call('EXISTS', base .. 'schedule', base .. 'schedules', base .. 'repeat', base .. 'watch') == 0
   then
     return { due_ms = due_ms }
   end
-  due_ms = math.min(due_ms, tonumber(call('ZRANGE', base .. 'schedule', '0', '0', 'WITHSCORES')[2] or 'inf'))
+  due_ms = math.min(due_ms, tonumber(read_key('ZRANGE', base .. 'schedule', '0', '0', 'WITHSCORES')[2] or 'inf'))
   for _, name in ipairs({ 'schedules', 'repeat' }) do
-    local found = redis.pcall('ZRANGE', base .. name, now - 60000, 'inf', 'BYSCORE', 'LIMIT', '0', '1', 'WITHSCORES')
+    local found = read_key('ZRANGE', base .. name, now - 60000, 'inf', 'BYSCORE', 'LIMIT', '0', '1', 'WITHSCORES')
     due_ms = math.min(due_ms, tonumber(found[2] or 'inf'))
   end
-  return { due_ms = due_ms, watch = request.timekeeper and call('GET', base .. 'watch') }
+  return { due_ms = due_ms, watch = request.timekeeper and read_key('GET', base .. 'watch') }
 end
 
 -- Return when a rate limit or timed pause next lets a waiting job start, or infinity. Call this after the writes.
--- `throttle` is the queue's. The limits of lanes only matter if the queue itself `has_room`.
-local function find_next_opening(base, throttle, has_room)
+-- The limits of lanes only matter if the queue itself `has_room`.
+local function find_next_opening(base, queue, has_room)
+  local throttle = queue.throttle
   if throttle and throttle.left == 0 then
     local has_waiting_jobs = redis.call('EXISTS', base .. 'pending', base .. 'ring', base .. 'throttled') > 0
     return has_waiting_jobs and throttle.opens_at() or math.huge
-  elseif lane_limits and has_room then
+  elseif queue.lane_limits and has_room then
     return tonumber(redis.call('ZRANGE', base .. 'throttled', 0, 0, 'WITHSCORES')[2] or 'inf')
   end
   return math.huge

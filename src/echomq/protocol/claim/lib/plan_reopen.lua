@@ -1,10 +1,8 @@
 -- Return up to 100 lanes that a rate limit or timed pause took off the ring, and whose wait is over. Call this before
--- loading any lane.
+-- loading any lane. `limits` is the result of load_lane_limits.
 --
 -- A claim treats them as the end of the ring, and moves them there.
---@use load_lane_limits
-local function plan_reopen(base, now)
-  local limits = load_lane_limits(base, now)
+local function plan_reopen(base, limits)
   if not (limits and limits.has_throttled) then
     return {}
   end

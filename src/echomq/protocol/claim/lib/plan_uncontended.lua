@@ -4,6 +4,7 @@
 -- It returns a plan (see take.lua). In any other case, and if it meets a retry or an inconsistency, it returns nil
 -- without having written, and plan_claim chooses. Read that one for the rules.
 --@use load_candidate
+--@use read_key
 
 -- Choose up to `capacity` of `ids`, the front of the flat set.
 local function plan_flat_set(base, ids, capacity)
@@ -24,18 +25,18 @@ local function plan_flat_set(base, ids, capacity)
   return { jobs = jobs, has_backlog = #ids > #jobs, commit = #jobs > 0 and commit }
 end
 
-local function plan_uncontended(base, capacity, is_plain)
-  if not is_plain and redis.call('EXISTS', base .. 'share', base .. 'fresh_next') > 0 then
+local function plan_uncontended(base, capacity, queue)
+  if not queue.is_plain and redis.call('EXISTS', base .. 'share', base .. 'fresh_next') > 0 then
     return nil -- The choice depends on earlier calls.
   end
   -- Each range has one entry more than `capacity`, which shows whether any would be left.
   local last = string.format('%d', capacity)
-  local groups = redis.call('LRANGE', base .. 'ring', '0', last)
+  local groups = read_key('LRANGE', base .. 'ring', '0', last)
   if #groups == 0 then
-    return plan_flat_set(base, redis.call('ZRANGE', base .. 'pending', '0', last), capacity)
-  elseif #groups <= capacity and redis.call('ZCARD', base .. 'pending') == 0 then
+    return plan_flat_set(base, read_key('ZRANGE', base .. 'pending', '0', last), capacity)
+  elseif #groups <= capacity and read_key('ZCARD', base .. 'pending') == 0 then
     --@use plan_whole_ring
-    return plan_whole_ring(base, groups, capacity, is_plain)
+    return plan_whole_ring(base, groups, capacity, queue)
   end
   return nil
 end

@@ -23,55 +23,55 @@ local function is_fresh_id(base, id)
   return (parse_counter(attempts or '0') or 0) <= (parse_counter(unspent or '0') or 0)
 end
 
-local function is_fresh_at(base, lane, i)
-  return is_fresh_id(base, redis.call('ZRANGE', lane.key, i - 1, i - 1)[1])
+local function is_fresh_at(base, cursor, i)
+  return is_fresh_id(base, redis.call('ZRANGE', cursor.lane.key, i - 1, i - 1)[1])
 end
 
-local function start_run_at(lane, i)
-  lane.run_start, lane.run, lane.in_run = i, i, true
+local function start_run_at(cursor, i)
+  cursor.run_start, cursor.run, cursor.in_run = i, i, true
 end
 
-local function find_run(base, lane)
-  local score = redis.call('ZSCORE', lane.key, lane.deferred[1])
-  local low, high = lane.oldest, redis.call('ZCOUNT', lane.key, '-inf', score)
-  lane.last, lane.ended_by = high, nil
-  local near = redis.call('ZRANGE', lane.key, low, math.min(low + 49, high - 1))
+local function find_run(base, cursor)
+  local score = redis.call('ZSCORE', cursor.lane.key, cursor.deferred[1])
+  local low, high = cursor.oldest, redis.call('ZCOUNT', cursor.lane.key, '-inf', score)
+  cursor.last, cursor.ended_by = high, nil
+  local near = redis.call('ZRANGE', cursor.lane.key, low, math.min(low + 49, high - 1))
   for pos = 1, #near do
     if is_fresh_id(base, near[pos]) then
-      return start_run_at(lane, low + pos)
+      return start_run_at(cursor, low + pos)
     end
   end
-  if low + #near == high or not is_fresh_at(base, lane, high) then
+  if low + #near == high or not is_fresh_at(base, cursor, high) then
     return
   end
   while high - low > 1 do
     local middle = math.floor((low + high) / 2)
-    if is_fresh_at(base, lane, middle) then
+    if is_fresh_at(base, cursor, middle) then
       high = middle
     else
       low = middle
     end
   end
-  start_run_at(lane, high)
+  start_run_at(cursor, high)
 end
 
-local function next_in_run(base, lane, plan)
-  if lane.oldest > (lane.last or 0) then
-    find_run(base, lane)
+local function next_in_run(base, cursor, plan)
+  if cursor.oldest > (cursor.last or 0) then
+    find_run(base, cursor)
   end
-  while lane.in_run and plan.reads > 0 do
-    if lane.run > lane.last then
-      lane.in_run = false
+  while cursor.in_run and plan.reads > 0 do
+    if cursor.run > cursor.last then
+      cursor.in_run = false
       return nil
     end
-    local id = id_at(lane, lane.run)
-    local job, fresh, job_bytes = load_candidate(base, id, lane.group, lane.name, plan.invalid)
+    local id = id_at(cursor, cursor.run)
+    local job, fresh, job_bytes = load_candidate(base, id, cursor.lane.group, cursor.name, plan.invalid)
     plan.reads, plan.bytes = plan.reads - 1, plan.bytes + job_bytes
     if job and not fresh then
-      lane.ended_by, lane.in_run = job, false
+      cursor.ended_by, cursor.in_run = job, false
       return nil
     end
-    lane.run, lane.depth = lane.run + 1, lane.depth - 1
+    cursor.run, cursor.lane.depth = cursor.run + 1, cursor.lane.depth - 1
     if job then
       return job
     end
@@ -79,36 +79,36 @@ local function next_in_run(base, lane, plan)
   return nil
 end
 
-local function serve_deferred(lane)
-  local job = lane.deferred
-  lane.deferred, lane.oldest, lane.depth = nil, lane.oldest + 1, lane.depth - 1
+local function serve_deferred(cursor)
+  local job = cursor.deferred
+  cursor.deferred, cursor.oldest, cursor.lane.depth = nil, cursor.oldest + 1, cursor.lane.depth - 1
   return job
 end
 
-local function skip_run(lane)
-  lane.oldest, lane.deferred = lane.run, lane.ended_by
-  lane.run_start, lane.in_run = nil, false
+local function skip_run(cursor)
+  cursor.oldest, cursor.deferred = cursor.run, cursor.ended_by
+  cursor.run_start, cursor.in_run = nil, false
 end
 
-local function serve_lane(base, lane, max_count, plan)
+local function serve_lane(base, cursor, max_count, plan)
   local served = 0
-  while served < max_count and lane.depth > 0 and plan.reads > 0 do
+  while served < max_count and cursor.lane.depth > 0 and plan.reads > 0 do
     local job
-    if lane.deferred and not lane.fresh_next then
-      job, lane.fresh_next = serve_deferred(lane), true
-    elseif lane.deferred then
-      job = next_in_run(base, lane, plan)
+    if cursor.deferred and not cursor.fresh_next then
+      job, cursor.fresh_next = serve_deferred(cursor), true
+    elseif cursor.deferred then
+      job = next_in_run(base, cursor, plan)
       if job then
-        lane.fresh_next = false
-      elseif lane.in_run then
+        cursor.fresh_next = false
+      elseif cursor.in_run then
         return served
       else
-        job = serve_deferred(lane)
+        job = serve_deferred(cursor)
       end
-    elseif lane.run_start and lane.oldest == lane.run_start then
-      skip_run(lane)
+    elseif cursor.run_start and cursor.oldest == cursor.run_start then
+      skip_run(cursor)
     else
-      served = served + serve_oldest(base, lane, max_count - served, plan)
+      served = served + serve_oldest(base, cursor, max_count - served, plan)
     end
     if job then
       served = served + 1

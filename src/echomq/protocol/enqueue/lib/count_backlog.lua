@@ -7,14 +7,15 @@
 -- Returns the backlog and a function that stores the count, given the number of jobs admitted. `wanted` is the number
 -- of jobs that the caller is trying to add.
 --@use read_fields
---@use try_read
 --@use parse_counter
 --@use range_after
 --@use call_in_chunks
 --@use find_unindexed_lanes
+--@use load_counter
+--@use read_key
 local function count_backlog(base, limit, wanted)
   local function size(suffix)
-    return try_read('ZCARD', base .. suffix) or 0
+    return read_key('ZCARD', base .. suffix)
   end
   local function number(text)
     return text and parse_counter(text) or 0
@@ -24,8 +25,8 @@ local function count_backlog(base, limit, wanted)
   local flat = size('pending')
   local left = size('active')
     + size('schedule')
-    + number(try_read('HGET', base .. 'metrics:completed', 'count'))
-    + number(try_read('HGET', base .. 'metrics:failed', 'count'))
+    + load_counter(base .. 'metrics:completed', 'count')
+    + load_counter(base .. 'metrics:failed', 'count')
   local stored = read_fields(base .. 'backlog', 'total', 'cursor', 'counted', 'pass_total', 'pass_left', 'search')
   local total, cursor = number(stored.total), stored.cursor or ''
   local counted, pass_total, pass_left = number(stored.counted), number(stored.pass_total), number(stored.pass_left)
@@ -36,7 +37,7 @@ local function count_backlog(base, limit, wanted)
   if cursor == '' or size('lanes') <= budget then
     cursor, counted, pass_total, pass_left = '', flat, total, left
   end
-  local groups = try_read('ZRANGE', base .. 'lanes', range_after(cursor), '+', 'BYLEX', 'LIMIT', 0, budget + 1) or {}
+  local groups = read_key('ZRANGE', base .. 'lanes', range_after(cursor), '+', 'BYLEX', 'LIMIT', 0, budget + 1)
   for i = 1, math.min(#groups, budget) do
     counted = counted + size('g:' .. groups[i] .. ':pending')
   end

@@ -3,42 +3,41 @@
 -- load_backlog reads the limits for a script that wants to add up to `wanted` jobs. admit_job reserves room for one and
 -- returns nil, or returns the reply `["full", group, backlog, limit]`, where `group` is empty for the queue's limit.
 -- Neither writes. Call save_backlog after all validation, even if no job was admitted. Invalid limits are ignored.
---@use read_fields
---@use try_read
 --@use parse_counter
 --@use count_backlog
 --@use lane_score
+--@use read_key
 local function parse_max_backlog(text)
   local limit = text and parse_counter(text)
   return limit and limit > 0 and limit or nil
 end
 
 local function load_backlog(base, wanted)
-  local limits = read_fields(base .. 'backlog', 'max', 'lane_max')
+  local max, lane_max = unpack(read_key('HMGET', base .. 'backlog', 'max', 'lane_max'))
   local backlog = {
     base = base,
-    limit = parse_max_backlog(limits.max),
-    lane_max = limits.lane_max,
+    limit = parse_max_backlog(max),
+    lane_max = lane_max,
     lanes = {},
     admitted = 0,
   }
   if backlog.limit then
     backlog.size, backlog.save = count_backlog(base, backlog.limit, wanted)
-    backlog.size = backlog.size + (try_read('ZCOUNT', base .. 'schedule', 'inf', 'inf') or 0)
+    backlog.size = backlog.size + read_key('ZCOUNT', base .. 'schedule', 'inf', 'inf')
   end
   return backlog
 end
 
 local function count_lane_backlog(base, group)
   local score = lane_score(group)
-  local blocked = try_read('ZCOUNT', base .. 'gate_lanes', score, score) or 0
-  return blocked + (try_read('ZCARD', base .. 'g:' .. group .. ':pending') or 0)
+  local blocked = read_key('ZCOUNT', base .. 'gate_lanes', score, score)
+  return blocked + read_key('ZCARD', base .. 'g:' .. group .. ':pending')
 end
 
 local function admit_job(backlog, group)
   local base, lane = backlog.base, backlog.lanes[group or '']
   if not lane and group and group ~= '' then
-    lane = { limit = parse_max_backlog(try_read('HGET', base .. 'gbacklog', group) or backlog.lane_max) }
+    lane = { limit = parse_max_backlog(read_key('HGET', base .. 'gbacklog', group) or backlog.lane_max) }
     lane.size = lane.limit and count_lane_backlog(base, group) or 0
     backlog.lanes[group] = lane
   end

@@ -7,10 +7,8 @@
 --@use add_waiting
 --@use idle_score
 --@use remove_waiting
---@use or_raise
 --@use format_int
 --@use parse_counter
---@use load_lane
 --@use load_wake_length
 --@use make_ready
 --@use wake_if_earliest
@@ -19,6 +17,7 @@
 --@use read_fields
 --@use read_wait
 --@use set_wait
+--@use try_load_lane
 local IDLE_CHECK_MS = 300000
 local MAX_QUOTA_RESERVATIONS = 50 -- Each call reads their costs. More jobs follow as these are admitted.
 
@@ -27,7 +26,7 @@ local function check_gate_keys(base)
     redis.call('ZCARD', base .. suffix) -- type check
   end
   redis.call('HLEN', base .. 'gate_rules') -- type check
-  or_raise(load_wake_length(base))
+  load_wake_length(base)
 end
 
 local function open_gates(base, names, ended, now)
@@ -54,10 +53,10 @@ local function open_gates(base, names, ended, now)
     if not (reason == 'blocked' and blocker == gate.name and is_blocked(base, id)) then
       return
     end
-    local lane = job.group and load_lane(base, job.group) or nil
+    local lane = job.group and try_load_lane(base, job.group) or nil
     set_wait(job_key, job.attempts, 'unblocked', gate.name)
     call('HSET', job_key, 'ready_at', now)
-    if start_at > now or (lane and lane.corruption) then -- `promote` deals with a corrupt lane.
+    if start_at > now or (job.group and not lane) then -- The job of a corrupt lane waits until `promote` can move it.
       schedule_start(id, start_at)
     else
       call('ZREM', schedule_key, id)

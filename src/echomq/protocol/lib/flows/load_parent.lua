@@ -24,7 +24,7 @@ local function check_parent_keys(base, parent)
   local _, pending_err = try_read('ZCARD', base .. 'pending')
   local _, dead_err = try_read('ZCARD', base .. 'dead')
   local _, outbox_err = try_read('LLEN', base .. 'flow:outbox')
-  return counter_err or pending_err or dead_err or outbox_err or (parent.lane and parent.lane.corruption)
+  return counter_err or pending_err or dead_err or outbox_err
 end
 
 local function load_parent(base, parent, queue)
@@ -49,6 +49,7 @@ local function load_parent(base, parent, queue)
         }
       or false
     if found then
+      load_wake_length(base)
       found.corruption = check_parent_keys(base, found)
     end
     parents[parent] = found

@@ -1,12 +1,11 @@
 -- Validate the keys that make_ready will write, and raise if one is corrupt. Returns the lane, or nil for the flat set.
---@use or_raise
 --@use load_lane
 --@use load_wake_length
 local function load_destination(base, group)
   if group then
-    return or_raise(load_lane(base, group))
+    return load_lane(base, group)
   end
   redis.call('ZCARD', base .. 'pending') -- type check
-  or_raise(load_wake_length(base))
+  load_wake_length(base)
   return nil
 end

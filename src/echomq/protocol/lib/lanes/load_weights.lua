@@ -1,7 +1,8 @@
--- Return the weights of up to a few thousand lanes, in order. A missing or corrupt one is 1.
+-- Return the weights of up to a few thousand lanes, in order. A missing or invalid one is 1.
 --@use parse_counter
+--@use read_key
 local function load_weights(base, names)
-  local stored, weights = redis.pcall('HMGET', base .. 'gweight', unpack(names)), {}
+  local stored, weights = read_key('HMGET', base .. 'gweight', unpack(names)), {}
   for i = 1, #names do
     weights[i] = stored[i] and math.min(math.max(parse_counter(stored[i]) or 1, 1), 1000) or 1
   end

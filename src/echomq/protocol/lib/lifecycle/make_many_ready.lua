@@ -1,10 +1,10 @@
 -- Like make_ready for jobs that have waited, with one ZADD per set. Each has `id`, `key`, `priority` and `lane`.
--- `lane` is nil for the flat set, or a table from load_lane, which lists them in `loaded_lanes`. Requires flush_lanes.
+-- `lane` is nil for the flat set, or a table from load_lane. Requires flush_lanes.
 --@use parse_priority
---@use load_lane
 --@use add_many_to_lane
 --@use call_in_chunks
 --@use changes
+--@use track_lane
 local function make_many_ready(base, jobs, ready_at)
   local flat, ids_by_lane, priorities = {}, {}, {}
   for _, job in ipairs(jobs) do
@@ -20,7 +20,7 @@ local function make_many_ready(base, jobs, ready_at)
   end
   call_in_chunks('ZADD', base .. 'pending', flat)
   changes.flat = changes.flat + #flat / 2 -- `flat` has a score and an id for each job.
-  for _, lane in ipairs(loaded_lanes) do
+  for _, lane in ipairs(list_tracked_lanes()) do
     add_many_to_lane(lane, ids_by_lane[lane] or {}, priorities)
   end
 end

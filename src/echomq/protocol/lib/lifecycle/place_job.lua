@@ -1,7 +1,6 @@
 -- Put a moved job or its copy into a state. `job` has `id`, `key`, `state`, `due`, `group` and `lane`.
 --
 -- Call check_sets before the first write. Requires flush_lanes.
---@use or_raise
 --@use load_wake_length
 --@use make_ready
 --@use wake_if_earliest
@@ -10,7 +9,7 @@ local function check_sets(base)
   for _, name in ipairs({ 'pending', 'schedule', 'dead' }) do
     redis.call('ZCARD', base .. name) -- type check
   end
-  or_raise(load_wake_length(base))
+  load_wake_length(base)
 end
 
 local function place_job(base, job)

@@ -1,59 +1,51 @@
 -- A lane with waiting jobs is *throttled* while a rate limit, a timed pause or the default concurrency holds it back.
 -- It is then in the sorted set `throttled` instead of the ring. Its score is when it returns, or inf until a job ends.
 --
--- load_lane_limits returns the table below, or false if the queue has no such limits, and caches that in `lane_limits`.
--- A caller that has seen that `glimit` lacks the marker field '' (see mark_lane_limits) sets the cache to false.
+-- load_lane_limits returns nil if the queue has no such limits (see mark_lane_limits), and otherwise this table:
 --
---   now          the server time
---   rate, concurrency   the defaults for lanes
---   reopened     the set of lanes that this script moves from `throttled` to the ring (see plan_reopen)
---   has_throttled   whether any lane was throttled when the script began
---   apply(lane)  sets the lane's `default_limit` (the default concurrency), `throttle` (its rate and timed pause, see
---                load_throttle) and `throttled` (its stored score, or nil if it is not throttled)
---   flush(lane, claimable)   writes the lane's bucket and score, and returns whether it now waits for an earlier time
---
--- Keys of the wrong type count as missing. Without a usable `throttled` key, no lane is limited.
---@use try_read
-local lane_limits
-
+--   now                      the server time
+--   rate, concurrency        the defaults for lanes
+--   has_throttled            whether any lane is throttled
+--   reopened                 the set of lanes that this script moves from `throttled` to the ring (see plan_reopen)
+--   read_throttle(group)     returns a lane's rate limit and timed pause (see load_throttle), or nil if it has neither
+--   apply(lane)              sets a lane's `limits` (this table), `default_limit` (the default concurrency), `throttle`
+--                            and `throttled` (its stored score, or nil if it is not throttled)
+--   flush(lane, claimable)   writes a lane's bucket and score, and returns whether it now waits for an earlier time
+--@use read_key
 local function load_lane_limits(base, now)
-  if lane_limits ~= nil then
-    return lane_limits
+  if read_key('HEXISTS', base .. 'glimit', '') == 0 then
+    return nil
   end
-  local throttled_key = base .. 'throttled'
-  local throttled_count = try_read('HEXISTS', base .. 'glimit', '') == 1 and try_read('ZCARD', throttled_key)
-  if not throttled_count then
-    lane_limits = false
-    return false
-  end
-  -- Whether any lane has its own rate or timed pause.
-  local has_own_limits = redis.call('EXISTS', base .. 'grate', base .. 'gpauses') > 0
-  --@use parse_counter
+  --@use check_counter
   --@use now_ms
   --@use load_throttle
-  local default_rate, default_limit = unpack(try_read('HMGET', base .. 'gdefaults', 'rate', 'concurrency') or {})
-  local concurrency = default_limit and parse_counter(default_limit)
+  local throttled_key, defaults_key = base .. 'throttled', base .. 'gdefaults'
+  local has_own_throttles = redis.call('EXISTS', base .. 'grate', base .. 'gpauses') > 0
+  local default_rate, default_limit = unpack(read_key('HMGET', defaults_key, 'rate', 'concurrency'))
+  local concurrency = check_counter(defaults_key, 'concurrency', default_limit) or 0
   local limits = {
     now = now or now_ms(),
     rate = default_rate,
-    concurrency = concurrency and concurrency >= 1 and concurrency or nil,
+    concurrency = concurrency >= 1 and concurrency or nil,
+    has_throttled = read_key('ZCARD', throttled_key) > 0,
     reopened = {},
-    has_throttled = throttled_count > 0,
   }
 
-  local function score_in(key, group)
-    local score = try_read('ZSCORE', key, group)
-    return score and tonumber(score) or nil
+  function limits.read_throttle(group)
+    local rate, paused_until = default_rate, nil
+    if has_own_throttles then
+      rate = read_key('HGET', base .. 'grate', group) or default_rate
+      local score = tonumber(read_key('ZSCORE', base .. 'gpauses', group))
+      paused_until = score and score < 1e15 and math.floor(score) or nil
+    end
+    return (rate or paused_until) and load_throttle(base .. 'bucket:' .. group, rate, paused_until, limits.now)
   end
 
   function limits.apply(lane)
-    local group = lane.group
-    local rate = has_own_limits and try_read('HGET', base .. 'grate', group) or limits.rate
-    local paused_until = has_own_limits and score_in(base .. 'gpauses', group)
-    paused_until = paused_until and paused_until < 1e15 and math.floor(paused_until) or nil
-    lane.default_limit = limits.concurrency
-    lane.throttle = (rate or paused_until) and load_throttle(base .. 'bucket:' .. group, rate, paused_until, limits.now)
-    lane.throttled = throttled_count > 0 and not limits.reopened[group] and score_in(throttled_key, group) or nil
+    lane.limits, lane.default_limit, lane.throttle = limits, limits.concurrency, limits.read_throttle(lane.group)
+    if limits.has_throttled and not limits.reopened[lane.group] then
+      lane.throttled = tonumber(redis.call('ZSCORE', throttled_key, lane.group))
+    end
   end
 
   function limits.flush(lane, claimable)
@@ -75,6 +67,5 @@ local function load_lane_limits(base, now)
     return score and score < (lane.throttled or math.huge)
   end
 
-  lane_limits = limits
   return limits
 end

@@ -19,7 +19,7 @@
 -- `is_per_call` means that the rate comes from the caller's code. During a deployment, two rates can then alternate on
 -- one bucket, and converting between them must not add permits.
 --@use parse_counter
---@use try_read
+--@use read_key
 local function load_throttle(bucket_key, rate, paused_until, now, is_per_call, stored)
   local function split_rate(text)
     local count, period, burst = string.match(text or '', '^([1-9]%d*) ([1-9]%d*) ([1-9]%d*)$')
@@ -49,7 +49,7 @@ local function load_throttle(bucket_key, rate, paused_until, now, is_per_call, s
   end
 
   if count then
-    local stored_rate, rest, full_at = string.match(stored or try_read('GET', bucket_key) or '', '^(.*) (%d+) (%d+)$')
+    local stored_rate, rest, full_at = string.match(stored or read_key('GET', bucket_key) or '', '^(.*) (%d+) (%d+)$')
     local stored_count, stored_period, stored_burst = split_rate(stored_rate)
     if stored_count and parse_counter(rest) and parse_counter(full_at) then
       debt = math.max((full_at - now) * stored_count + rest, 0)

@@ -1,12 +1,10 @@
--- Return the number of queued wake-ups, or nil and an error message if the key has the wrong type.
+-- Return the number of queued wake-ups. A script that may push some calls this before its first write.
 --
 -- The result is cached, since wake-ups are only pushed at the end of a script.
---@use try_read
-local cached_wake_length, cached_wake_err
+--@use read_key
+local cached_wake_length
 
 local function load_wake_length(base)
-  if not cached_wake_length and not cached_wake_err then
-    cached_wake_length, cached_wake_err = try_read('LLEN', base .. 'wake')
-  end
-  return cached_wake_length, cached_wake_err
+  cached_wake_length = cached_wake_length or read_key('LLEN', base .. 'wake')
+  return cached_wake_length
 end

@@ -1,10 +1,22 @@
--- Read a loaded lane's limits again after changing them, so that flush_lanes moves it on or off the ring.
+-- A script that changes a lane's limits reads them again afterwards, so that flush_lanes moves it on or off the ring.
 --@use load_lane_limits
 --@use mark_lane_limits
+--@use check_counter
+--@use read_key
+
+-- Call this before the first write. If the queue had no limits so far, load_lane has not read these keys.
+local function check_limit_keys(base, group)
+  check_counter(base .. 'gdefaults', 'concurrency', read_key('HGET', base .. 'gdefaults', 'concurrency'))
+  read_key('HLEN', base .. 'grate')
+  read_key('ZCARD', base .. 'gpauses')
+  read_key('ZCARD', base .. 'throttled')
+  read_key('GET', base .. 'bucket:' .. group)
+end
+
 local function reload_lane_limits(base, lane)
   mark_lane_limits(base)
-  lane_limits, lane.default_limit, lane.throttle = nil, nil, nil
-  if load_lane_limits(base) then
-    lane_limits.apply(lane)
+  lane.limits, lane.default_limit, lane.throttle = load_lane_limits(base), nil, nil
+  if lane.limits then
+    lane.limits.apply(lane)
   end
 end

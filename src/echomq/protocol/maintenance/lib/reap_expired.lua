@@ -1,7 +1,7 @@
 -- reap_expired makes jobs with expired leases ready again, or dead-letters them if no attempts are left.
 --
 -- `only_group` restricts it to one lane. Returns the number of ids removed from `active`, and the recovered, dead and
--- ghost ids. Jobs with corrupt keys go to `dead`, and still free their lane slot if its counter is valid.
+-- ghost ids. Corrupt jobs go to `dead`.
 --
 -- With `crash_limit`, expiries are also counted in the field `crashes`, and a job that reaches the limit is dead.
 --
@@ -26,6 +26,7 @@
 --@use record_lost_attempt
 --@use has_used_only_start
 --@use is_undoing
+--@use read_key
 local function is_provisional_claim(row)
   return row.prefetched == row.attempts
 end
@@ -57,11 +58,7 @@ local function plan_recovery(base, id, row, default_limit, crash_limit, now)
     job.at_crash_limit = not exhausted and job.crashes >= crash_limit
     exhausted = exhausted or job.at_crash_limit
   end
-  if group then
-    local key_err
-    job.lane, key_err = load_lane(base, group)
-    corruption = corruption or key_err
-  end
+  job.lane = group and load_lane(base, group)
   job.undoes = exhausted and row.undo and not is_undoing(row)
   exhausted = exhausted and not job.undoes
   if exhausted and not corruption then
@@ -92,7 +89,7 @@ end
 
 local function reap_expired(base, active_key, max_count, default_limit, only_group, crash_limit)
   local now, row_prefix, dead_key = now_ms(), base .. 'job:', base .. 'dead'
-  local expired = redis.call('ZRANGE', active_key, '-inf', now, 'BYSCORE', 'LIMIT', 0, max_count)
+  local expired = read_key('ZRANGE', active_key, '-inf', now, 'BYSCORE', 'LIMIT', 0, max_count)
   local to_remove, jobs, recovered, dead, ghosts = {}, {}, {}, {}, {}
   local to_flat = false
   for i = 1, #expired do
@@ -134,10 +131,13 @@ local function reap_expired(base, active_key, max_count, default_limit, only_gro
     end
   end
   if to_flat then
-    redis.call('ZCARD', base .. 'pending') -- type check
+    read_key('ZCARD', base .. 'pending')
+    load_wake_length(base)
   end
   if #dead > 0 then
-    redis.call('ZCARD', dead_key) -- type check
+    --@use load_counter
+    read_key('ZCARD', dead_key)
+    load_counter(base .. 'metrics:failed', 'count')
   end
   load_concurrency(base, active_key)
 

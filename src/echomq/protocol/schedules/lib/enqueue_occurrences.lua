@@ -2,18 +2,17 @@
 -- Call flush_lanes afterwards.
 --
 -- `jobs` are validated and in tick order; each has id, key, tick and fields (from check_new_job). `lane` is nil for the
--- flat set. If the lane is corrupt, the jobs are dead-lettered with `corruption` as their error.
+-- flat set.
 --@use create_job
 --@use add_many_to_lane
 --@use call_in_chunks
 --@use format_int
---@use mark_corrupt
 --@use changes
 --@use acquire_key
 --@use hold_ticks
 --@use parse_options
 --@use set_wait
-local function enqueue_occurrences(base, name, record, lane, corruption, jobs, now)
+local function enqueue_occurrences(base, name, record, lane, jobs, now)
   if #jobs == 0 then
     return
   end
@@ -22,12 +21,10 @@ local function enqueue_occurrences(base, name, record, lane, corruption, jobs, n
   local priority, ids, scored, priorities = options.priority, {}, {}, {}
   for i = 1, #jobs do
     ids[i], priorities[jobs[i].id] = jobs[i].id, priority
-    scored[2 * i - 1], scored[2 * i] = corruption and 0 or 0 - priority, jobs[i].id
+    scored[2 * i - 1], scored[2 * i] = 0 - priority, jobs[i].id
   end
   local state = 'pending'
-  if corruption then
-    call_in_chunks('ZADD', base .. 'dead', scored)
-  elseif hold_ticks(base, ids, now) then
+  if hold_ticks(base, ids, now) then
     state = 'scheduled'
   elseif lane then
     add_many_to_lane(lane, ids, priorities)
@@ -53,9 +50,7 @@ local function enqueue_occurrences(base, name, record, lane, corruption, jobs, n
     if state == 'scheduled' then
       set_wait(job.key, '0', 'hooks')
     end
-    if corruption then
-      mark_corrupt(job.key, corruption, now)
-    elseif record.did then
+    if record.did then
       acquire_key(base, record.did, record.rule, record.period, job.id, now, now)
     end
   end

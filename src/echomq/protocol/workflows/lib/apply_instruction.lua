@@ -5,9 +5,7 @@
 -- Call check_instruction_keys before the first write and flush_instructions at the end. A problem with one job is
 -- reported as the failure of that job, so that it cannot hold up other instructions.
 --@use read_fields
---@use or_raise
 --@use parse_counter
---@use load_lane
 --@use load_wake_length
 --@use revive
 --@use failure_entry
@@ -16,6 +14,7 @@
 --@use create_job
 --@use add_to_ready
 --@use is_undo_incomplete
+--@use try_load_lane
 local has_scheduled = false
 
 -- Two producers have minted the same id. The workflow takes this failure as a request to try again later.
@@ -26,7 +25,7 @@ local function check_instruction_keys(base)
     redis.call('ZCARD', base .. name) -- type check
   end
   redis.call('LLEN', base .. 'flow:outbox') -- type check
-  or_raise(load_wake_length(base))
+  load_wake_length(base)
 end
 
 -- Return the row of a node's job, or nil if there is none, and an error message if the id cannot be used. The third
@@ -127,7 +126,7 @@ local function enqueue_job(base, source, workflow_id, id, spec, now)
     group = row.group or nil
   end
   if group then
-    lane, problem = load_lane(base, group)
+    lane, problem = try_load_lane(base, group)
   end
   if problem then
     return problem

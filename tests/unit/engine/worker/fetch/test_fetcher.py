@@ -220,9 +220,7 @@ async def test_progress_resets_maintenance_backoff(monkeypatch: pytest.MonkeyPat
     await harness.stop()
 
 
-async def test_corrupt_lanes_cause_backoff_and_throttled_errors(
-    caplog: pytest.LogCaptureFixture, monkeypatch: pytest.MonkeyPatch
-) -> None:
+async def test_backlog_that_yields_no_job_causes_backoff(monkeypatch: pytest.MonkeyPatch) -> None:
     harness = FetchHarness(ready=0, slots=1, poll_interval=0.2)
     waits_ms: list[float] = []
 
@@ -233,13 +231,10 @@ async def test_corrupt_lanes_cause_backoff_and_throttled_errors(
     monkeypatch.setattr(harness.fetcher, "_sleep", sleep)
     more = taken(more=True)
     harness.queue.scripted = [*[more] * 9, taken(corrupt=(make_job_id(1),), more=True), *[more] * 4]
-    with caplog.at_level(logging.ERROR, "echomq.worker"):
-        harness.fetcher.start()
-        await harness.wait_until_parked()
+    harness.fetcher.start()
+    await harness.wait_until_parked()
     assert waits_ms == [20, 40, 80, 100, 100, 100, 20]
-    assert harness.stats.errors == 7
-    lines = [line for line in caplog.messages if line.startswith("Queue q: cannot claim pending jobs")]
-    assert len(lines) == 4, "failures 1, 2 and 4, then the first one after the reset"
+    assert harness.stats.errors == 0
     await harness.stop()
 
 
@@ -247,7 +242,7 @@ async def test_due_timer_triggers_maintenance_during_backoff() -> None:
     harness = FetchHarness(ready=0, slots=1, poll_interval=7200)
     harness.queue.scripted = [taken(more=True)] * 50
     harness.fetcher.start()
-    await wait_until(lambda: harness.stats.errors == 1)
+    await wait_until(lambda: harness.fetcher.status.fetches >= 4)
     harness.fetcher.job_scheduled(1)
     await wait_until(lambda: harness.maintenance.triggers == 1)
     await harness.stop()
