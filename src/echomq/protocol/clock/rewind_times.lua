@@ -9,7 +9,7 @@
 --   `[count, cursor]`: the number of corrected times; the cursor is empty at the end of a pass
 --
 -- Such times were written before the clock went back. Each is judged by its own period, so this is safe to call at any
--- time, and never touches a job that waits for a date. Keys of the wrong type are skipped. See also `rewind_schedule`.
+-- time, and never touches a job that waits for a date. See also `rewind_schedule`.
 --@use parse_limit
 
 -- Later sets depend on the buckets and pauses, which `expiries` lists.
@@ -34,6 +34,7 @@ end
 --@use idle_score
 --@use count_before
 --@use load_lane_limits
+--@use read_key
 local now = now_ms()
 
 -- Return the time one period from now, if `due` is later than that.
@@ -56,9 +57,9 @@ local function rewind_pause(pause_key, text, group)
   local time = rewound(duration, due)
   if time then
     call('SET', pause_key, format_delay(duration, time))
-    if group == '' and try_read('HGET', base .. 'meta', 'paused_until') == due then
+    if group == '' and call('HGET', base .. 'meta', 'paused_until') == due then
       call('HSET', base .. 'meta', 'paused_until', format_int(time))
-    elseif tonumber(try_read('ZSCORE', base .. 'gpauses', group) or '') == tonumber(due) then
+    elseif tonumber(call('ZSCORE', base .. 'gpauses', group) or '') == tonumber(due) then
       call('ZADD', base .. 'gpauses', format_int(time), group)
     end
   end
@@ -129,8 +130,13 @@ rewind.schedule = function(id, score)
   return times[score]
 end
 
+for _, key in ipairs({ base .. 'gpauses', unpack(set_keys) }) do
+  read_key('ZCARD', key) -- type check
+end
+read_key('HLEN', base .. 'meta') -- type check
+local rules = cursor == '' and read_key('HGETALL', base .. 'gate_rules') or {}
+
 call('DEL', base .. 'clock:none') -- It is allowed at maxmemory, and so is every write after the first.
-local rules = cursor == '' and try_read('HGETALL', base .. 'gate_rules') or {}
 for i = 1, #rules, 2 do -- A limit would outlast its removal from the code. See declare_rule.
   local rule, declared_at = string.match(rules[i + 1], '^(.*|.*|.*|)(%d+)$')
   if rule and rewound(0, declared_at) then
@@ -142,7 +148,7 @@ local first_set, after_score, after_member = string.match(cursor, '^([1-5]) ([%d
 local count = 0
 for index = tonumber(first_set or '1'), #SETS do
   local name, set_key = SETS[index], set_keys[index]
-  local finite = try_read('ZCOUNT', set_key, '-inf', '(inf') or 0
+  local finite = call('ZCOUNT', set_key, '-inf', '(inf')
   local from = finite > 0
       and (after_score and count_before(set_key, after_score, after_member, true) or call(
         'ZCOUNT',

@@ -25,13 +25,14 @@
 --@use parse_int
 --@use now_ms
 --@use format_int
+--@use read_key
 
 local call, now = redis.call, now_ms()
 local ttl = ttl_ms ~= '' and parse_int('ttl_ms', ttl_ms, 0, 3600000) or nil
 if #ARGV - more_args_at + 1 > 10000 * more_args_width then
   return redis.error_reply('ERR declare takes at most 10000 subjects')
 end
-call('HLEN', declarations_key) -- type check
+read_key('HLEN', declarations_key) -- type check
 local member, forgotten = release .. ' ' .. worker, now - 60000
 local is_new = tonumber(call('ZSCORE', releases_key, release) or 0) <= forgotten
 local expired = call('ZRANGE', declarers_key, '-inf', now, 'BYSCORE', 'LIMIT', 0, 100)

@@ -20,6 +20,7 @@
 --@use format_int
 --@use call_in_chunks
 --@use find_holder
+--@use read_key
 
 local call, now = redis.call, now_ms()
 local next_check = format_int(now + parse_int('recheck_ms', recheck_ms, 1, 1e12))
@@ -29,14 +30,13 @@ end
 local due = call('ZRANGE', unique_key, '-inf', now, 'BYSCORE', 'LIMIT', 0, parse_limit('limit', limit, 100))
 
 local function names_dead_debounced_job(did)
-  local id = try_read('GET', base_key .. 'de:' .. did)
+  local id = read_key('GET', base_key .. 'de:' .. did)
   local job = id and read_fields(base_key .. 'job:' .. id, 'state', 'unique_rule')
   return job and job.state == 'dead' and job.unique_rule == 'debounce'
 end
 
 local held, free = {}, {}
 for _, did in ipairs(due) do
-  -- A key of the wrong type is deleted like a free one.
   if find_holder(base_key, did, 'finished') or names_dead_debounced_job(did) then
     held[#held + 1], held[#held + 2] = next_check, did
   else

@@ -28,6 +28,7 @@
 --@use now_ms
 --@use erased_result
 --@use is_moving_job
+--@use read_key
 
 local call, job_key = redis.call, base_key .. 'job:' .. id
 local result_key = job_key .. ':result'
@@ -36,7 +37,7 @@ if not job then
   return rejection
 end
 for _, name in ipairs({ 'pending', 'schedule', 'dead' }) do
-  call('ZCARD', base_key .. name) -- type check
+  read_key('ZCARD', base_key .. name) -- type check
 end
 local has_row, has_result = call('EXISTS', job_key) == 1, call('HEXISTS', result_key, 'result') == 1
 if is_moving_job(job) or (not has_row and state ~= 'absent' and call('EXISTS', base_key .. 'moved_to:' .. id) == 1) then

@@ -9,22 +9,22 @@
 --
 -- The list can be evicted or expire before its batches, and then starts again at 1. Nothing is scanned if its running
 -- total covers every job that has completed, because it has then never been lost.
---@use try_read
 --@use parse_batch
 --@use parse_cursor
 --@use prefix_pattern
+--@use read_key
 
 local key, from, found = base_key .. 'history', parse_cursor(cursor), {}
-local first = parse_batch((try_read('LRANGE', key, 0, 0) or {})[1] or '')
-local last, total = parse_batch((try_read('LRANGE', key, -1, -1) or {})[1] or '')
-if tonumber(total or 0) == tonumber(try_read('HGET', base_key .. 'metrics:completed', 'count') or 0) then
+local first = parse_batch(read_key('LRANGE', key, 0, 0)[1] or '')
+local last, total = parse_batch(read_key('LRANGE', key, -1, -1)[1] or '')
+if tonumber(total or 0) == tonumber(read_key('HGET', base_key .. 'metrics:completed', 'count') or 0) then
   return { '0', found }
 end
 local page = redis.call('SCAN', from, 'MATCH', prefix_pattern(key .. ':'), 'COUNT', 250)
 for _, name in ipairs(page[2]) do
   local number = string.match(name, '^%d+$', #key + 2)
   local is_unlisted = number and (tonumber(number) < tonumber(first or 0) or tonumber(number) > tonumber(last or 0))
-  local records = is_unlisted and try_read('GET', name)
+  local records = is_unlisted and read_key('GET', name)
   if records and records ~= '' then
     found[#found + 1] = { number, records }
   end

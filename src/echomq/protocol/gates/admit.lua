@@ -39,6 +39,7 @@
 --@use load_attempt
 --@use pick_gate
 --@use parse_int
+--@use read_key
 
 local call, base, now = redis.call, base_key, now_ms()
 local job, status, rejection = load_attempt(job_key, token, 'cancel', 'steps', 'wait', 'gate', 'ordered', 'overtaken')
@@ -56,7 +57,7 @@ local other_name
 gate, other_name = pick_gate(base, gate, id)
 local stored_rule = rule_name and call('HGET', gate_rules_key, rule_name)
 local declared, operator = rule_name and load_gate(base, gate, now, rule), task ~= '' and load_gate(base, task, now)
-call('ZCARD', gates_key) -- type check
+read_key('ZCARD', gates_key) -- type check
 local quotas = declared and declared.quotas
 local own_cost = cost and parse_int('cost', cost, 0, quotas and quotas.max_cost or 0) or 0
 local leave_former_gate
@@ -65,9 +66,11 @@ if declared and job.gate and job.gate ~= gate then
   --@use open_gates
   --@use leave_gate
   check_gate_keys(base)
+  -- This only checks the types. The gate is loaded again once the job has left it and the rule has been stored.
+  load_gate(base, job.gate, now, string.match(job.gate, '^[^:]+:') == rule_name and rule or nil)
   leave_former_gate = function()
     leave_gate(base, job.gate, id)
-    open_gates(base, { job.gate }, {}, now)
+    open_gates(base, { load_gate(base, job.gate, now) }, {}, now)
   end
 end
 

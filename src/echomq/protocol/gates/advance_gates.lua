@@ -52,4 +52,8 @@ for pos = more_args_at, #ARGV, more_args_width do
   end
 end
 check_gate_keys(base_key)
-return open_gates(base_key, names, ended, now_ms())
+local now, gates = now_ms(), {}
+for i, name in ipairs(names) do
+  gates[i] = load_gate(base_key, name, now)
+end
+return open_gates(base_key, gates, ended, now)

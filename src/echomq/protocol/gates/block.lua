@@ -32,7 +32,6 @@
 --@use load_concurrency
 --@use flush_lanes
 --@use parse_int
---@use try_read
 --@use load_queue_throttle
 --@use return_permit
 --@use count_waiting
@@ -40,6 +39,7 @@
 --@use split_rule
 --@use defer_job
 --@use push_wakeups
+--@use read_key
 
 local call = redis.call
 local job, status, rejection =
@@ -56,11 +56,11 @@ if not uncounted then
 end
 local lane = job.group and or_raise(load_lane(base_key, job.group))
 local held = parse_int('held_ms', held_ms, 0)
-local throttle = load_queue_throttle(base_key, try_read('HGET', base_key .. 'meta', 'rate'))
+local throttle = load_queue_throttle(base_key, read_key('HGET', base_key .. 'meta', 'rate'))
 local rule = call('HGET', base_key .. 'gate_rules', string.match(gate, '^[^:]*:?'))
 or_raise(nil, load_concurrency(base_key, active_key))
 for _, key in ipairs({ schedule_key, waiting_key, gates_key }) do
-  call('ZCARD', key) -- type check
+  read_key('ZCARD', key) -- type check
 end
 
 end_lease(active_key, base_key, id, job.group, lane)

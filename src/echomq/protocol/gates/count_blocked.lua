@@ -21,8 +21,8 @@
 --@use parse_counter
 --@use read_fields
 --@use split_rule
---@use try_read
 --@use wait_gate
+--@use read_key
 
 local call, score, now = redis.call, lane_score(group), now_ms()
 local count = call('ZCOUNT', gate_lanes_key, score, score)
@@ -43,7 +43,7 @@ local function count_turns(name)
   local waiting_key, band = base_key .. 'gate:waiting:' .. name, band_of(score + 256)
   local own = call('ZCOUNT', waiting_key, format_int(band - 100), format_int(band + 100))
   local all = call('ZCARD', waiting_key)
-  local lanes = math.max((try_read('ZCARD', base_key .. 'gate:share:' .. name) or 0) - 1, 1)
+  local lanes = math.max(read_key('ZCARD', base_key .. 'gate:share:' .. name) - 1, 1)
   local reserved = call('ZCOUNT', base_key .. 'gate:holders:' .. name, format_int(now), '+inf')
   return reserved + (own > 0 and math.min(own * lanes, all) or all) -- An ordered gate has one band for all lanes.
 end

@@ -21,6 +21,7 @@
 -- them.
 --@use split_rule
 --@use check_rule
+--@use read_key
 
 local call = redis.call
 if not string.find(task, '^[%w._-]+$') then
@@ -42,7 +43,7 @@ if rule ~= '||' and #names >= 200 then
 end
 names[#names + 1] = rule ~= '||' and task or nil
 local has_gate = call('ZSCORE', gates_key, task)
-call('HLEN', lua_only_key) -- type check
+read_key('HLEN', lua_only_key) -- type check
 
 call('HDEL', gate_rules_key, task) -- It is allowed at maxmemory, and so is every write after the first.
 if rule ~= '||' then

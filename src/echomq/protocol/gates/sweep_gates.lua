@@ -31,22 +31,35 @@ for pos = more_args_at, #ARGV, more_args_width do
 end
 check_gate_keys(base_key)
 
+-- Besides rules, the hash has the time of the last change (the empty field) and counts of blocked jobs (`#<name>`).
 local stored = call('HGETALL', gate_rules_key)
+local changed_at = parse_counter(call('HGET', gate_rules_key, '') or '0') or 0
+local new_rules = {} -- The rules to store, by name. An empty one is deleted.
 for i = 1, #stored, 2 do
   local name, declared_at = stored[i], select(4, split_rule(stored[i + 1]))
   if declared_at and (declared[name] or now - declared_at > 60000) then
-    declare_rule(gate_rules_key, name, declared[name], stored[i + 1], now)
+    new_rules[name] = declared[name] or ''
+    changed_at = is_rule_changed(declared[name], stored[i + 1]) and now + 1 or changed_at
   end
 end
--- Besides rules, the hash has the time of the last change (the empty field) and counts of blocked jobs (`#<name>`).
-local changed_at = parse_counter(call('HGET', gate_rules_key, '') or '0') or 0
 local names = call('ZRANGE', gates_key, '-inf', now, 'BYSCORE', 'LIMIT', 0, 100)
 local last_idle = format_int(idle_score(math.max(now - IDLE_CHECK_MS, changed_at - 1)))
 local idle = call('ZRANGE', gates_key, format_int(idle_score(0)), last_idle, 'BYSCORE', 'LIMIT', 0, 100 - #names)
 for _, name in ipairs(idle) do
   names[#names + 1] = name
 end
-local reply = open_gates(base_key, names, {}, now)
+local gates = {}
+for i, name in ipairs(names) do
+  gates[i] = load_gate(base_key, name, now, new_rules[string.match(name, '^[^:]*:?')])
+end
+
+for i = 1, #stored, 2 do
+  local name = stored[i]
+  if new_rules[name] then
+    declare_rule(gate_rules_key, name, declared[name], stored[i + 1], now)
+  end
+end
+local reply = open_gates(base_key, gates, {}, now)
 reply[3] = #names == 100 and 1 or reply[3]
 if reply[4] == 0 then -- Without gates, only the rules are needed. This also corrects counts after a key was corrupt.
   call('DEL', base_key .. 'gate_lanes')

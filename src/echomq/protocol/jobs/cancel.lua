@@ -34,6 +34,7 @@
 --@use load_lane
 --@use flush_lanes
 --@use is_moving_job
+--@use read_key
 
 local call, base = redis.call, base_key
 if #reason > 8192 then -- Leaves room to encrypt the 4096 bytes that clients allow.
@@ -77,8 +78,8 @@ if job.group then
   or_raise(load_lane(base, job.group))
 end
 local notify_parent = or_raise(plan_child_failure(base, id, job, now_ms()))
-call('ZCARD', pending_key) -- type check
-call('ZCARD', schedule_key) -- type check
+read_key('ZCARD', pending_key) -- type check
+read_key('ZCARD', schedule_key) -- type check
 
 if job.steps then
   --@use load_destination
@@ -88,9 +89,9 @@ if job.steps then
   flush_lanes(base)
   return { 'asked' }
 end
-call('ZCARD', base .. 'cancelled') -- type check
-call('HLEN', base .. 'cancelled:' .. id) -- type check
-call('HLEN', base .. 'metrics:cancelled') -- type check
+read_key('ZCARD', base .. 'cancelled') -- type check
+read_key('HLEN', base .. 'cancelled:' .. id) -- type check
+read_key('HLEN', base .. 'metrics:cancelled') -- type check
 unlist_job(base, id, job.group)
 add_tombstone(base, id, reason)
 discard_job(base, id, { reason = 'cancelled', detail = reason, payload = job.payload, notify_parent = notify_parent })

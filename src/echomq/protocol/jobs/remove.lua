@@ -33,6 +33,7 @@
 --@use changes
 --@use flush_lanes
 --@use is_moving_job
+--@use read_key
 
 local call = redis.call
 local result_key = job_key .. ':result'
@@ -71,9 +72,9 @@ if leased_until then
     return redis.error_reply('EMQLOCK ' .. id .. ' is running and holds back other jobs; cancel it instead')
   end
 end
-call('ZCARD', pending_key) -- type check
-call('ZCARD', schedule_key) -- type check
-call('ZCARD', dead_key) -- type check
+read_key('ZCARD', pending_key) -- type check
+read_key('ZCARD', schedule_key) -- type check
+read_key('ZCARD', dead_key) -- type check
 
 -- This also removes ghosts.
 unlist_job(base, id, group)

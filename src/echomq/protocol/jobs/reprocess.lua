@@ -27,6 +27,7 @@
 --@use acquire_key
 --@use is_moving_job
 --@use is_undo_incomplete
+--@use read_key
 
 local job, rejection =
   read_row(job_key, 'attempts', 'group', 'unique', 'unique_rule', 'stage', 'undo', 'ending', 'moved_to')
@@ -54,14 +55,14 @@ end
 -- A dead unique job has to get its key back. While encryption is being turned on or off, that has two names: `a+b`.
 local has_lost_key = false
 for name in string.gmatch(job.unique or '', '[^+]+') do
-  has_lost_key = has_lost_key or try_read('GET', base .. 'de:' .. name) ~= id
+  has_lost_key = has_lost_key or read_key('GET', base .. 'de:' .. name) ~= id
 end
 local rule = job.unique_rule or 'finished'
 if has_lost_key then
   if rule == 'debounce' or find_holder(base, job.unique, rule) then
     return { 'duplicate' }
   end
-  redis.call('ZCARD', base .. 'unique') -- type check
+  read_key('ZCARD', base .. 'unique') -- type check
 end
 
 -- ZREM first: it is allowed at maxmemory, and so is every write after the first.

@@ -8,8 +8,9 @@
 -- Reply:
 --   `1`: removed
 --   `0`: it was not registered
+--@use read_key
 
-redis.call('GET', worker_key) -- type check
+read_key('GET', worker_key) -- type check
 local removed = redis.call('ZREM', workers_key, id)
 redis.call('DEL', worker_key)
 return removed

@@ -18,14 +18,15 @@
 --@use now_ms
 --@use format_int
 --@use trim_lowest
+--@use read_key
 
 local call, hour = redis.call, '3600000'
 local ttl = parse_int('ttl_ms', ttl_ms, 1, 3600000)
 local now = now_ms()
 local has_task_list = task_list and task_list ~= ''
-call('GET', worker_key) -- type check
+read_key('GET', worker_key) -- type check
 if has_task_list then
-  call('GET', tasks_key) -- type check
+  read_key('GET', tasks_key) -- type check
 end
 
 -- ZREM is both the last check and the first write, and is allowed at maxmemory.

@@ -6,7 +6,8 @@
 --   dump    opaque bytes
 -- Reply:
 --   `1`: stored
+--@use read_key
 
-redis.call('GET', stacks_key) -- type check
+read_key('GET', stacks_key) -- type check
 redis.call('SET', stacks_key, dump, 'PX', '600000')
 return 1

@@ -27,6 +27,8 @@
 --@use place_job
 --@use flush_lanes
 --@use is_moving_job
+--@use read_key
+--@use or_raise
 
 -- The fields and subkeys that tie a job to its queue or its id, after the reply for them.
 local TIES = {
@@ -92,7 +94,7 @@ elseif is_moving_job(job) then
   return export_job(job, copied)
 end
 check_sets(base)
-call('ZCARD', base .. 'moves') -- type check
+read_key('ZCARD', base .. 'moves') -- type check
 local lane = job.group and or_raise(load_lane(base, job.group))
 local due = call('ZSCORE', state == 'pending' and lane and lane.key or base .. SETS[state], id)
 if not due then

@@ -11,13 +11,14 @@
 --   `1`: deleted
 --   `0`: the move had already finished
 --@use delete_and_notify
+--@use read_key
 
 local moved_to, note_key = redis.call('HGET', job_key, 'moved_to'), base_key .. 'moved_to:' .. id
 if not moved_to or string.match(moved_to, ' (%S+)') ~= copy_id then
   return 0
 end
-redis.call('GET', note_key) -- type check
-redis.call('ZCARD', base_key .. 'moves') -- type check
+read_key('GET', note_key) -- type check
+read_key('ZCARD', base_key .. 'moves') -- type check
 
 -- ZREM first: it is allowed at maxmemory, and so is every write after the first.
 redis.call('ZREM', dead_key, id)

@@ -21,6 +21,7 @@
 -- would be certain to grant that node id again.
 --@use parse_int
 --@use now_ms
+--@use read_key
 
 -- The upper bound is the largest timestamp an id can hold.
 local wanted = parse_int('mark_ms', mark_ms, 0, 3903090455551)
@@ -68,7 +69,7 @@ local function grant(number, after, mark)
   return { 'leased', number, decimal(after), decimal(mark) }
 end
 
-redis.call('HLEN', owners_key) -- type check
+read_key('HLEN', owners_key) -- type check
 if node ~= '' and redis.call('ZSCORE', nodes_key, node) then
   local name, mark = read_owner(node)
   if name == owner then

@@ -19,13 +19,14 @@
 --@use try_read
 --@use hold_until
 --@use delete_at
+--@use read_key
 
 local call, count = redis.call, parse_int('limit', limit, 0, 1000)
 local ticks_key, discards_key = base_key .. 'notices:ticks', base_key .. 'notices:discards'
 local schedule_key = base_key .. 'schedule'
 local longest = math.max(call('LLEN', ticks_key), call('LLEN', discards_key))
-call('GET', base_key .. 'subscribed:ticks') -- type check
-call('GET', base_key .. 'subscribed:discards') -- type check
+read_key('GET', base_key .. 'subscribed:ticks') -- type check
+read_key('GET', base_key .. 'subscribed:discards') -- type check
 local now, held, discarded = now_ms(), {}, {}
 if count > 0 and longest > 0 then
   discarded = call('LRANGE', discards_key, 0, count - 1)

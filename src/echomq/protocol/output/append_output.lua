@@ -33,6 +33,7 @@
 --@use format_int
 --@use now_ms
 --@use trim_output
+--@use read_key
 
 local call, base, count = redis.call, base_key, #ARGV - more_args_at + 1
 local number, lifetime = parse_int('first', first, 1), parse_int('keep_ms', keep_ms, 0)
@@ -67,9 +68,9 @@ local _, _, total = read_output_size(base, id)
 if max_total > 0 and total > 1.25 * max_total then
   max_bytes = math.min(max_bytes, max_total / math.max(call('ZCARD', base .. 'active'), 1))
 end
-call('ZCARD', base .. 'outputs') -- type check
-call('ZCARD', base .. 'outputs:written') -- type check
-call('HLEN', base .. 'outputs:sizes') -- type check
+read_key('ZCARD', base .. 'outputs') -- type check
+read_key('ZCARD', base .. 'outputs:written') -- type check
+read_key('HLEN', base .. 'outputs:sizes') -- type check
 
 if has_stream and not offset then -- It belongs to an earlier job with this id.
   --@use delete_output

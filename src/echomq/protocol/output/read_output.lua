@@ -19,9 +19,9 @@
 -- `missing` is 1 if chunks before the returned ones have been lost. If neither the job nor its stream is left,
 -- `missing` is 0 only if `after` is known to be the end.
 --@use read_row
---@use read_fields
 --@use output_span
 --@use is_moving_job
+--@use read_key
 
 local call, base = redis.call, base_key
 local after_offset = #after <= 31 and tonumber(string.match(after, '^%d+%-(%d+)$') or '')
@@ -50,7 +50,7 @@ elseif not (is_continued or start) then
   --@use try_read
   local is_completed = has_completed(base, id)
   -- The job may never have had output. `lost_output` is the highest job id whose output was dropped to free memory.
-  local may_be_lost = not byte_less(read_fields(base .. 'retention', 'lost_output').lost_output or '', id)
+  local may_be_lost = not byte_less(read_key('HGET', base .. 'retention', 'lost_output') or '', id)
   local stored_end = try_read('GET', output_key .. ':end')
   local last = is_completed and not may_be_lost and stored_end ~= 'erased' and '0-0' or stored_end
   return { is_completed and 'ended' or 'gone', 0, 0, last == after and 0 or 1, {} }

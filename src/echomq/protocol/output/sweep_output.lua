@@ -16,6 +16,7 @@
 --@use now_ms
 --@use read_fields
 --@use delete_output
+--@use read_key
 
 local call, base, max_count, now = redis.call, base_key, parse_limit('limit', limit, 100), now_ms()
 if is_check_outdated(checked_ms, now) then
@@ -23,7 +24,7 @@ if is_check_outdated(checked_ms, now) then
 end
 local due_key = base .. 'outputs'
 local due = call('ZRANGE', due_key, '-inf', now, 'BYSCORE', 'LIMIT', 0, max_count)
-call('HLEN', base .. 'outputs:sizes') -- type check
+read_key('HLEN', base .. 'outputs:sizes') -- type check
 for _, id in ipairs(due) do
   call('ZREM', due_key, id)
   local job = read_fields(base .. 'job:' .. id, 'output_end', 'state')

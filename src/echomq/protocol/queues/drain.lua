@@ -13,12 +13,13 @@
 --@use discard_job
 --@use parse_limit
 --@use call_in_chunks
+--@use read_key
 
 local max_count = parse_limit('limit', limit, 1000)
 local waiting = redis.call('ZRANGE', pending_key, 0, max_count - 1)
 local scheduled = {}
 if schedule_key then
-  redis.call('ZCARD', schedule_key) -- type check
+  read_key('ZCARD', schedule_key) -- type check
 end
 if schedule_key and #waiting < max_count then
   scheduled = redis.call('ZRANGE', schedule_key, 0, max_count - #waiting - 1)

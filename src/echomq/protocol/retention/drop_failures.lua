@@ -22,9 +22,10 @@
 --@use check_workflow_keys
 --@use discard_workflow
 --@use discard_job
+--@use read_key
 
 local base, keep = base_key, parse_int('keep_bytes', keep_bytes, 0)
-redis.call('ZCARD', base .. 'dead') -- type check
+read_key('ZCARD', base .. 'dead') -- type check
 check_workflow_keys(base)
 local total = parse_counter(redis.call('HGET', base .. 'retention', 'dropped_dead') or '0') or 0
 if read_failed_period(base) then

@@ -16,6 +16,7 @@
 --@use send_instruction
 --@use parse_int
 --@use parse_history_limits
+--@use read_key
 
 local key = base_key .. 'retention'
 if failed_ms then
@@ -30,7 +31,7 @@ if failed_ms then
   end
   local is_new = failed_ms ~= (redis.call('HGET', key, 'failed_ms') or '')
   local queues = is_new and redis.call('HGET', base_key .. 'workflows:sent', ':failures') or ''
-  redis.call('ZCARD', base_key .. 'workflows:targets') -- type check
+  read_key('ZCARD', base_key .. 'workflows:targets') -- type check
   -- HDEL first, so that HSET succeeds at maxmemory.
   redis.call('HDEL', key, 'failed_ms')
   redis.call(

@@ -12,8 +12,7 @@
 --
 -- Each schedule is `[name, score, every_ms, phase_ms, cron, zone, skipped, repeated, missed, grace_ms, most]`, with
 -- empty strings for missing fields. `register_schedule` describes them. A worker passes each schedule on to
--- `fire_schedule`. `next` is the first score not returned, or empty. `repeats` is the number of due repeatable jobs, or
--- 1 if their key has the wrong type.
+-- `fire_schedule`. `next` is the first score not returned, or empty. `repeats` is the number of due repeatable jobs.
 --
 -- Names without a record are dropped atomically, so a concurrent registration is never lost. Corrupt records get the
 -- score `inf` so that they are reported only once.
@@ -23,6 +22,7 @@
 --@use load_schedule
 --@use call_in_chunks
 --@use count_before
+--@use read_key
 
 local REPLY_FIELDS = { 'every_ms', 'phase_ms', 'cron', 'zone', 'skipped', 'repeated', 'missed', 'grace_ms', 'most' }
 local call = redis.call
@@ -33,6 +33,7 @@ local from = has_cursor and count_before(schedules_key, after_score, after_name,
 local found = call('ZRANGE', schedules_key, '-inf', now, 'BYSCORE', 'LIMIT', from, max_count, 'WITHSCORES')
 local count = #found / 2
 local after = call('ZRANGE', schedules_key, from + count, from + count, 'WITHSCORES')[2]
+local repeats = read_key('ZCOUNT', repeat_key, '-inf', now)
 
 local due, corrupt, to_remove = {}, {}, {}
 for i = 1, count do
@@ -57,5 +58,4 @@ end
 for _, name in ipairs(corrupt) do
   call('ZADD', schedules_key, 'inf', name)
 end
-local repeats = redis.pcall('ZCOUNT', repeat_key, '-inf', now)
-return { 'due', format_int(now), after and after ~= 'inf' and after or '', due, corrupt, tonumber(repeats) or 1 }
+return { 'due', format_int(now), after and after ~= 'inf' and after or '', due, corrupt, repeats }

@@ -23,7 +23,6 @@
 -- `due_schedules`. The script computes the ticks of an interval, but has no time zone data for those of cron.
 --
 -- The outcome is "enqueued", "duplicate", "overlap" or "dead". The compare-and-set on due_ms fires each tick only once.
---@use or_raise
 --@use parse_int
 --@use now_ms
 --@use format_int
@@ -35,6 +34,7 @@
 --@use enqueue_occurrences
 --@use flush_lanes
 --@use find_overlap
+--@use read_key
 
 local call, now = redis.call, now_ms()
 local count = (#ARGV - more_args_at + 1) / more_args_width
@@ -44,7 +44,10 @@ end
 local expected = parse_int('due_ms', due_ms, 0)
 
 -- Check that the schedule is still due at the time the caller read.
-local record = or_raise(load_schedule(record_key))
+local record, record_err = load_schedule(record_key)
+if record_err then
+  return redis.error_reply(record_err)
+end
 local score = call('ZSCORE', schedules_key, name)
 if not record then
   if score then
@@ -115,7 +118,6 @@ local overlaps = record.overlap == 'skip' and record.last_id and is_unfinished(r
 local holder
 -- If the jobs are unique, `did` is their key, and no tick fires while another job holds it.
 if record.did then
-  call('ZCARD', base_key .. 'unique') -- type check
   holder = find_overlap(base_key, record)
   overlaps = overlaps or holder
 end
@@ -137,7 +139,7 @@ for i = 1, #ticks do
   entries[i] = { id, format_int(ticks[i]), outcome }
 end
 if corruption and #jobs > 0 then
-  call('ZCARD', base_key .. 'dead') -- type check
+  read_key('ZCARD', base_key .. 'dead') -- type check
 elseif not group and #jobs > 0 then
   load_destination(base_key)
 end

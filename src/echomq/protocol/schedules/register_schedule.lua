@@ -49,7 +49,6 @@
 --@use parse_unique
 --@use handover_fields
 --@use check_options
---@use or_raise
 --@use read_fields
 
 -- The settings that a registration replaces. The first six determine the ticks.
@@ -107,7 +106,10 @@ local own_epoch = version and parse_int('epoch', epoch or '', 0)
 local clock = now_ms()
 local now = schedule_time(record_key, clock)
 local tick = verify_next_tick(after_ms, next_ms, now)
-local row = or_raise(read_fields(record_key, 'paused', 'version', 'epoch', unpack(DECLARED)))
+local row, record_err = read_fields(record_key, 'paused', 'version', 'epoch', unpack(DECLARED))
+if record_err then
+  return redis.error_reply(record_err)
+end
 local score = redis.call('ZSCORE', schedules_key, name)
 local wake_length = redis.call('LLEN', wake_key)
 if version and tonumber(string.match(redis.call('GET', handover_key) or '', '^%d+') or 0) > own_epoch then

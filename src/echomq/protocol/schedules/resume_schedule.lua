@@ -14,7 +14,6 @@
 --   `["gone"]`: the schedule does not exist
 --
 -- A schedule that is not paused keeps its next run.
---@use or_raise
 --@use now_ms
 --@use schedule_time
 --@use load_schedule
@@ -23,7 +22,10 @@
 --@use format_int
 --@use wake_if_earliest
 
-local record = or_raise(load_schedule(record_key))
+local record, record_err = load_schedule(record_key)
+if record_err then
+  return redis.error_reply(record_err)
+end
 local now = schedule_time(record_key, now_ms())
 local tick = verify_next_tick(after_ms, next_ms, now)
 local score = redis.call('ZSCORE', schedules_key, name)

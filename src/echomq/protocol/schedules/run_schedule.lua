@@ -18,7 +18,6 @@
 --   `WRONGTYPE`: a key has the wrong type
 --
 -- Ignores `paused` and `overlap`, and does not change the next run.
---@use or_raise
 --@use parse_int
 --@use now_ms
 --@use format_int
@@ -32,7 +31,10 @@
 
 local now = now_ms()
 local tick_ms = tick and tick ~= '' and parse_int('tick', tick, 0) or now
-local record = or_raise(load_schedule(record_key))
+local record, record_err = load_schedule(record_key)
+if record_err then
+  return redis.error_reply(record_err)
+end
 local reply, fields = check_new_job(job_key, id)
 if type(reply) == 'table' then
   return reply
@@ -43,7 +45,6 @@ elseif reply then
 end
 -- If the jobs are unique, `did` is their key. A delayed job that holds it becomes due instead.
 if record.did then
-  redis.call('ZCARD', base_key .. 'unique') -- type check
   local holder = find_overlap(base_key, record)
   if holder then
     hasten_holder(base_key, holder, now)

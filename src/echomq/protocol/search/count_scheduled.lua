@@ -11,11 +11,11 @@
 -- The counts are exact for up to 1000 jobs, and otherwise extrapolated from 100 evenly spaced runs of 10. Nothing is
 -- stored for them, so they include the retries of other implementations.
 --@use parse_int
---@use try_read
 --@use scheduled_kind
+--@use read_key
 
 local schedule_key, first = base_key .. 'schedule', parse_int('start', start, 0)
-local unblocked = try_read('ZCOUNT', schedule_key, '-inf', '(+inf') or 0
+local unblocked = read_key('ZCOUNT', schedule_key, '-inf', '(+inf')
 local total = math.min(parse_int('count', count, 1), unblocked - first)
 if total <= 0 then
   return { 0, 0, 0, 0 }

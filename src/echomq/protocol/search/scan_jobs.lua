@@ -32,6 +32,7 @@
 --@use scheduled_kind
 --@use read_fields
 --@use is_cancelled_job
+--@use read_key
 
 local pcall, find, row_prefix, is_backwards = redis.pcall, string.find, base_key .. 'job:', backwards == '1'
 local jobs_left, bytes_left = parse_limit('limit', limit, 1000), 4194304
@@ -96,7 +97,7 @@ local function add_job(position, id)
     bytes_left = bytes_left - (has_needles and row[i - 1] == 'payload' and 0 or #row[i])
   end
   if source == 'tag' then
-    at = try_read('ZSCORE', base_key .. 'schedule', id) or try_read('ZSCORE', base_key .. 'active', id) or '0'
+    at = read_key('ZSCORE', base_key .. 'schedule', id) or read_key('ZSCORE', base_key .. 'active', id) or '0'
   end
   found[#found + 1] = { position, examined, at, row }
 end
@@ -141,8 +142,8 @@ local function scan_schedule()
 end
 
 local function scan_lanes()
-  local lanes = try_read('ZRANGE', base_key .. 'lanes', '[' .. after_group, '+', 'BYLEX', 'LIMIT', 0, jobs_left + 1)
-  for _, lane in ipairs(lanes or {}) do
+  local lanes = read_key('ZRANGE', base_key .. 'lanes', '[' .. after_group, '+', 'BYLEX', 'LIMIT', 0, jobs_left + 1)
+  for _, lane in ipairs(lanes) do
     local is_over = jobs_left <= 0 or bytes_left <= 0
     local position = is_over and { lane, '', '' } or scan_set('g:' .. lane .. ':pending', lane)
     if position then

@@ -16,8 +16,8 @@
 --@use now_ms
 --@use format_int
 --@use call_in_chunks
---@use try_read
 --@use parse_batch
+--@use read_key
 
 -- The three sorted sets, with their members for the job JOB1 that has the tags `a` and `b`:
 local index_key = base_key .. 'tags' -- "a JOB1" and "b JOB1"
@@ -27,8 +27,8 @@ local done_key = base_key .. 'tags:done' -- "a b JOB1", scored by the last histo
 local call, now = redis.call, now_ms()
 local max_count = parse_limit('limit', limit, 100)
 local next_check = format_int(now + parse_int('recheck_ms', recheck_ms, 1, 1e12))
-call('ZCARD', index_key) -- type check
-call('ZCARD', done_key) -- type check
+read_key('ZCARD', index_key) -- type check
+read_key('ZCARD', done_key) -- type check
 
 local function id_of(member)
   return string.match(member, '^.* (.*)$') or member
@@ -44,7 +44,7 @@ local function read_by_score(key, min, max)
 end
 
 local function read_batch_number(position)
-  local entries = try_read('LRANGE', base_key .. 'history', position, position) or {}
+  local entries = read_key('LRANGE', base_key .. 'history', position, position)
   local number = parse_batch(entries[1] or '')
   return number
 end

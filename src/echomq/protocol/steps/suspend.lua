@@ -39,7 +39,7 @@
 --@use read_wait
 --@use set_wait
 --@use defer_job
---@use try_read
+--@use read_key
 
 local REASONS = { sleep = true, backoff = true, workflow = true, signal = true }
 
@@ -62,11 +62,11 @@ local due_ms, seen_count, now = parse_int('due', due, 0), parse_int('seen', seen
 local signal_count = tonumber(string.match(job.signals or '', '^(%d+) %d+$')) or 0
 local has_news = (job.cancel and cleanup ~= '1') or (reason == 'signal' and signal_count > seen_count)
 for workflow_id in string.gmatch(detail, '\n#([^\n]+)') do
-  has_news = has_news or not try_read('ZSCORE', base .. 'workflows', 'running:' .. workflow_id)
+  has_news = has_news or not read_key('ZSCORE', base .. 'workflows', 'running:' .. workflow_id)
 end
 local lane = load_destination(base, group)
 or_raise(nil, load_concurrency(base, active_key))
-call('ZCARD', schedule_key) -- type check
+read_key('ZCARD', schedule_key) -- type check
 
 -- end_lease only writes if it finds the job, so it is both the last check and the first write.
 if not end_lease(active_key, base, id, group, lane) then

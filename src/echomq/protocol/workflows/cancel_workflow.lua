@@ -10,7 +10,6 @@
 --   `0`: the workflow does not exist or is not running
 --
 -- Nodes with the trigger `always` still run, once the jobs that they depend on have stopped.
---@use or_raise
 --@use load_workflow
 --@use check_workflow_keys
 --@use stop_workflow
@@ -18,7 +17,7 @@
 if #reason > 8192 then -- Leaves room to encrypt the 4096 bytes that clients allow.
   return redis.error_reply('ERR the reason has ' .. #reason .. ' bytes and the limit is 8192')
 end
-local workflow = or_raise(load_workflow(base_key, id))
+local workflow = load_workflow(base_key, id)
 check_workflow_keys(base_key)
 if not workflow or workflow.fields.state ~= 'running' then
   return 0

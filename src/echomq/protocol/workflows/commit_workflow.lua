@@ -13,7 +13,6 @@
 --
 -- A large workflow takes several `draft_workflow` calls to upload, and this makes it start either whole or not at all.
 -- The next `pump` enqueues the nodes that have no dependencies.
---@use or_raise
 --@use load_workflow
 --@use check_workflow_keys
 --@use is_row_taken
@@ -23,7 +22,7 @@
 if reason and #reason > 8192 then -- Leaves room to encrypt the 4096 bytes that clients allow.
   return redis.error_reply('ERR the reason has ' .. #reason .. ' bytes and the limit is 8192')
 end
-local workflow = or_raise(load_workflow(base_key, id))
+local workflow = load_workflow(base_key, id)
 check_workflow_keys(base_key)
 if not workflow or workflow.fields.state == 'deleted' then
   return -1

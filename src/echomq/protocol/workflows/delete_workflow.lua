@@ -9,12 +9,11 @@
 --   `0`: the workflow does not exist or has not finished
 --
 -- The pump frees the memory of a workflow with more than 100 nodes. Dead jobs stay in their queues.
---@use or_raise
 --@use load_workflow
 --@use check_workflow_keys
 --@use discard_workflow
 
-local workflow = or_raise(load_workflow(base_key, id))
+local workflow = load_workflow(base_key, id)
 check_workflow_keys(base_key)
 local state = workflow and workflow.fields.state
 if state ~= 'completed' and state ~= 'failed' and state ~= 'cancelled' then

@@ -20,13 +20,14 @@
 --@use format_int
 --@use now_ms
 --@use apply_instruction
+--@use read_key
 
 local function receive_instruction(instruction, now)
   if string.sub(instruction, 1, 7) == 'report\0' then
     redis.call('RPUSH', base_key .. 'flow:outbox', string.sub(instruction, 8))
     return
   elseif string.sub(instruction, 1, 7) == 'policy\0' then
-    redis.pcall('HSET', base_key .. 'retention', 'failed_ms:' .. source, string.sub(instruction, 8))
+    redis.call('HSET', base_key .. 'retention', 'failed_ms:' .. source, string.sub(instruction, 8))
     return
   end
   local kind, workflow_id, id, rest_at = string.match(instruction, '^(%Z*)%z(%Z*)%z(%Z*)%z()')
@@ -43,6 +44,11 @@ local received_key, now = base_key .. 'workflows:received', now_ms()
 local text = redis.call('HGET', received_key, source) or ''
 local seen = math.max((#text <= 16 and string.find(text, '^%d+$') and tonumber(text) or 0) - first, 0)
 check_instruction_keys(base_key)
+for pos = more_args_at + seen, #ARGV do
+  if string.sub(ARGV[pos], 1, 7) == 'policy\0' then
+    read_key('HLEN', base_key .. 'retention') -- type check
+  end
+end
 if seen < count then
   -- HDEL first: it is allowed at maxmemory, and so is every write after the first.
   redis.call('HDEL', received_key, source)

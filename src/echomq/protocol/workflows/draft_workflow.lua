@@ -28,7 +28,6 @@
 -- Indexes have six digits each. The arguments from `jobs` to `roots` are only stored if `first` is 0. The sweep frees a
 -- workflow that is not committed within an hour.
 --@use parse_int
---@use or_raise
 --@use now_ms
 --@use load_workflow
 --@use check_workflow_keys
@@ -46,7 +45,7 @@ local count = (#ARGV - more_args_at + 1) / more_args_width
 if count > 1000 or from + count > total then
   return redis.error_reply('ERR draft_workflow takes at most 1000 nodes, and no more than the size')
 end
-local workflow = or_raise(load_workflow(base_key, id))
+local workflow = load_workflow(base_key, id)
 check_workflow_keys(base_key)
 local state, is_own = workflow and workflow.fields.state, workflow and workflow.fields.token == submission_id
 if state == 'deleted' then

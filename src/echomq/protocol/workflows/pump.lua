@@ -30,6 +30,8 @@ end
 --@use child_completed
 --@use child_died
 --@use advance_workflow
+--@use read_key
+--@use try_read
 
 -- Read the head of a list, in chunks because its items can be large.
 local function read_head(key, max_items, max_bytes)
@@ -58,8 +60,8 @@ end
 
 -- A workflow has to last as long as its dead job, so tell its queue how long this one keeps failures. The field
 -- `:failures` lists these queues, so that `retention_policy` can tell them about a change.
-local function announce_policy(queue, now)
-  local key, period = base .. 'workflows:sent', try_read('HGET', base .. 'retention', 'failed_ms')
+local function announce_policy(queue, period, now)
+  local key = base .. 'workflows:sent'
   local queues = redis.call('HGET', key, ':failures') or ' '
   if #queues + #queue < 65536 and not string.find(queues, ' ' .. queue .. ' ', 1, true) then
     redis.call('HSET', key, ':failures', queues .. queue .. ' ')
@@ -69,8 +71,9 @@ local function announce_policy(queue, now)
   end
 end
 
--- Returns false if the entry is malformed or its parent is corrupt.
-local function deliver_entry(entry, now)
+-- Parse an entry of the flow outbox, and load the `workflow` or the flow `parent` that it is for, if that is in this
+-- queue. Returns nil if the entry is malformed or its parent is corrupt.
+local function load_report(entry)
   local is_success = string.byte(entry) ~= 0
   local queue, parent_id, id, policy, value_at
   if is_success then
@@ -79,35 +82,38 @@ local function deliver_entry(entry, now)
     queue, parent_id, id, policy, value_at = string.match(entry, '^%zfail%z(%Z*)%z(%Z*)%z(%Z*)%z(%Z*)%z()')
   end
   if not queue then
-    return false
+    return nil
+  elseif queue ~= queue_name(base) then
+    local period = not is_success and read_key('HGET', base .. 'retention', 'failed_ms')
+    return { is_success = is_success, other_queue = queue, period = period }
   end
-  if queue ~= queue_name(base) then
-    if not is_success then
-      announce_policy(queue, now)
-    end
-    send_instruction(base, queue, 'report\0' .. entry, now)
-    return true
-  end
-  local value = string.sub(entry, value_at)
-  local workflow, corruption = load_workflow(base, parent_id)
-  local state, parent = workflow and workflow.fields.state, nil
-  if state and state ~= 'draft' then
-    if state ~= 'deleted' then
-      record_outcome(workflow, id, is_success, value, policy == 'ic')
-    end
-    return true
-  end
-  if not corruption then
+  local workflow, parent, corruption = load_workflow(base, parent_id), nil, nil
+  if not workflow or workflow.fields.state == 'draft' then
+    workflow = nil
     parent, corruption = load_parent(base, parent_id)
   end
   if corruption then
-    return false
-  elseif parent and is_success then
-    child_completed(base, parent, id, value)
-  elseif parent then
-    child_died(base, parent, id, (policy == 'id' or policy == 'ic') and 'id' or 'fp', value, now)
+    return nil
   end
-  return true
+  local value = string.sub(entry, value_at)
+  return { is_success = is_success, id = id, policy = policy, value = value, workflow = workflow, parent = parent }
+end
+
+-- The policy 'fp' fails the parent, and 'id' ignores the failure. So does 'ic', which stands for a cancelled job.
+local function deliver_report(report, entry, now)
+  local id, policy, value = report.id, report.policy, report.value
+  if report.other_queue then
+    if not report.is_success then
+      announce_policy(report.other_queue, report.period, now)
+    end
+    send_instruction(base, report.other_queue, 'report\0' .. entry, now)
+  elseif report.workflow and report.workflow.fields.state ~= 'deleted' then
+    record_outcome(report.workflow, id, report.is_success, value, policy == 'ic')
+  elseif report.parent and report.is_success then
+    child_completed(base, report.parent, id, value)
+  elseif report.parent then
+    child_died(base, report.parent, id, (policy == 'id' or policy == 'ic') and 'id' or 'fp', value, now)
+  end
 end
 
 if #ARGV - more_args_at >= 2000 then
@@ -118,27 +124,34 @@ for pos = more_args_at + 1, #ARGV, 2 do
 end
 check_workflow_keys(base)
 check_instruction_keys(base)
-redis.call('ZCARD', targets_key) -- type check
-redis.call('HLEN', base .. 'workflows:sent') -- type check
-redis.call('LLEN', base .. 'flow:rejected') -- type check
+read_key('ZCARD', targets_key) -- type check
+read_key('HLEN', base .. 'workflows:sent') -- type check
+read_key('LLEN', base .. 'flow:rejected') -- type check
 local now, entries = now_ms(), read_head(outbox_key, max_count, 4194304)
+local reports, missing = {}, {}
+for i, entry in ipairs(entries) do
+  reports[i] = load_report(entry)
+end
+-- Also load the workflows that have work left from earlier calls. load_workflow adds them to `loaded_workflows`.
+for _, id in ipairs(redis.call('ZRANGE', busy_key, 0, math.ceil(max_count / 10) - 1)) do
+  if not load_workflow(base, id) then
+    missing[#missing + 1] = id
+  end
+end
 
 -- LTRIM first: it is allowed at maxmemory, and so is every write after the first.
 redis.call('LTRIM', outbox_key, #entries, -1)
 for pos = more_args_at, #ARGV, 2 do
   acknowledge(ARGV[pos], tonumber(ARGV[pos + 1]))
 end
-for _, entry in ipairs(entries) do
-  if not deliver_entry(entry, now) then
+for i, entry in ipairs(entries) do
+  if reports[i] then
+    deliver_report(reports[i], entry, now)
+  else
     reject_entry(base, entry)
   end
 end
--- Also load the workflows that have work left from earlier calls. load_workflow adds them to `loaded_workflows`.
-for _, id in ipairs(redis.call('ZRANGE', busy_key, 0, math.ceil(max_count / 10) - 1)) do
-  if not load_workflow(base, id) then
-    redis.call('ZREM', busy_key, id)
-  end
-end
+call_in_chunks('ZREM', busy_key, missing)
 -- Each workflow gets a share, so that a large one does not hold up the others.
 local count, share = #entries, math.max(math.floor(2 * max_count / math.max(#loaded_workflows, 1)), 4)
 for _, workflow in ipairs(loaded_workflows) do

@@ -7,13 +7,12 @@
 -- Reply:
 --   `1`: the workflow is running again
 --   `0`: the workflow does not exist, is running or has completed
---@use or_raise
 --@use load_workflow
 --@use check_workflow_keys
 --@use is_row_taken
 --@use open_workflow
 
-local workflow = or_raise(load_workflow(base_key, id))
+local workflow = load_workflow(base_key, id)
 check_workflow_keys(base_key)
 local state = workflow and workflow.fields.state
 if (state ~= 'failed' and state ~= 'cancelled') or is_row_taken(workflow) then

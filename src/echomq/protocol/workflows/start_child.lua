@@ -22,7 +22,6 @@
 -- A running task uses this to start a workflow that it has uploaded with `draft_workflow`. The start and the record in
 -- the job's journal of durable steps are atomic, so a later attempt finds the workflow instead of starting another.
 --@use load_step_writer
---@use or_raise
 --@use load_workflow
 --@use check_workflow_keys
 --@use is_row_taken
@@ -34,7 +33,7 @@ if not begin_write then
   return rejection
 end
 check_workflow_keys(base_key)
-local child = or_raise(load_workflow(base_key, workflow))
+local child = load_workflow(base_key, workflow)
 local is_new = child and is_complete_draft(child, submission) and not is_row_taken(child)
 if not (is_new or (child and get_field(child, 'parent') == id)) then
   return { 'stale' }

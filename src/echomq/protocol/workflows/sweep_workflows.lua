@@ -32,11 +32,17 @@ end
 --@use close_workflow_row
 --@use classify_workflow
 --@use read_workflow_period
+--@use read_key
 
 local DAY_MS = 86400000
 
 check_workflow_keys(base_key)
-redis.call('LLEN', base_key .. 'flow:outbox') -- type check
+read_key('LLEN', base_key .. 'flow:outbox') -- type check
+read_key('HLEN', base_key .. 'retention') -- type check
+local is_suspended, workflows = is_purging_suspended(base_key, now), {}
+for _, id in ipairs(ids) do
+  workflows[id] = load_workflow(base_key, id)
+end
 
 local function has_row(id)
   return try_read('HEXISTS', base_key .. 'job:' .. id, 'attempts') == 1
@@ -45,9 +51,9 @@ end
 -- ZREM first: it is allowed at maxmemory, and so is every write after the first.
 call_in_chunks('ZREM', due_key, ids)
 for _, id in ipairs(ids) do
-  local workflow = load_workflow(base_key, id)
+  local workflow = workflows[id]
   if not workflow then
-    -- The key was evicted or overwritten.
+    -- The key was evicted or deleted.
     redis.call('ZREM', base_key .. 'workflows', 'completed:' .. id, 'failed:' .. id, 'cancelled:' .. id)
     redis.call('DEL', base_key .. 'job:' .. id .. ':result')
     if redis.call('ZREM', base_key .. 'workflows', 'running:' .. id) == 1 then
@@ -59,7 +65,7 @@ for _, id in ipairs(ids) do
     local ends_at = is_failure and get_number(workflow, 'finished_at') + read_workflow_period(workflow, 90 * DAY_MS)
     if ends_at and ends_at > now then
       redis.call('ZADD', due_key, math.min(ends_at, now + DAY_MS), id) -- The policy may be shortened meanwhile.
-    elseif (parent and has_row(parent)) or is_purging_suspended(base_key, now) then
+    elseif (parent and has_row(parent)) or is_suspended then
       redis.call('ZADD', due_key, now + 3600000, id)
     else
       discard_workflow(workflow)

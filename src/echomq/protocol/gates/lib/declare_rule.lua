@@ -5,9 +5,13 @@
 -- The field '' has the time of the last change, which makes sweep_gates check the idle gates again.
 --@use split_rule
 --@use format_int
+local function is_rule_changed(rule, stored)
+  local concurrency, rate, mode = split_rule(stored)
+  return stored and rule ~= table.concat({ concurrency, rate, mode }, '|')
+end
+
 local function declare_rule(rules_key, name, rule, stored, now)
-  local concurrency, rate, mode, declared_at = split_rule(stored)
-  local is_changed = stored and rule ~= table.concat({ concurrency, rate, mode }, '|')
+  local is_changed, declared_at = is_rule_changed(rule, stored), select(4, split_rule(stored))
   if is_changed or now - (declared_at or 0) >= 10000 then
     redis.call('HDEL', rules_key, name) -- It is allowed at maxmemory, and so is every write after the first.
     if rule then

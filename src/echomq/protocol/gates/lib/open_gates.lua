@@ -1,8 +1,8 @@
--- open_gates unblocks as many jobs as the named gates have room for, and returns the reply of advance_gates. Each such
+-- open_gates unblocks as many jobs as the given gates have room for, and returns the reply of advance_gates. Each such
 -- job gets a reservation, which keeps its slot until a worker claims it. load_gate describes the fields of a gate.
 --
--- `ended` maps a gate to its ended attempts: `id`, and `group` and `used_ms` if it ran. Call check_gate_keys first.
--- At most 1000 entries of `waiting` are examined. A gate with a corrupt key is left for its next idle check.
+-- `ended` maps a gate to its ended attempts: `id`, and `group` and `used_ms` if it ran. Call check_gate_keys and load
+-- the gates before the first write. At most 1000 entries of `waiting` are examined.
 --@use load_gate
 --@use add_waiting
 --@use idle_score
@@ -19,18 +19,19 @@
 --@use read_fields
 --@use read_wait
 --@use set_wait
+--@use read_key
 local IDLE_CHECK_MS = 300000
 local MAX_QUOTA_RESERVATIONS = 50 -- Each call reads their costs. More jobs follow as these are admitted.
 
 local function check_gate_keys(base)
   for _, suffix in ipairs({ 'gates', 'active', 'schedule', 'pending' }) do
-    redis.call('ZCARD', base .. suffix) -- type check
+    read_key('ZCARD', base .. suffix) -- type check
   end
-  redis.call('HLEN', base .. 'gate_rules') -- type check
+  read_key('HLEN', base .. 'gate_rules') -- type check
   or_raise(load_wake_length(base))
 end
 
-local function open_gates(base, names, ended, now)
+local function open_gates(base, gates, ended, now)
   local call, schedule_key, gates_key = redis.call, base .. 'schedule', base .. 'gates'
   local budget, released, due_at, has_more = 1000, 0, math.huge, false
   local changed_at = parse_counter(call('HGET', base .. 'gate_rules', '') or '0') or 0
@@ -167,30 +168,25 @@ local function open_gates(base, names, ended, now)
   end
 
   local idle = idle_score(math.max(now, changed_at))
-  for _, name in ipairs(names) do
+  for _, gate in ipairs(gates) do
+    local name = gate.name
     call('ZREM', gates_key, name) -- It is allowed at maxmemory, and so is every write after the first.
-    local is_valid, gate = pcall(function()
-      return load_gate(base, name, now)
-    end)
-    local time = idle
-    if is_valid then
-      for _, attempt in ipairs(ended[name] or {}) do
-        local id = attempt.id
-        if attempt.used_ms then
-          settle_turn(base, gate, attempt.group, attempt.used_ms)
-        end
-        if (gate.expiries[id] or 0) > 0 and not call('ZSCORE', base .. 'active', id) then
-          forget_holder(gate, id)
-          gate.stale[#gate.stale + 1] = id
-        end
+    for _, attempt in ipairs(ended[name] or {}) do
+      local id = attempt.id
+      if attempt.used_ms then
+        settle_turn(base, gate, attempt.group, attempt.used_ms)
       end
-      call_in_chunks('ZREM', gate.holders, gate.stale)
-      call_in_chunks('ZREM', gate.line, gate.finished)
-      remove_waiting(base, name, unpack(gate.finished))
-      time = open(gate) and 0 or next_check(gate, idle)
-      if not (time and gate.has_waiting) then
-        call('DEL', gate.share)
+      if (gate.expiries[id] or 0) > 0 and not call('ZSCORE', base .. 'active', id) then
+        forget_holder(gate, id)
+        gate.stale[#gate.stale + 1] = id
       end
+    end
+    call_in_chunks('ZREM', gate.holders, gate.stale)
+    call_in_chunks('ZREM', gate.line, gate.finished)
+    remove_waiting(base, name, unpack(gate.finished))
+    local time = open(gate) and 0 or next_check(gate, idle)
+    if not (time and gate.has_waiting) then
+      call('DEL', gate.share)
     end
     if time then
       call('ZADD', gates_key, format_int(time), name)

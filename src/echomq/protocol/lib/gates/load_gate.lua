@@ -17,8 +17,8 @@
 --@use parse_counter
 --@use read_fields
 --@use read_wait
---@use try_read
 --@use is_blocked_score
+--@use read_key
 local RESERVATION_MS = 5000
 
 local function is_blocked(base, id)
@@ -27,7 +27,7 @@ end
 
 local function find_head(base, line_key, keeps_dead)
   local finished = {}
-  for _, id in ipairs(redis.call('ZRANGE', line_key, 0, 99)) do
+  for _, id in ipairs(read_key('ZRANGE', line_key, 0, 99)) do
     local attempts, state = unpack(redis.pcall('HMGET', base .. 'job:' .. id, 'attempts', 'state'))
     if attempts and (keeps_dead or state ~= 'dead') then
       return id, finished
@@ -66,14 +66,14 @@ local function keeps_reservation(base, id, now)
   local job = read_fields(base .. 'job:' .. id, 'overtaken', 'attempts', 'wait', 'state', 'group')
   local is_paused = job.group
     and (
-      try_read('SISMEMBER', base .. 'paused', job.group) == 1
-      or tonumber(try_read('ZSCORE', base .. 'gpauses', job.group) or 0) > now
+      read_key('SISMEMBER', base .. 'paused', job.group) == 1
+      or tonumber(read_key('ZSCORE', base .. 'gpauses', job.group) or 0) > now
     )
   return job.overtaken and job.state ~= 'dead' and read_wait(job) == 'unblocked' and not is_paused
 end
 
 local function load_gate(base, name, now, rule)
-  rule = rule or redis.call('HGET', base .. 'gate_rules', string.match(name, '^[^:]*:?'))
+  rule = rule or read_key('HGET', base .. 'gate_rules', string.match(name, '^[^:]*:?'))
   local concurrency, rates, mode = split_rule(rule)
   local rate, quotas = string.match(rates or '', '^([^,]*)(.*)$')
   local gate = {
@@ -98,9 +98,9 @@ local function load_gate(base, name, now, rule)
     local excess_ms = throttle.opens_at() - now - math.ceil(throttle.period / throttle.count)
     throttle.add_debt(-math.max(excess_ms, 0) * throttle.count)
   end
-  gate.has_waiting = redis.call('ZCARD', gate.waiting) > 0
+  gate.has_waiting = read_key('ZCARD', gate.waiting) > 0
   gate.head, gate.finished = find_head(base, gate.line, mode ~= 'skip')
-  local entries, ids = redis.call('ZRANGE', gate.holders, 0, 1999, 'WITHSCORES'), {}
+  local entries, ids = read_key('ZRANGE', gate.holders, 0, 1999, 'WITHSCORES'), {}
   for i = 1, #entries / 2 do
     ids[i] = entries[2 * i - 1]
   end

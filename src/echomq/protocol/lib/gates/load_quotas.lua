@@ -1,5 +1,5 @@
 -- Load the quotas in a gate's rule. For example, `,j500/60000` allows 500 jobs in any 60000 ms, and
--- `,c9000/60000` a total cost of 9000. It cannot fail: a corrupt key counts as missing.
+-- `,c9000/60000` a total cost of 9000.
 --
 --   windows               the `count` and the `log` of each quota
 --   max_cost              the highest cost that can ever fit, or nil if no quota counts costs
@@ -18,9 +18,9 @@
 -- A quota that lanes can compete for also has a *pace*, so that a backlog cannot leave other lanes waiting for a whole
 -- period. One part, the *burst*, is available at once, and the rest is released evenly over the period.
 --@use can_lanes_compete
---@use try_read
 --@use format_int
 --@use delete_at
+--@use read_key
 local MAX_UNPACED_PERIOD_MS = 2000 -- The next period is near, and busy workers would miss turns that are so close.
 local LONG_PERIOD_MS = 15 * 60000
 local SHORT_BURST_PERCENT = 20
@@ -87,7 +87,7 @@ local function load_quotas(base, gate_name, rule, now)
     log.used = log.used + amount
   end
 
-  for kind, period, entries in string.gmatch(try_read('GET', key) or '', '([jc])([1-9]%d*)([^;]*);') do
+  for kind, period, entries in string.gmatch(read_key('GET', key) or '', '([jc])([1-9]%d*)([^;]*);') do
     local log = get_log(kind, period)
     for text, stored_end, amount in string.gmatch(entries, '( (%d+):(%d+))') do
       local ends_at = tonumber(stored_end)

@@ -2,11 +2,12 @@
 --@use or_raise
 --@use load_lane
 --@use load_wake_length
+--@use read_key
 local function load_destination(base, group)
   if group then
     return or_raise(load_lane(base, group))
   end
-  redis.call('ZCARD', base .. 'pending') -- type check
+  read_key('ZCARD', base .. 'pending') -- type check
   or_raise(load_wake_length(base))
   return nil
 end

@@ -6,9 +6,10 @@
 --@use make_ready
 --@use wake_if_earliest
 --@use defer_job
+--@use read_key
 local function check_sets(base)
   for _, name in ipairs({ 'pending', 'schedule', 'dead' }) do
-    redis.call('ZCARD', base .. name) -- type check
+    read_key('ZCARD', base .. name) -- type check
   end
   or_raise(load_wake_length(base))
 end

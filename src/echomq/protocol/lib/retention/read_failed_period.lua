@@ -1,10 +1,10 @@
 -- Return for how many ms the queue's retention policy keeps dead jobs and failed workflows, or nil if it does not say.
 -- `forever` is infinite, and so is a value that this version cannot read, because a deletion cannot be undone.
 -- With `other`, return the period that this other queue has announced in a `policy` instruction.
---@use try_read
+--@use read_key
 local function read_failed_period(base, other)
   local field = other and 'failed_ms:' .. other or 'failed_ms'
-  local period = try_read('HGET', base .. 'retention', field)
+  local period = read_key('HGET', base .. 'retention', field)
   if period and period ~= '' then
     return string.find(period, '^%d+$') and tonumber(period) or math.huge
   end

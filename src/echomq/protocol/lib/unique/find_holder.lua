@@ -4,18 +4,18 @@
 -- The key only names a job, and the job's state decides. No transition that ends a job has to release the key, so it
 -- cannot be left behind by a crash or by another implementation.
 --
--- A key of the wrong type is free. With encryption, `did` can be two names joined by `+`, and is held if either is.
---@use try_read
+-- With encryption, `did` can be two names joined by `+`, and is held if either is.
 --@use read_fields
 --@use now_ms
+--@use read_key
 local function is_in_period(key, id)
-  local holder, ends_at = string.match(try_read('GET', key .. ':period') or '', '^(%S+) .-(%d+)$')
+  local holder, ends_at = string.match(read_key('GET', key .. ':period') or '', '^(%S+) .-(%d+)$')
   return holder == id and tonumber(ends_at) > now_ms()
 end
 
 local function is_queued(base, id, group)
   for _, name in ipairs({ group and 'g:' .. group .. ':pending' or 'pending', 'active', 'schedule', 'pending' }) do
-    if type(redis.pcall('ZSCORE', base .. name, id)) == 'string' then
+    if read_key('ZSCORE', base .. name, id) then
       return true
     end
   end
@@ -23,7 +23,7 @@ local function is_queued(base, id, group)
 end
 
 local function find_holder_of(base, key, rule)
-  local id = try_read('GET', key)
+  local id = read_key('GET', key)
   if not id then
     return nil
   end

@@ -5,6 +5,7 @@
 -- that is partway through its durable steps is only replaced while it waits for an ordinary retry and has no undos.
 --@use read_fields
 --@use read_wait
+--@use read_key
 local function find_predecessor(base, job)
   local reason, id = read_wait(job)
   if reason ~= 'follow' then
@@ -12,7 +13,7 @@ local function find_predecessor(base, job)
   end
   local other =
     read_fields(base .. 'job:' .. id, 'attempts', 'state', 'wait', 'last_error', 'steps', 'undo', 'cancel', 'crashes')
-  if other.state == 'awaiting_children' or type(redis.pcall('ZSCORE', base .. 'active', id)) == 'string' then
+  if other.state == 'awaiting_children' or read_key('ZSCORE', base .. 'active', id) then
     return id, 500
   end
   local wait = read_wait(other)

@@ -1,9 +1,8 @@
 -- When an enqueue is dropped as a duplicate of the delayed unique job `id`, make that job run no later than the
 -- duplicate would have. `due` is that time in Unix ms.
 --
--- Only the delay of an enqueue is cut short: not a backoff, a snooze or a wait for enqueue hooks. It cannot fail, and
--- skips keys of the wrong type.
---@use try_read
+-- Only the delay of an enqueue is cut short: not a backoff, a snooze or a wait for enqueue hooks. The caller has
+-- checked the types of `schedule` and `wake`.
 --@use format_int
 --@use load_wake_length
 --@use wake_if_earliest
@@ -11,7 +10,7 @@
 --@use read_wait
 local function hasten_holder(base, id, due)
   local job = read_fields(base .. 'job:' .. id, 'attempts', 'wait')
-  local old_due = job.attempts == '0' and read_wait(job) ~= 'hooks' and try_read('ZSCORE', base .. 'schedule', id)
+  local old_due = job.attempts == '0' and read_wait(job) ~= 'hooks' and redis.call('ZSCORE', base .. 'schedule', id)
   if old_due and due < tonumber(old_due) then
     redis.call('ZADD', base .. 'schedule', format_int(due), id)
     wake_if_earliest(base .. 'schedule', base .. 'wake', (load_wake_length(base)), id)

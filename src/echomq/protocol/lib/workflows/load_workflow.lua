@@ -1,7 +1,7 @@
 -- load_workflow reads a workflow's state and counts from its hash, and caches them. save_workflows writes the changes.
 --
--- Returns nil if there is no such workflow, and an error message as well if its key has the wrong type. Other fields
--- are read on demand through get_field, and written through set_field. See docs/protocol/workflows.md.
+-- Returns nil if there is no such workflow, and raises if its key is corrupt, so load it before the first write. Other
+-- fields are read on demand through get_field, and written through set_field. See docs/protocol/workflows.md.
 --@use read_fields
 --@use parse_counter
 --@use call_in_chunks
@@ -12,8 +12,10 @@ local function load_workflow(base, id)
   if not workflows_by_id[id] then
     local key = base .. 'workflow:' .. id
     local fields, corruption = read_fields(key, unpack(workflow_header))
-    if not fields.state then
-      return nil, corruption
+    if corruption then
+      error({ err = corruption })
+    elseif not fields.state then
+      return nil
     end
     local workflow = { base = base, id = id, key = key, fields = fields, changed = {}, nodes = {}, stack = {}, top = 0 }
     workflows_by_id[id], loaded_workflows[#loaded_workflows + 1] = workflow, workflow

@@ -5,7 +5,8 @@
 --@use classify_workflow
 --@use try_read
 local function droppable_workflow(base, id, class)
-  local workflow = load_workflow(base, id)
+  -- A corrupt workflow stays. Failing the call would switch off the memory budget, which all queues share.
+  local workflow = try_read('HLEN', base .. 'workflow:' .. id) and load_workflow(base, id)
   local state = workflow and workflow.fields.state
   if (state ~= 'completed' and state ~= 'failed' and state ~= 'cancelled') or classify_workflow(workflow) ~= class then
     return nil

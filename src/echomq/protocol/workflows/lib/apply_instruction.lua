@@ -16,6 +16,7 @@
 --@use create_job
 --@use add_to_ready
 --@use is_undo_incomplete
+--@use read_key
 local has_scheduled = false
 
 -- Two producers have minted the same id. The workflow takes this failure as a request to try again later.
@@ -23,9 +24,9 @@ local WAITS_FOR_ID = 'waiting for another job that has the id of this node'
 
 local function check_instruction_keys(base)
   for _, name in ipairs({ 'pending', 'active', 'schedule', 'dead' }) do
-    redis.call('ZCARD', base .. name) -- type check
+    read_key('ZCARD', base .. name) -- type check
   end
-  redis.call('LLEN', base .. 'flow:outbox') -- type check
+  read_key('LLEN', base .. 'flow:outbox') -- type check
   or_raise(load_wake_length(base))
 end
 
