@@ -18,11 +18,12 @@
 --@use parse_int
 --@use format_int
 --@use call_in_chunks
+--@use read_key
 
 local HOUR_MS = 3600000
 
 local call, now, clock_key, active_key = redis.call, now_ms(), base_key .. 'clock', base_key .. 'active'
-local stored_total, stored_until, stored_at = unpack(call('HMGET', clock_key, 'total', 'until', 'last_at'))
+local stored_total, stored_until, stored_at = unpack(read_key('HMGET', clock_key, 'total', 'until', 'last_at'))
 local last_at = tonumber(stored_at or '') or 0
 local sum, suspended_until = tonumber(stored_total or '') or 0, tonumber(stored_until or '') or 0
 
@@ -30,7 +31,7 @@ local sum, suspended_until = tonumber(stored_total or '') or 0, tonumber(stored_
 local function plan_leases(jump, lease)
   local from = jump > 0 and '-inf' or format_int(now - jump - 60000)
   local to = jump > 0 and format_int(now + lease) or '+inf'
-  local found, moved = call('ZRANGE', active_key, from, to, 'BYSCORE', 'LIMIT', 0, 10000, 'WITHSCORES'), {}
+  local found, moved = read_key('ZRANGE', active_key, from, to, 'BYSCORE', 'LIMIT', 0, 10000, 'WITHSCORES'), {}
   for i = 1, #found, 2 do
     local deadline = tonumber(found[i + 1])
     local is_renewed = jump > 0 and deadline > now

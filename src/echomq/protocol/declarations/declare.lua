@@ -34,8 +34,8 @@ if #ARGV - more_args_at + 1 > 10000 * more_args_width then
 end
 read_key('HLEN', declarations_key) -- type check
 local member, forgotten = release .. ' ' .. worker, now - 60000
-local is_new = tonumber(call('ZSCORE', releases_key, release) or 0) <= forgotten
-local expired = call('ZRANGE', declarers_key, '-inf', now, 'BYSCORE', 'LIMIT', 0, 100)
+local is_new = tonumber(read_key('ZSCORE', releases_key, release) or 0) <= forgotten
+local expired = read_key('ZRANGE', declarers_key, '-inf', now, 'BYSCORE', 'LIMIT', 0, 100)
 
 -- ZREM first: it is allowed at maxmemory, and so is every write after the first.
 if ttl then

@@ -39,10 +39,10 @@ end
 for _, name in ipairs({ 'pending', 'schedule', 'dead' }) do
   read_key('ZCARD', base_key .. name) -- type check
 end
-local has_row, has_result = call('EXISTS', job_key) == 1, call('HEXISTS', result_key, 'result') == 1
+local has_row, has_result = call('EXISTS', job_key) == 1, read_key('HEXISTS', result_key, 'result') == 1
 if is_moving_job(job) or (not has_row and state ~= 'absent' and call('EXISTS', base_key .. 'moved_to:' .. id) == 1) then
   return { 'moved' }
-elseif call('ZSCORE', base_key .. 'active', id) or (has_row and is_locked(job_key, job.lock, function() end)) then
+elseif read_key('ZSCORE', base_key .. 'active', id) or (has_row and is_locked(job_key, job.lock, function() end)) then
   return { 'running' }
 elseif state ~= '' and (has_row or has_result) and state ~= (job.state or 'absent') then
   return { 'left_state' }

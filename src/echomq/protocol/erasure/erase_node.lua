@@ -12,9 +12,10 @@
 --
 -- The node keeps its state. It fails if it is enqueued later, and so does a node that needs its result.
 --@use erased_result
+--@use read_key
 
 local call, key = redis.call, base_key .. 'workflow:' .. workflow
-local index = call('HGET', key, 'j' .. id)
+local index = read_key('HGET', key, 'j' .. id)
 if not index then
   return 1
 end

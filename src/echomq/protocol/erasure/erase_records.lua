@@ -13,9 +13,10 @@
 --
 -- A filter finds a completed job through its record or its tags, so an interruption must leave both or neither.
 --@use unindex_tags
+--@use read_key
 
 local key = base_key .. 'history:' .. number
-local stored = redis.call('GET', key)
+local stored = read_key('GET', key)
 if stored and stored ~= old then
   return 0
 end

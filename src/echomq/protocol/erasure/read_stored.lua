@@ -14,13 +14,14 @@
 -- can therefore appear twice. A page has up to 250 items, and ends early after 4 MiB.
 --@use parse_int
 --@use parse_batch
+--@use read_key
 
 local PAGE_SIZE = 250
 local call, key, first = redis.call, base_key .. name, parse_int('start', start, 0)
 local is_workflow, entries = string.sub(name, 1, 9) == 'workflow:', nil
 local is_tags = string.sub(name, 1, 5) == 'tags:'
 if is_tags then
-  entries = call('ZRANGE', key, -first - PAGE_SIZE, -first - 1)
+  entries = read_key('ZRANGE', key, -first - PAGE_SIZE, -first - 1)
 elseif not is_workflow then
   entries = call('LRANGE', key, -first - PAGE_SIZE, -first - 1)
 end

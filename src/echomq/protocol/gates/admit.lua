@@ -46,7 +46,7 @@ local job, status, rejection = load_attempt(job_key, token, 'cancel', 'steps', '
 if status == 'broken' then
   return rejection
 end
-if not job or (job.cancel and not job.steps) or not call('ZSCORE', active_key, id) then
+if not job or (job.cancel and not job.steps) or not read_key('ZSCORE', active_key, id) then
   return { 'stale' }
 end
 local rule_name = string.match(gate, '^[^:]+:')
@@ -55,7 +55,7 @@ if gate ~= '' then
 end
 local other_name
 gate, other_name = pick_gate(base, gate, id)
-local stored_rule = rule_name and call('HGET', gate_rules_key, rule_name)
+local stored_rule = rule_name and read_key('HGET', gate_rules_key, rule_name)
 local declared, operator = rule_name and load_gate(base, gate, now, rule), task ~= '' and load_gate(base, task, now)
 read_key('ZCARD', gates_key) -- type check
 local quotas = declared and declared.quotas

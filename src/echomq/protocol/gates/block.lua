@@ -47,7 +47,7 @@ local job, status, rejection =
 if not job then
   return status == 'broken' and rejection or { status }
 end
-if not call('ZSCORE', active_key, id) then
+if not read_key('ZSCORE', active_key, id) then
   return { 'stale' }
 end
 local uncounted = parse_counter(job.unspent or '0')
@@ -57,7 +57,7 @@ end
 local lane = job.group and or_raise(load_lane(base_key, job.group))
 local held = parse_int('held_ms', held_ms, 0)
 local throttle = load_queue_throttle(base_key, read_key('HGET', base_key .. 'meta', 'rate'))
-local rule = call('HGET', base_key .. 'gate_rules', string.match(gate, '^[^:]*:?'))
+local rule = read_key('HGET', base_key .. 'gate_rules', string.match(gate, '^[^:]*:?'))
 or_raise(nil, load_concurrency(base_key, active_key))
 for _, key in ipairs({ schedule_key, waiting_key, gates_key }) do
   read_key('ZCARD', key) -- type check

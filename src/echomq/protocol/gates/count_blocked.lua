@@ -25,7 +25,7 @@
 --@use read_key
 
 local call, score, now = redis.call, lane_score(group), now_ms()
-local count = call('ZCOUNT', gate_lanes_key, score, score)
+local count = read_key('ZCOUNT', gate_lanes_key, score, score)
 if count == 0 then
   return {}
 end
@@ -41,10 +41,10 @@ end
 -- Return how many jobs pass a gate up to the lane's last one.
 local function count_turns(name)
   local waiting_key, band = base_key .. 'gate:waiting:' .. name, band_of(score + 256)
-  local own = call('ZCOUNT', waiting_key, format_int(band - 100), format_int(band + 100))
+  local own = read_key('ZCOUNT', waiting_key, format_int(band - 100), format_int(band + 100))
   local all = call('ZCARD', waiting_key)
   local lanes = math.max(read_key('ZCARD', base_key .. 'gate:share:' .. name) - 1, 1)
-  local reserved = call('ZCOUNT', base_key .. 'gate:holders:' .. name, format_int(now), '+inf')
+  local reserved = read_key('ZCOUNT', base_key .. 'gate:holders:' .. name, format_int(now), '+inf')
   return reserved + (own > 0 and math.min(own * lanes, all) or all) -- An ordered gate has one band for all lanes.
 end
 
@@ -64,8 +64,8 @@ end
 
 local wait_ms, is_exhausted = 0, false
 for name, sample in pairs(samples) do
-  local _, rates, mode = split_rule(call('HGET', base_key .. 'gate_rules', string.match(name, '^[^:]*:?')))
-  local head = mode == 'block' and call('ZRANGE', base_key .. 'gate:line:' .. name, 0, 0)[1]
+  local _, rates, mode = split_rule(read_key('HGET', base_key .. 'gate_rules', string.match(name, '^[^:]*:?')))
+  local head = mode == 'block' and read_key('ZRANGE', base_key .. 'gate:line:' .. name, 0, 0)[1]
   if mode == 'paused' or (head and read_fields(base_key .. 'job:' .. head, 'state').state == 'dead') then
     return { count, first, '', 0 }
   end

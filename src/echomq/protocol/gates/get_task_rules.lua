@@ -9,8 +9,9 @@
 -- it blocks, which the field `#<name>` holds.
 --@use parse_counter
 --@use split_rule
+--@use read_key
 
-local stored, reply = redis.call('HGETALL', gate_rules_key), {}
+local stored, reply = read_key('HGETALL', gate_rules_key), {}
 for i = 1, #stored, 2 do
   local name, concurrency, rate, mode = stored[i], split_rule(stored[i + 1])
   if mode then

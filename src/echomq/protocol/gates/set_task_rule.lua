@@ -27,7 +27,7 @@ local call = redis.call
 if not string.find(task, '^[%w._-]+$') then
   return redis.error_reply('ERR a task name consists of letters, digits and . _ -')
 end
-local stored = call('HGET', gate_rules_key, task)
+local stored = read_key('HGET', gate_rules_key, task)
 local parts = { split_rule(stored) }
 for i, value in ipairs({ concurrency, rate, paused == '1' and 'paused' or paused == 'keep' and paused or '' }) do
   parts[i] = value ~= 'keep' and value or parts[i] or ''
@@ -35,14 +35,14 @@ end
 check_rule(parts[1] .. '|' .. parts[2] .. '|')
 local rule = table.concat(parts, '|', 1, 3)
 local names = {}
-for name in string.gmatch(call('HGET', meta_key, 'ruled_tasks') or '', '%S+') do
+for name in string.gmatch(read_key('HGET', meta_key, 'ruled_tasks') or '', '%S+') do
   names[#names + 1] = name ~= task and name or nil
 end
 if rule ~= '||' and #names >= 200 then
   return redis.error_reply('ERR at most 200 tasks of a queue can be paused or limited at a time')
 end
 names[#names + 1] = rule ~= '||' and task or nil
-local has_gate = call('ZSCORE', gates_key, task)
+local has_gate = read_key('ZSCORE', gates_key, task)
 read_key('HLEN', lua_only_key) -- type check
 
 call('HDEL', gate_rules_key, task) -- It is allowed at maxmemory, and so is every write after the first.

@@ -62,11 +62,11 @@ end
 if state and state ~= '' and job.state ~= state then
   return { 'changed' }
 end
-if call('ZSCORE', active_key, id) then
+if read_key('ZSCORE', active_key, id) then
   request_cancel(base, id, reason)
   return { 'asked' }
 end
-if call('ZSCORE', dead_key, id) then
+if read_key('ZSCORE', dead_key, id) then
   return { is_moving_job(job) and 'locked' or 'dead' }
 end
 if is_locked(job_key, job.lock, function()

@@ -21,6 +21,7 @@
 --@use load_gate
 --@use wait_gate
 --@use format_int
+--@use read_key
 local HIGHEST_PRIORITY_SCORE = -100
 
 -- Return why `admit` would put the job behind others even if it was claimed first, or nil.
@@ -55,7 +56,7 @@ if not job.attempts then
   return { 'gone' }
 end
 local ready_key = base_key .. (job.group and 'g:' .. job.group .. ':pending' or 'pending')
-if not redis.call('ZSCORE', ready_key, id) then
+if not read_key('ZSCORE', ready_key, id) then
   return { 'state_changed' }
 end
 local obstacle = find_obstacle(job)

@@ -19,6 +19,7 @@
 --@use find_predecessor
 --@use defer_job
 --@use wake_if_earliest
+--@use read_key
 
 local job, rejection = read_row(job_key, 'attempts', 'group', 'wait', 'gate')
 if not job then
@@ -27,7 +28,7 @@ end
 if not job.attempts then
   return { 'gone' }
 end
-if not redis.call('ZSCORE', schedule_key, id) then
+if not read_key('ZSCORE', schedule_key, id) then
   return { 'not_scheduled' }
 end
 local group = job.group or nil

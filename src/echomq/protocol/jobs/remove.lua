@@ -38,10 +38,10 @@
 local call = redis.call
 local result_key = job_key .. ':result'
 local job = read_fields(job_key, 'group', 'lock', 'state', 'payload', 'moved_to')
-local leased_until = call('ZSCORE', active_key, id)
+local leased_until = read_key('ZSCORE', active_key, id)
 local owns_dedup
 if did ~= '' then
-  owns_dedup = call('GET', dedup_key) == id
+  owns_dedup = read_key('GET', dedup_key) == id
 end
 local has_row = job.state or call('EXISTS', job_key) == 1
 local present = has_row or call('EXISTS', result_key) == 1

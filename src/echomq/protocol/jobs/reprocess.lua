@@ -37,7 +37,7 @@ end
 if not job.attempts then
   return -1
 end
-if not redis.call('ZSCORE', dead_key, id) then
+if not read_key('ZSCORE', dead_key, id) then
   return redis.error_reply('EMQSTATE ' .. id .. ' is not dead')
 end
 if is_moving_job(job) then

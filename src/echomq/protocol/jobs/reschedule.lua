@@ -19,6 +19,7 @@
 --@use read_row
 --@use end_block
 --@use queue_base
+--@use read_key
 
 local job, rejection = read_row(job_key, 'attempts', 'wait', 'gate')
 if not job then
@@ -28,10 +29,10 @@ if not job.attempts then
   return { 'gone' }
 end
 local due = due_time(mode, value)
-if not redis.call('ZSCORE', schedule_key, id) then
+if not read_key('ZSCORE', schedule_key, id) then
   return { 'not_scheduled' }
 end
-local wake_length = wake_key and redis.call('LLEN', wake_key)
+local wake_length = wake_key and read_key('LLEN', wake_key)
 
 -- ZREM first: it is allowed at maxmemory, and so is every write after the first.
 redis.call('ZREM', schedule_key, id)

@@ -8,8 +8,10 @@
 -- Reply:
 --   `count`: number of entries now stored
 --@use parse_int
+--@use read_key
 
 local max_count = parse_int('keep', keep, 1)
+read_key('LLEN', audit_key) -- type check
 local length = redis.call('LPUSH', audit_key, entry)
 redis.call('LTRIM', audit_key, 0, max_count - 1)
 return math.min(length, max_count)

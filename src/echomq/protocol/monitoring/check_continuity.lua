@@ -15,18 +15,20 @@
 --@use now_ms
 --@use format_int
 --@use trim_lowest
+--@use read_key
 
 local MAX_CALLS = 1000
 
 local own = parse_int('seen', seen, 0)
 local now = math.max(now_ms(), own + 1) -- After a failover, the clock may be behind.
 local lost_from = -1
-if not redis.call('ZSCORE', continuity_key, format_int(own)) and own > 0 then
+if not read_key('ZSCORE', continuity_key, format_int(own)) and own > 0 then
   local before = redis.call('ZRANGE', continuity_key, format_int(own), 0, 'REV', 'BYSCORE', 'LIMIT', 0, 1)[1]
   if before or redis.call('ZCARD', continuity_key) < MAX_CALLS then -- Otherwise it may have been trimmed.
     local after = redis.call('ZRANGE', continuity_key, format_int(own), '+inf', 'BYSCORE', 'LIMIT', 0, 1)[1]
       or format_int(now)
     lost_from = tonumber(before) or 0
+    read_key('ZCARD', marks_key) -- type check
     redis.call('ZADD', marks_key, after, 'loss ' .. after .. ' ' .. format_int(lost_from))
     trim_lowest(marks_key, 200)
   end

@@ -6,5 +6,6 @@
 --   `[mark, time, ...]`: up to 200, oldest first
 --
 -- A worker adds `deploy <time of the previous deploy> <release>` with `add_markers`. See also `check_continuity`.
+--@use read_key
 
-return redis.call('ZRANGE', marks_key, '-200', '-1', 'WITHSCORES')
+return read_key('ZRANGE', marks_key, '-200', '-1', 'WITHSCORES')

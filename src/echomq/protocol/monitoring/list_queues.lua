@@ -4,5 +4,6 @@
 --   queues  queue names by time of last use (zset)
 -- Reply:
 --   `["queues", [name, ...]]`: up to 10000 names, least recently used first
+--@use read_key
 
-return { 'queues', redis.call('ZRANGE', queues_key, 0, 9999) }
+return { 'queues', read_key('ZRANGE', queues_key, 0, 9999) }

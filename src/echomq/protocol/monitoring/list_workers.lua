@@ -5,6 +5,7 @@
 -- Reply:
 --   `["workers", [id, expiry, ...]]`: up to 10000 workers, with the expiry in Unix ms as a string
 --@use now_ms
+--@use read_key
 
 local from = now_ms() + 1
-return { 'workers', redis.call('ZRANGE', workers_key, from, '(inf', 'BYSCORE', 'LIMIT', 0, 10000, 'WITHSCORES') }
+return { 'workers', read_key('ZRANGE', workers_key, from, '(inf', 'BYSCORE', 'LIMIT', 0, 10000, 'WITHSCORES') }

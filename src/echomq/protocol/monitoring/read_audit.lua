@@ -8,7 +8,8 @@
 -- Reply:
 --   `["audit", total, [entry, ...]]`: `total` is the length of the log
 --@use parse_limit
+--@use read_key
 
 local first = parse_int('start', start, 0)
 local max_count = parse_limit('count', count, 1000)
-return { 'audit', redis.call('LLEN', audit_key), redis.call('LRANGE', audit_key, first, first + max_count - 1) }
+return { 'audit', read_key('LLEN', audit_key), read_key('LRANGE', audit_key, first, first + max_count - 1) }

@@ -4,9 +4,10 @@
 --   control  the desired state (hash)
 -- Reply:
 --   `["control", [field, value, ...]]`: the fields that have been set
+--@use read_key
 
 local names, fields = { 'paused', 'concurrency', 'drain', 'stop', 'stacks' }, {}
-for index, value in ipairs(redis.call('HMGET', control_key, unpack(names))) do
+for index, value in ipairs(read_key('HMGET', control_key, unpack(names))) do
   if value then
     fields[#fields + 1] = names[index]
     fields[#fields + 1] = value

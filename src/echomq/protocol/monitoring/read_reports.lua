@@ -5,11 +5,12 @@
 --   {other}  further ones
 -- Reply:
 --   `["reports", [value, ...]]`: one value per key, which is empty if the key is missing
+--@use read_key
 
 if #KEYS > 1000 then
   return redis.error_reply('ERR read_reports takes at most 1000 keys')
 end
-local values = { redis.call('GET', report_key) or '' }
+local values = { read_key('GET', report_key) or '' }
 for i = more_keys_at, #KEYS do
   values[i] = redis.call('GET', KEYS[i]) or ''
 end

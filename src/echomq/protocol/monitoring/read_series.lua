@@ -8,6 +8,7 @@
 --   {period}  `m<minute>` or `h<hour>`, counted from the Unix epoch
 -- Reply:
 --   `["series", [[task, record, ...], ...]]`: the records of each period, as `record_series` has stored them
+--@use read_key
 
 if #ARGV - more_args_at >= (scope == 'all' and 20 or 1000) then
   return redis.error_reply('ERR read_series takes at most 1000 periods for one task, or 20 for all')
@@ -15,7 +16,7 @@ end
 local call, prefix, periods = redis.call, base_key .. 'series:', {}
 for i = more_args_at, #ARGV do
   if scope == 'all' then
-    periods[#periods + 1] = call('HGETALL', prefix .. ARGV[i])
+    periods[#periods + 1] = read_key('HGETALL', prefix .. ARGV[i])
   else
     local record = call('HGET', prefix .. ARGV[i], task)
     periods[#periods + 1] = record and { task, record } or {}

@@ -12,6 +12,7 @@
 -- `protocol/series.py` numbers the columns. For example, `2 40 3 1` means 40 completions and 1 failure. Columns 0 and 1
 -- are the longest wait and run, so they keep the larger value, and the others are added up. A period that has 200 task
 -- names counts further ones as `(other)`. Both keys expire 25 hours after their last write.
+--@use read_key
 
 local call, gmatch, tonumber = redis.call, string.gmatch, tonumber
 local count = (#ARGV - more_args_at + 1) / 2
@@ -45,7 +46,7 @@ end
 -- Return the fields and values to write.
 local function plan_records(key)
   local stored, fields, names = {}, {}, nil
-  for i, record in ipairs(call('HMGET', key, unpack(tasks))) do
+  for i, record in ipairs(read_key('HMGET', key, unpack(tasks))) do
     stored[tasks[i]] = record
   end
   local has_total = stored['*']

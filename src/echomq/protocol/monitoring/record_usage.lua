@@ -14,6 +14,7 @@
 -- 101st highest score is deducted from each and added to that of `*`, and the lanes with nothing left are deleted.
 -- The minute expires 61 minutes after its last write, and the hour after 25 hours.
 --@use call_in_chunks
+--@use read_key
 
 local call, match, tonumber = redis.call, string.match, tonumber
 local count = (#ARGV - more_args_at + 1) / 2
@@ -34,7 +35,7 @@ end
 
 -- Return the fields and values to write, and the fields to delete.
 local function plan_period(key)
-  local items, stored, lanes = call('HGETALL', key), {}, {}
+  local items, stored, lanes = read_key('HGETALL', key), {}, {}
   for i = 1, #items, 2 do
     stored[items[i]] = items[i + 1]
     lanes[#lanes + 1] = items[i] ~= '*' and items[i] or nil

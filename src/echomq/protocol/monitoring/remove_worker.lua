@@ -11,6 +11,7 @@
 --@use read_key
 
 read_key('GET', worker_key) -- type check
+read_key('ZCARD', workers_key) -- type check
 local removed = redis.call('ZREM', workers_key, id)
 redis.call('DEL', worker_key)
 return removed

@@ -14,11 +14,13 @@
 -- call `read_control`, so a worker that misses the message can still find the request.
 --@use parse_int
 --@use format_int
+--@use read_key
 
 local FIELDS = { paused = true, concurrency = true, drain = true, stop = true, stacks = true }
 if not FIELDS[field] then
   return redis.error_reply('ERR field must be paused, concurrency, drain, stop or stacks')
 end
+read_key('HLEN', control_key) -- type check
 redis.call('HSET', control_key, field, format_int(parse_int('value', value, 0)))
 redis.call('PEXPIRE', control_key, '86400000')
 redis.pcall('PUBLISH', base_key .. 'controls', id)

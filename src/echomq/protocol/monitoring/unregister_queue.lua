@@ -7,5 +7,7 @@
 -- Reply:
 --   `1`: removed
 --   `0`: it was not registered
+--@use read_key
 
+read_key('ZCARD', queues_key) -- type check
 return redis.call('ZREM', queues_key, name)

@@ -29,6 +29,8 @@
 --@use delete_output
 --@use trim_output
 --@use mark_output_lost
+--@use read_key
+--@use or_raise
 
 local call, base, fields, output = redis.call, base_key, {}, {}
 local output_at = more_args_at + parse_int('row_length', row_length, 0)
@@ -48,10 +50,10 @@ local is_score = string.find(due, '^[%d.e+-]+$') and tonumber(due) or string.fin
 if not (is_state and is_score) or #fields == 0 or #fields % 2 == 1 then
   return redis.error_reply('ERR accept_move takes a copy as returned by begin_move')
 end
-local receipt, suffix = call('GET', receipt_key) or '', ' ' .. string.sub(id, -2)
+local receipt, suffix = read_key('GET', receipt_key) or '', ' ' .. string.sub(id, -2)
 if string.find(receipt, suffix, 1, true) then
   return 0
-elseif call('HLEN', job_key) > 0 then
+elseif read_key('HLEN', job_key) > 0 then
   return redis.error_reply('ERR another job has the id ' .. id)
 end
 check_sets(base)

@@ -48,7 +48,7 @@ if not SETS[state] or string.find(copy_id .. target, '%s') then
 end
 
 local function read_job()
-  local row, job, copied = call('HGETALL', job_key), {}, {}
+  local row, job, copied = read_key('HGETALL', job_key), {}, {}
   for i = 1, #row, 2 do
     job[row[i]] = row[i + 1]
     if not NOT_COPIED[row[i]] then

@@ -13,11 +13,12 @@
 --@use delete_and_notify
 --@use read_key
 
-local moved_to, note_key = redis.call('HGET', job_key, 'moved_to'), base_key .. 'moved_to:' .. id
+local moved_to, note_key = read_key('HGET', job_key, 'moved_to'), base_key .. 'moved_to:' .. id
 if not moved_to or string.match(moved_to, ' (%S+)') ~= copy_id then
   return 0
 end
 read_key('GET', note_key) -- type check
+read_key('ZCARD', dead_key) -- type check
 read_key('ZCARD', base_key .. 'moves') -- type check
 
 -- ZREM first: it is allowed at maxmemory, and so is every write after the first.

@@ -6,5 +6,6 @@
 --   id    job id
 -- Reply:
 --   `moved_to`: that field of the deleted job, or an empty string
+--@use read_key
 
-return redis.call('GET', base_key .. 'moved_to:' .. id) or ''
+return read_key('GET', base_key .. 'moved_to:' .. id) or ''

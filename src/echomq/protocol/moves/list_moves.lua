@@ -8,9 +8,10 @@
 --   `[id, ...]`: in ascending order; empty at the end
 --
 -- A job that a client without this extension has deleted is listed one last time.
+--@use read_key
 
 local moves_key = base_key .. 'moves'
-local ids = redis.call('ZRANGE', moves_key, '(' .. after, '+', 'BYLEX', 'LIMIT', 0, 100)
+local ids = read_key('ZRANGE', moves_key, '(' .. after, '+', 'BYLEX', 'LIMIT', 0, 100)
 for _, id in ipairs(ids) do
   if redis.pcall('HEXISTS', base_key .. 'job:' .. id, 'moved_to') == 0 then
     redis.call('ZREM', moves_key, id)

@@ -54,7 +54,7 @@ local function find_free()
     for i = offset, offset + 127 do
       numbers[#numbers + 1] = (from + i) % 1024
     end
-    for i, score in ipairs(redis.call('ZMSCORE', nodes_key, unpack(numbers))) do
+    for i, score in ipairs(read_key('ZMSCORE', nodes_key, unpack(numbers))) do
       if not score or tonumber(score) <= now then
         return decimal(numbers[i]), tonumber(score)
       end
@@ -70,7 +70,7 @@ local function grant(number, after, mark)
 end
 
 read_key('HLEN', owners_key) -- type check
-if node ~= '' and redis.call('ZSCORE', nodes_key, node) then
+if node ~= '' and read_key('ZSCORE', nodes_key, node) then
   local name, mark = read_owner(node)
   if name == owner then
     return grant(node, mark, math.max(wanted, mark))

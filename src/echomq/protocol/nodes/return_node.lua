@@ -16,10 +16,11 @@
 -- never raised.
 --@use parse_int
 --@use now_ms
+--@use read_key
 
 local last = parse_int('last_ms', last_ms, 0)
 node = string.format('%d', parse_int('node', node, 0, 1023))
-local entry = redis.call('HGET', owners_key, node)
+local entry = read_key('HGET', owners_key, node)
 if not entry or not redis.call('ZSCORE', nodes_key, node) then
   return { 'not_held' }
 end

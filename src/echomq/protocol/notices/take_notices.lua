@@ -24,7 +24,7 @@
 local call, count = redis.call, parse_int('limit', limit, 0, 1000)
 local ticks_key, discards_key = base_key .. 'notices:ticks', base_key .. 'notices:discards'
 local schedule_key = base_key .. 'schedule'
-local longest = math.max(call('LLEN', ticks_key), call('LLEN', discards_key))
+local longest = math.max(read_key('LLEN', ticks_key), read_key('LLEN', discards_key))
 read_key('GET', base_key .. 'subscribed:ticks') -- type check
 read_key('GET', base_key .. 'subscribed:discards') -- type check
 local now, held, discarded = now_ms(), {}, {}

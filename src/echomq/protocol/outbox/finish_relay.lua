@@ -18,6 +18,7 @@
 --@use now_ms
 --@use delete_at
 --@use delete_expired
+--@use read_key
 
 local expires_at, markers = now_ms() + parse_int('ttl_ms', ttl_ms, 1, 1e12), {}
 if #ARGV - more_args_at >= 1000 then
@@ -25,7 +26,7 @@ if #ARGV - more_args_at >= 1000 then
 end
 for i = more_args_at, #ARGV do
   local key = base_key .. 'relayed:' .. ARGV[i]
-  markers[#markers + 1] = redis.call('GET', key) and key or nil
+  markers[#markers + 1] = read_key('GET', key) and key or nil
 end
 delete_expired(base_key, 1000, math.min(now_ms(), parse_int('caller_ms', caller_ms, 0)))
 for _, key in ipairs(markers) do

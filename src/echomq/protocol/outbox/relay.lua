@@ -23,12 +23,13 @@
 -- id exists. `never` is for a call that is not the row's last, and `cancel` sets it without running the transition.
 --@use parse_int
 --@use now_ms
+--@use read_key
 
 local deadline_ms = parse_int('deadline', deadline, 0)
 if mark ~= 'created' and mark ~= 'exists' and mark ~= 'never' and mark ~= 'cancel' then
   return redis.error_reply('ERR mark must be created, exists, never or cancel')
 end
-local duplicate_of = redis.call('GET', marker_key)
+local duplicate_of = read_key('GET', marker_key)
 if duplicate_of then
   return { 'relayed', duplicate_of }
 elseif now_ms() > deadline_ms then

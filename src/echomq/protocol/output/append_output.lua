@@ -63,7 +63,7 @@ end
 if job.state == 'dead' and hook ~= '1' and #chunks > 0 then
   return { 'stale' }
 end
-local has_stream, now = call('XLEN', output_key) > 0, now_ms()
+local has_stream, now = read_key('XLEN', output_key) > 0, now_ms()
 local _, _, total = read_output_size(base, id)
 if max_total > 0 and total > 1.25 * max_total then
   max_bytes = math.min(max_bytes, max_total / math.max(call('ZCARD', base .. 'active'), 1))

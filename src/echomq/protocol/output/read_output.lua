@@ -32,7 +32,7 @@ local job, rejection = read_row(job_key, 'attempts', 'state', 'watchers', 'outpu
 if rejection then
   return rejection
 end
-local entries = call('XRANGE', output_key, after, '+', 'COUNT', 1001)
+local entries = read_key('XRANGE', output_key, after, '+', 'COUNT', 1001)
 local is_continued = entries[1] and entries[1][1] == after
 if is_continued then
   table.remove(entries, 1)

@@ -23,7 +23,7 @@ if is_check_outdated(checked_ms, now) then
   return 0
 end
 local due_key = base .. 'outputs'
-local due = call('ZRANGE', due_key, '-inf', now, 'BYSCORE', 'LIMIT', 0, max_count)
+local due = read_key('ZRANGE', due_key, '-inf', now, 'BYSCORE', 'LIMIT', 0, max_count)
 read_key('HLEN', base .. 'outputs:sizes') -- type check
 for _, id in ipairs(due) do
   call('ZREM', due_key, id)

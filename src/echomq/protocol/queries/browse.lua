@@ -13,10 +13,11 @@
 -- The cursor stays valid if its member is removed.
 --@use parse_limit
 --@use find_page
+--@use read_key
 
 local backwards = newest_first == '1'
 local from, stop = find_page(set_key, parse_limit('limit', limit, 100), backwards, after_score, after_id)
-local flat = redis.call('ZRANGE', set_key, from, stop, 'WITHSCORES')
+local flat = read_key('ZRANGE', set_key, from, stop, 'WITHSCORES')
 local page, page_size = {}, #flat / 2
 for i = 1, page_size do
   local target = backwards and page_size + 1 - i or i

@@ -10,13 +10,14 @@
 --
 -- A corrupt counter is reported as 0.
 --@use parse_counter
+--@use read_key
 
 local reply = {}
 for pos = more_keys_at, #KEYS do
-  reply[#reply + 1] = redis.call('ZCARD', KEYS[pos])
+  reply[#reply + 1] = read_key('ZCARD', KEYS[pos])
 end
 for pos = more_args_at, #ARGV, more_args_width do
-  local count = redis.call('HGET', base_key .. 'metrics:' .. ARGV[pos], 'count')
+  local count = read_key('HGET', base_key .. 'metrics:' .. ARGV[pos], 'count')
   reply[#reply + 1] = count and parse_counter(count) or 0
 end
 return reply

@@ -8,8 +8,9 @@
 --   `["position", ahead, score, lower]`: members before the job, its score as a string, and members with a lower score
 --   `["gone"]`: the job is not in the set
 --@use count_before
+--@use read_key
 
-local score = redis.call('ZSCORE', set_key, id)
+local score = read_key('ZSCORE', set_key, id)
 if not score then
   return { 'gone' }
 end

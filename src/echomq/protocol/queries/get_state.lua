@@ -16,18 +16,19 @@
 --@use queue_base
 --@use read_row
 --@use is_blocked_score
+--@use read_key
 
-if redis.call('ZSCORE', pending_key, id) then
+if read_key('ZSCORE', pending_key, id) then
   return 'pending'
 end
-if redis.call('ZSCORE', active_key, id) then
+if read_key('ZSCORE', active_key, id) then
   return 'active'
 end
-local due = redis.call('ZSCORE', schedule_key, id)
+local due = read_key('ZSCORE', schedule_key, id)
 if due then
   return is_blocked_score(due) and 'blocked' or 'scheduled'
 end
-if redis.call('ZSCORE', dead_key, id) then
+if read_key('ZSCORE', dead_key, id) then
   return 'dead'
 end
 local job, rejection = read_row(job_key, 'state', 'group')
@@ -37,7 +38,7 @@ end
 if not job.state then
   return 'absent'
 end
-if job.group and redis.call('ZSCORE', queue_base(job_key, id) .. 'g:' .. job.group .. ':pending', id) then
+if job.group and read_key('ZSCORE', queue_base(job_key, id) .. 'g:' .. job.group .. ':pending', id) then
   return 'pending'
 end
 return job.state == 'awaiting_children' and job.state or 'unknown'

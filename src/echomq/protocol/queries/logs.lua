@@ -12,6 +12,7 @@
 --   `WRONGTYPE`: a key has the wrong type
 --@use parse_limit
 --@use read_row
+--@use read_key
 
 local first = parse_int('start', start, 0)
 local max_count = parse_limit('count', count, 1000)
@@ -22,4 +23,4 @@ end
 if not row.attempts then
   return { 'gone' }
 end
-return { 'logs', redis.call('LLEN', logs_key), redis.call('LRANGE', logs_key, first, first + max_count - 1) }
+return { 'logs', read_key('LLEN', logs_key), read_key('LRANGE', logs_key, first, first + max_count - 1) }

@@ -16,7 +16,7 @@
 --@use read_key
 
 local max_count = parse_limit('limit', limit, 1000)
-local waiting = redis.call('ZRANGE', pending_key, 0, max_count - 1)
+local waiting = read_key('ZRANGE', pending_key, 0, max_count - 1)
 local scheduled = {}
 if schedule_key then
   read_key('ZCARD', schedule_key) -- type check

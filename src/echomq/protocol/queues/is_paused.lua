@@ -6,5 +6,6 @@
 --   `value`: any string if paused, otherwise null
 --
 -- Call this before `claim`. `take` checks the flag itself.
+--@use read_key
 
-return redis.call('HGET', meta_key, 'paused')
+return read_key('HGET', meta_key, 'paused')

@@ -24,15 +24,16 @@
 --@use is_wrong_type
 --@use prefix_pattern
 --@use parse_cursor
+--@use read_key
 
 local call, sub = redis.call, string.sub
 local max_count = parse_limit('budget', budget, 1000)
-if call('HEXISTS', meta_key, 'paused') == 0 then
+if read_key('HEXISTS', meta_key, 'paused') == 0 then
   return redis.error_reply('EMQSTATE not paused')
 end
 local active_key = base_key .. 'active'
 local running = try_read('ZRANGE', active_key, now_ms() + 1, '+inf', 'BYSCORE', 'LIMIT', 0, 1000) or {}
-if (force ~= 'force' and call('ZCARD', active_key) > 0) or excludes_others(base_key, running) then
+if (force ~= 'force' and read_key('ZCARD', active_key) > 0) or excludes_others(base_key, running) then
   return redis.error_reply('EMQSTATE active jobs present')
 end
 local from = parse_cursor(cursor)

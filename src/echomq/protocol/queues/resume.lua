@@ -10,12 +10,13 @@
 --@use parse_counter
 --@use estimate_claimable
 --@use push_wakeups
+--@use read_key
 
 if not base_key then
   redis.call('HDEL', meta_key, 'paused')
   return 1
 end
-local paused, concurrency = unpack(redis.call('HMGET', meta_key, 'paused', 'concurrency'))
+local paused, concurrency = unpack(read_key('HMGET', meta_key, 'paused', 'concurrency'))
 if not paused then
   return 1
 end

@@ -13,13 +13,14 @@
 --@use parse_int
 --@use estimate_claimable
 --@use push_wakeups
+--@use read_key
 
 local concurrency
 if most ~= '' then
   concurrency = parse_int('most', most, 1, 999999999999999)
 end
 local waiting = 0
-if redis.call('HEXISTS', meta_key, 'paused') == 0 then
+if read_key('HEXISTS', meta_key, 'paused') == 0 then
   waiting = estimate_claimable(base_key, concurrency)
 end
 redis.call('HDEL', meta_key, 'concurrency')

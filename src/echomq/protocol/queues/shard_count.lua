@@ -8,12 +8,13 @@
 -- Reply:
 --   `[count, in_use]`: the stored value or empty, and 1 if the shard had jobs, settings or completions before the call
 --@use parse_int
+--@use read_key
 
 if count ~= '' then
   count = tostring(parse_int('count', count, 1, 192))
 end
 
-local stored = redis.call('HGET', meta_key, 'shards') or ''
+local stored = read_key('HGET', meta_key, 'shards') or ''
 local in_use = redis.call(
   'EXISTS',
   meta_key,

@@ -15,10 +15,11 @@
 --@use parse_int
 --@use parse_limit
 --@use parse_batch
+--@use read_key
 
 local jobs_left, bytes_left = parse_limit('limit', limit, 100), 4194304
 local end_number = before ~= '' and parse_int('before', before, 1)
-local stop = redis.call('LLEN', history_key) - 1
+local stop = read_key('LLEN', history_key) - 1
 local newest_number = stop >= 0 and parse_batch(redis.call('LRANGE', history_key, -1, -1)[1])
 if not newest_number then
   return { 0, {} }

@@ -27,7 +27,7 @@
 local base, keep = base_key, parse_int('keep_bytes', keep_bytes, 0)
 read_key('ZCARD', base .. 'dead') -- type check
 check_workflow_keys(base)
-local total = parse_counter(redis.call('HGET', base .. 'retention', 'dropped_dead') or '0') or 0
+local total = parse_counter(read_key('HGET', base .. 'retention', 'dropped_dead') or '0') or 0
 if read_failed_period(base) then
   return { 0, {} }
 end

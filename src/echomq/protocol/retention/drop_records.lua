@@ -16,10 +16,11 @@
 --@use parse_int
 --@use parse_counter
 --@use format_int
+--@use read_key
 
 local base, keep, skipped = base_key, parse_int('keep_bytes', keep_bytes, 0), parse_int('skip', skip, 0)
 local state_key, counter = base .. 'retention', 'dropped_' .. kind
-local total = parse_counter(redis.call('HGET', state_key, counter) or '0') or 0
+local total = parse_counter(read_key('HGET', state_key, counter) or '0') or 0
 
 local function report(dropped, dropped_ids, task)
   if dropped > 0 then

@@ -18,6 +18,7 @@
 --@use now_ms
 --@use delete_at
 --@use pop_results
+--@use read_key
 
 local list_key, now = base_key .. 'results:' .. task, now_ms()
 local expires_at, size = now + parse_int('ttl_ms', ttl_ms, 0), parse_int('bytes', bytes, 1)
@@ -25,7 +26,7 @@ if #names > 4096 then
   return redis.error_reply('ERR the names have ' .. #names .. ' bytes and the limit is 4096')
 end
 local function keep_until_expiry(name)
-  return math.max(expires_at, tonumber(redis.call('ZSCORE', base_key .. 'expiries', name) or 0))
+  return math.max(expires_at, tonumber(read_key('ZSCORE', base_key .. 'expiries', name) or 0))
 end
 local list_until, sizes_until = keep_until_expiry('results:' .. task), keep_until_expiry('results')
 

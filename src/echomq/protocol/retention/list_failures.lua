@@ -14,6 +14,7 @@
 --@use droppable_since
 --@use minted_at
 --@use range_after
+--@use read_key
 
 if set ~= 'dead' and set ~= 'workflows' then
   return redis.error_reply('ERR set must be dead or workflows')
@@ -21,7 +22,7 @@ elseif read_failed_period(base_key) then
   return { '', {}, 0 }
 end
 local last, found = set == 'dead' and '+' or '(running:', {}
-local members = redis.call('ZRANGE', base_key .. set, range_after(after), last, 'BYLEX', 'LIMIT', 0, 250)
+local members = read_key('ZRANGE', base_key .. set, range_after(after), last, 'BYLEX', 'LIMIT', 0, 250)
 for _, member in ipairs(members) do
   local id = set == 'workflows' and string.match(member, ':(.*)$') or member
   local failed_at = droppable_since(base_key, set, id)

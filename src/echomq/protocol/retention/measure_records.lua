@@ -21,11 +21,12 @@
 --@use result_records
 --@use dead_records
 --@use read_output_size
+--@use read_key
 
 local base, state_key = base_key, base_key .. 'retention'
 local given = budget and parse_int('budget', budget, 1)
 local stored, last_charts, last_dead, failed_ms, keep_results =
-  unpack(redis.call('HMGET', state_key, 'budget', 'charts', 'dead', 'failed_ms', 'keep_results'))
+  unpack(read_key('HMGET', state_key, 'budget', 'charts', 'dead', 'failed_ms', 'keep_results'))
 local dropped = {}
 for i, count in
   ipairs(

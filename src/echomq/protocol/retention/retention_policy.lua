@@ -29,8 +29,8 @@ if failed_ms then
   if history and history ~= '' and not parse_history_limits(history) then
     return redis.error_reply('ERR history must be three positive integers')
   end
-  local is_new = failed_ms ~= (redis.call('HGET', key, 'failed_ms') or '')
-  local queues = is_new and redis.call('HGET', base_key .. 'workflows:sent', ':failures') or ''
+  local is_new = failed_ms ~= (read_key('HGET', key, 'failed_ms') or '')
+  local queues = is_new and read_key('HGET', base_key .. 'workflows:sent', ':failures') or ''
   read_key('ZCARD', base_key .. 'workflows:targets') -- type check
   -- HDEL first, so that HSET succeeds at maxmemory.
   redis.call('HDEL', key, 'failed_ms')

@@ -15,6 +15,7 @@
 --@use format_int
 --@use parse_counter
 --@use read_fields
+--@use read_key
 
 if #ARGV > 1000 * more_args_width then
   return redis.error_reply('ERR confirm_schedules takes at most 1000 schedules')
@@ -22,7 +23,7 @@ end
 local now, outdated = now_ms(), {}
 for i = more_args_at, #ARGV, more_args_width do
   local key = schedules_key .. ':' .. ARGV[i]
-  local row = redis.call('ZSCORE', schedules_key, ARGV[i]) and read_fields(key, 'version', 'declared_at')
+  local row = read_key('ZSCORE', schedules_key, ARGV[i]) and read_fields(key, 'version', 'declared_at')
   if not row or row.version ~= ARGV[i + 1] then
     outdated[#outdated + 1] = ARGV[i]
   elseif row.declared_at and math.abs(now - (parse_counter(row.declared_at) or 0)) >= 10000 then

@@ -30,7 +30,7 @@ local max_count = parse_limit('limit', limit, 100)
 local now = now_ms()
 local has_cursor = after_score and after_score ~= ''
 local from = has_cursor and count_before(schedules_key, after_score, after_name, true) or 0
-local found = call('ZRANGE', schedules_key, '-inf', now, 'BYSCORE', 'LIMIT', from, max_count, 'WITHSCORES')
+local found = read_key('ZRANGE', schedules_key, '-inf', now, 'BYSCORE', 'LIMIT', from, max_count, 'WITHSCORES')
 local count = #found / 2
 local after = call('ZRANGE', schedules_key, from + count, from + count, 'WITHSCORES')[2]
 local repeats = read_key('ZCOUNT', repeat_key, '-inf', now)

@@ -22,6 +22,7 @@
 --@use create_job
 --@use flush_lanes
 --@use read_fields
+--@use read_key
 
 local call, count = redis.call, #ARGV
 if count < 1 or count > 1000 then
@@ -41,7 +42,7 @@ while pos <= count do
 end
 
 local window = #free + 100
-local found = call('ZRANGE', repeat_key, '-inf', now, 'BYSCORE', 'LIMIT', 0, window, 'WITHSCORES')
+local found = read_key('ZRANGE', repeat_key, '-inf', now, 'BYSCORE', 'LIMIT', 0, window, 'WITHSCORES')
 local entries, corrupt, gone, flat, moved, jobs = {}, {}, {}, {}, {}, {}
 local examined = #found / 2
 local more = false

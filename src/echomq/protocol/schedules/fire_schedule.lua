@@ -48,7 +48,7 @@ local record, record_err = load_schedule(record_key)
 if record_err then
   return redis.error_reply(record_err)
 end
-local score = call('ZSCORE', schedules_key, name)
+local score = read_key('ZSCORE', schedules_key, name)
 if not record then
   if score then
     call('ZREM', schedules_key, name)

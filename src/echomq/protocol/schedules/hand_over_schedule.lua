@@ -21,14 +21,15 @@
 --@use read_fields
 --@use delete_at
 --@use now_ms
+--@use read_key
 
 local call, new_epoch = redis.call, parse_int('epoch', epoch, 0)
-local last_epoch, last_state = string.match(call('GET', handover_key) or '', '^(%d+) (.*)$')
+local last_epoch, last_state = string.match(read_key('GET', handover_key) or '', '^(%d+) (.*)$')
 local row, record_err = read_fields(record_key, 'source', 'epoch', unpack(handover_fields))
 if record_err then
   return redis.error_reply(record_err)
 end
-local next_run = call('ZSCORE', schedules_key, name)
+local next_run = read_key('ZSCORE', schedules_key, name)
 if tonumber(last_epoch or 0) > new_epoch or (parse_counter(row.epoch or '') or 0) >= new_epoch then
   return ''
 end

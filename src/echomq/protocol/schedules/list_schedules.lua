@@ -17,6 +17,7 @@
 --@use schedule_fields
 --@use count_before
 --@use read_fields
+--@use read_key
 
 local call = redis.call
 local max_count = parse_limit('limit', limit, 100)
@@ -36,13 +37,13 @@ local function read_record(schedule_name)
 end
 
 if name and name ~= '' then
-  local score, fields = call('ZSCORE', schedules_key, name), read_record(name)
+  local score, fields = read_key('ZSCORE', schedules_key, name), read_record(name)
   local is_known = #fields > 0 or call('EXISTS', schedules_key .. ':' .. name) == 1
   return { 'schedules', format_int(now_ms()), 0, is_known and { { name, score or 'inf', fields } } or {} }
 end
 
 local from = after_score ~= '' and count_before(schedules_key, after_score, after_name, true) or 0
-local found = call('ZRANGE', schedules_key, from, from + max_count - 1, 'WITHSCORES')
+local found = read_key('ZRANGE', schedules_key, from, from + max_count - 1, 'WITHSCORES')
 local page, bytes, count = {}, 0, #found / 2
 for i = 1, count do
   local fields, length = read_record(found[2 * i - 1])

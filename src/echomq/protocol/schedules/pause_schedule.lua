@@ -8,11 +8,13 @@
 -- Reply:
 --   `["paused"]`: the schedule has no next run
 --   `["gone"]`: the schedule does not exist
+--@use read_key
 
-if redis.call('HLEN', record_key) == 0 then
+if read_key('HLEN', record_key) == 0 then
   return { 'gone' }
 end
 
+read_key('ZCARD', schedules_key) -- type check
 -- ZREM first: it is allowed at maxmemory, and so is every write after the first.
 redis.call('ZREM', schedules_key, name)
 redis.call('ZADD', schedules_key, 'inf', name)

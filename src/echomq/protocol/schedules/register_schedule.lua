@@ -50,6 +50,7 @@
 --@use handover_fields
 --@use check_options
 --@use read_fields
+--@use read_key
 
 -- The settings that a registration replaces. The first six determine the ticks.
 local DECLARED = {
@@ -110,8 +111,8 @@ local row, record_err = read_fields(record_key, 'paused', 'version', 'epoch', un
 if record_err then
   return redis.error_reply(record_err)
 end
-local score = redis.call('ZSCORE', schedules_key, name)
-local wake_length = redis.call('LLEN', wake_key)
+local score = read_key('ZSCORE', schedules_key, name)
+local wake_length = read_key('LLEN', wake_key)
 if version and tonumber(string.match(redis.call('GET', handover_key) or '', '^%d+') or 0) > own_epoch then
   return { 'superseded', '' }
 end

@@ -10,7 +10,9 @@
 --   `["gone"]`: the schedule does not exist
 --
 -- Jobs that it already enqueued are not affected.
+--@use read_key
 
+read_key('ZCARD', schedules_key) -- type check
 local unlisted = redis.call('ZREM', schedules_key, name)
 local deleted = redis.call('DEL', record_key)
 return { unlisted + deleted > 0 and 'removed' or 'gone' }

@@ -21,6 +21,7 @@
 --@use verify_next_tick
 --@use format_int
 --@use wake_if_earliest
+--@use read_key
 
 local record, record_err = load_schedule(record_key)
 if record_err then
@@ -28,8 +29,8 @@ if record_err then
 end
 local now = schedule_time(record_key, now_ms())
 local tick = verify_next_tick(after_ms, next_ms, now)
-local score = redis.call('ZSCORE', schedules_key, name)
-local wake_length = redis.call('LLEN', wake_key)
+local score = read_key('ZSCORE', schedules_key, name)
+local wake_length = read_key('LLEN', wake_key)
 if not record then
   return { 'gone' }
 end

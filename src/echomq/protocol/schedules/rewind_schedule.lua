@@ -16,11 +16,12 @@
 --@use parse_counter
 --@use now_ms
 --@use format_int
+--@use read_key
 
 local expected, next_run, now = parse_int('due_ms', due_ms, 0), parse_int('next_ms', next_ms, 0), now_ms()
-local stored_at, stored_tick = unpack(redis.call('HMGET', record_key, 'last_at', 'last_tick'))
+local stored_at, stored_tick = unpack(read_key('HMGET', record_key, 'last_at', 'last_tick'))
 local last_at, last_tick = parse_counter(stored_at or '0') or 0, parse_counter(stored_tick or '')
-if tonumber(redis.call('ZSCORE', schedules_key, name) or '') ~= expected then
+if tonumber(read_key('ZSCORE', schedules_key, name) or '') ~= expected then
   return 0
 end
 redis.call('ZREM', schedules_key, name) -- It is allowed at maxmemory, and so is every write after the first.

@@ -124,7 +124,7 @@ end
 
 local function scan_set(name, lane)
   local set_key, score = base_key .. name, lane == after_group and after_score or ''
-  local ids = redis.call('ZRANGE', set_key, find_page(set_key, jobs_left + 1, is_backwards, score, after_id))
+  local ids = read_key('ZRANGE', set_key, find_page(set_key, jobs_left + 1, is_backwards, score, after_id))
   jobs_left = jobs_left - (#ids == 0 and lane ~= '' and 1 or 0)
   return examine(set_key, lane, ids)
 end

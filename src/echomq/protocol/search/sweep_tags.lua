@@ -40,7 +40,7 @@ local function job_exists(id)
 end
 
 local function read_by_score(key, min, max)
-  return call('ZRANGE', key, min, max, 'BYSCORE', 'LIMIT', 0, max_count)
+  return read_key('ZRANGE', key, min, max, 'BYSCORE', 'LIMIT', 0, max_count)
 end
 
 local function read_batch_number(position)

@@ -12,6 +12,7 @@
 --@use parse_int
 --@use now_ms
 --@use trim_lowest
+--@use read_key
 
 local max_count, now, entries = parse_int('keep', keep, 1), now_ms(), {}
 if #ARGV < more_args_at or #ARGV - more_args_at >= 1000 then
@@ -21,6 +22,7 @@ for i = more_args_at, #ARGV do
   entries[#entries + 1] = now
   entries[#entries + 1] = ARGV[i]
 end
+read_key('ZCARD', markers_key) -- type check
 local added = redis.call('ZADD', markers_key, unpack(entries))
 trim_lowest(markers_key, max_count)
 return added

@@ -14,10 +14,10 @@
 --@use parse_int
 --@use now_ms
 --@use format_int
+--@use read_key
 
 local ttl, own_rank, now = parse_int('ttl_ms', ttl_ms, 0, 3600000), parse_int('rank', rank, 0), now_ms()
-local leader, leader_rank, held_until, term =
-  unpack(redis.call('HMGET', election_key, 'leader', 'rank', 'until', 'term'))
+local leader, leader_rank, held_until, term = unpack(read_key('HMGET', election_key, 'leader', 'rank', 'until', 'term'))
 local latest = now + (tonumber(term) or math.huge)
 if (tonumber(held_until) or 0) > latest then -- The clock has gone back.
   redis.call('HSET', election_key, 'until', format_int(latest))

@@ -5,6 +5,7 @@
 -- Reply:
 --   `[leader, state]`: `leader` is empty if the last term has ended
 --@use now_ms
+--@use read_key
 
-local leader, held_until, state = unpack(redis.call('HMGET', election_key, 'leader', 'until', 'state'))
+local leader, held_until, state = unpack(read_key('HMGET', election_key, 'leader', 'until', 'state'))
 return { (tonumber(held_until) or 0) > now_ms() and leader or '', state or '' }

@@ -7,8 +7,9 @@
 -- Reply:
 --   `["markers", now, [time, ...]]`: Unix ms on the server clock; `time` is a string, or nil for a missing marker
 --@use now_ms
+--@use read_key
 
 if #ARGV < more_args_at or #ARGV - more_args_at >= 1000 then
   return redis.error_reply('ERR get_markers takes 1 to 1000 markers')
 end
-return { 'markers', now_ms(), redis.call('ZMSCORE', markers_key, unpack(ARGV)) }
+return { 'markers', now_ms(), read_key('ZMSCORE', markers_key, unpack(ARGV)) }

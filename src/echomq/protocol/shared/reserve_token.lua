@@ -12,9 +12,10 @@
 --@use parse_int
 --@use now_ms
 --@use load_throttle
+--@use read_key
 
 local max_wait, now = parse_int('max_wait_ms', max_wait_ms, 0), now_ms()
-local text = redis.call('GET', bucket_key) or ''
+local text = read_key('GET', bucket_key) or ''
 local saved_at, stored, full_at = string.match(text, '^@(%d+) (.*) (%d+)$')
 if saved_at then -- Reservations can make the debt any size, so only this shows that the clock has gone back.
   text = string.format('%s %.0f', stored, full_at - math.max(saved_at - now, 0))

@@ -30,6 +30,7 @@
 --@use now_ms
 --@use parse_int
 --@use is_moving_job
+--@use read_key
 
 -- While encryption is being turned on or off, the identity has two forms, `a+b`. Either one makes this a duplicate.
 local preferred, other = string.match(identity, '^(%x+)%+(%x+)$')
@@ -52,7 +53,7 @@ end
 -- The detail has one line each for the waiting step, its signals and any `#<workflow id>`. Keep only the signals.
 local reason, detail = read_wait(job)
 local awaited = reason == 'signal' and string.gsub(string.match(detail, '\n.*') or '', '\n#.*', '')
-local is_waiting = awaited and call('ZSCORE', schedule_key, id)
+local is_waiting = awaited and read_key('ZSCORE', schedule_key, id)
 local wakes = is_waiting and string.find(awaited .. '\n', '\n' .. name .. '\n', 1, true)
 if wakes then
   load_destination(base_key, job.group)

@@ -41,7 +41,7 @@ if count > 1000 then
   return redis.error_reply('ERR deliver takes at most 1000 instructions')
 end
 local received_key, now = base_key .. 'workflows:received', now_ms()
-local text = redis.call('HGET', received_key, source) or ''
+local text = read_key('HGET', received_key, source) or ''
 local seen = math.max((#text <= 16 and string.find(text, '^%d+$') and tonumber(text) or 0) - first, 0)
 check_instruction_keys(base_key)
 for pos = more_args_at + seen, #ARGV do

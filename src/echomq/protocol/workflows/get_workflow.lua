@@ -9,8 +9,9 @@
 --   `[]`: the workflow does not exist
 --
 -- The counts are those of the waiting, enqueued, completed, failed, skipped and cancelled nodes that have a job.
+--@use read_key
 
-local values = redis.call(
+local values = read_key(
   'HMGET',
   base_key .. 'workflow:' .. id,
   'state',

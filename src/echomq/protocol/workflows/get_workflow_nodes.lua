@@ -10,12 +10,13 @@
 --   `[]`: the workflow does not exist
 --
 -- The reply stops after 4 MiB, with at least one entry; request the rest again.
+--@use read_key
 
 if #ARGV - more_args_at >= 1000 then
   return redis.error_reply('ERR get_workflow_nodes takes at most 1000 nodes')
 end
 local key, replies, bytes = base_key .. 'workflow:' .. id, {}, 0
-local state = redis.call('HGET', key, 'state')
+local state = read_key('HGET', key, 'state')
 if not state or state == 'draft' or state == 'deleted' then
   return {}
 end

@@ -9,9 +9,10 @@
 -- Reply:
 --   `[id, ...]`: the ids
 --@use parse_limit
+--@use read_key
 
 local upper = cursor == '' and '(' .. state .. ';' or '(' .. state .. ':' .. cursor
-local ids = redis.call(
+local ids = read_key(
   'ZRANGE',
   workflows_key,
   upper,

@@ -15,9 +15,10 @@
 --@use parse_limit
 --@use is_check_outdated
 --@use now_ms
+--@use read_key
 
 local max_count, now, due_key = parse_limit('limit', limit, 100), now_ms(), base_key .. 'workflows:due'
-local ids = redis.call('ZRANGE', due_key, '-inf', now, 'BYSCORE', 'LIMIT', 0, max_count)
+local ids = read_key('ZRANGE', due_key, '-inf', now, 'BYSCORE', 'LIMIT', 0, max_count)
 if is_check_outdated(checked_ms, now) or #ids == 0 then
   return 0
 end
@@ -32,7 +33,6 @@ end
 --@use close_workflow_row
 --@use classify_workflow
 --@use read_workflow_period
---@use read_key
 
 local DAY_MS = 86400000
 

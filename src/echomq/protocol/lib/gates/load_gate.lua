@@ -22,7 +22,7 @@
 local RESERVATION_MS = 5000
 
 local function is_blocked(base, id)
-  return is_blocked_score(redis.call('ZSCORE', base .. 'schedule', id))
+  return is_blocked_score(read_key('ZSCORE', base .. 'schedule', id))
 end
 
 local function find_head(base, line_key, keeps_dead)
@@ -104,7 +104,7 @@ local function load_gate(base, name, now, rule)
   for i = 1, #entries / 2 do
     ids[i] = entries[2 * i - 1]
   end
-  for i, is_active in ipairs(#ids > 0 and redis.call('ZMSCORE', base .. 'active', unpack(ids)) or {}) do
+  for i, is_active in ipairs(#ids > 0 and read_key('ZMSCORE', base .. 'active', unpack(ids)) or {}) do
     local id, expiry = ids[i], tonumber(entries[2 * i])
     if
       is_active

@@ -12,6 +12,7 @@
 --@use load_attempt
 --@use set_wait
 --@use read_step_kind
+--@use read_key
 local WORK_KINDS = { result = true, cursor = true, keys = true, workflow = true }
 
 local function load_step_writer(base, active_key, id, token, after)
@@ -21,7 +22,7 @@ local function load_step_writer(base, active_key, id, token, after)
     return nil, status == 'broken' and rejection or { status }
   end
   local ready_key = job.group and base .. 'g:' .. job.group .. ':pending' or base .. 'pending'
-  if not redis.call('ZSCORE', active_key, id) and not redis.call('ZSCORE', ready_key, id) then
+  if not read_key('ZSCORE', active_key, id) and not read_key('ZSCORE', ready_key, id) then
     return nil, { 'stale' }
   end
   if after and after ~= '' then

@@ -2,9 +2,10 @@
 -- at maxmemory.
 --@use is_purging_suspended
 --@use now_ms
+--@use read_key
 local function delete_expired(base, limit, now)
   now = now or now_ms()
-  local names, keys = redis.call('ZRANGE', base .. 'expiries', '-inf', now, 'BYSCORE', 'LIMIT', 0, limit), {}
+  local names, keys = read_key('ZRANGE', base .. 'expiries', '-inf', now, 'BYSCORE', 'LIMIT', 0, limit), {}
   if names[1] and is_purging_suspended(base, now) then
     names = {}
   end

@@ -2,11 +2,12 @@
 -- `results` has each task's total bytes. Remove up to `limit` of the oldest entries, while `accept` returns true for
 -- their three parts. Returns the task's remaining bytes. The first write is allowed at maxmemory.
 --@use format_int
+--@use read_key
 local function pop_results(base, task, limit, accept)
   local list_key, sizes_key, count = base .. 'results:' .. task, base .. 'results', 0
-  local size = tonumber(string.match(redis.call('HGET', sizes_key, task) or '', '^%d+$') or 0)
+  local size = tonumber(string.match(read_key('HGET', sizes_key, task) or '', '^%d+$') or 0)
   for i = 0, limit - 1 do
-    local entry = redis.call('LRANGE', list_key, i, i)[1]
+    local entry = read_key('LRANGE', list_key, i, i)[1]
     local expires_at, bytes, names = string.match(entry or '', '^(%d+) (%d+) (.*)$')
     if not entry then
       size = 0

@@ -4,5 +4,5 @@
 local function is_row_taken(workflow)
   local row_key = workflow.base .. 'job:' .. workflow.id
   read_key('GET', row_key .. ':dependencies') -- type check
-  return redis.call('HEXISTS', row_key, 'attempts') == 1
+  return read_key('HEXISTS', row_key, 'attempts') == 1
 end
