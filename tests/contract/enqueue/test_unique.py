@@ -303,7 +303,7 @@ def test_sweep_deletes_free_keys_and_postpones_held_ones(case: Case) -> None:
     seed = (
         with_key(after.copy(), J1, check_at=-1).string(keys.dedup("free"), J2.encode()).member(keys.unique, b"free", -3)
     )
-    case.given(seed.fields(keys.dedup("corrupt"), x=1).member(keys.unique, b"corrupt", -2))
+    case.given(seed.member(keys.unique, b"missing", -2))
     assert case.body.run(sweep_unique(keys, recheck_ms=3 * HOUR, limit=2)) == 2
     case.assert_step(sweep_unique(keys, recheck_ms=3 * HOUR, limit=2), 1, after)
 

@@ -94,6 +94,3 @@ def test_counts_due_repeatable_jobs(case: Case) -> None:
     seed = case.seed().repeat("a", due=-1).repeat("b", due=0, every_ms=b"often").repeat("c", due=1)
     case.given(seed)
     case.assert_no_change(due_schedules(case.keys), DueSchedules(0, (), None, repeats=2))
-    case.given(case.seed().schedule("s", due=-1).string(case.keys.repeat, b"foreign data"))
-    expected = (DueSchedule("s", -1, Every.from_ms(HOUR, 0), MisfirePolicy()),)
-    case.assert_no_change(due_schedules(case.keys), DueSchedules(0, expected, None, repeats=1))

@@ -350,13 +350,13 @@ def test_repair_cancel_and_obliterate_see_blocked_jobs(case: Case) -> None:
     case.assert_state({})
 
 
-def test_corrupt_gate_does_not_stop_the_sweep(case: Case) -> None:
+def test_corrupt_gate_fails_the_call_before_an_earlier_gate_advances(case: Case) -> None:
     worker = Consumer(case, LimiterRule(1))
     worker.enqueue(J1, J2)
     worker.start()
     worker.run(complete(case.keys, J1, worker.tokens[J1]))
     case.body.load(case.seed().fields(case.keys.gate("line", "other:key"), x=b"1").state())
-    assert worker.run(advance_gates(case.keys, [("other:key", None), (GATE, None)])).released == 1
+    case.assert_wrong_type(advance_gates(case.keys, [(GATE, None), ("other:key", None)]), match="gate:line:other:key")
 
 
 @pytest.mark.parametrize("rule", UniqueRule)
@@ -439,10 +439,10 @@ def test_refused_job_is_charged_to_no_quota(case: Case) -> None:
     assert [job.job_id for job in worker.claim() if isinstance(worker.ask(job.job_id), Admitted)] == [J1, J3, J4]
 
 
-@pytest.mark.parametrize("stored", [b"", b"j0 1:1;c18000000 x:9;", None])
-def test_corrupt_quota_is_replaced(case: Case, stored: bytes | None) -> None:
+@pytest.mark.parametrize("stored", [b"", b"j0 1:1;c18000000 x:9;"])
+def test_unreadable_quota_is_replaced(case: Case, stored: bytes) -> None:
     worker, key = Consumer(case, QUOTAS), case.keys.gate("quota", GATE)
-    case.given(case.seed().fields(key, x=1) if stored is None else case.seed().string(key, stored))
+    case.given(case.seed().string(key, stored))
     worker.enqueue(J1, J2, J3, J4)
     assert worker.start() == [J1, J2, J3]
 

@@ -36,7 +36,7 @@
 --@use is_moving_job
 --@use read_key
 
-local call, base = redis.call, base_key
+local base = base_key
 if #reason > 8192 then -- Leaves room to encrypt the 4096 bytes that clients allow.
   return redis.error_reply('ERR the reason has ' .. #reason .. ' bytes and the limit is 8192')
 end

@@ -24,7 +24,7 @@
 --@use read_fields
 --@use read_key
 
-local call, count = redis.call, #ARGV
+local count = #ARGV
 if count < 1 or count > 1000 then
   return redis.error_reply('ERR fire_repeats takes 1 to 1000 ids')
 end
