@@ -20,7 +20,7 @@ from typing import Final, Generic, TypeVar
 from msgspec import Raw
 
 from echomq._utils.clock import SYSTEM_CLOCK
-from echomq._utils.errors import MissingKeyError, SignatureMismatchError
+from echomq._utils.errors import CorruptCounterError, MissingKeyError, SignatureMismatchError, WrongTypeError
 from echomq.engine.tasks.defer_reasons import DeferCause, DeferReason
 from echomq.engine.tasks.definition import TaskKind
 from echomq.engine.tasks.retry import Backoff
@@ -562,7 +562,11 @@ async def retry_request(job: ActiveJob, description: str, request: Callable[[], 
         except DecodeError:
             raise
         except EchoMQError as error:
-            LOG.debug("Queue %s: failed to %s for %r, retrying: %s", job.queue, description, job, error)
+            # The worker reports an outage elsewhere, but this may be the only call that meets a corrupt key.
+            is_corrupt = isinstance(error, WrongTypeError | CorruptCounterError)
+            is_reported = is_corrupt and job.resources.corruption_log.should_log(now=int(SYSTEM_CLOCK.monotonic()))
+            level = logging.ERROR if is_reported else logging.DEBUG
+            LOG.log(level, "Queue %s: failed to %s for %r, retrying: %s", job.queue, description, job, error)
         await asyncio.sleep(_RETRY_DELAY_S)
 
 
