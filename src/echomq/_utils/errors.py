@@ -118,13 +118,13 @@ def invalid_workflow_error(reason: str) -> ValidationError:
 class WrongTypeError(ServerError):
     """One of the queue's keys holds the wrong data type, usually because another application wrote to it."""
 
-    advice = "Another application may have overwritten this key. Inspect and delete it (for a job, use `remove`)."
+    advice = "Another application may have overwritten this key. Run `echomq doctor` (for a job, use `remove`)."
 
 
 class CorruptCounterError(ServerError):
     """A counter of a job or a queue, such as its attempts, is not an integer."""
 
-    advice = "Another application may have overwritten this value. Correct it, or delete the job with `remove`."
+    advice = "Another application may have overwritten this value. Run `echomq doctor` (for a job, use `remove`)."
 
 
 class OutOfMemoryError(ServerError):

@@ -81,6 +81,21 @@ def location(url: str) -> ServerLocation:
     return ServerLocation(name="test server", address=parse_endpoint(url).seeds[0])
 
 
+@pytest.mark.parametrize("key", ["{emq}:queues", "emq:{mail}:meta", "emq:{mail}:de:order"])
+def test_finds_corrupt_key_that_other_checks_may_need(healthy_server: RealServer, key: str) -> None:
+    with EchoMQ(healthy_server.url) as app:
+        app.jobs("mail").enqueue(b"")
+    execute(healthy_server, "DEL", key)
+    execute(healthy_server, "SADD", key, "foreign data")
+    assert run_doctor(healthy_server.url, code=1)["keys"].facts["key"] == key
+
+
+def test_says_when_the_search_for_corrupt_keys_is_incomplete(healthy_server: RealServer) -> None:
+    with mock.patch("echomq.cli.doctor.key_checks._MAX_SCANNED_KEYS", 0):
+        assert run_doctor(healthy_server.url)["keys"].level == Level.NOTE
+        assert "keys" not in run_doctor(healthy_server.url, "--queue mail")
+
+
 def test_checks_the_server_and_settings_of_an_application(healthy_server: RealServer) -> None:
     with EchoMQ(healthy_server.url, namespace="shop") as producer:
         producer.task_by_name("send", queue="mail").enqueue()

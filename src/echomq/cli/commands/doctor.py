@@ -15,6 +15,7 @@ from echomq.app import EchoMQ, state_of, with_stored_shards
 from echomq.cli.doctor.collect import collect_snapshot
 from echomq.cli.doctor.deployment import collect_deployment
 from echomq.cli.doctor.diagnose import diagnose
+from echomq.cli.doctor.key_checks import check_keys
 from echomq.cli.doctor.queue_checks import (
     can_read_queues,
     can_read_workers,
@@ -46,7 +47,7 @@ def doctor(
     target: AppArgument = None,
     *,
     queue: Annotated[
-        str | None, typer.Option(metavar="NAME", help="Check the permissions and lanes of this queue.")
+        str | None, typer.Option(metavar="NAME", help="Check the permissions, keys and lanes of this queue.")
     ] = None,
     role: Annotated[Role, typer.Option(help="Check ACL permissions for this role.")] = Role.WORKER,
     url: UrlOption = None,
@@ -71,6 +72,8 @@ def doctor(
                 findings += check_silent_workers(selected)
         if can_read_queues(findings):
             app = with_stored_shards(selected)
+            with contextlib.suppress(EchoMQError):
+                findings += check_keys(app, queue)
             with contextlib.suppress(EchoMQError):
                 findings += check_lane_counts(app, queue)
                 findings += check_schedules(app, queue)

@@ -8,6 +8,8 @@
 -- Reply:
 --   `["repaired", cursor, [id, ...]]`: cursor "0" is the end
 --
+-- This also lists a blocked or ordered job at its gate again, if a key of that gate has been deleted.
+--
 -- Jobs go to `dead` if their row says so, otherwise to their ready set. Waiting flow parents, partial rows
 -- and jobs in corrupt lanes are skipped. The ring and the `lanes` registry are corrected for every lane in the batch.
 --@use read_fields
@@ -17,6 +19,7 @@
 --@use prefix_pattern
 --@use parse_cursor
 --@use flush_lanes
+--@use plan_gate_repair
 
 local call = redis.call
 local max_count = parse_limit('budget', budget, 1000)
@@ -39,13 +42,13 @@ local function is_in_a_set(id, lane)
   return lane and (lane.corruption or call('ZSCORE', lane.key, id))
 end
 
-local seen = {}
+local seen, gate_repairs = {}, {}
 for _, key in ipairs(batch[2]) do
   local id = string.sub(key, #row_prefix + 1)
   -- Skip subkeys, which contain a colon, and keys that SCAN returns twice.
   if not seen[id] and not string.find(id, ':', 1, true) then
     seen[id] = true
-    local row = read_fields(key, 'attempts', 'state', 'group')
+    local row = read_fields(key, 'attempts', 'state', 'group', 'wait', 'gate', 'ordered')
     local group, lane = row.attempts and row.group or nil, nil
     if group then
       lane = load_lane(base, group)
@@ -53,6 +56,7 @@ for _, key in ipairs(batch[2]) do
     if row.attempts and row.state ~= 'awaiting_children' and not is_in_a_set(id, lane) then
       orphans[#orphans + 1] = { id = id, key = key, dead = row.state == 'dead', group = group, lane = lane }
     end
+    gate_repairs[#gate_repairs + 1] = row.attempts and plan_gate_repair(base, id, row) or nil
   end
 end
 
@@ -85,6 +89,9 @@ for i, job in ipairs(orphans) do
   else
     make_ready(base, job.id, job.key, job.group, job.lane)
   end
+end
+for _, repair_gate in ipairs(gate_repairs) do
+  repair_gate()
 end
 flush_lanes(base)
 return { 'repaired', batch[1], ids }

@@ -1,0 +1,35 @@
+-- A job that waits at a gate only continues if the gate's keys list it. Validate those keys, and return a function that
+-- lists the job again in case one of them has been deleted. Returns nil if there is nothing to repair.
+--
+-- `job` has the row's `attempts`, `state`, `wait`, `gate` and `ordered`.
+--@use read_key
+--@use read_wait
+--@use is_blocked_score
+--@use join_line
+--@use end_block
+--@use count_waiting
+local function plan_gate_repair(base, id, job)
+  local reason, blocker = read_wait(job)
+  local is_blocked = reason == 'blocked' and is_blocked_score(read_key('ZSCORE', base .. 'schedule', id))
+  local is_ordered = job.ordered and job.gate and job.state ~= 'dead'
+  local has_left_line = is_ordered and not read_key('ZSCORE', base .. 'gate:line:' .. job.gate, id)
+  local is_forgotten = is_blocked and not read_key('ZSCORE', base .. 'gate:waiting:' .. blocker, id)
+  local is_unswept = is_blocked and not read_key('ZSCORE', base .. 'gates', blocker)
+  if not (has_left_line or is_forgotten or is_unswept) then
+    return nil
+  end
+  return function()
+    if is_blocked then
+      redis.call('ZADD', base .. 'gates', 0, blocker) -- The next sweep checks the gate.
+    end
+    if has_left_line then
+      join_line(base, job.gate, id)
+    end
+    if is_forgotten then -- The job becomes due, and asks the gate again after its claim.
+      redis.call('ZADD', base .. 'schedule', 0, id)
+      redis.pcall('ZREM', base .. 'gate_lanes', id)
+      count_waiting(base, blocker, -1)
+      end_block(base, id, job)
+    end
+  end
+end
