@@ -33,14 +33,15 @@
 --@use changes
 --@use flush_lanes
 --@use is_moving_job
+--@use read_key
 
 local call = redis.call
 local result_key = job_key .. ':result'
 local job = read_fields(job_key, 'group', 'lock', 'state', 'payload', 'moved_to')
-local leased_until = call('ZSCORE', active_key, id)
+local leased_until = read_key('ZSCORE', active_key, id)
 local owns_dedup
 if did ~= '' then
-  owns_dedup = call('GET', dedup_key) == id
+  owns_dedup = read_key('GET', dedup_key) == id
 end
 local has_row = job.state or call('EXISTS', job_key) == 1
 local present = has_row or call('EXISTS', result_key) == 1
@@ -71,9 +72,9 @@ if leased_until then
     return redis.error_reply('EMQLOCK ' .. id .. ' is running and holds back other jobs; cancel it instead')
   end
 end
-call('ZCARD', pending_key) -- type check
-call('ZCARD', schedule_key) -- type check
-call('ZCARD', dead_key) -- type check
+read_key('ZCARD', pending_key) -- type check
+read_key('ZCARD', schedule_key) -- type check
+read_key('ZCARD', dead_key) -- type check
 
 -- This also removes ghosts.
 unlist_job(base, id, group)

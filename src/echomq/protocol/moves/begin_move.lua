@@ -27,6 +27,7 @@
 --@use place_job
 --@use flush_lanes
 --@use is_moving_job
+--@use read_key
 
 -- The fields and subkeys that tie a job to its queue or its id, after the reply for them.
 local TIES = {
@@ -46,7 +47,7 @@ if not SETS[state] or string.find(copy_id .. target, '%s') then
 end
 
 local function read_job()
-  local row, job, copied = call('HGETALL', job_key), {}, {}
+  local row, job, copied = read_key('HGETALL', job_key), {}, {}
   for i = 1, #row, 2 do
     job[row[i]] = row[i + 1]
     if not NOT_COPIED[row[i]] then
@@ -92,7 +93,7 @@ elseif is_moving_job(job) then
   return export_job(job, copied)
 end
 check_sets(base)
-call('ZCARD', base .. 'moves') -- type check
+read_key('ZCARD', base .. 'moves') -- type check
 local lane = job.group and load_lane(base, job.group)
 local due = call('ZSCORE', state == 'pending' and lane and lane.key or base .. SETS[state], id)
 if not due then
