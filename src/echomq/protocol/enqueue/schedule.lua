@@ -35,7 +35,7 @@ local reply, fields, job_options = check_new_job(job_key, id, max_attempts, opti
 if reply then
   return reply
 end
-local wake_length = wake_key and redis.call('LLEN', wake_key)
+local wake_length = wake_key and read_key('LLEN', wake_key)
 if may_be_limited then
   --@use check_backlog
   read_key('ZCARD', schedule_key)
@@ -45,7 +45,8 @@ if may_be_limited then
   end
 end
 
-redis.call('ZADD', schedule_key, due, id)
+-- This is the first write, so it can also be the check of the key's type.
+read_key('ZADD', schedule_key, due, id)
 create_job(job_key, fields, 'scheduled', payload, group ~= '' and group or nil, job_options)
 if last_error and last_error ~= '' then
   redis.call('HSET', job_key, 'last_error', last_error)

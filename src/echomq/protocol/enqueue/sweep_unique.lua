@@ -27,7 +27,7 @@ local next_check = format_int(now + parse_int('recheck_ms', recheck_ms, 1, 1e12)
 if is_check_outdated(checked_ms, now) then
   return 0
 end
-local due = call('ZRANGE', unique_key, '-inf', now, 'BYSCORE', 'LIMIT', 0, parse_limit('limit', limit, 100))
+local due = read_key('ZRANGE', unique_key, '-inf', now, 'BYSCORE', 'LIMIT', 0, parse_limit('limit', limit, 100))
 
 local function names_dead_debounced_job(did)
   local id = read_key('GET', base_key .. 'de:' .. did)

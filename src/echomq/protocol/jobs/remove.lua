@@ -20,8 +20,7 @@
 -- Deleting a running job does not stop its code. That is therefore refused if it would let another job start too early,
 -- for example under a concurrency limit or with the same unique key.
 --
--- Also deletes corrupt and partial rows. The lane's bookkeeping is updated as far as its keys are valid. A flow
--- parent treats the job as failed.
+-- Also deletes corrupt and partial rows. A flow parent treats the job as failed.
 --@use read_fields
 --@use try_read
 --@use unlist_job

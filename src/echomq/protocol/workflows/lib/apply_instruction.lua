@@ -14,6 +14,7 @@
 --@use create_job
 --@use add_to_ready
 --@use is_undo_incomplete
+--@use try_load_lane
 --@use read_key
 local has_scheduled = false
 
