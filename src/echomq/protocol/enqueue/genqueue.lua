@@ -45,17 +45,18 @@ if lanes_key and not may_be_limited then
     --@use check_counter
     in_flight = check_counter(base .. 'gactive', group, in_flight)
   end
-  if depth == 0 then -- The lane is going to enter these.
-    read_key('LLEN', base .. 'ring')
+  local is_idle = depth == 0 and (in_flight or 0) <= 0
+  if is_idle then
     read_key('ZCARD', base .. 'lanes')
   end
 
-  local added = call('ZADD', set_key, 0 - job_options.priority, id)
-  create_job(job_key, fields, 'pending', payload, group, job_options)
-  if depth == 0 then
-    call('RPUSH', base .. 'ring', group)
+  if depth == 0 then -- This is the first write, so it can also be the check of the key's type.
+    read_key('RPUSH', base .. 'ring', group)
   end
-  if depth == 0 and (in_flight or 0) <= 0 then
+  local score = job_options.priority == 0 and '0' or -job_options.priority -- A string needs no formatting.
+  local added = call('ZADD', set_key, score, id)
+  create_job(job_key, fields, 'pending', payload, group, job_options)
+  if is_idle then
     call('ZADD', base .. 'lanes', '0', group)
   end
   if (depth == 0 or (added == 1 and wake_length == 0)) and call('LPUSH', base .. 'wake', '1') > 64 then

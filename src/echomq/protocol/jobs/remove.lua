@@ -26,7 +26,6 @@
 --@use unlist_job
 --@use discard_job
 --@use queue_base
---@use load_lane
 --@use is_locked
 --@use now_ms
 --@use changes
@@ -61,7 +60,11 @@ local base = queue_base(job_key, id)
 -- A lane only changes if the job is running or waits in it.
 local waits_in_lane = job.group and try_read('ZSCORE', base .. 'g:' .. job.group .. ':pending', id)
 local group = (leased_until or waits_in_lane) and job.group
-local lane = group and load_lane(base, group)
+local lane
+if group then
+  --@use load_lane
+  lane = load_lane(base, group)
+end
 if leased_until then
   --@use load_concurrency
   --@use excludes_others

@@ -64,7 +64,7 @@ local function plan_whole_ring(base, groups, capacity, queue)
       end
     end
     redis.call('HSET', base .. 'gactive', unpack(counts))
-    redis.call('DEL', base .. 'ring')
+    redis.call('LPOP', base .. 'ring', #offers)
   end
   return { jobs = jobs, commit = commit }
 end

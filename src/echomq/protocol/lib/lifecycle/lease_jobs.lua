@@ -3,6 +3,7 @@
 -- `claim_id` is optional; see check_token.
 local function lease_jobs(base, active_key, jobs, deadline, is_prefetch, claim_id)
   local call, leases = redis.call, {}
+  deadline = #jobs > 1 and string.format('%.0f', deadline) or deadline -- The server would format it for each job.
   -- A small sorted set is searched from its start for each member. For a large batch that costs more than a skip list,
   -- which the server only uses above 128 members or once it sees a member longer than 64 bytes. This saves 5% (32 jobs)
   -- to 16% (128) of the server's instructions for claiming and completing them.
@@ -12,6 +13,7 @@ local function lease_jobs(base, active_key, jobs, deadline, is_prefetch, claim_i
   end
   for i = 1, #jobs do
     local id, token = jobs[i][1], jobs[i][3]
+    token = token == 1 and '1' or token -- The server is slow to format a number, and most tokens are 1.
     local job_key = base .. 'job:' .. id
     if is_prefetch and claim_id then
       call('HSET', job_key, 'attempts', token, 'state', 'active', 'prefetched', token, 'claim', claim_id)
