@@ -1,8 +1,11 @@
 """`take`: lanes share worker time. The tests report run times themselves, so the results are exact."""
 
 import itertools
+import re
 from collections import Counter
+from pathlib import Path
 from random import Random
+from typing import cast
 
 import pytest
 
@@ -63,6 +66,23 @@ def test_weights_divide_time_whatever_the_job_lengths(case: Case, limit: int) ->
     case.body.run(glimit(case.keys, "a", limit))
     tenants.enqueue("a", "b", count=15)
     assert Counter(tenants.work(15)) == {"a": 5, "b": 10}
+
+
+def test_documented_example(case: Case) -> None:
+    page = (Path(__file__).parents[3] / "docs/protocol/claiming.md").read_text(encoding="utf-8")
+    Tenants(case).enqueue("slow", "fast", count=9)
+    rows, reports = [], list[TimeReport]()
+    for number in range(1, 7):
+        taken = run_take(case, 1, reports=reports)
+        (job,), (charge_ms,) = taken.jobs, taken.charges_ms
+        accounts = cast("dict[bytes, bytes]", case.body.dump()[case.keys.share].value)
+        slow_ms, fast_ms = (int(accounts[lane].split()[0]) // 1000 for lane in (b"slow", b"fast"))
+        sent = "".join(f"`{it.correction_ms} {it.run_ms} {it.lane}`" for it in reports) or "Nothing"
+        rows.append(f"| {number} | {sent} | `{job.lane}` | {charge_ms} | {slow_ms} | {fast_ms} |")
+        case.body.run(complete_many(case.keys, [Completion(job.job_id, job.token)]))
+        run_ms = 400 if job.lane == "slow" else 100
+        reports = [TimeReport(job.lane, run_ms - charge_ms, run_ms)] if run_ms != charge_ms else []
+    assert rows == re.findall(r"^\| \d \|.*", page, re.MULTILINE)
 
 
 def test_short_jobs_are_served_for_20_ms_in_a_row(case: Case) -> None:

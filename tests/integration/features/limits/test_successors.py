@@ -101,7 +101,7 @@ class Tenants:
 @pytest.fixture(autouse=True)
 def _never_give_up(monkeypatch: pytest.MonkeyPatch) -> None:
     for module in (run_queue, successors):
-        monkeypatch.setattr(module, "MAX_WAIT_S", 2 * WAIT_TIMEOUT_S)
+        monkeypatch.setattr(module, "MAX_SUCCESSOR_WAIT_S", 2 * WAIT_TIMEOUT_S)
 
 
 @pytest.fixture
@@ -194,10 +194,10 @@ async def test_slot_is_used_while_the_successor_cannot_be_made_ready(
     async with tenants.full_workers(1):
         await tenants.enqueue("chain")
         if hangs:
-            monkeypatch.setattr(successors, "MAX_WAIT_S", 0.01)
+            monkeypatch.setattr(successors, "MAX_SUCCESSOR_WAIT_S", 0.01)
         assert await tenants.free_one_slot() == ["light", "busy"]
 
-        monkeypatch.setattr(successors, "MAX_WAIT_S", 2 * WAIT_TIMEOUT_S)
+        monkeypatch.setattr(successors, "MAX_SUCCESSOR_WAIT_S", 2 * WAIT_TIMEOUT_S)
         has_recovered.set()
         await until(lambda: app.lanes(queue).depth("light"))
         tenants.starts.clear()

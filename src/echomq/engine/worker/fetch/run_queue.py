@@ -27,10 +27,11 @@ from echomq.engine.worker.execution.executor import Executor
 from echomq.engine.worker.execution.features import AttemptFeatures, WorkerResources
 from echomq.engine.worker.feature import Feature
 from echomq.engine.worker.fetch.batch_tasks import Batcher
+from echomq.engine.worker.fetch.fairness import MAX_SUCCESSOR_WAIT_S
 from echomq.engine.worker.fetch.share import ShareMeter
 from echomq.engine.worker.fetch.slots import Capacity, JobLimit, QueueSlots
 from echomq.engine.worker.fetch.start_order import StartOrder, find_long_backlog
-from echomq.engine.worker.fetch.successors import MAX_WAIT_S, HeldSlots
+from echomq.engine.worker.fetch.successors import HeldSlots
 from echomq.engine.worker.job import ActiveJob, QueueResources
 from echomq.engine.worker.log import LOG
 from echomq.engine.worker.options import MAX_PENDING_ACKS
@@ -320,7 +321,7 @@ class RunQueue:
     async def send_acks(self) -> None:
         """Send acknowledgements ahead of a fetch. Until then, their jobs count toward concurrency limits."""
         # While lanes compete, a fetch that overtook them would cost a lane at its limit its turn.
-        await self._acker.end_batch_window(MAX_WAIT_S if self._queue.fetch.lanes_compete else 0)
+        await self._acker.end_batch_window(MAX_SUCCESSOR_WAIT_S if self._queue.fetch.lanes_compete else 0)
 
     def wake_fetcher(self) -> None:
         """Notify the fetcher that `free` may have increased."""

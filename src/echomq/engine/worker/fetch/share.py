@@ -9,19 +9,21 @@ import asyncio
 from collections.abc import Collection, Sequence
 from contextlib import suppress
 from itertools import islice
-from typing import Final
 
 from echomq._utils.clock import SYSTEM_CLOCK
 from echomq.engine.worker.attempt.state import Phase
+from echomq.engine.worker.fetch.fairness import (
+    LANE_BATCH_RUN_MS,
+    MAX_UNREPORTED_MS,
+    MEASURE_INTERVAL_S,
+    REPORT_INTERVAL_MS,
+)
 from echomq.engine.worker.job import ActiveJob, QueueResources
 from echomq.errors import EchoMQError
 from echomq.protocol import Paused
 from echomq.protocol.claim.calls import take
 from echomq.protocol.claim.records import TimeReport
 from echomq.protocol.sizes import MAX_BATCH_SIZE
-
-_REPORT_INTERVAL_MS: Final = 1_000
-_MEASURE_INTERVAL_S: Final = 0.005
 
 
 class ShareMeter:
@@ -67,7 +69,7 @@ class ShareMeter:
 
     def collect(self) -> list[TimeReport]:
         """Remove and return the reports for one fetch."""
-        if self.charged and SYSTEM_CLOCK.monotonic() - self._measured_at >= _MEASURE_INTERVAL_S:
+        if self.charged and SYSTEM_CLOCK.monotonic() - self._measured_at >= MEASURE_INTERVAL_S:
             self._measure_running()
         return [self.unsent.pop(lane) for lane in list(islice(self.unsent, MAX_BATCH_SIZE))]
 
@@ -96,7 +98,7 @@ class ShareMeter:
         for job in [job for unit in self._running for job in unit.members if job.finished_at is None]:
             used_ms = round(job.worker_time * 1000)
             charged_ms = self.charged.setdefault(job, used_ms)  # One that was claimed for free counts from now on.
-            if used_ms - charged_ms > min(charged_ms, _REPORT_INTERVAL_MS // 2):
+            if used_ms - charged_ms > min(charged_ms, MAX_UNREPORTED_MS):
                 self.charged[job] = used_ms
                 self._add(job.lane, used_ms - charged_ms, _next_charge_ms(job, used_ms))
 
@@ -104,7 +106,7 @@ class ShareMeter:
         """Report while the worker does not fetch, which also means that it cannot tell whether lanes compete."""
         while self._queue.active or self.charged or self.unsent:
             fetches = self._queue.fetch.fetches
-            await asyncio.sleep(_REPORT_INTERVAL_MS / 1000)
+            await asyncio.sleep(REPORT_INTERVAL_MS / 1000)
             for job in [job for job in self.charged if job.phase is Phase.FINISHED]:
                 self.record_end(job)  # It has lost its lease, and so was not acknowledged.
             if self._queue.fetch.fetches == fetches and self._queue.fetch.is_waiting_for_slots:
@@ -127,4 +129,4 @@ def _next_charge_ms(job: ActiveJob, used_ms: int) -> int:
     lane would get fewer in a row, and its next batch would be smaller still.
     """
     policy = None if job.request is None else job.request.definition.batch
-    return 1 if policy is not None and policy.per_lane else used_ms
+    return LANE_BATCH_RUN_MS if policy is not None and policy.per_lane else used_ms

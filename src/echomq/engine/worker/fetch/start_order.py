@@ -16,16 +16,9 @@ from collections import defaultdict, deque
 from collections.abc import Collection, Mapping, Sequence
 from itertools import groupby
 from operator import attrgetter
-from typing import Final
 
+from echomq.engine.worker.fetch.fairness import LONG_JOB_MS, MAX_SHORT_JOB_MS, SLOW_TOLERANCE_MS
 from echomq.engine.worker.job import ActiveJob
-
-_MAX_SHORT_JOB_MS: Final = 40
-"""A job with a higher charge is never overtaken, since the server has allowed for its length."""
-_TOLERANCE_MS: Final = 5
-"""How much longer than its charge a job can run before it counts as slow."""
-LONG_JOB_MS: Final = 100
-"""A job counts as long above this time, since a lane that loses a slot to it then waits noticeably."""
 
 
 class StartOrder:
@@ -80,14 +73,14 @@ class StartOrder:
         for index, turn in enumerate(self._turns):
             job = turn[0]
             if job.lane not in overtaken:
-                if len(self._running[job.lane]) <= equal_part or not 0 < self._charged.get(job, 0) <= _MAX_SHORT_JOB_MS:
+                if len(self._running[job.lane]) <= equal_part or not 0 < self._charged.get(job, 0) <= MAX_SHORT_JOB_MS:
                     return index
                 overtaken.add(job.lane)
         return None
 
     def _is_undercharged(self, job: ActiveJob) -> bool:
         """Return whether a waiting job's lane fills its part of the slots with jobs that have outlasted its charge."""
-        running, expected_s = self._running[job.lane], (self._charged[job] + _TOLERANCE_MS) / 1000
+        running, expected_s = self._running[job.lane], (self._charged[job] + SLOW_TOLERANCE_MS) / 1000
         return sum(other.worker_time > expected_s for other in running) > self._equal_part()
 
 

@@ -14,17 +14,13 @@ import asyncio
 from collections.abc import Collection, Mapping, Sequence
 from contextvars import copy_context
 from math import inf
-from typing import Final
 
 from echomq.engine.worker.ack.acker import Acker
 from echomq.engine.worker.feature import Feature
+from echomq.engine.worker.fetch.fairness import LONG_JOB_MS, MAX_SUCCESSOR_WAIT_S
 from echomq.engine.worker.fetch.slots import Capacity, QueueSlots
-from echomq.engine.worker.fetch.start_order import LONG_JOB_MS
 from echomq.engine.worker.job import ActiveJob
 from echomq.protocol import Completion
-
-MAX_WAIT_S: Final = 0.25
-"""How long to wait for the server's answers. After that, using the slots matters more than whose turn it is."""
 
 
 class HeldSlots:
@@ -73,7 +69,7 @@ class HeldSlots:
     async def _serve(self) -> None:
         """Release the slots in rounds. The jobs that end during one round share the calls of the next."""
         while count := self.count:
-            timer = asyncio.get_running_loop().call_later(MAX_WAIT_S, self._give_up)
+            timer = asyncio.get_running_loop().call_later(MAX_SUCCESSOR_WAIT_S, self._give_up)
             try:
                 await self._acker.flush()
                 for feature in self._features:

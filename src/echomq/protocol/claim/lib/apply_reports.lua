@@ -2,10 +2,10 @@
 -- Call it before first_in_line, while scores can still change without sorting the line again.
 --
 -- Each line ends with a newline. It has the measured minus the charged time, the latest run time or 0, and the lane.
--- An estimate moves a quarter of the way to the latest run time. It is at most 5 seconds, because the rest of a longer
--- job is reported while it runs, and a large charge would hold its lane back for time that it may never use.
+-- An estimate moves a quarter of the way to the latest run time.
 --@use load_share
 --@use load_weights
+--@use fairness
 
 -- Returns the lanes, their corrections in microseconds, and their run times in milliseconds.
 local function parse_reports(reports)
@@ -25,24 +25,21 @@ local function parse_reports(reports)
 end
 
 local function apply_reports(base, share, reports)
-  local MAX_ESTIMATE_MS, OLD_ESTIMATE_WEIGHT = 5000, 0.75
-  -- A refund can be for the charge of an earlier share. It must not put a lane ahead of one that has yet to be served.
-  local SERVED_US = 2000
   local names, corrections, run_times = parse_reports(reports)
   load_accounts(share, names)
   local weights = load_weights(base, names)
   for i = 1, #names do
-    local account, run_ms = share.accounts[names[i]], run_times[i] < MAX_ESTIMATE_MS and run_times[i] or MAX_ESTIMATE_MS
+    local account, run_ms = share.accounts[names[i]], math.min(run_times[i], fairness.MAX_ESTIMATE_MS)
     local used = account.used + corrections[i] / weights[i]
-    account.used = used > 0 and math.floor(used) or math.min(account.used, SERVED_US)
+    account.used = used > 0 and math.floor(used) or math.min(account.used, fairness.REFUND_FLOOR_US)
     account.score = is_quiet(account) and account.score or account.used
     if run_ms > 0 then
-      local gap = account.estimate > 0 and (account.estimate - run_ms) * OLD_ESTIMATE_WEIGHT or 0
+      local gap = account.estimate > 0 and (account.estimate - run_ms) * fairness.OLD_ESTIMATE_WEIGHT or 0
       account.estimate = run_ms + math.modf(gap)
     end
     mark_changed(share, account)
     if account.stored and not account.is_listed then
-      list_account(share, account)
+      list_account(share, account) -- Its place in the stored line is out of date.
     end
   end
 end

@@ -1,10 +1,11 @@
--- Add the accounts of lanes that have just got jobs to the share's line. Call it before first_in_line.
+-- line_up adds the accounts of lanes that have just got jobs to the share's line. Call it before first_in_line.
 --
 -- A lane's *debt* is how far its `used` is above the share's clock. An idle lane keeps its debt, but saves no credit.
 -- An arrival is *quiet*, and goes first for one job, if it has no debt, or if its `used` plus one job is at most the
 -- front lane's `used` plus one job. Otherwise an occasional short job would wait for a whole round of long ones.
 --@use load_share
 --@use load_weights
+--@use fairness
 
 -- Return the first account in line that is not quiet, if there is one.
 local function find_front(share)
@@ -20,16 +21,17 @@ local function find_front(share)
   return front
 end
 
+-- Make a lane quiet. Tickets are negative and count up, so quiet lanes come before all others, in order of arrival.
 local function go_first(share, account)
   share.ticket = share.ticket + 1
   account.score = share.ticket
 end
 
 local function line_up(base, share, arrivals)
-  local MAX_NEWCOMERS = 10 -- An endless stream of new lanes must not starve the others.
   local front = find_front(share)
   local new_used = share.clock -- What load_accounts has given the lanes that had no account.
-  if front and share.newcomers >= MAX_NEWCOMERS then
+  -- If too many new lanes have overtaken the front lane, it goes first as well.
+  if front and share.newcomers >= fairness.MAX_NEWCOMERS then
     share.clock, share.newcomers = front.used, 0
     go_first(share, front)
     mark_changed(share, front)
@@ -37,7 +39,7 @@ local function line_up(base, share, arrivals)
       list_account(share, front)
     end
   elseif front then
-    share.clock = math.min(share.clock, front.used) -- It has had a refund.
+    share.clock = math.min(share.clock, front.used) -- A refund can have put the front lane below the clock.
   end
 
   local names = {}
@@ -46,15 +48,16 @@ local function line_up(base, share, arrivals)
   end
   names[#arrivals + 1] = front and front.name
   local weights = load_weights(base, names)
-  local allowed = front and front.used + charge_ms(front) * US_PER_MS / weights[#names] or 0
+  local front_after_job = front and front.used + charge_ms(front) * US_PER_MS / weights[#names] or 0
   for i, account in ipairs(arrivals) do
-    if share.is_new and account.name == '' then -- Its backlog may be old, because it needs no share while it is alone.
+    if share.is_new and account.name == '' then
+      -- The flat set needs no share while it is alone. It may have been served all along, so it is not quiet.
       account.used, account.score = account.used + i, account.used + i
-    elseif account.used <= share.clock or account.used == new_used then
+    elseif account.used <= share.clock or account.used == new_used then -- It has no debt.
       account.used = share.clock + i -- These microseconds keep equal lanes in their order of arrival.
       go_first(share, account)
-    elseif account.used + charge_ms(account) * US_PER_MS / weights[i] <= allowed then
-      go_first(share, account)
+    elseif account.used + charge_ms(account) * US_PER_MS / weights[i] <= front_after_job then
+      go_first(share, account) -- Its debt is small.
     end
     share.newcomers = share.newcomers + (front and account.estimate == 0 and 1 or 0)
     mark_changed(share, account)

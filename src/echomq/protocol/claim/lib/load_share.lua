@@ -10,7 +10,10 @@
 --   is_listed   whether it has been passed to list_account
 --   is_changed  whether it is in `share.changed`
 --
--- Stored fields of the share:
+-- The hash `share` stores each account under its name, and the sorted set `share:line` is the line. The line can be
+-- long, so only its front is read. Accounts that change are *listed*, which means that they are sorted in memory.
+--
+-- These fields of the share are stored together in the field `{state}`:
 --   clock       the least `used` with which a lane joins the line. It follows the front of the line (see set_clock).
 --   ticket      the score of the latest quiet lane
 --   newcomers   the lanes without an estimate that have arrived since the clock was set
@@ -27,6 +30,7 @@
 --@use call_in_chunks
 --@use format_int
 --@use read_key
+--@use fairness
 
 local US_PER_MS = 1000
 local COUNTER_RANGE = 1e9 -- Counters wrap around, so that `%d` can format them on a 32-bit server.
@@ -162,8 +166,7 @@ end
 
 -- Return the milliseconds that a lane is charged for a job.
 local function charge_ms(account)
-  local UNKNOWN_JOB_MS = 1000 -- High, so that a new lane cannot take every slot before its first job has ended.
-  return account.estimate > 0 and account.estimate or UNKNOWN_JOB_MS
+  return account.estimate > 0 and account.estimate or fairness.UNKNOWN_JOB_MS
 end
 
 -- Add the pairs of used time and name in `idle` to `share:idle`, and remove the names in `arrived`.
@@ -171,12 +174,11 @@ end
 -- An idle lane keeps its account, so that it cannot shed a debt by being empty for a moment. If there are too many,
 -- those that have used the least time are forgotten.
 local function save_idle_lanes(share, idle, arrived, old_count)
-  local MAX_IDLE_LANES = 10000
   local idle_key, max_added = share.idle_key, #idle / 2
   call_in_chunks('ZREM', idle_key, arrived)
   call_in_chunks('ZADD', idle_key, idle)
-  if old_count + max_added > MAX_IDLE_LANES then
-    local excess = math.min(redis.call('ZCARD', idle_key) - MAX_IDLE_LANES, max_added)
+  if old_count + max_added > fairness.MAX_IDLE_LANES then
+    local excess = math.min(redis.call('ZCARD', idle_key) - fairness.MAX_IDLE_LANES, max_added)
     local forgotten = excess > 0 and redis.call('ZRANGE', idle_key, 0, excess - 1) or {}
     call_in_chunks('ZREM', idle_key, forgotten)
     call_in_chunks('HDEL', share.key, forgotten)
@@ -187,19 +189,18 @@ end
 local function plan_share_writes(share)
   local FILLER_BYTES = 1040 -- More than servers allow in a compact hash or sorted set.
   local format, changed = string.format, share.changed
-  local fields = {
-    '{state}',
-    format(
-      '%s %.0f %d %d %d %d %d',
-      format_int(share.clock),
-      share.ticket,
-      share.newcomers,
-      share.waiting,
-      share.popped,
-      share.takes,
-      share.width
-    ),
-  }
+  local state = format(
+    '%s %.0f %d %d %d %d %d',
+    format_int(share.clock),
+    share.ticket,
+    share.newcomers,
+    share.waiting,
+    share.popped,
+    share.takes,
+    share.width
+  )
+  local fields = { '{state}', state }
+  -- `scores` and `left` are added to and removed from the line. `idle` and `arrived` are the same for `share:idle`.
   local scores, idle, arrived, left = {}, {}, {}, {}
   for i = 1, #changed do
     local account = changed[i]

@@ -8,7 +8,7 @@
 --@use flush_lanes
 --@use claimable_count
 --@use read_key
-local SPARE_ROWS = 100 -- How many rows a call may read beyond its capacity.
+--@use fairness
 
 -- The set `fresh_next` has the lanes that last served a retry, and so owe a fresh job next.
 local function save_fresh_next(base, cursor)
@@ -25,7 +25,7 @@ local function plan_claim(base, capacity, lane_limits, reopened, reports)
     jobs = {},
     has_reopened = #reopened > 0,
     invalid = {},
-    reads = capacity + SPARE_ROWS,
+    reads = capacity + fairness.SPARE_READS,
     bytes = 0,
     interleave = true,
     lane_limits = lane_limits, -- See load_lane_limits.
@@ -35,7 +35,7 @@ local function plan_claim(base, capacity, lane_limits, reopened, reports)
   local lanes_left, write_ring_and_share = 0, nil
   if ring.stored > 0 or plan.has_reopened or redis.call('EXISTS', base .. 'share') == 1 then
     --@use plan_shares
-    flat.width = math.min(capacity, 16)
+    flat.width = math.min(capacity, fairness.FLAT_READ_WIDTH)
     lanes_left, write_ring_and_share = plan_shares(base, ring, flat, capacity, plan, reports)
   else
     flat.width = math.min(capacity, 500)

@@ -1,7 +1,9 @@
 -- plan_shares adds up to `capacity` jobs to a claim's plan, first from the quiet lanes (see line_up), and then from
 -- the lane with the least worker time for its weight. The flat set `flat` counts as a lane. Nothing is written.
 --
--- Each lane that it examines is appended to `plan.visited`. Returns the number of lanes that stay on the ring,
+-- Read load_share first, for the terms *share*, *account*, *line* and *clock*. `flat` is a cursor (see new_cursor).
+--
+-- The cursor of each examined lane is added to the plan. Returns the number of lanes that stay on the ring,
 -- and a function that writes the ring and the share. It sets `plan.charges`, unless the share ends with this call.
 --@use load_share
 --@use find_arrivals
@@ -10,7 +12,7 @@
 --@use adjust_in_flight
 --@use open_lane
 --@use read_key
-local SPARE_READS = 100 -- How many lanes a call may examine beyond its capacity.
+--@use fairness
 
 -- Return the names of the first `count` lanes in line, as far as the line has been read.
 local function peek_line(share, count)
@@ -21,19 +23,19 @@ local function peek_line(share, count)
   return names
 end
 
--- Move the clock to the first lane of a call that is served and is not quiet. Charges without an estimate may be far
--- too high, so those of its running jobs do not count.
+-- The clock is the worker time with which a new lane starts. Each call moves it to the first lane that it serves, other
+-- than a quiet one. If that lane has no estimate yet, the charges for its running jobs are guesses and may be far too
+-- high, so they are left out.
 local function set_clock(share, account, lane, charge)
   local unconfirmed = account.estimate == 0 and lane.in_flight * charge or 0
   share.clock = math.max(account.used - unconfirmed, math.min(share.clock, account.used))
   share.newcomers, share.has_set_clock = 0, true
 end
 
--- Return how many jobs in a row a lane may start. Short jobs get several, which saves loading another lane for each.
+-- Return how many jobs in a row a lane may start. Only a lane with short jobs gets more than one.
 local function turn_length(account)
-  local TURN_MS = 20
   local ms = charge_ms(account)
-  return (is_quiet(account) or ms > TURN_MS) and 1 or math.floor(TURN_MS / ms)
+  return (is_quiet(account) or ms > fairness.TURN_MS) and 1 or math.floor(fairness.TURN_MS / ms)
 end
 
 -- Add the expected time of the `count` jobs that a lane has just added to the plan to its account.
@@ -53,7 +55,7 @@ end
 -- Give turns to the first lane in line until the plan is full. Returns the lanes that have to leave the ring.
 local function serve_line(base, share, flat, capacity, plan)
   local jobs, visited, min, max = plan.jobs, plan.visited, math.min, math.max
-  local max_lanes = capacity + SPARE_READS
+  local max_lanes = capacity + fairness.SPARE_READS
   local max_reads = max_lanes + #share.beyond
   local leaving, batch = {}, nil
   while #jobs < capacity and plan.reads > 0 and #visited <= max_lanes do
@@ -108,7 +110,7 @@ local function admit_arrivals(base, share, ring, flat, capacity)
   load_accounts(share, { '' })
   local flat_account = share.accounts['']
   local lanes_in_line = share.waiting - (flat_account.stored and 1 or 0)
-  local arrivals = find_arrivals(share, ring, lanes_in_line, capacity + SPARE_READS)
+  local arrivals = find_arrivals(share, ring, lanes_in_line, capacity + fairness.SPARE_READS)
   if flat.lane.depth > 0 and not flat_account.stored then
     flat_account.position = 1 -- It is not on the ring, but 0 would mean idle.
     arrivals[#arrivals + 1] = flat_account
@@ -145,6 +147,7 @@ local function plan_shares(base, ring, flat, capacity, plan, reports)
   local leaving = serve_line(base, share, flat, capacity, plan)
   local removed, remove_lanes = 0, nil
   if leaving[1] then
+    --@use plan_ring_removal
     removed, remove_lanes = plan_ring_removal(share, ring, leaving)
   end
 

@@ -1,17 +1,21 @@
 -- serve_lane adds up to `max_count` jobs of a lane to a claim's plan. Retries keep their ids, so they sort first and
 -- could starve the *fresh* jobs, which have not used an attempt. It therefore alternates the two within a priority.
 --
--- It keeps two cursors into the sorted set. `oldest` advances in set order. `run` advances over a run of consecutive
--- fresh jobs further back. The run is found by checking the next 50 ids, since fresh jobs and retries can be mixed, and
--- then by binary search, since retries tend to be older. When `oldest` reaches `run_start`, it skips the run.
--- The search and the run stop at `last`, the index of the last job with the priority of `oldest`.
+-- For example, a lane holds the retries R1 and R2, followed by the fresh jobs F1, F2 and F3. The order is R1 F1 R2 F2 F3.
+-- serve_oldest serves R1, and stops at R2. find_run then looks for a *run* of consecutive fresh jobs, and finds F1.
+-- From there on, the front of the lane and the run take turns. This adds the following fields to the cursor:
 --
--- Two jobs can be read without being served, and are cached: `deferred`, the oldest retry, and `ended_by`, the retry
--- that ended the run.
+--   deferred    the retry at the front, which has been read but has to wait for a fresh job
+--   run_start   the index at which the run began. When the front gets there, it skips what the run has consumed.
+--   run         the index of the run's next job
+--   in_run      whether the run may have more jobs
+--   ended_by    the retry that has ended the run, which is kept so that it is not read twice
+--   last        the index of the last job that has the front's priority. The search and the run stop there.
 --@use is_wrong_type
 --@use parse_counter
 --@use load_candidate
 --@use serve_oldest
+--@use fairness
 
 -- Corrupt counters count as 0. Missing and corrupt rows count as fresh, so that the run cleans them up.
 local function is_fresh_id(base, id)
@@ -31,11 +35,13 @@ local function start_run_at(cursor, i)
   cursor.run_start, cursor.run, cursor.in_run = i, i, true
 end
 
+-- Start a run behind the deferred retry, if a fresh job is found. The nearest ids are checked one by one. A binary search
+-- covers the rest, since retries tend to be older than fresh jobs.
 local function find_run(base, cursor)
   local score = redis.call('ZSCORE', cursor.lane.key, cursor.deferred[1])
   local low, high = cursor.oldest, redis.call('ZCOUNT', cursor.lane.key, '-inf', score)
   cursor.last, cursor.ended_by = high, nil
-  local near = redis.call('ZRANGE', cursor.lane.key, low, math.min(low + 49, high - 1))
+  local near = redis.call('ZRANGE', cursor.lane.key, low, math.min(low + fairness.LINEAR_SEARCH, high) - 1)
   for pos = 1, #near do
     if is_fresh_id(base, near[pos]) then
       return start_run_at(cursor, low + pos)
@@ -55,6 +61,7 @@ local function find_run(base, cursor)
   start_run_at(cursor, high)
 end
 
+-- Return the run's next job. Returns nil if there is none, or if the plan may read no more rows.
 local function next_in_run(base, cursor, plan)
   if cursor.oldest > (cursor.last or 0) then
     find_run(base, cursor)
@@ -100,9 +107,9 @@ local function serve_lane(base, cursor, max_count, plan)
       job = next_in_run(base, cursor, plan)
       if job then
         cursor.fresh_next = false
-      elseif cursor.in_run then
+      elseif cursor.in_run then -- The plan may read no more rows.
         return served
-      else
+      else -- There is no fresh job to wait for.
         job = serve_deferred(cursor)
       end
     elseif cursor.run_start and cursor.oldest == cursor.run_start then

@@ -11,6 +11,8 @@
 -- It stops early at a retry that must yield to a fresh job, saving it as `cursor.deferred`, and at `cursor.run_start`.
 -- serve_lane handles both cases.
 --@use load_candidate
+
+-- Return the id at an index. Ids are read in pages that double in size.
 local function id_at(cursor, i)
   local ids = cursor.ids
   if not ids[i] then
@@ -53,16 +55,13 @@ local function serve_oldest(base, cursor, max_count, plan)
   return served
 end
 
--- Remove from a lane or the flat set the ids that a claim has chosen or found invalid.
---
--- They are up to two ranges of `cursor.ids`: those before the index `oldest`, and those from `run_start` to `run - 1`,
--- which serve_lane let overtake retries. They are removed in chunks because unpack is limited to about 8000 values.
+-- Remove from a lane or the flat set the ids that a claim has chosen or found invalid. They are those before the index
+-- `oldest`, and the run of fresh jobs that serve_lane has let overtake retries.
 local function remove_consumed(cursor)
-  local from, stop, next_from = 1, cursor.oldest - 1, cursor.run_start
-  for _ = 1, next_from and 2 or 1 do
-    for first = from, stop, 500 do
-      redis.call('ZREM', cursor.lane.key, unpack(cursor.ids, first, math.min(first + 499, stop)))
-    end
-    from, stop = next_from, cursor.run and cursor.run - 1
+  if cursor.oldest > 1 then
+    redis.call('ZREM', cursor.lane.key, unpack(cursor.ids, 1, cursor.oldest - 1))
+  end
+  if cursor.run_start and cursor.run > cursor.run_start then
+    redis.call('ZREM', cursor.lane.key, unpack(cursor.ids, cursor.run_start, cursor.run - 1))
   end
 end

@@ -61,7 +61,8 @@ def test_batch_of_one_lane_pays_in_full_but_not_in_advance(per_lane: bool, run_m
 async def test_worker_that_does_not_fetch_reports_also_jobs_that_lost_their_lease(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
-    monkeypatch.setattr(share, "_REPORT_INTERVAL_MS", 1)
+    monkeypatch.setattr(share, "REPORT_INTERVAL_MS", 1)
+    monkeypatch.setattr(share, "MAX_UNREPORTED_MS", 0)
     sent, running, lost = asyncio.Event(), make_job("a", 7), make_job("b", 2)
     lost.phase = Phase.FINISHED
     run = AsyncMock(side_effect=lambda *_, **__: sent.set())
