@@ -192,6 +192,16 @@ def test_bodies_use_only_shared_fragments_and_those_of_their_family() -> None:
         assert owners <= {"lib", FAMILIES[name]}, name
 
 
+def test_variables_of_lanes_and_claims_are_private_to_their_fragment() -> None:
+    """Other files may only use a fragment's functions, its constants, and a table that has the fragment's own name."""
+    for name, path in FRAGMENT_PATHS.items():
+        if {"claim", "lanes", "limits"}.isdisjoint(path.relative_to(LUA).parts):
+            continue
+        for variable in EXPORTS[name] - {name, *re.findall(r"function (\w+)", FRAGMENTS[name])}:
+            users = [other for other, source in (BODIES | FRAGMENTS).items() if variable in source]
+            assert variable.isupper() or users == [name], variable
+
+
 def test_every_fragment_is_used() -> None:
     used = {name for source in BODIES.values() for name in included_fragments(source)}
     assert used | {"check_slot_stable"} == set(FRAGMENTS)  # The prologue includes that one.
