@@ -62,8 +62,26 @@ local base = base_key
 --   ruled_tasks   the tasks that operators have paused or limited, which are only passed on to the caller
 --   is_plain      whether it has no wake-ups, state from earlier claims, lane limits or timers, so that none are read
 local function read_queue()
-  local paused, concurrency, rate, paused_until, ruled_tasks =
-    unpack(read_key('HMGET', meta_key, 'paused', 'concurrency', 'rate', 'paused_until', 'ruled_tasks'))
+  -- Most queues have none of these keys, so one command rules them all out.
+  local optional_keys = redis.call(
+    'EXISTS',
+    meta_key,
+    wake_key,
+    base .. 'share',
+    base .. 'fresh_next',
+    base .. 'glimit',
+    base .. 'paused',
+    base .. 'schedule',
+    base .. 'schedules',
+    base .. 'repeat',
+    base .. 'watch'
+  )
+  if optional_keys == 0 then
+    return { now = now_ms(), room = math.huge, is_plain = true }
+  end
+  local has_meta = redis.call('EXISTS', meta_key) == 1
+  local meta = has_meta and read_key('HMGET', meta_key, 'paused', 'concurrency', 'rate', 'paused_until', 'ruled_tasks')
+  local paused, concurrency, rate, paused_until, ruled_tasks = unpack(meta or {})
   if paused then
     return nil
   end
@@ -78,19 +96,7 @@ local function read_queue()
     throttle = load_queue_throttle(base, rate, paused_until, now)
     room = throttle and math.min(room, throttle.left) or room
   end
-  local optional_keys = redis.call(
-    'EXISTS',
-    wake_key,
-    base .. 'share',
-    base .. 'fresh_next',
-    base .. 'glimit',
-    base .. 'paused',
-    base .. 'schedule',
-    base .. 'schedules',
-    base .. 'repeat',
-    base .. 'watch'
-  )
-  local is_plain, lane_limits = optional_keys == 0, nil
+  local is_plain, lane_limits = optional_keys == (has_meta and 1 or 0), nil
   if not is_plain then
     --@use load_lane_limits
     read_key('LLEN', wake_key)

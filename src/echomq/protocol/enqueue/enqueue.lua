@@ -40,9 +40,8 @@ if may_be_limited then
   end
 end
 
-local score = job_options.priority == 0 and '0' or -job_options.priority -- A string needs no formatting.
 -- This is the first write, so it can also be the check of the key's type.
-read_key('ZADD', pending_key, score, id)
+read_key('ZADD', pending_key, 0 - job_options.priority, id)
 create_job(job_key, fields, 'pending', payload, nil, job_options)
 if wake_length == 0 then
   redis.call('LPUSH', wake_key, '1')

@@ -53,8 +53,7 @@ if lanes_key and not may_be_limited then
   if depth == 0 then -- This is the first write, so it can also be the check of the key's type.
     read_key('RPUSH', base .. 'ring', group)
   end
-  local score = job_options.priority == 0 and '0' or -job_options.priority -- A string needs no formatting.
-  local added = call('ZADD', set_key, score, id)
+  local added = call('ZADD', set_key, 0 - job_options.priority, id)
   create_job(job_key, fields, 'pending', payload, group, job_options)
   if is_idle then
     call('ZADD', base .. 'lanes', '0', group)

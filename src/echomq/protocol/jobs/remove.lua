@@ -75,7 +75,6 @@ if leased_until then
   end
 end
 read_key('ZCARD', pending_key) -- type check
-read_key('ZCARD', schedule_key) -- type check
 read_key('ZCARD', dead_key) -- type check
 
 -- This also removes ghosts.

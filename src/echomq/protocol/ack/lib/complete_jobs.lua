@@ -7,7 +7,7 @@
 --@use format_int
 --@use read_key
 local function complete_jobs(name, base, active_key, jobs_at)
-  local call, args = redis.call, ARGV
+  local call, try_call, unpack, args = redis.call, redis.pcall, unpack, ARGV
   local count = (#args - jobs_at + 1) / 4
   if count > 1000 then
     return redis.error_reply('ERR ' .. name .. ' takes at most 1000 jobs'), {}
@@ -18,7 +18,7 @@ local function complete_jobs(name, base, active_key, jobs_at)
     ids[i] = args[jobs_at + (i - 1) * 4]
     local key = row_prefix .. ids[i]
     keys[i], flow_counters[i] = key, key .. ':dependencies'
-    local row = redis.pcall('HMGET', key, 'attempts', 'claim', 'group', 'parent', 'watchers')
+    local row = try_call('HMGET', key, 'attempts', 'claim', 'group', 'parent', 'watchers')
     local attempts, claim, group, parent, watchers = unpack(row)
     rows[i] = row.err and row or { attempts = attempts, group = group, parent = parent, watchers = watchers }
     claims[i] = claim or false
@@ -78,7 +78,7 @@ local function complete_jobs(name, base, active_key, jobs_at)
 
   -- Counting first saves a command to check the counter. It fails if the counter is corrupt, or at maxmemory.
   local metrics_key = base .. 'metrics:completed'
-  local is_counted = type(redis.pcall('HINCRBY', metrics_key, 'count', format_int(#completed))) == 'number'
+  local is_counted = type(try_call('HINCRBY', metrics_key, 'count', #completed)) == 'number'
   if not is_counted then
     --@use load_counter
     load_counter(metrics_key, 'count')
@@ -104,7 +104,8 @@ local function complete_jobs(name, base, active_key, jobs_at)
         call('HSET', result_key, 'result', args[pos + 3], 'attempts', row.attempts, 'completed_at', now)
         call('PEXPIRE', result_key, ttls[id])
       else
-        without_result[#without_result + 1], without_result[#without_result + 2] = id, row.attempts
+        local used = #without_result
+        without_result[used + 1], without_result[used + 2] = id, row.attempts
       end
       if row.watchers then
         --@use notify_watchers

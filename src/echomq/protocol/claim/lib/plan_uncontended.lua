@@ -30,10 +30,9 @@ local function plan_uncontended(base, capacity, queue)
     return nil -- The choice depends on earlier calls.
   end
   -- Each range has one entry more than `capacity`, which shows whether any would be left.
-  local last = string.format('%d', capacity)
-  local groups = read_key('LRANGE', base .. 'ring', '0', last)
+  local groups = read_key('LRANGE', base .. 'ring', '0', capacity)
   if #groups == 0 then
-    return plan_flat_set(base, read_key('ZRANGE', base .. 'pending', '0', last), capacity)
+    return plan_flat_set(base, read_key('ZRANGE', base .. 'pending', '0', capacity), capacity)
   elseif #groups <= capacity and read_key('ZCARD', base .. 'pending') == 0 then
     --@use plan_whole_ring
     return plan_whole_ring(base, groups, capacity, queue)

@@ -8,7 +8,7 @@
 
 -- Return an *offer* for each lane: the `lane`, its first `ids`, and the `count` of those that its limits let start now.
 local function read_offers(base, groups, capacity, queue)
-  local batch = { groups = groups, limits = queue.lane_limits }
+  local batch = { groups = groups, limits = queue.lane_limits, index_of = nil, in_flights = nil } -- Sized in advance.
   read_lane_batch(base, batch, not queue.is_plain and redis.call('EXISTS', base .. 'glimit', base .. 'paused') > 0)
   local registered = read_key('ZMSCORE', base .. 'lanes', unpack(groups))
   local offers, spare = {}, capacity
@@ -16,7 +16,7 @@ local function read_offers(base, groups, capacity, queue)
     -- To save a command, the lane counts as endless until its ids are read. One extra id shows whether any is left.
     local lane = new_lane(base, groups[i], batch, math.huge)
     local room = claimable_count(lane)
-    local ids = read_key('ZRANGE', lane.key, '0', string.format('%d', math.min(spare, room)))
+    local ids = read_key('ZRANGE', lane.key, '0', math.min(spare, room))
     local count, is_duplicate = math.min(#ids, room), batch.index_of[lane.group] ~= i
     if count == 0 or count > spare or is_duplicate or lane.throttled or lane.in_flight < 0 or not registered[i] then
       return nil

@@ -1,9 +1,11 @@
--- Remove a waiting job from `schedule`, whose type the caller has checked, and from its ready set.
+-- Remove a waiting job from `schedule` and from its ready set. A caller that has already written must have checked the
+-- type of `schedule`.
 --
 -- Other clients put jobs that have a lane into the flat set too. The first write is allowed at maxmemory. Requires
 -- flush_lanes.
+--@use read_key
 local function unlist_job(base, id, group)
-  redis.call('ZREM', base .. 'schedule', id)
+  read_key('ZREM', base .. 'schedule', id)
   redis.pcall('ZREM', base .. 'pending', id)
   if not group then
     return

@@ -8,13 +8,13 @@
 -- LREM searches from the tail, where the most recently served lane is.
 --@use track_lane
 --@use push_wakeups
---@use claimable_count
 --@use changes
 local function flush_lanes(base, base_only, served)
   local lanes = list_tracked_lanes()
   if #lanes == 0 and changes.flat == 0 and not changes.capacity then
     return
   end
+  --@use claimable_count
   --@use call_in_chunks
   local ring_key, wakeups = base .. 'ring', changes.flat
   local counts, idle, entering, to_register, to_unregister = {}, {}, {}, {}, {}

@@ -3,7 +3,6 @@
 -- `claim_id` is optional; see check_token.
 local function lease_jobs(base, active_key, jobs, deadline, is_prefetch, claim_id)
   local call, leases = redis.call, {}
-  deadline = #jobs > 1 and string.format('%.0f', deadline) or deadline -- The server would format it for each job.
   -- A small sorted set is searched from its start for each member. For a large batch that costs more than a skip list,
   -- which the server only uses above 128 members or once it sees a member longer than 64 bytes. This saves 5% (32 jobs)
   -- to 16% (128) of the server's instructions for claiming and completing them.
@@ -11,9 +10,9 @@ local function lease_jobs(base, active_key, jobs, deadline, is_prefetch, claim_i
   if filler then
     leases[1], leases[2] = deadline, filler
   end
+  local used = #leases
   for i = 1, #jobs do
     local id, token = jobs[i][1], jobs[i][3]
-    token = token == 1 and '1' or token -- The server is slow to format a number, and most tokens are 1.
     local job_key = base .. 'job:' .. id
     if is_prefetch and claim_id then
       call('HSET', job_key, 'attempts', token, 'state', 'active', 'prefetched', token, 'claim', claim_id)
@@ -24,7 +23,7 @@ local function lease_jobs(base, active_key, jobs, deadline, is_prefetch, claim_i
     else
       call('HSET', job_key, 'attempts', token, 'state', 'active')
     end
-    leases[#leases + 1], leases[#leases + 2] = deadline, id
+    leases[used + 1], leases[used + 2], used = deadline, id, used + 2
   end
   call('ZADD', active_key, unpack(leases))
   if filler then
