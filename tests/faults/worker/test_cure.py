@@ -10,7 +10,7 @@ from echomq.protocol.keys import QueueKeys
 from tests.support.cli import cli
 from tests.support.connection import execute
 from tests.support.servers import RealServer
-from tests.support.workers import eventually, fast_options, running_worker, wait_for_counts
+from tests.support.workers import fast_options, running_worker, until, wait_for_counts
 
 
 async def follow_doctor(app: EchoMQ, server: RealServer, queue: str, key: str) -> None:
@@ -26,13 +26,6 @@ async def follow_doctor(app: EchoMQ, server: RealServer, queue: str, key: str) -
             pass
 
 
-async def wait_for_log(caplog: pytest.LogCaptureFixture, text: str) -> None:
-    async def is_logged() -> bool:
-        return text in caplog.text
-
-    await eventually(is_logged)
-
-
 @pytest.mark.slow
 @pytest.mark.parametrize(
     "damage",
@@ -42,6 +35,8 @@ async def wait_for_log(caplog: pytest.LogCaptureFixture, text: str) -> None:
         "SET ring x",
         "SET meta x",
         "HSET gactive acme many",
+        "HSET meta concurrency few",
+        "HSET metrics:completed count many",
         "SET gate_rules x",
         "SADD gate:quota:send: x",
     ],
@@ -61,7 +56,7 @@ async def test_waiting_jobs_run_after_the_cure(
     await send.options(lane="acme").aenqueue(2)
     execute(server, command, key, *values)
     async with running_worker(Worker(app, queue, options=fast_options(lease=300))):
-        await wait_for_log(caplog, key)
+        await until(lambda: key in caplog.text)
         await follow_doctor(app, server, queue, key)
         await wait_for_counts(app.ajobs(queue), completed=2, active=0, dead=0)
     assert sorted(ran) == [1, 2]
@@ -80,17 +75,14 @@ async def test_blocked_jobs_run_after_the_cure(
         ran.append(number)
         await proceed.wait()
 
-    async def are_others_blocked() -> bool:
-        return bool(ran) and execute(server, "ZCARD", QueueKeys(queue).schedule) == 2
-
     key = QueueKeys(queue).base.decode() + name
     for number in range(3):
         await send.options(lane="acme").aenqueue(number)
     async with running_worker(Worker(app, queue, options=fast_options(lease=300))):
-        await eventually(are_others_blocked)
+        await until(lambda: ran and execute(server, "ZCARD", QueueKeys(queue).schedule) == 2)
         execute(server, "SET", key, "x")
         proceed.set()
-        await wait_for_log(caplog, key)
+        await until(lambda: key in caplog.text)
         await follow_doctor(app, server, queue, key)
         await wait_for_counts(app.ajobs(queue), completed=3, active=0, dead=0)
     assert sorted(ran) == [0, 1, 2]

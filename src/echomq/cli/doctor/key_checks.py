@@ -3,6 +3,7 @@
 The keys of single jobs are left out, because a corrupt job is dead-lettered and holds up no other.
 """
 
+import re
 import shlex
 from collections import defaultdict
 from collections.abc import Iterable, Iterator, Mapping, Sequence
@@ -56,7 +57,12 @@ GLOBAL_KEY_TYPES: Final = _by_name(
     string="worker: tasks: bucket:",
 )
 _TYPE_CHECKS: Final = {"zset": "ZCARD", "hash": "HLEN", "list": "LLEN", "set": "SCARD", "string": "GET"}
-_COUNTER_HASHES: Final = frozenset({"gactive", "metrics:completed", "metrics:failed", "metrics:cancelled"})
+# The hashes that have integers, each with a pattern for those fields. The empty field of `glimit` is only a marker.
+_COUNTER_FIELDS: Final = {
+    **dict.fromkeys(("gactive", "glimit"), rb".+"),
+    **dict.fromkeys(("meta", "gdefaults"), rb"concurrency"),
+    **dict.fromkeys(("metrics:completed", "metrics:failed", "metrics:cancelled"), rb"count|superseded"),
+}
 
 _REPAIR: Final = (
     "Then put its jobs back: call app.jobs({queue!r}).repair(), and again with each returned `cursor` until it is None"
@@ -68,7 +74,7 @@ _FOLLOW_UPS: Final = {
     "active": _REPAIR + ". Jobs that are still running will run again",
     "schedule": _REPAIR + ". Their due times are lost, so they will run at once",
     "meta paused glimit gweight gdefaults grate gpauses gate_rules backlog gbacklog retention": (
-        "The settings in this key are lost. Set them again, and stop the workers first if they must not run meanwhile"
+        "It held settings, which are lost. Set them again, and stop the workers first if they must not run meanwhile"
     ),
     "schedules schedules: repeat repeat:": "Then register again the schedules that are not declared in code",
     "workflow:": "The workflow is lost. Submit it again",
@@ -82,8 +88,8 @@ if not redis.acl_check_cmd('SCAN', '0') then return { '0', {} } end
 return redis.call('SCAN', ARGV[1], 'MATCH', '*}:[^j]*', 'COUNT', ARGV[2])
 """
 
-# ARGV has a read command for each key, since no role has TYPE. HSCAN stands for a hash of counters, which must be valid
-# for lib/util/parse_counter.lua. The reply has `[key]` for a wrong type, and `[key, field]` for a bad counter.
+# ARGV has a read command for each key, since no role has TYPE. The reply has `[key]` for a wrong type. With HSCAN, it
+# also has `[key, field]` for each value that lib/util/parse_counter.lua would reject.
 _CHECK_SCRIPT: Final = """
 local found = {}
 for i, key in ipairs(KEYS) do
@@ -168,11 +174,12 @@ def _check_batch(app: EchoMQ, queues: Mapping[bytes, str | None], keys: Iterable
     for prefix, by_key in entries.items():
         types, remaining = _types_of(prefix), iter(by_key)
         while batch := list(islice(remaining, _KEYS_PER_CHECK)):
-            reads = ["HSCAN" if by_key[key] in _COUNTER_HASHES else _TYPE_CHECKS[types[by_key[key]]] for key in batch]
+            reads = ["HSCAN" if by_key[key] in _COUNTER_FIELDS else _TYPE_CHECKS[types[by_key[key]]] for key in batch]
             reply = state_of(app).session.sync.command("EVAL", _CHECK_SCRIPT, len(batch), *batch, *reads, key=prefix)
             for found in cast("list[list[bytes]]", reply):
                 entry = by_key[found[0]]
-                yield _describe(found, entry, types[entry], queues[prefix])
+                if len(found) == 1 or re.fullmatch(_COUNTER_FIELDS[entry], found[1]):
+                    yield _describe(found, entry, types[entry], queues[prefix])
 
 
 def _types_of(prefix: bytes) -> Mapping[str, str]:

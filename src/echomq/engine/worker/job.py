@@ -15,7 +15,6 @@ import msgspec
 
 from echomq._utils.clock import SYSTEM_CLOCK
 from echomq._utils.interrupts import Interrupt
-from echomq._utils.log_throttle import LogThrottle
 from echomq._utils.redaction import NO_SECRETS, SecretValues
 from echomq.engine.tasks import context
 from echomq.engine.tasks.retry import DeadLetter, find_control_flow
@@ -683,8 +682,6 @@ class QueueResources(msgspec.Struct):
     """The jobs whose handler is still running without a lease, each with an event that is set when it has exited."""
     recently_scheduled: deque[JobId] = msgspec.field(default_factory=lambda: deque(maxlen=_MAX_RECENTLY_SCHEDULED))
     """Jobs that this worker just retried or deferred, kept for cancellations that race with the acknowledgement."""
-    corruption_log: LogThrottle = msgspec.field(default_factory=lambda: LogThrottle(initial=10, maximum=600))
-    """Limits the messages about jobs that wait for a corrupt key to be cured. Its intervals are in seconds."""
 
     def run(
         self, build: Callable[Concatenate[QueueKeys, P], Call[T]], /, *args: P.args, **kwargs: P.kwargs

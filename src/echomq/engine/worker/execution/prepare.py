@@ -12,6 +12,7 @@ import contextlib
 import contextvars
 import logging
 from abc import ABC, abstractmethod
+from collections import defaultdict
 from collections.abc import AsyncIterator, Awaitable, Callable, Collection, Sequence
 from functools import partial
 from threading import get_ident
@@ -21,6 +22,7 @@ from msgspec import Raw
 
 from echomq._utils.clock import SYSTEM_CLOCK
 from echomq._utils.errors import CorruptCounterError, MissingKeyError, SignatureMismatchError, WrongTypeError
+from echomq._utils.log_throttle import LogThrottle
 from echomq.engine.tasks.defer_reasons import DeferCause, DeferReason
 from echomq.engine.tasks.definition import TaskKind
 from echomq.engine.tasks.retry import Backoff
@@ -65,6 +67,8 @@ T = TypeVar("T")
 
 _RUNNING, _WAITING = RecordState.RUNNING, RecordState.WAITING  # Looking up an enum member is slow in Python 3.11.
 _RETRY_DELAY_S: Final = 0.2
+_CORRUPTION_LOGS: Final = defaultdict[str, LogThrottle](partial(LogThrottle, initial=10, maximum=600))
+"""Limits each queue's messages about jobs that wait for a corrupt key to be cured. The intervals are in seconds."""
 _SLOW_DECODE_S: Final = 0.1
 _MAX_ORDER_WAIT_S: Final = 1.0
 """How long a decoded job waits for an earlier one, whose validator may hang."""
@@ -564,7 +568,7 @@ async def retry_request(job: ActiveJob, description: str, request: Callable[[], 
         except EchoMQError as error:
             # The worker reports an outage elsewhere, but this may be the only call that meets a corrupt key.
             is_corrupt = isinstance(error, WrongTypeError | CorruptCounterError)
-            is_reported = is_corrupt and job.resources.corruption_log.should_log(now=int(SYSTEM_CLOCK.monotonic()))
+            is_reported = is_corrupt and _CORRUPTION_LOGS[job.queue].should_log(now=int(SYSTEM_CLOCK.monotonic()))
             level = logging.ERROR if is_reported else logging.DEBUG
             LOG.log(level, "Queue %s: failed to %s for %r, retrying: %s", job.queue, description, job, error)
         await asyncio.sleep(_RETRY_DELAY_S)

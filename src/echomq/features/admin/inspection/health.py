@@ -256,7 +256,7 @@ def _check_workers(facts: QueueFacts) -> Iterator[HealthFinding]:
 
 def _check_deferrals(facts: QueueFacts) -> Iterator[HealthFinding]:
     if (key := facts.backlog.corrupt_key) is not None:
-        hint = "Another application may have overwritten it. Delete the key, and enqueue the lane's jobs again."
+        hint = "Another application may have overwritten it. `echomq doctor` gives the cure."
         yield _problem("lane_corrupt", f"Workers cannot fetch, because the lane {key!r} has the wrong type.", hint)
     for deferred, job in facts.deferred:
         task, cause, is_problem = deferred.task, deferred.cause, is_stuck(deferred, job, facts.workers or ())
