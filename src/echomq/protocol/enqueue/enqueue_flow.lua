@@ -29,7 +29,6 @@
 --@use queue_name
 --@use flush_lanes
 --@use read_fields
---@use or_raise
 --@use read_key
 
 local call, base = redis.call, base_key
@@ -61,9 +60,9 @@ for pos = more_args_at, #ARGV, more_args_width do
   children, policy = parse_int('children', children, 0), policy == 'id' and 'id' or 'fp'
   local status = 0
   if not added[id] and (parent == '' or parent_queue ~= '' or is_expected(id, parent)) then
-    local result, reason = not rejection and call('HGET', key .. ':result', 'result'), nil
+    local result, reason = not rejection and read_key('HGET', key .. ':result', 'result'), nil
     if rejection then
-      local other = or_raise(read_fields(key, 'parent', 'state', 'last_error'))
+      local other = read_fields(key, 'parent', 'state', 'last_error')
       reason = other.parent ~= parent and 'the id belongs to another job'
         or other.state == 'dead' and (other.last_error or '')
     elseif not (result or (has_resent_ids and is_late_copy(base, id))) then

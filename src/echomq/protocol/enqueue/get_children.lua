@@ -10,6 +10,7 @@
 --@use read_row
 --@use parse_counter
 --@use byte_less
+--@use read_key
 
 local row, corruption = read_row(job_key, 'attempts', 'state')
 if not row then
@@ -18,10 +19,10 @@ end
 if not row.attempts then
   return { 'gone' }
 end
-local remaining = parse_counter(redis.call('GET', job_key .. ':dependencies') or '0') or 0
+local remaining = parse_counter(read_key('GET', job_key .. ':dependencies') or '0') or 0
 local reply = { row.state or '', math.max(remaining, 0) }
 for _, suffix in ipairs({ ':processed', ':unsuccessful', ':failed' }) do
-  if redis.call('HLEN', job_key .. suffix) > 10000 then
+  if read_key('HLEN', job_key .. suffix) > 10000 then
     return redis.error_reply('ERR get_children reads at most 10000 children')
   end
   local fields, ids, values, sorted = redis.call('HGETALL', job_key .. suffix), {}, {}, {}

@@ -17,6 +17,7 @@
 -- which shows a producer that resends the job that it has already run.
 --@use read_row
 --@use is_locked
+--@use load_lane
 --@use unlist_job
 --@use flush_lanes
 --@use discard_job
@@ -36,7 +37,7 @@ local job, rejection = read_row(job_key, 'state', 'group', 'lock', 'undo', 'move
 if not job then
   return rejection
 end
-for _, name in ipairs({ 'pending', 'schedule', 'dead' }) do
+for _, name in ipairs({ 'pending', 'schedule', 'dead', 'cancelled' }) do
   read_key('ZCARD', base_key .. name) -- type check
 end
 local has_row, has_result = call('EXISTS', job_key) == 1, read_key('HEXISTS', result_key, 'result') == 1
@@ -50,7 +51,10 @@ elseif job.undo then
   return { 'undo' }
 end
 
-local waits_in_lane = job.group and call('ZSCORE', base_key .. 'g:' .. job.group .. ':pending', id)
+local waits_in_lane = job.group and read_key('ZSCORE', base_key .. 'g:' .. job.group .. ':pending', id)
+if waits_in_lane then
+  load_lane(base_key, job.group) -- type check
+end
 unlist_job(base_key, id, waits_in_lane and job.group)
 call('ZREM', base_key .. 'dead', id)
 flush_lanes(base_key)

@@ -30,7 +30,7 @@
 --@use request_cancel
 --@use is_locked
 --@use now_ms
---@use or_raise
+--@use load_counter
 --@use load_lane
 --@use flush_lanes
 --@use is_moving_job
@@ -77,7 +77,10 @@ end
 if job.group then
   load_lane(base, job.group)
 end
-local notify_parent = or_raise(plan_child_failure(base, id, job, now_ms()))
+local notify_parent, parent_err = plan_child_failure(base, id, job, now_ms())
+if parent_err then
+  return redis.error_reply(parent_err)
+end
 read_key('ZCARD', pending_key) -- type check
 read_key('ZCARD', schedule_key) -- type check
 
@@ -91,7 +94,7 @@ if job.steps then
 end
 read_key('ZCARD', base .. 'cancelled') -- type check
 read_key('HLEN', base .. 'cancelled:' .. id) -- type check
-read_key('HLEN', base .. 'metrics:cancelled') -- type check
+load_counter(base .. 'metrics:cancelled', 'count') -- type check
 unlist_job(base, id, job.group)
 add_tombstone(base, id, reason)
 discard_job(base, id, { reason = 'cancelled', detail = reason, payload = job.payload, notify_parent = notify_parent })

@@ -4,5 +4,6 @@
 --   lane  ready jobs of the lane (zset)
 -- Reply:
 --   `count`: size of the lane
+--@use read_key
 
-return redis.call('ZCARD', lane_key)
+return read_key('ZCARD', lane_key)

@@ -2,15 +2,15 @@
 --
 -- Returns nil if the parent's row is missing, partial or corrupt; such a row must not be written to. If the child
 -- has a `parent_queue`, even this one, the parent is notified through the flow outbox and has only `id` and `queue`.
--- The second return value is an error message if a key to be written is corrupt.
+-- The second return value is an error message if one of the parent's own keys is corrupt.
 --@use read_fields
 --@use parse_counter
 --@use try_read
 --@use load_lane
+--@use read_key
 local parents, has_checked_outbox = {}, false
 
-local function check_parent_keys(base, parent)
-  local key = parent.key
+local function check_subkeys(key)
   for _, suffix in ipairs({ ':processed', ':failed', ':unsuccessful' }) do
     local _, corruption = try_read('HLEN', key .. suffix)
     if corruption then
@@ -21,20 +21,13 @@ local function check_parent_keys(base, parent)
   if left and not parse_counter(left) then
     return 'ERR ' .. key .. ':dependencies is not a valid integer'
   end
-  local _, pending_err = try_read('ZCARD', base .. 'pending')
-  local _, dead_err = try_read('ZCARD', base .. 'dead')
-  local _, outbox_err = try_read('LLEN', base .. 'flow:outbox')
-  return counter_err or pending_err or dead_err or outbox_err
+  return counter_err
 end
 
 local function load_parent(base, parent, queue)
   if queue then
-    local _, corruption
-    if not has_checked_outbox then
-      _, corruption = try_read('LLEN', base .. 'flow:outbox')
-      has_checked_outbox = not corruption
-    end
-    return { id = parent, queue = queue }, corruption
+    has_checked_outbox = has_checked_outbox or read_key('LLEN', base .. 'flow:outbox') -- type check
+    return { id = parent, queue = queue }
   end
   local found = parents[parent]
   if found == nil then
@@ -50,7 +43,10 @@ local function load_parent(base, parent, queue)
       or false
     if found then
       load_wake_length(base)
-      found.corruption = check_parent_keys(base, found)
+      read_key('ZCARD', base .. 'pending') -- type check
+      read_key('ZCARD', base .. 'dead') -- type check
+      read_key('LLEN', base .. 'flow:outbox') -- type check
+      found.corruption = check_subkeys(key)
     end
     parents[parent] = found
   end

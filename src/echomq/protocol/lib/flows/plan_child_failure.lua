@@ -1,6 +1,6 @@
 -- Validate the flow parent of a job that is about to fail. `job` has `parent`, `parent_queue` and `parent_policy`.
 --
--- Returns a function that reports the failure, or nil if there is no parent, and an error message if a key is corrupt.
+-- Returns a function that reports the failure, or nil if there is no parent, and an error message if it is corrupt.
 --@use load_parent
 --@use child_died
 local function plan_child_failure(base, id, job, now)

@@ -1,12 +1,11 @@
--- Make a job ready ahead of its due time, unless it is blocked or a key is corrupt. Call flush_lanes afterwards.
---@use try_read
+-- Make a job ready ahead of its due time, unless it is blocked or its lane is corrupt. Call flush_lanes afterwards.
 --@use read_fields
 --@use load_destination
 --@use make_ready
 --@use now_ms
 --@use is_blocked_score
 local function wake_job(base, id)
-  local job_key, due = base .. 'job:' .. id, tonumber(try_read('ZSCORE', base .. 'schedule', id) or '')
+  local job_key, due = base .. 'job:' .. id, tonumber(redis.call('ZSCORE', base .. 'schedule', id) or '')
   local job = read_fields(job_key, 'attempts', 'group')
   if not job.attempts or not due or is_blocked_score(due) then
     return

@@ -1,26 +1,31 @@
--- A job that waits at a gate only continues if the gate's keys list it. Validate those keys, and return a function that
--- lists the job again in case one of them has been deleted. Returns nil if there is nothing to repair.
+-- A job that waits at a gate only continues if the gate's keys list it. Return a function that lists the job again
+-- after one of them has been deleted, or nil if there is nothing to repair. A key that is still corrupt is skipped.
 --
 -- `job` has the row's `attempts`, `state`, `wait`, `gate` and `ordered`.
---@use read_key
 --@use read_wait
 --@use is_blocked_score
 --@use join_line
 --@use end_block
 --@use count_waiting
+--@use try_read
+local function lacks_member(key, member)
+  local score, corruption = try_read('ZSCORE', key, member)
+  return not (score or corruption)
+end
+
 local function plan_gate_repair(base, id, job)
   local reason, blocker = read_wait(job)
-  local is_blocked = reason == 'blocked' and is_blocked_score(read_key('ZSCORE', base .. 'schedule', id))
+  local is_blocked = reason == 'blocked' and is_blocked_score(redis.call('ZSCORE', base .. 'schedule', id))
   local is_ordered = job.ordered and job.gate and job.state ~= 'dead'
-  local has_left_line = is_ordered and not read_key('ZSCORE', base .. 'gate:line:' .. job.gate, id)
-  local is_forgotten = is_blocked and not read_key('ZSCORE', base .. 'gate:waiting:' .. blocker, id)
-  local is_unswept = is_blocked and not read_key('ZSCORE', base .. 'gates', blocker)
+  local has_left_line = is_ordered and lacks_member(base .. 'gate:line:' .. job.gate, id)
+  local is_forgotten = is_blocked and lacks_member(base .. 'gate:waiting:' .. blocker, id)
+  local is_unswept = is_blocked and lacks_member(base .. 'gates', blocker)
   if not (has_left_line or is_forgotten or is_unswept) then
     return nil
   end
   return function()
     if is_blocked then
-      redis.call('ZADD', base .. 'gates', 0, blocker) -- The next sweep checks the gate.
+      redis.pcall('ZADD', base .. 'gates', 0, blocker) -- The next sweep checks the gate.
     end
     if has_left_line then
       join_line(base, job.gate, id)
