@@ -167,7 +167,7 @@ from tests.support.jobs import BLUE, GRANDPARENT, J1, J2, J3, J4, J5, J6, PARENT
 from tests.support.state import HOUR, NEVER, Seed
 from tests.support.workflows import WORKFLOW, child_step, draft, node, seed_of
 
-__all__ = ["ISOLATES_FAILURES", "SAMPLES", "TOLERATES_CORRUPT_ROWS", "UNCHECKED_KEYS", "Sample"]
+__all__ = ["SAMPLES", "Sample"]
 
 Build = Callable[[Case], tuple[Seed, Call[object]]]
 
@@ -189,78 +189,6 @@ class Sample:
         body.load(seed.state())
         return call
 
-
-UNCHECKED_KEYS: Final[dict[str, frozenset[str]]] = {
-    "obliterate": frozenset({"*"}),  # Deletes keys of any type.
-    "remove_schedule": frozenset({"*"}),  # Deletes a record of any type.
-    "get_max_backlog": frozenset({"backlog", "gbacklog"}),
-    "reserve_start": frozenset({"*"}),  # Like a claim, it replaces a bucket of any type.
-    "has_dependents": frozenset({"*"}),  # A key of the wrong type counts as a dependent.
-    "mark_resent": frozenset({"*"}),  # Replaces keys of any type.
-    "repair": frozenset({"job"}),  # Skips rows of the wrong type.
-}
-"""Keys whose type a transition does not check."""
-
-TOLERATES_CORRUPT_ROWS: Final = frozenset(
-    {
-        "promote",
-        "reap",
-        "complete_many",
-        "complete_recorded",
-        "extend_many",
-        "mark_started",
-        "purge",
-        "drop_records",
-        "list_failures",
-        "drop_failures",
-        "drain",
-        "remove",
-        "repair",
-        "get_attempt_info",
-        "has_dependents",
-        "watch_many",
-        "gclaim",
-        "gwclaim",
-        "gbclaim",
-        "take",
-        "gdrain",
-        "greap_group",
-        "fire_schedule",
-        "fire_repeats",
-        "pump",
-        "deliver",
-    }
-)
-"""Transitions that handle a corrupt row instead of replying WRONGTYPE. Each has its own test for this."""
-
-ISOLATES_FAILURES: Final = frozenset(
-    {
-        "advance_gates",
-        "sweep_gates",
-        "recheck_lanes",
-        "index_lanes",
-        "recount_lanes",
-        "complete_many",
-        "complete_recorded",
-        "promote",
-        "reap",
-        "greap_group",
-        "remove",
-        "repair",
-        "gclaim",
-        "gwclaim",
-        "gbclaim",
-        "take",
-        "fire_schedule",
-        "due_schedules",
-        "list_schedules",
-        "fire_repeats",
-        "watch_many",
-        "pump",
-        "sweep_workflows",
-    }
-)
-"""Transitions in which a corrupt lane, parent or counter affects only the jobs that depend on it."""
 
 CHILD: Final = {"parent": PARENT.encode(), "group": RED.encode()}
 

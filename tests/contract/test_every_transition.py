@@ -1,17 +1,18 @@
 """Properties of all transitions: atomicity, input validation, idempotence and behavior when out of memory."""
 
+from fnmatch import fnmatchcase
 from typing import cast
 
 import pytest
 from msgspec.structs import replace
 
-from echomq._utils.errors import WrongTypeError
 from echomq.errors import EchoMQError, ServerError
 from echomq.protocol.call import Call, ErrorReply
 from echomq.protocol.catalog import TRANSITIONS
-from tests.contract.samples import ISOLATES_FAILURES, SAMPLES, TOLERATES_CORRUPT_ROWS, UNCHECKED_KEYS, Sample
+from echomq.protocol.scripts import load_script
+from tests.contract.samples import SAMPLES, Sample
 from tests.support.case import Case
-from tests.support.jobs import J1, PARENT
+from tests.support.jobs import J1
 from tests.support.lua_body import LuaBody
 from tests.support.state import Entry, Seed, State
 
@@ -23,45 +24,99 @@ def test_every_transition_has_a_sample() -> None:
     assert {name_of(sample) for sample in SAMPLES} == {transition.name for transition in TRANSITIONS}
 
 
+TOLERATED = (
+    # These find or remove damage.
+    ("repair obliterate remove remove_schedule erase_usage index_lanes recount_lanes", "*"),
+    # Health checks and the memory budget cover all queues with these.
+    ("overview lanes waiting measure_records", "*"),
+    # These only decide which call comes next, and that call fails.
+    ("find_due list_features has_dependents", "*"),
+    # Like a job, a corrupt schedule is set aside and reported.
+    ("due_schedules list_schedules confirm_schedules fire_repeats", "schedules:* repeat:*"),
+    # No limit depends on these indexes and records, and a check would add a command to each job.
+    ("*", "tags* expiries history* receipts:* resent:* cancelled:* dead:cancelled gate_lanes gate:share:* fresh_next"),
+    # These only learn that they need the key after their first write.
+    ("rewind_times", "bucket"),
+)
+"""The transitions that may succeed although these keys are corrupt. docs/protocol/jobs.md explains them."""
+
+UNNAMED = (("complete retry delay release suspend extend schedule add_log", "active pending schedule wake job:*:logs"),)
+"""These run for each job, and leave a check to a command that they need anyway. The server's error names no key."""
+
+
 @all_samples
 @pytest.mark.slow
-def test_wrong_key_type_fails_atomically(case: Case, sample: Sample) -> None:
+def test_corrupt_key_fails_the_call_before_its_first_write(case: Case, sample: Sample) -> None:
     """Give each key that the call may touch the wrong type, one at a time.
 
-    The call must either reply WRONGTYPE and change nothing, or succeed without needing that key.
+    If the call needs that key, it must fail, name the key and change nothing. A job's own keys may instead affect only
+    that job, which test_corruption.py covers.
     """
     seed, call = sample.build(case)
     before, after = run_sample(case, seed, call)
-    name = call.transition.name
-    if "*" in UNCHECKED_KEYS.get(name, ()):
-        return
-    for key in relevant_keys(case, before, after, call):
-        if is_row(case, key) and name in TOLERATES_CORRUPT_ROWS:
-            continue
-        corrupted = {k: entry for k, entry in before.items() if k != key}
-        corrupted[key] = Entry("hash", {b"x": b"1"}) if is_string(key, before, after) else STRING
-        case.body.flush()
-        case.body.load(corrupted)
-        start = case.body.dump()
-        try:
-            case.body.run(call)
-        except WrongTypeError:
-            assert case.body.dump() == start, f"{name} replied WRONGTYPE for {key!r} after writing"
-            continue
-        end = case.body.dump()
-        if is_subkey(case, key) and (key not in after or key == case.keys.job_result(J1)):
-            continue  # Subkeys of any type are deleted with the job or replaced by its result.
-        replaced = {"complete_recorded": case.keys.history + b":", "take": case.keys.base + b"share"}
-        if name in replaced and key.startswith(replaced[name]):
-            continue  # Likewise, batches of any type are replaced or dropped, and a corrupt share starts again.
-        assert end.get(key) == corrupted[key], f"{name} overwrote a foreign value at {key!r}"
-        if name in ISOLATES_FAILURES and key not in call.keys:
-            continue  # Covered by test_corruption.py.
-        if not name.startswith("sweep_") and key.startswith((case.keys.base + b"tags", case.keys.base + b"expiries")):
-            continue  # A corrupt index does not keep a job from being stored.
-        if key == case.keys.job(PARENT):
-            continue  # A parent with a corrupt row is treated as missing.
-        assert before.get(key) == after.get(key), f"{name} succeeded although it should have written {key!r}"
+    name, used = call.transition.name, trace_keys(case, seed, call)
+    case.given(seed)
+    for key in sorted({*before, *after, *call.keys, *used} - {case.keys.base}):
+        is_text = is_string(key, before, after) or used.get(key) in (b"GET", b"SET", b"APPEND")
+        foreign = Entry("hash", {b"x": b"1"}) if is_text else STRING
+        case.body.load({key: foreign})
+        reply, end = case.body.reply(call), case.body.dump()
+        is_unchanged, short = end == {**before, key: foreign}, key.removeprefix(case.keys.base).decode()
+        if isinstance(reply, ErrorReply):
+            assert reply.code == "WRONGTYPE", reply
+            assert is_unchanged, f"{name} failed for {short} after writing"
+            is_named = f" {key.decode()} " in reply.text or f"the row of {short.removeprefix('job:')} " in reply.text
+            assert is_named or is_listed(UNNAMED, name, short), f"{name} did not name {short}"
+        elif short.startswith("job:"):  # It may be deleted with its job, or replaced by the job's result.
+            assert end.get(key) in (foreign, None) or short.endswith(":result"), f"{name} overwrote {short}"
+        elif not is_listed(TOLERATED, name, short):
+            assert key not in used, f"{name} ignored that {short} is corrupt"
+            assert end.get(key) == foreign, f"{name} overwrote {short}"
+            assert before.get(key) == after.get(key), f"{name} succeeded although it should have written {short}"
+        elif end.get(key) not in (foreign, None):
+            assert short.startswith(("history:", "resent:")), f"{name} overwrote {short}"
+        restore(case, seed, before, end)
+
+
+def restore(case: Case, seed: Seed, before: State, now: State) -> None:
+    """Return to the seed, whose dump is `before`. Only the keys that differ are loaded again."""
+    changed = [key for key in {*before, *now} if before.get(key) != now.get(key)]
+    case.body.delete(changed)
+    case.body.load({key: entry for key, entry in seed.state().items() if key in changed})
+
+
+def is_listed(exceptions: tuple[tuple[str, str], ...], transition: str, key: str) -> bool:
+    patterns = [each for names, keys in exceptions if {transition, "*"} & set(names.split()) for each in keys.split()]
+    return any(fnmatchcase(key, pattern) for pattern in patterns)
+
+
+_TRACER = b"""
+local server, used = redis, {}
+local function traced(run)
+  return function(...)
+    local command, key = ...
+    used[#used + 1] = key and { key, command }
+    return run(...)
+  end
+end
+local redis = setmetatable({ call = traced(server.call), pcall = traced(server.pcall) }, { __index = server })
+local function script() %b
+end
+script()
+return used
+"""
+_UNTYPED_COMMANDS = (b"DEL", b"UNLINK", b"EXISTS", b"PEXPIRE", b"PEXPIREAT", b"PUBLISH", b"PUBSUB", b"SCAN")
+
+
+def trace_keys(case: Case, seed: Seed, call: Call[object]) -> dict[bytes, bytes]:
+    """Return a command for each key whose type matters to the script, even if the key does not exist."""
+    if not isinstance(case.body, LuaBody) or case.body.name != "lua":
+        return {}
+    case.given(seed)
+    script = _TRACER % load_script(call.transition).text
+    used = case.body.connection.execute("EVAL", script, len(call.keys), *call.keys, *call.args)
+    assert isinstance(used, list), used
+    return {key: command for key, command in used if command not in _UNTYPED_COMMANDS}
 
 
 @all_samples
@@ -198,21 +253,6 @@ def run_sample(case: Case, seed: Seed, call: Call[object]) -> tuple[State, State
     reply = case.body.reply(call)
     assert not isinstance(reply, ErrorReply), f"the sample was rejected: {reply}"
     return before, case.body.dump()
-
-
-def relevant_keys(case: Case, before: State, after: State, call: Call[object]) -> list[bytes]:
-    """Return the keys that the call declares or that exist before or after it."""
-    return sorted({*before, *after, *call.keys} - {case.keys.base})
-
-
-def is_row(case: Case, key: bytes) -> bool:
-    rows = case.keys.job(J1)[:-14]
-    return key.startswith(rows) and b":" not in key[len(rows) :]
-
-
-def is_subkey(case: Case, key: bytes) -> bool:
-    rows = case.keys.job(J1)[:-14]
-    return key.startswith(rows) and b":" in key[len(rows) :]
 
 
 def is_string(key: bytes, *states: State) -> bool:
