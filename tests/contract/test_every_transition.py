@@ -40,8 +40,11 @@ TOLERATED = (
 )
 """The transitions that may succeed although these keys are corrupt. docs/protocol/jobs.md explains them."""
 
-UNNAMED = (("complete retry delay release suspend extend schedule add_log", "active pending schedule wake job:*:logs"),)
-"""These run for each job, and leave a check to a command that they need anyway. The server's error names no key."""
+UNNAMED = (
+    ("complete retry delay release suspend extend schedule add_log", "active pending schedule wake job:*:logs"),
+    ("extend_many mark_started report_worker register_queues", "active {emq}:workers* {emq}:queues"),
+)
+"""These run very often, and leave a check to a command that they need anyway. The server's error names no key."""
 
 
 @all_samples

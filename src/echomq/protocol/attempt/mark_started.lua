@@ -15,7 +15,6 @@
 --
 -- `once` sets `max_attempts` to 1 in a row that has no limit, as when the producer did not know the task's options.
 --@use load_attempt
---@use read_key
 
 if (#ARGV - more_args_at + 1) / more_args_width > 1000 then
   return redis.error_reply('ERR mark_started takes at most 1000 jobs')
@@ -25,7 +24,7 @@ for pos = more_args_at, #ARGV, more_args_width do
   local id, token = ARGV[pos], ARGV[pos + 1]
   local job_key = base .. 'job:' .. id
   local job = load_attempt(job_key, token)
-  if job and read_key('ZSCORE', active_key, id) then
+  if job and redis.call('ZSCORE', active_key, id) then
     accepted[#accepted + 1] = { key = job_key, attempts = job.attempts, is_once = ARGV[pos + 2] == '1' }
   else
     rejected[#rejected + 1] = id

@@ -19,6 +19,7 @@
 --@use check_rule
 --@use declare_rule
 --@use open_gates
+--@use read_key
 
 local call, now = redis.call, now_ms()
 if (#ARGV - more_args_at + 1) / more_args_width > 1000 then
@@ -32,7 +33,7 @@ end
 check_gate_keys(base_key)
 
 -- Besides rules, the hash has the time of the last change (the empty field) and counts of blocked jobs (`#<name>`).
-local stored = call('HGETALL', gate_rules_key)
+local stored = read_key('HGETALL', gate_rules_key)
 local changed_at = parse_counter(call('HGET', gate_rules_key, '') or '0') or 0
 local new_rules = {} -- The rules to store, by name. An empty one is deleted.
 for i = 1, #stored, 2 do

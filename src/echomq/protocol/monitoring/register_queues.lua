@@ -10,7 +10,6 @@
 -- Beyond 10000 queues, those that have been unused for longest are dropped.
 --@use now_ms
 --@use trim_lowest
---@use read_key
 
 if #ARGV - more_args_at >= 1000 then
   return redis.error_reply('ERR register_queues takes at most 1000 names')
@@ -19,7 +18,6 @@ local now, entries = now_ms(), {}
 for i = more_args_at, #ARGV do
   entries[#entries + 1], entries[#entries + 2] = now, ARGV[i]
 end
-read_key('ZCARD', queues_key) -- type check
 local added = entries[1] and redis.call('ZADD', queues_key, unpack(entries)) or 0
 if added > 0 then
   trim_lowest(queues_key, 10000)

@@ -29,8 +29,7 @@ if has_task_list then
   read_key('GET', tasks_key) -- type check
 end
 
-read_key('ZCARD', workers_key) -- type check
--- ZREM first: it is allowed at maxmemory, and so is every write after the first.
+-- ZREM is both the last check and the first write, and is allowed at maxmemory.
 local is_new = call('ZREM', workers_key, id) == 0
 call('ZADD', workers_key, now + ttl, id)
 if is_new then

@@ -26,14 +26,13 @@ local function check_gate_keys(base)
   for _, suffix in ipairs({ 'gates', 'active', 'schedule', 'pending' }) do
     read_key('ZCARD', base .. suffix) -- type check
   end
-  read_key('HLEN', base .. 'gate_rules') -- type check
   load_wake_length(base)
 end
 
 local function open_gates(base, gates, ended, now)
   local call, schedule_key, gates_key = redis.call, base .. 'schedule', base .. 'gates'
   local budget, released, due_at, has_more = 1000, 0, math.huge, false
-  local changed_at = parse_counter(call('HGET', base .. 'gate_rules', '') or '0') or 0
+  local changed_at = parse_counter(read_key('HGET', base .. 'gate_rules', '') or '0') or 0
 
   local function reserve(gate, id, start_at)
     gate.reserved = gate.reserved + (gate.expiries[id] and 0 or 1)
