@@ -94,7 +94,6 @@ PARENTS = (
     wrong_type("failed", parent_subkey(b":failed")),
     wrong_type("unsuccessful", parent_subkey(b":unsuccessful")),
     wrong_type("dependencies", parent_subkey(b":dependencies")),
-    wrong_type("outbox", lambda seed: seed.keys.base + b"flow:outbox"),
     invalid_dependencies("dependencies: text", b"many"),
     invalid_dependencies("dependencies: huge", HUGE),
     invalid_dependencies("dependencies: int64 min", INT64_MIN),
@@ -152,14 +151,12 @@ def test_complete_many_isolates_corrupt_parent(case: Case, corruption: Corruptio
     )
 
 
-def test_complete_many_isolates_corrupt_outbox(case: Case) -> None:
+def test_corrupt_outbox_fails_complete_many(case: Case) -> None:
     seed = case.seed().active(J1, 1, expires=1, parent=PARENT, parent_queue=b"other").active(J2, 1, expires=1)
     seed.string(case.keys.base + b"flow:outbox", FOREIGN)
     case.given(seed)
     items = [Completion(J1, Token(1)), Completion(J2, Token(1))]
-    case.assert_step(
-        complete_many(case.keys, items), (Corrupt(J1), Completed(J2)), seed.copy().delete_job(J2).completed(1)
-    )
+    case.assert_wrong_type(complete_many(case.keys, items), match="flow:outbox")
 
 
 def test_complete_many_reports_stale_before_corruption(case: Case) -> None:

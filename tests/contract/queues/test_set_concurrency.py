@@ -121,18 +121,6 @@ def test_wrong_key_type_changes_nothing(case: Case) -> None:
         case.assert_wrong_type(set_concurrency(case.keys, 5))
 
 
-def test_corrupt_keys_count_as_empty(case: Case) -> None:
-    seed = waiting(case, flat=2, lanes={RED: 3})
-    for key, wakeups in ((case.keys.pending, 3), (case.keys.ring, 2)):
-        corrupted = seed.copy().delete_key(key).string(key, b"x")
-        case.given(corrupted)
-        case.assert_step(
-            set_concurrency(case.keys, 9),
-            ConcurrencyUpdated(9),
-            corrupted.copy().concurrency(9).queued_wakeups(wakeups),
-        )
-
-
 def test_no_wakeup_while_paused(case: Case) -> None:
     seed = waiting(case, flat=2).paused()
     case.given(seed)

@@ -13,6 +13,12 @@ from tests.support.servers import RealServer
 from tests.support.workers import fast_options, running_worker, until, wait_for_counts
 
 
+@pytest.fixture(autouse=True)
+def frequent_sweeps(monkeypatch: pytest.MonkeyPatch) -> None:
+    """A worker that has seen `gates` deleted only learns of the repaired key from its next sweep."""
+    monkeypatch.setattr("echomq.engine.worker.maintenance.maintenance._SWEEP_INTERVAL_MS", 200)
+
+
 async def follow_doctor(app: EchoMQ, server: RealServer, queue: str, key: str) -> None:
     """Check that the doctor finds the key, and do what it says."""
     result = cli(f"doctor --url {server.url} --queue {queue} --json", code=1)
