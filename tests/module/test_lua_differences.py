@@ -88,10 +88,10 @@ def test_accepts_payload_over_64_kib(body: ModuleBody, keys: QueueKeys) -> None:
     assert body.connection.execute("EMQ.ENQUEUE", keys.job(J1), keys.pending, keys.wake, J1.encode(), LONG) == 1
 
 
-def test_rejects_one_key_used_as_two_types(body: ModuleBody, keys: QueueKeys) -> None:
+def test_declines_one_key_used_as_two_types(body: ModuleBody, keys: QueueKeys) -> None:
     text = assert_rejected(body, "EMQ.ENQUEUE", keys.pending, keys.pending, keys.wake, J1.encode(), b"x")
 
-    assert text.startswith("WRONGTYPE ")
+    assert text.startswith("EMQDECLINE ")
 
 
 @pytest.mark.parametrize("name", CLAIMS)

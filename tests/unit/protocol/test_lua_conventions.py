@@ -198,7 +198,7 @@ def test_variables_of_lanes_and_claims_are_private_to_their_fragment() -> None:
         if {"claim", "lanes", "limits"}.isdisjoint(path.relative_to(LUA).parts):
             continue
         for variable in EXPORTS[name] - {name, *re.findall(r"function (\w+)", FRAGMENTS[name])}:
-            users = [other for other, source in (BODIES | FRAGMENTS).items() if variable in source]
+            users = [other for other, source in (BODIES | FRAGMENTS).items() if re.search(rf"\b{variable}\b", source)]
             assert variable.isupper() or users == [name], variable
 
 

@@ -23,13 +23,13 @@
 -- Also deletes corrupt and partial rows. A flow parent treats the job as failed.
 --@use read_fields
 --@use try_read
+--@use flush_lanes
 --@use unlist_job
 --@use discard_job
 --@use queue_base
 --@use is_locked
 --@use now_ms
 --@use changes
---@use flush_lanes
 --@use is_moving_job
 --@use read_key
 
