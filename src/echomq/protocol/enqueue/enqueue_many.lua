@@ -29,8 +29,8 @@
 --@use check_options
 --@use read_key
 
-local call, pcall, sub = redis.call, redis.pcall, string.sub
-local count = (#ARGV - more_args_at + 1) / more_args_width
+local call, pcall, sub, args = redis.call, redis.pcall, string.sub, ARGV
+local count = (#args - more_args_at + 1) / more_args_width
 if count > 1000 then
   return redis.error_reply('ERR enqueue_many takes at most 1000 jobs')
 end
@@ -38,8 +38,8 @@ local row_prefix = base_key .. 'job:'
 local replies, ready, new_indexes, partial_rows, seen = {}, {}, {}, {}, {}
 local groups, seen_groups = {}, {}
 local priorities, custom_options, default_options = nil, {}, { priority = 0 } -- by id; `priorities` on demand
-for pos = more_args_at + 3, #ARGV, more_args_width do
-  local group = ARGV[pos]
+for pos = more_args_at + 3, #args, more_args_width do
+  local group = args[pos]
   if group ~= '' and not seen_groups[group] then
     seen_groups[group], groups[#groups + 1] = true, group
   end
@@ -47,21 +47,21 @@ end
 local batch, new_ids_by_lane = { groups = groups }, {}
 local keys = {}
 for i = 1, count do
-  keys[i] = row_prefix .. ARGV[more_args_at + (i - 1) * more_args_width]
+  keys[i] = row_prefix .. args[more_args_at + (i - 1) * more_args_width]
 end
 -- Usually every id is new, which a single EXISTS confirms.
 local all_new = count > 0 and call('EXISTS', base_key .. 'resent', unpack(keys)) == 0
 local backlog = call('EXISTS', base_key .. 'backlog') == 1 and load_backlog(base_key, count)
 for i = 1, count do
   local pos = more_args_at + (i - 1) * more_args_width
-  local id, group = ARGV[pos], ARGV[pos + 3]
+  local id, group = args[pos], args[pos + 3]
   if sub(id, 1, 3) ~= 'JOB' then
     return redis.error_reply('EMQKIND ' .. id .. ' is not a job id')
   end
   local options
-  if ARGV[pos + 2] ~= '' or ARGV[pos + 4] ~= '' then
-    options = check_options(ARGV[pos + 2], ARGV[pos + 4])
-    options.max_attempts = options.max_attempts and ARGV[pos + 2] -- a string needs no formatting
+  if args[pos + 2] ~= '' or args[pos + 4] ~= '' then
+    options = check_options(args[pos + 2], args[pos + 4])
+    options.max_attempts = options.max_attempts and args[pos + 2] -- a string needs no formatting
   end
   local priority = options and options.priority
   local job_key = keys[i]
@@ -117,8 +117,8 @@ for _, lane in ipairs(list_tracked_lanes()) do
 end
 for _, i in ipairs(new_indexes) do
   local pos = more_args_at + (i - 1) * more_args_width
-  local group, options = ARGV[pos + 3], custom_options[ARGV[pos]] or default_options
-  create_job(keys[i], partial_rows[i] or 0, 'pending', ARGV[pos + 1], group ~= '' and group, options)
+  local group, options = args[pos + 3], custom_options[args[pos]] or default_options
+  create_job(keys[i], partial_rows[i] or 0, 'pending', args[pos + 1], group ~= '' and group, options)
 end
 flush_lanes(base_key)
 return replies
