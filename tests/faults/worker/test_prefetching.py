@@ -240,7 +240,7 @@ async def test_lane_that_becomes_slow_gains_no_slots_from_its_prefetched_jobs(
 ) -> None:
     # However busy the machine is, every job is expected to be short, and one that is still running is slow.
     monkeypatch.setattr(start_order, "MAX_SHORT_JOB_MS", sys.maxsize)
-    monkeypatch.setattr(start_order, "_TOLERANCE_MS", -sys.maxsize)
+    monkeypatch.setattr(start_order, "SLOW_TOLERANCE_MS", -sys.maxsize)
     monkeypatch.setattr(prefetch.PrefetchLimit, "available", lambda _, waiting: 0 if waiting else PREFETCHED)
     jobs, gates = app.ajobs(queue), {"slow": asyncio.Event(), "fast": asyncio.Event()}
     started: Counter[str] = Counter()
