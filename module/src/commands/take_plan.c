@@ -165,6 +165,8 @@ static double first_score(struct emq_key *set, double from) {
  * that no worker can fire does not stop all workers from parking. */
 static double next_schedule_time(struct emq_cmd *cmd) {
     enum { MAX_OVERDUE_MS = 60000 };
+    if (!emq_queue_key_exists(cmd, EMQ_KEY_SCHEDULES) && !emq_queue_key_exists(cmd, EMQ_KEY_REPEAT))
+        return REDISMODULE_POSITIVE_INFINITE;
     double from = (double)(emq_now(cmd) - MAX_OVERDUE_MS);
     double schedules = first_score(emq_queue_key(cmd, EMQ_KEY_SCHEDULES), from);
     double repeats = first_score(emq_queue_key(cmd, EMQ_KEY_REPEAT), from);
@@ -204,7 +206,7 @@ static void load_parking(struct take *take) {
     if (take->served > 0 && (double)(emq_now(cmd) + take->lease_ms) < due)
         due = (double)(emq_now(cmd) + take->lease_ms);
     if (take->timekeeper.len > 0) {
-        take->watch = emq_open_in_queue(cmd, "watch", EMQ_STRING, true);
+        take->watch = emq_queue_key(cmd, EMQ_KEY_WATCH);
     }
     plan_parking(take, due);
 }
@@ -257,7 +259,8 @@ static bool load_and_plan(struct take *take) {
     take->active = emq_open_arg(cmd, TAKE_ACTIVE, EMQ_ZSET, true);
     take->wake = emq_open_arg(cmd, TAKE_WAKE, EMQ_LIST, true);
     long long queue_limit = emq_queue_limit(cmd, meta), lane_limit;
-    emq_load_lane_defaults(cmd, &lane_limit); /* No lane is served here, but the script fails if these are corrupt. */
+    /* No lane is served here, but the script fails if their limits are corrupt. */
+    if (emq_queue_key_exists(cmd, EMQ_KEY_GLIMIT)) emq_load_lane_defaults(cmd, &lane_limit);
     emq_load_queue_throttle(cmd, meta, &take->throttle);
     take->free_slots = emq_throttle_allows(&take->throttle.state,
                                            queue_limit > 0 ? queue_limit - emq_length(take->active) : LLONG_MAX);

@@ -46,6 +46,7 @@ enum emq_key_id {
     EMQ_KEY_SCHEDULE,
     EMQ_KEY_SCHEDULES,
     EMQ_KEY_REPEAT,
+    EMQ_KEY_WATCH,
     EMQ_KEY_BACKLOG, /* this and the rest are only for emq_decline_if_exists */
     EMQ_KEY_RESENT,
     EMQ_KEY_SHARE,

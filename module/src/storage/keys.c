@@ -32,6 +32,7 @@ static const struct {
     [EMQ_KEY_SCHEDULE] = {"schedule", EMQ_ZSET, false},
     [EMQ_KEY_SCHEDULES] = {"schedules", EMQ_ZSET, false},
     [EMQ_KEY_REPEAT] = {"repeat", EMQ_ZSET, false},
+    [EMQ_KEY_WATCH] = {"watch", EMQ_STRING, true},
 };
 
 static void open_handle(struct emq_cmd *cmd, struct emq_key *key, bool for_write) {
@@ -119,6 +120,10 @@ struct emq_key *emq_queue_key(struct emq_cmd *cmd, enum emq_key_id key_id) {
         cmd->queue_keys[key_id] = emq_open(cmd, name, QUEUE_KEYS[key_id].type, QUEUE_KEYS[key_id].for_write);
     }
     return cmd->queue_keys[key_id];
+}
+
+bool emq_queue_key_exists(struct emq_cmd *cmd, enum emq_key_id key_id) {
+    return RedisModule_KeyExists(cmd->ctx, emq_queue_key_name(cmd, key_id, QUEUE_KEYS[key_id].suffix));
 }
 
 bool emq_is_absent(const struct emq_key *key) {

@@ -31,6 +31,7 @@ static inline struct emq_key *emq_open_in_queue(struct emq_cmd *cmd, const char 
 }
 
 struct emq_key *emq_queue_key(struct emq_cmd *cmd, enum emq_key_id key_id);
+bool emq_queue_key_exists(struct emq_cmd *cmd, enum emq_key_id key_id); /* cheaper than opening a missing key */
 bool emq_is_absent(const struct emq_key *key);
 long long emq_length(const struct emq_key *key); /* 0 if the key is missing or has the wrong type */
 RedisModuleString *emq_hget(struct emq_cmd *cmd, struct emq_key *key, RedisModuleString *field);

@@ -9,8 +9,8 @@ local fairness = {
   MAX_ESTIMATE_MS = 5000,
   -- How much of an estimate remains after a report. One unusual job changes it little, but a few in a row do.
   OLD_ESTIMATE_WEIGHT = 0.75,
-  -- What a lane has used after a refund that exceeds its account, because the charge belonged to an earlier share. Lanes
-  -- that have yet to be served start a microsecond apart, and this keeps it behind them.
+  -- What a lane has used after a refund that exceeds its account, because the charge belonged to an earlier share.
+  -- Lanes that have yet to be served start a microsecond apart, and this keeps it behind them.
   REFUND_FLOOR_US = 2000,
   -- How much work a lane with short jobs gets in one turn. Loading another lane for each job would be costly.
   TURN_MS = 20,
@@ -23,8 +23,8 @@ local fairness = {
 
   -- How many rows, and how many lanes, a call may examine beyond its capacity, to get past ghosts and stale entries.
   SPARE_READS = 100,
-  -- How many ids behind a retry are checked one by one for a fresh job. The two kinds can be mixed there, which a binary
-  -- search would miss. EMQ_LINEAR_SEARCH in the C module has to agree.
+  -- How many ids behind a retry are checked one by one for a fresh job. The two kinds can be mixed there, which a
+  -- binary search would miss. EMQ_LINEAR_SEARCH in the C module has to agree.
   LINEAR_SEARCH = 50,
   -- How many ids of the flat set are read at first while lanes compete, since it only gets a part of the slots.
   FLAT_READ_WIDTH = 16,

@@ -62,7 +62,7 @@ local function plan_claim(base, capacity, lane_limits, reopened, reports)
       cleanup.commit()
     end
     flush_lanes(base, false, plan.cursors)
-    if cleanup and cleanup.has_misplaced then -- Those jobs have moved to their own ready sets, where they may be claimable.
+    if cleanup and cleanup.has_misplaced then -- Those jobs may be claimable in their own ready sets.
       plan.has_backlog = redis.call('ZCARD', flat.lane.key) + redis.call('LLEN', ring.key) > 0
     end
   end

@@ -9,7 +9,7 @@
 -- worker spin.
 local function read_timers(base, request, queue, will_lease)
   local now = queue.now
-  local due_ms = tonumber(read_key('ZRANGE', base .. 'active', '0', '0', 'WITHSCORES')[2] or 'inf')
+  local due_ms = tonumber(read_key('ZRANGE', base .. 'active', '0', '0', 'WITHSCORES')[2] or math.huge)
   if will_lease then
     due_ms = math.min(due_ms, now + request.lease_ms)
   end
@@ -19,7 +19,7 @@ local function read_timers(base, request, queue, will_lease)
   then
     return { due_ms = due_ms }
   end
-  due_ms = math.min(due_ms, tonumber(read_key('ZRANGE', base .. 'schedule', '0', '0', 'WITHSCORES')[2] or 'inf'))
+  due_ms = math.min(due_ms, tonumber(read_key('ZRANGE', base .. 'schedule', '0', '0', 'WITHSCORES')[2] or math.huge))
   for _, name in ipairs({ 'schedules', 'repeat' }) do
     local found = read_key('ZRANGE', base .. name, now - 60000, 'inf', 'BYSCORE', 'LIMIT', '0', '1', 'WITHSCORES')
     due_ms = math.min(due_ms, tonumber(found[2] or 'inf'))

@@ -53,7 +53,7 @@ local function plan_whole_ring(base, groups, capacity, queue)
 
   -- Every lane leaves the ring and stays registered, so this needs only a small part of flush_lanes.
   local function commit()
-    local counts = {}
+    local counts = { nil, nil } -- Sized for one lane, which is the usual case.
     for i = 1, #offers do
       local lane, count = offers[i].lane, offers[i].count
       redis.call('ZREM', lane.key, unpack(offers[i].ids, 1, count))
@@ -64,7 +64,7 @@ local function plan_whole_ring(base, groups, capacity, queue)
       end
     end
     redis.call('HSET', base .. 'gactive', unpack(counts))
-    redis.call('LPOP', base .. 'ring', #offers)
+    redis.call('DEL', base .. 'ring')
   end
   return { jobs = jobs, commit = commit }
 end

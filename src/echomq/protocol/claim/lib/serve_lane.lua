@@ -1,8 +1,8 @@
 -- serve_lane adds up to `max_count` jobs of a lane to a claim's plan. Retries keep their ids, so they sort first and
 -- could starve the *fresh* jobs, which have not used an attempt. It therefore alternates the two within a priority.
 --
--- For example, a lane holds the retries R1 and R2, followed by the fresh jobs F1, F2 and F3. The order is R1 F1 R2 F2 F3.
--- serve_oldest serves R1, and stops at R2. find_run then looks for a *run* of consecutive fresh jobs, and finds F1.
+-- For example, a lane holds the retries R1 and R2, followed by the fresh jobs F1, F2 and F3. The order is R1 F1 R2 F2
+-- F3. serve_oldest serves R1, and stops at R2. find_run then looks for a *run* of consecutive fresh jobs, and finds F1.
 -- From there on, the front of the lane and the run take turns. This adds the following fields to the cursor:
 --
 --   deferred    the retry at the front, which has been read but has to wait for a fresh job
@@ -35,8 +35,8 @@ local function start_run_at(cursor, i)
   cursor.run_start, cursor.run, cursor.in_run = i, i, true
 end
 
--- Start a run behind the deferred retry, if a fresh job is found. The nearest ids are checked one by one. A binary search
--- covers the rest, since retries tend to be older than fresh jobs.
+-- Start a run behind the deferred retry, if a fresh job is found. The nearest ids are checked one by one. A binary
+-- search covers the rest, since retries tend to be older than fresh jobs.
 local function find_run(base, cursor)
   local score = redis.call('ZSCORE', cursor.lane.key, cursor.deferred[1])
   local low, high = cursor.oldest, redis.call('ZCOUNT', cursor.lane.key, '-inf', score)

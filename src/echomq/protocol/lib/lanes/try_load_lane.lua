@@ -1,5 +1,5 @@
--- Like load_lane, but return nil and the error message if the lane is corrupt. This is for `repair`, and for scripts that
--- only learn of a lane after their first write. Failing then would leave their work half done.
+-- Like load_lane, but return nil and the error message if the lane is corrupt. This is for `repair`, and for scripts
+-- that only learn of a lane after their first write. Failing then would leave their work half done.
 --@use load_lane
 local function try_load_lane(base, group)
   local is_loaded, result = pcall(function()
