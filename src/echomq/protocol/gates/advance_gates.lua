@@ -19,6 +19,7 @@
 --@use now_ms
 --@use parse_int
 --@use open_gates
+--@use read_key
 
 if (#ARGV - more_args_at + 1) / more_args_width > 100 then
   return redis.error_reply('ERR advance_gates takes at most 100 gates')
@@ -51,9 +52,14 @@ for pos = more_args_at, #ARGV, more_args_width do
     add_attempt(blocker ~= job.gate and blocker, attempt) -- An operator's limit has a gate of its own.
   end
 end
-check_gate_keys(base_key)
-local now, gates = now_ms(), {}
+local now, gates, may_move_jobs = now_ms(), {}, false
 for i, name in ipairs(names) do
   gates[i] = load_gate(base_key, name, now)
+  may_move_jobs = may_move_jobs or gates[i].has_waiting or gates[i].reserved > 0
+end
+if may_move_jobs then
+  check_gate_keys(base_key)
+else
+  read_key('ZCARD', base_key .. 'gates') -- type check
 end
 return open_gates(base_key, gates, ended, now)
