@@ -19,7 +19,6 @@
 --@use corrupt_row_error
 --@use is_late_copy
 --@use create_job
---@use or_raise
 --@use load_lane
 --@use load_wake_length
 --@use add_many_to_lane
@@ -28,9 +27,10 @@
 --@use flush_lanes
 --@use load_backlog
 --@use check_options
+--@use read_key
 
-local call, pcall, sub = redis.call, redis.pcall, string.sub
-local count = (#ARGV - more_args_at + 1) / more_args_width
+local call, pcall, sub, args = redis.call, redis.pcall, string.sub, ARGV
+local count = (#args - more_args_at + 1) / more_args_width
 if count > 1000 then
   return redis.error_reply('ERR enqueue_many takes at most 1000 jobs')
 end
@@ -38,30 +38,30 @@ local row_prefix = base_key .. 'job:'
 local replies, ready, new_indexes, partial_rows, seen = {}, {}, {}, {}, {}
 local groups, seen_groups = {}, {}
 local priorities, custom_options, default_options = nil, {}, { priority = 0 } -- by id; `priorities` on demand
-for pos = more_args_at + 3, #ARGV, more_args_width do
-  local group = ARGV[pos]
+for pos = more_args_at + 3, #args, more_args_width do
+  local group = args[pos]
   if group ~= '' and not seen_groups[group] then
     seen_groups[group], groups[#groups + 1] = true, group
   end
 end
-preload_lanes(base_key, groups)
+local batch, new_ids_by_lane = { groups = groups }, {}
 local keys = {}
 for i = 1, count do
-  keys[i] = row_prefix .. ARGV[more_args_at + (i - 1) * more_args_width]
+  keys[i] = row_prefix .. args[more_args_at + (i - 1) * more_args_width]
 end
 -- Usually every id is new, which a single EXISTS confirms.
 local all_new = count > 0 and call('EXISTS', base_key .. 'resent', unpack(keys)) == 0
 local backlog = call('EXISTS', base_key .. 'backlog') == 1 and load_backlog(base_key, count)
 for i = 1, count do
   local pos = more_args_at + (i - 1) * more_args_width
-  local id, group = ARGV[pos], ARGV[pos + 3]
+  local id, group = args[pos], args[pos + 3]
   if sub(id, 1, 3) ~= 'JOB' then
     return redis.error_reply('EMQKIND ' .. id .. ' is not a job id')
   end
   local options
-  if ARGV[pos + 2] ~= '' or ARGV[pos + 4] ~= '' then
-    options = check_options(ARGV[pos + 2], ARGV[pos + 4])
-    options.max_attempts = options.max_attempts and ARGV[pos + 2] -- a string needs no formatting
+  if args[pos + 2] ~= '' or args[pos + 4] ~= '' then
+    options = check_options(args[pos + 2], args[pos + 4])
+    options.max_attempts = options.max_attempts and args[pos + 2] -- a string needs no formatting
   end
   local priority = options and options.priority
   local job_key = keys[i]
@@ -77,7 +77,7 @@ for i = 1, count do
     replies[i] = 0
   else
     if backlog and group ~= '' then
-      or_raise(load_lane(base_key, group))
+      load_lane(base_key, group, batch)
     end
     replies[i], seen[id] = backlog and admit_job(backlog, group) or 1, true
   end
@@ -94,15 +94,15 @@ for i = 1, count do
       local used = #ready
       ready[used + 1], ready[used + 2] = priority and 0 - priority or '0', id -- a string needs no formatting
     else
-      local lane = or_raise(load_lane(base_key, group))
-      lane.new_ids = lane.new_ids or {}
-      lane.new_ids[#lane.new_ids + 1] = id
+      local lane = load_lane(base_key, group, batch)
+      local new_ids = new_ids_by_lane[lane] or {}
+      new_ids_by_lane[lane], new_ids[#new_ids + 1] = new_ids, id
     end
   end
 end
 if #ready > 0 then
-  call('ZCARD', pending_key) -- type check
-  or_raise(load_wake_length(base_key))
+  read_key('ZCARD', pending_key)
+  load_wake_length(base_key)
 end
 
 if backlog then
@@ -110,15 +110,15 @@ if backlog then
 end
 call_in_chunks('ZADD', pending_key, ready)
 changes.flat = #ready / 2
-for _, lane in ipairs(loaded_lanes) do
-  if lane.new_ids then
-    add_many_to_lane(lane, lane.new_ids, priorities)
+for _, lane in ipairs(list_tracked_lanes()) do
+  if new_ids_by_lane[lane] then
+    add_many_to_lane(lane, new_ids_by_lane[lane], priorities)
   end
 end
 for _, i in ipairs(new_indexes) do
   local pos = more_args_at + (i - 1) * more_args_width
-  local group, options = ARGV[pos + 3], custom_options[ARGV[pos]] or default_options
-  create_job(keys[i], partial_rows[i] or 0, 'pending', ARGV[pos + 1], group ~= '' and group, options)
+  local group, options = args[pos + 3], custom_options[args[pos]] or default_options
+  create_job(keys[i], partial_rows[i] or 0, 'pending', args[pos + 1], group ~= '' and group, options)
 end
 flush_lanes(base_key)
 return replies

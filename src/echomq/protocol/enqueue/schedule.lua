@@ -26,6 +26,7 @@
 --@use wake_if_earliest
 --@use count_enqueue_keys
 --@use create_job
+--@use read_key
 
 local due = due_time(mode, value)
 local base = string.sub(schedule_key, 1, -#'schedule' - 1)
@@ -34,17 +35,18 @@ local reply, fields, job_options = check_new_job(job_key, id, max_attempts, opti
 if reply then
   return reply
 end
-local wake_length = wake_key and redis.call('LLEN', wake_key)
+local wake_length = wake_key and read_key('LLEN', wake_key)
 if may_be_limited then
   --@use check_backlog
-  redis.call('ZCARD', schedule_key) -- type check
+  read_key('ZCARD', schedule_key)
   local rejection = check_backlog(base, group)
   if rejection then
     return rejection
   end
 end
 
-redis.call('ZADD', schedule_key, due, id)
+-- This is the first write, so it can also be the check of the key's type.
+read_key('ZADD', schedule_key, due, id)
 create_job(job_key, fields, 'scheduled', payload, group ~= '' and group or nil, job_options)
 if last_error and last_error ~= '' then
   redis.call('HSET', job_key, 'last_error', last_error)

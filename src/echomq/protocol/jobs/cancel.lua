@@ -30,12 +30,13 @@
 --@use request_cancel
 --@use is_locked
 --@use now_ms
---@use or_raise
+--@use load_counter
 --@use load_lane
 --@use flush_lanes
 --@use is_moving_job
+--@use read_key
 
-local call, base = redis.call, base_key
+local base = base_key
 if #reason > 8192 then -- Leaves room to encrypt the 4096 bytes that clients allow.
   return redis.error_reply('ERR the reason has ' .. #reason .. ' bytes and the limit is 8192')
 end
@@ -61,11 +62,11 @@ end
 if state and state ~= '' and job.state ~= state then
   return { 'changed' }
 end
-if call('ZSCORE', active_key, id) then
+if read_key('ZSCORE', active_key, id) then
   request_cancel(base, id, reason)
   return { 'asked' }
 end
-if call('ZSCORE', dead_key, id) then
+if read_key('ZSCORE', dead_key, id) then
   return { is_moving_job(job) and 'locked' or 'dead' }
 end
 if is_locked(job_key, job.lock, function()
@@ -74,11 +75,14 @@ end) then
   return { 'locked' }
 end
 if job.group then
-  or_raise(load_lane(base, job.group))
+  load_lane(base, job.group)
 end
-local notify_parent = or_raise(plan_child_failure(base, id, job, now_ms()))
-call('ZCARD', pending_key) -- type check
-call('ZCARD', schedule_key) -- type check
+local notify_parent, parent_err = plan_child_failure(base, id, job, now_ms())
+if parent_err then
+  return redis.error_reply(parent_err)
+end
+read_key('ZCARD', pending_key) -- type check
+read_key('ZCARD', schedule_key) -- type check
 
 if job.steps then
   --@use load_destination
@@ -88,9 +92,9 @@ if job.steps then
   flush_lanes(base)
   return { 'asked' }
 end
-call('ZCARD', base .. 'cancelled') -- type check
-call('HLEN', base .. 'cancelled:' .. id) -- type check
-call('HLEN', base .. 'metrics:cancelled') -- type check
+read_key('ZCARD', base .. 'cancelled') -- type check
+read_key('HLEN', base .. 'cancelled:' .. id) -- type check
+load_counter(base .. 'metrics:cancelled', 'count') -- type check
 unlist_job(base, id, job.group)
 add_tombstone(base, id, reason)
 discard_job(base, id, { reason = 'cancelled', detail = reason, payload = job.payload, notify_parent = notify_parent })

@@ -20,27 +20,26 @@
 -- Deleting a running job does not stop its code. That is therefore refused if it would let another job start too early,
 -- for example under a concurrency limit or with the same unique key.
 --
--- Also deletes corrupt and partial rows. The lane's bookkeeping is updated as far as its keys are valid. A flow
--- parent treats the job as failed.
+-- Also deletes corrupt and partial rows. A flow parent treats the job as failed.
 --@use read_fields
 --@use try_read
+--@use flush_lanes
 --@use unlist_job
 --@use discard_job
 --@use queue_base
---@use load_lane
 --@use is_locked
 --@use now_ms
 --@use changes
---@use flush_lanes
 --@use is_moving_job
+--@use read_key
 
 local call = redis.call
 local result_key = job_key .. ':result'
 local job = read_fields(job_key, 'group', 'lock', 'state', 'payload', 'moved_to')
-local leased_until = call('ZSCORE', active_key, id)
+local leased_until = read_key('ZSCORE', active_key, id)
 local owns_dedup
 if did ~= '' then
-  owns_dedup = call('GET', dedup_key) == id
+  owns_dedup = read_key('GET', dedup_key) == id
 end
 local has_row = job.state or call('EXISTS', job_key) == 1
 local present = has_row or call('EXISTS', result_key) == 1
@@ -61,7 +60,11 @@ local base = queue_base(job_key, id)
 -- A lane only changes if the job is running or waits in it.
 local waits_in_lane = job.group and try_read('ZSCORE', base .. 'g:' .. job.group .. ':pending', id)
 local group = (leased_until or waits_in_lane) and job.group
-local lane = group and load_lane(base, group)
+local lane
+if group then
+  --@use load_lane
+  lane = load_lane(base, group)
+end
 if leased_until then
   --@use load_concurrency
   --@use excludes_others
@@ -71,9 +74,8 @@ if leased_until then
     return redis.error_reply('EMQLOCK ' .. id .. ' is running and holds back other jobs; cancel it instead')
   end
 end
-call('ZCARD', pending_key) -- type check
-call('ZCARD', schedule_key) -- type check
-call('ZCARD', dead_key) -- type check
+read_key('ZCARD', pending_key) -- type check
+read_key('ZCARD', dead_key) -- type check
 
 -- This also removes ghosts.
 unlist_job(base, id, group)

@@ -10,6 +10,7 @@ local function lease_jobs(base, active_key, jobs, deadline, is_prefetch, claim_i
   if filler then
     leases[1], leases[2] = deadline, filler
   end
+  local used = #leases
   for i = 1, #jobs do
     local id, token = jobs[i][1], jobs[i][3]
     local job_key = base .. 'job:' .. id
@@ -22,7 +23,7 @@ local function lease_jobs(base, active_key, jobs, deadline, is_prefetch, claim_i
     else
       call('HSET', job_key, 'attempts', token, 'state', 'active')
     end
-    leases[#leases + 1], leases[#leases + 2] = deadline, id
+    leases[used + 1], leases[used + 2], used = deadline, id, used + 2
   end
   call('ZADD', active_key, unpack(leases))
   if filler then
