@@ -262,6 +262,13 @@ class PeriodicService(Service):
         self._has_logged_failure = False
         self._log_throttle = LogThrottle()
 
+    def start(self) -> None:
+        """Start running in the background."""
+        super().start()
+        if self._task is not None:
+            # A fatal error ends several services, and the worker raises the first. asyncio need not log the others.
+            self._task.add_done_callback(lambda task: task.cancelled() or task.exception())
+
     def stop(self) -> None:
         """Stop after the current batch."""
         super().stop()

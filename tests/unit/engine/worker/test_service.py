@@ -1,12 +1,14 @@
 """Tests for the service life cycle and for outage logging."""
 
 import asyncio
+import gc
 import logging
+from unittest.mock import Mock
 
 import pytest
 
 from echomq._utils.errors import ConnectTimeoutError
-from echomq.engine.worker.service import OutageLogger, Service, wait_for_first_crash
+from echomq.engine.worker.service import BatchResult, OutageLogger, PeriodicService, Service, wait_for_first_crash
 from echomq.errors import ClosedError, DisconnectedError, EchoMQError, HandshakeError, OutcomeUnknownError, ServerError
 from tests.support.fakes import FakeClock
 
@@ -177,3 +179,21 @@ def test_outage_log_interval_is_capped() -> None:
             outage.report("q", "reap", DisconnectedError("not connected"))
             clock.now_ms += 60_000
     assert 24 * 6 <= levels.count(logging.WARNING) <= 24 * 6 + 8, "one warning every ten minutes"
+
+
+async def test_fatal_error_of_a_periodic_service_is_not_logged_by_asyncio(caplog: pytest.LogCaptureFixture) -> None:
+    has_run = asyncio.Event()
+
+    async def step() -> BatchResult:
+        has_run.set()
+        raise ClosedError()
+
+    service = PeriodicService(Mock(), "doomed", step)
+    service.start()
+    service.trigger()
+    await has_run.wait()
+    assert await service.join(timeout_ms=60_000)
+    del service
+    await asyncio.sleep(0)
+    gc.collect()
+    assert "echomq doomed" not in caplog.text
