@@ -15,6 +15,7 @@
 --@use read_key
 
 local call, key = redis.call, base_key .. 'workflow:' .. workflow
+-- `j<job id>` has the node's index. Node 3 has its state in `s3`, result or error in `r3` and payload in `p3`.
 local index = read_key('HGET', key, 'j' .. id)
 if not index then
   return 1

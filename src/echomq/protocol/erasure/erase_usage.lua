@@ -11,6 +11,7 @@
 
 local minute, count = math.floor(now_ms() / 60000), 0
 for age = -1, 62 do -- This covers the lifetime of the minutes, and that of the hours.
+  -- There is a hash for each minute (`m<number>`) and each hour (`h<number>`) since the Unix epoch.
   for _, period in ipairs({ 'm' .. format_int(minute - age), 'h' .. format_int(math.floor(minute / 60) - age) }) do
     count = count + (redis.pcall('HDEL', base_key .. 'series:lanes:' .. period, group) == 1 and 1 or 0)
   end

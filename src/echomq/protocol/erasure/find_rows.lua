@@ -16,8 +16,9 @@
 --@use is_workflow_row
 
 local prefix, ids = base_key .. 'job:', {}
-local page = redis.call('SCAN', parse_cursor(cursor), 'MATCH', prefix_pattern(prefix), 'COUNT', 1000)
-for _, key in ipairs(page[2]) do
+local next_cursor, keys =
+  unpack(redis.call('SCAN', parse_cursor(cursor), 'MATCH', prefix_pattern(prefix), 'COUNT', 1000))
+for _, key in ipairs(keys) do
   local id = string.match(key, '^[^:]+$', #prefix + 1)
   local row = id and read_fields(key, 'group', 'state', 'workflow')
   local is_job = row and not is_workflow_row(row)
@@ -25,4 +26,4 @@ for _, key in ipairs(page[2]) do
     ids[#ids + 1] = id
   end
 end
-return { page[1], ids }
+return { next_cursor, ids }

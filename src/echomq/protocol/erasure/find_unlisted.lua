@@ -20,8 +20,8 @@ local last, total = parse_batch(read_key('LRANGE', key, -1, -1)[1] or '')
 if tonumber(total or 0) == tonumber(read_key('HGET', base_key .. 'metrics:completed', 'count') or 0) then
   return { '0', found }
 end
-local page = redis.call('SCAN', from, 'MATCH', prefix_pattern(key .. ':'), 'COUNT', 250)
-for _, name in ipairs(page[2]) do
+local next_cursor, keys = unpack(redis.call('SCAN', from, 'MATCH', prefix_pattern(key .. ':'), 'COUNT', 250))
+for _, name in ipairs(keys) do
   local number = string.match(name, '^%d+$', #key + 2)
   local is_unlisted = number and (tonumber(number) < tonumber(first or 0) or tonumber(number) > tonumber(last or 0))
   local records = is_unlisted and read_key('GET', name)
@@ -29,4 +29,4 @@ for _, name in ipairs(page[2]) do
     found[#found + 1] = { number, records }
   end
 end
-return { page[1], found }
+return { next_cursor, found }

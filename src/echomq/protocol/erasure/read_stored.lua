@@ -29,6 +29,7 @@ end
 local function read_item(offset)
   if is_workflow then
     local i = first + offset
+    -- The fields of a node are a letter and its index: definition, status, payload with job settings, and result.
     local definition, status, spec, outcome = unpack(call('HMGET', key, 'd' .. i, 's' .. i, 'p' .. i, 'r' .. i))
     return definition and { definition, status or '', spec or '', outcome or '' }
   end
@@ -56,4 +57,5 @@ while #items < PAGE_SIZE and bytes < 4194304 do
     bytes = bytes + #value
   end
 end
-return { first + #items, items }
+local next_start = first + #items
+return { next_start, items }

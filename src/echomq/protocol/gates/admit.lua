@@ -53,10 +53,11 @@ local rule_name = string.match(gate, '^[^:]+:')
 if gate ~= '' then
   check_rule(rule_name and rule or '')
 end
-local other_name
+local other_name -- A gate has two names while encryption is being turned on or off.
 gate, other_name = pick_gate(base, gate, id)
 local stored_rule = rule_name and read_key('HGET', gate_rules_key, rule_name)
-local declared, operator = rule_name and load_gate(base, gate, now, rule), task ~= '' and load_gate(base, task, now)
+local declared = rule_name and load_gate(base, gate, now, rule)
+local operator = task ~= '' and load_gate(base, task, now)
 read_key('ZCARD', gates_key) -- type check
 local quotas = declared and declared.quotas
 local own_cost = cost and parse_int('cost', cost, 0, quotas and quotas.max_cost or 0) or 0
@@ -83,33 +84,35 @@ local function has_room(each)
   local is_reserved = expiry ~= nil or unblocked_by == each.name or unblocked_by == task
   local is_next = is_reserved or not each.has_waiting
   if each.is_ordered then
-    is_next = (each.head == id or (not each.head and #each.finished < 100)) and not find_unlisted(each)
+    local is_line_empty = not each.head and #each.finished < MAX_HEAD_SEARCH
+    is_next = (each.head == id or is_line_empty) and not find_missing_from_line(each)
   end
-  local others = is_reserved and 0 or each.reserved
+  local reserved_ahead = is_reserved and 0 or each.reserved
   if is_next and each.quotas then
     local reserved_cost, overtaken_cost = sum_reserved_costs(base, each)
     if is_reserved then
+      -- A job that was unblocked and then refused is *overtaken*. The other unblocked jobs leave room for its cost.
       reserved_cost = job.overtaken and 0 or overtaken_cost
     end
     -- A job whose reservation has begun has already waited for the pace. Such jobs may ask in any order.
     if expiry and expiry - RESERVATION_MS <= now then
       is_next = each.quotas.has_room(1, reserved_cost + own_cost)
     else
-      is_next = each.quotas.opens_at(others, reserved_cost, own_cost) == now
+      is_next = each.quotas.opens_at(reserved_ahead, reserved_cost, own_cost) == now
     end
   end
-  return each.is_open
+  return each.is_open -- It has no rule.
     or (
       is_next
-      and each.running + others < (each.concurrency or math.huge)
-      and (not each.throttle or each.throttle.left > others)
+      and each.running + reserved_ahead < (each.concurrency or math.huge)
+      and (not each.throttle or each.throttle.left > reserved_ahead)
     )
 end
 
 -- Find the gate that refuses the job, if any.
-local closed = operator and operator.is_paused and operator
+local refused_by = operator and operator.is_paused and operator
 for _, each in ipairs({ declared or false, operator }) do
-  closed = closed or (each and not has_room(each) and each)
+  refused_by = refused_by or (each and not has_room(each) and each)
 end
 
 -- Clear the wait first: that is allowed at maxmemory, and so is every write after the first.
@@ -122,7 +125,7 @@ if declared then
     if not place then
       join_line(base, gate, id)
     end
-    if not closed then -- It has started, so even an older job that joins late has to wait.
+    if not refused_by then -- A negative score keeps a started job ahead, even of an older job that joins late.
       call('ZADD', declared.line, format_int(math.min(tonumber(place or 0), -1)), id)
     end
   end
@@ -133,25 +136,25 @@ for _, each in ipairs({ declared or false, operator }) do
   if each then
     call('ZREM', each.holders, id)
     call('ZADD', gates_key, format_int(now + RESERVATION_MS), each.name)
-    if not closed and each.concurrency then
+    if not refused_by and each.concurrency then
       call('ZADD', each.holders, 0, id)
-    elseif closed == operator and closed and each == declared and not closed.is_paused then
+    elseif refused_by == operator and refused_by and each == declared and not refused_by.is_paused then
       call('ZADD', each.holders, format_int(now + RESERVATION_MS), id)
     end
     if each.throttle then
-      each.throttle.spend(closed and 0 or 1)
+      each.throttle.spend(refused_by and 0 or 1)
       each.throttle.save()
       needs_advance = needs_advance or each.has_waiting
     end
   end
 end
 if quotas then
-  if not closed then
+  if not refused_by then
     quotas.spend(own_cost)
     call('HDEL', job_key, 'cost', 'overtaken')
   elseif quotas.max_cost then
     call('HSET', job_key, 'cost', format_int(own_cost))
-    if closed == declared and unblocked_by == gate then
+    if refused_by == declared and unblocked_by == gate then
       call('HSET', job_key, 'overtaken', 1)
     end
   end
@@ -161,10 +164,13 @@ end
 if leave_former_gate then
   leave_former_gate()
 end
+if refused_by then
+  return { 'refused', refused_by.name }
+end
 local is_late = declared and declared.is_ordered and not (job.ordered and job.gate == gate)
 local late = is_late and 1 or 0
 if leave_former_gate and job.gate ~= other_name then
   local hashed = '^[^:]+:' .. string.rep('%x', 32)
   late = (string.find(gate, hashed) or string.find(job.gate, hashed)) and 2 or late
 end
-return closed and { 'refused', closed.name } or { 'admitted', needs_advance and 1 or 0, late }
+return { 'admitted', needs_advance and 1 or 0, late }

@@ -36,13 +36,7 @@ if gate.quotas then
   local reserved_cost, own_cost = sum_reserved_costs(base_key, gate), read_cost(base_key, gate, id)
   fits_at, quota, paced_until = gate.quotas.opens_at(gate.reserved, reserved_cost, own_cost)
 end
-return {
-  name,
-  is_full and gate.concurrency or '',
-  gate.throttle and gate.throttle.refill_at() or '',
-  head or '',
-  head and redis.call('HGET', base_key .. 'job:' .. head, 'state') or '',
-  quota or '',
-  quota and fits_at or '',
-  paced_until or '',
-}
+local slots = is_full and gate.concurrency or ''
+local opens_at = gate.throttle and gate.throttle.refill_at() or ''
+local head_state = head and redis.call('HGET', base_key .. 'job:' .. head, 'state') or ''
+return { name, slots, opens_at, head or '', head_state, quota or '', quota and fits_at or '', paced_until or '' }

@@ -59,4 +59,5 @@ end
 if has_gate then
   call('ZADD', gates_key, 0, task)
 end
-return rule ~= (stored or '||') and 1 or 0
+local is_changed = rule ~= (stored or '||') -- A missing rule equals one whose three parts are empty.
+return is_changed and 1 or 0

@@ -60,9 +60,9 @@ for i = 1, #stored, 2 do
     declare_rule(gate_rules_key, name, declared[name], stored[i + 1], now)
   end
 end
-local reply = open_gates(base_key, gates, {}, now)
-reply[3] = #names == 100 and 1 or reply[3]
-if reply[4] == 0 then -- Without gates, only the rules are needed. This also corrects counts after a key was corrupt.
+local released, due_in_ms, more, has_gates = unpack(open_gates(base_key, gates, {}, now))
+more = #names == 100 and 1 or more
+if has_gates == 0 then -- Without gates, only the rules are needed. This also corrects counts after a key was corrupt.
   call('DEL', base_key .. 'gate_lanes')
   for i = 1, #stored, 2 do
     if string.sub(stored[i], 1, 1) == '#' then
@@ -73,4 +73,4 @@ if reply[4] == 0 then -- Without gates, only the rules are needed. This also cor
     call('HDEL', gate_rules_key, '')
   end
 end
-return reply
+return { released, due_in_ms, more, has_gates }

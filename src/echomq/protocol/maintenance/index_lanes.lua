@@ -55,4 +55,6 @@ else
   changes = 0
 end
 local next_lane = #groups == max_count and '>' .. groups[max_count] or ''
-return { 'indexed', (next_search or next_lane ~= '') and (next_search or '- - -') .. ' ' .. next_lane or '', changes }
+local is_done = not next_search and next_lane == ''
+local next_cursor = is_done and '' or (next_search or '- - -') .. ' ' .. next_lane
+return { 'indexed', next_cursor, changes }

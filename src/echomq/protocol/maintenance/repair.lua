@@ -28,8 +28,8 @@ local max_count = parse_limit('budget', budget, 1000)
 local base = base_key
 local row_prefix = base .. 'job:'
 local sets = { base .. 'pending', base .. 'active', base .. 'schedule', base .. 'dead' }
-local batch =
-  call('SCAN', parse_cursor(cursor), 'MATCH', prefix_pattern(row_prefix), 'COUNT', max_count, 'TYPE', 'hash')
+local next_cursor, keys =
+  unpack(call('SCAN', parse_cursor(cursor), 'MATCH', prefix_pattern(row_prefix), 'COUNT', max_count, 'TYPE', 'hash'))
 local orphans = {}
 for i = 1, 4 do
   read_key('ZCARD', sets[i])
@@ -45,7 +45,7 @@ local function is_in_a_set(id, lane)
 end
 
 local seen, gate_repairs = {}, {}
-for _, key in ipairs(batch[2]) do
+for _, key in ipairs(keys) do
   local id = string.sub(key, #row_prefix + 1)
   -- Skip subkeys, which contain a colon, and keys that SCAN returns twice.
   if not seen[id] and not string.find(id, ':', 1, true) then
@@ -95,4 +95,4 @@ end
 if try_read('LLEN', base .. 'wake') then -- Otherwise no lane has been loaded, and no worker can be woken.
   flush_lanes(base)
 end
-return { 'repaired', batch[1], ids }
+return { 'repaired', next_cursor, ids }

@@ -64,7 +64,7 @@ call_in_chunks('HSET', job_key, fields)
 if #output > 1 then
   delete_output(base, id)
   for i = 2, #output, 2 do
-    call('XADD', job_key .. ':output', output[i], 'c', output[i + 1])
+    call('XADD', job_key .. ':output', output[i], 'c', output[i + 1]) -- The only field, `c`, is the chunk.
   end
   trim_output(base, id, math.huge, keep_ms)
   redis.pcall('ZADD', base .. 'outputs', now_ms(), id)

@@ -13,6 +13,8 @@
 --   `["movable", [key id, ...]]`: a check has found no obstacle, and these keys encrypt the job's values
 --   `reason`: why the job stays
 --
+-- The caller passes the copy to `accept_move` on the target, and then deletes the job with `finish_move`.
+--
 -- The reasons are "gone", "left_state", "locked", "workflow", "unique", "schedule", "limited", "steps" and "logs".
 -- `output` is empty if the job has written none, and otherwise `[keep_ms, chunk id, chunk, ...]`.
 --@use try_read
@@ -29,14 +31,17 @@
 --@use is_moving_job
 --@use read_key
 
--- The fields and subkeys that tie a job to its queue or its id, after the reply for them.
+-- The fields and subkeys that tie a job to its queue or its id. A subkey starts with a colon.
 local TIES = {
-  { 'workflow', 'parent', 'workflow', 'awaited', ':dependencies', ':processed', ':failed', ':unsuccessful' },
-  { 'unique', 'unique' },
-  { 'schedule', 'schedule' },
-  { 'limited', 'gate' },
-  { 'steps', 'steps' },
-  { 'logs', ':logs' },
+  {
+    reason = 'workflow',
+    names = { 'parent', 'workflow', 'awaited', ':dependencies', ':processed', ':failed', ':unsuccessful' },
+  },
+  { reason = 'unique', names = { 'unique' } },
+  { reason = 'schedule', names = { 'schedule' } },
+  { reason = 'limited', names = { 'gate' } },
+  { reason = 'steps', names = { 'steps' } },
+  { reason = 'logs', names = { ':logs' } },
 }
 local SETS = { pending = 'pending', scheduled = 'schedule', dead = 'dead' }
 local NOT_COPIED = { state = true, moved_to = true, watchers = true, lock = true, last_error = true }
@@ -46,6 +51,8 @@ if not SETS[state] or string.find(copy_id .. target, '%s') then
   return redis.error_reply('ERR begin_move takes a pending, scheduled or dead job, and names without spaces')
 end
 
+-- Return the row as a table, and the fields and values of the copy as a list. During a move, `last_error` describes the
+-- move, and the job's own error is in `moved_error`.
 local function read_job()
   local row, job, copied = read_key('HGETALL', job_key), {}, {}
   for i = 1, #row, 2 do
@@ -59,8 +66,10 @@ end
 
 local function export_job(job, copied)
   local output = {}
-  if string.find(job.output_end or '', '%-[1-9]%d*$') then
-    output[1] = format_int((select(2, read_output_size(base, id))))
+  local has_output = string.find(job.output_end or '', '%-[1-9]%d*$') -- It ends with the size of all chunks so far.
+  if has_output then
+    local _, keep_ms = read_output_size(base, id)
+    output[1] = format_int(keep_ms)
     for i, entry in ipairs(try_read('XRANGE', job_key .. ':output', '-', '+') or {}) do
       output[2 * i], output[2 * i + 1] = entry[1], entry[2][2]
     end
@@ -71,8 +80,9 @@ end
 -- The caller has to encrypt these values again for the copy's id, so it must not begin without their keys. It checks
 -- the payload itself.
 local function describe_movable(copy)
+  local _, fields, output = unpack(copy)
   local key_ids, seen = {}, {}
-  for _, values in ipairs({ copy[2], copy[3] }) do
+  for _, values in ipairs({ fields, output }) do
     for i, value in ipairs(values) do
       if values[i - 1] ~= 'payload' then
         for key_id in string.gmatch(value, '{"%$echomq":"encrypted","value":"(%x%x%x%x%x%x%x%x):') do
@@ -84,6 +94,10 @@ local function describe_movable(copy)
     end
   end
   return { 'movable', key_ids }
+end
+
+local function is_leased()
+  return false -- The job is pending, scheduled or dead.
 end
 
 local job, copied = read_job()
@@ -98,15 +112,13 @@ local lane = job.group and load_lane(base, job.group)
 local due = call('ZSCORE', state == 'pending' and lane and lane.key or base .. SETS[state], id)
 if not due then
   return 'left_state'
-elseif is_locked(job_key, job.lock, function()
-  return false
-end) then
+elseif is_locked(job_key, job.lock, is_leased) then
   return 'locked'
 end
 for _, tie in ipairs(TIES) do
-  for i = 2, #tie do
-    if job[tie[i]] or (string.sub(tie[i], 1, 1) == ':' and call('EXISTS', job_key .. tie[i]) == 1) then
-      return tie[1]
+  for _, name in ipairs(tie.names) do
+    if job[name] or (string.sub(name, 1, 1) == ':' and call('EXISTS', job_key .. name) == 1) then
+      return tie.reason
     end
   end
 end

@@ -53,4 +53,5 @@ if discards == '1' then
   call('SET', base_key .. 'subscribed:discards', '1')
   delete_at(base_key .. 'subscribed:discards', now + 604800000)
 end
-return { held, discarded, longest > count and 1 or 0 }
+local has_more = longest > count
+return { held, discarded, has_more and 1 or 0 }

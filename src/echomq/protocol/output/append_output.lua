@@ -36,7 +36,7 @@
 --@use read_key
 
 local call, base, count = redis.call, base_key, #ARGV - more_args_at + 1
-local number, lifetime = parse_int('first', first, 1), parse_int('keep_ms', keep_ms, 0)
+local first_number, lifetime = parse_int('first', first, 1), parse_int('keep_ms', keep_ms, 0)
 if count > 1000 or not string.find(writer, '^%w+$') then
   return redis.error_reply('ERR append_output takes an alphanumeric writer and at most 1000 chunks')
 end
@@ -48,12 +48,13 @@ end
 -- `output_end` describes the last chunk as `<writer> <number> <time>-<offset>`. The last part is its id in the stream,
 -- where the offset is the total size of the chunks so far.
 local last_writer, last_number, time, offset = string.match(job.output_end or '', '^(%w+) (%d+) (%d+)%-(%d+)$')
-local stored = last_writer == writer and tonumber(last_number) or 0
-if number + count - 1 <= stored then
+local last_stored = last_writer == writer and tonumber(last_number) or 0
+if first_number + count - 1 <= last_stored then
   return { 'appended' }
 end
-local chunks = { number > stored + 1 and 'gap 0 ' or nil }
-for at = more_args_at + math.max(stored + 1 - number, 0), #ARGV do
+local has_gap = first_number > last_stored + 1
+local chunks = { has_gap and 'gap 0 ' or nil } -- A chunk is `<type> <part> <data>`.
+for at = more_args_at + math.max(last_stored + 1 - first_number, 0), #ARGV do
   if #ARGV[at] > 131072 then
     return redis.error_reply('ERR a chunk has ' .. #ARGV[at] .. ' bytes and the limit is 131072')
   end
@@ -80,27 +81,27 @@ end
 if force == '1' then -- HDEL is allowed at maxmemory, and so is every write after the first.
   call('HDEL', job_key, 'output_end')
 end
-local is_stored = has_stream or force ~= '1'
+local may_store = has_stream or force ~= '1'
 time, offset = time or '0', tonumber(offset or 0)
 time = #chunks > 0 and format_int(math.max(now, tonumber(time))) or time
 for _, chunk in ipairs(chunks) do
   offset = offset + output_cost(chunk)
-  if is_stored then
-    call('XADD', output_key, time .. '-' .. format_int(offset), 'c', chunk)
+  if may_store then
+    call('XADD', output_key, time .. '-' .. format_int(offset), 'c', chunk) -- The only field, `c`, is the chunk.
   end
 end
-local position = format_int(number + count - 1) .. ' ' .. time .. '-' .. format_int(offset)
+local position = format_int(first_number + count - 1) .. ' ' .. time .. '-' .. format_int(offset)
 call('HSET', job_key, 'output_end', writer .. ' ' .. position)
 if parts ~= '' then
   call('HSET', job_key, 'output', parts)
 end
-if has_stream or (is_stored and #chunks > 0) then -- The last call of an attempt may have no chunks.
-  call('ZADD', base .. 'outputs:written', now, id)
+if has_stream or (may_store and #chunks > 0) then -- The last call of an attempt may have no chunks.
+  call('ZADD', base .. 'outputs:written', now, id) -- Over the budget, the oldest output is dropped first.
 end
 if #chunks > 0 then
-  if is_stored then
+  if may_store then
     trim_output(base, id, max_bytes, lifetime)
-    call('ZADD', base .. 'outputs', now + 30000, id)
+    call('ZADD', base .. 'outputs', now + 30000, id) -- `sweep_output` then checks whether the job has ended.
   else
     --@use mark_output_lost
     mark_output_lost(base, id)

@@ -30,4 +30,6 @@ for _, member in ipairs(members) do
     found[#found + 1], found[#found + 2] = failed_at, id
   end
 end
-return { members[250] or '', found, set == 'dead' and members[250] and minted_at(members[250]) or 0 }
+local next_after = members[250]
+local bound = set == 'dead' and next_after and minted_at(next_after) or 0
+return { next_after or '', found, bound }

@@ -64,6 +64,8 @@ if given and (budget ~= stored or new_charts ~= last_charts or new_dead ~= last_
   redis.call('HSET', state_key, 'budget', budget, 'charts', new_charts, 'dead', new_dead)
 end
 local _, _, output = read_output_size(base, 'total')
+local budget_bytes = given or parse_counter(stored or '0') or 0
+local keeps_results = (keep_results or '') ~= '' and 1 or 0
 return {
   history,
   charts,
@@ -71,9 +73,9 @@ return {
   output,
   results,
   dead,
-  given or parse_counter(stored or '0') or 0,
+  budget_bytes,
   dropped,
   failed_ms or '',
-  (keep_results or '') ~= '' and 1 or 0,
+  keeps_results,
   by_task,
 }

@@ -58,4 +58,5 @@ end
 for _, name in ipairs(corrupt) do
   call('ZADD', schedules_key, 'inf', name)
 end
-return { 'due', format_int(now), after and after ~= 'inf' and after or '', due, corrupt, repeats }
+local next_run = after ~= 'inf' and after or ''
+return { 'due', format_int(now), next_run, due, corrupt, repeats }

@@ -67,34 +67,36 @@ if record.every then
   if next_ms ~= '' or dropped ~= '' then
     return redis.error_reply('ERR next_ms and dropped must be empty for a period')
   end
-  local due = math.floor((now - expected) / record.every) + 1
-  local first = math.max(due - (record.missed == 'all' and record.max or 1), 0)
-  if record.missed == 'skip' and now - (expected + (due - 1) * record.every) > record.grace then
-    first = due
+  -- The due ticks are numbered from 0. Those before `first` are dropped, and those from `stop` on stay due.
+  local due_count = math.floor((now - expected) / record.every) + 1
+  local first = math.max(due_count - (record.missed == 'all' and record.max_catch_up or 1), 0)
+  if record.missed == 'skip' and now - (expected + (due_count - 1) * record.every) > record.grace then
+    first = due_count
   end
-  local last = math.min(due, first + count)
-  for number = first, last - 1 do
+  local stop = math.min(due_count, first + count)
+  for number = first, stop - 1 do
     ticks[#ticks + 1] = expected + number * record.every
   end
-  next_run, misses = expected + last * record.every, first
+  next_run, misses = expected + stop * record.every, first
 else
   next_run, misses = parse_int('next_ms', next_ms, 0), parse_int('dropped', dropped, 0)
-  local before = expected - 1
+  local previous_tick = expected - 1
   for i = 1, count do
     local tick = parse_int('tick', ARGV[more_args_at + (i - 1) * 2 + 1], 0)
-    if tick <= before then
+    if tick <= previous_tick then
       return redis.error_reply('ERR ticks must be in ascending order and not before due_ms')
     elseif tick > now then
       return { 'early', format_int(now) }
     end
-    ticks[i], before = tick, tick
+    ticks[i], previous_tick = tick, tick
   end
-  if next_run <= math.max(before, expected) then
+  if next_run <= math.max(previous_tick, expected) then
     return redis.error_reply('ERR next_ms must be later than due_ms and each tick')
   end
 end
 
--- Once the clock is where it was before it went back, the schedule keeps its period without repeating a tick.
+-- `rewound_tick` is the last tick that fired before the server's clock went back. If the clock has reached it again,
+-- drop the ticks up to it, so that none fires twice.
 if record.rewound_tick and record.rewound_tick <= now then
   while ticks[1] and ticks[1] <= record.rewound_tick do
     table.remove(ticks, 1)
@@ -113,25 +115,25 @@ local lane = group and load_lane(base_key, group)
 local entries, jobs, taken = {}, {}, {}
 local overlaps = record.overlap == 'skip' and record.last_id and is_unfinished(record.last_id)
 local holder
--- If the jobs are unique, `did` is their key, and no tick fires while another job holds it.
-if record.did then
+-- If the jobs are unique, no tick fires while another job holds their key.
+if record.unique_key then
   holder = find_overlap(base_key, record)
   overlaps = overlaps or holder
 end
 for i = 1, #ticks do
   local id = ARGV[more_args_at + (i - 1) * 2]
   local job_key, outcome = base_key .. 'job:' .. id, 'enqueued'
-  local reply, fields = check_new_job(job_key, id)
-  if type(reply) == 'table' and string.sub(reply.err, 1, 7) == 'EMQKIND' then
-    return reply
+  local rejection, fields = check_new_job(job_key, id)
+  if type(rejection) == 'table' and string.sub(rejection.err, 1, 7) == 'EMQKIND' then
+    return rejection
   elseif overlaps then
     outcome = 'overlap'
-  elseif reply or taken[id] then
+  elseif rejection or taken[id] then
     outcome = 'duplicate'
   else
     taken[id] = true
     jobs[#jobs + 1] = { id = id, key = job_key, fields = fields, tick = ticks[i] }
-    overlaps = record.overlap == 'skip' or record.did
+    overlaps = record.overlap == 'skip' or record.unique_key
   end
   entries[i] = { id, format_int(ticks[i]), outcome }
 end
@@ -143,7 +145,7 @@ end
 enqueue_occurrences(base_key, name, record, lane, jobs, now)
 call('ZADD', schedules_key, format_int(next_run), name)
 if holder and #ticks > 0 then
-  hasten_holder(base_key, holder, now)
+  hasten_holder(base_key, holder, now) -- If the holder is delayed, it runs now in place of the tick.
 end
 local unfired = misses + #entries - #jobs
 if unfired > 0 then

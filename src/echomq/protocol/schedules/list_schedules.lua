@@ -39,7 +39,8 @@ end
 if name and name ~= '' then
   local score, fields = read_key('ZSCORE', schedules_key, name), read_record(name)
   local is_known = #fields > 0 or call('EXISTS', schedules_key .. ':' .. name) == 1
-  return { 'schedules', format_int(now_ms()), 0, is_known and { { name, score or 'inf', fields } } or {} }
+  local page = is_known and { { name, score or 'inf', fields } } or {}
+  return { 'schedules', format_int(now_ms()), 0, page }
 end
 
 local from = after_score ~= '' and count_before(schedules_key, after_score, after_name, true) or 0

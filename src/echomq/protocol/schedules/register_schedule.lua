@@ -101,11 +101,11 @@ local given = {
   overlap = overlap,
   source = source,
   unique = unique,
-  options = string.match(options, '\n.*') or '',
+  options = string.match(options, '\n.*') or '', -- The first line is the priority.
 }
 local own_epoch = version and parse_int('epoch', epoch or '', 0)
-local clock = now_ms()
-local now = schedule_time(record_key, clock)
+local server_time = now_ms()
+local now = schedule_time(record_key, server_time) -- This is the last run instead, if the clock has gone back since.
 local tick = verify_next_tick(after_ms, next_ms, now)
 local row, record_err = read_fields(record_key, 'paused', 'version', 'epoch', unpack(DECLARED))
 if record_err then
@@ -126,11 +126,12 @@ for _, field in ipairs(DECLARED) do
   exists = exists or text
   is_updated = is_updated or (field == 'template' and not text)
 end
-if version and version == row.version and stored.source == '' and score then
+local is_overridden = version and version == row.version and stored.source == ''
+if is_overridden and score then
   return { 'kept', score ~= 'inf' and score or '' }
 end
 
--- A schedule that was handed over continues as if its record had been here all along.
+-- A schedule that was handed over from another queue or shard continues as if its record had been here all along.
 local is_moved = version and (state or '') ~= '' and not row.epoch
 if is_moved then
   local next_value = string.gmatch(state, '([^|]*)|')
@@ -148,41 +149,41 @@ for _, field in ipairs(DECLARED) do
   is_updated = is_updated or given[field] ~= stored[field]
 end
 
--- Decide whether to recompute the next run.
-local current = score == 'inf' and math.huge or score and tonumber(score)
-local recompute = not (exists and current)
+-- Decide whether to recompute the next run. A paused schedule has the score `inf`.
+local stored_run = score == 'inf' and math.huge or score and tonumber(score)
+local recompute = not (exists and stored_run)
 for i = 1, 6 do
   recompute = recompute or given[DECLARED[i]] ~= stored[DECLARED[i]]
 end
 if is_paused then
   tick = 'inf'
-  recompute = recompute or current ~= math.huge
+  recompute = recompute or stored_run ~= math.huge
 elseif every then
-  recompute = recompute or current - now > every
+  recompute = recompute or stored_run - now > every -- The clock has gone back.
   local from = parse_counter(given.phase_ms)
   tick = from and first_tick(from, every, now) or now + every
 else
-  local needs_tick = recompute or current > now
+  local needs_tick = recompute or stored_run > now
   if needs_tick and not tick then
     return { 'now', format_int(now) }
   end
-  recompute = recompute or (needs_tick and current ~= tick)
+  recompute = recompute or (needs_tick and stored_run ~= tick)
 end
 if every and given.phase_ms == '' then
   given.phase_ms = format_int(is_paused and now + every or tick)
 end
-local next_run = not is_paused and format_int(recompute and tick or current) or ''
+local next_run = not is_paused and format_int(recompute and tick or stored_run) or ''
 -- Collect the fields to set and those to delete, and write them.
-local fields, absent = {}, {}
+local fields, to_delete = {}, {}
 if source ~= '' then
-  fields = { 'declared_at', format_int(clock) }
+  fields = { 'declared_at', format_int(server_time) }
   if version then
     fields[3], fields[4], fields[5], fields[6] = 'version', version, 'epoch', format_int(own_epoch)
   else
-    absent = { 'version', 'epoch' }
+    to_delete = { 'version', 'epoch' }
   end
 else
-  absent = { 'declared_at' }
+  to_delete = { 'declared_at' }
 end
 if not recompute and not is_updated and not is_moved then
   if source ~= '' then
@@ -201,12 +202,12 @@ for _, field in ipairs(DECLARED) do
   if given[field] ~= '' or field == 'template' then
     fields[#fields + 1], fields[#fields + 2] = field, given[field]
   elseif stored[field] ~= '' or is_moved then
-    absent[#absent + 1] = field
+    to_delete[#to_delete + 1] = field
   end
 end
 redis.call('HSET', record_key, unpack(fields))
-if #absent > 0 then
-  redis.call('HDEL', record_key, unpack(absent))
+if #to_delete > 0 then
+  redis.call('HDEL', record_key, unpack(to_delete))
 end
 if recompute or is_moved then
   redis.call('ZADD', schedules_key, is_paused and 'inf' or next_run, name)
@@ -214,4 +215,5 @@ if recompute or is_moved then
     wake_if_earliest(schedules_key, wake_key, wake_length, name)
   end
 end
-return { is_moved and 'moved' or not exists and 'created' or recompute and 'retimed' or 'updated', next_run }
+local change = is_moved and 'moved' or not exists and 'created' or recompute and 'retimed' or 'updated'
+return { change, next_run }

@@ -44,7 +44,7 @@ elseif reply then
   return { 'duplicate' }
 end
 -- If the jobs are unique, `did` is their key. A delayed job that holds it becomes due instead.
-if record.did then
+if record.unique_key then
   local holder = find_overlap(base_key, record)
   if holder then
     hasten_holder(base_key, holder, now)

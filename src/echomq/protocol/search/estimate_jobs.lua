@@ -32,13 +32,6 @@ if oldest[1] then
   history = first_total and last_total and math.max(last_total - first_total + first_jobs, 1) or 1
 end
 local blocked = read_key('ZCOUNT', base_key .. 'schedule', '+inf', '+inf')
-return {
-  size('schedule') - blocked,
-  blocked,
-  pending,
-  size('active'),
-  size('dead'),
-  history,
-  size('dead:cancelled'),
-  size('cancelled'),
-}
+local scheduled, active, dead = size('schedule') - blocked, size('active'), size('dead')
+local cancelled, tombstones = size('dead:cancelled'), size('cancelled')
+return { scheduled, blocked, pending, active, dead, history, cancelled, tombstones }

@@ -38,9 +38,9 @@ local pcall, find, row_prefix, is_backwards = redis.pcall, string.find, base_key
 local jobs_left, bytes_left = parse_limit('limit', limit, 1000), 4194304
 local examined, found = 0, {}
 local needles, first_needle, last_needle = ARGV, more_args_at, #ARGV
-local is_split, has_needles = source == 'delayed', last_needle >= first_needle
+local splits_schedule, has_needles = source == 'delayed', last_needle >= first_needle
 for _, kind in pairs(LISTED_WAITS) do
-  is_split = is_split or source == kind
+  splits_schedule = splits_schedule or source == kind
 end
 
 local SETS = { active = 'active', dead = 'dead', cancelled = 'dead:cancelled', tombstones = 'cancelled' }
@@ -56,7 +56,7 @@ end
 
 -- This runs for every job, so it reads only what it needs.
 local function may_match(job_key)
-  if is_split and scheduled_kind(job_key) ~= source then
+  if splits_schedule and scheduled_kind(job_key) ~= source then
     return false
   end
   if splits_dead then
@@ -93,7 +93,8 @@ end
 local function add_job(position, id)
   local row, at = try_read('HGETALL', row_prefix .. id) or {}, position[2]
   for i = 2, #row, 2 do
-    -- Counting the payload again would reveal that it contains the text.
+    -- may_match has counted the payload. If a match counted twice, the size of the batch would reveal that a payload
+    -- contains the term, even in a value that the client hides.
     bytes_left = bytes_left - (has_needles and row[i - 1] == 'payload' and 0 or #row[i])
   end
   if source == 'tag' then
@@ -125,19 +126,22 @@ end
 local function scan_set(name, lane)
   local set_key, score = base_key .. name, lane == after_group and after_score or ''
   local ids = read_key('ZRANGE', set_key, find_page(set_key, jobs_left + 1, is_backwards, score, after_id))
-  jobs_left = jobs_left - (#ids == 0 and lane ~= '' and 1 or 0)
+  jobs_left = jobs_left - (#ids == 0 and lane ~= '' and 1 or 0) -- An empty lane counts as one job.
   return examine(set_key, lane, ids)
 end
 
 local function scan_schedule()
   local set_key, is_blocked = base_key .. 'schedule', source == 'blocked'
-  local size, boundary = redis.call('ZCARD', set_key), redis.call('ZCOUNT', set_key, '-inf', '(+inf')
-  local score = after_score == '' and is_blocked ~= is_backwards and 'inf' or after_score
+  local size, first_blocked = redis.call('ZCARD', set_key), redis.call('ZCOUNT', set_key, '-inf', '(+inf')
+  -- Blocked jobs come last. A forward scan of them starts at the boundary, and so does a backward scan of the others.
+  local starts_at_boundary = after_score == '' and is_blocked ~= is_backwards
+  local score = starts_at_boundary and 'inf' or after_score
   local from, stop = find_page(set_key, jobs_left + 1, is_backwards, score, after_id)
   if stop < 0 then
     from, stop = from + size, stop + size
   end
-  from, stop = math.max(from, is_blocked and boundary or 0), math.min(stop, (is_blocked and size or boundary) - 1)
+  from, stop =
+    math.max(from, is_blocked and first_blocked or 0), math.min(stop, (is_blocked and size or first_blocked) - 1)
   return examine(set_key, '', from <= stop and redis.call('ZRANGE', set_key, from, stop) or {})
 end
 
@@ -153,6 +157,7 @@ local function scan_lanes()
   return nil
 end
 
+-- The members of `tags` are `<tag> <id>`, and `!` is the byte after the space.
 local function scan_tag()
   local from, to, order = '[' .. tag .. ' ', '(' .. tag .. '!', {}
   if is_backwards then

@@ -8,4 +8,5 @@
 --@use read_key
 
 local leader, held_until, state = unpack(read_key('HMGET', election_key, 'leader', 'until', 'state'))
-return { (tonumber(held_until) or 0) > now_ms() and leader or '', state or '' }
+local is_held = (tonumber(held_until) or 0) > now_ms()
+return { is_held and leader or '', state or '' }

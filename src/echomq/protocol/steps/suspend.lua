@@ -60,6 +60,7 @@ end
 local due_ms, seen_count, now = parse_int('due', due, 0), parse_int('seen', seen, 0), now_ms()
 local signal_count = tonumber(string.match(job.signals or '', '^(%d+) %d+$')) or 0
 local has_news = (job.cancel and cleanup ~= '1') or (reason == 'signal' and signal_count > seen_count)
+-- The detail has a line `#<id>` for each workflow that the job waits for.
 for workflow_id in string.gmatch(detail, '\n#([^\n]+)') do
   has_news = has_news or not read_key('ZSCORE', base .. 'workflows', 'running:' .. workflow_id)
 end

@@ -10,7 +10,7 @@
 --   jobs            number of nodes that have a job
 --   retention_ms    how long to keep the workflow after it has finished, or empty to follow the queue's policy
 --   name            display name
---   output          opaque bytes
+--   output          opaque bytes that `get_workflow` returns
 --   roots           indexes of the nodes without dependencies
 --   {definition}    trigger, number of dependencies, job id, target queue and name, joined by NUL
 --   {job}           lane, attempt limit, options, delay and payload, joined by NUL; empty for a join
@@ -32,6 +32,8 @@
 --@use load_workflow
 --@use check_workflow_keys
 
+local STORED, DUPLICATE, START_AGAIN = 1, 0, -1
+
 if string.sub(id, 1, 3) ~= 'JOB' then
   return redis.error_reply('EMQKIND ' .. id .. ' does not begin with JOB')
 end
@@ -49,13 +51,13 @@ local workflow = load_workflow(base_key, id)
 check_workflow_keys(base_key)
 local state, is_own = workflow and workflow.fields.state, workflow and workflow.fields.token == submission_id
 if state == 'deleted' then
-  return -1
+  return START_AGAIN
 elseif state and state ~= 'draft' then
-  return is_own and 1 or 0
+  return is_own and STORED or DUPLICATE
 end
 local stored = is_own and get_number(workflow, 'stored') or 0
 if from ~= stored then
-  return from < stored and 1 or -1
+  return from < stored and STORED or START_AGAIN
 end
 
 local fields, used, has_always = { 'stored', from + count }, 2, false
@@ -111,4 +113,4 @@ if has_always then
   add('awaits_stop', 1)
 end
 call_in_chunks('HSET', key, fields)
-return 1
+return STORED

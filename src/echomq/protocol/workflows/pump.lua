@@ -60,14 +60,14 @@ end
 
 -- A workflow has to last as long as its dead job, so tell its queue how long this one keeps failures. The field
 -- `:failures` lists these queues, so that `retention_policy` can tell them about a change.
-local function announce_policy(queue, period, now)
+local function announce_policy(queue, failed_ms, now)
   local key = base .. 'workflows:sent'
   local queues = redis.call('HGET', key, ':failures') or ' '
   if #queues + #queue < 65536 and not string.find(queues, ' ' .. queue .. ' ', 1, true) then
     redis.call('HSET', key, ':failures', queues .. queue .. ' ')
   end
-  if period then
-    send_instruction(base, queue, 'policy\0' .. period, now)
+  if failed_ms then
+    send_instruction(base, queue, 'policy\0' .. failed_ms, now)
   end
 end
 
@@ -84,8 +84,8 @@ local function load_report(entry)
   if not queue then
     return nil
   elseif queue ~= queue_name(base) then
-    local period = not is_success and read_key('HGET', base .. 'retention', 'failed_ms')
-    return { is_success = is_success, other_queue = queue, period = period }
+    local failed_ms = not is_success and read_key('HGET', base .. 'retention', 'failed_ms')
+    return { is_success = is_success, other_queue = queue, failed_ms = failed_ms }
   end
   local workflow, parent, corruption = load_workflow(base, parent_id), nil, nil
   if not workflow or workflow.fields.state == 'draft' then
@@ -104,7 +104,7 @@ local function deliver_report(report, entry, now)
   local id, policy, value = report.id, report.policy, report.value
   if report.other_queue then
     if not report.is_success then
-      announce_policy(report.other_queue, report.period, now)
+      announce_policy(report.other_queue, report.failed_ms, now)
     end
     send_instruction(base, report.other_queue, 'report\0' .. entry, now)
   elseif report.workflow and report.workflow.fields.state ~= 'deleted' then
@@ -170,4 +170,5 @@ for _, target in ipairs(targets) do
     batches[#batches + 1] = { target, format_int(first_sequence(base, target)), instructions }
   end
 end
-return { count, math.min(redis.call('EXISTS', outbox_key, busy_key), 1), batches }
+local has_more = redis.call('EXISTS', outbox_key, busy_key) > 0
+return { count, has_more and 1 or 0, batches }

@@ -4,9 +4,11 @@
 --   next_waiting   the lane that has been charged least has its *turn*: one job is unblocked, and the lane is charged
 --   settle_turn    that job has run, and the charge is corrected if the gate is shared by worker time
 --
--- `waiting` keeps the jobs of each lane together, in a *band* of scores. Once two lanes wait, the sorted set `share`
--- scores each band by what its lane has been charged. It also has the *clock*: the highest score at which a lane has
--- had a turn. A corrupt `share` counts as missing.
+-- `waiting` keeps the jobs of each lane together, in a *band* of scores: a multiple of 256, minus the job's priority
+-- of -100 to 100. The band is 0 without a lane, and otherwise comes from a hash of the lane's name.
+--
+-- Once two lanes wait, the sorted set `share` scores each band by what its lane has been charged. It also has the
+-- *clock*: the highest score at which a lane has had a turn. A corrupt `share` counts as missing.
 --@use band_of
 --@use lane_score
 --@use load_gate
@@ -71,6 +73,7 @@ local function add_waiting(base, name, id, job, is_ordered)
         return load_gate(base, name, now_ms())
       end)
       gate = is_valid and gate or {}
+      -- An overtaken job was charged for a turn and then refused, so its lane gets that charge back.
       local charge, has_lost_turn = turn_charge(base, gate, id), select(2, read_cost(base, gate, id))
       score = score or clock + charge -- If new lanes started at the clock, a stream of them would starve the others.
       write_score(share_key, band, has_lost_turn and math.max(score - charge, clock) or score)

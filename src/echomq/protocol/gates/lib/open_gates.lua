@@ -19,7 +19,8 @@
 --@use set_wait
 --@use read_key
 --@use try_load_lane
-local IDLE_CHECK_MS = 300000
+local IDLE_CHECK_MS = 300000 -- A gate is *idle* if no job runs there or is due soon.
+local SOON_MS = 60000
 local MAX_QUOTA_RESERVATIONS = 50 -- Each call reads their costs. More jobs follow as these are admitted.
 
 local function check_gate_keys(base)
@@ -32,7 +33,8 @@ end
 local function open_gates(base, gates, ended, now)
   local call, schedule_key, gates_key = redis.call, base .. 'schedule', base .. 'gates'
   local budget, released, due_at, has_more = 1000, 0, math.huge, false
-  local changed_at = parse_counter(read_key('HGET', base .. 'gate_rules', '') or '0') or 0
+  -- The empty field of `gate_rules` has the time of the last change.
+  local rules_changed_at = parse_counter(read_key('HGET', base .. 'gate_rules', '') or '0') or 0
 
   local function reserve(gate, id, start_at)
     gate.reserved = gate.reserved + (gate.expiries[id] and 0 or 1)
@@ -74,6 +76,7 @@ local function open_gates(base, gates, ended, now)
     end
     local slots = gate.is_paused and 0 or (gate.concurrency or 1000) - gate.running
     slots = gate.quotas and math.min(slots, MAX_QUOTA_RESERVATIONS) or slots
+    -- If the rate limit has no permit left, one job is still unblocked, and scheduled for the next permit.
     return math.min(slots, gate.throttle and math.max(gate.throttle.left, 1) or slots) - gate.reserved
   end
 
@@ -103,7 +106,7 @@ local function open_gates(base, gates, ended, now)
       end
     end
     local reserved_cost = quotas and gate.has_waiting and sum_reserved_costs(base, gate) or 0
-    while gate.has_waiting and room(gate) > 0 and not find_unlisted(gate) do
+    while gate.has_waiting and room(gate) > 0 and not find_missing_from_line(gate) do
       if budget == 0 then
         return true
       end
@@ -111,7 +114,7 @@ local function open_gates(base, gates, ended, now)
       if not gate.is_ordered then
         id, charge_lane = next_waiting(base, gate)
       end
-      if id ~= false then
+      if id ~= false then -- Otherwise next_waiting has only tidied up.
         -- No job passes one that does not fit. That one is scheduled once those ahead of it have been charged.
         local cost = id and read_cost(base, gate, id) or 0
         local fits_at = quotas and quotas.opens_at(gate.reserved, reserved_cost, cost) or now
@@ -126,38 +129,39 @@ local function open_gates(base, gates, ended, now)
       end
       budget = budget - 1
     end
-    local unlisted = find_unlisted(gate)
-    local id = unlisted
+    local first_missing = find_missing_from_line(gate)
+    local id = first_missing
     while id and budget > 0 do
       --@use join_line
       join_line(base, gate.name, id)
       move_to_band(base, gate, id)
-      id, budget = find_unlisted(gate), budget - 1
+      id, budget = find_missing_from_line(gate), budget - 1
     end
-    return unlisted or #gate.finished == 100
+    return first_missing or #gate.finished == MAX_HEAD_SEARCH
   end
 
-  -- Return when sweep_gates should check the gate in case no worker advances it, or nil if it has no jobs.
-  local function next_check(gate, idle)
+  -- Return when sweep_gates should check the gate in case no worker advances it, or nil if it has no jobs. The
+  -- result is a score in `gates`: a time, or an idle_score, which sorts after all times.
+  local function next_check_score(gate, score_if_idle)
     if call('EXISTS', gate.holders, gate.waiting, gate.line) == 0 then
       return nil
     end
-    local time = idle
+    local time = score_if_idle
     if gate.has_waiting and gate.head then -- The head's worker may not know the limit, and then it is no holder.
       local runs_at = call('ZSCORE', base .. 'active', gate.head) and now
         or tonumber(call('ZSCORE', schedule_key, gate.head) or '')
-      if runs_at and runs_at <= now + 60000 then
+      if runs_at and runs_at <= now + SOON_MS then
         time = math.max(runs_at, now) + RESERVATION_MS
       end
     end
     for id, expiry in pairs(gate.expiries) do
-      if expiry > now and expiry <= now + 60000 then
+      if expiry > now and expiry <= now + SOON_MS then
         time = math.min(time, expiry)
       elseif expiry > now and gate.has_waiting then
         -- The gate stays idle, so that it notices a new rule, but is backdated to be due when the reservation ends. A
         -- date before the last change would make it due at every sweep.
         local checked_at = expiry - IDLE_CHECK_MS
-        time = math.min(time, checked_at >= changed_at and idle_score(checked_at) or now + 60000)
+        time = math.min(time, checked_at >= rules_changed_at and idle_score(checked_at) or now + SOON_MS)
       elseif expiry == 0 or (expiry <= now and not is_blocked(base, id)) then
         time = math.min(time, now + RESERVATION_MS)
       end
@@ -165,7 +169,7 @@ local function open_gates(base, gates, ended, now)
     return time
   end
 
-  local idle = idle_score(math.max(now, changed_at))
+  local score_if_idle = idle_score(math.max(now, rules_changed_at))
   for _, gate in ipairs(gates) do
     local name = gate.name
     call('ZREM', gates_key, name) -- It is allowed at maxmemory, and so is every write after the first.
@@ -182,7 +186,7 @@ local function open_gates(base, gates, ended, now)
     call_in_chunks('ZREM', gate.holders, gate.stale)
     call_in_chunks('ZREM', gate.line, gate.finished)
     remove_waiting(base, name, unpack(gate.finished))
-    local time = open(gate) and 0 or next_check(gate, idle)
+    local time = open(gate) and 0 or next_check_score(gate, score_if_idle)
     if not (time and gate.has_waiting) then
       call('DEL', gate.share)
     end
@@ -192,5 +196,7 @@ local function open_gates(base, gates, ended, now)
     has_more = has_more or time == 0
   end
   flush_lanes(base)
-  return { released, due_at < math.huge and due_at - now or -1, has_more and 1 or 0, call('EXISTS', gates_key) }
+  local due_in_ms = due_at < math.huge and due_at - now or -1
+  local has_gates = call('EXISTS', gates_key)
+  return { released, due_in_ms, has_more and 1 or 0, has_gates }
 end

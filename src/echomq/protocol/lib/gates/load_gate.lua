@@ -20,6 +20,7 @@
 --@use is_blocked_score
 --@use read_key
 local RESERVATION_MS = 5000
+local MAX_HEAD_SEARCH = 100
 
 local function is_blocked(base, id)
   return is_blocked_score(read_key('ZSCORE', base .. 'schedule', id))
@@ -27,7 +28,7 @@ end
 
 local function find_head(base, line_key, keeps_dead)
   local finished = {}
-  for _, id in ipairs(read_key('ZRANGE', line_key, 0, 99)) do
+  for _, id in ipairs(read_key('ZRANGE', line_key, 0, MAX_HEAD_SEARCH - 1)) do
     local attempts, state = unpack(redis.pcall('HMGET', base .. 'job:' .. id, 'attempts', 'state'))
     if attempts and (keeps_dead or state ~= 'dead') then
       return id, finished
@@ -62,17 +63,18 @@ local function sum_reserved_costs(base, gate)
 end
 
 -- The reservation of an overtaken job lasts until its claim. Cheap jobs could otherwise starve one in a slow lane.
-local function keeps_reservation(base, id, now)
+local function is_overtaken_and_unclaimed(base, id, now)
   local job = read_fields(base .. 'job:' .. id, 'overtaken', 'attempts', 'wait', 'state', 'group')
-  local is_paused = job.group
+  local is_lane_paused = job.group
     and (
       read_key('SISMEMBER', base .. 'paused', job.group) == 1
       or tonumber(read_key('ZSCORE', base .. 'gpauses', job.group) or 0) > now
     )
-  return job.overtaken and job.state ~= 'dead' and read_wait(job) == 'unblocked' and not is_paused
+  return job.overtaken and job.state ~= 'dead' and read_wait(job) == 'unblocked' and not is_lane_paused
 end
 
 local function load_gate(base, name, now, rule)
+  -- The gates `mail:<key>` share the rule `mail:`. An operator's gate and its rule are both named after the task.
   rule = rule or read_key('HGET', base .. 'gate_rules', string.match(name, '^[^:]*:?'))
   local concurrency, rates, mode = split_rule(rule)
   local rate, quotas = string.match(rates or '', '^([^,]*)(.*)$')
@@ -85,7 +87,7 @@ local function load_gate(base, name, now, rule)
     concurrency = tonumber(concurrency or ''),
     throttle = load_throttle(base .. 'gate:bucket:' .. name, rate, nil, now, true),
     is_paused = mode == 'paused',
-    is_ordered = mode == 'block' or mode == 'skip',
+    is_ordered = mode == 'block' or mode == 'skip', -- A dead job either blocks the line or is skipped.
     running = 0,
     reserved = 0,
     expiries = {},
@@ -106,10 +108,11 @@ local function load_gate(base, name, now, rule)
   end
   for i, is_active in ipairs(#ids > 0 and read_key('ZMSCORE', base .. 'active', unpack(ids)) or {}) do
     local id, expiry = ids[i], tonumber(entries[2 * i])
+    -- A reservation outlasts its end while the job is blocked at its other gate, which is an operator's limit.
     if
       is_active
       or expiry > now
-      or (expiry > 0 and (is_blocked(base, id) or (gate.quotas and keeps_reservation(base, id, now))))
+      or (expiry > 0 and (is_blocked(base, id) or (gate.quotas and is_overtaken_and_unclaimed(base, id, now))))
     then
       local kind = expiry == 0 and 'running' or 'reserved'
       gate[kind], gate.expiries[id] = gate[kind] + 1, expiry
@@ -121,8 +124,9 @@ local function load_gate(base, name, now, rule)
 end
 
 -- Return a job that an ordered gate has to add to its line first, because it was blocked under another rule: any job
--- in the band of a lane, or else the next one without a lane.
-local function find_unlisted(gate)
+-- in the band of a lane, or else the next one without a lane. Jobs without a lane score from -100 to 100 by
+-- priority, and the bands of lanes are above that.
+local function find_missing_from_line(gate)
   if not (gate.is_ordered and gate.has_waiting) then
     return nil
   end

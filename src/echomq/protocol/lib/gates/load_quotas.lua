@@ -1,7 +1,7 @@
 -- Load the quotas in a gate's rule. For example, `,j500/60000` allows 500 jobs in any 60000 ms, and
 -- `,c9000/60000` a total cost of 9000.
 --
---   windows               the `count` and the `log` of each quota
+--   windows               each quota's allowed `count`, its `log`, and its `text` in the rule
 --   max_cost              the highest cost that can ever fit, or nil if no quota counts costs
 --   cost_per_job()        the cost at which jobs use up the fastest quota of each kind together, or 0
 --   ms_per_job()          the average time between starts that the fastest quota of jobs allows, or 0
@@ -38,11 +38,11 @@ local function quota_room_at(window, amount, now)
   return excess > 0 and now + window.log.period or time -- Several jobs may need more than one period.
 end
 
--- Return when the pace of a quota lets a job start, if the amount `ahead` is charged first. Unless that is now, also
--- return the end of the period over which the quota is being released.
+-- Return when the pace of a quota lets a job start, if the jobs before it are first charged the amount `ahead`.
+-- Unless that is now, also return the end of the period over which the quota is being released.
 --
--- Each entry begins a period, and the job waits until that period has released all that was charged in it. The job's
--- own cost only delays later jobs, so it may exceed the burst.
+-- Treat each entry as the start of a period. Wait until the even release has caught up with everything charged since
+-- that entry. The job's own cost only delays later jobs, so it may exceed the burst.
 local function quota_pace_at(window, ahead, now)
   local log, latest, period_end = window.log, now, nil
   local burst = window.count * (log.period > LONG_PERIOD_MS and LONG_BURST_PERCENT or SHORT_BURST_PERCENT) / 100
@@ -77,6 +77,7 @@ local function load_quotas(base, gate_name, rule, now)
     return by_name[name]
   end
 
+  -- `text` is the entry as it was stored, which saves formatting it again.
   local function add(log, ends_at, amount, text)
     local last, slice = log[#log], math.ceil(log.period / 60)
     if last and math.floor(ends_at / slice) <= math.floor(last.ends_at / slice) then

@@ -6,6 +6,7 @@
 --@use parse_counter
 --@use call_in_chunks
 local loaded_workflows, workflows_by_id = {}, {}
+-- `token` is the submission id, and `size` the number of nodes. The last five count the nodes with a job by state.
 local workflow_header = { 'state', 'token', 'size', 'depth', 'waiting', 'enqueued', 'completed', 'failed', 'cancelled' }
 
 local function load_workflow(base, id)
@@ -79,7 +80,7 @@ end
 
 local function save_workflow(workflow)
   local busy_key, depth = workflow.base .. 'workflows:busy', get_number(workflow, 'depth')
-  if workflow.is_freed then
+  if workflow.is_freed then -- The workflow was deleted, and the fields of all its nodes are gone.
     redis.call('ZREM', busy_key, workflow.id)
     redis.call('DEL', workflow.key)
     return

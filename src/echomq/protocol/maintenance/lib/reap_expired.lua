@@ -1,14 +1,14 @@
 -- reap_expired makes jobs with expired leases ready again, or dead-letters them if no attempts are left.
 --
 -- `only_group` restricts it to one lane. Returns the number of ids removed from `active`, and the recovered, dead and
--- ghost ids. Corrupt jobs go to `dead`.
+-- ghost ids. A *ghost* is an id without a row. Corrupt jobs go to `dead`.
 --
 -- With `crash_limit`, expiries are also counted in the field `crashes`, and a job that reaches the limit is dead.
 --
 -- A claim that is still marked as `prefetched` may never have started, and counts neither as an attempt nor as a crash.
 -- An attempt that `release` has marked as `cut_off` by its timeout counts as an attempt, but not as a crash.
 --
--- A job with outstanding undos is made ready to run them instead of dying. Then only the crash limit applies.
+-- A job with durable steps to undo is made ready for that instead of dying. Then only the crash limit applies.
 --@use begin_undo
 --@use final_error
 --@use read_fields
@@ -27,11 +27,13 @@
 --@use has_used_only_start
 --@use is_undoing
 --@use read_key
+-- `attempts` counts the claims, so it identifies the current one. `unspent` of them do not count against the limit.
 local function is_provisional_claim(row)
   return row.prefetched == row.attempts
 end
 
 local TIMED_OUT = 'JobTimeoutError: Job timed out, and was still running when its worker stopped'
+-- The keys are values of `cut_off`. A `culprit` is a job that has itself caused the crash.
 local INTERRUPTIONS =
   { shutdown = 'its worker was shut down', crash = 'its worker crashed', culprit = 'its worker crashed' }
 
@@ -49,7 +51,7 @@ local function plan_recovery(base, id, row, default_limit, crash_limit, now)
   job.cut_off, job.crash_report = read_cut_off(row)
   local exhausted, corruption = attempts_exhausted(job_key, row.attempts, row.unspent, row.max_attempts, default_limit)
   if is_provisional_claim(row) and not corruption then
-    exhausted, job.uncounted = false, parse_counter(row.unspent or '0') + 1
+    exhausted, job.unspent = false, parse_counter(row.unspent or '0') + 1
   elseif job.cut_off == 'timeout' then
     job.has_timed_out = true
   elseif crash_limit and not corruption then
@@ -59,8 +61,8 @@ local function plan_recovery(base, id, row, default_limit, crash_limit, now)
     exhausted = exhausted or job.at_crash_limit
   end
   job.lane = group and load_lane(base, group)
-  job.undoes = exhausted and row.undo and not is_undoing(row)
-  exhausted = exhausted and not job.undoes
+  job.begins_undo = exhausted and row.undo and not is_undoing(row)
+  exhausted = exhausted and not job.begins_undo
   if exhausted and not corruption then
     job.notify_parent, corruption = plan_child_failure(base, id, row, now)
   end
@@ -69,7 +71,7 @@ local function plan_recovery(base, id, row, default_limit, crash_limit, now)
   return job
 end
 
-local function describe(job)
+local function describe_failure(job)
   if job.has_timed_out then
     return final_error(job.row, TIMED_OUT)
   elseif has_used_only_start(job.row) then
@@ -91,7 +93,7 @@ local function reap_expired(base, active_key, max_count, default_limit, only_gro
   local now, row_prefix, dead_key = now_ms(), base .. 'job:', base .. 'dead'
   local expired = read_key('ZRANGE', active_key, '-inf', now, 'BYSCORE', 'LIMIT', 0, max_count)
   local to_remove, jobs, recovered, dead, ghosts = {}, {}, {}, {}, {}
-  local to_flat = false
+  local has_job_without_lane = false
   for i = 1, #expired do
     local id = expired[i]
     local row, corrupt = read_fields(
@@ -125,18 +127,18 @@ local function reap_expired(base, active_key, max_count, default_limit, only_gro
           dead[#dead + 1] = id
         else
           recovered[#recovered + 1] = id
-          to_flat = to_flat or not job.group
+          has_job_without_lane = has_job_without_lane or not job.group
         end
       end
     end
   end
-  if to_flat then
-    read_key('ZCARD', base .. 'pending')
+  if has_job_without_lane then
+    read_key('ZCARD', base .. 'pending') -- type check
     load_wake_length(base)
   end
   if #dead > 0 then
     --@use load_counter
-    read_key('ZCARD', dead_key)
+    read_key('ZCARD', dead_key) -- type check
     load_counter(base .. 'metrics:failed', 'count')
   end
   load_concurrency(base, active_key)
@@ -159,14 +161,14 @@ local function reap_expired(base, active_key, max_count, default_limit, only_gro
         base,
         job.id,
         now,
-        { last_error = describe(job), is_counted = true, notify_parent = job.notify_parent }
+        { last_error = describe_failure(job), is_counted = true, notify_parent = job.notify_parent }
       )
-    elseif job.undoes then
-      begin_undo(base, job.id, job.attempts, job.group, job.lane, describe(job), now)
+    elseif job.begins_undo then
+      begin_undo(base, job.id, job.attempts, job.group, job.lane, describe_failure(job), now)
     else
       make_ready(base, job.id, job.key, job.group, job.lane)
-      if job.uncounted then
-        redis.call('HSET', job.key, 'unspent', job.uncounted)
+      if job.unspent then
+        redis.call('HSET', job.key, 'unspent', job.unspent)
       elseif job.has_timed_out then
         redis.call('HSET', job.key, 'last_error', TIMED_OUT)
       elseif job.crashes then

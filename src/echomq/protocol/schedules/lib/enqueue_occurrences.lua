@@ -50,8 +50,8 @@ local function enqueue_occurrences(base, name, record, lane, jobs, now)
     if state == 'scheduled' then
       set_wait(job.key, '0', 'hooks')
     end
-    if record.did then
-      acquire_key(base, record.did, record.rule, record.period, job.id, now, now)
+    if record.unique_key then
+      acquire_key(base, record.unique_key, record.rule, record.period, job.id, now, now)
     end
   end
   local last = jobs[#jobs]

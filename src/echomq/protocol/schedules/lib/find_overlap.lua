@@ -1,4 +1,4 @@
--- Return the id of the job that holds a schedule's unique key (`record.did`), if any. The schedule then skips its run.
+-- Return the id of the job that holds a schedule's unique key, if any. The schedule then skips its run.
 --
 -- A debounced enqueue would wait for a running job, but a schedule's job cannot, so any unfinished holder counts then.
 -- This also checks the keys that acquire_key and hasten_holder write.
@@ -9,5 +9,5 @@ local function find_overlap(base, record)
   read_key('ZCARD', base .. 'unique') -- type check
   read_key('ZCARD', base .. 'schedule') -- type check
   load_wake_length(base) -- type check
-  return (find_holder(base, record.did, record.rule == 'debounce' and 'finished' or record.rule))
+  return (find_holder(base, record.unique_key, record.rule == 'debounce' and 'finished' or record.rule))
 end

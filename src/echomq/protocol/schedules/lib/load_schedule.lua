@@ -1,8 +1,8 @@
 -- load_schedule reads and validates a schedule record. Returns nil if missing, or nil and an error message if corrupt.
 --
 -- The result has the stored fields (see docs/protocol/schedules.md), the `key`, and the parsed numbers every, phase,
--- cap, grace, max, fires and dropped. For unique jobs, it also has their key `did`, its `rule` and its `period`. It
--- runs in loops, so it avoids creating closures.
+-- cap, grace, max_catch_up, fires and dropped. For unique jobs, it also has their `unique_key`, its `rule` and its
+-- `period`. It runs in loops, so it avoids creating closures.
 --@use parse_counter
 --@use bad_counter_message
 --@use schedule_fields
@@ -40,7 +40,7 @@ local function load_schedule(record_key)
   record.phase = parse_field(record, 'phase_ms', 0, 99999999999999, record.every_ms)
   record.cap = parse_field(record, 'max_attempts', 1, 999999999999999)
   record.grace = parse_field(record, 'grace_ms', 0, 1e12, true)
-  record.max = parse_field(record, 'most', 1, 1000, true)
+  record.max_catch_up = parse_field(record, 'most', 1, 1000, true)
   local missed, overlap = record.missed, record.overlap
   if (missed ~= 'skip' and missed ~= 'once' and missed ~= 'all') or (overlap ~= 'allow' and overlap ~= 'skip') then
     record.corruption = record.corruption or 'ERR the record ' .. record_key .. ' has an invalid policy'
@@ -48,8 +48,8 @@ local function load_schedule(record_key)
     record.corruption = record.corruption or 'ERR the record ' .. record_key .. ' has no template or no trigger'
   end
   if record.unique then
-    record.did, record.rule, record.period = parse_unique(record.unique)
-    if not record.did then
+    record.unique_key, record.rule, record.period = parse_unique(record.unique)
+    if not record.unique_key then
       record.corruption = record.corruption or 'ERR the record ' .. record_key .. ' has an invalid unique key'
     end
   end

@@ -2,8 +2,9 @@
 -- follows: it tells the node's dependents, enqueues those that are ready, and in the end finishes the workflow.
 --
 -- For node 3, the workflow's hash has its definition in `d3`, job in `p3`, dependencies in `a3`, dependents in `e3`,
--- state in `s3` and result in `r3`. `reason` is set by a cancellation, and `awaits_stop` if that waits for running
--- jobs. A *replay* evaluates the graph again after a retry. See docs/protocol/workflows.md.
+-- state in `s3` and result in `r3`. `j<job id>` has the index of a job's node. `reason` is set by a cancellation, and
+-- `awaits_stop` if that waits for running jobs. A *replay* evaluates the graph again after a retry.
+-- See docs/protocol/workflows.md.
 --@use load_workflow
 --@use set_workflow_state
 --@use open_workflow
@@ -84,8 +85,9 @@ local function has_cancelled_cause(workflow, node)
   return node.cause ~= '-1' and load_node(workflow, node.cause).state == 'cancelled'
 end
 
--- Remove and return what another client's pump has stored for a job under the workflow's row.
-local function take_foreign_outcome(workflow, suffix, id)
+-- A running workflow also has a job row. Other implementations take that for a flow parent, and store the outcomes of
+-- jobs in its subkeys. Remove and return such an outcome.
+local function take_outcome_from_row(workflow, suffix, id)
   local key = workflow.base .. 'job:' .. workflow.id .. suffix
   local value = try_read('HGET', key, id)
   if value then
@@ -116,11 +118,12 @@ local function record_outcome(workflow, id, is_success, value, is_job_cancelled)
     set_field(workflow, 'r' .. index, value) -- For check_node.
     return
   end
-  local result = not is_success and take_foreign_outcome(workflow, ':processed', id)
+  local result = not is_success and take_outcome_from_row(workflow, ':processed', id)
   if result then
     is_success, value = true, result
   end
   if not is_success and node.target ~= queue_name(workflow.base) then
+    -- The sweep keeps the workflow for as long as the queues in `failed_in` keep their dead jobs.
     local queues = get_field(workflow, 'failed_in') or ' '
     if not string.find(queues, ' ' .. node.target .. ' ', 1, true) then
       set_field(workflow, 'failed_in', queues .. node.target .. ' ')
@@ -162,6 +165,7 @@ local function inline_result(workflow, spec, index)
   end
   local source = load_node(workflow, index)
   local result = source.state == 'completed' and get_field(workflow, 'r' .. index)
+  -- A job without a result reports its own id. A result that starts with 0xC1 is binary, and cannot go into JSON.
   if not result or result == source.job or #result > 4096 or string.byte(result) == 0xC1 then
     return spec
   end
@@ -196,7 +200,8 @@ local function trigger_node(workflow, node, now, last)
   return 0
 end
 
--- Tell one dependent that the node `index` has finished. The roots are the dependents of -1.
+-- Tell one dependent that the node `index` has finished. The roots are the dependents of -1. Each index in
+-- the list of dependents has six digits.
 local function notify_dependent(workflow, index, offset, now)
   local dependents = get_field(workflow, 'e' .. index) or ''
   if 6 * (offset + 1) < #dependents then
@@ -238,8 +243,8 @@ local function replay_node(workflow, node, is_retry, now)
 end
 
 local function check_node(workflow, node, now)
-  local reason = take_foreign_outcome(workflow, ':unsuccessful', node.job)
-  local result = take_foreign_outcome(workflow, ':processed', node.job)
+  local reason = take_outcome_from_row(workflow, ':unsuccessful', node.job)
+  local result = take_outcome_from_row(workflow, ':processed', node.job)
   if result or reason then
     record_outcome(workflow, node.job, result and true or false, result or reason)
   elseif node.state == 'enqueued' then
@@ -252,6 +257,13 @@ local function check_node(workflow, node, now)
   end
 end
 
+-- Visit one node in a pass over all of them. The kinds of pass are:
+--
+--   retry    a replay that runs failed and cancelled nodes again
+--   resume   a replay in which those nodes keep their outcome
+--   check    look for jobs that have ended or disappeared without a report
+--   cancel   cancel the unfinished nodes
+--   free     delete the nodes of a deleted workflow
 local function visit_node(workflow, kind, node, now)
   if kind == 'retry' or kind == 'resume' then
     return replay_node(workflow, node, kind == 'retry', now)
@@ -292,6 +304,7 @@ local function visit_node(workflow, kind, node, now)
   return 0
 end
 
+-- The last node decides the outcome, so a failure that a later node has handled does not fail the workflow.
 local function finish_workflow(workflow, now)
   local last = load_node(workflow, tostring(get_number(workflow, 'size') - 1))
   local state = get_field(workflow, 'reason') and 'cancelled'
@@ -313,7 +326,7 @@ local function finish_workflow(workflow, now)
     --@use read_wait
     --@use wake_job
     local _, awaited = read_wait(read_fields(base .. 'job:' .. parent, 'attempts', 'wait'))
-    if string.find(awaited, '\n#' .. id, 1, true) then
+    if string.find(awaited, '\n#' .. id, 1, true) then -- A wait has a line `#<id>` for each workflow.
       wake_job(base, parent)
     end
   end
@@ -341,7 +354,7 @@ local function advance_workflow(workflow, budget, now)
   if workflow.fields.state == 'running' and not has_work(workflow) and get_number(workflow, 'enqueued') <= 0 then
     if not get_field(workflow, 'stale') or get_field(workflow, 'reason') then
       finish_workflow(workflow, now)
-    elseif get_field(workflow, 'stale') ~= '0' then
+    elseif get_field(workflow, 'stale') ~= '0' then -- A replay was requested, and is not postponed.
       set_field(workflow, 'stale', false)
       set_field(workflow, 'failed_step', false)
       start_pass(workflow, 'resume')

@@ -18,6 +18,9 @@
 --@use read_key
 local has_scheduled = false
 
+-- The stored policy by which a failed child does not fail its parent. The triggers of the nodes decide that instead.
+local IGNORE_FAILURE = 'id'
+
 -- Two producers have minted the same id. The workflow takes this failure as a request to try again later.
 local WAITS_FOR_ID = 'waiting for another job that has the id of this node'
 
@@ -54,7 +57,7 @@ local function read_node_row(job_key, workflow_id)
   return row
 end
 
-local function create_node_job(base, job_key, fields, source, workflow_id, id, payload, lane, settings, now)
+local function create_node_job(base, job_key, leftover_fields, source, workflow_id, id, payload, lane, settings, now)
   local options, delay = { priority = 0 }, 0
   if settings ~= '\0\0' .. '0' then -- Skip parsing the defaults.
     local max_attempts, text, delay_ms = string.match(settings, '^(%Z*)%z(%Z*)%z(%Z*)$')
@@ -67,7 +70,7 @@ local function create_node_job(base, job_key, fields, source, workflow_id, id, p
     has_scheduled = true
     create_job(
       job_key,
-      fields,
+      leftover_fields,
       'scheduled',
       payload,
       group,
@@ -77,14 +80,14 @@ local function create_node_job(base, job_key, fields, source, workflow_id, id, p
       'parent_queue',
       source,
       'parent_policy',
-      'id'
+      IGNORE_FAILURE
     )
   else
     add_to_ready(base, id, lane, options.priority)
     -- The id was minted at submission, so it does not show since when the job has been ready.
     create_job(
       job_key,
-      fields,
+      leftover_fields,
       'pending',
       payload,
       group,
@@ -94,13 +97,15 @@ local function create_node_job(base, job_key, fields, source, workflow_id, id, p
       'parent_queue',
       source,
       'parent_policy',
-      'id',
+      IGNORE_FAILURE,
       'ready_at',
       now
     )
   end
 end
 
+-- Create a node's job, or retry it if it is dead. Returns an error message if the node has to fail. `spec` is the lane,
+-- attempt limit, options, delay and payload, joined by NUL, or 'erased'.
 local function enqueue_job(base, source, workflow_id, id, spec, now)
   local lane_name, settings, payload_at = string.match(spec, '^(%Z*)%z(%Z*%z%Z*%z%Z*)%z()')
   if not lane_name and spec ~= 'erased' then
@@ -134,7 +139,7 @@ local function enqueue_job(base, source, workflow_id, id, spec, now)
   end
   if row then
     redis.call('ZREM', base .. 'dead', id)
-    revive(base, id, job_key, row.attempts, group, lane, '1')
+    revive(base, id, job_key, row.attempts, group, lane, '1') -- The job gets all its attempts back.
     return nil
   elseif spec == 'erased' then
     return 'the job was erased'
@@ -189,7 +194,7 @@ local function apply_instruction(base, source, kind, workflow_id, id, rest, now)
     problem = check_job(base, workflow_id, id)
   end
   if problem then
-    redis.call('RPUSH', base .. 'flow:outbox', failure_entry(source, workflow_id, id, 'id', problem))
+    redis.call('RPUSH', base .. 'flow:outbox', failure_entry(source, workflow_id, id, IGNORE_FAILURE, problem))
   end
 end
 
