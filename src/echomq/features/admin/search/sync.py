@@ -51,7 +51,7 @@ class _Source(NamedTuple):
 
     name: ScanSource | None  # None is the history.
     state: StoredState | None  # The state of all its jobs, or None to take that from each job.
-    size: str  # The field of `JobEstimate` that has its number of jobs.
+    size_field: str  # The field of `JobEstimate` that has its number of jobs.
     is_newest_first: bool = True
 
 
@@ -63,22 +63,25 @@ _SOURCES: Final[Sequence[tuple[tuple[JobState, ...], _Source]]] = (
     ((JobState.ACTIVE,), _Source(ScanSource.ACTIVE, StoredState.ACTIVE, "active", is_newest_first=False)),
     ((JobState.DEAD,), _Source(ScanSource.DEAD, StoredState.DEAD, "dead")),
     ((JobState.CANCELLED,), _Source(ScanSource.CANCELLED, None, "cancelled")),
-    ((JobState.CANCELLED,), _Source(ScanSource.TOMBSTONES, None, "tombstones")),
+    ((JobState.CANCELLED,), _Source(ScanSource.TOMBSTONES, None, "tombstones")),  # Their rows are deleted.
     ((JobState.COMPLETED,), _Source(None, None, "history")),
 )
 
 
 def _select_sources(job_filter: JobFilter) -> Iterator[_Source]:
     if job_filter.tags:
+        # The index of the first tag has jobs of every state. The matcher checks the other tags.
         yield _Source(ScanSource.TAG, None, "")
         return
     for states, source in _SOURCES:
         if wanted := [state for state in states if state in (job_filter.states or states)]:
-            yield source._replace(name=ScanSource(wanted[0])) if len(wanted) == 1 < len(states) else source
+            # Several states share the schedule. If only one is wanted, the server can skip the others.
+            is_one_of_several = len(wanted) == 1 and len(states) > 1
+            yield source._replace(name=ScanSource(wanted[0])) if is_one_of_several else source
 
 
 class SyncJobScanner:
-    """One scan of queues, given their keys by name. `Inspector.scan` documents it."""
+    """One scan of queues, given the keys of their shards by queue name. `Inspector.scan` documents it."""
 
     def __init__(
         self,
@@ -89,8 +92,8 @@ class SyncJobScanner:
         newest_first: bool | None,
     ) -> None:
         self._runner = runner
-        self._keys = keys
-        self._all_keys = [*chain.from_iterable(keys.values())]
+        self._shards = keys
+        self._all_shards = [*chain.from_iterable(keys.values())]
         self._matcher = matcher
         self._filter = wanted = matcher.filter
         self._lane = str(wanted.lane or "")
@@ -103,40 +106,42 @@ class SyncJobScanner:
     def scan(self, cursor: ScanCursor, limit: float) -> Iterator[JobScan]:
         """Yield a result after each round trip, until the end or until `limit` jobs have matched."""
         if cursor == ScanCursor() and any(source.name is ScanSource.PENDING for source in self._sources):
-            SyncLaneIndexer(self._runner, self._all_keys).advance()
+            # Pending jobs are found through the registry of lanes, which clients of the base protocol do not update.
+            SyncLaneIndexer(self._runner, self._all_shards).advance()
         steps = self._plan(cursor.source, cursor.queue)
         if not steps:
             yield JobScan((), cursor.scanned, cursor.scanned, None)
             return
         is_resumed = next(iter(steps)) == (cursor.source, cursor.queue)
-        positions, scanned, scanned_before = cursor.positions if is_resumed else None, cursor.scanned, cursor.scanned
+        positions = cursor.positions if is_resumed else None
+        scanned = scanned_before_step = cursor.scanned
         while steps and limit > 0:
             index, queue = next(iter(steps))
-            merged = MergedScan(self._keys[queue], positions)
+            merged = MergedScan(self._shards[queue], positions)
             jobs, examined = merged.merge(self._read(self._sources[index], merged.remaining, limit), limit)
             positions = merged.positions
             scanned, limit = scanned + examined, limit - len(jobs)
             if not positions:
                 del steps[index, queue]
-                scanned_before = scanned
+                scanned_before_step = scanned
                 if all(other != index for other, _ in steps):  # Jobs may have reached a state that was empty.
                     steps = self._plan(index + 1, "")
             if steps:
-                total = max(scanned_before + sum(steps.values()), scanned + 1)
+                total = max(scanned_before_step + sum(steps.values()), scanned + 1)
                 yield JobScan(tuple(jobs), scanned, total, str(ScanCursor(*next(iter(steps)), scanned, positions)))
             else:
                 yield JobScan(tuple(jobs), scanned, scanned, None)
 
     def _plan(self, first_source: int, first_queue: str) -> dict[tuple[int, str], int]:
         """Return the remaining pairs of a source and a queue that have jobs, in order, with their sizes."""
-        steps = [(index, queue) for index in range(first_source, len(self._sources)) for queue in sorted(self._keys)]
+        steps = [(index, queue) for index in range(first_source, len(self._sources)) for queue in sorted(self._shards)]
         steps = [step for step in steps if step >= (first_source, first_queue)]
         if not steps or self._filter.tags:
             return dict.fromkeys(steps, 0)
-        estimates = run_or_raise(self._runner, [estimate_jobs(keys, lane=self._lane) for keys in self._all_keys])
-        by_keys = dict(zip(self._all_keys, estimates, strict=True))
+        calls = [estimate_jobs(keys, lane=self._lane) for keys in self._all_shards]
+        by_keys = dict(zip(self._all_shards, run_or_raise(self._runner, calls), strict=True))
         sizes = {
-            (index, queue): sum(getattr(by_keys[keys], self._sources[index].size) for keys in self._keys[queue])
+            (index, queue): sum(getattr(by_keys[keys], self._sources[index].size_field) for keys in self._shards[queue])
             for index, queue in steps
         }
         return {step: size for step, size in sizes.items() if size}
@@ -146,7 +151,7 @@ class SyncJobScanner:
     ) -> dict[QueueKeys, CandidateBatch]:
         """Read the batch that follows each position."""
         size = max(MAX_BATCH_SIZE // max(len(positions), 1), _MIN_JOBS_PER_CALL)
-        if self._selects_all:
+        if self._selects_all:  # Every job that is read matches, so `limit` jobs are enough.
             size = int(min(size, max(limit, _MIN_JOBS_PER_CALL)))
         if source.name is None:
             reads = [read_history(keys, limit=size, before=_before(at)) for keys, at in positions.items()]
@@ -181,7 +186,7 @@ class SyncJobScanner:
             return self._select(record_from_completion(keys.queue, job_id, completion), None)
 
         candidates, examined = [], 0
-        key: SortKey = (b"", -math.inf, b"")
+        key: SortKey = (b"", -math.inf, b"")  # Lane, score and id. The history is ordered by time alone.
         for batch in page.batches:
             for job_id, completion in _completions_after(batch, after):
                 examined, key = examined + 1, (b"", -completion.last.finished_s, b"")
