@@ -64,7 +64,7 @@ end
 local lane = load_destination(base_key, group)
 local held = held_ms and held_ms ~= '' and parse_int('held_ms', held_ms, 0)
 local throttle = held and load_queue_throttle(base_key, read_key('HGET', base_key .. 'meta', 'rate'))
-load_concurrency(base_key, active_key)
+load_concurrency(base_key, active_key) -- Lets flush_lanes wake a worker for the freed slot.
 if not read_key('ZSCORE', active_key, id) then
   return { 'stale' }
 end
@@ -78,7 +78,8 @@ if cut_off and cut_off ~= '' then
   local is_cancelled = job.cancel and not is_undoing(job) -- A cancellation does not stop undos.
   if cut_off == 'culprit' or (not is_cancelled and (cut_off == 'timeout' or has_used_only_start(job))) then
     local suffix = crash_report and crash_report ~= '' and ' ' .. crash_report or ''
-    redis.call('HDEL', job_key, 'prefetched') -- This comes first, because it is allowed at maxmemory.
+    -- `reap` does not count the attempt of a prefetched job. The deletion comes first, as it is allowed at maxmemory.
+    redis.call('HDEL', job_key, 'prefetched')
     redis.call('HSET', job_key, 'cut_off', job.attempts .. ' ' .. cut_off .. suffix)
     redis.call('ZADD', active_key, now_ms(), id)
     return { 'abandoned' }
@@ -87,13 +88,9 @@ end
 
 end_lease(active_key, base_key, id, group, lane)
 redis.call('HSET', job_key, 'unspent', uncounted + 1)
-if unstarted == '1' then
-  redis.call(
-    'HSET',
-    job_key,
-    'unstarted_claims',
-    string.format('%.0f', (parse_counter(job.unstarted_claims or '0') or 0) + 1)
-  )
+if unstarted == '1' then -- The attempt numbers that users see leave out these claims.
+  local unstarted_claims = (parse_counter(job.unstarted_claims or '0') or 0) + 1
+  redis.call('HSET', job_key, 'unstarted_claims', string.format('%.0f', unstarted_claims))
 end
 if crashed == '1' then
   --@use record_lost_attempt

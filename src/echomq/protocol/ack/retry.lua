@@ -16,7 +16,7 @@
 --   [cancelled]   1 if the job ends because it was [cancelled](jobs.md#cancelled-jobs)
 -- Reply:
 --   `"scheduled"`: the job will be retried
---   `"dead"`: the job was dead-lettered
+--   `"dead"`: the job was dead-lettered, or has got new attempts because of `resume`
 --   `"undoing"`: the job is ready instead, to run its [outstanding undos](steps.md#undos)
 --   `EMQSTALE job gone`: the job does not exist
 --   `EMQSTALE`: the caller does not hold the job
@@ -63,12 +63,13 @@ local delay = parse_int('delay_ms', delay_ms, 0)
 local attempt_limit = parse_int('max_attempts', max_attempts, 0)
 local now = now_ms()
 
-local is_dead, corruption = attempt_limit == 0, nil
+local is_final, corruption = attempt_limit == 0, nil
 -- Only the crash limit ends an undo that crashes.
-if not is_dead and not (is_undoing(job) and crashed == '1') then
-  is_dead, corruption = attempts_exhausted(job_key, job.attempts, job.unspent, job.max_attempts, attempt_limit)
+if not is_final and not (is_undoing(job) and crashed == '1') then
+  is_final, corruption = attempts_exhausted(job_key, job.attempts, job.unspent, job.max_attempts, attempt_limit)
 end
-if is_dead then
+-- A script cannot roll back, so check the keys that it is going to write. These reads raise if one is corrupt.
+if is_final then
   --@use load_counter
   read_key('ZCARD', dead_key)
   load_counter(base .. 'metrics:failed', 'count')
@@ -85,18 +86,18 @@ if job.group then
   --@use load_lane
   lane = load_lane(base, job.group)
 end
-local resumes = is_dead
+local resumes = is_final
   and job.resume
   and job.stage ~= 'compensated'
   and not is_undo_incomplete(job)
   and cancelled == '1'
-local undoes = is_dead and job.undo and not is_undoing(job) and not resumes
+local undoes = is_final and job.undo and not is_undoing(job) and not resumes
 if resumes or undoes then
   --@use load_destination
   load_destination(base, job.group)
 end
 local notify_parent
-if is_dead and job.parent and not corruption then
+if is_final and job.parent and not corruption then
   --@use plan_child_failure
   notify_parent, corruption = plan_child_failure(base, id, job, now)
 end
@@ -111,14 +112,15 @@ if not end_lease(active_key, base, id, job.group, lane) then
 end
 if resumes then
   --@use revive
-  revive(base, id, job_key, job.attempts, job.group, lane, '1')
+  local reset_attempts = '1'
+  revive(base, id, job_key, job.attempts, job.group, lane, reset_attempts)
 elseif undoes then
   --@use begin_undo
   begin_undo(base, id, job.attempts, job.group, lane, reason, now)
   if cancelled == '1' then
     redis.call('HSET', job_key, 'ending_cancelled', 1)
   end
-elseif is_dead then
+elseif is_final then
   --@use dead_letter
   --@use final_error
   local is_cancelled = cancelled == '1' and not job.undo -- With undos left, it has failed.
@@ -135,17 +137,12 @@ elseif is_dead then
 else
   --@use defer_job
   if crashed == '1' then
+    -- The worker knows that this job caused the crash, so the job need not run alone to find that out.
     local crashes, known_crashes = unpack(redis.call('HMGET', job_key, 'crashes', 'known_crashes'))
-    redis.call(
-      'HSET',
-      job_key,
-      'crashes',
-      (parse_counter(crashes or '0') or 0) + 1,
-      'known_crashes',
-      (parse_counter(known_crashes or '0') or 0) + 1
-    )
+    crashes, known_crashes = parse_counter(crashes or '0') or 0, parse_counter(known_crashes or '0') or 0
+    redis.call('HSET', job_key, 'crashes', crashes + 1, 'known_crashes', known_crashes + 1)
   end
   defer_job(base, id, now + delay, job.attempts, 'retry', nil, delay, 'last_error', reason)
 end
 flush_lanes(base)
-return (undoes and 'undoing') or (is_dead and 'dead') or 'scheduled'
+return (undoes and 'undoing') or (is_final and 'dead') or 'scheduled'

@@ -58,7 +58,7 @@ local fields = {
 }
 
 return map_rows('get_attempt_info', base_key, more_args_at, fields, function(job)
-  local deferrals = unknown_deferrals(job)
+  local deferrals, no_expiry = unknown_deferrals(job), not can_expire(job) and '1'
   local entry = {
     count(job.unspent),
     job.checkpoint,
@@ -68,11 +68,19 @@ return map_rows('get_attempt_info', base_key, more_args_at, fields, function(job
     count(job.unstarted_claims),
     count(job.crashes),
     job.failures,
+    -- The rest are false if unset, and are then dropped from the end.
+    job.max_attempts and count(job.max_attempts),
+    job.unbatched,
+    job.steps,
+    job.output,
+    job.ending,
+    job.known_crashes and count(job.known_crashes),
+    job.rate_limits and count(job.rate_limits),
+    job.lost,
+    job.ending_cancelled,
+    job.last_error,
+    no_expiry,
   }
-  entry[9], entry[10], entry[11] = job.max_attempts and count(job.max_attempts), job.unbatched, job.steps
-  entry[12], entry[13], entry[14] = job.output, job.ending, job.known_crashes and count(job.known_crashes)
-  entry[15], entry[16] = job.rate_limits and count(job.rate_limits), job.lost
-  entry[17], entry[18], entry[19] = job.ending_cancelled, job.last_error, not can_expire(job) and '1'
   while #entry > 8 and not entry[#entry] do
     entry[#entry] = nil
   end

@@ -99,7 +99,7 @@ local function read_queue()
   local is_plain, lane_limits = optional_keys == (has_meta and 1 or 0), nil
   if not is_plain then
     --@use load_lane_limits
-    read_key('LLEN', wake_key)
+    read_key('LLEN', wake_key) -- type check
     lane_limits = load_lane_limits(base, now)
   end
   return {
@@ -146,7 +146,7 @@ end
 -- Return what plan_parking needs if the caller is going to park, or nil if it gets `size` jobs or can fetch again.
 local function read_timers_if_idle(request, queue, plan)
   if #plan.jobs == request.size or has_more(queue, plan) then
-    read_key('ZCARD', active_key)
+    read_key('ZCARD', active_key) -- type check
     return nil
   end
   return read_timers(base, request, queue, #plan.jobs > 0)
@@ -216,7 +216,8 @@ local plan = choose_jobs(request, queue)
 local timers = read_timers_if_idle(request, queue, plan)
 write_claim(request, queue, plan)
 if request.size == 0 then -- The caller has only sent reports.
-  return { 'full', 0, 0, 0, {}, {} }
+  local more, due, wait_ms = 0, 0, 0
+  return { 'full', more, due, wait_ms, {}, plan.jobs }
 end
 local more, due, wait_ms = wake_workers(request, queue, plan, timers)
 

@@ -12,9 +12,17 @@
 -- time, and never touches a job that waits for a date. See also `rewind_schedule`.
 --@use parse_limit
 
--- Later sets depend on the buckets and pauses, which `expiries` lists.
+-- These sorted sets are scored by time. `expiries` is first, because later sets depend on its buckets and pauses.
+--   expiries    keys by when to delete them, including the token buckets of rate limits, and timed pauses
+--   throttled   lanes by when their limits let them start a job
+--   gates       the limits of tasks, by their next check
+--   unique      unique keys by their next check
+--   schedule    delayed jobs by due time
 local SETS = { 'expiries', 'throttled', 'gates', 'unique', 'schedule' }
 local TOLERANCE_MS = 10000
+local EXPIRY_MARGIN_MS = 1000 -- How long a key is kept after its bucket is full or its pause has ended.
+local GATE_CHECK_MS = 65000 -- open_gates plans a check up to a minute ahead, plus the length of a reservation.
+local JOURNAL_COST = 10 -- Reading a job's whole row counts as this many entries.
 
 local call, base, budget, set_keys = redis.call, base_key, parse_limit('limit', limit, 100), {}
 for i, name in ipairs(SETS) do
@@ -42,6 +50,7 @@ local function rewound(period, due)
   return period and due - now > period + TOLERANCE_MS and now + period or nil
 end
 
+-- A bucket is `<rate> <remainder> <time when full>` (see load_throttle). A corrected bucket is empty as of now.
 local function rewind_bucket(bucket_key, text)
   local rate, count, period, burst, full_at = string.match(text, '^(([1-9]%d*) (%d+) (%d+)) %d+ (%d+)$')
   local fill_ms = rate and math.ceil(burst * period / count)
@@ -66,6 +75,7 @@ local function rewind_pause(pause_key, text, group)
   return time
 end
 
+-- The row's `step:<name>` fields repeat the due times of durable steps, such as sleeps. `times` maps old to new.
 local function rewind_journal(job_key, times)
   local fields = call('HGETALL', job_key)
   for i = 1, #fields, 2 do
@@ -84,7 +94,7 @@ rewind.expiries = function(name)
   local is_bucket = string.find(name, '^bucket') or string.find(name, '^gate:bucket:')
   local text = (group or is_bucket) and try_read('GET', base .. name)
   local time = text and (group and rewind_pause or rewind_bucket)(base .. name, text, group)
-  return time and time + 1000
+  return time and time + EXPIRY_MARGIN_MS
 end
 
 local lane_limits = load_lane_limits(base, now)
@@ -93,13 +103,16 @@ rewind.throttled = function(group, score)
   return rewound(throttle and throttle.opens_at() - now or 0, score)
 end
 
--- A gate corrects its quotas and reservations when it is checked. An idle one's score can be ahead for a good reason.
+-- A gate corrects its quotas and reservations when it is checked, so it is only made due. The score of an idle gate
+-- can be ahead for a good reason, so the reply does not count gates.
 rewind.gates = function(_, score)
-  return rewound(0, score >= idle_score(0) and score - idle_score(0) or score - 65000)
+  local is_idle = score >= idle_score(0)
+  local checked_at = score - (is_idle and idle_score(0) or GATE_CHECK_MS)
+  return rewound(0, checked_at)
 end
 
-rewind.unique = function(did)
-  local period_key = base .. 'de:' .. did .. ':period'
+rewind.unique = function(dedup_id)
+  local period_key = base .. 'de:' .. dedup_id .. ':period'
   local id, period, due = string.match(try_read('GET', period_key) or '', '^(%S+) (%d+) (%d+)$')
   local time = rewound(period, due)
   if time then
@@ -111,7 +124,7 @@ end
 rewind.schedule = function(id, score)
   local job_key, times = base .. 'job:' .. id, {}
   local job = read_fields(job_key, 'attempts', 'wait', 'delays', 'steps')
-  if read_wait(job) == 'hooks' then
+  if read_wait(job) == 'hooks' then -- It is held for a fixed time, while a worker runs its enqueue hooks.
     return rewound(hold_until(now) - now, score)
   end
   local delays = string.gsub(job.delays or '', '(%d+) (%d+)', function(duration, due)
@@ -122,7 +135,7 @@ rewind.schedule = function(id, score)
     call('HSET', job_key, 'delays', delays)
     if job.steps then
       rewind_journal(job_key, times)
-      budget = budget - 10
+      budget = budget - JOURNAL_COST
     end
   end
   return times[score]
@@ -134,8 +147,10 @@ end
 read_key('HLEN', base .. 'meta') -- type check
 local rules = cursor == '' and read_key('HGETALL', base .. 'gate_rules') or {}
 
-call('DEL', base .. 'clock:none') -- It is allowed at maxmemory, and so is every write after the first.
-for i = 1, #rules, 2 do -- A limit would outlast its removal from the code. See declare_rule.
+-- This key never exists. A deletion is allowed at maxmemory, and so is every write after the first.
+call('DEL', base .. 'clock:none')
+-- With a declaration in the future, a task's limit would outlast its removal from the code. See declare_rule.
+for i = 1, #rules, 2 do
   local rule, declared_at = string.match(rules[i + 1], '^(.*|.*|.*|)(%d+)$')
   if rule and rewound(0, declared_at) then
     call('HSET', base .. 'gate_rules', rules[i], rule .. format_int(now))
@@ -147,14 +162,12 @@ local count = 0
 for index = tonumber(first_set or '1'), #SETS do
   local name, set_key = SETS[index], set_keys[index]
   local finite = call('ZCOUNT', set_key, '-inf', '(inf')
-  local from = finite > 0
-      and (after_score and count_before(set_key, after_score, after_member, true) or call(
-        'ZCOUNT',
-        set_key,
-        '-inf',
-        now + TOLERANCE_MS
-      ))
-    or 0
+  local from = 0
+  if finite > 0 and after_score then
+    from = count_before(set_key, after_score, after_member, true)
+  elseif finite > 0 then
+    from = call('ZCOUNT', set_key, '-inf', now + TOLERANCE_MS)
+  end
   local found = from < finite and call('ZRANGE', set_key, from, math.min(from + budget, finite) - 1, 'WITHSCORES') or {}
   for i = 1, #found, 2 do
     local time = rewind[name](found[i], tonumber(found[i + 1]))

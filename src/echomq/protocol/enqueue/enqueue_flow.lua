@@ -35,8 +35,8 @@ local call, base = redis.call, base_key
 if (#ARGV - more_args_at + 1) / more_args_width > 1000 then
   return redis.error_reply('ERR enqueue_flow takes at most 1000 jobs')
 end
-local replies, added, new_jobs, entries = {}, {}, {}, {}
-local has_resent_ids = call('EXISTS', base .. 'resent') == 1
+local replies, added, new_jobs, outcomes = {}, {}, {}, {}
+local has_resent_ids = call('EXISTS', base .. 'resent') == 1 -- Whether a producer has lately repeated an enqueue.
 
 -- Return whether the parent is new, or is still waiting for the outcome of this child.
 local function is_expected(id, parent)
@@ -49,21 +49,22 @@ local function is_expected(id, parent)
     and call('HEXISTS', key .. ':unsuccessful', id) == 0
 end
 
--- Decide what to add, without writing. A `rejection` of 0 means that the job already exists.
+-- Decide what to add, without writing. A `rejection` of 0 means that the job already exists. `leftover_count` is the
+-- number of fields in an incomplete row under its id, which create_job deletes.
 for pos = more_args_at, #ARGV, more_args_width do
   local id, payload, max_attempts, group, children, parent, parent_queue, policy, options = unpack(ARGV, pos, pos + 8)
   local key = base .. 'job:' .. id
-  local rejection, fields, job_options = check_new_job(key, id, max_attempts, options)
+  local rejection, leftover_count, job_options = check_new_job(key, id, max_attempts, options)
   if rejection and rejection ~= 0 then
     return rejection
   end
   children, policy = parse_int('children', children, 0), policy == 'id' and 'id' or 'fp'
   local status = 0
   if not added[id] and (parent == '' or parent_queue ~= '' or is_expected(id, parent)) then
-    local result, reason = not rejection and read_key('HGET', key .. ':result', 'result'), nil
+    local result, failure = not rejection and read_key('HGET', key .. ':result', 'result'), nil
     if rejection then
       local other = read_fields(key, 'parent', 'state', 'last_error')
-      reason = other.parent ~= parent and 'the id belongs to another job'
+      failure = other.parent ~= parent and 'the id belongs to another job'
         or other.state == 'dead' and (other.last_error or '')
     elseif not (result or (has_resent_ids and is_late_copy(base, id))) then
       if children > 0 then
@@ -74,7 +75,7 @@ for pos = more_args_at, #ARGV, more_args_width do
       new_jobs[#new_jobs + 1] = {
         id = id,
         key = key,
-        fields = fields,
+        leftover_count = leftover_count,
         payload = payload,
         options = job_options,
         group = group,
@@ -85,26 +86,27 @@ for pos = more_args_at, #ARGV, more_args_width do
         policy = policy,
       }
     end
-    if parent ~= '' and (result or reason) then
+    if parent ~= '' and (result or failure) then
       local queue = parent_queue ~= '' and parent_queue or queue_name(base)
-      local entry = reason and { '', 'fail', queue, parent, id, policy, reason }
+      -- These are the formats of failure_entry and child_completed. The id stands in for an empty result.
+      local entry = failure and { '', 'fail', queue, parent, id, policy, failure }
         or { queue, parent, id, result ~= '' and result or id }
-      entries[#entries + 1] = table.concat(entry, '\0')
+      outcomes[#outcomes + 1] = table.concat(entry, '\0')
     end
   end
   replies[#replies + 1] = status
 end
 read_key('ZCARD', pending_key)
-if #entries > 0 then
+if #outcomes > 0 then
   read_key('LLEN', base .. 'flow:outbox')
-  call('RPUSH', base .. 'flow:outbox', unpack(entries))
+  call('RPUSH', base .. 'flow:outbox', unpack(outcomes))
 end
 
 for _, job in ipairs(new_jobs) do
   local key = job.key
   -- HSET first: unlike DEL, it is rejected at maxmemory.
   call('HSET', key, 'attempts', '0')
-  create_job(key, job.fields, 'awaiting_children', job.payload, job.group, job.options)
+  create_job(key, job.leftover_count, 'awaiting_children', job.payload, job.group, job.options)
   if job.parent ~= '' then
     call('HSET', key, 'parent', job.parent, 'parent_policy', job.policy)
     if job.parent_queue ~= '' then
@@ -116,7 +118,7 @@ for _, job in ipairs(new_jobs) do
     call('DEL', key .. ':processed', key .. ':failed', key .. ':unsuccessful')
     call('SET', key .. ':dependencies', job.children)
   else
-    make_ready(base, job.id, key, job.group, job.lane)
+    make_ready(base, job.id, key, job.group, job.lane) -- This replaces the state.
   end
 end
 flush_lanes(base)

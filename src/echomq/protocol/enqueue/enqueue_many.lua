@@ -35,7 +35,7 @@ if count > 1000 then
   return redis.error_reply('ERR enqueue_many takes at most 1000 jobs')
 end
 local row_prefix = base_key .. 'job:'
-local replies, ready, new_indexes, partial_rows, seen = {}, {}, {}, {}, {}
+local replies, flat_entries, new_indexes, leftover_counts, seen = {}, {}, {}, {}, {}
 local groups, seen_groups = {}, {}
 local priorities, custom_options, default_options = nil, {}, { priority = 0 } -- by id; `priorities` on demand
 for pos = more_args_at + 3, #args, more_args_width do
@@ -44,12 +44,13 @@ for pos = more_args_at + 3, #args, more_args_width do
     seen_groups[group], groups[#groups + 1] = true, group
   end
 end
-local batch, new_ids_by_lane = { groups = groups }, {}
+local lane_batch, new_ids_by_lane = { groups = groups }, {}
 local keys = {}
 for i = 1, count do
   keys[i] = row_prefix .. args[more_args_at + (i - 1) * more_args_width]
 end
--- Usually every id is new, which a single EXISTS confirms.
+-- Usually every id is new, which a single EXISTS confirms. While `resent` exists, a producer has repeated an enqueue,
+-- so an id without a row may belong to a job that has already completed.
 local all_new = count > 0 and call('EXISTS', base_key .. 'resent', unpack(keys)) == 0
 local backlog = call('EXISTS', base_key .. 'backlog') == 1 and load_backlog(base_key, count)
 for i = 1, count do
@@ -63,44 +64,44 @@ for i = 1, count do
     options = check_options(args[pos + 2], args[pos + 4])
     options.max_attempts = options.max_attempts and args[pos + 2] -- a string needs no formatting
   end
-  local priority = options and options.priority
   local job_key = keys[i]
-  local fields = all_new and 0 or pcall('HLEN', job_key)
-  if type(fields) == 'table' and is_wrong_type(fields) then
+  local field_count = all_new and 0 or pcall('HLEN', job_key)
+  if type(field_count) == 'table' and is_wrong_type(field_count) then
     return corrupt_row_error(id)
   end
   if
     seen[id]
-    or (fields > 0 and call('HEXISTS', job_key, 'attempts') == 1)
+    or (field_count > 0 and call('HEXISTS', job_key, 'attempts') == 1)
     or (not all_new and is_late_copy(base_key, id))
   then
     replies[i] = 0
   else
     if backlog and group ~= '' then
-      load_lane(base_key, group, batch)
+      load_lane(base_key, group, lane_batch)
     end
     replies[i], seen[id] = backlog and admit_job(backlog, group) or 1, true
   end
   if replies[i] == 1 then
     new_indexes[#new_indexes + 1] = i
-    if priority then
+    if options then
       priorities = priorities or {}
-      priorities[id], custom_options[id] = priority, options
+      priorities[id], custom_options[id] = options.priority, options
     end
-    if fields > 0 then
-      partial_rows[i] = fields
+    if field_count > 0 then -- A row without `attempts` is no job, and create_job deletes it.
+      leftover_counts[i] = field_count
     end
     if group == '' then
-      local used = #ready
-      ready[used + 1], ready[used + 2] = priority and 0 - priority or '0', id -- a string needs no formatting
+      -- The score is the negated priority. `0 -` avoids a negative zero, and a string needs no formatting.
+      local used = #flat_entries
+      flat_entries[used + 1], flat_entries[used + 2] = options and 0 - options.priority or '0', id
     else
-      local lane = load_lane(base_key, group, batch)
+      local lane = load_lane(base_key, group, lane_batch)
       local new_ids = new_ids_by_lane[lane] or {}
       new_ids_by_lane[lane], new_ids[#new_ids + 1] = new_ids, id
     end
   end
 end
-if #ready > 0 then
+if #flat_entries > 0 then
   read_key('ZCARD', pending_key)
   load_wake_length(base_key)
 end
@@ -108,8 +109,8 @@ end
 if backlog then
   save_backlog(backlog)
 end
-call_in_chunks('ZADD', pending_key, ready)
-changes.flat = #ready / 2
+call_in_chunks('ZADD', pending_key, flat_entries)
+changes.flat = #flat_entries / 2 -- flush_lanes wakes workers for these jobs.
 for _, lane in ipairs(list_tracked_lanes()) do
   if new_ids_by_lane[lane] then
     add_many_to_lane(lane, new_ids_by_lane[lane], priorities)
@@ -118,7 +119,7 @@ end
 for _, i in ipairs(new_indexes) do
   local pos = more_args_at + (i - 1) * more_args_width
   local group, options = args[pos + 3], custom_options[args[pos]] or default_options
-  create_job(keys[i], partial_rows[i] or 0, 'pending', args[pos + 1], group ~= '' and group, options)
+  create_job(keys[i], leftover_counts[i] or 0, 'pending', args[pos + 1], group ~= '' and group, options)
 end
 flush_lanes(base_key)
 return replies

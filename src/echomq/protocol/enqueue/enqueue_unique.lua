@@ -57,8 +57,9 @@ local due = mode .. value ~= '' and due_time(mode, value)
 local period = parse_int('period_ms', period_ms, 0, 1e12)
 local deadline = max_delay_ms ~= '' and now + parse_int('max_delay_ms', max_delay_ms, 0, 1e12)
 local expiry = expires_at and expires_at ~= '' and format_int(parse_int('expires_at', expires_at, 0))
-local may_be_limited = count_enqueue_keys(base, job_key) > 0
-local reply, fields, job_options = check_new_job(job_key, id, max_attempts, options, base, may_be_limited)
+-- Usually the id is new and the queue has no backlog limit, which one command confirms.
+local needs_checks = count_enqueue_keys(base, job_key) > 0
+local reply, leftover_count, job_options = check_new_job(job_key, id, max_attempts, options, base, needs_checks)
 if reply then
   return reply
 end
@@ -70,7 +71,7 @@ local wake_length = load_wake_length(base)
 -- Find the holder, and decide whether it counts. `is_fresh` means that it has not started.
 local holder, is_fresh = find_holder(base, did, rule)
 local holder_key, replaces = holder and base .. 'job:' .. holder, rule == 'debounce' and is_fresh
-local job = holder
+local holder_row = holder
   and read_fields(
     holder_key,
     'attempts',
@@ -88,19 +89,21 @@ local job = holder
   )
 local predecessor
 if holder then
-  local is_active, reason, detail = job.state == 'active', read_wait(job)
-  local is_running = is_active and job.started == job.attempts
-  local has_expired = can_expire(job) and (parse_counter(job.expires_at or '') or math.huge) <= now
-  if job.cancel or (replaces and reason == 'hooks' and job.state == 'scheduled') then -- Hooks rewrite the payload.
+  local is_active, reason, detail = holder_row.state == 'active', read_wait(holder_row)
+  local is_running = is_active and holder_row.started == holder_row.attempts
+  local has_expired = can_expire(holder_row) and (parse_counter(holder_row.expires_at or '') or math.huge) <= now
+  -- A holder that waits for its enqueue hooks cannot take a new payload, because they would overwrite it.
+  if holder_row.cancel or (replaces and reason == 'hooks' and holder_row.state == 'scheduled') then
     holder, predecessor = nil, holder
   elseif has_expired and not (replaces or is_running) then
+    -- A claimed holder may still start. If the holder follows another job, `detail` is that job's id.
     holder, predecessor = nil, is_active and holder or reason == 'follow' and detail
   end
 end
 if holder then
-  if job.attempts then
-    call('HSET', holder_key, 'duplicates', format_int((parse_counter(job.duplicates or '') or 0) + 1))
-    raise_priority(base, holder, job, job_options.priority)
+  if holder_row.attempts then -- A completed job has no row, but holds the key until its period ends.
+    call('HSET', holder_key, 'duplicates', format_int((parse_counter(holder_row.duplicates or '') or 0) + 1))
+    raise_priority(base, holder, holder_row, job_options.priority)
   end
   if replaces then
     call('HSET', holder_key, 'payload', payload)
@@ -119,11 +122,11 @@ if holder then
       call('HDEL', holder_key, 'expires_at')
     end
     -- A job that was claimed has had its delay. If it waits again, as at a gate, it keeps its place.
-    local old_due = job.attempts == '0' and call('ZSCORE', schedule_key, holder)
+    local old_due = holder_row.attempts == '0' and call('ZSCORE', schedule_key, holder)
     if old_due then
-      local new_due = math.min(due or now, parse_counter(job.debounce_until or '') or math.huge)
+      local new_due = math.min(due or now, parse_counter(holder_row.debounce_until or '') or math.huge)
       call('ZADD', schedule_key, format_int(new_due), holder)
-      if mode ~= 'at' then
+      if mode ~= 'at' then -- `rewind_times` needs the duration if the clock goes back.
         call('HSET', holder_key, 'delays', format_delay(math.max(new_due - now, 0), new_due))
       end
       if new_due < tonumber(old_due) then
@@ -148,7 +151,7 @@ if predecessor then
 end
 local lane_name = group ~= '' and group or nil
 local lane = not due and load_destination(base, lane_name)
-if may_be_limited then
+if needs_checks then
   --@use check_backlog
   local rejection = check_backlog(base, group)
   if rejection then
@@ -159,13 +162,13 @@ end
 if due then
   due = math.min(due, deadline or due)
   call('ZADD', schedule_key, format_int(due), id)
-  create_job(job_key, fields, 'scheduled', payload, lane_name, job_options)
+  create_job(job_key, leftover_count, 'scheduled', payload, lane_name, job_options)
   if mode ~= 'at' then
     call('HSET', job_key, 'delays', format_delay(math.max(due - now, 0), due))
   end
   wake_if_earliest(schedule_key, base .. 'wake', wake_length, id)
 else
-  create_job(job_key, fields, 'pending', payload, lane_name, job_options)
+  create_job(job_key, leftover_count, 'pending', payload, lane_name, job_options)
   make_ready(base, id, job_key, lane_name, lane)
   flush_lanes(base)
 end
@@ -176,7 +179,8 @@ if expiry then
   call('HSET', job_key, 'expires_at', expiry)
 end
 if predecessor then
-  set_wait(job_key, '0', 'follow', predecessor)
+  local attempts = '0'
+  set_wait(job_key, attempts, 'follow', predecessor)
 end
 acquire_key(base, did, rule, period, id, now, due or now)
 return 1

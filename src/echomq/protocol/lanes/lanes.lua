@@ -23,6 +23,7 @@ local base = base_key
 local max_count = parse_limit('limit', limit, 100)
 local single_lane = group ~= nil and group ~= ''
 local SOURCES = { 'lanes', 'paused', 'gactive', 'glimit', 'gweight', 'grate', 'gbacklog', 'ring' }
+-- These map a group (`g`) to its number of active jobs, concurrency limit, weight, rate limit and backlog limit.
 local HASHES = { gactive = true, glimit = true, gweight = true, grate = true, gbacklog = true }
 
 -- A cursor is a source key and a position in it: a lane name, a SCAN cursor with an offset, or a ring index.
@@ -123,16 +124,10 @@ local function describe_lane(group, columns, index)
   local lane_key = base .. 'g:' .. group .. ':pending'
   local depth = try_read('ZCARD', lane_key) or 0
   local _, _, oldest = priority_heads(lane_key, math.min(depth, 5) - 1) -- Compares up to five priorities.
-  return {
-    group,
-    depth,
-    parse_counter(columns.gactive[index] or '0') or 0,
-    parse_setting(columns.glimit[index]),
-    parse_setting(columns.gweight[index]),
-    columns.paused[index] or 0,
-    oldest or '',
-  },
-    depth > 0 or appears_in(2, #SOURCES - 1, columns, index)
+  local in_flight, paused = parse_counter(columns.gactive[index] or '0') or 0, columns.paused[index] or 0
+  local max_active, weight = parse_setting(columns.glimit[index]), parse_setting(columns.gweight[index])
+  local is_in_use = depth > 0 or appears_in(2, #SOURCES - 1, columns, index)
+  return { group, depth, in_flight, max_active, weight, paused, oldest or '' }, is_in_use
 end
 
 if single_lane then

@@ -36,7 +36,7 @@ local are_limits_intact, limits = pcall(function()
   return load_lane_limits(base_key)
 end)
 local jobs, paused_jobs, limited_jobs, earliest = 0, 0, 0, math.huge
-local depths, times, heads, corrupt_key = {}, {}, {}, nil
+local depths, times, oldest_ids, corrupt_key = {}, {}, {}, nil
 for i = 1, #groups do
   local lane_key = base_key .. 'g:' .. groups[i] .. ':pending'
   local depth, since = try_read('ZCARD', lane_key), nil
@@ -44,7 +44,7 @@ for i = 1, #groups do
     depth, corrupt_key = 0, lane_key
   end
   if depth > 0 and top_count > 0 then
-    since, heads[i] = ready_since(base_key, lane_key, math.min(depth, 5))
+    since, oldest_ids[i] = ready_since(base_key, lane_key, math.min(depth, 5))
   end
   depths[i], times[i], jobs = depth, since or math.huge, jobs + depth
   if paused[i] == 1 then
@@ -83,21 +83,25 @@ local function select_lowest(column, sign)
   end
 end
 
-local names, described = {}, {}
+local described = {}
 if top_count > 0 then
   select_lowest(depths, -1)
   select_lowest(times, 1)
+  local names, indexes = {}, {}
   for i = 1, #groups do
     if selected[i] then
-      local since = times[i] < math.huge and times[i] or ''
-      names[#names + 1] = groups[i]
-      described[#names] = { groups[i], depths[i], 0, '', '', paused[i] or 0, heads[i] or '', since }
+      names[#names + 1], indexes[#indexes + 1] = groups[i], i
     end
   end
-  for offset, key in ipairs({ 'gactive', 'glimit', 'gweight' }) do
-    for i, text in ipairs(try_read('HMGET', base_key .. key, unpack(names)) or {}) do
-      described[i][2 + offset] = text and parse_counter(text) or described[i][2 + offset]
-    end
+  local active_counts = try_read('HMGET', base_key .. 'gactive', unpack(names)) or {}
+  local active_limits = try_read('HMGET', base_key .. 'glimit', unpack(names)) or {}
+  local weights = try_read('HMGET', base_key .. 'gweight', unpack(names)) or {}
+  for at, i in ipairs(indexes) do
+    local in_flight = active_counts[at] and parse_counter(active_counts[at]) or 0
+    local max_active = active_limits[at] and parse_counter(active_limits[at]) or ''
+    local weight = weights[at] and parse_counter(weights[at]) or ''
+    local since = times[i] < math.huge and times[i] or ''
+    described[at] = { groups[i], depths[i], in_flight, max_active, weight, paused[i] or 0, oldest_ids[i] or '', since }
   end
 end
 local next_after = #groups == max_count and groups[max_count] or ''

@@ -22,6 +22,8 @@ if count > 101 then
   return redis.error_reply('ERR record_usage takes at most 101 records')
 end
 
+local SCORE = 1 -- The index of the score in a parsed record.
+
 local function parse(text)
   local score, time, completed, failed, first = match(text or '', '^(%d+) (%d+) (%d+) (%d+) ?(%d*)$')
   return {
@@ -57,14 +59,14 @@ local function plan_period(key)
     local scores = {}
     for i, lane in ipairs(lanes) do
       changed[lane] = changed[lane] or parse(stored[lane])
-      scores[i] = changed[lane][1]
+      scores[i] = changed[lane][SCORE]
     end
     table.sort(scores)
     local deduction = math.max(scores[#scores - 100], 1)
-    total[1] = total[1] + deduction
+    total[SCORE] = total[SCORE] + deduction
     for _, lane in ipairs(lanes) do
-      changed[lane][1] = changed[lane][1] - deduction
-      if changed[lane][1] <= 0 then
+      changed[lane][SCORE] = changed[lane][SCORE] - deduction
+      if changed[lane][SCORE] <= 0 then
         changed[lane], dropped[#dropped + 1] = nil, stored[lane] and lane
       end
     end

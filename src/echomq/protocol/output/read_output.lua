@@ -40,32 +40,34 @@ elseif after_offset > 0 then
   entries = call('XRANGE', output_key, '-', '+', 'COUNT', 1000)
 end
 
-local state, start = 'ended', entries[1] and output_span(entries[1])
+-- `start_offset` is where the returned chunks begin. Without any, it is the end of the output, from the row.
+local state, start_offset = 'ended', entries[1] and output_span(entries[1])
 if job.attempts then
   state = job.state == 'dead' and not is_moving_job(job) and 'ended' or 'waiting'
-  start = start or tonumber(string.match(job.output_end or '', '%d+$') or 0)
-elseif not (is_continued or start) then
+  start_offset = start_offset or tonumber(string.match(job.output_end or '', '%d+$') or 0)
+elseif not (is_continued or start_offset) then -- Neither the job nor its stream is left.
   --@use has_completed
   --@use byte_less
   --@use try_read
   local is_completed = has_completed(base, id)
   -- The job may never have had output. `lost_output` is the highest job id whose output was dropped to free memory.
   local may_be_lost = not byte_less(read_key('HGET', base .. 'retention', 'lost_output') or '', id)
+  -- Removing a job leaves the id of its last chunk here for a while, and erasing it leaves 'erased'.
   local stored_end = try_read('GET', output_key .. ':end')
-  local last = is_completed and not may_be_lost and stored_end ~= 'erased' and '0-0' or stored_end
-  return { is_completed and 'ended' or 'gone', 0, 0, last == after and 0 or 1, {} }
+  local had_no_output = is_completed and not may_be_lost and stored_end ~= 'erased'
+  local last_id = had_no_output and '0-0' or stored_end
+  local watched, restarted, missing = 0, 0, last_id == after and 0 or 1
+  return { is_completed and 'ended' or 'gone', watched, restarted, missing, {} }
 end
-is_continued = is_continued or start == after_offset
+is_continued = is_continued or start_offset == after_offset
 
+-- A stream entry is `{id, {field, chunk}}`.
 local chunks = {}
 for i = 1, math.min(#entries, 1000) do
   chunks[2 * i - 1], chunks[2 * i] = entries[i][1], entries[i][2][2]
 end
-local is_watched = string.find(' ' .. (job.watchers or '') .. ' ', ' ' .. id .. ' ', 1, true)
-return {
-  state,
-  is_watched and 1 or 0,
-  not is_continued and after_offset > 0 and 1 or 0,
-  not is_continued and start ~= 0 and 1 or 0,
-  chunks,
-}
+-- Readers of output listen under the job's own id.
+local watched = string.find(' ' .. (job.watchers or '') .. ' ', ' ' .. id .. ' ', 1, true) and 1 or 0
+local restarted = not is_continued and after_offset > 0 and 1 or 0
+local missing = not is_continued and start_offset ~= 0 and 1 or 0
+return { state, watched, restarted, missing, chunks }

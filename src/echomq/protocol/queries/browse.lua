@@ -21,6 +21,7 @@ local flat = read_key('ZRANGE', set_key, from, stop, 'WITHSCORES')
 local page, page_size = {}, #flat / 2
 for i = 1, page_size do
   local target = backwards and page_size + 1 - i or i
-  page[target] = { flat[2 * i - 1], flat[2 * i] }
+  local id, score = flat[2 * i - 1], flat[2 * i]
+  page[target] = { id, score }
 end
 return page

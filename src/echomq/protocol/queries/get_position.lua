@@ -14,9 +14,6 @@ local score = read_key('ZSCORE', set_key, id)
 if not score then
   return { 'gone' }
 end
-return {
-  'position',
-  count_before(set_key, score, id, false),
-  score,
-  redis.call('ZCOUNT', set_key, '-inf', '(' .. score),
-}
+local ahead = count_before(set_key, score, id, false)
+local lower = redis.call('ZCOUNT', set_key, '-inf', '(' .. score)
+return { 'position', ahead, score, lower }

@@ -62,30 +62,31 @@ end
 local paused, concurrency = try_read('HGET', base_key .. 'meta', 'paused'), read_counter('meta', 'concurrency') or 0
 local blocked = try_read('ZCOUNT', base_key .. 'schedule', 'inf', 'inf') or 0
 local dead = size('dead')
-local stopped = dead > 0 and math.min(size('dead:cancelled'), dead) or 0
+local cancelled_in_dead = dead > 0 and math.min(size('dead:cancelled'), dead) or 0
 local cancellations = read_counter('metrics:cancelled', 'count')
 local limits = read_fields(base_key .. 'meta', 'rate', 'paused_until')
 local throttle = load_queue_throttle(base_key, limits.rate, limits.paused_until, now)
-return {
-  'overview',
-  now,
-  paused and 1 or 0,
-  concurrency > 0 and concurrency or '',
-  since or '',
-  {
-    size('pending'),
-    size('active'),
-    count_due('active'),
-    size('schedule') - blocked,
-    count_due('schedule'),
-    dead - stopped,
-    (read_counter('metrics:completed', 'count') or 0) - (read_counter('metrics:completed', 'superseded') or 0),
-    read_counter('metrics:failed', 'count') or 0,
-    size('lanes'),
-    count_due('schedules') + count_due('repeat') + count_due('gates'),
-    blocked,
-    stopped + (cancellations and count_tombstones() or 0),
-    cancellations or 0,
-  },
-  throttle and count_startable(throttle) or '',
+local pending, active, expired_leases = size('pending'), size('active'), count_due('active')
+local scheduled, due_jobs = size('schedule') - blocked, count_due('schedule')
+local completions = read_counter('metrics:completed', 'count') or 0
+local superseded = read_counter('metrics:completed', 'superseded') or 0
+local failures, lanes = read_counter('metrics:failed', 'count') or 0, size('lanes')
+local due_timers = count_due('schedules') + count_due('repeat') + count_due('gates')
+local cancelled = cancelled_in_dead + (cancellations and count_tombstones() or 0)
+local counts = {
+  pending,
+  active,
+  expired_leases,
+  scheduled,
+  due_jobs,
+  dead - cancelled_in_dead,
+  completions - superseded,
+  failures,
+  lanes,
+  due_timers,
+  blocked,
+  cancelled,
+  cancellations or 0,
 }
+local startable = throttle and count_startable(throttle) or ''
+return { 'overview', now, paused and 1 or 0, concurrency > 0 and concurrency or '', since or '', counts, startable }

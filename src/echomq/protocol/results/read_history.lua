@@ -65,4 +65,5 @@ for _ = 1, 20 do
     end
   end
 end
-return { stop < 0 and 0 or math.max(stop + offset + 1, 0), batches }
+local next_before = stop < 0 and 0 or math.max(stop + offset + 1, 0)
+return { next_before, batches }

@@ -72,7 +72,7 @@ end
 for i = 1, count do
   local reply = watch(ARGV[more_args_at + i - 1])
   replies[i] = reply
-  if reply[3] and reply[1] ~= 'waiting' then
+  if reply[3] and reply[1] ~= 'waiting' then -- The job has ended, so the second item is its result or error.
     total_bytes = total_bytes + #reply[2]
     if total_bytes > 4194304 then
       break

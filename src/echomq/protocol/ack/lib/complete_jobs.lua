@@ -6,11 +6,11 @@
 --@use parse_int
 --@use format_int
 --@use read_key
-local function complete_jobs(name, base, active_key, jobs_at)
+local function complete_jobs(script_name, base, active_key, jobs_at)
   local call, try_call, unpack, args = redis.call, redis.pcall, unpack, ARGV
   local count = (#args - jobs_at + 1) / 4
   if count > 1000 then
-    return redis.error_reply('ERR ' .. name .. ' takes at most 1000 jobs'), {}
+    return redis.error_reply('ERR ' .. script_name .. ' takes at most 1000 jobs'), {}
   end
   local ids, keys, rows, claims, flow_counters, row_prefix = {}, {}, {}, {}, {}, base .. 'job:'
   local has_lanes, has_parents = false, false
@@ -28,9 +28,10 @@ local function complete_jobs(name, base, active_key, jobs_at)
   -- Most queues have none of these keys, so one command rules them all out.
   local existing = call('EXISTS', base .. 'retention', base .. 'meta', unpack(flow_counters))
   local history_limits = existing > 0 and read_key('HGET', base .. 'retention', 'history')
-  local has_settings_or_flows = existing > (history_limits and 1 or 0)
-  -- The jobs are simple if all are leased, none has a parent, and the queue has no concurrency limit.
-  local is_simple = not has_parents and not (has_settings_or_flows and read_key('HGET', base .. 'meta', 'concurrency'))
+  local may_have_meta_or_flows = existing > (history_limits and 1 or 0)
+  -- The *follow-ups* of a completion are freeing its lane's slot, reporting to its flow parent and waking workers. They
+  -- are simple if all jobs are leased, none has a parent, and the queue has no concurrency limit.
+  local is_simple = not has_parents and not (may_have_meta_or_flows and read_key('HGET', base .. 'meta', 'concurrency'))
   for i = 1, count do
     is_simple = is_simple and leases[i]
   end
@@ -57,10 +58,11 @@ local function complete_jobs(name, base, active_key, jobs_at)
     end
     if row.err then
       --@use is_wrong_type
-      replies[i] = is_wrong_type(row) and 'broken'
-    elseif ttls[id] then
+      replies[i] = is_wrong_type(row) and 'broken' -- Any other error is raised.
+    elseif ttls[id] then -- The batch has this id twice.
       replies[i] = 'gone'
     else
+      -- check_token returns nil for a valid token.
       replies[i] = check_token(row.attempts, claims[i], token)
         or is_simple and 'completed'
         or check_follow_ups(id, key, row, leases[i], args[pos + 3])
@@ -81,12 +83,12 @@ local function complete_jobs(name, base, active_key, jobs_at)
   local is_counted = type(try_call('HINCRBY', metrics_key, 'count', #completed)) == 'number'
   if not is_counted then
     --@use load_counter
-    load_counter(metrics_key, 'count')
+    load_counter(metrics_key, 'count') -- Raises if it is corrupt. At maxmemory, count after the deletions.
   end
   -- ZREM is allowed at maxmemory, and so is every write after the first.
   call('ZREM', active_key, unpack(completed))
   call('DEL', unpack(to_delete))
-  local has_flows = has_settings_or_flows and call('EXISTS', unpack(flow_counters)) > 0
+  local has_flows = may_have_meta_or_flows and call('EXISTS', unpack(flow_counters)) > 0
   local without_result, now = {}, nil
   for i = 1, count do
     if replies[i] == 'completed' then

@@ -38,7 +38,7 @@ local function apply_reports(base, share, reports)
       account.estimate = run_ms + math.modf(gap)
     end
     mark_changed(share, account)
-    if account.stored and not account.is_listed then
+    if account.stored_score and not account.is_listed then
       list_account(share, account) -- Its place in the stored line is out of date.
     end
   end

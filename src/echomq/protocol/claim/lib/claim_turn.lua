@@ -1,6 +1,7 @@
 -- claim_turn claims and returns jobs from one lane: the first on the ring that has any to claim. It implements the base
 -- protocol's gclaim, gwclaim and gbclaim. Workers use `take` instead, which serves many lanes at once.
 --
+-- A *lane* holds the ready jobs of one group, and the *ring* is the list of lanes that can start a job.
 -- `turn_size(weight)` returns the maximum number of jobs for a lane of that weight. Stale ring entries are dropped.
 -- Reads at most 100 ring entries and 1000 rows.
 --@use claimable_count
@@ -24,8 +25,8 @@ end
 -- Add the jobs of one turn to the plan, and return whether the lane had any.
 local function serve_turn(base, cursor, max_count, plan)
   local lane = cursor.lane
-  cursor.width = math.min(max_count, claimable_count(lane))
-  local served = serve_oldest(base, cursor, cursor.width, plan)
+  cursor.page_size = math.min(max_count, claimable_count(lane))
+  local served = serve_oldest(base, cursor, cursor.page_size, plan)
   if served > 0 then
     adjust_in_flight(lane, served)
   end
@@ -37,7 +38,7 @@ end
 -- moves to its tail for another turn, if there is one.
 local function plan_turn(base, ring, plan, turn_size)
   local MAX_ENTRIES = 100
-  local length, passed, batch = math.min(ring.stored + #ring.reopened, MAX_ENTRIES), 0, nil
+  local length, passed, batch = math.min(ring.length + #ring.reopened, MAX_ENTRIES), 0, nil
   while passed < length do
     -- The first lane usually has a job, so the batches start with one lane and double.
     local groups = read_ring(ring, passed + 1, math.min(2 * passed + 1, length))
@@ -49,7 +50,7 @@ local function plan_turn(base, ring, plan, turn_size)
         plan.cursors[group], plan.visited[#plan.visited + 1] = cursor, cursor
         if serve_turn(base, cursor, math.min(turn_size(cursor.weight), plan.capacity), plan) then
           return passed, cursor.lane.on_ring and group
-        elseif plan.reads == 0 then -- The next call continues with this lane, unless it is empty.
+        elseif plan.reads_left == 0 then -- The next call continues with this lane, unless it is empty.
           return cursor.lane.on_ring and passed - 1 or passed
         end
       end
@@ -79,13 +80,13 @@ local function claim_turn(base, ring_key, active_key, lease, turn_size)
   if capacity == 0 then
     return {}
   end
-  read_key('ZCARD', active_key)
+  read_key('ZCARD', active_key) -- type check
   local lane_limits = load_lane_limits(base)
-  local ring = { key = ring_key, stored = read_key('LLEN', ring_key), reopened = plan_reopen(base, lane_limits) }
+  local ring = { key = ring_key, length = read_key('LLEN', ring_key), reopened = plan_reopen(base, lane_limits) }
   local plan = { -- serve_oldest and plan_claim describe these fields.
     jobs = {},
     invalid = {},
-    reads = 1000,
+    reads_left = 1000,
     bytes = 0,
     interleave = false,
     capacity = capacity,

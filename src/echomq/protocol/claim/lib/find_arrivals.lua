@@ -31,10 +31,10 @@ local function find_arrivals(share, ring, known, max_count)
     end
   end
 
-  if ring.stored > 0 then
+  if ring.length > 0 then
     -- A lane that another transition has taken off the ring is still in line. The new ones then begin earlier.
-    local first, step = ring.stored <= fairness.SHORT_RING and 1 or math.max(math.min(known, ring.stored), 1), 1
-    local last = math.min(first + max_count, ring.stored)
+    local first, step = ring.length <= fairness.SHORT_RING and 1 or math.max(math.min(known, ring.length), 1), 1
+    local last = math.min(first + max_count, ring.length)
     local names = read(first, last)
     while first > 1 and step <= fairness.MAX_STEP_BACK and accounts[names[1]].position == 0 do
       first, step = math.max(first - step, 1), step * 4
@@ -48,13 +48,13 @@ local function find_arrivals(share, ring, known, max_count)
     if first > 1 and (is_missing or share.takes % fairness.TAKES_PER_SLOW_SWEEP == 0) then
       local size = is_missing and fairness.FAST_SWEEP_SIZE or fairness.SLOW_SWEEP_SIZE
       local sweeps_so_far = is_missing and share.takes or share.takes / fairness.TAKES_PER_SLOW_SWEEP
-      first = sweeps_so_far % math.ceil(ring.stored / size) * size + 1
+      first = sweeps_so_far % math.ceil(ring.length / size) * size + 1
       note_positions(first, read(first, first + size - 1))
     end
   end
   if ring.reopened[1] then
     load_accounts(share, ring.reopened)
-    note_positions(ring.stored + 1, ring.reopened)
+    note_positions(ring.length + 1, ring.reopened)
   end
   return arrivals
 end

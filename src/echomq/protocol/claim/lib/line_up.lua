@@ -12,7 +12,7 @@ local function find_front(share)
   local names = share.is_new and {} or redis.call('ZRANGE', share.line_key, '0', '+inf', 'BYSCORE', 'LIMIT', '0', '1')
   load_accounts(share, names)
   local front = names[1] and share.accounts[names[1]]
-  front = front and front.stored and front or nil
+  front = front and front.stored_score and front or nil
   for _, account in ipairs(share.beyond) do -- Reports have changed these.
     if not is_quiet(account) and not (front and front.used <= account.used) then
       front = account

@@ -2,13 +2,13 @@
 -- functions read it and change it in memory, and plan_share_writes saves it. See docs/protocol/claiming.md.
 --
 -- Each lane, and the flat set under the empty name, has an *account*:
---   used        its worker time in microseconds, divided by its weight
---   estimate    the expected run time of a job in milliseconds, or 0 if unknown
---   position    where it was last seen on the ring, as given by to_position, or 0 if it is idle
---   score       its score in the *line* of waiting lanes. That is `used`, or negative if it is quiet (see line_up).
---   stored      the score that it had when the script began, or false if it was idle
---   is_listed   whether it has been passed to list_account
---   is_changed  whether it is in `share.changed`
+--   used          its worker time in microseconds, divided by its weight
+--   estimate      the expected run time of a job in milliseconds, or 0 if unknown
+--   position      where it was last seen on the ring, as given by to_position, or 0 if it is idle
+--   score         its score in the *line* of waiting lanes. That is `used`, or negative if it is quiet (see line_up).
+--   stored_score  the score that it had when the script began, or false if it was idle
+--   is_listed     whether it has been passed to list_account
+--   is_changed    whether it is in `share.changed`
 --
 -- The hash `share` stores each account under its name, and the sorted set `share:line` is the line. The line can be
 -- long, so only its front is read. Accounts that change are *listed*, which means that they are sorted in memory.
@@ -92,7 +92,7 @@ local function load_accounts(share, names)
         estimate = estimate,
         position = position,
         score = score,
-        stored = position > 0 and score,
+        stored_score = position > 0 and score,
         is_listed = false,
         is_changed = false,
       }
@@ -141,15 +141,17 @@ local function read_line(share, stop)
   load_accounts(share, names)
   for i = 1, #names do
     local account = share.accounts[names[i]]
-    if not account.stored then -- Its record is lost or corrupt.
+    if not account.stored_score then
+      -- The lane is in line, but its record is lost or corrupt. If this call has taken it for an arrival, it has been
+      -- counted twice. Otherwise it needs some position, because 0 would mean idle.
       share.waiting = share.waiting - (account.is_listed and 1 or 0)
-      account.stored, account.position = account.score, account.is_listed and account.position or 1
+      account.stored_score, account.position = account.score, account.is_listed and account.position or 1
     end
     if not account.is_listed then
       unsorted[#unsorted + 1] = account
     end
   end
-  share.horizon = stop < share.length and share.accounts[names[#names]].stored or math.huge
+  share.horizon = stop < share.length and share.accounts[names[#names]].stored_score or math.huge
   share.read, share.beyond = stop, {}
   for i = 1, #unsorted do
     list_account(share, unsorted[i])
@@ -211,11 +213,11 @@ local function plan_share_writes(share)
     if account.position == 0 then
       idle[#idle + 1] = used
       idle[#idle + 1] = name
-      left[#left + 1] = account.stored and name or nil
-    elseif account.score ~= account.stored then
+      left[#left + 1] = account.stored_score and name or nil
+    elseif account.score ~= account.stored_score then
       scores[#scores + 1] = ticket or used
       scores[#scores + 1] = name
-      if not account.stored then
+      if not account.stored_score then
         arrived[#arrived + 1] = name
       end
     end

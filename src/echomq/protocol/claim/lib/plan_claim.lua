@@ -20,12 +20,12 @@ end
 local function plan_claim(base, capacity, lane_limits, reopened, reports)
   -- The flat set competes like a lane that has the empty name, a weight of 1 and no limits.
   local flat = new_cursor(new_lane(base, false), 1, read_key('SISMEMBER', base .. 'fresh_next', '') == 1)
-  local ring = { key = base .. 'ring', stored = read_key('LLEN', base .. 'ring'), reopened = reopened }
+  local ring = { key = base .. 'ring', length = read_key('LLEN', base .. 'ring'), reopened = reopened }
   local plan = { -- serve_oldest describes the fields that `take` does not read.
     jobs = {},
     has_reopened = #reopened > 0,
     invalid = {},
-    reads = capacity + fairness.SPARE_READS,
+    reads_left = capacity + fairness.SPARE_READS,
     bytes = 0,
     interleave = true,
     lane_limits = lane_limits, -- See load_lane_limits.
@@ -33,12 +33,12 @@ local function plan_claim(base, capacity, lane_limits, reopened, reports)
     cursors = { [''] = flat }, -- The same cursors by name.
   }
   local lanes_left, write_ring_and_share = 0, nil
-  if ring.stored > 0 or plan.has_reopened or redis.call('EXISTS', base .. 'share') == 1 then
+  if ring.length > 0 or plan.has_reopened or redis.call('EXISTS', base .. 'share') == 1 then
     --@use plan_shares
-    flat.width = math.min(capacity, fairness.FLAT_READ_WIDTH)
+    flat.page_size = math.min(capacity, fairness.FLAT_READ_WIDTH)
     lanes_left, write_ring_and_share = plan_shares(base, ring, flat, capacity, plan, reports)
   else
-    flat.width = math.min(capacity, 500)
+    flat.page_size = math.min(capacity, 500)
     serve_lane(base, flat, capacity, plan)
   end
   plan.has_backlog = flat.lane.depth + lanes_left > 0

@@ -2,7 +2,7 @@
 --
 -- LREM would search the whole ring. Instead, the entry at the head replaces each lane, at the position that its account
 -- had. This moves no other entry, so their positions stay valid. `leaving` has the `name` and `position` of each lane,
--- and `was_served`. See read_ring for `ring`, whose reopened lanes have to be appended before these writes.
+-- and `could_serve`. See read_ring for `ring`, whose reopened lanes have to be appended before these writes.
 --
 -- For example, to remove C from the ring A B C D, it pops A and writes it over C. That leaves B A D.
 --@use fairness
@@ -14,7 +14,7 @@ local function plan_ring_removal(share, ring, leaving)
 
   -- A lane has moved toward the head if other transitions have removed entries.
   local function locate(lane)
-    local last = math.min((lane.position - share.popped - 1) % COUNTER_RANGE + 1, ring.stored + #ring.reopened)
+    local last = math.min((lane.position - share.popped - 1) % COUNTER_RANGE + 1, ring.length + #ring.reopened)
     for step = 1, last > 0 and #SEARCH_WIDTHS or 0 do
       local first = math.max(last - SEARCH_WIDTHS[step] + 1, 1)
       for offset, name in ipairs(read_ring(ring, first, last)) do
@@ -24,7 +24,7 @@ local function plan_ring_removal(share, ring, leaving)
       end
     end
     -- One that had no job to serve has usually been removed already. If not, find_arrivals finds it again.
-    local index = lane.was_served and call('LPOS', ring.key, lane.name)
+    local index = lane.could_serve and call('LPOS', ring.key, lane.name)
     return index and index + 1
   end
 

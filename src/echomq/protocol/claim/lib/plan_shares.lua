@@ -56,9 +56,10 @@ end
 local function serve_line(base, share, flat, capacity, plan)
   local jobs, visited, min, max = plan.jobs, plan.visited, math.min, math.max
   local max_lanes = capacity + fairness.SPARE_READS
+  -- An account that has moved beyond the horizon may have an outdated entry in the stored line, which wastes a read.
   local max_reads = max_lanes + #share.beyond
   local leaving, batch = {}, nil
-  while #jobs < capacity and plan.reads > 0 and #visited <= max_lanes do
+  while #jobs < capacity and plan.reads_left > 0 and #visited <= max_lanes do
     local wanted = capacity - #jobs
     local account = first_in_line(share, max_reads)
     if not account then
@@ -74,7 +75,7 @@ local function serve_line(base, share, flat, capacity, plan)
         batch = read_claim_batch(base, names, plan.lane_limits, batch)
       end
       cursor = open_lane(base, batch, name)
-      cursor.width = min(max(turn, math.ceil(capacity / share.waiting)), wanted)
+      cursor.page_size = min(max(turn, math.ceil(capacity / share.waiting)), wanted)
       plan.cursors[name], visited[#visited + 1] = cursor, cursor
     end
 
@@ -96,12 +97,12 @@ local function serve_line(base, share, flat, capacity, plan)
       list_account(share, account)
     else
       if cursor ~= flat then
-        leaving[#leaving + 1] = { name = name, position = account.position, was_served = room > 0 }
+        leaving[#leaving + 1] = { name = name, position = account.position, could_serve = room > 0 }
       end
       account.position, share.waiting = 0, share.waiting - 1
     end
   end
-  share.width = #visited - (flat.served > 0 and 0 or 1)
+  share.width = #visited - (flat.served > 0 and 0 or 1) -- `visited` always includes the flat set.
   return leaving
 end
 
@@ -109,9 +110,9 @@ end
 local function admit_arrivals(base, share, ring, flat, capacity)
   load_accounts(share, { '' })
   local flat_account = share.accounts['']
-  local lanes_in_line = share.waiting - (flat_account.stored and 1 or 0)
+  local lanes_in_line = share.waiting - (flat_account.stored_score and 1 or 0)
   local arrivals = find_arrivals(share, ring, lanes_in_line, capacity + fairness.SPARE_READS)
-  if flat.lane.depth > 0 and not flat_account.stored then
+  if flat.lane.depth > 0 and not flat_account.stored_score then
     flat_account.position = 1 -- It is not on the ring, but 0 would mean idle.
     arrivals[#arrivals + 1] = flat_account
   end
@@ -152,7 +153,7 @@ local function plan_shares(base, ring, flat, capacity, plan, reports)
   end
 
   -- The share ends when no job has to wait, or when the flat set has nobody left to compete with.
-  local lanes_left = math.max(ring.stored + #ring.reopened - removed, 0)
+  local lanes_left = math.max(ring.length + #ring.reopened - removed, 0)
   local has_ended = lanes_left == 0 and (flat.lane.depth == 0 or is_flat_alone(base, share))
   if has_ended then
     plan.charges = nil

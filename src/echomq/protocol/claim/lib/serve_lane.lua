@@ -3,7 +3,8 @@
 --
 -- For example, a lane holds the retries R1 and R2, followed by the fresh jobs F1, F2 and F3. The order is R1 F1 R2 F2
 -- F3. serve_oldest serves R1, and stops at R2. find_run then looks for a *run* of consecutive fresh jobs, and finds F1.
--- From there on, the front of the lane and the run take turns. This adds the following fields to the cursor:
+-- From there on, the front of the lane and the run take turns: `cursor.front` is the index of the front, and
+-- `cursor.fresh_next` is true on the run's turn. This adds the following fields to the cursor (see new_cursor):
 --
 --   deferred    the retry at the front, which has been read but has to wait for a fresh job
 --   run_start   the index at which the run began. When the front gets there, it skips what the run has consumed.
@@ -38,8 +39,9 @@ end
 -- Start a run behind the deferred retry, if a fresh job is found. The nearest ids are checked one by one. A binary
 -- search covers the rest, since retries tend to be older than fresh jobs.
 local function find_run(base, cursor)
-  local score = redis.call('ZSCORE', cursor.lane.key, cursor.deferred[1])
-  local low, high = cursor.oldest, redis.call('ZCOUNT', cursor.lane.key, '-inf', score)
+  local retry_id = cursor.deferred[1]
+  local score = redis.call('ZSCORE', cursor.lane.key, retry_id)
+  local low, high = cursor.front, redis.call('ZCOUNT', cursor.lane.key, '-inf', score)
   cursor.last, cursor.ended_by = high, nil
   local near = redis.call('ZRANGE', cursor.lane.key, low, math.min(low + fairness.LINEAR_SEARCH, high) - 1)
   for pos = 1, #near do
@@ -63,17 +65,17 @@ end
 
 -- Return the run's next job. Returns nil if there is none, or if the plan may read no more rows.
 local function next_in_run(base, cursor, plan)
-  if cursor.oldest > (cursor.last or 0) then
+  if cursor.front > (cursor.last or 0) then
     find_run(base, cursor)
   end
-  while cursor.in_run and plan.reads > 0 do
+  while cursor.in_run and plan.reads_left > 0 do
     if cursor.run > cursor.last then
       cursor.in_run = false
       return nil
     end
     local id = id_at(cursor, cursor.run)
     local job, fresh, job_bytes = load_candidate(base, id, cursor.lane.group, cursor.name, plan.invalid)
-    plan.reads, plan.bytes = plan.reads - 1, plan.bytes + job_bytes
+    plan.reads_left, plan.bytes = plan.reads_left - 1, plan.bytes + job_bytes
     if job and not fresh then
       cursor.ended_by, cursor.in_run = job, false
       return nil
@@ -88,18 +90,18 @@ end
 
 local function serve_deferred(cursor)
   local job = cursor.deferred
-  cursor.deferred, cursor.oldest, cursor.lane.depth = nil, cursor.oldest + 1, cursor.lane.depth - 1
+  cursor.deferred, cursor.front, cursor.lane.depth = nil, cursor.front + 1, cursor.lane.depth - 1
   return job
 end
 
 local function skip_run(cursor)
-  cursor.oldest, cursor.deferred = cursor.run, cursor.ended_by
+  cursor.front, cursor.deferred = cursor.run, cursor.ended_by
   cursor.run_start, cursor.in_run = nil, false
 end
 
 local function serve_lane(base, cursor, max_count, plan)
   local served = 0
-  while served < max_count and cursor.lane.depth > 0 and plan.reads > 0 do
+  while served < max_count and cursor.lane.depth > 0 and plan.reads_left > 0 do
     local job
     if cursor.deferred and not cursor.fresh_next then
       job, cursor.fresh_next = serve_deferred(cursor), true
@@ -112,7 +114,7 @@ local function serve_lane(base, cursor, max_count, plan)
       else -- There is no fresh job to wait for.
         job = serve_deferred(cursor)
       end
-    elseif cursor.run_start and cursor.oldest == cursor.run_start then
+    elseif cursor.run_start and cursor.front == cursor.run_start then
       skip_run(cursor)
     else
       served = served + serve_oldest(base, cursor, max_count - served, plan)

@@ -4,7 +4,7 @@
 -- See new_cursor for `cursor`. The fields of `plan` are:
 --   jobs          the jobs chosen so far
 --   invalid       misplaced and corrupt jobs (see load_candidate)
---   reads         remaining budget of row reads; the claim ends when it is 0
+--   reads_left    how many more rows may be read; the claim ends when it is 0
 --   bytes         the size of the payloads read so far
 --   interleave    whether retries alternate with fresh jobs
 --
@@ -16,8 +16,8 @@
 local function id_at(cursor, i)
   local ids = cursor.ids
   if not ids[i] then
-    local found = redis.call('ZRANGE', cursor.lane.key, i - 1, i + cursor.width - 2)
-    cursor.width = math.min(cursor.width * 2, 500)
+    local found = redis.call('ZRANGE', cursor.lane.key, i - 1, i + cursor.page_size - 2)
+    cursor.page_size = math.min(cursor.page_size * 2, 500)
     if i == 1 and not next(ids) then
       cursor.ids = found
       return found[1]
@@ -32,21 +32,21 @@ end
 local function add_to_plan(plan, job)
   plan.jobs[#plan.jobs + 1] = job
   if plan.bytes >= MAX_CLAIM_BYTES then
-    plan.reads = 0
+    plan.reads_left = 0
   end
 end
 
 local function serve_oldest(base, cursor, max_count, plan)
   local lane, served, stop = cursor.lane, 0, cursor.run_start or cursor.size + 1
-  while served < max_count and cursor.oldest < stop and plan.reads > 0 do
+  while served < max_count and cursor.front < stop and plan.reads_left > 0 do
     local job, fresh, job_bytes =
-      load_candidate(base, id_at(cursor, cursor.oldest), lane.group, cursor.name, plan.invalid)
-    plan.reads, plan.bytes = plan.reads - 1, plan.bytes + job_bytes
+      load_candidate(base, id_at(cursor, cursor.front), lane.group, cursor.name, plan.invalid)
+    plan.reads_left, plan.bytes = plan.reads_left - 1, plan.bytes + job_bytes
     if job and not fresh and plan.interleave and cursor.fresh_next then
       cursor.deferred = job
       break
     end
-    cursor.oldest, lane.depth = cursor.oldest + 1, lane.depth - 1
+    cursor.front, lane.depth = cursor.front + 1, lane.depth - 1
     if job then
       served, cursor.fresh_next = served + 1, not fresh
       add_to_plan(plan, job)
@@ -56,10 +56,10 @@ local function serve_oldest(base, cursor, max_count, plan)
 end
 
 -- Remove from a lane or the flat set the ids that a claim has chosen or found invalid. They are those before the index
--- `oldest`, and the run of fresh jobs that serve_lane has let overtake retries.
+-- `front`, and the run of fresh jobs that serve_lane has let overtake retries.
 local function remove_consumed(cursor)
-  if cursor.oldest > 1 then
-    redis.call('ZREM', cursor.lane.key, unpack(cursor.ids, 1, cursor.oldest - 1))
+  if cursor.front > 1 then
+    redis.call('ZREM', cursor.lane.key, unpack(cursor.ids, 1, cursor.front - 1))
   end
   if cursor.run_start and cursor.run > cursor.run_start then
     redis.call('ZREM', cursor.lane.key, unpack(cursor.ids, cursor.run_start, cursor.run - 1))
