@@ -112,6 +112,11 @@ def test_batch_admits_the_jobs_that_fit(case: Case) -> None:
     assert raised.value.verdicts == [Duplicate(J1), Enqueued(J2), None, Enqueued(J4), Enqueued(J5), None]
 
 
+def test_second_copy_of_a_rejected_job_is_not_called_a_duplicate(case: Case) -> None:
+    case.given(limited(case, max=1).pending(J1))
+    assert case.body.reply(enqueue_many(case.keys, [NewJob(J2, b"p")] * 2)) == [[b"full", b"", 1, 1]] * 2
+
+
 def test_existing_jobs_are_never_rejected(case: Case) -> None:
     seed = limited(case, max=1, lane_max=1).pending(J1, group=RED.encode())
     case.given(seed.scheduled(J2, due=-1, group=RED.encode()).dead(J3, 1).active(J4, 1, expires=1, group=RED.encode()))

@@ -79,9 +79,10 @@ for i = 1, count do
     if backlog and group ~= '' then
       load_lane(base_key, group, lane_batch)
     end
-    replies[i], seen[id] = backlog and admit_job(backlog, group) or 1, true
+    replies[i] = backlog and admit_job(backlog, group) or 1
   end
   if replies[i] == 1 then
+    seen[id] = true
     new_indexes[#new_indexes + 1] = i
     if options then
       priorities = priorities or {}
