@@ -3,6 +3,8 @@
 Applications catch the base classes in `echomq.errors`.
 """
 
+import re
+
 from echomq.errors import (
     ConnectionFailedError,
     DecodeError,
@@ -115,16 +117,30 @@ def invalid_workflow_error(reason: str) -> ValidationError:
 # Error replies
 
 
-class WrongTypeError(ServerError):
-    """One of the queue's keys holds the wrong data type, usually because another application wrote to it."""
+class CorruptKeyError(ServerError):
+    """A key is corrupt, usually because another application wrote to it.
 
-    advice = "Another application may have overwritten this key. Run `echomq doctor` (for a job, use `remove`)."
+    Attributes:
+        is_job_key: Whether the key is the row of a job or one of its subkeys, which the doctor does not check.
+    """
+
+    advice = "Another application may have overwritten this key. Run `echomq doctor` before you restart any worker."
+
+    def __init__(self, reply: str, *, operation: str, advice: str | None = None) -> None:
+        self.is_job_key = re.match(r"WRONGTYPE the row of |[^}]*\}:job:", reply) is not None
+        if self.is_job_key:
+            self.advice = "Another application may have overwritten this job. Delete it with `echomq job remove`."
+        if reply.startswith(("WRONGTYPE the ", "ERR the ")):  # It names the key, so the script's line adds nothing.
+            reply = re.sub(r" script: \w*,? ?on @user_script:.*", "", reply)
+        super().__init__(reply, operation=operation, advice=advice)
 
 
-class CorruptCounterError(ServerError):
+class WrongTypeError(CorruptKeyError):
+    """One of the queue's keys holds the wrong data type."""
+
+
+class CorruptCounterError(CorruptKeyError):
     """A counter of a job or a queue, such as its attempts, is not an integer."""
-
-    advice = "Another application may have overwritten this value. Run `echomq doctor` (for a job, use `remove`)."
 
 
 class OutOfMemoryError(ServerError):

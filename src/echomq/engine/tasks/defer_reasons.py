@@ -54,6 +54,11 @@ class DeferReason(Enum):
         "the worker cannot start a task process",
         "raise the worker's limits on open files, processes and memory (`ulimit -a`)",
     )
+    CORRUPT_LIMIT = (
+        "corrupt_limit",
+        "a key of the task's limit is corrupt",
+        "follow the steps that the doctor lists under `keys`",
+    )
     CRASH_SUSPECT = (
         "crash_suspect",
         "the job may have crashed a worker and has to run alone, but the worker is busy",

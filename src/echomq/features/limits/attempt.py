@@ -10,9 +10,17 @@ from functools import partial
 from typing import Final
 
 from echomq._utils.clock import SYSTEM_CLOCK
+from echomq.engine.tasks.defer_reasons import DeferCause, DeferReason
 from echomq.engine.tasks.definition import TaskDefinition
 from echomq.engine.tasks.registry import TaskRequest
-from echomq.engine.worker.attempt.outcome import AckAction, BlockAction, BuryAction, EndAttempt, ReleaseAction
+from echomq.engine.worker.attempt.outcome import (
+    AckAction,
+    BlockAction,
+    BuryAction,
+    DeferAction,
+    EndAttempt,
+    ReleaseAction,
+)
 from echomq.engine.worker.execution.prepare import retry_request
 from echomq.engine.worker.job import ActiveJob, Attachment, QueueResources
 from echomq.errors import ValidationError
@@ -23,6 +31,8 @@ from echomq.protocol.queries.calls import get_job
 from echomq.protocol.queries.records import StoredJob
 
 _HASH_CHECK_INTERVAL_S: Final = 10
+# A deferred job keeps its place in the line of an ordered limit.
+_AWAIT_CURE: Final = DeferAction(5_000, cause=DeferCause(DeferReason.CORRUPT_LIMIT))
 
 
 class LimitChecker:
@@ -85,7 +95,7 @@ class LimitedAttempt(Attachment):
             raise EndAttempt(BuryAction(f"{BY_NAME_ERROR} {BY_NAME_HINT} Retry this job to run it regardless."))
         if self.limiters is not None:
             admit = partial(self._checker.client.admit, job.job_id, job.token, task, self.limiters, self._cost(job))
-            verdict = await retry_request(job, "check the task's limits", admit)
+            verdict = await retry_request(job, "check the task's limits", admit, if_corrupt=_AWAIT_CURE)
             if not isinstance(verdict, Admitted):
                 raise EndAttempt(BlockAction(verdict.limiter) if isinstance(verdict, Refused) else ReleaseAction())
 

@@ -9,7 +9,7 @@ tokens make this safe. If a reply was lost and the retry is then rejected, the f
 is counted as unconfirmed.
 
 Any other error may be caused by one corrupt job. The batch is bisected to isolate that job's ack, which is then retried
-separately.
+separately. If the error is about a corrupt key of the queue, the worker claims no more jobs until that ack is through.
 
 Above the durability level "memory", an ack that was applied but not confirmed is also sent again, so that it reaches a
 promoted replica before the job is repeated there. Its verdict is recorded once it is confirmed, or with a warning when
@@ -29,7 +29,7 @@ from msgspec.structs import replace
 
 from echomq._utils.backoff import ExponentialBackoff, backoff_delay_ms
 from echomq._utils.clock import Clock, RandomSource
-from echomq._utils.errors import UnconfirmedError, UnexpectedReplyError, WrongTypeError
+from echomq._utils.errors import CorruptKeyError, UnconfirmedError, UnexpectedReplyError, WrongTypeError
 from echomq._utils.event_loop import wait_event
 from echomq._utils.log_throttle import LogThrottle
 from echomq._utils.text import pluralize
@@ -443,7 +443,10 @@ class Acker(Service):
         delay_ms = backoff_delay_ms(ack.rejections, self._rng, initial_ms=_INITIAL_BACKOFF_MS, max_ms=_MAX_BACKOFF_MS)
         ack.rejections += 1
         self._in_flight -= 1
-        self.recorder.record_rejection(ack, error, retry_in_ms=delay_ms)
+        if isinstance(error, CorruptKeyError) and not error.is_job_key:
+            self.recorder.record_corrupt_key(ack, error)
+        else:
+            self.recorder.record_rejection(ack, error, retry_in_ms=delay_ms)
         self._retry_timers[ack] = self._loop.call_later(delay_ms / 1000, self._requeue, ack)
 
     def _requeue(self, ack: PendingAck) -> None:
@@ -594,6 +597,9 @@ class AckRecorder:
         report: Receives the verdicts during a shutdown.
         observers: The features to tell of each outcome.
         metrics: Receives the finished attempts, unless metrics are off.
+
+    Attributes:
+        awaiting_cure: The acks that a corrupt key of the queue has failed, until they are applied or abandoned.
     """
 
     def __init__(
@@ -618,6 +624,8 @@ class AckRecorder:
         self._metrics = metrics
         self.deferrals = DeferralTracker(queue, clock)
         self._log_throttle = LogThrottle()
+        self.awaiting_cure: set[PendingAck] = set()
+        self._corruption_throttle = LogThrottle(initial=10_000, maximum=600_000)
 
     def record_completed(self, acks: Sequence[PendingAck]) -> None:
         """Record accepted completions. This is a faster equivalent of calling `record` for each."""
@@ -702,6 +710,16 @@ class AckRecorder:
         level = ack.log_throttle.level(error, logging.ERROR)
         log_job_event(level, "ack_failed", ack.job, "Acknowledgement failed, retrying in %d ms: %s", retry_in_ms, error)
 
+    def record_corrupt_key(self, ack: PendingAck, error: CorruptKeyError) -> None:
+        """Record that a corrupt key of the queue has failed an ack. One message stands for all such acks."""
+        self._stats.errors += 1
+        if not self.awaiting_cure:
+            self._corruption_throttle.reset()
+        self.awaiting_cure.add(ack)
+        if self._corruption_throttle.should_log(now=self._clock.monotonic_ms()):
+            message = "Acknowledgement failed, retrying, and claiming no jobs from this queue meanwhile: %s"
+            log_job_event(logging.ERROR, "ack_failed", ack.job, message, error)
+
     def _record_applied(self, ack: PendingAck, verdict: Completed | Scheduled | Dead | Delayed | Released) -> None:
         self._report(ack, verdict)
         match verdict:
@@ -766,6 +784,8 @@ class AckRecorder:
 
     def _finish(self, ack: PendingAck, verdict: AckVerdict | None) -> None:
         ack.is_recorded = True
+        if ack.rejections:  # Such an ack is sent on its own, so it never reaches `record_completed`.
+            self.awaiting_cure.discard(ack)
         ack.job.error = None  # Its traceback refers to the job.
         self._active.discard([ack.job])
         self._shutdown_report.record_ack(

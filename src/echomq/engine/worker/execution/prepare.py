@@ -21,7 +21,7 @@ from typing import Final, Generic, TypeVar
 from msgspec import Raw
 
 from echomq._utils.clock import SYSTEM_CLOCK
-from echomq._utils.errors import CorruptCounterError, MissingKeyError, SignatureMismatchError, WrongTypeError
+from echomq._utils.errors import CorruptKeyError, MissingKeyError, SignatureMismatchError
 from echomq._utils.log_throttle import LogThrottle
 from echomq.engine.tasks.defer_reasons import DeferCause, DeferReason
 from echomq.engine.tasks.definition import TaskKind
@@ -558,16 +558,23 @@ class _StartReporter(_CoalescedRequest[bool]):
         return [job.job_id not in rejected for job in jobs]
 
 
-async def retry_request(job: ActiveJob, description: str, request: Callable[[], Awaitable[T]]) -> T:
-    """Repeat a request until it succeeds or the job is interrupted, so that an outage does not fail the job."""
+async def retry_request(
+    job: ActiveJob, description: str, request: Callable[[], Awaitable[T]], *, if_corrupt: DeferAction | None = None
+) -> T:
+    """Repeat a request until it succeeds or the job is interrupted, so that an outage does not fail the job.
+
+    A corrupt key lasts until an operator cures it. With `if_corrupt`, the job gives up its slot instead of waiting.
+    """
     while True:
         try:
             return await request()
         except DecodeError:
             raise
         except EchoMQError as error:
+            is_corrupt = isinstance(error, CorruptKeyError)
+            if is_corrupt and if_corrupt is not None:
+                raise EndAttempt(if_corrupt, error) from error
             # The worker reports an outage elsewhere, but this may be the only call that meets a corrupt key.
-            is_corrupt = isinstance(error, WrongTypeError | CorruptCounterError)
             is_reported = is_corrupt and _CORRUPTION_LOGS[job.queue].should_log(now=int(SYSTEM_CLOCK.monotonic()))
             level = logging.ERROR if is_reported else logging.DEBUG
             LOG.log(level, "Queue %s: failed to %s for %r, retrying: %s", job.queue, description, job, error)

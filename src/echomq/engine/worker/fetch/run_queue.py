@@ -333,6 +333,9 @@ class RunQueue:
         # A fetch could overtake a pause and start more jobs of that lane.
         if self._acker.unsent_pauses or self._isolation.suspect is not None or self._is_paused:
             return 0
+        # While a corrupt key fails the acks, a restart would count every job that has run as crashed.
+        if self._acker.recorder.awaiting_cure:
+            return 0
         pending = self._acker.pending_count + len(self.executor.hooks.pending)
         return MAX_PENDING_ACKS + self.concurrency - pending
 

@@ -58,6 +58,8 @@ def is_stuck(deferred: DeferredTask, job: StoredJob, workers: Sequence[WorkerInf
     """Return whether someone has to act, because none of the queue's workers can be expected to run the job."""
     if deferred.cause.reason is DeferReason.CRASH_SUSPECT:  # Each claim waits longer for the worker's other jobs.
         return False
+    if deferred.cause.reason is DeferReason.CORRUPT_LIMIT:  # Every worker needs the same key.
+        return True
     if job.wait is not None and job.wait.deferrals >= _MAX_OVERLAP_DEFERRALS:
         return True
     return not any(_may_run(worker, deferred) for worker in workers)

@@ -349,6 +349,22 @@ async def test_bisection_isolates_rejected_ack(caplog: pytest.LogCaptureFixture)
     assert harness.stats.completed == 51
 
 
+@pytest.mark.parametrize(("key", "is_job_key"), [("gactive", False), ("g:job:pending", False), ("job:JOB1:deps", True)])
+async def test_only_a_corrupt_key_of_the_queue_awaits_the_doctor(key: str, *, is_job_key: bool) -> None:
+    reply = f"WRONGTYPE the key emq:{{q}}:{key} holds a value of another type"
+    error = WrongTypeError(f"{reply} script: 1a2b, on @user_script:365. [at read_key.lua:9]", operation="complete")
+    assert (error.reply, "remove" in str(error), "doctor" in str(error)) == (reply, is_job_key, not is_job_key)
+    harness = AckerHarness()
+    harness.queue.job_errors = {make_job_id(1): error}
+    harness.acker.start()
+    harness.add(1)
+    await wait_until(lambda: harness.stats.errors > 0)
+    assert bool(harness.acker.recorder.awaiting_cure) != is_job_key
+    harness.queue.job_errors = {}
+    await harness.stop()
+    assert not harness.acker.recorder.awaiting_cure
+
+
 async def test_rejected_acks_are_retried_until_they_succeed() -> None:
     harness = AckerHarness()
     harness.queue.job_errors = {make_job_id(n): KEY_ERROR for n in range(3)}
