@@ -96,6 +96,27 @@ def test_says_when_the_search_for_corrupt_keys_is_incomplete(healthy_server: Rea
         assert "keys" not in run_doctor(healthy_server.url, "--queue mail")
 
 
+def test_says_when_the_user_cannot_scan(real_server: RealServer, user_url: str) -> None:
+    set_acl(real_server, "-scan")
+    assert_finding(run_doctor(user_url, "--queue mail --role worker")["keys"], Level.NOTE, "SCAN", "admin")
+
+
+def test_finds_malformed_limits_on_every_page(healthy_server: RealServer) -> None:
+    corrupt = {("meta", "rate"), ("gdefaults", "rate"), ("grate", "a"), ("backlog", "max"), ("gbacklog", "a")}
+    corrupt |= {("glimit", f"bad{number}") for number in range(10)}
+    with EchoMQ(healthy_server.url) as app:
+        app.jobs("mail").set_limits(rate="5/s", lane_rate="5/s", lane_max_backlog=5)
+    exempt = "--concurrency unlimited --rate unlimited --max-backlog unlimited"
+    cli(f"queue limit mail --lane exempt {exempt} --url {healthy_server.url}")
+    execute(healthy_server, "HSET", "emq:{mail}:meta", "concurrency", "9" * 20)
+    execute(healthy_server, "HSET", "emq:{mail}:glimit", *(part for lane in range(20_000) for part in (lane, "-07")))
+    for name, field in corrupt:
+        execute(healthy_server, "HSET", "emq:{mail}:" + name, field, "x")
+    checks = cli(f"doctor --url {healthy_server.url} --queue mail --json", code=1).data["checks"]
+    facts = [check["facts"] for check in checks if check["check"] == "keys"]
+    assert {(each["key"].removeprefix("emq:{mail}:"), each["field"]) for each in facts} == corrupt
+
+
 def test_checks_the_server_and_settings_of_an_application(healthy_server: RealServer) -> None:
     with EchoMQ(healthy_server.url, namespace="shop") as producer:
         producer.task_by_name("send", queue="mail").enqueue()

@@ -16,7 +16,7 @@ from unittest.mock import AsyncMock
 import pytest
 from prometheus_client import CollectorRegistry
 
-from echomq import EchoMQ, Every, Worker
+from echomq import EchoMQ, Every, Limit, Worker
 from echomq._utils.errors import MissingKeyError
 from echomq.dashboard import Dashboard
 from echomq.engine.tasks.defer_reasons import DeferCause, DeferReason
@@ -89,6 +89,9 @@ async def read_overview(app: EchoMQ) -> str:
 def provoke(reason: DeferReason, app: EchoMQ, server: RealServer, monkeypatch: pytest.MonkeyPatch) -> JobId:
     name = "shop.renamed" if reason is DeferReason.UNKNOWN_TASK else TASK
     options: dict[str, Any] = {"executor": "process"} if reason is DeferReason.NO_PROCESS else {}
+    if reason is DeferReason.CORRUPT_LIMIT:
+        options["limit"] = Limit(quota="100/d")
+        server.execute("SADD", f"emq:{{mail}}:gate:quota:{TASK}:", "x")
     monkeypatch.setitem(globals(), "notify", app.task(name=name, **options)(notify))  # As a decorator would.
     if reason is DeferReason.MISSING_KEY:
         with EchoMQ(server.url, encryption_keys=["0123456789abcdef" * 4, "hash:" + "fedcba9876543210" * 4]) as producer:
@@ -201,7 +204,9 @@ def test_corrupt_lane_is_a_problem_until_it_is_deleted(app: EchoMQ, own_server: 
     with worker(app):
         other = task.options(lane="other").enqueue()
         assert [it.code for it in app.inspector().health("mail") if it.is_problem] == ["lane_corrupt"]
-        assert key in cli("doctor", code=1).stdout
+        report = cli("doctor", code=1).stdout
+        assert key in report
+        assert "`echomq doctor`" not in report
         own_server.execute("DEL", key)
         other.result(60)
         task.options(lane="acme").enqueue().result(60)

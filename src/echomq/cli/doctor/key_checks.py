@@ -22,6 +22,7 @@ _MAX_FINDINGS: Final = 20
 _KEYS_PER_CHECK: Final = 200
 _KEYS_PER_SCAN: Final = 2_000
 _MAX_SCANNED_KEYS: Final = 1_000_000
+_MAX_SCANNED_FIELDS: Final = 1_000_000
 
 
 def _by_name(**names_by_type: str) -> dict[str, str]:
@@ -57,59 +58,86 @@ GLOBAL_KEY_TYPES: Final = _by_name(
     string="worker: tasks: bucket:",
 )
 _TYPE_CHECKS: Final = {"zset": "ZCARD", "hash": "HLEN", "list": "LLEN", "set": "SCARD", "string": "GET"}
-# The hashes that have integers, each with a pattern for those fields. The empty field of `glimit` is only a marker.
-_COUNTER_FIELDS: Final = {
-    **dict.fromkeys(("gactive", "glimit"), rb".+"),
-    **dict.fromkeys(("meta", "gdefaults"), rb"concurrency"),
-    **dict.fromkeys(("metrics:completed", "metrics:failed", "metrics:cancelled"), rb"count|superseded"),
+
+_COUNTER: Final = rb"0|[1-9]\d{0,14}|-[1-9]\d{0,13}"
+_CONCURRENCY: Final = rb"-?\d+"
+_RATE: Final = rb"[1-9]\d* [1-9]\d* [1-9]\d*"
+_MAX_BACKLOG: Final = rb"[1-9]\d{0,14}"
+# The values that the scripts accept, by hash and field. None stands for the field of any lane.
+_FORMATS: Final[Mapping[str, Mapping[bytes | None, bytes]]] = {
+    "gactive": {None: _COUNTER},
+    "glimit": {None: _CONCURRENCY, b"": rb".*"},  # The empty field is only a marker.
+    "grate": {None: _RATE + rb"|unlimited"},
+    "gbacklog": {None: _MAX_BACKLOG + rb"|unlimited"},
+    "backlog": {b"max": _MAX_BACKLOG, b"lane_max": _MAX_BACKLOG},
+    **{name: {b"concurrency": _CONCURRENCY, b"rate": _RATE} for name in ("meta", "gdefaults")},
+    **{
+        f"metrics:{name}": {b"count": _COUNTER, b"superseded": _COUNTER}
+        for name in ("completed", "failed", "cancelled")
+    },
 }
 
-_REPAIR: Final = (
-    "Then put its jobs back: call app.jobs({queue!r}).repair(), and again with each returned `cursor` until it is None"
-)
-# What was in a key is lost when it is overwritten. These steps restore it, as far as that is possible.
-_FOLLOW_UPS: Final = {
-    "pending dead g: ring lanes gactive throttled paused glimit gates gate:waiting:": _REPAIR,
-    "gate:line:": _REPAIR + ". To keep their order, stop the workers for both steps",
-    "active": _REPAIR + ". Jobs that are still running will run again",
-    "schedule": _REPAIR + ". Their due times are lost, so they will run at once",
-    "meta paused glimit gweight gdefaults grate gpauses gate_rules backlog gbacklog retention": (
-        "It held settings, which are lost. Set them again, and stop the workers first if they must not run meanwhile"
+_DECLARED: Final = "meta glimit gweight gdefaults grate backlog gbacklog"
+_NEEDS_PAUSE: Final = "paused glimit gdefaults grate gpauses gate_rules gate:line:"
+# The steps of all cures in the order to do them, each with the keys that need it, or None for every key.
+_STEPS: Final = (
+    (_NEEDS_PAUSE, "Keep jobs from starting until the cure is complete: echomq queue pause {queue}"),
+    ("meta", "Keep jobs from starting until the cure is complete: echomq workers pause --queue {queue}"),
+    ("gate:holders:", "Wait until the running jobs of this limit have finished, because it will no longer count them"),
+    (None, "Delete it on the server: {deletion}"),
+    ("glimit", "Turn the other limits of lanes back on, on the server: HSET {key} '' 1"),
+    (_DECLARED, "If the code declares limits, mark them as not stored, on the server: HDEL {meta} declared"),
+    (_DECLARED, "Start or restart one worker. It stores every declared limit, even one that an operator has changed"),
+    (
+        "meta paused glimit gweight gdefaults grate gpauses gate_rules backlog gbacklog retention",
+        "The settings that an operator had stored in it are lost. Set them again",
     ),
-    "schedules schedules: repeat repeat:": "Then register again the schedules that are not declared in code",
-    "workflow:": "The workflow is lost. Submit it again",
-    "flow:outbox workflows:dispatch:": "Then retry the workflows that fail because a message in this key was lost",
-}
+    (
+        "pending active schedule dead g: ring lanes gactive throttled paused glimit gates gate:waiting: gate:line:",
+        (
+            "Put its jobs back, even though the doctor no longer reports a problem: call app.jobs({queue!r}).repair(),"
+            " and again with each returned `cursor` until it is None"
+        ),
+    ),
+    ("active", "Expect the jobs that were running to run again"),
+    ("schedule", "Expect its jobs to run at once, because their due times are lost"),
+    ("schedules schedules: repeat repeat:", "Register again the schedules that are not declared in code"),
+    ("workflow:", "The workflow is lost. Submit it again"),
+    (
+        "workflows:due",
+        (
+            "Workflows that have already ended no longer expire, and running ones are not checked for lost jobs."
+            " To have one deleted if it has ended, or else checked, run on the server: ZADD {key} 0 WORKFLOW_ID"
+        ),
+    ),
+    ("flow:outbox workflows:dispatch:", "Retry the workflows that fail because a message in this key was lost"),
+    (_NEEDS_PAUSE, "Let jobs start again: echomq queue resume {queue}"),
+    ("meta", "Let jobs start again: echomq workers resume --queue {queue}"),
+)
 
 # The pattern leaves out the keys that start with `job:`, which are the most numerous.
 # Only the admin role has SCAN. Trying it without permission would add an entry to the ACL log.
 _SCAN_SCRIPT: Final = """
-if not redis.acl_check_cmd('SCAN', '0') then return { '0', {} } end
+if not redis.acl_check_cmd('SCAN', '0') then return false end
 return redis.call('SCAN', ARGV[1], 'MATCH', '*}:[^j]*', 'COUNT', ARGV[2])
 """
 
-# ARGV has a read command for each key, since no role has TYPE. The reply has `[key]` for a wrong type. With HSCAN, it
-# also has `[key, field]` for each value that lib/util/parse_counter.lua would reject.
+# ARGV has a read command for each key, since no role has TYPE. The reply lists the keys of a wrong type, and then the
+# hashes whose fields can be checked.
 _CHECK_SCRIPT: Final = """
-local found = {}
+local wrong, hashes = {}, {}
 for i, key in ipairs(KEYS) do
-    local has_counters = ARGV[i] == 'HSCAN'
-    local command = has_counters and { 'HSCAN', key, '0', 'COUNT', '10000' } or { ARGV[i], key }
-    local reply = redis.acl_check_cmd(unpack(command)) and redis.pcall(unpack(command))
+    local reply = redis.acl_check_cmd(ARGV[i], key) and redis.pcall(ARGV[i], key)
     if type(reply) == 'table' and reply.err then
         if not string.find(reply.err, '^WRONGTYPE') then return reply end
-        found[#found + 1] = { key }
-    elseif reply and has_counters then
-        for at = 1, #reply[2], 2 do
-            local field, text = reply[2][at], reply[2][at + 1]
-            if text ~= '0' and not (#text <= 15 and string.find(text, '^%-?[1-9]%d*$')) then
-                found[#found + 1] = { key, field }
-            end
-        end
+        wrong[#wrong + 1] = key
+    elseif ARGV[i] == 'HLEN' and reply and reply > 0 and redis.acl_check_cmd('HSCAN', key, '0') then
+        hashes[#hashes + 1] = key
     end
 end
-return found
+return { wrong, hashes }
 """
+_FIELDS_SCRIPT: Final = "return redis.call('HSCAN', KEYS[1], ARGV[1], 'COUNT', ARGV[2])"
 
 
 def check_keys(app: EchoMQ, queue: str | None) -> Iterator[Finding]:
@@ -156,13 +184,21 @@ def _check_server(app: EchoMQ, queues: Mapping[bytes, str | None], *, is_bounded
             reply = connections.command("EVAL", _SCAN_SCRIPT, 1, route, cursor, _KEYS_PER_SCAN, key=route)
         except ServerError:  # The check `scripts` reports a server that forbids SCAN.
             return
+        if reply is None:
+            message = "This user may not run SCAN, so the keys of single lanes, limits and workflows were not checked."
+            yield _incomplete(message, "To check them, connect with the admin role")
+            return
         cursor, keys = cast("tuple[bytes, list[bytes]]", reply)
         yield from _check_batch(app, queues, set(keys) - fixed)
         if cursor == b"0":
             return
         scanned += _KEYS_PER_SCAN
     message = f"The search for corrupt keys stopped after {_MAX_SCANNED_KEYS:,} keys."
-    yield note("keys", message, "To search them all: echomq doctor --queue NAME", queue=None, key=None, field=None)
+    yield _incomplete(message, "To search them all: echomq doctor --queue NAME")
+
+
+def _incomplete(message: str, *actions: str) -> Finding:
+    return note("keys", message, *actions, queue=None, key=None, field=None)
 
 
 def _check_batch(app: EchoMQ, queues: Mapping[bytes, str | None], keys: Iterable[bytes]) -> Iterator[Finding]:
@@ -174,12 +210,27 @@ def _check_batch(app: EchoMQ, queues: Mapping[bytes, str | None], keys: Iterable
     for prefix, by_key in entries.items():
         types, remaining = _types_of(prefix), iter(by_key)
         while batch := list(islice(remaining, _KEYS_PER_CHECK)):
-            reads = ["HSCAN" if by_key[key] in _COUNTER_FIELDS else _TYPE_CHECKS[types[by_key[key]]] for key in batch]
+            reads = [_TYPE_CHECKS[types[by_key[key]]] for key in batch]
             reply = state_of(app).session.sync.command("EVAL", _CHECK_SCRIPT, len(batch), *batch, *reads, key=prefix)
-            for found in cast("list[list[bytes]]", reply):
-                entry = by_key[found[0]]
-                if len(found) == 1 or re.fullmatch(_COUNTER_FIELDS[entry], found[1]):
-                    yield _describe(found, entry, types[entry], queues[prefix])
+            wrong, hashes = cast("list[list[bytes]]", reply)
+            for key in wrong:
+                yield _describe([key], by_key[key], types[by_key[key]], queues[prefix])
+            for key in hashes:
+                if by_key[key] in _FORMATS:
+                    yield from _check_fields(app, key, by_key[key], queues[prefix])
+
+
+def _check_fields(app: EchoMQ, key: bytes, entry: str, queue: str | None) -> Iterator[Finding]:
+    formats, cursor = _FORMATS[entry], b"0"
+    for _ in range(0, _MAX_SCANNED_FIELDS, _KEYS_PER_SCAN):
+        reply = state_of(app).session.sync.command("EVAL", _FIELDS_SCRIPT, 1, key, cursor, _KEYS_PER_SCAN, key=key)
+        cursor, items = cast("tuple[bytes, list[bytes]]", reply)
+        for field, value in zip(items[::2], items[1::2], strict=True):
+            if (pattern := formats.get(field, formats.get(None))) and not re.fullmatch(pattern, value):
+                yield _describe([key, field], entry, "hash", queue)
+        if cursor == b"0":
+            return
+    yield _incomplete(f"Only {_MAX_SCANNED_FIELDS:,} fields of {key.decode()} were checked.")
 
 
 def _types_of(prefix: bytes) -> Mapping[str, str]:
@@ -188,13 +239,19 @@ def _types_of(prefix: bytes) -> Mapping[str, str]:
 
 def _describe(found: Sequence[bytes], entry: str, key_type: str, queue: str | None) -> Finding:
     key, *fields = (part.decode(errors="backslashreplace") for part in found)
-    damage = f"The field {fields[0]} of {key} is not an integer" if fields else f"The key {key} is not a {key_type}"
+    damage = f"The field {fields[0]} of {key} is malformed" if fields else f"The key {key} is not a {key_type}"
+    effect = "its statistics are wrong" if entry.startswith("metrics:") else "the calls that need it fail"
+    values = {
+        "queue": queue,
+        "key": shlex.quote(key),
+        "meta": shlex.quote(key.partition("}:")[0] + "}:meta"),
+        "deletion": shlex.join(["HDEL" if fields else "DEL", key, *fields]),
+    }
     return problem(
         "keys",
-        f"{damage}, so the calls that need it fail. Another application has probably written to it. Workers resume"
-        " by themselves once it is deleted.",
-        "Delete it on the server: " + shlex.join(["HDEL" if fields else "DEL", key, *fields]),
-        *(step.format(queue=queue) for names, step in _FOLLOW_UPS.items() if entry in names.split()),
+        f"{damage}, so {effect}. Another application has probably written to it. Delete it before you stop or restart"
+        " workers, which may hold finished jobs that they cannot acknowledge yet. They resume by themselves.",
+        *(step.format_map(values) for names, step in _STEPS if names is None or entry in names.split()),
         queue=queue,
         key=key,
         field=fields[0] if fields else None,

@@ -81,7 +81,8 @@ def check_health(app: EchoMQ, queue: str | None) -> Iterator[Finding]:
         if found.code not in _CHECKED_IN_DETAIL:
             report = problem if found.is_problem else note
             message = f"Queue {ellipsize(', '.join(names), 60)}: {found.message}"
-            yield report("health", message, *filter(None, [found.hint]), code=found.code, queues=names)
+            hint = "Follow the steps under `keys`." if found.code == "lane_corrupt" else found.hint
+            yield report("health", message, *filter(None, [hint]), code=found.code, queues=names)
 
 
 def check_lane_counts(app: EchoMQ, queue: str | None) -> Iterator[Finding]:

@@ -50,7 +50,7 @@ for _, key in ipairs(keys) do
   -- Skip subkeys, which contain a colon, and keys that SCAN returns twice.
   if not seen[id] and not string.find(id, ':', 1, true) then
     seen[id] = true
-    local row = read_fields(key, 'attempts', 'state', 'group', 'wait', 'gate', 'ordered')
+    local row = read_fields(key, 'attempts', 'state', 'group', 'wait', 'gate', 'ordered', 'cancelled')
     local group = row.attempts and row.group or nil
     local lane = group and try_load_lane(base, group)
     local has_ready_set = lane or not group

@@ -1,13 +1,14 @@
 -- A job that waits at a gate only continues if the gate's keys list it. Return a function that lists the job again
 -- after one of them has been deleted, or nil if there is nothing to repair. A key that is still corrupt is skipped.
 --
--- `job` has the row's `attempts`, `state`, `wait`, `gate` and `ordered`.
+-- `job` has the row's `attempts`, `state`, `wait`, `gate`, `ordered` and `cancelled`.
 --@use read_wait
 --@use is_blocked_score
 --@use join_line
 --@use end_block
 --@use count_waiting
 --@use try_read
+--@use split_rule
 local function lacks_member(key, member)
   local score, corruption = try_read('ZSCORE', key, member)
   return not (score or corruption)
@@ -16,7 +17,11 @@ end
 local function plan_gate_repair(base, id, job)
   local reason, blocker = read_wait(job)
   local is_blocked = reason == 'blocked' and is_blocked_score(redis.call('ZSCORE', base .. 'schedule', id))
-  local is_ordered = job.ordered and job.gate and job.state ~= 'dead'
+  local is_ordered = job.ordered and job.gate
+  if is_ordered and job.state == 'dead' then -- A dead job only keeps its place if the rule makes the others wait for it.
+    local _, _, mode = split_rule(try_read('HGET', base .. 'gate_rules', string.match(job.gate, '^[^:]*:?')))
+    is_ordered = mode == 'block' and not job.cancelled -- A cancelled job may have left the line on purpose.
+  end
   local has_left_line = is_ordered and lacks_member(base .. 'gate:line:' .. job.gate, id)
   local is_forgotten = is_blocked and lacks_member(base .. 'gate:waiting:' .. blocker, id)
   local is_unswept = is_blocked and lacks_member(base .. 'gates', blocker)
