@@ -117,30 +117,37 @@ def invalid_workflow_error(reason: str) -> ValidationError:
 # Error replies
 
 
-class CorruptKeyError(ServerError):
-    """A key is corrupt, usually because another application wrote to it.
-
-    Attributes:
-        is_job_key: Whether the key is the row of a job or one of its subkeys, which the doctor does not check.
-    """
-
-    advice = "Another application may have overwritten this key. Run `echomq doctor` before you restart any worker."
+class WrongTypeError(ServerError):
+    """One of the queue's keys holds the wrong data type, usually because another application wrote to it."""
 
     def __init__(self, reply: str, *, operation: str, advice: str | None = None) -> None:
-        self.is_job_key = re.match(r"WRONGTYPE the row of |[^}]*\}:job:", reply) is not None
-        if self.is_job_key:
-            self.advice = "Another application may have overwritten this job. Delete it with `echomq job remove`."
-        if reply.startswith(("WRONGTYPE the ", "ERR the ")):  # It names the key, so the script's line adds nothing.
-            reply = re.sub(r" script: \w*,? ?on @user_script:.*", "", reply)
-        super().__init__(reply, operation=operation, advice=advice)
+        super().__init__(_strip_location(reply), operation=operation, advice=advice or _advise_on_corruption(reply))
 
 
-class WrongTypeError(CorruptKeyError):
-    """One of the queue's keys holds the wrong data type."""
+class CorruptCounterError(ServerError):
+    """A counter or a limit of a job or a queue, such as its attempts, is malformed."""
+
+    def __init__(self, reply: str, *, operation: str, advice: str | None = None) -> None:
+        super().__init__(_strip_location(reply), operation=operation, advice=advice or _advise_on_corruption(reply))
 
 
-class CorruptCounterError(CorruptKeyError):
-    """A counter of a job or a queue, such as its attempts, is not an integer."""
+CorruptKeyError = WrongTypeError | CorruptCounterError
+
+
+def names_job_key(reply: str) -> bool:
+    """Return whether an error reply is about a job's row or one of its subkeys, which the doctor does not check."""
+    return re.match(r"WRONGTYPE the row of |[^}]*\}:job:", reply) is not None
+
+
+def _advise_on_corruption(reply: str) -> str:
+    if names_job_key(reply):
+        return "Another application may have overwritten this job. Delete it with `echomq job remove`."
+    return "Another application may have overwritten this key. Run `echomq doctor` before you restart any worker."
+
+
+def _strip_location(reply: str) -> str:
+    """Remove the script's line from a reply that names the key. For any other reply, the line is the only clue."""
+    return re.sub(r"^(\w+ the .*) script: .*on @user_script:.*", r"\1", reply)
 
 
 class OutOfMemoryError(ServerError):

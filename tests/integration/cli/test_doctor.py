@@ -111,7 +111,7 @@ def test_finds_malformed_limits_on_every_page(healthy_server: RealServer) -> Non
     execute(healthy_server, "HSET", "emq:{mail}:meta", "concurrency", "9" * 20)
     execute(healthy_server, "HSET", "emq:{mail}:glimit", *(part for lane in range(20_000) for part in (lane, "-07")))
     for name, field in corrupt:
-        execute(healthy_server, "HSET", "emq:{mail}:" + name, field, "x")
+        execute(healthy_server, "HSET", "emq:{mail}:" + name, field, f"1 {10**15} 1" if name == "grate" else "x")
     checks = cli(f"doctor --url {healthy_server.url} --queue mail --json", code=1).data["checks"]
     facts = [check["facts"] for check in checks if check["check"] == "keys"]
     assert {(each["key"].removeprefix("emq:{mail}:"), each["field"]) for each in facts} == corrupt

@@ -61,14 +61,16 @@ _TYPE_CHECKS: Final = {"zset": "ZCARD", "hash": "HLEN", "list": "LLEN", "set": "
 
 _COUNTER: Final = rb"0|[1-9]\d{0,14}|-[1-9]\d{0,13}"
 _CONCURRENCY: Final = rb"-?\d+"
-_RATE: Final = rb"[1-9]\d* [1-9]\d* [1-9]\d*"
-_MAX_BACKLOG: Final = rb"[1-9]\d{0,14}"
+_RATE: Final = rb"(?P<count>[1-9]\d*) (?P<period_ms>[1-9]\d*) (?P<burst>[1-9]\d*)|unlimited"
+_MAX_BACKLOG: Final = rb"-?\d+|unlimited"
+_MAX_RATE_COUNT: Final = 1e12
+_MAX_BURST_TIMES_PERIOD: Final = 5e14
 # The values that the scripts accept, by hash and field. None stands for the field of any lane.
 _FORMATS: Final[Mapping[str, Mapping[bytes | None, bytes]]] = {
     "gactive": {None: _COUNTER},
     "glimit": {None: _CONCURRENCY, b"": rb".*"},  # The empty field is only a marker.
-    "grate": {None: _RATE + rb"|unlimited"},
-    "gbacklog": {None: _MAX_BACKLOG + rb"|unlimited"},
+    "grate": {None: _RATE},
+    "gbacklog": {None: _MAX_BACKLOG},
     "backlog": {b"max": _MAX_BACKLOG, b"lane_max": _MAX_BACKLOG},
     **{name: {b"concurrency": _CONCURRENCY, b"rate": _RATE} for name in ("meta", "gdefaults")},
     **{
@@ -226,11 +228,18 @@ def _check_fields(app: EchoMQ, key: bytes, entry: str, queue: str | None) -> Ite
         reply = state_of(app).session.sync.command("EVAL", _FIELDS_SCRIPT, 1, key, cursor, _KEYS_PER_SCAN, key=key)
         cursor, items = cast("tuple[bytes, list[bytes]]", reply)
         for field, value in zip(items[::2], items[1::2], strict=True):
-            if (pattern := formats.get(field, formats.get(None))) and not re.fullmatch(pattern, value):
+            if (pattern := formats.get(field, formats.get(None))) and not _is_valid(pattern, value):
                 yield _describe([key, field], entry, "hash", queue)
         if cursor == b"0":
             return
     yield _incomplete(f"Only {_MAX_SCANNED_FIELDS:,} fields of {key.decode()} were checked.")
+
+
+def _is_valid(pattern: bytes, value: bytes) -> bool:
+    if (match := re.fullmatch(pattern, value)) and pattern == _RATE and match["count"]:
+        count, period_ms, burst = map(float, match.groups())
+        return count <= _MAX_RATE_COUNT and burst * period_ms <= _MAX_BURST_TIMES_PERIOD
+    return match is not None
 
 
 def _types_of(prefix: bytes) -> Mapping[str, str]:
@@ -240,7 +249,6 @@ def _types_of(prefix: bytes) -> Mapping[str, str]:
 def _describe(found: Sequence[bytes], entry: str, key_type: str, queue: str | None) -> Finding:
     key, *fields = (part.decode(errors="backslashreplace") for part in found)
     damage = f"The field {fields[0]} of {key} is malformed" if fields else f"The key {key} is not a {key_type}"
-    effect = "its statistics are wrong" if entry.startswith("metrics:") else "the calls that need it fail"
     values = {
         "queue": queue,
         "key": shlex.quote(key),
@@ -249,8 +257,9 @@ def _describe(found: Sequence[bytes], entry: str, key_type: str, queue: str | No
     }
     return problem(
         "keys",
-        f"{damage}, so {effect}. Another application has probably written to it. Delete it before you stop or restart"
-        " workers, which may hold finished jobs that they cannot acknowledge yet. They resume by themselves.",
+        f"{damage}, so the calls that need it fail. Another application has probably written to it. Delete it"
+        " before you stop or restart workers, which may hold finished jobs that they cannot acknowledge yet."
+        " They resume by themselves.",
         *(step.format_map(values) for names, step in _STEPS if names is None or entry in names.split()),
         queue=queue,
         key=key,

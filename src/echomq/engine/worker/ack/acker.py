@@ -29,7 +29,7 @@ from msgspec.structs import replace
 
 from echomq._utils.backoff import ExponentialBackoff, backoff_delay_ms
 from echomq._utils.clock import Clock, RandomSource
-from echomq._utils.errors import CorruptKeyError, UnconfirmedError, UnexpectedReplyError, WrongTypeError
+from echomq._utils.errors import CorruptKeyError, UnconfirmedError, UnexpectedReplyError, WrongTypeError, names_job_key
 from echomq._utils.event_loop import wait_event
 from echomq._utils.log_throttle import LogThrottle
 from echomq._utils.text import pluralize
@@ -443,7 +443,7 @@ class Acker(Service):
         delay_ms = backoff_delay_ms(ack.rejections, self._rng, initial_ms=_INITIAL_BACKOFF_MS, max_ms=_MAX_BACKOFF_MS)
         ack.rejections += 1
         self._in_flight -= 1
-        if isinstance(error, CorruptKeyError) and not error.is_job_key:
+        if isinstance(error, CorruptKeyError) and not names_job_key(error.reply):
             self.recorder.record_corrupt_key(ack, error)
         else:
             self.recorder.record_rejection(ack, error, retry_in_ms=delay_ms)
