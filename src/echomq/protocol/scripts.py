@@ -17,8 +17,9 @@ needed fragments are therefore included in the branch that uses them. A script c
 copies of such a fragment, but only one of a fragment that has variables.
 
 Scripts do not roll back, so bodies read and validate before their first write. The first read of a key goes through
-`read_key`, which names the key if it has the wrong type. At `maxmemory` the server only checks a script's first write,
-so bodies that must work there start with a deletion.
+`read_key`, which names the key if it has the wrong type. A read whose result is discarded, such as a bare `ZCARD`,
+is only there for that purpose, and is marked `-- type check`. At `maxmemory` the server only checks a script's first
+write, so bodies that must work there start with a deletion.
 
 The most frequent scripts first try a fast path for queues without limits, weights or retries. It only reads until it
 has validated everything, and leaves any irregularity to the general path, which includes its own fragments.

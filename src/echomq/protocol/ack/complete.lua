@@ -39,9 +39,9 @@ if result_ttl_ms and result_ttl_ms ~= '' then
   ttl_ms = parse_int('result_ttl_ms', result_ttl_ms, 0)
 end
 local metrics_key = base .. 'metrics:completed'
-load_counter(metrics_key, 'count')
+load_counter(metrics_key, 'count') -- type check
 if superseded == '1' then
-  load_counter(metrics_key, 'superseded')
+  load_counter(metrics_key, 'superseded') -- type check
 end
 load_concurrency(base, active_key)
 local lane = group and load_lane(base, group)

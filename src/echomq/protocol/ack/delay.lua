@@ -54,7 +54,7 @@ if unspent == '1' and not uncounted then
   return ack_error(bad_counter_message(job_key, 'unspent'), active_key, base, id, lane)
 end
 load_concurrency(base, active_key)
-read_key('ZCARD', schedule_key)
+read_key('ZCARD', schedule_key) -- type check
 
 -- end_lease only writes if it finds the job, so it is both the last check and the first write.
 if not end_lease(active_key, base, id, group, lane) then

@@ -71,13 +71,13 @@ end
 -- A script cannot roll back, so check the keys that it is going to write. These reads raise if one is corrupt.
 if is_final then
   --@use load_counter
-  read_key('ZCARD', dead_key)
-  load_counter(base .. 'metrics:failed', 'count')
+  read_key('ZCARD', dead_key) -- type check
+  load_counter(base .. 'metrics:failed', 'count') -- type check
   if cancelled == '1' then
-    load_counter(base .. 'metrics:cancelled', 'count')
+    load_counter(base .. 'metrics:cancelled', 'count') -- type check
   end
 elseif not corruption then
-  read_key('ZCARD', schedule_key)
+  read_key('ZCARD', schedule_key) -- type check
 end
 load_concurrency(base, active_key)
 

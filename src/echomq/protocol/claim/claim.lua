@@ -62,7 +62,7 @@ while from < 1000 and not served do
   end
   from, width = from + width, math.min(width * 10, 1000 - from - width)
 end
-read_key('ZCARD', active_key)
+read_key('ZCARD', active_key) -- type check
 
 local move_misplaced
 if #misplaced > 0 then

@@ -33,14 +33,14 @@ if reply then
 end
 if may_be_limited then
   --@use check_backlog
-  read_key('ZCARD', pending_key)
+  read_key('ZCARD', pending_key) -- type check
   local rejection = check_backlog(base)
   if rejection then
     return rejection
   end
 end
 
--- This is the first write, so it can also be the check of the key's type.
+-- This is the first write. It goes through read_key, which saves a type check.
 read_key('ZADD', pending_key, 0 - job_options.priority, id)
 create_job(job_key, fields, 'pending', payload, nil, job_options)
 if wake_length == 0 then

@@ -68,7 +68,7 @@ for pos = more_args_at, #ARGV, more_args_width do
         or other.state == 'dead' and (other.last_error or '')
     elseif not (result or (has_resent_ids and is_late_copy(base, id))) then
       if children > 0 then
-        read_key('GET', key .. ':dependencies')
+        read_key('GET', key .. ':dependencies') -- type check
       end
       group = group ~= '' and group or nil
       status, added[id] = 1, true
@@ -96,9 +96,9 @@ for pos = more_args_at, #ARGV, more_args_width do
   end
   replies[#replies + 1] = status
 end
-read_key('ZCARD', pending_key)
+read_key('ZCARD', pending_key) -- type check
 if #outcomes > 0 then
-  read_key('LLEN', base .. 'flow:outbox')
+  read_key('LLEN', base .. 'flow:outbox') -- type check
   call('RPUSH', base .. 'flow:outbox', unpack(outcomes))
 end
 

@@ -102,7 +102,7 @@ for i = 1, count do
   end
 end
 if #flat_entries > 0 then
-  read_key('ZCARD', pending_key)
+  read_key('ZCARD', pending_key) -- type check
   load_wake_length(base_key)
 end
 

@@ -63,9 +63,9 @@ local reply, leftover_count, job_options = check_new_job(job_key, id, max_attemp
 if reply then
   return reply
 end
-read_key('GET', dedup_key)
-read_key('ZCARD', unique_key)
-read_key('ZCARD', schedule_key)
+read_key('GET', dedup_key) -- type check
+read_key('ZCARD', unique_key) -- type check
+read_key('ZCARD', schedule_key) -- type check
 local wake_length = load_wake_length(base)
 
 -- Find the holder, and decide whether it counts. `is_fresh` means that it has not started.

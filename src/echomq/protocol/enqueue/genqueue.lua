@@ -47,10 +47,10 @@ if lanes_key and not may_be_limited then
   end
   local is_idle = depth == 0 and (in_flight or 0) <= 0
   if is_idle then
-    read_key('ZCARD', base .. 'lanes')
+    read_key('ZCARD', base .. 'lanes') -- type check
   end
 
-  if depth == 0 then -- This is the first write, so it can also be the check of the key's type.
+  if depth == 0 then -- This is the first write. It goes through read_key, which saves a type check.
     read_key('RPUSH', base .. 'ring', group)
   end
   local added = call('ZADD', set_key, 0 - job_options.priority, id)

@@ -16,7 +16,7 @@ local count, ttl_ms = #ARGV - more_args_at + 1, '600000'
 if count > 1000 then
   return redis.error_reply('ERR mark_resent takes at most 1000 job ids')
 end
-read_key('GET', resent_key)
+read_key('GET', resent_key) -- type check
 for i = more_args_at, #ARGV do
   redis.call('SET', resent_key .. ':' .. ARGV[i], '1', 'PX', ttl_ms)
 end

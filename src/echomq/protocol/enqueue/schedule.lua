@@ -38,14 +38,14 @@ end
 local wake_length = wake_key and read_key('LLEN', wake_key)
 if may_be_limited then
   --@use check_backlog
-  read_key('ZCARD', schedule_key)
+  read_key('ZCARD', schedule_key) -- type check
   local rejection = check_backlog(base, group)
   if rejection then
     return rejection
   end
 end
 
--- This is the first write, so it can also be the check of the key's type.
+-- This is the first write. It goes through read_key, which saves a type check.
 read_key('ZADD', schedule_key, due, id)
 create_job(job_key, fields, 'scheduled', payload, group ~= '' and group or nil, job_options)
 if last_error and last_error ~= '' then

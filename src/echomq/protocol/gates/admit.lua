@@ -101,7 +101,7 @@ local function has_room(each)
       is_next = each.quotas.opens_at(reserved_ahead, reserved_cost, own_cost) == now
     end
   end
-  return each.is_open -- It has no rule.
+  return each.has_no_rule
     or (
       is_next
       and each.running + reserved_ahead < (each.concurrency or math.huge)

@@ -38,7 +38,7 @@ local function find_obstacle(job)
       if gate.head and gate.head ~= id then
         return 'behind_ordered'
       end
-    elseif gate and gate.has_waiting and not gate.is_open then
+    elseif gate and gate.has_waiting and not gate.has_no_rule then
       local has_turn = last_wait == 'unblocked' and (last_gate == gate.name or last_gate == task)
       if not has_turn then
         return 'behind_blocked'

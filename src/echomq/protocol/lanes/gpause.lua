@@ -13,8 +13,8 @@
 
 local throttled_key = string.sub(ring_key, 1, -#'ring' - 1) .. 'throttled'
 local is_throttled = read_key('ZSCORE', throttled_key, group)
-read_key('SCARD', paused_key)
-read_key('LLEN', ring_key)
+read_key('SCARD', paused_key) -- type check
+read_key('LLEN', ring_key) -- type check
 
 redis.call('LREM', ring_key, 0, group)
 if is_throttled then

@@ -13,7 +13,7 @@
 --@use read_key
 
 local share = weight ~= '' and parse_int('weight', weight, 1, 1000)
-read_key('HLEN', gweight_key)
+read_key('HLEN', gweight_key) -- type check
 redis.call('HDEL', gweight_key, group)
 if share then
   redis.call('HSET', gweight_key, group, share)

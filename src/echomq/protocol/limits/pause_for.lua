@@ -48,7 +48,7 @@ local function save_duration(until_ms)
   end
 end
 
-read_key('GET', base .. 'pause:' .. (group or ''))
+read_key('GET', base .. 'pause:' .. (group or '')) -- type check
 if not group or group == '' then
   local paused_until, is_paused = unpack(read_key('HMGET', meta_key, 'paused_until', 'paused'))
   local until_ms = extend_pause(paused_until and parse_counter(paused_until))
@@ -67,7 +67,7 @@ check_limit_keys(base, group)
 local stored = call('ZSCORE', pauses_key, group)
 local until_ms = extend_pause(stored and tonumber(stored))
 local to_remove = call('ZRANGE', pauses_key, '-inf', now, 'BYSCORE', 'LIMIT', 0, 100)
-read_key('HLEN', causes_key)
+read_key('HLEN', causes_key) -- type check
 
 -- HDEL first: it is allowed at maxmemory, and so is every write after the first.
 call_in_chunks('HDEL', causes_key, to_remove)

@@ -25,7 +25,7 @@ local after = read_key('HGET', defaults_key, 'recheck')
 if not after then
   return 0
 end
-read_key('HLEN', base .. 'glimit')
+read_key('HLEN', base .. 'glimit') -- type check
 local groups = read_key('ZRANGE', base .. 'lanes', range_after(after), '+', 'BYLEX', 'LIMIT', 0, max_count)
 for i, score in ipairs(#groups > 0 and read_key('ZMSCORE', base .. 'throttled', unpack(groups)) or {}) do
   if score then

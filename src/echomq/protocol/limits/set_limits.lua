@@ -33,7 +33,7 @@ local old_rate, is_paused = unpack(read_key('HMGET', meta_key, 'rate', 'paused')
 local old_lane_rate, old_concurrency, recheck =
   unpack(read_key('HMGET', defaults_key, 'rate', 'concurrency', 'recheck'))
 local has_throttled = read_key('ZCARD', base .. 'throttled') > 0
-read_key('HLEN', base .. 'glimit')
+read_key('HLEN', base .. 'glimit') -- type check
 
 local function differs(value, stored)
   return value ~= 'keep' and value ~= (stored or '')

@@ -24,8 +24,8 @@ local value = most
 if most ~= '' and most ~= 'unlimited' then
   value = string.format('%.0f', parse_int('most', most, 1, 999999999999999))
 end
-read_key('HLEN', backlog_key)
-read_key('HLEN', gbacklog_key)
+read_key('HLEN', backlog_key) -- type check
+read_key('HLEN', gbacklog_key) -- type check
 local key, field = backlog_key, scope
 if scope == 'lane' then
   key, field = gbacklog_key, group

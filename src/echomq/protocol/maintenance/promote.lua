@@ -68,10 +68,10 @@ if #groups > 0 then
 end
 if has_flat then
   load_wake_length(base)
-  read_key('ZCARD', pending_key)
+  read_key('ZCARD', pending_key) -- type check
 end
 if #corrupt > 0 then
-  read_key('ZCARD', base .. 'dead')
+  read_key('ZCARD', base .. 'dead') -- type check
 end
 
 -- ZREM first: it is allowed at maxmemory, and so is every write after the first.

@@ -32,7 +32,7 @@ local next_cursor, keys =
   unpack(call('SCAN', parse_cursor(cursor), 'MATCH', prefix_pattern(row_prefix), 'COUNT', max_count, 'TYPE', 'hash'))
 local orphans = {}
 for i = 1, 4 do
-  read_key('ZCARD', sets[i])
+  read_key('ZCARD', sets[i]) -- type check
 end
 
 local function is_in_a_set(id, lane)

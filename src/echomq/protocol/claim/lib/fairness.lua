@@ -1,5 +1,6 @@
 -- The numbers that tune how `take` shares worker time between lanes. docs/protocol/claiming.md explains the rules, and
--- the worker's numbers are in engine/worker/fetch/fairness.py. This table is never changed.
+-- the worker's numbers are in engine/worker/fetch/fairness.py. Lanes also take turns at a gate, which has its own
+-- GATE_PREPAID_MS and GATE_MIN_JOB_MS in gates/lib/add_waiting.lua. This table is never changed.
 local fairness = {
   -- The charge for a job of a lane that has no estimate. It is high, so that a new lane cannot take every slot before
   -- its first job has ended.

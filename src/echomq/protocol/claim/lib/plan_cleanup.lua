@@ -21,7 +21,7 @@ local function plan_cleanup(base, plan)
     end
   end
   if #dead > 0 then
-    read_key('ZCARD', base .. 'dead')
+    read_key('ZCARD', base .. 'dead') -- type check
   end
 
   local function commit()

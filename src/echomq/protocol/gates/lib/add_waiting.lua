@@ -20,8 +20,8 @@
 --@use now_ms
 local CLOCK = '' -- Its member in `share`.
 local ORDERED_BAND = -256 -- Lanes take no turns at an ordered gate.
-local TURN_MS = 1000 -- The worker time that a turn pays for in advance.
-local MIN_JOB_MS = 10 -- A slot is also taken while it passes from one job to the next.
+local GATE_PREPAID_MS = 1000 -- The worker time that a turn pays for in advance.
+local GATE_MIN_JOB_MS = 10 -- A slot is also taken while it passes from one job to the next.
 
 local function lane_band(group)
   return group and band_of(lane_score(group) + 256) or 0
@@ -121,7 +121,7 @@ end
 local function min_job_ms(gate)
   local throttle = gate.throttle
   local rate_ms = throttle and throttle.rate and throttle.period / throttle.count or 0
-  return math.max(gate.concurrency * math.max(rate_ms, gate.quotas and gate.quotas.ms_per_job() or 0), MIN_JOB_MS)
+  return math.max(gate.concurrency * math.max(rate_ms, gate.quotas and gate.quotas.ms_per_job() or 0), GATE_MIN_JOB_MS)
 end
 
 -- Replace the charge for a turn with one for the time that its job has used.
@@ -133,7 +133,7 @@ local function settle_turn(base, gate, group, used_ms)
   local band = lane_band(group)
   local clock, score = read_scores(gate.share, band)
   local min_ms = min_job_ms(gate)
-  local extra_turns = math.max(used_ms, min_ms) / math.max(TURN_MS, min_ms) - 1
+  local extra_turns = math.max(used_ms, min_ms) / math.max(GATE_PREPAID_MS, min_ms) - 1
   if clock and (score or extra_turns > 0) then -- A lane that has left still owes, but saves nothing up.
     local charge = weighted_charge(base, group, 1)
     -- The clock includes advance payments, so a refund has to go below it: by up to one turn for each slot.

@@ -65,13 +65,13 @@ local function open_gates(base, gates, ended, now)
       make_ready(base, id, job_key, job.group, lane)
       released = released + 1
     end
-    if not (gate.is_open or (lane and lane.paused)) then -- A paused lane must not hold up the others.
+    if not (gate.has_no_rule or (lane and lane.paused)) then -- A paused lane must not hold up the others.
       reserve(gate, id, start_at)
     end
   end
 
   local function room(gate)
-    if gate.is_open then
+    if gate.has_no_rule then
       return 1
     end
     local slots = gate.is_paused and 0 or (gate.concurrency or 1000) - gate.running
@@ -100,7 +100,7 @@ local function open_gates(base, gates, ended, now)
         schedule_start(id, new_start)
         reserve(gate, id, new_start)
       end
-      if gate.is_open and expiry > 0 then -- Its job will not call `admit`, so it would hold up a later rule.
+      if gate.has_no_rule and expiry > 0 then -- Its job will not call `admit`, so it would hold up a later rule.
         forget_holder(gate, id)
         call('ZREM', gate.holders, id)
       end

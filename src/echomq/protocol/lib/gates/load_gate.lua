@@ -4,7 +4,7 @@
 -- claimed. `waiting` has the blocked jobs. If jobs must run in order, `line` has all unfinished ones. The result has:
 --
 --   holders, waiting, line, share   its keys; add_waiting describes the last
---   concurrency, throttle, quotas, is_paused, is_ordered   its rule; `is_open` if it has none
+--   concurrency, throttle, quotas, is_paused, is_ordered   its rule, unless it `has_no_rule`
 --   running, reserved   the numbers of valid holders of each kind
 --   expiries   the score of each valid holder by id: 0 if it is running, or else the end of its reservation
 --   stale      the ids of the other holders
@@ -83,7 +83,7 @@ local function load_gate(base, name, now, rule)
     holders = base .. 'gate:holders:' .. name,
     waiting = base .. 'gate:waiting:' .. name,
     line = base .. 'gate:line:' .. name,
-    is_open = not mode,
+    has_no_rule = not mode,
     concurrency = tonumber(concurrency or ''),
     throttle = load_throttle(base .. 'gate:bucket:' .. name, rate, nil, now, true),
     is_paused = mode == 'paused',

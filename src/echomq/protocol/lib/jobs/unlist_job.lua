@@ -5,7 +5,7 @@
 -- flush_lanes.
 --@use read_key
 local function unlist_job(base, id, group)
-  read_key('ZREM', base .. 'schedule', id)
+  read_key('ZREM', base .. 'schedule', id) -- This writes. As a script's first write, it is also the type check.
   redis.pcall('ZREM', base .. 'pending', id)
   if not group then
     return

@@ -14,8 +14,8 @@ local function load_lane(base, group, batch)
   end
   local first_lane = list_tracked_lanes()[1]
   if not first_lane then -- flush_lanes writes these keys.
-    read_key('LLEN', base .. 'ring')
-    read_key('ZCARD', base .. 'lanes')
+    read_key('LLEN', base .. 'ring') -- type check
+    read_key('ZCARD', base .. 'lanes') -- type check
     load_wake_length(base)
   end
   if not (batch and batch.index_of) then

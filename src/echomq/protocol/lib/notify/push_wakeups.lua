@@ -5,10 +5,10 @@
 -- one more entry, which is popped first. That is omitted if the list has entries, since no worker is waiting then.
 --@use load_wake_length
 local function push_wakeups(base, entered, wakeups)
-  local wake_length = (entered > 0 or wakeups > 0) and load_wake_length(base)
-  if not wake_length then
+  if entered == 0 and wakeups <= 0 then
     return
   end
+  local wake_length = load_wake_length(base)
   if wake_length > 0 and entered == 0 then
     return
   end

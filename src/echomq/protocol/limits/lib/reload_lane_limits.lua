@@ -7,10 +7,10 @@
 -- Call this before the first write. If the queue had no limits so far, load_lane has not read these keys.
 local function check_limit_keys(base, group)
   check_counter(base .. 'gdefaults', 'concurrency', read_key('HGET', base .. 'gdefaults', 'concurrency'))
-  read_key('HLEN', base .. 'grate')
-  read_key('ZCARD', base .. 'gpauses')
-  read_key('ZCARD', base .. 'throttled')
-  read_key('GET', base .. 'bucket:' .. group)
+  read_key('HLEN', base .. 'grate') -- type check
+  read_key('ZCARD', base .. 'gpauses') -- type check
+  read_key('ZCARD', base .. 'throttled') -- type check
+  read_key('GET', base .. 'bucket:' .. group) -- type check
 end
 
 local function reload_lane_limits(base, lane)

@@ -14,8 +14,11 @@ local function droppable_since(base, set, id)
     return workflow and get_number(workflow, 'finished_at')
   end
   local job = read_fields(base .. 'job:' .. id, 'state', 'died_at', 'gate', 'parent', 'steps', 'undo', 'moved_to')
-  -- The score is false if the job is not in the line. It is nil if the line is corrupt, and the job then stays too.
-  local may_block_line = job.gate and try_read('ZSCORE', base .. 'gate:line:' .. job.gate, id) ~= false
+  local may_block_line = false
+  if job.gate then
+    local place_in_line, corruption = try_read('ZSCORE', base .. 'gate:line:' .. job.gate, id)
+    may_block_line = place_in_line or corruption
+  end
   if
     (job.state and job.state ~= 'dead')
     or (job.parent and job.steps)
