@@ -230,11 +230,21 @@ def test_purge_treats_invalid_died_at_as_missing(case: Case) -> None:
 
 
 @pytest.mark.parametrize("value", [HUGE, b"%d" % (2**63 - 1), b"abc"])
-def test_invalid_metric_fails_batches(case: Case, value: bytes) -> None:
-    keys, seed = case.keys, case.seed().active(J1, 3, expires=-1)
+def test_invalid_metric_does_not_fail_batch(case: Case, value: bytes) -> None:
+    keys, seed = case.keys, case.seed().active(J1, 1, expires=1).active(J2, 3, expires=-1)
     case.given(seed.fields(keys.metrics_completed, count=value).fields(keys.metrics_failed, count=value))
-    case.assert_names_corrupt_key(complete_many(keys, [Completion(J1, Token(3))]), keys.metrics_completed)
-    case.assert_names_corrupt_key(reap(keys, max_attempts=3), keys.metrics_failed)
+    after = seed.copy().delete_job(J1)
+    case.assert_step(complete_many(keys, [Completion(J1, Token(1))]), (Completed(J1),), after)
+    after.dead(J2, last_error=b"lease lapsed on attempt 3, and no attempt is left", died_at=0)
+    case.assert_step(reap(keys, max_attempts=3), Reaped((), (J2,), (), more=False), after)
+
+
+def test_invalid_metric_does_not_fail_superseded_or_cancelled_job(case: Case) -> None:
+    keys, seed = case.keys, case.seed().active(J1, 1, expires=1).active(J2, 1, expires=1)
+    case.given(seed.fields(keys.metrics_completed, superseded=b"x").string(keys.base + b"metrics:cancelled", FOREIGN))
+    case.body.run(complete(keys, J1, Token(1), superseded=True))
+    case.body.run(retry(keys, J2, Token(1), delay_ms=0, max_attempts=0, error="e", cancelled=True))
+    assert keys.active not in case.body.dump()
 
 
 @lane_corruptions

@@ -40,9 +40,6 @@ if result_ttl_ms and result_ttl_ms ~= '' then
 end
 local metrics_key = base .. 'metrics:completed'
 load_counter(metrics_key, 'count') -- type check
-if superseded == '1' then
-  load_counter(metrics_key, 'superseded') -- type check
-end
 load_concurrency(base, active_key)
 local lane = group and load_lane(base, group)
 local parent, corruption
@@ -59,7 +56,7 @@ if not end_lease(active_key, base, id, group, lane) then
 end
 complete_job(base, id, job, parent, result or '', ttl_ms)
 if superseded == '1' then
-  redis.call('HINCRBY', metrics_key, 'superseded', 1)
+  redis.pcall('HINCRBY', metrics_key, 'superseded', 1) -- A corrupt statistic is skipped.
 end
 flush_lanes(base)
 return 1

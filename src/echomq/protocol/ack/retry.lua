@@ -73,9 +73,6 @@ if is_final then
   --@use load_counter
   read_key('ZCARD', dead_key) -- type check
   load_counter(base .. 'metrics:failed', 'count') -- type check
-  if cancelled == '1' then
-    load_counter(base .. 'metrics:cancelled', 'count') -- type check
-  end
 elseif not corruption then
   read_key('ZCARD', schedule_key) -- type check
 end
@@ -131,8 +128,8 @@ elseif is_final then
     notify_parent = notify_parent,
   })
   if is_cancelled then
-    --@use count_cancellation
-    count_cancellation(base)
+    --@use count_ending
+    count_ending(base, 'cancelled')
   end
 else
   --@use defer_job

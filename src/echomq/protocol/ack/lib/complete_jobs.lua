@@ -78,13 +78,6 @@ local function complete_jobs(script_name, base, active_key, jobs_at)
     return replies, completed
   end
 
-  -- Counting first saves a command to check the counter. It fails if the counter is corrupt, or at maxmemory.
-  local metrics_key = base .. 'metrics:completed'
-  local is_counted = type(try_call('HINCRBY', metrics_key, 'count', #completed)) == 'number'
-  if not is_counted then
-    --@use load_counter
-    load_counter(metrics_key, 'count') -- Raises if it is corrupt. At maxmemory, count after the deletions.
-  end
   -- ZREM is allowed at maxmemory, and so is every write after the first.
   call('ZREM', active_key, unpack(completed))
   call('DEL', unpack(to_delete))
@@ -115,9 +108,7 @@ local function complete_jobs(script_name, base, active_key, jobs_at)
       end
     end
   end
-  if not is_counted then
-    call('HINCRBY', metrics_key, 'count', #completed)
-  end
+  try_call('HINCRBY', base .. 'metrics:completed', 'count', #completed) -- A corrupt statistic must not fail the jobs.
   if apply_follow_ups then
     apply_follow_ups(replies)
   end

@@ -5,7 +5,7 @@
 --@use now_ms
 --@use format_int
 --@use notify_watchers
---@use count_cancellation
+--@use count_ending
 --@use delete_tombstone
 local MAX_TOMBSTONES, TOMBSTONE_TTL_MS = 1000, 604800000
 
@@ -24,7 +24,7 @@ local function add_tombstone(base, id, reason)
   local job = read_fields(base .. 'job:' .. id, 'attempts', 'unstarted_claims', 'group', 'payload', 'watchers')
   local text = reason == '' and 'cancelled' or 'cancelled: ' .. reason
   delete_tombstone(base, id)
-  count_cancellation(base)
+  count_ending(base, 'cancelled')
   local excess = try_read('ZRANGE', index_key, 0, -MAX_TOMBSTONES)
   if excess then
     if excess[1] then

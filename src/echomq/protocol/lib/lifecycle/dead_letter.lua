@@ -10,8 +10,6 @@
 -- A dead job holds no unique key. It keeps its place in the line of an ordered gate, unless the rule skips dead jobs.
 --@use read_fields
 --@use child_lost
---@use load_counter
---@use format_int
 --@use notify_watchers
 local function dead_letter(base, id, now, ending)
   local job_key, cause = base .. 'job:' .. id, ending.cause or ending.last_error
@@ -33,9 +31,9 @@ local function dead_letter(base, id, now, ending)
     redis.call('HDEL', job_key, 'cancelled')
     redis.pcall('ZREM', base .. 'dead:cancelled', id)
   end
-  local failures = ending.is_counted and load_counter(base .. 'metrics:failed', 'count')
-  if failures then -- A cancellation can fail a parent, and the producer role may not increment.
-    redis.call('HSET', base .. 'metrics:failed', 'count', format_int(failures + 1))
+  if ending.is_counted then
+    --@use count_ending
+    count_ending(base, 'failed')
   end
   if job.gate then
     --@use try_read

@@ -137,9 +137,7 @@ local function reap_expired(base, active_key, max_count, default_limit, only_gro
     load_wake_length(base)
   end
   if #dead > 0 then
-    --@use load_counter
     read_key('ZCARD', dead_key) -- type check
-    load_counter(base .. 'metrics:failed', 'count') -- type check
   end
   load_concurrency(base, active_key)
 
