@@ -243,6 +243,16 @@ def _gated_in_lane(case: Case) -> Seed:
     return _gated(case).member(case.keys.gate_lanes, J2, 0x293ABB6B76D77)  # The score of the lane acme.
 
 
+def _lanes_at_gate(case: Case) -> Seed:
+    """J1 and J2 wait in two lanes at a gate that has room, and J3 has just been claimed in a third lane."""
+    keys = case.keys
+    seed = case.seed().active(J3, 1, expires=1, group=b"acme").in_flight("acme", 1)
+    for job, lane, band in ((J1, RED, 256), (J2, BLUE, 512)):
+        seed.scheduled(job, due=NEVER, attempts=1, wait=b"1 blocked u", group=lane.encode())
+        seed.member(keys.gate("waiting", "u"), job, band).member(keys.gate("share", "u"), b"%d" % band, 0)
+    return seed.member(keys.gate("share", "u"), b"", 0).member(keys.gates, b"u", 0).fields(keys.gate_rules, u=b"1||")
+
+
 def _throttled(case: Case) -> Seed:
     return _lanes(case).throttled(RED, until=1)
 
@@ -604,6 +614,9 @@ SAMPLES: Final = (
     Sample("admit", lambda c: (_gated(c), gates.admit(c.keys, J3, _ONE, declared=("t:other", _ORDERED), task="u"))),
     Sample("block", lambda c: (_gated(c), gates.block(c.keys, J3, _ONE, "t:k"))),
     Sample("advance_gates", lambda c: (_gated(c), gates.advance_gates(c.keys, [("t:k", EndedAttempt(J1, "red", 50))]))),
+    Sample("block behind other lanes", lambda c: (_lanes_at_gate(c), gates.block(c.keys, J3, _ONE, "u"))),
+    Sample("block under a rate", lambda c: (_gated(c).fields(c.keys.meta, rate=b"1 3600000 1"), gates.block(c.keys, J3, _ONE, "t:k"))),
+    Sample("advance_gates with lanes", lambda c: (_lanes_at_gate(c), gates.advance_gates(c.keys, [("u", None)]))),
     Sample("sweep_gates", lambda c: (_gated(c), gates.sweep_gates(c.keys, {"t": _ORDERED}))),
     Sample("set_task_rule", lambda c: (_gated(c), gates.set_task_rule(c.keys, "t", paused=True, rate=_HOURLY))),
     Sample("get_task_rules", lambda c: (_gated(c), gates.get_task_rules(c.keys))),

@@ -12,7 +12,7 @@ from echomq.protocol.catalog import TRANSITIONS
 from echomq.protocol.scripts import load_script
 from tests.contract.samples import SAMPLES, Sample
 from tests.support.case import Case
-from tests.support.jobs import J1
+from tests.support.jobs import J1, PARENT
 from tests.support.lua_body import LuaBody
 from tests.support.state import Entry, Seed, State
 
@@ -39,12 +39,25 @@ TOLERATED = (
     ("complete_many complete_recorded reap greap_group", "metrics:*"),
     # These only learn that they need the key after their first write.
     ("rewind_times", "bucket"),
+    ("block advance_gates", "gweight"),
 )
 """The transitions that may succeed although these keys are corrupt. docs/protocol/jobs.md explains them."""
 
+NEVER_TOLERATED = (("sweep_tags", "tags*"), ("sweep_expired", "expiries"), ("take", "fresh_next"))
+"""Each of these indexes has one transition that depends on it, and has to report it."""
+
+TOLERATES_CORRUPT_ROWS = (
+    *("take", "gclaim", "gwclaim", "gbclaim", "promote", "reap", "greap_group"),
+    *("complete_many", "complete_recorded", "extend_many", "mark_started"),
+    *("purge", "drain", "gdrain", "remove", "repair", "obliterate", "drop_records", "list_failures", "drop_failures"),
+    *("get_attempt_info", "has_dependents", "watch_many", "fire_schedule", "fire_repeats", "pump", "deliver"),
+    *("advance_gates", "sweep_gates", "sweep_workflows"),
+)
+"""Transitions that handle a corrupt row instead of replying WRONGTYPE."""
+
 UNNAMED = (
-    ("complete retry delay release suspend extend schedule add_log", "active pending schedule wake job:*:logs"),
-    ("extend_many mark_started report_worker register_queues", "active {emq}:workers* {emq}:queues"),
+    ("complete retry delay suspend extend add_log", "active pending schedule wake job:*:logs"),
+    ("mark_started report_worker register_queues", "active {emq}:workers* {emq}:queues"),
 )
 """These run very often, and leave a check to a command that they need anyway. The server's error names no key."""
 
@@ -72,9 +85,13 @@ def test_corrupt_key_fails_the_call_before_its_first_write(case: Case, sample: S
             assert is_unchanged, f"{name} failed for {short} after writing"
             is_named = f" {key.decode()} " in reply.text or f"the row of {short.removeprefix('job:')} " in reply.text
             assert is_named or is_listed(UNNAMED, name, short), f"{name} did not name {short}"
+        elif short.startswith("job:") and short.count(":") == 1 and name not in TOLERATES_CORRUPT_ROWS:
+            assert end.get(key) == foreign, f"{name} overwrote {short}"
+            if key != case.keys.job(PARENT):  # A parent with a corrupt row is treated as missing.
+                assert before.get(key) == after.get(key), f"{name} succeeded although it should have written {short}"
         elif short.startswith("job:"):  # It may be deleted with its job, or replaced by the job's result.
             assert end.get(key) in (foreign, None) or short.endswith(":result"), f"{name} overwrote {short}"
-        elif not is_listed(TOLERATED, name, short):
+        elif is_listed(NEVER_TOLERATED, name, short) or not is_listed(TOLERATED, name, short):
             assert key not in used, f"{name} ignored that {short} is corrupt"
             assert end.get(key) == foreign, f"{name} overwrote {short}"
             assert before.get(key) == after.get(key), f"{name} succeeded although it should have written {short}"

@@ -13,6 +13,7 @@
 --@use parse_int
 --@use now_ms
 --@use call_in_chunks
+--@use read_key
 
 local call = redis.call
 local lease = parse_int('lease_ms', lease_ms, 1)
@@ -24,7 +25,7 @@ local deadline, row_prefix = now_ms() + lease, base .. 'job:'
 local rejected, leases = {}, {}
 for pos = more_args_at, #ARGV, 2 do
   local id, token = ARGV[pos], ARGV[pos + 1]
-  if load_attempt(row_prefix .. id, token) and call('ZSCORE', active_key, id) then
+  if load_attempt(row_prefix .. id, token) and read_key('ZSCORE', active_key, id) then
     local used = #leases
     leases[used + 1], leases[used + 2] = deadline, id
   else

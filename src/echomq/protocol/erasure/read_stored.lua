@@ -23,14 +23,14 @@ local is_tags = string.sub(name, 1, 5) == 'tags:'
 if is_tags then
   entries = read_key('ZRANGE', key, -first - PAGE_SIZE, -first - 1)
 elseif not is_workflow then
-  entries = call('LRANGE', key, -first - PAGE_SIZE, -first - 1)
+  entries = read_key('LRANGE', key, -first - PAGE_SIZE, -first - 1)
 end
 
 local function read_item(offset)
   if is_workflow then
     local i = first + offset
     -- The fields of a node are a letter and its index: definition, status, payload with job settings, and result.
-    local definition, status, spec, outcome = unpack(call('HMGET', key, 'd' .. i, 's' .. i, 'p' .. i, 'r' .. i))
+    local definition, status, spec, outcome = unpack(read_key('HMGET', key, 'd' .. i, 's' .. i, 'p' .. i, 'r' .. i))
     return definition and { definition, status or '', spec or '', outcome or '' }
   end
   local entry = entries[#entries - offset]
@@ -43,7 +43,7 @@ local function read_item(offset)
     return entry and { entry }
   end
   local number, _, _, _, _, ids_at = parse_batch(entry)
-  return number and { number, string.sub(entry, ids_at), call('GET', key .. ':' .. number) or '' } or { '0', '', '' }
+  return number and { number, string.sub(entry, ids_at), read_key('GET', key .. ':' .. number) or '' } or { '0', '', '' }
 end
 
 local items, bytes = {}, 0

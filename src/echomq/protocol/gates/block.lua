@@ -61,6 +61,11 @@ load_concurrency(base_key, active_key)
 for _, key in ipairs({ schedule_key, waiting_key, gates_key }) do
   read_key('ZCARD', key) -- type check
 end
+local is_due = job.cancel and not job.steps
+local wakes_worker = is_due or (throttle and throttle.rate) or (lane and lane.throttle and lane.throttle.rate)
+if wakes_worker then
+  load_wake_length(base_key) -- type check
+end
 
 end_lease(active_key, base_key, id, job.group, lane)
 if lane then
@@ -78,7 +83,6 @@ call(
   'unstarted_claims',
   format_int((parse_counter(job.unstarted_claims or '0') or 0) + 1)
 )
-local is_due = job.cancel and not job.steps
 if is_due then
   defer_job(base_key, id, 0, job.attempts, 'delay')
 else
@@ -92,7 +96,7 @@ end
 call('ZADD', gates_key, 0, gate)
 flush_lanes(base_key)
 -- A job can now start earlier than the idle workers expect. Forget their planned wake-up time (`watch`), and wake one.
-if is_due or (throttle and throttle.rate) or (lane and lane.throttle and lane.throttle.rate) then
+if wakes_worker then
   call('DEL', base_key .. 'watch')
   push_wakeups(base_key, 0, 1)
 end

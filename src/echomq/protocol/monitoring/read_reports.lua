@@ -12,6 +12,6 @@ if #KEYS > 1000 then
 end
 local values = { read_key('GET', report_key) or '' }
 for i = more_keys_at, #KEYS do
-  values[i] = redis.call('GET', KEYS[i]) or ''
+  values[i] = read_key('GET', KEYS[i]) or ''
 end
 return { 'reports', values }

@@ -13,12 +13,12 @@
 if #ARGV - more_args_at >= (scope == 'all' and 20 or 1000) then
   return redis.error_reply('ERR read_series takes at most 1000 periods for one task, or 20 for all')
 end
-local call, prefix, periods = redis.call, base_key .. 'series:', {}
+local prefix, periods = base_key .. 'series:', {}
 for i = more_args_at, #ARGV do
   if scope == 'all' then
     periods[#periods + 1] = read_key('HGETALL', prefix .. ARGV[i])
   else
-    local record = call('HGET', prefix .. ARGV[i], task)
+    local record = read_key('HGET', prefix .. ARGV[i], task)
     periods[#periods + 1] = record and { task, record } or {}
   end
 end

@@ -21,7 +21,7 @@
 local last = parse_int('last_ms', last_ms, 0)
 node = string.format('%d', parse_int('node', node, 0, 1023))
 local entry = read_key('HGET', owners_key, node)
-if not entry or not redis.call('ZSCORE', nodes_key, node) then
+if not entry or not read_key('ZSCORE', nodes_key, node) then
   return { 'not_held' }
 end
 local name, mark = string.match(entry, '^(.*) (%d+)$')

@@ -31,7 +31,7 @@ local now, held, discarded = now_ms(), {}, {}
 if count > 0 and longest > 0 then
   discarded = call('LRANGE', discards_key, 0, count - 1)
   for _, id in ipairs(call('LRANGE', ticks_key, 0, count - 1)) do
-    if call('ZSCORE', schedule_key, id) and try_read('HGET', base_key .. 'job:' .. id, 'attempts') == '0' then
+    if read_key('ZSCORE', schedule_key, id) and try_read('HGET', base_key .. 'job:' .. id, 'attempts') == '0' then
       held[#held + 1] = id
     end
   end

@@ -113,7 +113,7 @@ if record_err then
 end
 local score = read_key('ZSCORE', schedules_key, name)
 local wake_length = read_key('LLEN', wake_key)
-if version and tonumber(string.match(redis.call('GET', handover_key) or '', '^%d+') or 0) > own_epoch then
+if version and tonumber(string.match(read_key('GET', handover_key) or '', '^%d+') or 0) > own_epoch then
   return { 'superseded', '' }
 end
 

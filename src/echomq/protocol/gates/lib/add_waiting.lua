@@ -37,8 +37,9 @@ local function write_score(share_key, band, score)
   redis.call('ZADD', share_key, string.format('%.3f', score), format_int(band))
 end
 
+-- A lane is charged after the script's first write, so corrupt weights count as 1 here. `take` reports them.
 local function weighted_charge(base, group, cost)
-  return math.ceil(cost * 1000 / (group and load_weights(base, { group })[1] or 1))
+  return math.ceil(cost * 1000 / (group and load_weights(base, { group }, try_read)[1] or 1))
 end
 
 -- Return what a job's turn adds to the score of its lane.
@@ -72,7 +73,11 @@ local function add_waiting(base, name, id, job, is_ordered)
       local is_valid, gate = pcall(function()
         return load_gate(base, name, now_ms())
       end)
-      gate = is_valid and gate or {}
+      if not is_valid then
+        --@use corruption_message
+        corruption_message(gate) -- Raises any other error.
+        gate = {}
+      end
       -- An overtaken job was charged for a turn and then refused, so its lane gets that charge back.
       local charge, has_lost_turn = turn_charge(base, gate, id), select(2, read_cost(base, gate, id))
       score = score or clock + charge -- If new lanes started at the clock, a stream of them would starve the others.

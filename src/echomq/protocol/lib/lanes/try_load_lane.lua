@@ -8,5 +8,6 @@ local function try_load_lane(base, group)
   if is_loaded then
     return result
   end
-  return nil, type(result) == 'table' and result.err or result -- The form of an error depends on the server.
+  --@use corruption_message
+  return nil, corruption_message(result)
 end

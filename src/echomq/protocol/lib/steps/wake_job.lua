@@ -16,5 +16,8 @@ local function wake_job(base, id)
   if is_valid then
     redis.call('ZREM', base .. 'schedule', id)
     make_ready(base, id, job_key, job.group, lane, now_ms())
+  else
+    --@use corruption_message
+    corruption_message(lane) -- Raises any other error.
   end
 end
