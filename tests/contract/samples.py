@@ -615,7 +615,10 @@ SAMPLES: Final = (
     Sample("block", lambda c: (_gated(c), gates.block(c.keys, J3, _ONE, "t:k"))),
     Sample("advance_gates", lambda c: (_gated(c), gates.advance_gates(c.keys, [("t:k", EndedAttempt(J1, "red", 50))]))),
     Sample("block behind other lanes", lambda c: (_lanes_at_gate(c), gates.block(c.keys, J3, _ONE, "u"))),
-    Sample("block under a rate", lambda c: (_gated(c).fields(c.keys.meta, rate=b"1 3600000 1"), gates.block(c.keys, J3, _ONE, "t:k"))),
+    Sample(
+        "block under a rate",
+        lambda c: (_gated(c).fields(c.keys.meta, rate=b"1 3600000 1"), gates.block(c.keys, J3, _ONE, "t:k")),
+    ),
     Sample("advance_gates with lanes", lambda c: (_lanes_at_gate(c), gates.advance_gates(c.keys, [("u", None)]))),
     Sample("sweep_gates", lambda c: (_gated(c), gates.sweep_gates(c.keys, {"t": _ORDERED}))),
     Sample("set_task_rule", lambda c: (_gated(c), gates.set_task_rule(c.keys, "t", paused=True, rate=_HOURLY))),

@@ -7,7 +7,7 @@ import pytest
 
 from echomq._utils.errors import CorruptCounterError
 from echomq.protocol import Completed, Completion, Corrupt, Stale
-from echomq.protocol.ack.calls import complete, complete_many, delay, release, retry
+from echomq.protocol.ack.calls import bury, complete, complete_many, delay, release, retry
 from echomq.protocol.call import ErrorReply
 from echomq.protocol.claim.calls import claim, gclaim, take
 from echomq.protocol.claim.records import Taken
@@ -16,8 +16,12 @@ from echomq.protocol.jobs.records import Removed
 from echomq.protocol.maintenance.calls import promote, purge, reap, repair
 from echomq.protocol.maintenance.records import Reaped
 from echomq.protocol.records import Token
+from echomq.protocol.scripts import load_script
+from echomq.testing.server.lua import get_interpreter
 from tests.support.case import Case
 from tests.support.jobs import BLUE, J1, J2, J3, PARENT, RED
+from tests.support.lua_body import LuaBody
+from tests.support.memory_body import MemoryBody, make_script
 from tests.support.state import HOUR, Seed
 
 FOREIGN = b"foreign data"
@@ -221,6 +225,20 @@ def test_repair_skips_corrupt_lane(case: Case, corruption: Corruption) -> None:
     case.assert_state(with_wakeup(seed.copy().pending(J2), corruption))
 
 
+@pytest.mark.parametrize("fault", [b"error('the fault')", b"error({ err = 'NOPERM the fault' })"])
+def test_other_error_in_a_lane_is_not_taken_for_corruption(case: Case, fault: bytes) -> None:
+    case.given(case.seed().row(J1, state=b"active", group=red))
+    call = repair(case.keys)
+    source = load_script(call.transition, standalone=True).text.replace(b"return load_lane(base, group)", fault)
+    if isinstance(case.body, MemoryBody):
+        reply = get_interpreter().run(case.body.database, make_script(source.decode()), call.keys, call.args)
+    else:
+        assert isinstance(case.body, LuaBody)
+        reply = case.body.connection.execute("EVAL", source, len(call.keys), *call.keys, *call.args)
+    assert isinstance(reply, ErrorReply)
+    assert "the fault" in reply.text
+
+
 def test_purge_treats_invalid_died_at_as_missing(case: Case) -> None:
     for value in (b"nan", b"abc", HUGE):
         seed = case.seed().dead(J2, 1, died_at=0)
@@ -243,7 +261,7 @@ def test_invalid_metric_does_not_fail_superseded_or_cancelled_job(case: Case) ->
     keys, seed = case.keys, case.seed().active(J1, 1, expires=1).active(J2, 1, expires=1)
     case.given(seed.fields(keys.metrics_completed, superseded=b"x").string(keys.base + b"metrics:cancelled", FOREIGN))
     case.body.run(complete(keys, J1, Token(1), superseded=True))
-    case.body.run(retry(keys, J2, Token(1), delay_ms=0, max_attempts=0, error="e", cancelled=True))
+    case.body.run(bury(keys, J2, Token(1), error="e", cancelled=True))
     assert keys.active not in case.body.dump()
 
 

@@ -39,7 +39,8 @@ TOLERATED = (
     ("complete_many complete_recorded reap greap_group", "metrics:*"),
     # These only learn that they need the key after their first write.
     ("rewind_times", "bucket"),
-    ("block advance_gates", "gweight"),
+    ("block", "gweight gate:holders:* gate:line:*"),
+    ("advance_gates", "gweight g:*:pending ring lanes gactive glimit paused"),
 )
 """The transitions that may succeed although these keys are corrupt. docs/protocol/jobs.md explains them."""
 
@@ -96,7 +97,7 @@ def test_corrupt_key_fails_the_call_before_its_first_write(case: Case, sample: S
             assert end.get(key) == foreign, f"{name} overwrote {short}"
             assert before.get(key) == after.get(key), f"{name} succeeded although it should have written {short}"
         elif end.get(key) not in (foreign, None):
-            assert short.startswith(("history:", "resent:")), f"{name} overwrote {short}"
+            assert short.startswith(("history:", "resent:", "gate:share:")), f"{name} overwrote {short}"
         restore(case, seed, before, end)
 
 

@@ -70,7 +70,7 @@ def _has_unusual_job(call: FuzzCall, state: State) -> bool:
 
 
 def _has_corruption(state: State) -> bool:
-    """Return whether any key has the wrong type, or a counter or concurrency limit is not an integer."""
+    """Return whether any key has the wrong type, or the module cannot parse a counter or a limit."""
     for key, (kind, value, *_) in state.items():
         if expected_type(key) not in (kind, None):
             return True
@@ -78,7 +78,16 @@ def _has_corruption(state: State) -> bool:
             is_number = key.endswith((b":gactive", b":glimit")) or field in (b"attempts", b"count", b"concurrency")
             if is_number and not re.fullmatch(rb"0|[1-9]\d{0,14}|-[1-9]\d{0,13}", text):
                 return True
+            if (field == b"rate" or key.endswith(b":grate")) and not _is_rate(text):
+                return True
     return False
+
+
+def _is_rate(text: bytes) -> bool:
+    if not re.fullmatch(rb"[1-9]\d* [1-9]\d* [1-9]\d*", text):
+        return text == b"unlimited"
+    count, period, burst = map(int, text.split())
+    return count <= 10**12 and burst * period <= 5 * 10**14
 
 
 def _row(state: State, job: bytes) -> dict[bytes, bytes] | None:

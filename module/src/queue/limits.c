@@ -1,6 +1,8 @@
 /* Reads and writes rate limits, timed pauses and the `throttled` set. See limits.h. */
 #include "queue/limits.h"
 
+#include <string.h>
+
 #include "core/context.h"
 #include "core/memory.h"
 #include "core/text.h"
@@ -13,6 +15,11 @@
 #define BUCKET_GRACE_MS 1000
 #define MAX_TIME_MS 1e15
 
+static bool is_unlimited(struct emq_span rate) {
+    struct emq_span word = emq_literal("unlimited");
+    return rate.len == word.len && memcmp(rate.ptr, word.ptr, word.len) == 0;
+}
+
 static struct emq_throttle load_throttle(struct emq_cmd *cmd, RedisModuleString *rate, struct emq_key *bucket,
                                          long long paused_until_ms) {
     struct emq_span stored = EMQ_EMPTY_SPAN;
@@ -21,7 +28,10 @@ static struct emq_throttle load_throttle(struct emq_cmd *cmd, RedisModuleString 
         stored.ptr = RedisModule_StringDMA(bucket->handle, &stored.len, REDISMODULE_READ);
         if (stored.ptr == NULL) stored = EMQ_EMPTY_SPAN;
     }
-    return emq_parse_throttle(rate != NULL ? emq_span_of(rate) : EMQ_EMPTY_SPAN, stored, paused_until_ms, emq_now(cmd));
+    struct emq_span text = rate != NULL ? emq_span_of(rate) : EMQ_EMPTY_SPAN;
+    struct emq_throttle throttle = emq_parse_throttle(text, stored, paused_until_ms, emq_now(cmd));
+    if (rate != NULL && throttle.count == 0 && !is_unlimited(text)) emq_note_corruption(cmd);
+    return throttle;
 }
 
 static void save_bucket(struct emq_cmd *cmd, const struct emq_throttle *throttle, struct emq_key *bucket) {

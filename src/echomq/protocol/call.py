@@ -86,7 +86,7 @@ _KEY_ATTRIBUTES: Final = {
 # These have no code of their own. The wording of an ACL error in a script depends on the server version.
 _ERRORS_BY_TEXT: Final = (
     (re.compile(r"^ERR (ACL failure in script|The user executing the script can't)"), NoPermissionError),
-    (re.compile(r"^ERR .* is not a valid integer"), CorruptCounterError),
+    (re.compile(r"^ERR .* is not a valid (integer|rate)"), CorruptCounterError),
     (re.compile(r"^ERR .*(not allowed|called) from script.*\[at lib/now_ms\.lua"), ScriptsRestrictedError),
     (re.compile(r"^ERR (?!.*rehashing).*undeclared key"), ScriptsRestrictedError),
 )

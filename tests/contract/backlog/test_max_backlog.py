@@ -127,8 +127,8 @@ def test_corrupt_limits_fail_the_enqueue(case: Case, add: Add) -> None:
 
 
 @every_add
-@pytest.mark.parametrize("text", [b"0", b"-1", b"many"])
-def test_invalid_limits_are_ignored(case: Case, add: Add, text: bytes) -> None:
+@pytest.mark.parametrize("text", [b"0", b"-1", b"unlimited", b"9" * 20])
+def test_limits_out_of_range_reject_nothing(case: Case, add: Add, text: bytes) -> None:
     seed = limited(case, max=text, lane_max=text)
     case.given(seed.pending(J1, group=RED.encode()))
     case.body.run(add(case.keys, J2, RED))

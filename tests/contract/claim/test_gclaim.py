@@ -278,7 +278,12 @@ def test_gwclaim_is_bounded_by_depth_and_limit(case: Case) -> None:
     assert case.body.dump()[case.keys.ring].value == (blue,)
 
 
-@pytest.mark.parametrize("weight", [b"0", b"-3", b"many", b"", b"1.5", b"9" * 16])
+def test_huge_weight_counts_as_the_highest(case: Case) -> None:
+    case.given(add_backlog(case.seed()).fields(case.keys.group_weight, **{RED: b"9" * 16}))
+    assert len(served(case.body.run(gwclaim(case.keys, lease_ms=HOUR)))) == 5
+
+
+@pytest.mark.parametrize("weight", [b"0", b"-3", b"many", b"", b"1.5"])
 def test_invalid_weight_defaults_to_one(case: Case, weight: bytes) -> None:
     case.given(add_backlog(case.seed()).fields(case.keys.group_weight, **{RED: weight}))
     verdict = case.body.run(gwclaim(case.keys, lease_ms=HOUR))

@@ -18,7 +18,7 @@ from echomq.protocol.queues.calls import pause, resume
 from echomq.protocol.records import Token
 from tests.contract.claim.helpers import mark_leased, run_take, take_jobs
 from tests.support.case import Case
-from tests.support.jobs import BLUE, J1, J2, J3, J4, J5, J6, RED
+from tests.support.jobs import BLUE, J1, J2, J3, J5, J6, RED
 from tests.support.state import HOUR, Entry, Seed, make_job_id
 
 HOURLY = RateLimit(1, HOUR)
@@ -326,9 +326,10 @@ def test_fractional_intervals_do_not_drift(case: Case) -> None:
 
 
 @pytest.mark.parametrize("rate", [b"", b"1", b"0 1 1", b"1 1 1 1", b"01 1 1", b"1  1", b"1 -1 1", b"9" * 40 + b" 1 1"])
-def test_invalid_stored_rate_is_no_limit(case: Case, rate: bytes) -> None:
-    case.given(backlog(case).fields(case.keys.meta, rate=rate).fields(case.keys.group_defaults, rate=rate))
-    assert take_jobs(case, 5) == [J1, J2, J3, J4]
+def test_invalid_stored_rate_fails_the_claim(case: Case, rate: bytes) -> None:
+    case.given(backlog(case, None).fields(case.keys.meta, rate=rate))
+    for build in FLAT_CLAIMS.values():
+        case.assert_names_corrupt_key(build(case.keys), case.keys.meta)
 
 
 @pytest.mark.parametrize("bucket", [b"", b"1 3600000 1 x 5", b"1 3600000 1 0 " + b"9" * 20])

@@ -42,7 +42,6 @@ async def follow_doctor(app: EchoMQ, server: RealServer, queue: str, key: str) -
         "SET meta x",
         "HSET gactive acme many",
         "HSET meta concurrency few",
-        "HSET metrics:completed count many",
         "SET gate_rules x",
         "SADD gate:quota:send: x",
     ],

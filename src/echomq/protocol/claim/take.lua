@@ -87,8 +87,8 @@ local function read_queue()
   end
   local now, room, throttle = now_ms(), math.huge, nil
   if concurrency then
-    --@use check_counter
-    local max_active = check_counter(meta_key, 'concurrency', concurrency)
+    --@use check_limit
+    local max_active = check_limit(meta_key, 'concurrency', concurrency)
     room = max_active >= 1 and math.max(max_active - read_key('ZCARD', active_key), 0) or room
   end
   if rate or paused_until then

@@ -43,7 +43,8 @@ local function read_item(offset)
     return entry and { entry }
   end
   local number, _, _, _, _, ids_at = parse_batch(entry)
-  return number and { number, string.sub(entry, ids_at), read_key('GET', key .. ':' .. number) or '' } or { '0', '', '' }
+  return number and { number, string.sub(entry, ids_at), read_key('GET', key .. ':' .. number) or '' }
+    or { '0', '', '' }
 end
 
 local items, bytes = {}, 0

@@ -16,14 +16,14 @@
 --
 -- Jobs that are already active keep running. HDEL comes first so that this works at maxmemory.
 --@use parse_int
---@use load_lane
+--@use load_lane_for_setter
 --@use flush_lanes
 
 local limit
 if most ~= '' then
   limit = parse_int('most', most, 1, 999999999999999)
 end
-local lane = load_lane(base, group)
+local lane = load_lane_for_setter(base, group)
 redis.call('HDEL', glimit_key, group)
 if limit then
   redis.call('HSET', glimit_key, group, string.format('%.0f', limit))

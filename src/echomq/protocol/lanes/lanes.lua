@@ -16,6 +16,7 @@
 -- skips the registered lanes. A registered lane without jobs or settings is left out.
 --@use parse_limit
 --@use parse_counter
+--@use parse_setting
 --@use try_read
 --@use priority_heads
 
@@ -115,8 +116,8 @@ local function appears_in(first, last, columns, index)
   return false
 end
 
-local function parse_setting(text)
-  return text and parse_counter(text) or ''
+local function show_setting(text)
+  return text and parse_setting(text) or ''
 end
 
 -- Return the lane's entry, and whether it is in use: it has waiting jobs, or is in a source besides `lanes` and `ring`.
@@ -125,7 +126,7 @@ local function describe_lane(group, columns, index)
   local depth = try_read('ZCARD', lane_key) or 0
   local _, _, oldest = priority_heads(lane_key, math.min(depth, 5) - 1) -- Compares up to five priorities.
   local in_flight, paused = parse_counter(columns.gactive[index] or '0') or 0, columns.paused[index] or 0
-  local max_active, weight = parse_setting(columns.glimit[index]), parse_setting(columns.gweight[index])
+  local max_active, weight = show_setting(columns.glimit[index]), show_setting(columns.gweight[index])
   local is_in_use = depth > 0 or appears_in(2, #SOURCES - 1, columns, index)
   return { group, depth, in_flight, max_active, weight, paused, oldest or '' }, is_in_use
 end

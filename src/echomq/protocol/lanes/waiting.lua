@@ -18,6 +18,7 @@
 -- strings and corrupt keys count as empty. If any lane's key has the wrong type, one such key is appended to the reply.
 --@use parse_limit
 --@use parse_counter
+--@use parse_setting
 --@use try_read
 --@use range_after
 --@use ready_since
@@ -98,8 +99,8 @@ if top_count > 0 then
   local weights = try_read('HMGET', base_key .. 'gweight', unpack(names)) or {}
   for at, i in ipairs(indexes) do
     local in_flight = active_counts[at] and parse_counter(active_counts[at]) or 0
-    local max_active = active_limits[at] and parse_counter(active_limits[at]) or ''
-    local weight = weights[at] and parse_counter(weights[at]) or ''
+    local max_active = active_limits[at] and parse_setting(active_limits[at]) or ''
+    local weight = weights[at] and parse_setting(weights[at]) or ''
     local since = times[i] < math.huge and times[i] or ''
     described[at] = { groups[i], depths[i], in_flight, max_active, weight, paused[i] or 0, oldest_ids[i] or '', since }
   end

@@ -310,6 +310,6 @@ def _decode_get_max_backlog(names: Sequence[str], reply: Reply) -> BacklogLimits
 
 
 def _parse_limit(text: bytes) -> int | None:
-    """Like the server, ignore anything but a canonical positive integer."""
+    """Return None for no limit: an empty text, `unlimited`, or a number below 1."""
     is_valid = text.isdigit() and not text.startswith(b"0") and len(text) <= len(str(_MAX_LIMIT))
     return int(text) if is_valid else None

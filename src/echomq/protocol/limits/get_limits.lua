@@ -13,7 +13,8 @@
 -- rate limit next allows a job. A lane only reports its own concurrency and rate: `lane_concurrency` and `lane_rate` are
 -- the defaults. `throttled` is the number of throttled lanes, and `next` is when the first of them may start a job.
 -- If a job has asked for the pause of the queue or a lane, its id follows as a fifth item.
---@use parse_counter
+--@use check_limit
+--@use reject_rate
 --@use now_ms
 --@use load_throttle
 --@use load_queue_throttle
@@ -27,15 +28,19 @@ end
 
 local limits = load_lane_limits(base, now)
 
--- These two return nil for a stored limit that is invalid.
-local function valid_concurrency(text)
-  local count = text and parse_counter(text)
+-- These two return nil if there is no limit. Like a claim, they fail for a malformed one.
+local function check_concurrency(key, field, text)
+  local count = check_limit(key, field, text)
   return count and count >= 1 and count or nil
 end
 
-local function valid_rate(text)
-  local throttle = load_throttle(base .. 'bucket', text, nil, now)
-  return throttle and throttle.rate
+local function check_rate(key, field, text)
+  if not text or text == 'unlimited' then
+    return nil
+  elseif not load_throttle(base .. 'bucket', text, nil, now) then
+    reject_rate(key, field)
+  end
+  return text
 end
 
 -- Build the entry of the queue or a lane. It only has a throttle if it has a rate limit or a timed pause.
@@ -49,7 +54,8 @@ end
 local function describe_queue()
   local concurrency, rate, paused_until = unpack(read_key('HMGET', meta_key, 'concurrency', 'rate', 'paused_until'))
   local throttle = load_queue_throttle(base, rate, paused_until, now)
-  return build_entry(valid_concurrency(concurrency), valid_rate(rate), throttle, meta_key, 'paused_by')
+  concurrency = check_concurrency(meta_key, 'concurrency', concurrency)
+  return build_entry(concurrency, throttle and throttle.rate, throttle, meta_key, 'paused_by')
 end
 
 local function summarize_lanes()
@@ -61,17 +67,16 @@ local function summarize_lanes()
   local throttled_count = redis.call('ZCARD', throttled_key)
   local earliest = redis.call('ZRANGE', throttled_key, 0, '(1e15', 'BYSCORE', 'LIMIT', 0, 1, 'WITHSCORES')[2]
   local next_ms = earliest and math.floor(earliest)
-  return { limits.concurrency or '', valid_rate(limits.rate) or '', throttled_count, next_ms or '' }
+  local rate = check_rate(base .. 'gdefaults', 'rate', limits.rate)
+  return { limits.concurrency or '', rate or '', throttled_count, next_ms or '' }
 end
 
 local function describe_lane(group)
-  local concurrency = read_key('HGET', base .. 'glimit', group)
+  local concurrency = check_concurrency(base .. 'glimit', group, read_key('HGET', base .. 'glimit', group))
   local rate = read_key('HGET', base .. 'grate', group)
-  if rate and not valid_rate(rate) then
-    rate = 'unlimited' -- Any stored value overrides the default rate.
-  end
+  check_rate(base .. 'grate', group, rate) -- `unlimited` is reported too, because it overrides the default rate.
   local throttle = limits and limits.read_throttle(group)
-  return build_entry(valid_concurrency(concurrency), rate, throttle, base .. 'gpaused_by', group)
+  return build_entry(concurrency, rate, throttle, base .. 'gpaused_by', group)
 end
 
 local lanes = {}

@@ -18,7 +18,7 @@
 --@use load_attempt
 --@use parse_int
 --@use now_ms
---@use load_throttle
+--@use load_queue_throttle
 --@use load_lane_limits
 --@use return_permit
 --@use read_key
@@ -30,7 +30,7 @@ if not job then
 end
 local lane_limits = load_lane_limits(base_key, now)
 local lane_throttle = lane_limits and job.group and lane_limits.read_throttle(job.group) or nil
-local queue_throttle = load_throttle(base_key .. 'bucket', read_key('HGET', meta_key, 'rate'), nil, now)
+local queue_throttle = load_queue_throttle(base_key, read_key('HGET', meta_key, 'rate'), nil, now)
 if not queue_throttle and not (lane_limits and (lane_limits.rate or redis.call('EXISTS', base_key .. 'grate') > 0)) then
   return false
 end

@@ -13,7 +13,7 @@
 --@use format_int
 --@use parse_rate
 --@use store_limit
---@use load_lane
+--@use load_lane_for_setter
 --@use reload_lane_limits
 --@use flush_lanes
 --@use mark_lane_limits
@@ -25,8 +25,8 @@ end
 if concurrency ~= 'keep' and concurrency ~= '' then
   concurrency = format_int(parse_int('concurrency', concurrency, 1, 999999999999999))
 end
-local lane = load_lane(base, group)
 check_limit_keys(base, group)
+local lane = load_lane_for_setter(base, group)
 
 redis.call('HDEL', base .. 'glimit', '') -- A deletion first, so that this works at maxmemory.
 store_limit(base .. 'grate', group, rate)

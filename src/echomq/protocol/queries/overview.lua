@@ -17,6 +17,7 @@
 -- leaves out the failed jobs that were completed because another job retries them (`superseded`).
 --@use now_ms
 --@use parse_counter
+--@use parse_setting
 --@use try_read
 --@use ready_since
 --@use load_queue_throttle
@@ -59,13 +60,15 @@ for _, name in ipairs({ 'active', 'schedule' }) do
   end
 end
 
-local paused, concurrency = try_read('HGET', base_key .. 'meta', 'paused'), read_counter('meta', 'concurrency') or 0
 local blocked = try_read('ZCOUNT', base_key .. 'schedule', 'inf', 'inf') or 0
 local dead = size('dead')
 local cancelled_in_dead = dead > 0 and math.min(size('dead:cancelled'), dead) or 0
 local cancellations = read_counter('metrics:cancelled', 'count')
-local limits = read_fields(base_key .. 'meta', 'rate', 'paused_until')
-local throttle = load_queue_throttle(base_key, limits.rate, limits.paused_until, now)
+local limits = read_fields(base_key .. 'meta', 'paused', 'concurrency', 'rate', 'paused_until')
+local paused, concurrency = limits.paused, parse_setting(limits.concurrency or '0') or 0
+local is_rate_intact, throttle = pcall(function()
+  return load_queue_throttle(base_key, limits.rate, limits.paused_until, now)
+end)
 local pending, active, expired_leases = size('pending'), size('active'), count_due('active')
 local scheduled, due_jobs = size('schedule') - blocked, count_due('schedule')
 local completions = read_counter('metrics:completed', 'count') or 0
@@ -88,5 +91,5 @@ local counts = {
   cancelled,
   cancellations or 0,
 }
-local startable = throttle and count_startable(throttle) or ''
+local startable = is_rate_intact and throttle and count_startable(throttle) or ''
 return { 'overview', now, paused and 1 or 0, concurrency > 0 and concurrency or '', since or '', counts, startable }

@@ -7,7 +7,7 @@
 --   `1`: the queue is not paused
 --
 -- If `base` is given, parked workers are woken for the jobs that can now be claimed.
---@use parse_counter
+--@use parse_setting
 --@use estimate_claimable
 --@use push_wakeups
 --@use read_key
@@ -20,7 +20,7 @@ local paused, concurrency = unpack(read_key('HMGET', meta_key, 'paused', 'concur
 if not paused then
   return 1
 end
-local max_count = concurrency and parse_counter(concurrency)
+local max_count = concurrency and parse_setting(concurrency)
 local waiting = estimate_claimable(base_key, max_count and max_count >= 1 and max_count or nil)
 redis.call('HDEL', meta_key, 'paused')
 push_wakeups(base_key, 0, waiting)

@@ -186,7 +186,7 @@ async def test_fatal_error_of_a_periodic_service_is_not_logged_by_asyncio(caplog
 
     async def step() -> BatchResult:
         has_run.set()
-        raise ClosedError()
+        raise ClosedError
 
     service = PeriodicService(Mock(), "doomed", step)
     service.start()

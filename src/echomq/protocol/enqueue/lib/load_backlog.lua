@@ -2,22 +2,18 @@
 --
 -- load_backlog reads the limits for a script that wants to add up to `wanted` jobs. admit_job reserves room for one and
 -- returns nil, or returns the reply `["full", group, backlog, limit]`, where `group` is empty for the queue's limit.
--- Neither writes. Call save_backlog after all validation, even if no job was admitted. Invalid limits are ignored.
---@use parse_counter
+-- Neither writes. Call save_backlog after all validation, even if no job was admitted.
+--@use check_max_backlog
 --@use count_backlog
 --@use lane_score
 --@use read_key
-local function parse_max_backlog(text)
-  local limit = text and parse_counter(text)
-  return limit and limit > 0 and limit or nil
-end
-
 local function load_backlog(base, wanted)
-  local max, lane_max = unpack(read_key('HMGET', base .. 'backlog', 'max', 'lane_max'))
+  local key = base .. 'backlog'
+  local max, lane_max = unpack(read_key('HMGET', key, 'max', 'lane_max'))
   local backlog = {
     base = base,
-    limit = parse_max_backlog(max),
-    lane_max = lane_max,
+    limit = check_max_backlog(key, 'max', max),
+    lane_max = lane_max and check_max_backlog(key, 'lane_max', lane_max),
     lanes = {},
     admitted = 0,
   }
@@ -37,7 +33,11 @@ end
 local function admit_job(backlog, group)
   local base, lane = backlog.base, backlog.lanes[group or '']
   if not lane and group and group ~= '' then
-    lane = { limit = parse_max_backlog(read_key('HGET', base .. 'gbacklog', group) or backlog.lane_max) }
+    local own_limit = read_key('HGET', base .. 'gbacklog', group)
+    lane = { limit = backlog.lane_max }
+    if own_limit then
+      lane.limit = check_max_backlog(base .. 'gbacklog', group, own_limit)
+    end
     lane.size = lane.limit and count_lane_backlog(base, group) or 0
     backlog.lanes[group] = lane
   end

@@ -9,8 +9,8 @@ local function load_concurrency(base, active_key)
   if not text then
     return
   end
-  --@use check_counter
-  local max_active = check_counter(base .. 'meta', 'concurrency', text)
+  --@use check_limit
+  local max_active = check_limit(base .. 'meta', 'concurrency', text)
   if max_active >= 1 then
     changes.capacity = max_active - read_key('ZCARD', active_key)
     load_wake_length(base)

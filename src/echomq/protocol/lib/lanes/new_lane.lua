@@ -61,7 +61,8 @@ local function new_lane(base, group, batch, depth)
     lane.in_flight = check_counter(base .. 'gactive', group, batch.in_flights[i])
   end
   if batch.own_limits and batch.own_limits[i] then
-    lane.limit = check_counter(base .. 'glimit', group, batch.own_limits[i])
+    --@use check_limit
+    lane.limit = check_limit(base .. 'glimit', group, batch.own_limits[i])
   end
   if batch.paused and batch.paused[i] == 1 then
     lane.paused = true

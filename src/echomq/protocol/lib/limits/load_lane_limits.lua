@@ -11,18 +11,27 @@
 --   apply(lane)              sets a lane's `limits` (this table), `default_limit` (the default concurrency), `throttle`
 --                            and `throttled` (its stored score, or nil if it is not throttled)
 --   flush(lane, claimable)   writes a lane's bucket and score, and returns whether it now waits for an earlier time
+--
+-- A malformed limit fails the call. With `is_setter`, it counts as no limit, so that it can be overwritten.
 --@use read_key
-local function load_lane_limits(base, now)
+local function load_lane_limits(base, now, is_setter)
   if read_key('HEXISTS', base .. 'glimit', '') == 0 then
     return nil
   end
-  --@use check_counter
   --@use now_ms
   --@use load_throttle
   local throttled_key, defaults_key = base .. 'throttled', base .. 'gdefaults'
   local has_own_throttles = redis.call('EXISTS', base .. 'grate', base .. 'gpauses') > 0
   local default_rate, default_limit = unpack(read_key('HMGET', defaults_key, 'rate', 'concurrency'))
-  local concurrency = check_counter(defaults_key, 'concurrency', default_limit) or 0
+  local concurrency = 0
+  if default_limit then
+    --@use check_limit
+    if is_setter then
+      concurrency = parse_setting(default_limit) or 0
+    else
+      concurrency = check_limit(defaults_key, 'concurrency', default_limit)
+    end
+  end
   local limits = {
     now = now or now_ms(),
     rate = default_rate,
@@ -38,7 +47,14 @@ local function load_lane_limits(base, now)
       local score = tonumber(read_key('ZSCORE', base .. 'gpauses', group))
       paused_until = score and score < 1e15 and math.floor(score) or nil
     end
-    return (rate or paused_until) and load_throttle(base .. 'bucket:' .. group, rate, paused_until, limits.now)
+    local throttle = (rate or paused_until)
+      and load_throttle(base .. 'bucket:' .. group, rate, paused_until, limits.now)
+    if rate and not (throttle and throttle.rate) and rate ~= 'unlimited' and not is_setter then
+      --@use reject_rate
+      local is_default = rate == default_rate
+      reject_rate(is_default and base .. 'gdefaults' or base .. 'grate', is_default and 'rate' or group)
+    end
+    return throttle
   end
 
   function limits.apply(lane)

@@ -3,8 +3,13 @@
 --@use now_ms
 --@use load_throttle
 local function load_queue_throttle(base, rate, paused_until, now)
-  if rate or paused_until then
-    return load_throttle(base .. 'bucket', rate, paused_until and parse_counter(paused_until), now or now_ms())
+  if not (rate or paused_until) then
+    return nil
   end
-  return nil
+  local throttle = load_throttle(base .. 'bucket', rate, paused_until and parse_counter(paused_until), now or now_ms())
+  if rate and not (throttle and throttle.rate) and rate ~= 'unlimited' then
+    --@use reject_rate
+    reject_rate(base .. 'meta', 'rate')
+  end
+  return throttle
 end

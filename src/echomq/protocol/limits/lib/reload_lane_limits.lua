@@ -1,12 +1,11 @@
 -- A script that changes a lane's limits reads them again afterwards, so that flush_lanes moves it on or off the ring.
 --@use load_lane_limits
 --@use mark_lane_limits
---@use check_counter
 --@use read_key
 
 -- Call this before the first write. If the queue had no limits so far, load_lane has not read these keys.
 local function check_limit_keys(base, group)
-  check_counter(base .. 'gdefaults', 'concurrency', read_key('HGET', base .. 'gdefaults', 'concurrency'))
+  read_key('HLEN', base .. 'gdefaults') -- type check
   read_key('HLEN', base .. 'grate') -- type check
   read_key('ZCARD', base .. 'gpauses') -- type check
   read_key('ZCARD', base .. 'throttled') -- type check
@@ -15,7 +14,8 @@ end
 
 local function reload_lane_limits(base, lane)
   mark_lane_limits(base)
-  lane.limits, lane.default_limit, lane.throttle = load_lane_limits(base), nil, nil
+  local is_setter = true
+  lane.limits, lane.default_limit, lane.throttle = load_lane_limits(base, nil, is_setter), nil, nil
   if lane.limits then
     lane.limits.apply(lane)
   end
