@@ -20,8 +20,8 @@
 --@use now_ms
 local CLOCK = '' -- Its member in `share`.
 local ORDERED_BAND = -256 -- Lanes take no turns at an ordered gate.
-local TURN_MS = 1000 -- The worker time that a turn pays for in advance.
-local MIN_JOB_MS = 10 -- A slot is also taken while it passes from one job to the next.
+local GATE_PREPAID_MS = 1000 -- The worker time that a turn pays for in advance.
+local GATE_MIN_JOB_MS = 10 -- A slot is also taken while it passes from one job to the next.
 
 local function lane_band(group)
   return group and band_of(lane_score(group) + 256) or 0
@@ -37,8 +37,9 @@ local function write_score(share_key, band, score)
   redis.call('ZADD', share_key, string.format('%.3f', score), format_int(band))
 end
 
+-- A lane is charged after the script's first write, so corrupt weights count as 1 here. `take` reports them.
 local function weighted_charge(base, group, cost)
-  return math.ceil(cost * 1000 / (group and load_weights(base, { group })[1] or 1))
+  return math.ceil(cost * 1000 / (group and load_weights(base, { group }, try_read)[1] or 1))
 end
 
 -- Return what a job's turn adds to the score of its lane.
@@ -72,7 +73,11 @@ local function add_waiting(base, name, id, job, is_ordered)
       local is_valid, gate = pcall(function()
         return load_gate(base, name, now_ms())
       end)
-      gate = is_valid and gate or {}
+      if not is_valid then
+        --@use corruption_message
+        corruption_message(gate) -- Raises any other error.
+        gate = {}
+      end
       -- An overtaken job was charged for a turn and then refused, so its lane gets that charge back.
       local charge, has_lost_turn = turn_charge(base, gate, id), select(2, read_cost(base, gate, id))
       score = score or clock + charge -- If new lanes started at the clock, a stream of them would starve the others.
@@ -121,7 +126,7 @@ end
 local function min_job_ms(gate)
   local throttle = gate.throttle
   local rate_ms = throttle and throttle.rate and throttle.period / throttle.count or 0
-  return math.max(gate.concurrency * math.max(rate_ms, gate.quotas and gate.quotas.ms_per_job() or 0), MIN_JOB_MS)
+  return math.max(gate.concurrency * math.max(rate_ms, gate.quotas and gate.quotas.ms_per_job() or 0), GATE_MIN_JOB_MS)
 end
 
 -- Replace the charge for a turn with one for the time that its job has used.
@@ -133,7 +138,7 @@ local function settle_turn(base, gate, group, used_ms)
   local band = lane_band(group)
   local clock, score = read_scores(gate.share, band)
   local min_ms = min_job_ms(gate)
-  local extra_turns = math.max(used_ms, min_ms) / math.max(TURN_MS, min_ms) - 1
+  local extra_turns = math.max(used_ms, min_ms) / math.max(GATE_PREPAID_MS, min_ms) - 1
   if clock and (score or extra_turns > 0) then -- A lane that has left still owes, but saves nothing up.
     local charge = weighted_charge(base, group, 1)
     -- The clock includes advance payments, so a refund has to go below it: by up to one turn for each slot.
