@@ -56,6 +56,7 @@ async def follow_doctor(app: EchoMQ, server: RealServer, queue: str, key: str) -
         "SET meta x",
         "HSET gactive acme many",
         "HSET meta concurrency few",
+        "HSET meta rate fast",
         "SET gate_rules x",
         "SADD gate:quota:send: x",
     ],
