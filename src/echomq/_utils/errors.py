@@ -3,6 +3,8 @@
 Applications catch the base classes in `echomq.errors`.
 """
 
+import re
+
 from echomq.errors import (
     ConnectionFailedError,
     DecodeError,
@@ -118,13 +120,34 @@ def invalid_workflow_error(reason: str) -> ValidationError:
 class WrongTypeError(ServerError):
     """One of the queue's keys holds the wrong data type, usually because another application wrote to it."""
 
-    advice = "Another application may have overwritten this key. Run `echomq doctor` (for a job, use `remove`)."
+    def __init__(self, reply: str, *, operation: str, advice: str | None = None) -> None:
+        super().__init__(_strip_location(reply), operation=operation, advice=advice or _advise_on_corruption(reply))
 
 
 class CorruptCounterError(ServerError):
-    """A counter of a job or a queue, such as its attempts, is not an integer."""
+    """A counter or a limit of a job or a queue, such as its attempts, is malformed."""
 
-    advice = "Another application may have overwritten this value. Run `echomq doctor` (for a job, use `remove`)."
+    def __init__(self, reply: str, *, operation: str, advice: str | None = None) -> None:
+        super().__init__(_strip_location(reply), operation=operation, advice=advice or _advise_on_corruption(reply))
+
+
+CorruptKeyError = WrongTypeError | CorruptCounterError
+
+
+def names_job_key(reply: str) -> bool:
+    """Return whether an error reply is about a job's row or one of its subkeys, which the doctor does not check."""
+    return re.match(r"WRONGTYPE the row of |[^}]*\}:job:", reply) is not None
+
+
+def _advise_on_corruption(reply: str) -> str:
+    if names_job_key(reply):
+        return "Another application may have overwritten this job. Delete it with `echomq job remove`."
+    return "Another application may have overwritten this key. Run `echomq doctor` before you restart any worker."
+
+
+def _strip_location(reply: str) -> str:
+    """Remove the script's line from a reply that names the key. For any other reply, the line is the only clue."""
+    return re.sub(r"^(\w+ the .*) script: .*on @user_script:.*", r"\1", reply)
 
 
 class OutOfMemoryError(ServerError):

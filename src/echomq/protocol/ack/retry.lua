@@ -71,13 +71,10 @@ end
 -- A script cannot roll back, so check the keys that it is going to write. These reads raise if one is corrupt.
 if is_final then
   --@use load_counter
-  read_key('ZCARD', dead_key)
-  load_counter(base .. 'metrics:failed', 'count')
-  if cancelled == '1' then
-    load_counter(base .. 'metrics:cancelled', 'count')
-  end
+  read_key('ZCARD', dead_key) -- type check
+  load_counter(base .. 'metrics:failed', 'count') -- type check
 elseif not corruption then
-  read_key('ZCARD', schedule_key)
+  read_key('ZCARD', schedule_key) -- type check
 end
 load_concurrency(base, active_key)
 
@@ -131,8 +128,8 @@ elseif is_final then
     notify_parent = notify_parent,
   })
   if is_cancelled then
-    --@use count_cancellation
-    count_cancellation(base)
+    --@use count_ending
+    count_ending(base, 'cancelled')
   end
 else
   --@use defer_job
