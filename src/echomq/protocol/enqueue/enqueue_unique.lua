@@ -28,7 +28,8 @@
 --   `WRONGTYPE`: a key has the wrong type
 --
 -- If a job holds the key, that *holder* is updated instead. It gets the higher of the two priorities and, until it has
--- been claimed, the earlier due time. With `debounce`, it gets the new payload, attempt limit and due time.
+-- been claimed, the earlier due time. With `debounce`, a holder that has not started gets the new payload and attempt
+-- limit. If it is scheduled and was never claimed, it also gets the new due time.
 --
 -- A holder that is being cancelled, or has expired before its next start, does not count. If it may be running, the new
 -- job *follows* it: it is created as scheduled, and `promote` does not make it ready while the other runs. With

@@ -34,7 +34,8 @@
 --   `["superseded", ""]`: a later declaration has moved the schedule elsewhere
 --
 -- A *tick* is a time at which the schedule is due. If the interval or cron settings are unchanged, so is the next run,
--- so restarting workers does not shift schedules.
+-- so restarting workers does not shift schedules. A future run is still corrected if it no longer fits, as after the
+-- clock has gone back or a time zone has changed.
 --
 -- Workers register the schedules in their code with a `source` and a `version`. A change at run time has neither, and
 -- overrides the code's settings until a worker registers another version.

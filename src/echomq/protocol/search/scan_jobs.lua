@@ -49,7 +49,8 @@ if source == 'tombstones' then -- They have no payload to search.
   row_prefix, has_needles = base_key .. 'cancelled:', false
 end
 
--- Only a key before any nested value or other field is certainly an argument. The client checks the rest.
+-- Search `args` only up to the next brace, because a later key may belong to a nested object or another field.
+-- The client checks the rest.
 local function has_argument(payload, key)
   return find(string.match(payload, '^[^}]-"args":{([^{}]*)') or '', key, 1, true)
 end

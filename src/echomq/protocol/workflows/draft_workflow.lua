@@ -26,7 +26,7 @@
 -- that only waits for other nodes. Its *trigger* says which outcomes of its dependencies let it run.
 --
 -- Indexes have six digits each. The arguments from `jobs` to `roots` are only stored if `first` is 0. The sweep frees a
--- workflow that is not committed within an hour.
+-- workflow that is not committed within an hour of its last batch.
 --@use parse_int
 --@use now_ms
 --@use load_workflow

@@ -23,9 +23,9 @@ local function peek_line(share, count)
   return names
 end
 
--- The clock is the worker time with which a new lane starts. Each call moves it to the first lane that it serves, other
--- than a quiet one. If that lane has no estimate yet, the charges for its running jobs are guesses and may be far too
--- high, so they are left out.
+-- A new lane starts with a worker time just above the clock (see line_up). Each call moves the clock to the first lane
+-- that it serves, other than a quiet one. If that lane has no estimate yet, the charges for its running jobs are
+-- guesses and may be far too high, so they are left out.
 local function set_clock(share, account, lane, charge)
   local unconfirmed = account.estimate == 0 and lane.in_flight * charge or 0
   share.clock = math.max(account.used - unconfirmed, math.min(share.clock, account.used))

@@ -1,5 +1,6 @@
 -- open_gates unblocks as many jobs as the given gates have room for, and returns the reply of advance_gates. Each such
--- job gets a reservation, which keeps its slot until a worker claims it. load_gate describes the fields of a gate.
+-- job gets a reservation, unless its lane is paused or the gate has no rule. The reservation keeps its slot for a short
+-- time, in which a worker can claim it. load_gate describes the fields of a gate.
 --
 -- `ended` maps a gate to its ended attempts: `id`, and `group` and `used_ms` if it ran. Call check_gate_keys and load
 -- the gates before the first write. At most 1000 entries of `waiting` are examined.

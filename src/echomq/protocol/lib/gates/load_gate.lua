@@ -1,14 +1,15 @@
 -- load_gate reads a gate, the limiter of one task or key. It raises for a corrupt key and writes nothing.
 --
--- A gate has three sorted sets. `holders` has the jobs that are running, or have a slot reserved until they are
--- claimed. `waiting` has the blocked jobs. If jobs must run in order, `line` has all unfinished ones. The result has:
+-- A gate has three sorted sets. `holders` has the jobs that are running, or have a slot reserved for a short
+-- time. `waiting` has the blocked jobs. If jobs must run in order, `line` has all unfinished ones. The result has:
 --
 --   holders, waiting, line, share   its keys; add_waiting describes the last
 --   concurrency, throttle, quotas, is_paused, is_ordered   its rule, unless it `has_no_rule`
 --   running, reserved   the numbers of valid holders of each kind
 --   expiries   the score of each valid holder by id: 0 if it is running, or else the end of its reservation
 --   stale      the ids of the other holders
---   head       the first unfinished job of the line; nil if there is none among the first 100, which are `finished`
+--   head       the first unfinished job of the line; nil if there is none among the first 100, which are `finished`.
+--              A dead job only counts as finished in the mode `skip`.
 --
 -- A holder only counts while its job is active or its reservation lasts, so ending a job need not free its slot.
 --@use split_rule

@@ -8,7 +8,8 @@
 -- A claim that is still marked as `prefetched` may never have started, and counts neither as an attempt nor as a crash.
 -- An attempt that `release` has marked as `cut_off` by its timeout counts as an attempt, but not as a crash.
 --
--- A job with durable steps to undo is made ready for that instead of dying. Then only the crash limit applies.
+-- A job with durable steps to undo is made ready for that instead of dying. With `crash_limit`, a crash during those
+-- undos is only checked against that limit. A timeout is still checked against the attempt limit.
 --@use begin_undo
 --@use final_error
 --@use read_fields

@@ -274,7 +274,8 @@ local function visit_node(workflow, kind, node, now)
   then
     check_node(workflow, node, now)
   elseif kind == 'cancel' and get_field(workflow, 'awaits_stop') then
-    -- A clean-up waits for running jobs to stop. The check reports a job that the cancellation has deleted.
+    -- An `always` node or a parent job has to wait for the running jobs to stop.
+    -- The check reports a job that the cancellation has deleted.
     if node.state == 'enqueued' and is_cancelled(workflow, node) then
       send_for_node(workflow, node, 'cancel', get_field(workflow, 'reason'), now)
       send_for_node(workflow, node, 'check', '', now)
