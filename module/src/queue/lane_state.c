@@ -5,6 +5,7 @@
 #include "core/memory.h"
 #include "core/text.h"
 #include "policy/lanes.h"
+#include "queue/heads.h"
 #include "queue/limits.h"
 #include "storage/batch.h"
 #include "storage/keys.h"
@@ -59,9 +60,8 @@ struct emq_lane_ref *emq_load_lane(struct emq_cmd *cmd, RedisModuleString *group
 }
 
 void emq_load_free_slots(struct emq_cmd *cmd, struct emq_key *active) {
-    long long limit;
-    emq_load_counter(cmd, emq_queue_key(cmd, EMQ_KEY_META), emq_interned[EMQ_CONCURRENCY], &limit);
-    if (limit < 1) return;
+    long long limit = emq_queue_limit(cmd, emq_queue_key(cmd, EMQ_KEY_META));
+    if (limit == 0) return;
     cmd->free_slots = limit - emq_length(active);
     cmd->has_queue_limit = true;
     emq_queue_key(cmd, EMQ_KEY_WAKE); /* checks its type */

@@ -43,7 +43,7 @@ elseif not record then
 elseif reply then
   return { 'duplicate' }
 end
--- If the jobs are unique, `did` is their key. A delayed job that holds it becomes due instead.
+-- If the jobs are unique, a delayed job that holds their key becomes due instead.
 if record.unique_key then
   local holder = find_overlap(base_key, record)
   if holder then
