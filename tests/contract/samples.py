@@ -155,8 +155,8 @@ from echomq.protocol.search.calls import count_scheduled, estimate_jobs, scan_jo
 from echomq.protocol.search.records import ScanSource
 from echomq.protocol.shared.calls import add_markers, campaign, get_election, get_markers, reserve_token
 from echomq.protocol.states import CountName, SetName, StoredState
-from echomq.protocol.steps.calls import load_journal, save_step, send_signal, suspend
-from echomq.protocol.steps.records import NewRecord, RecordKind, Suspension
+from echomq.protocol.steps.calls import load_journal, rerun_job, save_step, send_signal, suspend
+from echomq.protocol.steps.records import Journal, NewRecord, Record, RecordKind, Suspension
 from echomq.protocol.timing.misfire import FiringPlan, MisfirePolicy
 from echomq.protocol.timing.triggers import Every
 from echomq.protocol.workflows import calls as workflows
@@ -352,6 +352,19 @@ SAMPLES: Final = (
     Sample(
         "enqueue_unique debounced",
         lambda c: (c.seed(), enqueue_unique(c.keys, J1, b"x", UniqueKey("k", UniqueRule.DEBOUNCE), delay_ms=HOUR)),
+    ),
+    Sample(
+        "rerun_job",
+        lambda c: (
+            c.seed().dead(J2, 1),
+            rerun_job(
+                c.keys,
+                NewJob(J1, b"x", lane=RED, unique=UniqueKey("k")),
+                [Record("a", 1, RecordKind.RESULT, 1, 0, b"1", place="branch")],
+                J2,
+                (1, Journal()),
+            ),
+        ),
     ),
     Sample("mark_resent", lambda c: (c.seed(), mark_resent(c.keys, [J1, J2]))),
     Sample(

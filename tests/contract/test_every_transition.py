@@ -457,6 +457,7 @@ NEEDS_MEMORY = frozenset(
         "fire_repeats",
         "draft_workflow",
         "relay",
+        "rerun_job",
         "mark_resent",
     ]
 )

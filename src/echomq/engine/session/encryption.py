@@ -113,6 +113,7 @@ ENCRYPTED_ARGS: Final[Mapping[str, Mapping[str, _Encrypt]]] = {
     "enqueue_unique": _PAYLOAD,
     "genqueue": _PAYLOAD,
     "register_schedule": {"template": _encrypt_template},
+    "rerun_job": _PAYLOAD,
     "retry": {"reason": _encrypt_error},
     "save_failures": {"failures": _as_field(b"failures")},
     "schedule": {**_PAYLOAD, "last_error": _encrypt_error},
@@ -169,24 +170,34 @@ def encrypt_call(keyring: Keyring, call: Call[T]) -> Call[T]:
     args: list[Any] = [*call.args]
     if transition.name == "send_signal":  # Its identity is a digest of the caller's key.
         job_id, signal, identity, stored, *rest = args
-        value, separator, sender = stored.partition(b"\0")
-        stored = keyring.encrypt(value, _record_field(b"signal", signal), job_id.encode()) + separator + sender
+        stored = _encrypt_record(keyring, b"signal", signal, stored, job_id)
         return replace(call, args=(job_id, signal, keyring.hash(identity.decode()).encode(), stored, *rest))
     if transition.name == "save_step":
         step = dict(zip(transition.args, args, strict=False))
-        if step["kind"] not in _READABLE_KINDS:
-            step["data"] = keyring.encrypt(step["data"], _record_field(step["kind"], step["name"]), step["id"].encode())
+        step["data"] = _encrypt_record(keyring, step["kind"], step["name"], step["data"], step["id"])
         return replace(call, args=[*step.values()])
     if not keyring.encrypts or transition.name not in ENCRYPTED_ARGS:
         return call
     if transition.name == "append_output":
         args[transition.args.index("limit")] *= _MAX_CHUNK_GROWTH
+    if transition.name == "rerun_job":
+        records = zip(*(transition.positions(name, len(args)) for name in ("kind", "name", "data")), strict=True)
+        for kind_at, name_at, data_at in records:
+            args[data_at] = _encrypt_record(keyring, args[kind_at], args[name_at], args[data_at], args[0])
     if transition.name == "draft_workflow":
         _seal_graph(keyring, transition, args)
     for name, encrypt in ENCRYPTED_ARGS[transition.name].items():
         for position in transition.positions(name, len(args)):
             args[position] = args[position] and encrypt(keyring, args[position], _find_owner(call, name, position))
     return replace(call, args=args)
+
+
+def _encrypt_record(keyring: Keyring, kind: bytes, name: bytes, data: bytes, job_id: JobId) -> bytes:
+    """Encrypt the value of a step or a signal. A signal's sender follows a NUL byte, and stays readable."""
+    if kind in _READABLE_KINDS:
+        return data
+    value, *sender = data.partition(b"\0") if kind == b"signal" else (data,)
+    return b"".join([keyring.encrypt(value, _record_field(kind, name), job_id.encode()), *sender])
 
 
 def _seal_graph(keyring: Keyring, transition: Transition, args: list[Any]) -> None:

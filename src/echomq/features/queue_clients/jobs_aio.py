@@ -61,7 +61,7 @@ from echomq.protocol.retention.records import RetainedKind
 from echomq.protocol.sizes import MAX_BATCH_SIZE, check_size
 from echomq.protocol.states import COUNT_NAMES, CountName, SetName, StoredState
 from echomq.protocol.steps.calls import SignalResult, load_journal, send_signal
-from echomq.protocol.steps.records import RecordKind, SignalSent
+from echomq.protocol.steps.records import RecordKind, Replaced, SignalSent
 
 T = TypeVar("T")
 
@@ -109,6 +109,7 @@ class AsyncJobs(AsyncEnqueuer):
         """Send a signal whose value is encoded as JSON, like `JobHandle.signal`. During a move, it is `Locked`.
 
         With `late`, a wait also receives it after its timeout, unless a worker has already acted on that timeout.
+        If a dead job has been run again from a step, its copy gets the signal, and the verdict has the id of that.
         """
         due_ms = None
         if late:
@@ -117,6 +118,8 @@ class AsyncJobs(AsyncEnqueuer):
         verdict = await self._router.run_for_job(
             send_signal, job_id, name, value, key=key, due_ms=due_ms, sender=str(Actor.current())
         )
+        if isinstance(verdict, Replaced):
+            return await self.signal(verdict.job_id, name, value, key=key, late=late)
         # Without a key, only this call can have sent it before, and lost the reply.
         return SignalSent(verdict.job_id) if key is None and isinstance(verdict, Duplicate) else verdict
 
@@ -198,7 +201,8 @@ class AsyncJobs(AsyncEnqueuer):
     ) -> Cancelled | CancelRequested | AlreadyDead | Gone | Locked:
         """Cancel a waiting job at once, or ask the worker to stop a running one.
 
-        A parent job treats a cancelled child like a dead one.
+        A parent job treats a cancelled child like a dead one. If a dead job has been run again from a step, this
+        cancels its copy, and the verdict has the id of that.
 
         Returns:
             `Cancelled` if the job was waiting, `CancelRequested` if it is active or has durable steps, or the
@@ -207,6 +211,10 @@ class AsyncJobs(AsyncEnqueuer):
         self._router.validate(lambda keys: cancel(keys, JobId.parse(job_id), reason=reason))
         keys = await self._router.locate_job(job_id)
         verdict = await self._runner.run(cancel(keys, JobId.parse(job_id), reason=reason))
+        if isinstance(verdict, AlreadyDead) and (
+            copy_id := (await self._runner.run(load_journal(keys, verdict.job_id))).rerun_as
+        ):
+            return await self.cancel(copy_id, reason=reason)
         if self.publishes_events and isinstance(verdict, Cancelled):  # The worker of an active job publishes its own.
             await publish(self._runner, {keys: [encode_event(EventType.CANCELLED, verdict.job_id)]})
         return verdict
@@ -217,7 +225,7 @@ class AsyncJobs(AsyncEnqueuer):
     ) -> Reprocessed | Compensated | Duplicate | NotDead | Locked | Gone:
         """Make a dead or cancelled job pending again. With `reset_attempts`, earlier attempts no longer count.
 
-        A unique job that another has replaced stays dead, and the verdict is `Duplicate`. Enqueue the task instead.
+        A job that a rerun or another job with its unique key has replaced stays dead, and the verdict is `Duplicate`.
         So does a job that has cleaned up, for example with a refund, with `Compensated`, unless you pass `force`.
         """
         return await self._router.run_for_job(reprocess, job_id, reset_attempts=reset_attempts, force=force)

@@ -62,7 +62,7 @@ from echomq.protocol.retention.records import RetainedKind
 from echomq.protocol.sizes import MAX_BATCH_SIZE, check_size
 from echomq.protocol.states import COUNT_NAMES, CountName, SetName, StoredState
 from echomq.protocol.steps.calls import SignalResult, load_journal, send_signal
-from echomq.protocol.steps.records import RecordKind, SignalSent
+from echomq.protocol.steps.records import RecordKind, Replaced, SignalSent
 
 T = TypeVar("T")
 
@@ -108,6 +108,7 @@ class Jobs(SyncEnqueuer):
         """Send a signal whose value is encoded as JSON, like `JobHandle.signal`. During a move, it is `Locked`.
 
         With `late`, a wait also receives it after its timeout, unless a worker has already acted on that timeout.
+        If a dead job has been run again from a step, its copy gets the signal, and the verdict has the id of that.
         """
         due_ms = None
         if late:
@@ -116,6 +117,8 @@ class Jobs(SyncEnqueuer):
         verdict = self._router.run_for_job(
             send_signal, job_id, name, value, key=key, due_ms=due_ms, sender=str(Actor.current())
         )
+        if isinstance(verdict, Replaced):
+            return self.signal(verdict.job_id, name, value, key=key, late=late)
         # Without a key, only this call can have sent it before, and lost the reply.
         return SignalSent(verdict.job_id) if key is None and isinstance(verdict, Duplicate) else verdict
 
@@ -195,7 +198,8 @@ class Jobs(SyncEnqueuer):
     ) -> Cancelled | CancelRequested | AlreadyDead | Gone | Locked:
         """Cancel a waiting job at once, or ask the worker to stop a running one.
 
-        A parent job treats a cancelled child like a dead one.
+        A parent job treats a cancelled child like a dead one. If a dead job has been run again from a step, this
+        cancels its copy, and the verdict has the id of that.
 
         Returns:
             `Cancelled` if the job was waiting, `CancelRequested` if it is active or has durable steps, or the
@@ -204,6 +208,10 @@ class Jobs(SyncEnqueuer):
         self._router.validate(lambda keys: cancel(keys, JobId.parse(job_id), reason=reason))
         keys = self._router.locate_job(job_id)
         verdict = self._runner.run(cancel(keys, JobId.parse(job_id), reason=reason))
+        if isinstance(verdict, AlreadyDead) and (
+            copy_id := (self._runner.run(load_journal(keys, verdict.job_id))).rerun_as
+        ):
+            return self.cancel(copy_id, reason=reason)
         if self.publishes_events and isinstance(verdict, Cancelled):  # The worker of an active job publishes its own.
             publish(self._runner, {keys: [encode_event(EventType.CANCELLED, verdict.job_id)]})
         return verdict
@@ -214,7 +222,7 @@ class Jobs(SyncEnqueuer):
     ) -> Reprocessed | Compensated | Duplicate | NotDead | Locked | Gone:
         """Make a dead or cancelled job pending again. With `reset_attempts`, earlier attempts no longer count.
 
-        A unique job that another has replaced stays dead, and the verdict is `Duplicate`. Enqueue the task instead.
+        A job that a rerun or another job with its unique key has replaced stays dead, and the verdict is `Duplicate`.
         So does a job that has cleaned up, for example with a refund, with `Compensated`, unless you pass `force`.
         """
         return self._router.run_for_job(reprocess, job_id, reset_attempts=reset_attempts, force=force)

@@ -125,7 +125,7 @@ def enqueue_job(keys: QueueKeys, job: NewJob) -> Call[Enqueued | Scheduled | Dup
     For a unique job, `Duplicate` names the holder of the key, or the job itself if its id exists.
     """
     row = keys.job(job.job_id)
-    job_id, payload, max_attempts, group, options = _encode_job(job)
+    job_id, payload, max_attempts, group, options = encode_job(job)
     is_ready = job.delay_ms is None and job.at_ms is None
     due = (b"", b"") if is_ready else check_due(delay_ms=job.delay_ms, at_ms=job.at_ms)
     call_keys: tuple[bytes, ...]
@@ -169,7 +169,7 @@ def encode_options(payload: bytes, priority: int = 0, limiter: str | None = None
     return options
 
 
-def _encode_job(job: NewJob) -> tuple[JobId, bytes, Arg, bytes, bytes]:
+def encode_job(job: NewJob) -> tuple[JobId, bytes, Arg, bytes, bytes]:
     """Validate a job and return the arguments that all transitions share, in the order of `ENQUEUE_MANY`."""
     return (
         job.job_id,
@@ -261,7 +261,7 @@ def enqueue_many(keys: QueueKeys, jobs: Sequence[NewJob]) -> Call[tuple[Enqueued
     for job in jobs:
         if not job.is_batchable:
             raise InvalidOptionError("jobs", job, "neither scheduled nor unique")
-        args += _encode_job(job)
+        args += encode_job(job)
     job_ids = tuple([JobId.parse(job.job_id) for job in jobs])
     width = len(ENQUEUE_MANY.more_args)
     args[::width] = map(str.encode, job_ids)

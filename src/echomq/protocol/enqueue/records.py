@@ -114,7 +114,7 @@ class Duplicate(Struct, frozen=True, gc=False):
     """A job with this id already exists and was left unchanged. After a retried enqueue, this means success.
 
     For a unique job, `job_id` can also be the job that holds the key. From `reprocess`, it is a dead job that
-    another with the same key has replaced.
+    a rerun or another job with the same key has replaced.
     """
 
     job_id: JobId

@@ -124,7 +124,7 @@ REPROCESS = Transition(
 def reprocess(
     keys: QueueKeys, job_id: JobId, *, reset_attempts: bool = False, force: bool = False
 ) -> Call[Reprocessed | Compensated | Duplicate | NotDead | Locked | Gone]:
-    """Make a dead job ready again, unless it is unique and another job has replaced it, which returns `Duplicate`.
+    """Make a dead job ready again, unless a rerun or a job with its unique key has replaced it: that is `Duplicate`.
 
     Without `reset_attempts`, a job that had used all its attempts gets only one more. Without `force`, one that has
     cleaned up returns `Compensated`. Safe to retry: the second call returns `NotDead`.

@@ -11,7 +11,8 @@
 -- Reply:
 --   `1`: the job is ready
 --   `-1`: the job does not exist
---   `["duplicate"]`: another job holds its unique key, or a newer debounced job has had it
+--   `["duplicate"]`: another job holds its unique key, a newer debounced job has had it, or it has a
+--     [copy](steps.md#reruns)
 --   `["compensated"]`: it has [cleaned up](steps.md#undos), and has no undos left to run
 --   `["locked"]`: it is being [moved](moves.md)
 --   `EMQSTATE`: the job is not dead
@@ -30,7 +31,7 @@
 --@use read_key
 
 local job, rejection =
-  read_row(job_key, 'attempts', 'group', 'unique', 'unique_rule', 'stage', 'undo', 'ending', 'moved_to')
+  read_row(job_key, 'attempts', 'group', 'unique', 'unique_rule', 'stage', 'undo', 'ending', 'moved_to', 'rerun_as')
 if not job then
   return rejection
 end
@@ -42,6 +43,8 @@ if not read_key('ZSCORE', dead_key, id) then
 end
 if is_moving_job(job) then
   return { 'locked' }
+elseif job.rerun_as then -- Both would run the remaining steps, under different idempotency keys.
+  return { 'duplicate' }
 end
 -- A retry skips finished steps even if they have been undone. A job that died partway through its undos resumes those.
 if job.stage == 'compensated' and not is_undo_incomplete(job) and force ~= '1' then

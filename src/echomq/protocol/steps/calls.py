@@ -5,6 +5,7 @@ repeat it. It also stores *signals*, the messages that are sent to the job. See 
 """
 
 import hashlib
+from collections.abc import Sequence
 from functools import partial
 from typing import Final
 
@@ -14,10 +15,11 @@ from echomq.errors import InvalidOptionError, PayloadTooLargeError
 from echomq.protocol.ack.calls import MAX_ERROR_BYTES, decode_delay
 from echomq.protocol.ack.records import Delayed
 from echomq.protocol.call import Arg, Call, MalformedReplyError, Reply, Transition
-from echomq.protocol.decoding import StatusTable, decode_fields, status_decoder
-from echomq.protocol.enqueue.records import Duplicate
+from echomq.protocol.decoding import StatusTable, decode_fields, decode_job_id, status_decoder
+from echomq.protocol.enqueue.calls import encode_job, queue_full_error
+from echomq.protocol.enqueue.records import Duplicate, Enqueued, NewJob, UniqueKey
 from echomq.protocol.ids import JobId
-from echomq.protocol.jobs.records import Locked
+from echomq.protocol.jobs.records import Locked, StateChanged
 from echomq.protocol.keys import QueueKeys
 from echomq.protocol.records import Gone, Stale, Token, Updated
 from echomq.protocol.steps.records import (
@@ -25,7 +27,9 @@ from echomq.protocol.steps.records import (
     Journal,
     JournalFull,
     NewRecord,
+    Record,
     RecordKind,
+    Replaced,
     SignalSent,
     StepFinished,
     StepMissing,
@@ -52,7 +56,7 @@ SaveResult = Journal | Updated | StepFinished | StepMissing | JournalFull | Gone
 """The verdicts of `save_step`."""
 
 SignalResult = SignalSent | Duplicate | JournalFull | Locked | Gone
-"""The verdicts of `send_signal`."""
+"""What sending a signal results in."""
 
 
 SAVE_STEP = Transition(
@@ -60,9 +64,9 @@ SAVE_STEP = Transition(
     keys=("active", "job", "base"),
     args=(
         *("id", "token", "name", "kind", "mode", "value", "data", "duration", "progress", "max_bytes"),
-        *("undo", "after"),
+        *("undo", "after", "place"),
     ),
-    optional_args=2,
+    optional_args=3,
     idempotent=True,
 )
 
@@ -86,6 +90,7 @@ def save_step(
         max(check_number("max_bytes", max_bytes), MIN_STEP_BYTES),
         record.undo.encode(),
         encode_after(record),
+        record.place.encode(),
     )
     return SAVE_STEP.for_job(keys, job_id, (*args, *options), partial(decode_save_step, job_id, record))
 
@@ -98,7 +103,7 @@ def encode_after(record: NewRecord) -> bytes:
 def decode_save_step(job_id: JobId, sent: NewRecord, reply: Reply) -> SaveResult:
     """Decode the reply to the write of a step."""
     match reply:
-        case [b"saved", bytes(header)] if record := parse_record(sent.name, header + sent.value):
+        case [b"saved", bytes(header)] if record := parse_record(sent.name, header + sent.value, sent.place):
             return Journal(record.saved_at_ms, (record,))
         case [b"saved"]:
             return Updated(job_id)
@@ -194,7 +199,7 @@ def send_signal(
     key: str | None = None,
     sender: str = "",
     due_ms: int | None = None,
-) -> Call[SignalResult]:
+) -> Call[SignalResult | Replaced]:
     """Store a signal of at most 64 KiB, and wake the job if it is waiting for it.
 
     Safe to retry: the same name and key return `Duplicate`. Without a key, the call gets a random one.
@@ -218,9 +223,57 @@ def check_signal(name: str, value: bytes, key: str | None) -> None:
         raise InvalidOptionError("key", key, "a string that is not empty")
 
 
-def _decode_send_signal(job_id: JobId, reply: Reply) -> SignalResult:
+def _decode_send_signal(job_id: JobId, reply: Reply) -> SignalResult | Replaced:
     match reply:
+        case [b"rerun", bytes(copy_id)]:
+            return Replaced(decode_job_id(copy_id))
         case [b"sent", bytes(awaited)]:
             return SignalSent(job_id, tuple(awaited.decode(errors="replace").split()))
         case _:
             return status_decoder(job_id, _SIGNAL_VERDICTS)(reply)
+
+
+RERUN_JOB = Transition(
+    name="rerun_job",
+    keys=("job", "original", "dead", "base"),
+    args=("id", "payload", "max_attempts", "group", "options", "did", "period_ms", "original_id", "seen"),
+    more_args=("name", "kind", "saved_at", "duration", "place", "data"),
+    idempotent=True,
+)
+
+
+def rerun_job(
+    keys: QueueKeys,
+    copy: NewJob,
+    records: Sequence[Record],
+    original_id: JobId,
+    dead: tuple[int, Journal] | None = None,
+) -> Call[Enqueued | Duplicate | StateChanged]:
+    """Add a ready job that starts with these steps and signals of another.
+
+    `dead` has the attempts and the journal of a dead original as they were read. If it has changed since, the verdict
+    is `StateChanged`. Safe to retry: for a completed original, the second call returns `Duplicate`.
+    """
+    key = copy.unique or UniqueKey("")
+    seen = "" if dead is None else f"{dead[0]} {dead[1].signal_count} {dead[1].rerun_as}"
+    args: list[Arg] = [*encode_job(copy), key.dedup_id.encode(), key.period_ms, original_id, seen.encode()]
+    for record in records:
+        data = record.value + b"\0" + record.sender.encode() if record.kind is RecordKind.SIGNAL else record.value
+        times = record.saved_at_ms, record.duration_ms
+        args += (record.name.encode(), record.kind.encode(), *times, record.place.encode(), data)
+    decode = partial(_decode_rerun_job, keys.queue, copy.job_id, original_id)
+    return RERUN_JOB.for_job(keys, copy.job_id, args, decode, original=keys.job(original_id))
+
+
+def _decode_rerun_job(
+    queue: str, copy_id: JobId, original_id: JobId, reply: Reply
+) -> Enqueued | Duplicate | StateChanged:
+    match reply:
+        case 1:
+            return Enqueued(copy_id)
+        case [b"duplicate"]:
+            return Duplicate(copy_id)
+        case [b"changed"]:
+            return StateChanged(original_id)
+        case _:
+            raise queue_full_error(RERUN_JOB, queue, copy_id, reply)

@@ -11,7 +11,8 @@
 --@use read_row
 --@use now_ms
 
-local FIELDS = { revivals = true, stage = true, undo = true }
+local FIELDS = { rerun_as = true, revivals = true, signals = true, stage = true, undo = true }
+local PREFIXES = { ['place:'] = true, ['signal:'] = true, ['step:'] = true }
 
 local _, row_err = read_row(job_key, 'attempts')
 if row_err then
@@ -19,7 +20,7 @@ if row_err then
 end
 local row, fields = redis.call('HGETALL', job_key), {}
 for i = 1, #row, 2 do
-  if string.find(row[i], '^step:') or string.find(row[i], '^signal[:s]') or FIELDS[row[i]] then
+  if FIELDS[row[i]] or PREFIXES[string.match(row[i], '^%l+:') or ''] then
     fields[#fields + 1], fields[#fields + 2] = row[i], row[i + 1]
   end
 end

@@ -28,7 +28,11 @@ MIN_STEP_BYTES: Final = 1024 * 1024
 SMALL_VALUE_BYTES: Final = 256
 """A value of this size is stored even beyond that limit."""
 
-IN_BRANCH: Final = b"branch"
+IN_BRANCH: Final = "branch"
+"""The place of a step that runs beside the task's own function."""
+
+INSIDE: Final = "in "
+"""The place of a step inside another step or an iteration, followed by the name of the outermost one."""
 
 
 class RecordKind(StrEnum):
@@ -78,6 +82,11 @@ class RecordKind(StrEnum):
     def is_outcome(self) -> bool:
         """Whether later steps can depend on such a record, which keeps its kind for the attempt. Internal."""
         return self in _OUTCOMES
+
+    @property
+    def is_listed(self) -> bool:
+        """Whether such a record stands for a call of its own, and is not a detail of another. Internal."""
+        return self not in (RecordKind.DECLARED, RecordKind.KEYS, RecordKind.REJECTED, RecordKind.CHECKPOINT)
 
 
 _CALLS: Final = {
@@ -132,6 +141,7 @@ class NewRecord(Struct, frozen=True):
         is_progress: Whether the job has advanced, so that its earlier attempts stop counting against its limit.
         submission: The submission id that starts the draft workflow whose id is the value.
         undo: What changes along with the record.
+        place: See `Record`.
         after: The last outcome that this attempt has stored. If a failover has lost it, this record is rejected.
     """
 
@@ -145,6 +155,7 @@ class NewRecord(Struct, frozen=True):
     is_progress: bool = True
     submission: bytes | None = None
     undo: UndoChange = UndoChange.NONE
+    place: str = ""
     after: "Record | None" = None
 
     @property
@@ -167,6 +178,7 @@ class Record(Struct, frozen=True, array_like=True):
         duration_ms: The time from the start of the step to its last write.
         revival: If the step has ended the job, the number of the explicit retry at which it runs again. Otherwise 0.
         sender: Who has sent a signal.
+        place: Where the step was called: `branch`, `in <outer step>`, or empty for the task's own function.
     """
 
     name: str
@@ -178,6 +190,12 @@ class Record(Struct, frozen=True, array_like=True):
     duration_ms: int = 0
     revival: int = 0
     sender: str = ""
+    place: str = ""
+
+    @property
+    def enclosing_step(self) -> str | None:
+        """The name of the outermost step or iteration that this step was called in, if any. Internal."""
+        return self.place.removeprefix(INSIDE) if self.place.startswith(INSIDE) else None
 
     @property
     def subject(self) -> str:
@@ -208,6 +226,7 @@ class Journal(Struct, frozen=True, tag=True):
         stage: `compensated` if the job has cleaned up, so that its finished steps may have been undone.
         outstanding: The finished steps whose undo has not run, in the order in which they finished.
         unsettled: The steps with an undo, or irreversible ones, that were called and have no outcome.
+        rerun_as: The id of the copy, if the job has been run again from a step.
     """
 
     now_ms: int = 0
@@ -218,6 +237,7 @@ class Journal(Struct, frozen=True, tag=True):
     stage: str = ""
     outstanding: tuple[str, ...] = ()
     unsettled: tuple[str, ...] = ()
+    rerun_as: str = ""
 
     @property
     def undelivered_signals(self) -> dict[str, str | None]:
@@ -293,6 +313,12 @@ class SignalSent(Struct, frozen=True):
     awaited_instead: tuple[str, ...] = ()
 
 
+class Replaced(Struct, frozen=True):
+    """Nothing was stored, because the job has been run again from a step. `job_id` is that of its copy. Internal."""
+
+    job_id: JobId
+
+
 class JournalFull(Struct, frozen=True):
     """Nothing was stored, because the job has 2,000 steps or signals, or their values would be too large."""
 
@@ -311,7 +337,7 @@ class StepMissing(Struct, frozen=True):
     job_id: JobId
 
 
-def parse_record(name: str, stored: bytes) -> Record | None:
+def parse_record(name: str, stored: bytes, place: str = "") -> Record | None:
     """Parse the value of a row field. Returns None if it is malformed, or of a kind from a later echomq release."""
     if (header := _HEADER.match(stored)) is None:
         return None
@@ -320,19 +346,21 @@ def parse_record(name: str, stored: bytes) -> Record | None:
     if kind is RecordKind.SIGNAL:
         value, _, sender = value.partition(b"\0")
     due_ms, revival = (int(due), 0) if kind in _TIMED else (0, int(due))
-    return Record(
-        name, int(number), kind, int(saved_at), due_ms, value, int(duration), revival, sender.decode(errors="replace")
-    )
+    sent_by = sender.decode(errors="replace")
+    return Record(name, int(number), kind, int(saved_at), due_ms, value, int(duration), revival, sent_by, place)
 
 
 def parse_journal(fields: Mapping[bytes, bytes], now_ms: int = 0) -> Journal:
     """Extract the journal from the fields of a row."""
 
+    def text(field: bytes) -> str:
+        return fields.get(field, b"").decode(errors="replace")
+
     def records(prefix: bytes) -> tuple[Record, ...]:
+        named = {field[len(prefix) :]: stored for field, stored in fields.items() if field.startswith(prefix)}
         found = [
-            parse_record(field[len(prefix) :].decode(errors="replace"), stored)
-            for field, stored in fields.items()
-            if field.startswith(prefix)
+            parse_record(name.decode(errors="replace"), stored, text(b"place:" + name))
+            for name, stored in named.items()
         ]
         return tuple(sorted(filter(None, found), key=lambda record: record.number))
 
@@ -340,10 +368,10 @@ def parse_journal(fields: Mapping[bytes, bytes], now_ms: int = 0) -> Journal:
         return int(found[1]) if (found := re.fullmatch(pattern, fields.get(field, b""))) else 0
 
     counts = count(b"signals", rb"(\d{1,15}) \d+"), count(b"revivals", rb"(\d{1,15})")
-    stage = fields.get(b"stage", b"").decode(errors="replace")
     steps = records(b"step:")
     names = {step.number: step.subject for step in steps if step.is_undo}
     listed = [(int(number), mark) for number, mark in re.findall(rb"(\d{1,15})(\??)", fields.get(b"undo", b""))]
     outstanding = tuple(names[number] for number, mark in listed if number in names and not mark)
     unsettled = tuple(names[number] for number, mark in listed if number in names and mark)
-    return Journal(now_ms, steps, records(b"signal:"), *counts, stage, outstanding, unsettled)
+    signals = records(b"signal:")
+    return Journal(now_ms, steps, signals, *counts, text(b"stage"), outstanding, unsettled, text(b"rerun_as"))

@@ -17,6 +17,7 @@
 --   max_bytes  the limit for the values of all steps
 --   [undo]     a change to the [outstanding undos](steps.md#undos), or empty
 --   [after]    `<kind> <name>` of the last step whose outcome this attempt has stored, or empty
+--   [place]    the step's [place](steps.md#places), or empty if the task's own function has called it
 -- Reply:
 --   `["saved", record]`: the stored record, without its value
 --   `["saved"]`: a checkpoint or a stage was stored
@@ -46,6 +47,7 @@ end
 local step = {
   kind = kind,
   value = data,
+  place = place,
   due = due_time(mode, value),
   duration = parse_int('duration', duration, 0),
   max_bytes = parse_int('max_bytes', max_bytes, 0),

@@ -16,6 +16,7 @@
 --   `["duplicate"]`: the job already has a signal with this name and identity
 --   `["full"]`: the job's signals would exceed their limit
 --   `["locked"]`: the job is being moved to another queue
+--   `["rerun", id]`: the job has been [run again](steps.md#reruns), so send the signal to that copy
 --   `["gone"]`: the job does not exist
 --   `WRONGTYPE`: a key has the wrong type
 --
@@ -35,11 +36,13 @@
 -- While encryption is being turned on or off, the identity has two forms, `a+b`. Either one makes this a duplicate.
 local preferred, other = string.match(identity, '^(%x+)%+(%x+)$')
 local call, key = redis.call, name .. ' ' .. (preferred or identity)
-local job, row_err = read_row(job_key, 'attempts', 'group', 'moved_to', 'wait', 'signal:' .. key)
+local job, row_err = read_row(job_key, 'attempts', 'group', 'moved_to', 'rerun_as', 'wait', 'signal:' .. key)
 if row_err then
   return row_err
 elseif not job.attempts then
   return { 'gone' }
+elseif job.rerun_as then
+  return { 'rerun', job.rerun_as }
 elseif job['signal:' .. key] or (other and call('HEXISTS', job_key, 'signal:' .. name .. ' ' .. other) == 1) then
   return { 'duplicate' }
 elseif is_moving_job(job) then

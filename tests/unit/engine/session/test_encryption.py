@@ -127,7 +127,12 @@ def test_every_argument_that_can_hold_data_is_encrypted() -> None:
     found = {(each.name, name) for each in TRANSITIONS for name in (*each.args, *each.more_args) if name in names}
     encrypted = {(transition, name) for transition, args in ENCRYPTED_ARGS.items() for name in args}
     # The first is the kind of wait, `HistoryWriter` encrypts the second, and `encrypt_call` itself the third.
-    assert found - encrypted == {("suspend", "reason"), ("complete_recorded", "records"), ("save_step", "data")}
+    assert found - encrypted == {
+        ("suspend", "reason"),
+        ("complete_recorded", "records"),
+        ("save_step", "data"),
+        ("rerun_job", "data"),
+    }
     assert encrypted <= {(each.name, name) for each in TRANSITIONS for name in (*each.args, *each.more_args)}
 
 

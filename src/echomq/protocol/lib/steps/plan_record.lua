@@ -1,6 +1,6 @@
 -- Prepare to store or replace a durable step or a signal in a job's row. `family` is 'step' or 'signal'. `record` has
--- `kind` and `value`, and may have `due`, `duration`, `max_bytes` and `at`, the time to record. A replacement's
--- duration runs from the first write.
+-- `kind` and `value`, and may have `due`, `duration`, `place`, `max_bytes` and `at`, the time to record. A
+-- replacement's duration runs from the first write.
 --
 -- The field `step:<name>` is `<number> <kind> <saved at> <due>[+<duration>] <value>`, and `steps` is `<count> <bytes>`.
 --
@@ -31,6 +31,9 @@ local function plan_record(job_key, family, name, record)
   )
   return function()
     redis.call('HSET', job_key, field, header .. value, totals_field, string.format('%.0f %.0f', count, bytes))
+    if (record.place or '') ~= '' then
+      redis.call('HSET', job_key, 'place:' .. name, record.place)
+    end
   end,
     header
 end
