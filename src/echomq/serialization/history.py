@@ -112,15 +112,24 @@ def decode_completions(batch: HistoryBatch) -> Iterator[tuple[JobId, CompletedJo
             yield job_id, CompletedJob(task, lane, payload, result, failures, last, steps)
 
 
-def encode_journal(records: Iterable[Record], *, max_bytes: int, has_values: bool) -> bytes:
-    """Encode as many of a job's latest steps and signals as fit, without their large values."""
+def encode_journal(
+    records: Iterable[Record], *, max_bytes: int, has_values: bool, has_checkpoint: bool = False
+) -> bytes:
+    """Encode as many of a job's latest records as fit, without their large values.
+
+    A rerun from a step relies on this to tell what is missing: a record by a gap in the numbers, and a value by being
+    empty. A checkpoint is only noted.
+    """
 
     def shorten(record: Record) -> Record:
+        if record.kind is RecordKind.CURSOR and record.value:  # An empty value would mean that the iteration has ended.
+            return msgspec.structs.replace(record, value=b"null")
         is_kept = len(record.value) <= _MAX_STEP_VALUE_BYTES and (has_values or record.kind is RecordKind.RECEIVED)
-        return record if is_kept else msgspec.structs.replace(record, value=b"")
+        return record if is_kept and record.kind.is_listed else msgspec.structs.replace(record, value=b"")
 
-    listed = [record for record in records if record.kind not in (RecordKind.KEYS, RecordKind.DECLARED)]
-    kept = [*map(shorten, sorted(listed, key=lambda record: record.saved_at_ms)[-MAX_SHOWN_STEPS:])]
+    kept = [*map(shorten, sorted(records, key=lambda record: record.saved_at_ms)[-MAX_SHOWN_STEPS:])]
+    if has_checkpoint:
+        kept.append(Record("", 0, RecordKind.CHECKPOINT, 0, 0, b""))
     while len(encoded := zlib.compress(_encode(kept), 1)) > max_bytes:
         del kept[: 1 + len(kept) // 4]
     return encoded

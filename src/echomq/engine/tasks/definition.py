@@ -300,6 +300,8 @@ class TaskDefinition:
     grace_ms: int | None
     """The time from `timeout` to `hard_timeout`, which also applies to a job's own timeout. None if it is unset."""
     result_ttl_ms: int | None
+    may_keep_results: bool = True
+    """False if `result_ttl` is None. A task that only has no result of its own still keeps those of its steps."""
     expires_in_ms: int | None
     history: HistoryMode = True
     outlives_lease: bool = False
@@ -452,6 +454,7 @@ def define_task(
         timeout_ms=timeout_ms,
         grace_ms=grace_ms,
         result_ttl_ms=result_ttl_ms if has_result or "result_ttl" in own else None,
+        may_keep_results=result_ttl_ms is not None,
         expires_in_ms=_optional_ms("expires_in", options.get("expires_in")),
         outlives_lease=check_flag("outlive_lease", options.get("outlive_lease", False)),
         cancel_timeout_ms=_optional_ms("cancel_timeout", options.get("cancel_timeout")),

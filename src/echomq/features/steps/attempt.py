@@ -132,7 +132,9 @@ class StepBackend(ABC):
             return
         if written is not None and written.is_progress and job.retries:
             job.earlier = job.earlier._replace(uncounted=job.token - 1)
-        if written is None or written.kind is not RecordKind.CHECKPOINT:
+        if written is not None and written.kind is RecordKind.CHECKPOINT:
+            job.checkpoint_data = written.value  # The history notes it, also for a job in a task process.
+        else:
             if written is not None and written.is_progress and job.earlier.rate_limits:
                 job.earlier = job.earlier._replace(rate_limits=0)
             if (state := self._state(job)).records is None:

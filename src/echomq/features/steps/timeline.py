@@ -18,7 +18,6 @@ from echomq.serialization.results import decode_stored_result
 
 _LATEST: Final = datetime.max.replace(tzinfo=UTC)
 _FAILURES: Final = {RecordKind.FAILED: "failed", RecordKind.RETRYING: "failed, and has attempts left"}
-_HIDDEN: Final = (RecordKind.REJECTED, RecordKind.KEYS, RecordKind.DECLARED)
 _ENDED: Final = (RecordKind.RESULT, RecordKind.FAILED, RecordKind.SLEPT, RecordKind.RECEIVED)
 _MAX_DECODED_BYTES: Final = 8 * 1024  # Redacting takes time, and a job can have many steps.
 
@@ -92,7 +91,7 @@ def describe_journal(status: JobStatus, redactor: Redactor | None) -> tuple[list
         )
 
     # Within a millisecond, a signal precedes the wait that has received it.
-    steps = [step for step in journal.steps if step.kind not in _HIDDEN]
+    steps = [step for step in journal.steps if step.kind.is_listed]
     records = sorted([*journal.signals, *steps], key=lambda record: record.saved_at_ms)
     return [describe(record) for record in records[-MAX_SHOWN_STEPS:]], max(len(records) - MAX_SHOWN_STEPS, 0)
 

@@ -118,13 +118,16 @@ class HistoryWriter:
                 listed = request.envelope.secrets or ()
                 if listed != paths:  # The payload must list all secret arguments, so that tools hide them.
                     payload = replace_secrets(payload, sorted({*paths, *listed}))
-            has_values = mode is True and definition is not None and definition.result_ttl_ms is not None
+            has_values = mode is True and definition is not None and definition.may_keep_results
             if result is not None and (not has_values or len(result) > max_bytes):
                 result = None
             steps = None
             if job.attachments and (journal := job.find(RecordedSteps)) and journal.records:
                 # The result is often that of a step, so their values are left out along with it.
-                steps = encode_journal(list(journal.records.values()), max_bytes=max_bytes, has_values=has_values)
+                records, has_checkpoint = list(journal.records.values()), job.checkpoint_data is not None
+                steps = encode_journal(
+                    records, max_bytes=max_bytes, has_values=has_values, has_checkpoint=has_checkpoint
+                )
             failures, job_id = job.earlier.failures, job.job_id.encode()
             if (keyring := self._keyring).encrypts:
                 plain, stored = job.ciphertext or (None, None)
