@@ -365,12 +365,13 @@ def replace_secrets(payload: bytes, paths: Sequence[str]) -> bytes:
     return encode(encoding, {**split_map(encoding, payload), "secrets": paths})
 
 
-def copy_payload(payload: bytes, *, tags: Sequence[str], headers: Mapping[str, str]) -> bytes:
-    """Return a valid envelope for a new job that is due now, never expires, and counts as enqueued by name."""
+def copy_payload(payload: bytes, *, tags: Sequence[str], headers: Mapping[str, str], by_name: bool) -> bytes:
+    """Return a valid envelope for a new job that is due now and never expires. `by_name` marks it as enqueued so."""
     encoding = decode_envelope(payload)[1]
     replaced = (TAGS_FIELD, "expires_at", "scheduled", "expires_in_ms", "delay_ms", "due_at")
     kept = {name: value for name, value in split_map(encoding, payload).items() if name not in replaced}
-    return encode(encoding, {TAGS_FIELD: " ".join(tags), **kept, "headers": headers, "by_name": True})
+    marks = {"by_name": True} if by_name else {}
+    return encode(encoding, {TAGS_FIELD: " ".join(tags), **kept, "headers": headers, **marks})
 
 
 def peek_node_link(payload: bytes | None) -> NodeLink | None:

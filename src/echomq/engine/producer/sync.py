@@ -97,7 +97,7 @@ class SyncJobWriter:
     def __init__(self, runner: SyncCallRunner, minter: SyncMinter, publish_enqueued: SyncPublisher | None) -> None:
         self.minter = minter
         self._runner = runner
-        self._publish_enqueued = publish_enqueued
+        self.publish_enqueued = publish_enqueued
 
     def write(self, destination: Destination, job: NewJob, *, is_minted: bool) -> tuple[QueueKeys, _Verdict]:
         """Enqueue a job. If its id was just minted but already exists, retry under a new one."""
@@ -108,8 +108,8 @@ class SyncJobWriter:
             if type(verdict) is not Duplicate or verdict.job_id != job.job_id or not retries:
                 break  # A duplicate with another id is the holder of a unique key.
             job, retries = self._replace_collided_id(job), retries - 1
-        if self._publish_enqueued:
-            self._publish_enqueued([(keys, verdict, job.payload, job.lane)])
+        if self.publish_enqueued:
+            self.publish_enqueued([(keys, verdict, job.payload, job.lane)])
         return keys, verdict
 
     def write_many(self, destination: Destination, jobs: Sequence[NewJob], minted: Container[int]) -> list[_Verdict]:
@@ -128,13 +128,13 @@ class SyncJobWriter:
             for index in collided:
                 jobs[index], verdicts[index] = self._replace_collided_id(jobs[index]), None
             failure = run_round_trips(self._runner, plan_round_trips(destination, jobs, collided), verdicts, jobs)
-        if self._publish_enqueued:
+        if self.publish_enqueued:
             events = [
                 (keys_of(destination, job), verdict, job.payload, job.lane)
                 for job, verdict in zip(jobs, verdicts, strict=True)
                 if verdict is not None
             ]
-            self._publish_enqueued(events)
+            self.publish_enqueued(events)
         if failure is None:
             return cast("list[_Verdict]", verdicts)
         if not any(verdicts) and not failure.is_outcome_unknown:

@@ -361,10 +361,15 @@ def _describe_dead(status: JobStatus) -> WaitReason:
     error, hint = status.error or "", None
     if error.startswith(UNFINISHED_MOVE):
         return WaitReason("dead", error)
-    if error.startswith(UNDO_INCOMPLETE):
+    if status.journal.rerun_as:
+        hint = f"it has been run again from a step, as job {status.journal.rerun_as}"
+    elif error.startswith(UNDO_INCOMPLETE):
         hint = f"run its remaining undos with `echomq job retry {status.job_id}`"
     elif status.journal.stage == COMPENSATED:
         hint = "it has cleaned up, which a retry would not reverse; enqueue a new job to start over"
+    elif status.journal.steps:
+        job = status.job_id
+        hint = f"continue with `echomq job retry {job}`, or repeat steps with `echomq job rerun {job} --from-step NAME`"
     if status.state is JobState.CANCELLED or is_expiry(error):
         code = "cancelled" if status.state is JobState.CANCELLED else "expired"
         return WaitReason(code, f"{code} ({_first_line(ending_detail(error) or 'no reason given')})", hint)

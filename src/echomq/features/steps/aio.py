@@ -173,7 +173,7 @@ class AsyncStepRunner:
         replay.branches.begin_call(name)
         try:
             if call.affects_undos and not replay.is_undoing:
-                where = b"" if replay.branches.is_main else IN_BRANCH
+                where = b"" if replay.branches.is_main else IN_BRANCH.encode()
                 declared = NewRecord(undo_name(name), RecordKind.DECLARED, where, is_progress=False)
                 await self._save(replace(declared, undo=UndoChange.BEGIN))
             replay.check_room(name)
@@ -501,6 +501,7 @@ class AsyncStepRunner:
         return journal
 
     async def _save(self, record: NewRecord) -> Record:
+        record = replace(record, place=self._replay.places.get(record.name, ""))
         return (await self._send(record.subject, record)).steps[0]
 
     async def _send(self, name: str, record: NewRecord | None) -> Journal:

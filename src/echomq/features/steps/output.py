@@ -72,9 +72,10 @@ class OutputOwners:
         self._positions[self._current] += 1
 
     @property
-    def is_in_item(self) -> bool:
-        """Whether the caller is in an item of an iteration that has not finished."""
-        return (running := self._running.get(self._current)) is not None and not running.is_step
+    def enclosing_iteration(self) -> str | None:
+        """The name of the iteration, if the caller is in an item that has not finished."""
+        running = self._running.get(owner := self._current)
+        return None if running is None or running.is_step else owner.partition("\t")[0]
 
     def find_checkpoint_owner(self) -> str:
         """Return the owner whose chunks become final if the caller stores a checkpoint."""

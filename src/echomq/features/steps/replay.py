@@ -44,6 +44,8 @@ from echomq.features.steps.output import OutputOwners
 from echomq.features.steps.undo import StepCall, Undos
 from echomq.features.transactions.selection import Transaction, Transactions
 from echomq.protocol.steps.records import (
+    IN_BRANCH,
+    INSIDE,
     MAX_RECORDS,
     SMALL_VALUE_BYTES,
     Journal,
@@ -116,6 +118,7 @@ class Replay:
         output: Knows which step or item is emitting chunks.
         undos: The steps that an attempt which only runs undos has reached.
         steps: The stored steps by name.
+        places: Where each step of this attempt was called, as in `Record.place`.
         signals: The stored signals by the names of their records, oldest first.
         journal: The journal as it was last loaded, or None if it has yet to be.
         loader: The step that is loading it for the first time.
@@ -138,6 +141,7 @@ class Replay:
         self.output = OutputOwners(self.branches, change_output)
         self.undos = Undos()
         self.steps: dict[str, Record] = {}
+        self.places: dict[str, str] = {}
         self.signals: dict[str, Record] = {}
         self.journal: Journal | None = None
         self.loader: str | None = None
@@ -213,6 +217,7 @@ class Replay:
             raise self._refuse(name, _CONCURRENT_WAIT)
         if self._claims.setdefault(name, claim := next(self._order)) != claim:
             raise self._refuse(name, "is used twice. Give each call its own name, such as f'charge-{item_id}'")
+        self.places[name] = self._find_place()
         if (enclosing := self.enclosing_step) is not None:
             enclosing.nested.append(name)
             self._claims[name] = 0  # It follows whatever its enclosing step follows.
@@ -220,9 +225,16 @@ class Replay:
             self._has_concurrent_loop = True
             self._check_undos_reachable(name)
 
+    def _find_place(self) -> str:
+        outer = self.output.enclosing_iteration if self.enclosing_step is None else self.enclosing_step.name
+        if outer is None:
+            return "" if self.branches.is_main else IN_BRANCH
+        outer_place = self.places.get(outer, "")
+        return outer_place if outer_place.startswith(INSIDE) else INSIDE + outer
+
     def declare(self, call: StepCall, *, has_options: bool) -> None:
         """Check the options of a step that has been claimed, and keep its undo if this attempt has to run it."""
-        if call.affects_undos and (self.enclosing_step or self.output.is_in_item):
+        if call.affects_undos and (self.enclosing_step or self.output.enclosing_iteration):
             raise self._refuse(call.name, _SKIPPED_UNDO)
         if has_options and self.enclosing_step:
             raise self.fail(call.name, "is retried with the step that encloses it. Give the options to that one")

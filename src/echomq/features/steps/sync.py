@@ -174,7 +174,7 @@ class SyncStepRunner:
         replay.branches.begin_call(name)
         try:
             if call.affects_undos and not replay.is_undoing:
-                where = b"" if replay.branches.is_main else IN_BRANCH
+                where = b"" if replay.branches.is_main else IN_BRANCH.encode()
                 declared = NewRecord(undo_name(name), RecordKind.DECLARED, where, is_progress=False)
                 self._save(replace(declared, undo=UndoChange.BEGIN))
             replay.check_room(name)
@@ -502,6 +502,7 @@ class SyncStepRunner:
         return journal
 
     def _save(self, record: NewRecord) -> Record:
+        record = replace(record, place=self._replay.places.get(record.name, ""))
         return (self._send(record.subject, record)).steps[0]
 
     def _send(self, name: str, record: NewRecord | None) -> Journal:

@@ -105,5 +105,7 @@ class Undos:
             return False
         records = [record for name in self.find_missing(journal) if (record := steps[undo_name(name)]).number < before]
         if is_main:  # The task's own function only waits for steps that may have been called elsewhere.
-            return any(record.kind is not RecordKind.DECLARED or record.value == IN_BRANCH for record in records)
+            return any(
+                record.kind is not RecordKind.DECLARED or record.value == IN_BRANCH.encode() for record in records
+            )
         return bool(records)

@@ -112,11 +112,27 @@ def retry(
             _apply(app, BulkAction.RETRY, jobs, limit=limit, dry_run=dry_run, yes=yes, json=json, **options)
 
 
-@command(group, examples=["echomq job rerun mail release:v42", "echomq job rerun mail min_age:1h max_age:3h --dry-run"])
+@command(
+    group,
+    examples=[
+        "echomq job rerun mail release:v42",
+        "echomq job rerun mail min_age:1h max_age:3h --dry-run",
+        "echomq job rerun JOB0NgWefAEJfs --from-step quote",
+    ],
+)
 def rerun(
     jobs: _Selection,
     *,
-    force: Annotated[bool, typer.Option("--force", help="Also run the jobs whose copies have completed.")] = False,
+    from_step: Annotated[
+        str | None, typer.Option(metavar="NAME", help="Keep the durable steps before this one, and run the rest.")
+    ] = None,
+    force: Annotated[
+        bool,
+        typer.Option(
+            "--force",
+            help="Also run the jobs whose copies have completed, and those with a checkpoint or concurrent steps.",
+        ),
+    ] = False,
     limit: Annotated[int | None, typer.Option(min=1, help="Run at most this many jobs, newest first.")] = None,
     dry_run: _DryRunOption = False,
     yes: YesOption = False,
@@ -124,12 +140,14 @@ def rerun(
     namespace: NamespaceOption = None,
     json: JsonOption = False,
 ) -> None:
-    """Run completed jobs again, as copies from the history.
+    """Run completed jobs again as copies, or durable jobs from one of their steps.
 
-    A job that already has a copy is skipped, so you can repeat the command.
+    With --from-step, the command first lists the steps that will run again, and a filter selects dead jobs unless it
+    names a state. A job that already has a copy is skipped, so you can repeat the command.
     """
     with open_app(url, namespace) as app:
-        _apply(app, BulkAction.RERUN, jobs, limit=limit, dry_run=dry_run, yes=yes, json=json, force=force)
+        options = {"from_step": from_step, "force": force}
+        _apply(app, BulkAction.RERUN, jobs, limit=limit, dry_run=dry_run, yes=yes, json=json, **options)
 
 
 @command(group, examples=["echomq job cancel JOB0NgWefAEJfs", "echomq job cancel tag:order:7 --reason 'sold out'"])
@@ -241,11 +259,13 @@ def _is_one_job(arguments: Sequence[str]) -> bool:
     return [*map(_is_id, arguments)] in ([True], [False, True]) and not is_condition(arguments[0])
 
 
-def _select(app: EchoMQ, action: BulkAction, arguments: Sequence[str]) -> JobFilter | tuple[JobId, ...]:
+def _select(
+    app: EchoMQ, action: BulkAction, arguments: Sequence[str], from_step: str | None
+) -> JobFilter | tuple[JobId, ...]:
     """Parse `[QUEUE] ID...` or a filter."""
     ids = [text for text in arguments if _is_id(text)]
     if not ids:
-        return parse_selection(action, parse_filter(arguments))
+        return parse_selection(action, parse_filter(arguments), from_step)
     queue = [] if _is_id(arguments[0]) or is_condition(arguments[0]) else [arguments[0]]
     if [*queue, *ids] != list(arguments):
         raise ValidationError("specify either job ids or a filter, such as `mail dead task:shop.welcome`")
@@ -261,7 +281,7 @@ def _apply(
     app: EchoMQ, action: BulkAction, arguments: Sequence[str], *, dry_run: bool, yes: bool, json: bool, **options: Any
 ) -> None:
     """Count the jobs, confirm, change them and print the result."""
-    request = BulkRequest(action=action, jobs=_select(app, action, arguments), **options)
+    request = BulkRequest(action=action, jobs=_select(app, action, arguments, options.get("from_step")), **options)
     with ExitStack() as bar:
         report = bar.enter_context(progress_bar("Finding jobs"))
 
@@ -277,7 +297,8 @@ def _apply(
         def ask(found: BulkProgress) -> bool:
             nonlocal report
             bar.close()
-            confirm(_describe(request, found), yes=yes or (_is_one_job(arguments) and action is not BulkAction.ERASE))
+            is_routine = _is_one_job(arguments) and action is not BulkAction.ERASE and request.from_step is None
+            confirm(_describe(request, found), yes=yes or is_routine)
             report = bar.enter_context(progress_bar("Changing jobs"))
             return True
 
@@ -294,8 +315,12 @@ def _print_result(app: EchoMQ, request: BulkRequest, result: BulkProgress, *, dr
     erases = request.action is BulkAction.ERASE
     skipped = ", ".join(result.describe_skipped())
     record: Record = {"selected": result.selected, "changed": None if dry_run else result.changed}
-    if erases and json:
+    if (erases or request.from_step) and json:
         record = record | {"notes": list(result.notes)}
+    if request.from_step and json:
+        record = record | {"copies": {str(job_id): str(copy_id) for job_id, copy_id in result.copies.items()}}
+    elif request.from_step and len(result.copies) == 1:
+        record = record | {"copy": str(*result.copies.values())}
     if result.window:
         record = record | {"window": result.window}
     print_record(record | {"skipped": result.skipped if json else skipped or None}, json=json)
@@ -314,8 +339,9 @@ def _describe(request: BulkRequest, found: BulkProgress) -> str:
     jobs = pluralize(found.selected, "job")
     if isinstance(request.jobs, JobFilter):
         jobs += f" matching `{request.jobs}`"
+    step = f" from step {request.from_step}" if request.from_step else ""
     skipping = f" (skipping {', '.join(found.describe_skipped())})" if found.skipped else ""
-    return _PROMPTS[request.action].format(jobs=jobs, to=request.to) + skipping
+    return _PROMPTS[request.action].format(jobs=jobs, to=request.to) + step + skipping
 
 
 def _retry_one(app: EchoMQ, jobs: Jobs, job_id: JobId, *, reset_attempts: bool, force: bool) -> Record:
@@ -333,7 +359,9 @@ def _retry_one(app: EchoMQ, jobs: Jobs, job_id: JobId, *, reset_attempts: bool, 
             " enqueue the task again to start over, or pass --force to continue without them"
         )
     if isinstance(verdict, Duplicate):
-        raise CommandError(f"job {job_id} was replaced by another with the same unique key; enqueue the task instead")
+        raise CommandError(
+            f"job {job_id} was replaced by a rerun, or by a job with the same unique key; see `echomq job why {job_id}`"
+        )
     if isinstance(verdict, Locked):
         raise CommandError(f"job {job_id} is being moved; if its queue has no worker, repeat `echomq job move`")
     if not isinstance(verdict, Promoted | Reprocessed):
@@ -359,7 +387,7 @@ def _cancel_one(app: EchoMQ, jobs: Jobs, job_id: JobId, *, reason: str, json: bo
             raise _job_locked(job_id)
         case _:
             assert_never(verdict)
-    print_record({"queue": jobs.queue, "job_id": str(job_id), "status": status}, json=json)
+    print_record({"queue": jobs.queue, "job_id": str(verdict.job_id), "status": status}, json=json)
     notice(detail)
 
 

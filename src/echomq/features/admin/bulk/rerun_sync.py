@@ -1,35 +1,45 @@
 # Generated from rerun_aio.py by tools/generate_sync.py. Do not edit.
-"""Runs completed jobs again, as new jobs with the payloads from the history.
+"""Runs jobs again as new jobs: completed ones from the history, and durable ones from a chosen step.
 
 The new job is called a copy. It has the tag `rerun` and a header with the original's id, so that a repeated
 `Bulk.rerun` can skip the jobs that already have one. Two reruns at the same time cannot see each other's copies, so
-each copy also has a unique key.
+the copy of a completed job also has a unique key. A dead job names its copy in its own row instead.
 """
 
 from collections import Counter
 from collections.abc import Sequence
 from dataclasses import replace
 from datetime import datetime
-from typing import Final
+from typing import Final, NamedTuple
 
 from echomq._utils.text import pluralize
 from echomq.engine.producer.sync import SyncJobWriter
+from echomq.engine.session.runner_sync import SyncCallRunner
 from echomq.engine.tasks.registry import TaskRegistry
 from echomq.engine.tasks.states import LISTED_STATES, JobState
 from echomq.errors import InvalidTaskError
-from echomq.features.admin.bulk.selection import BulkRequest
+from echomq.features.admin.bulk.selection import LEFT_STATE, BulkRequest
 from echomq.features.admin.inspection.inspector_sync import Inspector
 from echomq.features.admin.search.filters import JobFilter
 from echomq.features.admin.workers.activity import WorkerInfo
-from echomq.features.history.record import JobRecord
+from echomq.features.history.record import JobRecord, record_from_row, stored_steps
 from echomq.features.limits.options import accepts_by_name
 from echomq.features.limits.references_sync import SyncReferenceChecker
 from echomq.features.sharding.directory_sync import SyncShardDirectory
-from echomq.protocol import Duplicate, NewJob
-from echomq.protocol.enqueue.records import UniqueKey
+from echomq.features.sharding.layout import ShardLayout
+from echomq.features.steps.rerun import Refusal, RerunPlan, RerunPreview, plan_rerun
+from echomq.protocol import Duplicate, Enqueued, NewJob
+from echomq.protocol.enqueue.records import UniqueKey, UniqueRule
 from echomq.protocol.ids import JobId
+from echomq.protocol.keys import QueueKeys
+from echomq.protocol.queries.calls import get_job
+from echomq.protocol.queries.records import StoredJob
+from echomq.protocol.states import StoredState
+from echomq.protocol.steps.calls import rerun_job
+from echomq.protocol.steps.records import Journal, RecordKind, parse_journal
 from echomq.protocol.tags import MAX_TAGS
 from echomq.serialization.envelope import RERUN_HEADER, copy_payload, decode_envelope, peek_task_name
+from echomq.serialization.history import decode_journal
 
 _TAG: Final = "rerun"
 _UNIQUE_MS: Final = 86_400_000  # The other rerun may wait a long time for its operator to confirm.
@@ -38,18 +48,38 @@ _COMPLETED: Final = (JobState.COMPLETED,)
 _NOT_COMPLETED: Final = tuple(state for state in LISTED_STATES if state not in _COMPLETED)
 
 
+class _Source(NamedTuple):
+    """What the copy of a durable job is made from. A completed job has no row."""
+
+    plan: RerunPlan
+    journal: Journal
+    row: StoredJob | None = None
+
+
 class SyncRerun:
-    """Decides which jobs one action may run again, and copies them."""
+    """Decides which jobs one action may run again, and copies them.
+
+    Attributes:
+        steps: Describes the steps of the jobs that have been selected.
+        copies: The id of each new job by the id of its original.
+    """
 
     def __init__(
         self,
         request: BulkRequest,
+        runner: SyncCallRunner,
         inspector: Inspector,
         directory: SyncShardDirectory,
+        *,
+        writer: SyncJobWriter,
         references: SyncReferenceChecker,
         registry: TaskRegistry,
     ) -> None:
+        self.steps = RerunPreview(request.limit, request.redactor)
+        self.copies: dict[JobId, JobId] = {}
         self._request = request
+        self._runner = runner
+        self._writer = writer
         self._inspector = inspector
         self._directory = directory
         self._references = references
@@ -61,7 +91,8 @@ class SyncRerun:
 
     def survey(self) -> tuple[str, ...]:
         """Find the existing copies, and return notes on the jobs that a filter misses. Call this first."""
-        wanted = self._request.jobs if isinstance(self._request.jobs, JobFilter) else None
+        if (wanted := self._request.filter) and JobState.COMPLETED not in wanted.states:
+            return ()
         self._workers = self._inspector.workers()
         for scan in self._inspector.scan(JobFilter(tags=[_TAG], states=_NOT_COMPLETED)):
             self._unfinished.update(_original_of(job.record) for job in scan.jobs)
@@ -78,30 +109,93 @@ class SyncRerun:
         ]
         return (*(notes or ["The history is empty."]), *self._describe_misses(wanted)) if wanted else ()
 
-    def select(self, job: JobRecord) -> str | None:
-        """Return why a completed job must be skipped, or else None after noting that it is going to be copied."""
+    def select(self, keys: QueueKeys, job: JobRecord) -> str | None:
+        """Return why a job must be skipped, or else None after noting that it is going to be copied."""
         if job.payload is None:
             return "no_payload"
         if (task := peek_task_name(job.payload)) is None or job.external_id is not None:
             return "foreign"
         if job.workflow_id is not None:
             return "workflow"
+        if job.state is JobState.COMPLETED and (reason := self._check_completed(job, task, job.payload)):
+            return reason
+        if self._request.from_step is not None:
+            source = self._load_source(keys, job)
+            self.steps.add(job.job_id, job.task, source if isinstance(source, Refusal) else source.plan)
+            if isinstance(source, Refusal):
+                return source.reason
+        self._unfinished.add(_original_of(job))
+        return None
+
+    def _check_completed(self, job: JobRecord, task: str, payload: bytes) -> str | None:
         if (original := _original_of(job)) in self._unfinished:
             return "copied"
         if original in self._last_copies and not self._request.force:
             return "rerun"
         if (task, job.queue) not in self._task_reasons:
-            self._task_reasons[task, job.queue] = self._check_task(task, job.queue, job.payload)
-        if (reason := self._task_reasons[task, job.queue]) is None:
-            self._unfinished.add(original)
-        return reason
+            self._task_reasons[task, job.queue] = self._check_task(task, job.queue, payload)
+        return self._task_reasons[task, job.queue]
 
-    def enqueue(self, writer: SyncJobWriter, queue: str, jobs: Sequence[JobRecord]) -> list[str | None]:
-        """Enqueue a copy of each job, in order, and return for each why it was skipped, or None."""
-        copies = list(map(self._copy, jobs, writer.minter.mint_many(len(jobs))))
-        layout = self._directory.load_stored(queue)
-        verdicts = writer.write_many(layout.route, copies, minted=range(len(jobs)))
-        return ["copied" if isinstance(verdict, Duplicate) else None for verdict in verdicts]
+    def _load_source(self, keys: QueueKeys, job: JobRecord) -> _Source | Refusal:
+        """Read a job's steps, and decide which of them its copy keeps."""
+        if job.state is JobState.COMPLETED:
+            row, journal = None, decode_journal(stored_steps(job))
+            has_checkpoint = any(step.kind is RecordKind.CHECKPOINT for step in journal.steps)
+        else:
+            found = self._runner.run(get_job(keys, job.job_id))
+            if not isinstance(found, StoredJob) or not _is_unchanged(job, found):
+                return Refusal(LEFT_STATE)
+            row, journal, has_checkpoint = found, parse_journal(found.extra), found.checkpoint is not None
+            if reason := self._check_dead(keys, found, journal):
+                return Refusal(reason)
+        assert self._request.from_step is not None
+        step, force = self._request.from_step, self._request.force
+        plan = plan_rerun(journal, step, job_id=str(job.job_id), has_checkpoint=has_checkpoint, force=force)
+        return plan if isinstance(plan, Refusal) else _Source(plan, journal, row)
+
+    def _check_dead(self, keys: QueueKeys, row: StoredJob, journal: Journal) -> str | None:
+        if b"parent" in row.extra:
+            return "workflow"
+        # The copy would wait behind its own dead original, or have its arguments replaced by the next enqueue.
+        if b"ordered" in row.extra or row.unique_rule == UniqueRule.DEBOUNCE:
+            return "needs_task"
+        if not journal.rerun_as:
+            return None
+        if isinstance(self._runner.run(get_job(keys, JobId.parse(journal.rerun_as))), StoredJob):
+            return "copied"
+        return None if self._request.force else "rerun"
+
+    def enqueue(self, keys: QueueKeys, jobs: Sequence[JobRecord]) -> list[str | None]:
+        """Enqueue a copy of each job of a shard, in order, and return for each why it was skipped, or None."""
+        copy_ids = self._writer.minter.mint_many(len(jobs))
+        layout = self._directory.load_stored(keys.queue)
+        if self._request.from_step is not None:
+            return [self._enqueue_from_step(keys, layout, *pair) for pair in zip(jobs, copy_ids, strict=True)]
+        copies = list(map(self._copy, jobs, copy_ids))
+        verdicts = self._writer.write_many(layout.route, copies, minted=range(len(jobs)))
+        self.copies |= {
+            job.job_id: verdict.job_id
+            for job, verdict in zip(jobs, verdicts, strict=True)
+            if not isinstance(verdict, Duplicate)
+        }
+        return [None if job.job_id in self.copies else "copied" for job in jobs]
+
+    def _enqueue_from_step(self, keys: QueueKeys, layout: ShardLayout, job: JobRecord, copy_id: JobId) -> str | None:
+        """The steps are read again, because those of all selected jobs might not fit in memory."""
+        if isinstance(source := self._load_source(keys, job), Refusal):
+            return source.reason
+        plan, journal, row = source
+        copy = self._copy(job, copy_id, row)
+        keys, dead = (layout.route(copy), None) if row is None else (keys, (row.attempts, journal))
+        verdict = self._runner.run(rerun_job(keys, copy, [*plan.kept, *plan.signals], job.job_id, dead))
+        if isinstance(verdict, Duplicate):
+            return "copied" if row is None else "replaced"
+        if not isinstance(verdict, Enqueued):
+            return LEFT_STATE
+        self.copies[job.job_id] = copy_id
+        if self._writer.publish_enqueued:
+            self._writer.publish_enqueued([(keys, verdict, copy.payload, copy.lane)])
+        return None
 
     def _check_task(self, name: str, queue: str, payload: bytes) -> str | None:
         """Return a reason to skip a task's jobs, unless copies are known to respect its `unique` and `limit`."""
@@ -127,16 +221,26 @@ class SyncRerun:
             f"The history lacks the arguments of {pluralize(count, 'job')} of {task or 'no task'}."
             for task, count in counts.most_common()
         ]
-        if failed:
+        if failed and self._request.from_step is None:
             notes.append(f"This leaves out {pluralize(failed, 'failed job')} of the same kind, which you can retry.")
         return notes
 
-    def _copy(self, job: JobRecord, job_id: JobId) -> NewJob:
+    def _copy(self, job: JobRecord, job_id: JobId, row: StoredJob | None = None) -> NewJob:
+        """The `row` of a dead job has its limiter and unique key. The history lacks both, so that copy is by name."""
         original, tags = _original_of(job), list(dict.fromkeys([_TAG, *job.tags]))[:MAX_TAGS]
-        payload = copy_payload(job.payload or b"", tags=tags, headers={**job.headers, RERUN_HEADER: original})
+        headers = {**job.headers, RERUN_HEADER: original}
+        payload = copy_payload(job.payload or b"", tags=tags, headers=headers, by_name=row is None)
+        if row is not None:
+            key = UniqueKey(row.dedup_id) if row.dedup_id and row.unique_rule == UniqueRule.FINISHED else None
+            return NewJob(job_id, payload, row.max_attempts, row.lane, row.priority, unique=key, limiter=row.limiter)
         unique = UniqueKey(f"{RERUN_HEADER}.{self._last_copies.get(original, original)}", period_ms=_UNIQUE_MS)
         envelope = decode_envelope(payload)[0]
         return NewJob(job_id, payload, envelope.max_attempts, job.lane, envelope.priority, unique=unique)
+
+
+def _is_unchanged(job: JobRecord, row: StoredJob) -> bool:
+    """Return whether a job is still dead, and has not run since it was selected."""
+    return row.state is StoredState.DEAD and record_from_row(job.queue, row).attempt_count == job.attempt_count
 
 
 def _original_of(job: JobRecord) -> str:

@@ -19,6 +19,7 @@ from echomq.features.limits.options import BY_NAME_ERROR
 from echomq.protocol.ids import JobId
 from echomq.protocol.keys import check_queue
 from echomq.protocol.states import StoredState
+from echomq.protocol.validation import check_step_name
 from echomq.serialization.envelope import find_undecrypted
 
 JobSelection: TypeAlias = JobFilter | str | Iterable[JobId | str]
@@ -65,6 +66,8 @@ _DEFAULT_STATES: Final = {
     BulkAction.REMOVE: (JobState.DEAD,),
     BulkAction.MOVE: _STATES[BulkAction.REMOVE],
 }
+# Only a rerun from a step takes dead jobs, since any other would repeat all of their finished steps.
+_ENDED: Final = (JobState.DEAD, JobState.CANCELLED, JobState.COMPLETED)
 _PAST_TENSE: Final = dict(
     zip(BulkAction, ("Brought forward", "Retried", "Cancelled", "Deleted", "Moved", "Reran", "Erased"), strict=True)
 )
@@ -74,7 +77,7 @@ _SKIP_REASONS: Final = {
     "locked": "locked, being moved, or running and must be cancelled first",
     "deleted": "cancelled while waiting, which deletes the arguments",
     CANCELLED: "failed after a request to cancel; add the state cancelled to retry regardless",
-    "replaced": "replaced by another job with the same unique key",
+    "replaced": "replaced by a rerun, or by another job with the same unique key",
     COMPENSATED: "cleaned up, which a retry would not reverse; force it to continue regardless",
     "no_argument": "enqueued without an argument of the filter, whose default may match; select with without:NAME",
     "by_name": "enqueued by name without its task's limit or uniqueness; add error:refused to run regardless",
@@ -94,6 +97,15 @@ _SKIP_REASONS: Final = {
     "rerun": "already rerun, or created by a rerun; force it to run those once more",
     "no_worker": "of a task that no running worker has; start one first",
     "needs_task": "unique or limited in a way that needs the task's own `enqueue`",
+    "no_step": "without a step of that name",
+    "no_steps": "with steps or results that the history has not kept",
+    "undone": "whose steps have been undone or cleaned up; enqueue a new job to start over",
+    "undo_incomplete": "with undos that have yet to succeed; retry to run those",
+    "inner_step": "in which that step is inside another step or a loop; choose the outer one",
+    "unfinished_step": "with an earlier step that did not finish; choose that one",
+    "bound_step": "with an earlier step that awaits a workflow or is named after the job's id; choose that one",
+    "concurrent_step": "with a step that ran concurrently and would be repeated too; force it to accept that",
+    "checkpoint": "with a checkpoint, which may belong to an earlier step; force it to start without one",
     "running": "running; wait or cancel, and erase again",
     "undo": "with undos to run; cancel (or if dead, retry), and erase again",
     "moved": "moved meanwhile; erase again",
@@ -134,8 +146,9 @@ class BulkProgress:
         changed: How many of those have been changed.
         samples: The first five selected jobs.
         skipped: The number of matching jobs that were left alone, by reason, such as `{"active": 2}`.
-        notes: For a rerun, how far back the history goes and which arguments it lacks. For an erasure, what it
-            cannot reach.
+        notes: For a rerun, how far back the history goes, which arguments it lacks and which steps run again. For an
+            erasure, what it cannot reach.
+        copies: In the result of a rerun, the id of each new job by the id of its original.
         window: In the result of a dry run whose filter has ages, the period that was counted, as the conditions `since`
             and `until`. Use them instead of the ages to act on the same period later. None if the period is empty.
     """
@@ -150,6 +163,7 @@ class BulkProgress:
     samples: tuple[ListedJob, ...] = field(default=(), repr=False)
     skipped: Mapping[str, int] = field(default_factory=dict)
     notes: tuple[str, ...] = ()
+    copies: Mapping[JobId, JobId] = field(default_factory=dict, repr=False)
     window: str | None = None
 
     @property
@@ -222,6 +236,7 @@ class BulkRequest:
     reason: str = ""
     reset_attempts: bool = False
     force: bool = False
+    from_step: str | None = None
     redactor: Redactor | None = None
 
     def __post_init__(self) -> None:
@@ -229,6 +244,8 @@ class BulkRequest:
             check_number("limit", self.limit, minimum=1)
         if self.to is not None:
             check_queue(self.to)
+        if self.from_step is not None:
+            check_step_name(self.from_step)
         check_type("reason", self.reason, str, "a string")
 
     @property
@@ -249,12 +266,12 @@ class BulkRequest:
     @property
     def audit_target(self) -> dict[str, object]:
         """The arguments that were given, for the audit log."""
-        names = ("limit", "to", "reason", "reset_attempts", "force")
+        names = ("limit", "to", "reason", "reset_attempts", "force", "from_step")
         return {"jobs": self.stored_text} | {name: getattr(self, name) or None for name in names}
 
     def skip_reason(self, job: ListedJob) -> str | None:
         """Return why a matching job cannot be changed, as far as the client can tell."""
-        if job.record.state not in self.action.states:
+        if job.record.state not in (self.action.states if self.from_step is None else _ENDED):
             return str(job.record.state)
         if self.action not in (BulkAction.REMOVE, BulkAction.ERASE) and is_tombstone(job.record):
             return "deleted"
@@ -302,23 +319,24 @@ def suitable_actions(job_filter: JobFilter) -> list[BulkAction]:
     return [action for action in BulkAction if action not in redundant and not states.isdisjoint(action.states)]
 
 
-def parse_selection(action: BulkAction, jobs: JobSelection) -> JobFilter | tuple[JobId, ...]:
+def parse_selection(
+    action: BulkAction, jobs: JobSelection, from_step: str | None = None
+) -> JobFilter | tuple[JobId, ...]:
     """Return the job ids, or the filter with the states to read. Raises a `ValidationError`."""
     if isinstance(jobs, JobId) or (isinstance(jobs, str) and jobs.startswith("JOB") and jobs.isalnum()):
         return (JobId.parse(jobs),)
     if not isinstance(jobs, JobFilter | str):
         return tuple(dict.fromkeys(map(JobId.parse, jobs)))
-    typical = JobState.DEAD if JobState.DEAD in action.states else action.states[-1]
+    allowed, default = (action.states, _DEFAULT_STATES[action]) if from_step is None else (_ENDED, (JobState.DEAD,))
+    typical = JobState.DEAD if JobState.DEAD in allowed else allowed[-1]
     found, example = JobFilter.parse(jobs), f"'queue:mail state:{typical}'"
     if found == JobFilter():
         raise InvalidOptionError("filter", str(found), f"a filter with at least one term, such as {example}")
     if action is BulkAction.ERASE:
         return found
-    is_rerun = action is BulkAction.RERUN
-    states = tuple(
-        state for state in found.states or _DEFAULT_STATES[action] if (state is JobState.COMPLETED) == is_rerun
-    )
-    if set(states).isdisjoint(action.states):
-        expected = f"a filter for jobs in one of the states {', '.join(action.states)}, such as {example}"
+    readable = allowed if action is BulkAction.RERUN else {*found.states, *default} - {JobState.COMPLETED}
+    states = tuple(state for state in found.states or default if state in readable)
+    if set(states).isdisjoint(allowed):
+        expected = f"a filter for jobs in one of the states {', '.join(allowed)}, such as {example}"
         raise InvalidOptionError("filter", str(found), expected)
     return replace(found, states=states)

@@ -147,15 +147,21 @@ class Bulk:
         """
         return self._start(BulkAction.MOVE, jobs, options, to=to)
 
-    def rerun(self, jobs: JobSelection, *, force: bool = False, **options: Unpack[BulkOptions]) -> BulkProgress:
-        """Enqueue a copy of each completed job from the history, unless it has one. Read the `notes` of the result.
+    def rerun(
+        self, jobs: JobSelection, *, from_step: str | None = None, force: bool = False, **options: Unpack[BulkOptions]
+    ) -> BulkProgress:
+        """Enqueue a copy of each job, unless it has one. Read the `notes` and `skipped` of the result.
 
         Args:
-            jobs: The jobs to run again.
-            force: Also run the jobs whose earlier copies have completed.
+            jobs: The jobs to run again. Without `from_step`, they must have completed, and be in the history.
+            from_step: The name of a durable step. Each copy keeps the steps before that one, and runs the rest with
+                new idempotency keys. A filter then selects dead jobs, unless it names `cancelled` or `completed`.
+                With `dry_run`, the `notes` list the steps that would run again.
+            force: Also run the jobs whose earlier copies have completed, and those in which a checkpoint or a
+                concurrent step leaves it unclear what came before `from_step`.
             **options: See `BulkOptions`.
         """
-        return self._start(BulkAction.RERUN, jobs, options, force=force)
+        return self._start(BulkAction.RERUN, jobs, options, from_step=from_step, force=force)
 
     def erase(self, jobs: JobSelection, **options: Unpack[BulkOptions]) -> BulkProgress:
         """Delete jobs in any state, and their data in results, output, the history, tags and workflows.
@@ -167,7 +173,8 @@ class Bulk:
 
     def _start(self, action: BulkAction, jobs: JobSelection, options: BulkOptions, **arguments: Any) -> BulkProgress:
         limit = options.pop("limit", None)
-        request = BulkRequest(action=action, jobs=parse_selection(action, jobs), limit=limit, **arguments)
+        selection = parse_selection(action, jobs, arguments.get("from_step"))
+        request = BulkRequest(action=action, jobs=selection, limit=limit, **arguments)
         return self._runner.apply(request, **options)  # type: ignore[misc]  # `limit` was removed
 
 
@@ -250,7 +257,7 @@ class SyncBulkRunner:
                     apply_change(self._runner, route.source, len(job_ids))
             self.confirm_queues(request.filter.queues if request.filter else ())
             action.message, action.outcome = f"{progress.summary}.", "done" if progress.changed else "no effect"
-        return replace(progress, phase=BulkPhase.DONE)
+        return replace(progress, phase=BulkPhase.DONE, copies=rerun.copies if rerun else {})
 
     def confirm_queues(self, queues: Iterable[str]) -> None:
         """Confirm every earlier write to these queues and to the shared keys. No queues means all of them.
@@ -266,7 +273,15 @@ class SyncBulkRunner:
     def _new_rerun(self, request: BulkRequest) -> SyncRerun | None:
         if request.action is not BulkAction.RERUN:
             return None
-        return SyncRerun(request, self._inspector, self._directory, self._references, self._registry)
+        return SyncRerun(
+            request,
+            self._runner,
+            self._inspector,
+            self._directory,
+            writer=self._writer,
+            references=self._references,
+            registry=self._registry,
+        )
 
     def _find(
         self, request: BulkRequest, selected: _Selected, rerun: SyncRerun | None, erasure: ErasurePlan
@@ -298,7 +313,8 @@ class SyncBulkRunner:
             if scan.is_complete or progress.selected == request.limit:
                 if scan.is_complete and (count := self._count_without_arguments(request, tasks)):
                     progress = replace(progress, skipped={**progress.skipped, "no_argument": count})
-                yield replace(progress, phase=BulkPhase.FOUND)
+                notes = (*progress.notes, *rerun.steps.describe()) if rerun else ()
+                yield replace(progress, phase=BulkPhase.FOUND, notes=notes)
                 return
             yield progress
 
@@ -340,7 +356,10 @@ class SyncBulkRunner:
         """Return why each job cannot be changed. Only the server knows what keeps a job from being moved."""
         reasons = [request.skip_reason(job) for job in jobs]
         if rerun is not None:
-            return [reason or rerun.select(job.record) for job, reason in zip(jobs, reasons, strict=True)]
+            return [
+                reason or rerun.select(route.source, job.record)
+                for job, route, reason in zip(jobs, routes, reasons, strict=True)
+            ]
         if request.to is not None:
             indexes = [index for index, reason in enumerate(reasons) if reason is None]
             # Without a target, `begin_move` changes nothing.
@@ -359,7 +378,7 @@ class SyncBulkRunner:
         """Change one batch, and return for each job why it was skipped, or None."""
         if rerun is not None:
             jobs = [job for job in batch.values() if isinstance(job, JobRecord)]
-            return rerun.enqueue(self._writer, route.source.queue, jobs)
+            return rerun.enqueue(route.source, jobs)
         if request.to is not None:
             return self._move(route, batch, request.to)
         verdicts = self._runner.run_all([_build_call(request, route, *job) for job in batch.items()])

@@ -1,0 +1,152 @@
+"""Decide which of a job's steps a copy keeps, if the job is run again from one of them. No I/O.
+
+Records are numbered by their first write. A step with a lower number than the chosen one has therefore begun before the
+chosen one had a result, and cannot depend on it. The copy keeps those steps. See docs/protocol/steps.md.
+"""
+
+from collections import Counter
+from collections.abc import Sequence
+from itertools import takewhile
+from typing import Final, NamedTuple
+
+from echomq._utils.redaction import Redactor
+from echomq._utils.text import pluralize
+from echomq.protocol.ids import JobId
+from echomq.protocol.steps.records import IN_BRANCH, Journal, Record, RecordKind
+from echomq.serialization.encryption import is_encrypted
+
+_MAX_LISTED_STEPS: Final = 100
+_MAX_LISTED_REFUSALS: Final = 5
+_WITH_VALUE: Final = (RecordKind.RESULT, RecordKind.FAILED, RecordKind.SIGNAL)
+
+
+class Refusal(NamedTuple):
+    """Why a job cannot be run again: a key of `BulkProgress.skipped`, and the step that is in the way, if any."""
+
+    reason: str
+    step: str | None = None
+
+
+class RerunPlan(NamedTuple):
+    """The steps and signals that the copy starts with, and the steps of the original that it lacks."""
+
+    kept: Sequence[Record]
+    signals: Sequence[Record]
+    repeated: Sequence[Record]
+
+
+class RerunPreview:
+    """Describes the plans for the first `limit` jobs of one action, for an operator to confirm."""
+
+    def __init__(self, limit: int | None, redactor: Redactor | None) -> None:
+        self._limit = limit
+        self._redactor = redactor
+        self._jobs = 0
+        self._kept, self._repeated, self._waits = Counter[str](), Counter[str](), Counter[str]()
+        self._refusals: list[str] = []
+
+    def add(self, job_id: JobId, task: str | None, plan: RerunPlan | Refusal) -> None:
+        """Count the steps of a job, or note the step that is in the way."""
+
+        def show(name: str) -> str:
+            return name if self._redactor is None else self._redactor.text(task, "step", name)
+
+        if isinstance(plan, Refusal):
+            if plan.step is not None and len(self._refusals) < _MAX_LISTED_REFUSALS:
+                self._refusals.append(f"Job {job_id} is skipped because of its step {show(plan.step)}.")
+        elif self._jobs != self._limit:
+            self._jobs += 1
+            self._kept.update(show(step.name) for step in plan.kept)
+            self._repeated.update(show(step.name) for step in plan.repeated)
+            self._waits.update(show(step.name) for step in plan.repeated if _received_signal(step))
+
+    def describe(self) -> list[str]:
+        """Return the sentences to show."""
+        lists = {
+            "These steps keep their results": self._kept,
+            "These steps run again": self._repeated,
+            "These waits need a new signal": self._waits,
+        }
+        notes = [f"{title}: {self._list(names)}." for title, names in lists.items() if names]
+        if self._jobs:
+            notes.append("The copy has a new job id and new idempotency keys. Code outside steps runs again too.")
+        return notes + self._refusals
+
+    def _list(self, counts: Counter[str]) -> str:
+        names = [name if jobs == self._jobs else f"{name} ({pluralize(jobs, 'job')})" for name, jobs in counts.items()]
+        more = len(names) - _MAX_LISTED_STEPS
+        return ", ".join(names[:_MAX_LISTED_STEPS]) + (f" and {more:,} more" if more > 0 else "")
+
+
+def list_starts(journal: Journal) -> list[str]:
+    """Return the names of the steps to offer for a rerun, in order. `plan_rerun` may still refuse one."""
+    if journal.stage or journal.outstanding:
+        return []
+    steps = sorted(journal.steps, key=lambda step: step.number)
+    return [step.name for step in steps if step.kind.is_listed and not step.is_undo and step.enclosing_step is None]
+
+
+def plan_rerun(
+    journal: Journal, from_step: str, *, job_id: str, has_checkpoint: bool, force: bool
+) -> RerunPlan | Refusal:
+    """Split a journal at a step. `force` accepts a checkpoint and concurrent steps, which the journal cannot order."""
+    if journal.stage:
+        return Refusal("undone")
+    if journal.outstanding or journal.unsettled:
+        return Refusal("undo_incomplete")
+    numbers = [step.number for step in journal.steps if step.kind is not RecordKind.CHECKPOINT]
+    if sorted(numbers) != list(range(1, len(numbers) + 1)):
+        return Refusal("no_steps")
+    steps = sorted((step for step in journal.steps if step.kind.is_listed), key=lambda step: step.number)
+    if (chosen := next((step for step in steps if step.name == from_step), None)) is None:
+        return Refusal("no_step")
+    if chosen.enclosing_step is not None:
+        return Refusal("inner_step", chosen.enclosing_step)
+    earlier = {step.name for step in steps if step.number < chosen.number}
+    # A step inside another is stored first, but is only called along with the outer one.
+    kept = [step for step in steps if step.name in earlier and (step.enclosing_step or step.name) in earlier]
+    kept_names = {step.name for step in kept}
+    repeated = [step for step in steps if step.name not in kept_names]
+    # A repeated wait needs a new signal, since the old one may have approved a result that is about to change.
+    used_up = {_received_signal(step) for step in repeated}
+    signals = [signal for signal in journal.signals if signal.name not in used_up]
+    refusal = _check_kept(kept, signals, job_id)
+    if refusal is None and not force:
+        refusal = Refusal("checkpoint") if has_checkpoint else _check_concurrent(chosen, repeated)
+    return refusal or RerunPlan(kept, signals, repeated)
+
+
+def _check_kept(kept: Sequence[Record], signals: Sequence[Record], job_id: str) -> Refusal | None:
+    """Return a refusal unless a replay in the copy is sure to get the stored outcome of each of these steps."""
+    signal_names = {"", *(signal.name for signal in signals)}
+    for record in (*kept, *signals):
+        if is_encrypted(record.value):
+            return Refusal("encrypted")
+        if (record.kind in _WITH_VALUE and not record.value) or _received_signal(record) not in signal_names:
+            return Refusal("no_steps", record.subject)
+    for step in kept:
+        if step.kind is RecordKind.WORKFLOW or job_id in step.name:
+            return Refusal("bound_step", step.name)
+        if step.enclosing_step is None and not _has_finished(step):
+            return Refusal("unfinished_step", step.name)
+    return None
+
+
+def _check_concurrent(chosen: Record, repeated: Sequence[Record]) -> Refusal | None:
+    """Return a refusal if finished work would be repeated although it may not depend on the chosen step."""
+    outer_steps = (step for step in repeated if step.enclosing_step is None)
+    concurrent = takewhile(lambda step: step.place == IN_BRANCH, outer_steps)
+    failures = (RecordKind.FAILED, RecordKind.RETRYING)
+    finished = next((step for step in concurrent if step is not chosen and step.kind not in failures), None)
+    return None if finished is None else Refusal("concurrent_step", finished.name)
+
+
+def _has_finished(step: Record) -> bool:
+    """Return whether a replay gets past a step without running it. A failure counts if the task has handled it."""
+    if step.kind is RecordKind.CURSOR:
+        return not step.value
+    return step.kind.is_outcome and not step.revival
+
+
+def _received_signal(step: Record) -> str:
+    return step.value.decode(errors="replace") if step.kind is RecordKind.RECEIVED else ""

@@ -1,0 +1,418 @@
+"""Running a durable job again from one of its steps."""
+
+import asyncio
+import json
+import threading
+from collections.abc import Callable, Iterator
+from typing import Any, NoReturn
+
+import pytest
+
+from echomq import Context, EchoMQ, Fail, Limit, Worker
+from echomq.cli.exit_codes import ExitCode
+from echomq.errors import JobFailedError
+from echomq.features.admin.bulk.selection import BulkProgress
+from echomq.protocol import Duplicate
+from echomq.protocol.ids import JobId
+from echomq.testing import MemoryApp, memory_app
+from echomq.workflows import chain
+from tests.support.cli import cli
+from tests.support.servers import RealServer
+from tests.support.topologies import wait_until
+
+KEYS = f"{'k' * 64},hash:{'h' * 64}"
+
+
+class Shop:
+    """Records the calls of steps. The quote is bad until `is_fixed`, and `book` fails for good on a bad one."""
+
+    def __init__(self) -> None:
+        self.calls: list[str] = []
+        self.keys: list[tuple[str, str]] = []
+        self.is_fixed = False
+
+    def step(self, ctx: Context, name: str, function: Callable[[], Any] = lambda: "done", **options: Any) -> Any:
+        def call() -> Any:
+            self.calls.append(name)
+            self.keys.append((name, ctx.idempotency_key(name)))
+            return function()
+
+        return (ctx.options(**options) if options else ctx).step(name, call)
+
+    def quote_and_book(self, ctx: Context, **options: Any) -> None:
+        quote = self.step(ctx, "quote", lambda: "good" if self.is_fixed else "bad", **options)
+        self.step(ctx, "book", lambda: quote == "good" or fail())
+
+    def order(self, ctx: Context) -> str:
+        payment = self.step(ctx, "charge", lambda: "payment-7")
+        self.quote_and_book(ctx)
+        self.step(ctx, "mail")
+        return str(payment)
+
+    def refund(self, _: object) -> None:
+        self.calls.append("refund")
+
+    def fix(self) -> None:
+        self.is_fixed = True
+        self.calls.clear()
+
+
+def fail() -> NoReturn:
+    raise Fail("rejected")
+
+
+@pytest.fixture
+def shop() -> Shop:
+    return Shop()
+
+
+@pytest.fixture
+def test() -> Iterator[MemoryApp]:
+    with memory_app() as test:
+        yield test
+
+
+def run(test: MemoryApp, function: Callable[[Context], Any], **options: Any) -> JobId:
+    """Run a job until it has ended or waits for a signal."""
+
+    def sync_task(ctx: Context) -> None:
+        function(ctx)
+
+    async def async_task(ctx: Context) -> None:
+        await function(ctx)
+
+    task: Any = async_task if asyncio.iscoroutinefunction(function) else sync_task
+    job_id: JobId = test.app.task(name="order", **options)(task).enqueue().job_id
+    test.drain(raise_errors=False)
+    return job_id
+
+
+def rerun(test: MemoryApp, job_id: JobId, step: str, **options: Any) -> BulkProgress:
+    result = test.app.bulk().rerun([job_id], from_step=step, **options)
+    test.drain(raise_errors=False)
+    return result
+
+
+def state(test: MemoryApp, job_id: JobId) -> str:
+    details = test.app.inspector().job(job_id)
+    assert details is not None
+    return details.record.state
+
+
+@pytest.mark.parametrize("keys", ["none", KEYS], ids=["plain", "encrypted"])
+def test_operator_replaces_a_bad_reply_without_paying_twice(
+    own_server: RealServer, shop: Shop, keys: str, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setenv("ECHOMQ_ENCRYPTION_KEYS", keys)
+    with EchoMQ(own_server.url) as app:
+
+        @app.task
+        def order(ctx: Context) -> str:
+            return shop.order(ctx)
+
+        job, jobs = order.options(lane="acme").enqueue(), app.jobs("default")
+        with Worker(app), pytest.raises(JobFailedError):
+            job.result(60)
+        shop.fix()
+        original = job.status().journal.steps
+
+        refused = cli(f"job rerun {job.job_id} --from-step quote", code=ExitCode.NOT_CONFIRMED)
+        assert "keep their results: charge." in refused.stderr
+        assert "run again: quote, book." in refused.stderr
+        assert app.inspector().count("tag:rerun") == 0
+
+        copies = json.loads(cli(f"job rerun {job.job_id} --from-step quote --yes --json").stdout)["copies"]
+        copy = order.handle(copies[str(job.job_id)])
+        with EchoMQ(own_server.url, encryption_keys="none") as outsider:
+            assert ("payment-7" in repr(outsider.jobs("default").get_job(copy.job_id))) == (keys == "none")
+        with Worker(app):
+            assert copy.result(60) == "payment-7"
+
+        assert shop.calls == ["quote", "book", "mail"]
+        assert len({key for _, key in shop.keys}) == len(shop.keys)
+        assert job.status().journal.steps == original
+        assert isinstance(jobs.reprocess(job.job_id, force=True), Duplicate)
+        assert str(copy.job_id) in cli(f"job why {job.job_id}").stdout
+        wait_until(lambda: app.inspector().count("lane:acme tag:rerun state:completed") == 1)
+
+
+def test_process_without_the_keys_makes_no_copy(own_server: RealServer, shop: Shop) -> None:
+    with EchoMQ(own_server.url, encryption_keys=KEYS) as app, Worker(app):
+
+        @app.task
+        def order(ctx: Context) -> str:
+            return shop.order(ctx)
+
+        with pytest.raises(JobFailedError):
+            (job := order.enqueue()).result(60)
+    with EchoMQ(own_server.url) as outsider:
+        assert outsider.bulk().rerun([job.job_id], from_step="quote").skipped == {"encrypted": 1}
+
+
+def test_job_gets_one_copy_at_a_time(test: MemoryApp, shop: Shop) -> None:
+    job_id = run(test, shop.order)
+
+    def overtake(_progress: object) -> bool:
+        assert rerun(test, job_id, "quote").changed == 1
+        return True
+
+    assert rerun(test, job_id, "quote", confirm=overtake).skipped == {"copied": 1}
+    assert rerun(test, job_id, "quote", force=True).skipped == {"copied": 1}  # The copy is dead too.
+
+    shop.fix()
+    result = test.app.bulk().rerun("queue:default", from_step="quote")
+    test.drain()
+    assert (result.changed, result.skipped, shop.calls) == (1, {"copied": 1}, ["quote", "book", "mail"])
+    assert test.app.bulk().retry("queue:default").skipped == {"replaced": 2}
+
+    (first_copy,) = result.copies
+    assert rerun(test, first_copy, "mail").skipped == {"rerun": 1}
+    assert rerun(test, first_copy, "quote", force=True).changed == 1
+
+
+def test_job_that_has_run_since_the_preview_is_not_copied(test: MemoryApp, shop: Shop) -> None:
+    job_id = run(test, shop.order)
+
+    def retry(_progress: object) -> bool:
+        test.app.bulk().retry([job_id])
+        test.drain(raise_errors=False)
+        return True
+
+    assert rerun(test, job_id, "quote", confirm=retry).skipped == {"left_state": 1}
+
+
+def test_preview_counts_the_steps_of_the_selected_jobs(test: MemoryApp, shop: Shop) -> None:
+    @test.app.task
+    def order(ctx: Context, has_gift: bool) -> None:
+        if has_gift:
+            shop.step(ctx, "wrap")
+        shop.order(ctx)
+
+    order.enqueue_many([(True,), (False,)])
+    test.drain(raise_errors=False)
+
+    preview = test.app.bulk().rerun("queue:default", from_step="quote", dry_run=True)
+    assert (preview.selected, test.app.inspector().count("tag:rerun")) == (2, 0)
+    assert "charge, wrap (1 job)." in preview.notes[0]
+    assert (
+        test.app.bulk().rerun("queue:default", from_step="quote", dry_run=True, limit=1).notes[0].endswith(": charge.")
+    )
+    assert test.app.bulk().rerun("queue:default", from_step="wrap", dry_run=True).skipped == {"no_step": 1}
+
+
+def test_unfinished_job_is_not_copied(test: MemoryApp, shop: Shop) -> None:
+    job_id = run(test, lambda ctx: (shop.step(ctx, "quote"), ctx.sleep("wait", 60)))
+    assert rerun(test, job_id, "quote", force=True).skipped == {"sleeping": 1}
+
+
+@pytest.mark.parametrize(("does_undo_fail", "reason"), [(False, "undone"), (True, "undo_incomplete")])
+def test_job_whose_undo_was_called_is_refused(test: MemoryApp, shop: Shop, does_undo_fail: bool, reason: str) -> None:
+    def order(ctx: Context) -> None:
+        shop.step(ctx, "charge", undo=(lambda _: fail()) if does_undo_fail else shop.refund)
+        shop.quote_and_book(ctx)
+
+    assert rerun(test, run(test, order), "quote", force=True).skipped == {reason: 1}
+
+
+def test_copy_only_undoes_its_own_steps(test: MemoryApp, shop: Shop) -> None:
+    def order(ctx: Context) -> None:
+        shop.step(ctx, "charge", undo=shop.refund)
+        shop.step(ctx, "reserve", undo=lambda _: shop.calls.append("release"))
+        shop.step(ctx, "ship", lambda: shop.is_fixed and fail(), irreversible=True)
+        shop.quote_and_book(ctx)
+
+    job_id = run(test, order)
+    shop.fix()
+    rerun(test, job_id, "reserve")
+    assert shop.calls == ["reserve", "ship", "release"]  # The first shipment stands, and so does its payment.
+
+
+def test_completed_job_is_run_again_from_the_history(test: MemoryApp, shop: Shop) -> None:
+    def order(ctx: Context) -> None:
+        shop.step(ctx, "charge", undo=shop.refund)
+        shop.quote_and_book(ctx)
+
+    shop.fix()
+    job_id = run(test, order)
+    shop.calls.clear()
+    shop.is_fixed = False
+    assert test.app.bulk().rerun("queue:default", from_step="quote").selected == 0
+    assert test.app.bulk().rerun("queue:default state:completed", from_step="quote").changed == 1
+    test.drain(raise_errors=False)
+    assert shop.calls == ["quote", "book"]  # The copy has failed, but the original's payment is not refunded.
+    assert rerun(test, job_id, "quote").skipped == {"copied": 1}
+
+
+@pytest.mark.parametrize(
+    ("size", "count", "options"), [(2_000, 1, {}), (1, 101, {}), (1, 1, {"result_ttl": None})], ids=str
+)
+def test_completed_job_needs_all_earlier_results(
+    test: MemoryApp, shop: Shop, size: int, count: int, options: dict[str, Any]
+) -> None:
+    def order(ctx: Context) -> None:
+        for index in range(count):
+            shop.step(ctx, f"charge-{index}", lambda: "x" * size)
+        shop.step(ctx, "quote")
+
+    assert rerun(test, run(test, order, **options), "quote", force=True).skipped == {"no_steps": 1}
+
+
+def test_signals_follow_the_steps_that_received_them(test: MemoryApp, shop: Shop) -> None:
+    received: list[object] = []
+
+    def order(ctx: Context) -> None:
+        paid = ctx.wait_for_signal("paid", timeout=60)
+        quote = shop.step(ctx, "quote", lambda: shop.is_fixed)
+        approved = ctx.wait_for_signal("approved", timeout=60)
+        shop.step(ctx, "book", lambda: quote or fail())
+        received.extend(each and each.value for each in (paid, approved, ctx.wait_for_signal("packed", timeout=60)))
+
+    job_id, jobs = run(test, order), test.app.jobs("default")
+    for name in ("paid", "approved", "packed"):
+        jobs.signal(job_id, name, b'"first"', key="event")
+    test.drain(raise_errors=False)
+    shop.fix()
+
+    result = rerun(test, job_id, "quote")
+    assert "These waits need a new signal: approved." in result.notes
+    assert state(test, result.copies[job_id]) == "awaiting_signal"
+    assert isinstance(jobs.signal(job_id, "paid", b'"again"', key="event"), Duplicate)
+    assert jobs.signal(job_id, "approved", b'"second"', key="event").job_id == result.copies[job_id]
+    test.drain()
+    assert received == ["first", "second", "first"]
+
+
+def test_cancelling_the_original_stops_its_copy_before_it_starts(test: MemoryApp, shop: Shop) -> None:
+    job_id = run(test, shop.order)
+    shop.fix()
+    copy_id = test.app.bulk().rerun([job_id], from_step="quote").copies[job_id]
+
+    assert test.app.jobs("default").cancel(job_id).job_id == copy_id
+    test.drain(raise_errors=False)
+    assert (state(test, copy_id), shop.calls) == ("cancelled", [])
+
+
+def test_steps_inside_the_chosen_step_are_repeated_with_it(test: MemoryApp, shop: Shop) -> None:
+    def order(ctx: Context) -> None:
+        ctx.step("pay", lambda: shop.step(ctx, "charge"))
+        is_good = ctx.step("plan", lambda: ctx.step("ask", lambda: shop.step(ctx, "quote", lambda: shop.is_fixed)))
+        shop.step(ctx, "book", lambda: is_good or fail())
+
+    job_id = run(test, order)
+    shop.fix()
+    refused = rerun(test, job_id, "quote", force=True)
+    assert (refused.skipped, "its step plan." in refused.notes[0]) == ({"inner_step": 1}, True)
+    rerun(test, job_id, "plan")
+    assert shop.calls == ["quote", "book"]
+
+
+@pytest.mark.parametrize(("step", "calls"), [("items", ["1", "2", "quote", "book"]), ("quote", ["quote", "book"])])
+def test_loop_is_kept_or_repeated_as_a_whole(test: MemoryApp, shop: Shop, step: str, calls: list[str]) -> None:
+    def order(ctx: Context) -> None:
+        for item in ctx.iterate("items", ["1", "2"]):
+            shop.step(ctx, item)
+        shop.quote_and_book(ctx)
+
+    job_id = run(test, order)
+    shop.fix()
+    assert rerun(test, job_id, "2", force=True).skipped == {"inner_step": 1}
+    rerun(test, job_id, step)
+    assert shop.calls == calls
+
+
+def test_handled_failure_is_kept(test: MemoryApp, shop: Shop) -> None:
+    def order(ctx: Context) -> None:
+        try:
+            shop.step(ctx, "card", lambda: 1 / 0, max_attempts=1)
+        except ZeroDivisionError:
+            shop.step(ctx, "invoice")
+        shop.quote_and_book(ctx)
+
+    job_id = run(test, order)
+    shop.fix()
+    rerun(test, job_id, "quote")
+    assert shop.calls == ["quote", "book"]
+
+
+@pytest.mark.parametrize(
+    ("order_of_branches", "is_refused"), [(("charge", "quote"), False), (("quote", "charge"), True)]
+)
+def test_concurrent_step_is_only_repeated_with_force(
+    test: MemoryApp, shop: Shop, order_of_branches: tuple[str, str], is_refused: bool
+) -> None:
+    def order(ctx: Context) -> None:
+        for name in order_of_branches:  # This fixes the order in which the branches finish.
+            branch = threading.Thread(target=shop.step, args=(ctx, name))
+            branch.start()
+            branch.join()
+        shop.step(ctx, "book", lambda: shop.is_fixed or fail())
+
+    job_id = run(test, order)
+    shop.fix()
+    assert rerun(test, job_id, "quote").skipped == ({"concurrent_step": 1} if is_refused else {})
+    if is_refused:
+        assert "run again: quote, charge, book." in rerun(test, job_id, "quote", force=True).notes[0]
+    assert ("charge" in shop.calls) == is_refused
+
+
+def test_step_after_a_failed_branch_is_refused(test: MemoryApp) -> None:
+    async def order(ctx: Context) -> None:
+        async def slow() -> None:
+            await asyncio.wait([failed])
+
+        failed: asyncio.Future[None] = asyncio.ensure_future(ctx.astep("card", fail))
+        await asyncio.gather(failed, ctx.astep("quote", slow))
+
+    assert rerun(test, run(test, order), "quote", force=True).skipped == {"unfinished_step": 1}
+
+
+@pytest.mark.parametrize("has_completed", [False, True])
+def test_checkpoint_is_only_dropped_with_force(test: MemoryApp, shop: Shop, has_completed: bool) -> None:
+    seen: list[object] = []
+
+    def order(ctx: Context) -> None:
+        seen.append(ctx.checkpoint_value)
+        ctx.checkpoint("page 9")
+        shop.quote_and_book(ctx)
+
+    shop.is_fixed = has_completed
+    job_id = run(test, order)
+    assert rerun(test, job_id, "quote").skipped == {"checkpoint": 1}
+    assert (rerun(test, job_id, "quote", force=True).changed, seen) == (1, [None, None])
+
+
+@pytest.mark.parametrize("kind", ["workflow", "name"])
+def test_step_that_belongs_to_the_job_is_not_kept(test: MemoryApp, shop: Shop, kind: str) -> None:
+    @test.app.task
+    def child() -> None: ...
+
+    def order(ctx: Context) -> None:
+        if kind == "workflow":
+            ctx.wait_for("child", chain(child.node()))
+        else:
+            shop.step(ctx, f"charge-{ctx.job_id}")
+        shop.quote_and_book(ctx)
+
+    assert rerun(test, run(test, order), "quote", force=True).skipped == {"bound_step": 1}
+
+
+def test_copy_holds_the_unique_key_and_keeps_the_limit(test: MemoryApp, shop: Shop) -> None:
+    @test.app.task(unique=True, limit=Limit(concurrency=1))
+    def order(ctx: Context) -> str:
+        return shop.order(ctx)
+
+    job_id, bulk = order.enqueue().job_id, test.app.bulk()
+    test.drain(raise_errors=False)
+    shop.fix()
+
+    successor = order.enqueue()
+    assert bulk.rerun([job_id], from_step="quote").skipped == {"replaced": 1}
+    successor.cancel()
+    copy_id = bulk.rerun([job_id], from_step="quote").copies[job_id]
+    assert order.enqueue().job_id == copy_id
+    test.drain()
+    assert shop.calls == ["quote", "book", "mail"]
+
+
+def test_ordered_job_is_refused(test: MemoryApp, shop: Shop) -> None:
+    assert rerun(test, run(test, shop.order, limit=Limit(ordered=True)), "quote").skipped == {"needs_task": 1}
