@@ -81,3 +81,37 @@ def test_operator_confirms_the_retry_of_a_job_that_has_cleaned_up(
     page.get_by_role("dialog").get_by_role("button", name="Retry").click()
     expect(page.get_by_role("button", name="Cancel job")).to_be_visible()
     assert job.status().state == "pending"
+
+
+def test_operator_runs_a_dead_job_again_from_a_step(page: Page, app: EchoMQ, dashboard: Callable[..., str]) -> None:
+    quotes, payments = ["no stock", "7"], list[str]()
+
+    @app.task(name="book", queue="orders", max_attempts=1)
+    def book(ctx: Context) -> int:
+        ctx.step(HOSTILE_STRINGS[0], payments.append, "paid")
+        ctx.checkpoint("quoting")
+        return ctx.step("book", int, ctx.step("quote", quotes.pop, 0))
+
+    with running(Worker(app, "orders", options=fast_options())):
+        with pytest.raises(JobFailedError):
+            (job := book.enqueue()).result(WAIT_TIMEOUT_S)
+        page.goto(f"{dashboard(app, read_only=True)}/jobs/{job.job_id}")
+        expect(page.locator("#rerun")).to_have_count(0)
+
+        page.goto(job_page := f"{dashboard(app)}/jobs/{job.job_id}")
+        page.locator("#rerun").get_by_role("combobox").select_option("quote")
+        check_page(page, "dead")
+        page.get_by_role("button", name="Preview…").click()
+        expect(page.locator("#preview")).to_contain_text("with a checkpoint")
+        page.get_by_role("link", name="Preview with force…").click()
+        expect(page.get_by_text("These steps run again: quote, book.")).to_be_visible()
+        check_page(page, "preview")
+        page.get_by_role("button", name="Rerun 1 job from step quote").click()
+        expect(page.get_by_role("heading", name="Reran 1 job from step quote")).to_be_visible()
+
+        copy = book.handle(job.status().journal.rerun_as)
+        assert (copy.result(WAIT_TIMEOUT_S), payments) == (7, ["paid"])
+    page.goto(job_page)
+    expect(page.get_by_role("link", name=str(copy.job_id))).to_be_visible()
+    expect(page.get_by_role("button", name="Retry")).to_have_count(0)
+    check_page(page, "replaced")

@@ -40,6 +40,7 @@ class BulkRun(msgspec.Struct, kw_only=True):
         action: What happens to the jobs.
         filter: Which jobs are selected.
         to: The target of a move.
+        from_step: The step at which a rerun begins.
         state: `interrupted` means that the web process ended.
         is_finding: Whether `done` and `total` count jobs to read rather than jobs to change.
         summary: What has been changed so far.
@@ -52,6 +53,7 @@ class BulkRun(msgspec.Struct, kw_only=True):
     action: BulkAction
     filter: str
     to: str | None = None
+    from_step: str | None = None
     state: Literal["running", "stopping", "finished", "stopped", "failed", "interrupted"] = "running"
     is_finding: bool = True
     done: int = 0
@@ -97,7 +99,7 @@ class BulkRuns:
 
     async def start(self, request: BulkRequest) -> bool:
         """Start a run, or return False if another is in progress."""
-        run = BulkRun(action=request.action, filter=request.stored_text, to=request.to)
+        run = BulkRun(action=request.action, filter=request.stored_text, to=request.to, from_step=request.from_step)
         run.update(BulkProgress(action=request.action))
         try:
             if not await self._report(run):

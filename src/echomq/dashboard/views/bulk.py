@@ -45,7 +45,7 @@ async def _preview_page(request: Request) -> Response:
     if bulk.action is BulkAction.ERASE and request.state.read_only:  # Its count would confirm a guess of a secret.
         raise HTTPException(HTTPStatus.FORBIDDEN, "You have read-only access to this dashboard.")
     if bulk.before is None:  # In the URL, the time makes each visit count again, and keeps refreshes from doing so.
-        given = {name: params.get(name) for name in ("action", "q", "to")}
+        given = {name: params.get(name) for name in ("action", "q", "to", "from_step", "force")}
         target = url(request, "bulk_preview", **given, before=await request.state.bulk_runs.now_ms())
         return RedirectResponse(target, HTTPStatus.SEE_OTHER)
 
@@ -56,7 +56,7 @@ async def _preview_page(request: Request) -> Response:
                 yield preview
 
     run, is_move = await request.state.bulk_runs.latest(), bulk.action is BulkAction.MOVE
-    key = ("bulk", bulk.action, str(bulk.jobs), bulk.to, bulk.before)
+    key = ("bulk", bulk.action, str(bulk.jobs), bulk.to, bulk.from_step, bulk.force, bulk.before)
     preview = None if is_move and bulk.to is None else await request.state.scans.latest(key, scan)
     queues = await request.state.registry.queues(request) if is_move else []
     summarize = partial(summarize_error, redactor=request.state.redact)
@@ -89,7 +89,8 @@ async def _stop(request: Request, form: FormData) -> ActionResult:
 
 def _parse_request(request: Request, params: Mapping[str, Any]) -> BulkRequest:
     chosen = BulkAction(choice_param(params, "action", list(BulkAction)))
-    jobs = parse_selection(chosen, text_param(params, "q") or "")
+    from_step = text_param(params, "from_step") if chosen is BulkAction.RERUN else None
+    jobs = parse_selection(chosen, text_param(params, "q") or "", from_step)
     before_ms = int_param(params, "before", minimum=0, maximum=MAX_TIMESTAMP_MS)
     if isinstance(jobs, JobFilter) and before_ms is not None:  # Ages count from the preview, not from the confirmation.
         jobs = fix_window(jobs, before_ms)
@@ -101,6 +102,8 @@ def _parse_request(request: Request, params: Mapping[str, Any]) -> BulkRequest:
         to=text_param(params, "to") if chosen is BulkAction.MOVE else None,
         reason="requested in the dashboard",
         reset_attempts=text_param(params, "reset_attempts") is not None,
+        from_step=from_step,
+        force=from_step is not None and text_param(params, "force") is not None,
         redactor=request.state.redact,
     )
 

@@ -24,6 +24,7 @@ from echomq.features.admin.inspection.queues import JobDetails, redact_errors
 from echomq.features.history.record import error_group, has_due_time, is_tombstone, list_attempts, summarize_error
 from echomq.features.output.snapshot import StoredOutput
 from echomq.features.queue_clients.base_aio import router_of
+from echomq.features.steps.rerun import list_starts
 from echomq.features.steps.timeline import describe_journal
 from echomq.protocol import (
     AlreadyDead,
@@ -119,6 +120,7 @@ def _render_job(
             (number, each, each and each.error and split_error(each.error)) for number, each in list_attempts(job)
         ],
         steps=steps,
+        rerun_steps=[redact.text(job.task, "step", name) for name in list_starts(details.status.journal)],
         earlier_steps=earlier_steps,
         format_value=format_value,
         has_expired=has_expired,
@@ -145,7 +147,7 @@ async def _retry_job(request: Request, form: FormData) -> ActionResult:
     if isinstance(verdict, Reprocessed):
         return _changed(request, jobs, f"Job {job_id} is queued to run again.")
     if isinstance(verdict, Duplicate):
-        return _no_effect(request, jobs, verdict, "was replaced by another with the same unique key; enqueue it again")
+        return _no_effect(request, jobs, verdict, "was replaced by a rerun, or by a job with the same unique key")
     return _no_effect(request, jobs, verdict)
 
 
