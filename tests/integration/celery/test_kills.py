@@ -1,7 +1,8 @@
-"""At-least-once delivery of Celery tasks while workers are killed."""
+"""Delivery of Celery tasks while workers are killed."""
 
 import signal
 from collections.abc import Iterator
+from contextlib import contextmanager
 from typing import Any
 
 import pytest
@@ -24,6 +25,54 @@ def project() -> Iterator[CeleryProject]:
     options = {"at_least_once": True, "worker_options": WORKER_OPTIONS}
     with valkey_server() as server, celery_project(server, broker_transport_options=options) as project:
         yield project
+
+
+@contextmanager
+def sending_mails(project: CeleryProject, **settings: Any) -> Iterator[None]:
+    """Queue 20 mails and wait until a worker is in the middle of two. Kill all its processes at the end."""
+    for number in range(20):
+        project.celery.send_task("send_mail", (number,))
+    with project.worker(target="crashes:app", **settings):
+        wait_until(lambda: len(project.events("started")) == 2)
+        yield
+
+
+def test_stock_celery_drops_running_tasks_and_delays_prefetched_ones() -> None:
+    """The README quotes the figures of this test and the next."""
+    with (
+        valkey_server(tcp=True) as server,
+        celery_project(
+            server, broker_transport=None, broker_url=f"redis://127.0.0.1:{server.port}", result_backend=None
+        ) as project,
+    ):
+
+        def count_waiting_and_prefetched() -> list[int]:
+            return [int(server.execute(*command)[1:]) for command in (("LLEN", "celery"), ("HLEN", "unacked"))]
+
+        with sending_mails(project):
+            wait_until(lambda: count_waiting_and_prefetched() == [10, 8])
+        with project.worker(target="crashes:app") as worker:
+            wait_until(lambda: len(project.events("sent")) >= 10)
+            assert worker.stop() == 0
+
+        assert sorted(map(int, project.events("sent"))) == list(range(10, 20))
+        assert count_waiting_and_prefetched() == [0, 8]
+        with project.celery.connection_for_read() as connection:
+            assert connection.default_channel.visibility_timeout == 3600
+
+
+def test_running_tasks_of_a_killed_worker_are_dead_and_all_others_run() -> None:
+    with valkey_server() as server, celery_project(server, result_backend=None) as project:
+        # The short lease only saves waiting for the default of 30 seconds.
+        with sending_mails(project, broker_transport_options={"worker_options": {"lease": 3}}):
+            cut_off = set(map(int, project.events("started")))
+        with project.worker(target="crashes:app"):
+            jobs = project.mq.jobs("celery")
+            wait_until(lambda: not any(jobs.counts(["pending", "active", "schedule"]).by_name.values()))
+
+        assert len(cut_off) == 2
+        assert sorted(map(int, project.events("sent"))) == sorted(set(range(20)) - cut_off)
+        assert ["WorkerLostError" in str(job.error) for job in find_jobs(project.mq, "state:dead")] == [True, True]
 
 
 def test_tasks_and_chords_survive_killed_workers(project: CeleryProject) -> None:

@@ -19,6 +19,14 @@ def step(number, blocks=False):
     return number
 
 
+@app.task(name="send_mail")
+def send_mail(number):
+    """The first two runs last until they are killed."""
+    if record("started", number) <= 2:
+        signal.pause()
+    record("sent", number)
+
+
 @app.task(name="hold_gil", bind=True)
 def hold_gil(self):
     """The first run lasts until it is killed, and lets no Python code run in its process, not even for a signal."""
