@@ -8,7 +8,7 @@ Replaces the text between `<!-- generated: NAME -->` and `<!-- end -->`. `--chec
 import re
 import statistics
 import sys
-from collections.abc import Iterator
+from collections.abc import Iterable, Iterator
 from dataclasses import dataclass
 from pathlib import Path
 from typing import Any
@@ -74,7 +74,8 @@ METRICS = {
         Metric("bulk", "Jobs per second, in bulk", is_rate=True, is_ranked=True),
     ),
 }
-# The rows of the table that the README leads with: the scenario, the metric and the heading.
+# The rows of the table that the benchmark page leads with: the scenario, the metric and the heading.
+# The README has all of those that measure throughput.
 SUMMARY = (
     ("highlight", _RATE, "Pure Python (Pygments), jobs/s"),
     ("burst", _RATE, "A ten-second burst of pure Python, jobs/s"),
@@ -97,6 +98,7 @@ def main() -> None:
     results, is_check = Results.load(RESULTS), "--check" in sys.argv
     blocks = {
         "summary": _summary(results),
+        "throughput": _throughput(results),
         "targets": table(("Measurement", "Target", "echomq", "Result"), _targets(results)),
         "overhead": _overhead(results),
         "losses": table(("Scenario", "Configuration", "echomq", "Ahead of it"), _losses(results)),
@@ -121,14 +123,34 @@ def _summary(results: Results) -> str:
     """Compare the queues on real work, and mark each value of echomq that another queue beats."""
     lines = []
     for name, metric, heading in SUMMARY:
-        rows = results.rows(name)
-        if len(rows) < len(SCENARIOS[name].setups):
-            sys.exit(f"{RESULTS.name} lacks a row of the scenario {name!r}; measure it again")
+        rows = _all_rows(results, name)
         lines.append((heading, *(_summary_cell(row, rows, metric) for row in rows)))
+    legend = "**Bold marks where echomq loses**, with its ratio to the better of the other two."
+    return _real_work_table(results, legend, lines)
+
+
+def _throughput(results: Results) -> str:
+    """Compare the queues on every kind of real work whose throughput is measured."""
+    lines = [
+        (heading.rpartition(",")[0], *(number(row[metric.key]) for row in _all_rows(results, name)))
+        for name, metric, heading in SUMMARY
+        if metric is _RATE
+    ]
+    return _real_work_table(results, "These are native tasks, in jobs per second. Higher is better.", lines)
+
+
+def _all_rows(results: Results, name: str) -> list[Row]:
+    rows = results.rows(name)
+    if len(rows) < len(SCENARIOS[name].setups):
+        sys.exit(f"{RESULTS.name} lacks a row of the scenario {name!r}; measure it again")
+    return rows
+
+
+def _real_work_table(results: Results, legend: str, lines: Iterable[Iterable[str]]) -> str:
     peers = [QUEUES[row.setup.queue].title for row in results.rows("highlight") if row.is_peer]
     text = (
         f"Real work on {results.machine['cpu'].partition(' (')[0]}, with each queue's default worker command.\n"
-        "**Bold marks where echomq loses**, with its ratio to the better of the other two.\n\n"
+        f"{legend}\n\n"
     ) + table(("Measurement", "echomq", *peers), lines, is_numeric=True)
     is_provisional = any(
         len(samples) < min(MIN_ROUNDS, SCENARIOS[name].rounds)
