@@ -99,7 +99,7 @@ def _example(lua: Row, module: Row) -> str:
     return (
         f"{table(('Quantity', 'Calculation', 'Result'), steps)}\n\n"
         f"That is {primaries} primaries with a replica each, "
-        f'[`shards={{"jobs": {primaries}}}`](../how-to/high-availability.md), and '
+        f'[`shards={{"jobs": {primaries}}}`](sharding.md), and '
         f"{processes} worker processes with a core each.\n"
         "`--concurrency` is the total for a worker, so multiply the slots by its number of processes.\n"
         "Server CPU decides the size of this cluster, and you can reduce it:\n\n"

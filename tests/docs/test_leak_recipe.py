@@ -1,4 +1,4 @@
-"""The recipe of the guide to workers finds a leak, in threads and in task processes."""
+"""The recipe in the reference for workers finds a leak, in threads and in task processes."""
 
 import re
 from pathlib import Path
@@ -31,7 +31,7 @@ def leaky() -> None:
 @pytest.mark.slow
 @pytest.mark.parametrize("executor", ["thread", "process"])
 async def test_reports_show_the_leaking_line_and_its_growth(tmp_path: Path, executor: str) -> None:
-    (tmp_path / "leaks.py").write_text(files_of(page("docs/how-to/workers.md"))["leaks.py"], encoding="utf-8")
+    (tmp_path / "leaks.py").write_text(files_of(page("docs/reference/workers.md"))["leaks.py"], encoding="utf-8")
     (tmp_path / "shop.py").write_text(APPLICATION.format(executor=executor), encoding="utf-8")
     with valkey_server() as server:
         async with EchoMQ(server.url) as app:

@@ -35,7 +35,15 @@ def test_relative_links_resolve(path: str) -> None:
 
 def test_guides_stay_short() -> None:
     assert 0 < len(GUIDES) <= 30
-    assert sum(len(page(path).split()) for path in GUIDES) <= 35_000
+    assert sum(len(page(path).split()) for path in GUIDES) <= 27_750
+
+
+def test_guides_rarely_warn() -> None:
+    assert sum(len(re.findall(r"^ *!!! ", page(path), re.MULTILINE)) for path in GUIDES) <= 22
+
+
+def test_readme_stays_short() -> None:
+    assert len(page("README.md").split()) <= 780
 
 
 def test_guides_open_with_code() -> None:

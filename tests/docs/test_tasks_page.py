@@ -70,7 +70,7 @@ def test_defaults_match_the_code() -> None:
     assert documented_defaults("Task options") == {"name": "module.function", "aliases": "()", **expected}
     assert f"the worker's setting ({WorkerOptions().max_attempts})" in PAGE
     retry_timeout = inspect.signature(EchoMQ).parameters["enqueue_retry_timeout"].default
-    assert f"`enqueue_retry_timeout`\n({retry_timeout} seconds)" in page("docs/how-to/tasks.md")
+    assert f"`enqueue_retry_timeout`\n({retry_timeout} seconds)" in page("docs/how-to/high-availability.md")
 
 
 def test_error_reference_lists_every_exception() -> None:
