@@ -357,11 +357,18 @@ def test_concurrent_step_is_only_repeated_with_force(
 
 def test_step_after_a_failed_branch_is_refused(test: MemoryApp) -> None:
     async def order(ctx: Context) -> None:
-        async def slow() -> None:
+        has_quote_begun = asyncio.Event()
+
+        async def card() -> None:
+            await has_quote_begun.wait()
+            fail()
+
+        async def quote() -> None:
+            has_quote_begun.set()
             await asyncio.wait([failed])
 
-        failed: asyncio.Future[None] = asyncio.ensure_future(ctx.astep("card", fail))
-        await asyncio.gather(failed, ctx.astep("quote", slow))
+        failed = asyncio.ensure_future(ctx.astep("card", card))
+        await asyncio.gather(failed, ctx.astep("quote", quote))
 
     assert rerun(test, run(test, order), "quote", force=True).skipped == {"unfinished_step": 1}
 
