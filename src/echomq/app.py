@@ -749,7 +749,8 @@ class EchoMQ:
             cls: The class.
             encode: Converts an instance to any value that echomq can serialize without an annotation.
                 For an argument that is part of a key, equal instances must give equal values.
-            decode: Converts that value back. The writer also calls it, to verify the value.
+            decode: Converts that value back. The writer also calls it, to verify the value. It may run on an event
+                loop, so it should not load a row. Pass a primary key instead of registering a model of an ORM.
             name: Identifies the type in payloads. Defaults to the name of the class.
 
         Returns:

@@ -24,6 +24,17 @@ SCALAR_TYPES: Final[frozenset[type]] = frozenset({str, int, float, bool, type(No
 """The scalar classes that both formats support natively."""
 
 _MAX_MESSAGE_LENGTH: Final = 500
+_ROW_ADVICE: Final = "Pass its primary key instead, and load the row where you need it"
+_QUERY_ADVICE: Final = "Pass a list of primary keys or plain values instead"
+_ORM_ADVICE: Final = {
+    "django.db.models.base.Model": _ROW_ADVICE,
+    "django.db.models.manager.BaseManager": _QUERY_ADVICE,
+    "django.db.models.query.QuerySet": _QUERY_ADVICE,
+    "django.db.models.query.RawQuerySet": _QUERY_ADVICE,
+    "django.utils.functional.SimpleLazyObject": "Pass a plain value instead, such as the primary key of `request.user`",
+    "sqlalchemy.orm.base.Mapped": _ROW_ADVICE,  # The annotation of a field, if the model is a dataclass.
+    "sqlalchemy.orm.query.Query": _QUERY_ADVICE,
+}
 
 
 class InvalidValueError(ValueError):
@@ -78,6 +89,19 @@ def split_map(encoding: Encoding, encoded: bytes | msgspec.Raw) -> dict[str, msg
 def type_name(value: object) -> str:
     """Return the name of a value's type for use in an error message."""
     return "None" if value is None else type(value).__name__[:100]
+
+
+def suggest_primary_key(cls: object) -> str | None:
+    """Return the only advice for a class of Django's or SQLAlchemy's ORM, or None for anything else.
+
+    Registering such a class is a trap: its `decode` would query the database, sometimes on an event loop.
+    """
+    for base in cls.__mro__ if isinstance(cls, type) else ():
+        if "_sa_class_manager" in vars(base):  # The models of SQLAlchemy have no common base class.
+            return _ROW_ADVICE
+        if advice := _ORM_ADVICE.get(f"{base.__module__}.{base.__name__}"):
+            return advice
+    return None
 
 
 def describe_codec_error(error: BaseException) -> str:

@@ -45,7 +45,7 @@ from msgspec.inspect import (
 from echomq._utils.introspection import get_annotations
 from echomq._utils.text import ellipsize
 from echomq.protocol.ids import JobId
-from echomq.serialization.codecs import type_name
+from echomq.serialization.codecs import suggest_primary_key, type_name
 from echomq.serialization.models import is_pydantic_constraint, is_pydantic_model
 from echomq.serialization.tags import TypeRegistry
 
@@ -193,15 +193,22 @@ def check_hint(parameter: str, hint: object, registry: TypeRegistry) -> None:
         raise UnresolvedHintError(parameter, error.name or str(error)) from None
     except Exception as error:
         reason = ellipsize(str(error), _MAX_REASON_LENGTH).rstrip(".")  # msgspec spells out every member of a union.
-        advice = "Change the type, or register its class with `app.register_type(cls, encode=..., decode=...)`."
-        raise UnregisteredTypeError(parameter, f"{prefix}, which cannot be serialized ({reason}). {advice}") from error
+        advice = (
+            _advice_for_orm(hint)
+            or "Change the type, or register its class with `app.register_type(cls, encode=..., decode=...)`"
+        )
+        raise UnregisteredTypeError(parameter, f"{prefix}, which cannot be serialized ({reason}). {advice}.") from error
     if unsupported is not None:
         subject = "which" if unsupported is hint else f"and {format_hint(unsupported)}"
-        raise UnregisteredTypeError(
-            parameter,
-            f"{prefix}, {subject} cannot be serialized. Use an id or a dataclass instead, or register the type with"
-            " `app.register_type`.",
+        advice = (
+            _advice_for_orm(unsupported)
+            or "Use an id or a dataclass instead, or register the type with `app.register_type`"
         )
+        raise UnregisteredTypeError(parameter, f"{prefix}, {subject} cannot be serialized. {advice}.")
+
+
+def _advice_for_orm(hint: object) -> str | None:
+    return next(filter(None, (suggest_primary_key(typing.get_origin(part) or part) for part in _walk_hint(hint))), None)
 
 
 def walk_types(root: Type) -> Iterator[Type]:

@@ -17,7 +17,7 @@ from zoneinfo import ZoneInfo
 import msgspec
 from msgspec import Struct
 
-from echomq.serialization.codecs import SCALAR_TYPES, InvalidValueError, type_name
+from echomq.serialization.codecs import SCALAR_TYPES, InvalidValueError, suggest_primary_key, type_name
 from echomq.serialization.models import is_pydantic_model
 
 _SEQUENCES: Final = (list, tuple)
@@ -129,6 +129,8 @@ class _Comparison(Struct, frozen=True):
 
 def _describe_conversion(original: object, decoded: object) -> str:
     message = f"{type_name(original)} would be decoded as {type_name(decoded)}"
+    if advice := suggest_primary_key(type(original)):  # A model of SQLAlchemy can be a dataclass.
+        return f"{message}. {advice}"
     if isinstance(original, dict) and field_names(decoded) is not None:
         return f"{message}; pass `{type_name(decoded)}(...)` instead"
     if isinstance(original, Enum) or field_names(original) is not None or hasattr(original, "_fields"):

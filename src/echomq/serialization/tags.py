@@ -33,6 +33,7 @@ from echomq.serialization.codecs import (
     UnknownNameError,
     describe_codec_error,
     reraise_if_from_signal_handler,
+    suggest_primary_key,
     type_name,
 )
 from echomq.serialization.hashing import check_keys
@@ -398,6 +399,8 @@ def has_structure(cls: type) -> bool:
 
 
 def _suggest_fix(cls: type) -> str:
+    if advice := suggest_primary_key(cls):
+        return advice
     if hasattr(cls, "tolist"):
         return "Use `value.tolist()` instead"
     if hasattr(cls, "read"):

@@ -267,7 +267,7 @@ class Color(enum.Enum):
         (Any, {"form": MultiValueDict({"a": ["1"]})}, "['form']", "dict(value.items())"),
         (Any, [range(2)], "[0]", "list(value)"),
         (Any, [np.arange(2)], "[0]", "value.tolist()"),
-        (Any, [SimpleLazyObject(object)], "[0]", "Use an id"),
+        (Any, [SimpleLazyObject(object)], "[0]", "primary key"),
         (Renamed, Renamed("a", complex(1)), ".extra", "app.register_type"),
         (list[Iterable[str]], [io.StringIO("line")], "[0]", "Use its contents"),
         (list[Iterable[str]], ["text"], "[0]", "Expected `array`"),
