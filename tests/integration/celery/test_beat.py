@@ -15,7 +15,7 @@ from types import SimpleNamespace
 from typing import Any
 
 import pytest
-from celery.beat import Scheduler, Service
+from celery.beat import PersistentScheduler, Scheduler, Service
 from celery.schedules import crontab, solar
 
 from echomq.contrib.celery import beat
@@ -41,6 +41,7 @@ class Fleet:
     def __init__(self, project: CeleryProject) -> None:
         self.project = project
         self.now = START
+        self.scheduler_class: Any = PersistentScheduler
         self._rank = 0
 
     def schedule(self, **schedules: object) -> None:
@@ -51,7 +52,8 @@ class Fleet:
 
     def start(self) -> beat.Beat:
         self._rank += 1
-        candidate = beat.Beat(self.project.mq, Service(self.project.celery), rank=self._rank)
+        service = Service(self.project.celery, scheduler_cls=self.scheduler_class)
+        candidate = beat.Beat(self.project.mq, service, rank=self._rank)
         candidate.step()
         return candidate
 
@@ -168,6 +170,27 @@ def test_last_runs_survive_an_empty_restart(fleet: Fleet, server: RealServer) ->
     assert [len(fleet.advance(MINUTE / 2, follower, leader)) for _ in range(3)] == [0, 1, 1]
 
 
+def test_subclass_of_the_persistent_scheduler_is_set_up_once_and_shares_its_runs(
+    fleet: Fleet, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.chdir(tmp_path)
+    set_ups = []
+
+    def setup_schedule(scheduler: Any) -> None:
+        set_ups.append(scheduler)
+        PersistentScheduler.setup_schedule(scheduler)
+        scheduler.add(name="own", task="shop.total", schedule=60, args=["own"], options={"queue": "ticks"})
+
+    fleet.schedule()
+    fleet.scheduler_class = type("Custom", (PersistentScheduler,), {"setup_schedule": setup_schedule})
+    first, counts = fleet.start(), []
+    for _ in range(2):
+        counts.append(len(fleet.advance(MINUTE / 2, first, other := fleet.start())))
+        other.close()
+        counts.append(len(fleet.advance(MINUTE / 2, first)))
+    assert (counts, len(set_ups), list(tmp_path.iterdir())) == ([0, 1, 1, 2], 3, [])
+
+
 def test_workers_only_stand_if_there_is_a_schedule_and_the_switch_is_on(fleet: Fleet) -> None:
     def stands(**settings: object) -> bool:
         fleet.project.celery.conf.update(settings)
@@ -245,6 +268,34 @@ def test_quiet_celery_beat_joins_with_its_first_task(
     with celery_beat(project, tmp_path, "--quiet"):
         wait_until(lambda: project.mq.jobs("ticks").counts()["pending"])
         assert project.mq.shared().get_election("celery-beat.shop").state
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize(
+    ("scheduler", "command", "set_ups"),
+    [
+        ("FileScheduler", "beat", 1),
+        ("FileScheduler", "--quiet beat", 1),
+        ("FileScheduler", "worker -Q celery", 1),
+        ("FileScheduler", "worker -Q celery --beat", 1),
+        ("OtherScheduler", "beat", 1),
+        ("OtherScheduler", "--quiet beat", 2),
+    ],
+)
+def test_custom_scheduler_is_not_set_up_needlessly(
+    project: CeleryProject, tmp_path: Path, scheduler: str, command: str, set_ups: int
+) -> None:
+    settings: dict[str, Any] = {
+        "beat_schedule": {"often": {"task": "elsewhere", "schedule": 0.02, "options": {"queue": "ticks"}}},
+        "beat_scheduler": f"schedulers:{scheduler}",
+        "beat_schedule_filename": str(tmp_path / "schedule"),
+    }
+    with project.run("-m", "celery", "-A", "shop:app", *command.split(), **settings) as process:
+        wait_until(lambda: project.mq.jobs("ticks").counts()["pending"] > 1)
+        assert project.mq.shared().get_election("celery-beat.shop").leader
+        assert process.stop() == 0
+    assert len(project.events("set-up")) == set_ups
+    wait_until(lambda: not project.mq.shared().get_election("celery-beat.shop").leader)
 
 
 @pytest.mark.slow

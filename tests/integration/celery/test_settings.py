@@ -12,6 +12,7 @@ from celery import Celery, Task
 from kombu import Queue
 from kombu.common import Broadcast
 
+from echomq.cli.exit_codes import ExitCode
 from echomq.contrib.celery.settings import DIFFERENCES, check_command, find_problems
 from echomq.errors import ValidationError
 
@@ -92,6 +93,61 @@ def test_check_reads_the_command_and_names_the_applications_scheduler(tmp_path: 
 def test_check_asks_for_the_application_behind_a_wrapper(command: str) -> None:
     with pytest.raises(ValidationError, match="does not name the application"):
         check_command(command)
+
+
+FACTORY = """
+from celery import Celery, signals
+from celery.loaders.app import AppLoader
+from click import Option
+
+app = Celery("proj")
+
+def create_app(*_, **__):
+    app.conf.broker_url = "redis://unreachable.invalid"
+"""
+
+
+def check_factory(directory: Path, source: str, command: str) -> "subprocess.CompletedProcess[str]":
+    (directory / "proj.py").write_text(FACTORY + source)
+    (directory / "configured.py").write_text("from proj import app as celery, create_app\ncreate_app()")
+    check = [sys.executable, "-m", "echomq", "celery", "check", command]
+    return subprocess.run(check, cwd=directory, capture_output=True, text=True, check=False)
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize(
+    ("source", "command"),
+    [
+        ("", "celery -A configured:celery worker"),
+        ("", "env CELERY_BROKER_URL=redis://unreachable.invalid celery -A proj worker"),
+        ("", "celery -A proj worker -- broker.url=redis://unreachable.invalid"),
+        ("app.on_after_finalize.connect(create_app)", "celery -A proj worker"),
+        ("AppLoader.on_worker_init = create_app", "celery -A proj worker"),
+        (
+            "app.user_options['preload'].add(Option(['--ini']))\nsignals.user_preload_options.connect(create_app)",
+            "celery -A proj worker --ini production.ini",
+        ),
+    ],
+    ids=["module", "variable", "argument", "finalize", "loader", "preload"],
+)
+def test_check_sees_a_broker_that_is_set_late(tmp_path: Path, source: str, command: str) -> None:
+    result = check_factory(tmp_path, source, command)
+    assert result.returncode == 0, result.stdout + result.stderr
+
+
+@pytest.mark.slow
+def test_check_gives_no_verdict_until_the_factory_has_run(tmp_path: Path) -> None:
+    result = check_factory(tmp_path, "", "flask celery -A proj worker")
+    assert (result.returncode, result.stdout) == (ExitCode.USAGE, "")
+    assert "factory" in result.stderr
+
+
+@pytest.mark.slow
+def test_check_names_the_receivers_that_it_does_not_call(tmp_path: Path) -> None:
+    source = "app.conf.broker_url = 'amqp://'\nsignals.celeryd_init.connect(create_app)"
+    result = check_factory(tmp_path, source, "celery -A proj worker")
+    assert result.returncode == ExitCode.FAILED
+    assert "note: proj.create_app:" in result.stdout
 
 
 def test_documentation_lists_the_differences() -> None:

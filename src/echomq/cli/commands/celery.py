@@ -54,7 +54,7 @@ def check(
 ) -> None:
     """List what would behave differently on echomq, without connecting to a broker.
 
-    It loads the application, which need not have echomq's transport yet, and fails if the worker would not start.
+    It loads the application, which need not have echomq's transport yet, and fails if the worker would not run on it.
     """
     require_extra("celery")
     from echomq.contrib.celery.settings import check_command  # noqa: PLC0415
@@ -67,7 +67,7 @@ def check(
     else:
         typer.echo("\n".join(f"{problem.level}: {problem}" for problem in problems))
     if any(problem.level == "error" for problem in problems):
-        raise CommandError("the worker would not start on echomq", ExitCode.FAILED)
+        raise CommandError("with these settings, the worker would not run on echomq", ExitCode.FAILED)
 
 
 @command(

@@ -39,8 +39,7 @@ _RETRY_S: Final = 10
 _DEDUPLICATION_S: Final = 3600
 _MAX_LISTED_ELECTIONS: Final = 20
 _MAX_LISTED_ENTRIES: Final = 1000
-# These keep the last runs in memory or in a file, so echomq stores them on the server. Others have their own storage.
-_LOCAL_SCHEDULERS: Final = (Scheduler, PersistentScheduler)
+_STOCK_SCHEDULERS: Final = (Scheduler, PersistentScheduler)  # These only have the entries of `beat_schedule`.
 _BEAT_RANK: Final = 10**14  # Above any worker's start time.
 
 
@@ -69,11 +68,25 @@ class Beat:
         self._rank = rank
         self._election = _election_name(service.app)
         self._candidate = f"{socket.gethostname()}:{uuid.uuid4().hex[:8]}"
-        self._stores_runs = internals.load_scheduler_class(service.scheduler_cls) in _LOCAL_SCHEDULERS
-        self._scheduler: Scheduler | None = None
+        scheduler_class = internals.load_scheduler_class(service.scheduler_cls)
+        self._stores_runs = _lacks_shared_storage(scheduler_class)
+        if self._stores_runs:
+            service.scheduler_cls = internals.without_schedule_file(scheduler_class)
+        self._scheduler: Scheduler | None = None  # Only while leading.
+        self._unused: Scheduler | None = None  # `celery beat` has just set it up, so its runs are up to date.
+        self._kept: Scheduler | None = None  # For the next term, which takes the runs from the server.
         self._timers: dict[str, _Timer] = {}
         self._status: dict[str, BeatEntry] = {}  # Outlives a term, in case the server loses its copy.
         self._saved: bytes | None = None
+
+    def adopt(self, scheduler: Scheduler) -> None:
+        """Use the scheduler of `celery beat` instead of setting up a second one, unless its runs cannot be trusted."""
+        if not internals.has_ticked(scheduler):
+            self._unused = scheduler
+        elif self._stores_runs:
+            self._kept = scheduler
+        else:
+            _disable_sync(scheduler)  # It has already counted a run that it will not send.
 
     def step(self, send_due: Callable[[], float] | None = None) -> float:
         """Try to become or stay the leader, and if so send the due tasks. Return the seconds until the next step.
@@ -107,6 +120,12 @@ class Beat:
         with suppress(EchoMQError):
             self._shared.campaign(self._election, self._candidate, ttl=0)
 
+    def close(self) -> None:
+        """Resign for good."""
+        self.resign()
+        if self._kept is not None:
+            self._kept.close()
+
     def _run_own_loop(self, send_due: Callable[[], float]) -> float:
         """Call a scheduler's own `tick`. Once nothing is due, store its entries for the dashboard."""
         if (wait := send_due() or 0) > 0:
@@ -114,24 +133,30 @@ class Beat:
         return min(wait, _RENEW_S)
 
     def _take_over(self, state: bytes) -> None:
+        unused, self._unused = self._unused, None
         self._step_down()
-        scheduler = Scheduler(self._service.app) if self._stores_runs else self._service.get_scheduler()
+        self._scheduler = scheduler = unused or self._kept or self._service.get_scheduler()
         known = (self._status, read_beat_entries(state, self._keyring))
         for name, entry in list(scheduler.schedule.items()):
+            if scheduler is self._kept:  # Others have led since. If the server has lost their runs, start from zero.
+                internals.set_last_run(entry, internals.entry_now(entry), 0)
             # Entries from code may have been sent by a leader with another scheduler class.
-            if name in scheduler.app.conf.beat_schedule or name == "celery.backend_cleanup":
+            if self._stores_runs or name in scheduler.app.conf.beat_schedule or name == "celery.backend_cleanup":
                 copies = [_describe(entry), *(status[name] for status in known if name in status)]
                 # The latest run, or else the earliest start.
                 last = max(copies, key=lambda copy: copy.last_run_at.timestamp() * (1 if copy.runs else -1))
                 internals.set_last_run(entry, last.last_run_at, last.runs)
-        self._scheduler = scheduler
         _LOG.info("This process now sends the periodic tasks")
 
     def _step_down(self) -> None:
-        scheduler, self._scheduler, self._timers, self._saved = self._scheduler, None, {}, None
-        if scheduler is not None:
+        scheduler = self._scheduler or self._unused
+        self._scheduler, self._unused, self._timers, self._saved = None, None, {}, None
+        if self._stores_runs:
+            self._kept = scheduler or self._kept
+        elif scheduler is not None:  # Only a new one reads the runs that other leaders add to its storage.
             with suppress(Exception):  # Every run has been recorded already.
                 scheduler.close()
+            _disable_sync(scheduler)
 
     def _send_due(self, scheduler: Scheduler) -> float:
         timers, self._timers = self._timers, {}
@@ -213,7 +238,7 @@ def worker_scheduler(celery: Celery, scheduler: object = None) -> Any:
         return None
     celery.finalize()
     cls = internals.load_scheduler_class(scheduler or celery.conf.beat_scheduler)
-    return None if cls in _LOCAL_SCHEDULERS and not celery.conf.beat_schedule else cls
+    return None if cls in _STOCK_SCHEDULERS and not celery.conf.beat_schedule else cls
 
 
 class BackgroundBeat:
@@ -258,7 +283,7 @@ class BackgroundBeat:
                 time.sleep(min(wait, _POLL_INTERVAL_S))
             else:
                 due_at = beat.step() + time.monotonic()
-        beat.resign()
+        beat.close()
 
 
 def join_celery_beat(app: EchoMQ) -> None:
@@ -266,6 +291,8 @@ def join_celery_beat(app: EchoMQ) -> None:
     if (service := internals.claim_beat_service()) is None:
         return
     beat, worker_pid = Beat(app, service, rank=_BEAT_RANK), internals.parent_worker_pid()
+    if not internals.has_own_loop(type(service.scheduler)):
+        beat.adopt(service.scheduler)
 
     def step(send_due: Callable[[], float] | None = None) -> float:
         if worker_pid not in (None, os.getppid()):  # The orphan of `worker --beat` would lead with an old schedule.
@@ -279,6 +306,17 @@ def read_status(celery: Celery, app: EchoMQ) -> tuple[str | None, dict[str, Beat
     """Return the leader, if there is one, and the entries as of the latest leader."""
     election = app.shared().get_election(_election_name(celery))
     return election.leader, read_beat_entries(election.state, app.registry.keyring)
+
+
+def _lacks_shared_storage(cls: Any) -> bool:
+    """Return whether a scheduler would keep its last runs in memory or in a file, so that echomq has to store them."""
+    is_persistent = isinstance(cls, type) and issubclass(cls, PersistentScheduler)
+    return cls is Scheduler or (is_persistent and not internals.has_own_loop(cls))
+
+
+def _disable_sync(scheduler: Scheduler) -> None:
+    """Keep `celery beat` from storing the outdated runs of a scheduler that is no longer used."""
+    scheduler.sync = lambda: None
 
 
 def _recover() -> float:

@@ -1,7 +1,9 @@
 """The uses of non-public interfaces of Celery and kombu. The `celery` extra declares the tested versions."""
 
+import os
 import pkgutil
 import re
+import shelve
 import sys
 import traceback
 import weakref
@@ -53,6 +55,7 @@ __all__ = [
     "has_default_client",
     "has_own_loop",
     "has_strategy",
+    "has_ticked",
     "is_broadcast",
     "is_chord_claimed",
     "is_configured",
@@ -86,6 +89,7 @@ __all__ = [
     "was_retried",
     "watch_request",
     "withdraw",
+    "without_schedule_file",
 ]
 
 _SUBMITTED_ATTRIBUTE = "is_submitted_by_echomq"
@@ -110,7 +114,10 @@ def has_strategy(task: Task) -> bool:
 
 
 def parse_worker_command(words: list[str]) -> tuple[Celery, dict[str, Any]]:
-    """Load the application of a `celery worker` command, and return it with the flags, without starting anything."""
+    """Load the application of a `celery worker` command, and return it with the flags, without starting anything.
+
+    As in a shell, `NAME=value` before the program sets an environment variable.
+    """
     group = _resolve("celery.bin.celery:celery")
     found: list[tuple[Celery, dict[str, Any]]] = []
     programs = [word.rpartition("/")[2] for word in words]
@@ -118,15 +125,18 @@ def parse_worker_command(words: list[str]) -> tuple[Celery, dict[str, Any]]:
     if "celery" not in programs:
         raise ValueError(no_app_message)
     start = programs.index("celery") + 1
+    os.environ.update(word.partition("=")[::2] for word in words[:start] if re.match(r"\w+=", word))
 
     def record(context: click.Context, /, **flags: Any) -> None:
         # Without these options, Celery loads an empty application instead of the one that a wrapper would set up.
         if not any(map(context.find_root().params.get, ("app", "config", "loader"))):
             raise ValueError(no_app_message)
+        if context.args:
+            context.obj.app.config_from_cmdline(context.args, namespace="worker")
         found.append((context.obj.app, flags))
 
     worker = copy(group.commands["worker"])
-    worker.callback = click.pass_context(record)
+    worker.callback = click.pass_context(_resolve("celery.bin.base:handle_preload_options")(record))
     group = copy(group)
     group.commands = {"worker": worker}
     group.main(words[start:], "celery", standalone_mode=False, auto_envvar_prefix="CELERY")
@@ -502,10 +512,10 @@ def close_django_connections() -> None:
 
 
 def receivers(signal: Any) -> list[str]:
-    """Return the import paths of a signal's receivers, other than Celery's own."""
+    """Return the import paths of a signal's receivers, other than those of Celery and echomq."""
     found = [item() if isinstance(item, weakref.ReferenceType) else item for _, item in signal.receivers]
     names = [f"{item.__module__}.{getattr(item, '__qualname__', type(item).__name__)}" for item in found if item]
-    return [name for name in names if not name.startswith("celery.")]
+    return [name for name in names if not name.startswith(("celery.", "echomq."))]
 
 
 def apply_entry(
@@ -587,21 +597,42 @@ def has_own_loop(scheduler_class: Any) -> bool:
     return scheduler_class.tick is not Scheduler.tick
 
 
+def has_ticked(scheduler: Scheduler) -> bool:
+    """Return whether Celery's own loop has started. With `--quiet` or `worker --beat`, echomq joins during a tick."""
+    return scheduler._heap is not None  # noqa: SLF001
+
+
+class _MemoryShelf(dict[str, Any]):
+    sync = close = noop
+
+    @classmethod
+    def open(cls, *_: object, **__: object) -> "_MemoryShelf":
+        return cls()
+
+
+def without_schedule_file(scheduler_class: Any) -> Any:
+    """Return a variant of a scheduler class that opens no file, which the workers of one machine would share."""
+    if getattr(scheduler_class, "persistence", None) is not shelve:
+        return scheduler_class
+    return type(scheduler_class.__name__, (scheduler_class,), {"persistence": _MemoryShelf})
+
+
 def replace_beat_loop(service: Service, step: Callable[..., float], stop: Callable[[], None]) -> None:
     """Have `celery beat` call `step` instead of its scheduler. `step` receives the scheduler's own loop, if any."""
     scheduler = service.scheduler
-    close = scheduler.close
+    apply_async = scheduler.apply_async
 
-    def stop_and_close() -> None:
-        stop()
-        close()
+    def resume_sending() -> float:
+        scheduler.apply_async, scheduler.tick = apply_async, step
+        return step()
 
-    if not has_own_loop(type(scheduler)):
-        scheduler.apply_async = scheduler.sync = lambda *_, **__: None  # It may be in the middle of its first tick.
-        scheduler.tick = step
-    else:
+    if has_own_loop(type(scheduler)):
         scheduler.tick = partial(step, scheduler.tick)
-    scheduler.close = stop_and_close
+    elif has_ticked(scheduler):  # It is about to send a task, but has not been elected.
+        scheduler.apply_async, scheduler.tick = noop, resume_sending
+    else:
+        scheduler.tick = step
+    observe(service, "sync", before=stop)
 
 
 class RedisBroker:

@@ -80,16 +80,27 @@ def check_command(command_line: str) -> list[Problem]:
     """Load the application that a `celery worker` command names, and return its differences.
 
     Raises:
-        ValidationError: Celery rejects the command, or cannot load the application.
+        ValidationError: Celery rejects the command, cannot load the application, or finds it unconfigured.
     """
     try:
         celery, flags = internals.parse_worker_command(shlex.split(command_line))
-    except (click.ClickException, ValueError) as error:
+    except (click.ClickException, KeyError, ValueError) as error:
         raise ValidationError(f'Expected a command such as "celery -A proj worker": {error}') from error
-    celery.loader.import_default_modules()
+    celery.loader.init_worker()
+    celery.finalize()
     for module in flags["include"] or ():
         celery.loader.import_task_module(module)
-    return find_problems(celery, flags)
+    if not any(_urls(celery)):
+        raise ValidationError(
+            "Cannot check this application, because it has no `broker_url` yet. If a factory or a receiver of a signal"
+            " configures it later, write a module that applies those settings, and name that module after `-A`."
+        )
+    problems = find_problems(celery, flags)
+    # These receivers may do anything that a starting worker may, such as releasing the locks of its predecessor.
+    if skipped := [*internals.receivers(signals.celeryd_init), *internals.receivers(signals.worker_init)]:
+        advice = "The check does not call these receivers. A worker reports on any settings that they change."
+        problems.append(Problem("note", skipped, advice))
+    return problems
 
 
 def _urls(celery: Celery) -> list[str]:
