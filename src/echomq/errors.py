@@ -405,11 +405,13 @@ class UnknownTaskError(EchoMQError):
 # Results
 
 # Part of the wire format: these start the stored error of a cancelled or expired job. A flag, and not this
-# text, says whether a job was cancelled.
+# text, says whether a job was cancelled. List each cause in `_utils/error_text.py`, so that no task can imitate it.
 CANCELLED: Final = "cancelled"
 EXPIRED: Final = "expired"
 COMPENSATED: Final = "compensated"
 """Precedes the error of a job that has failed and then cleaned up."""
+DEADLOCK: Final = "deadlock"
+"""Precedes the error of a job that has deadlocked its lane, or has waited for such a job."""
 UNDO_INCOMPLETE: Final = "undo incomplete"
 """Precedes the error of a job that is dead although it has outstanding undos."""
 UNFINISHED_MOVE: Final = "unfinished move"
@@ -418,7 +420,7 @@ UNFINISHED_MOVE: Final = "unfinished move"
 
 def is_expiry(error: str) -> bool:
     """Return whether a stored error is that of a job that has expired."""
-    return error.partition(":")[0].strip() == EXPIRED
+    return error.partition(":")[0] == EXPIRED
 
 
 def ending_detail(error: str) -> str:

@@ -439,7 +439,9 @@ def _locate(error: Exception, hint: object) -> InvalidValueError:
     reason, path = f"{match[1]} as a key" if match[2] else match[1], match[3] or ""
     if isinstance(cause := error.__cause__, InvalidValueError):  # Raised by decode_hook().
         return type(cause)(cause.reason, path + cause.path)
-    return (UnknownNameError if _UNKNOWN_NAME_MESSAGE.match(str(error)) else InvalidValueError)(reason, path)
+    # With a cause, the message is the application's, such as that of a `__post_init__`.
+    is_unknown_name = cause is None and _UNKNOWN_NAME_MESSAGE.match(str(error))
+    return (UnknownNameError if is_unknown_name else InvalidValueError)(reason, path)
 
 
 def _root_cause(error: Exception) -> BaseException | None:

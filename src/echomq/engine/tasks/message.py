@@ -7,6 +7,7 @@ from uuid import UUID
 
 import msgspec
 
+from echomq._utils.error_text import escape_error
 from echomq._utils.errors import InvalidIdError, unknown_option_error
 from echomq._utils.text import closest_name, did_you_mean
 from echomq._utils.validation import MAX_SAFE_INTEGER, Duration, check_parameter_names, to_ms, to_unix_ms
@@ -310,7 +311,7 @@ def check_headers(value: object) -> dict[str, str]:
 def _check_last_error(value: object) -> str | None:
     if value is not None and not isinstance(value, str):
         raise InvalidOptionError("last_error", value, 'a string such as "TimeoutError: no reply", or None')
-    return value and value[:_MAX_ERROR_LENGTH]
+    return value and escape_error(value[:_MAX_ERROR_LENGTH])
 
 
 def _is_utf8(value: object) -> bool:

@@ -16,6 +16,8 @@ from echomq._utils.lazy import LazyModule
 from echomq._utils.validation import Duration, check_number, check_type, to_ms
 from echomq.errors import (
     CANCELLED,
+    COMPENSATED,
+    DEADLOCK,
     DecodeError,
     InvalidOptionError,
     InvalidResultError,
@@ -39,7 +41,6 @@ _DEFAULT_HEADER_PAUSE_S: Final = 60
 
 _MAX_EXPONENT: Final = 64
 _MISSING_KEY_DELAY_S: Final = 5
-_LANE_DEADLOCK: Final = "not retried: a retry would meet the same lane_concurrency"
 _MAX_GROUP_DEPTH: Final = 10
 _MAX_GROUP_MEMBERS: Final = 1_000
 _MAX_TYPES_LISTED: Final = 5
@@ -247,6 +248,13 @@ class Cancel(DeadLetter):
         super().__init__(f"{CANCELLED}: {reason}", is_cancelled=True)
 
 
+class LaneDeadlock(Fail):
+    """The decision for a job that has deadlocked its lane. Its error says so to the jobs that wait for it."""
+
+    def __init__(self) -> None:
+        super().__init__("not retried: a retry would meet the same lane_concurrency")
+
+
 def unwrap_step_error(error: BaseException) -> BaseException | None:
     """Return the exception that logs and hooks report for one that has ended an attempt."""
     return error.error if type(error) is Suspend or type(error) is DeadLetter else error
@@ -338,7 +346,7 @@ def _apply_rules(policy: RetryPolicy, error: BaseException, attempt: int) -> Ret
     if isinstance(error, DecodeError | InvalidResultError):
         return Fail(str(error))
     if any(map(_is_lane_deadlock, _walk_group(error))):
-        return Fail(_LANE_DEADLOCK)
+        return LaneDeadlock()
     excluded = _first_match(error, policy.never_retry)
     if excluded is not None:
         return Fail(f"not retried: {excluded.__name__} is in never_retry")
@@ -352,7 +360,7 @@ def _apply_rules(policy: RetryPolicy, error: BaseException, attempt: int) -> Ret
 
 def _is_lane_deadlock(error: BaseException) -> bool:
     if isinstance(error, JobFailedError):  # Retrying the parent of a deadlocked job would repeat the deadlock.
-        return _LANE_DEADLOCK in error.error
+        return error.error.removeprefix(f"{COMPENSATED}: ").startswith(f"{DEADLOCK}:")
     return isinstance(error, DeadlockError) and error.is_lane
 
 

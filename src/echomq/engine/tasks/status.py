@@ -359,9 +359,9 @@ def _undelivered_signals(status: JobStatus) -> Iterator[WaitReason]:
 
 def _describe_dead(status: JobStatus) -> WaitReason:
     error, hint = status.error or "", None
-    if error.startswith(UNFINISHED_MOVE):
+    if error.startswith(f"{UNFINISHED_MOVE}:"):
         return WaitReason("dead", error)
-    if error.startswith(UNDO_INCOMPLETE):
+    if error.startswith(f"{UNDO_INCOMPLETE}:"):
         hint = f"run its remaining undos with `echomq job retry {status.job_id}`"
     elif status.journal.stage == COMPENSATED:
         hint = "it has cleaned up, which a retry would not reverse; enqueue a new job to start over"

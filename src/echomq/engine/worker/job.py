@@ -600,8 +600,8 @@ class ActiveBatch(ActiveJob):
 
 
 def has_expired(job: ActiveJob, action: AckAction) -> bool:
-    """Return whether an action ends a job as expired. The text of the task's own exception does not count."""
-    return isinstance(action, BuryAction) and job.error is None and is_expiry(action.error)
+    """Return whether an action ends a job as expired."""
+    return isinstance(action, BuryAction) and is_expiry(action.error)
 
 
 def has_only_expired(job: ActiveJob, action: AckAction) -> bool:

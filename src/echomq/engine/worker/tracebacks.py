@@ -17,6 +17,7 @@ from types import FrameType, TracebackType
 from typing import Any, Final
 
 from echomq._utils import interrupts, signals
+from echomq._utils.error_text import escape_error
 from echomq._utils.event_loop import walk_awaits
 from echomq._utils.frame_tracer import stack_of
 from echomq._utils.text import truncate
@@ -72,12 +73,13 @@ def format_error(error: BaseException) -> str:
     """Format an exception with its notes, group members, traceback and cause.
 
     The first line is a self-contained summary. For `Retry` and `Fail`, it is just the reason. A `Retry`
-    without a reason names the exception that was being handled.
+    without a reason names the exception that was being handled. It never starts with a cause such as `expired:`.
     """
     try:
-        return _format_error(error)
+        text = _format_error(error)
     except BaseException as format_failure:
-        return f"{_type_name(type(error))}: (formatting the exception raised {_type_name(type(format_failure))})"
+        text = f"{_type_name(type(error))}: (formatting the exception raised {_type_name(type(format_failure))})"
+    return escape_error(text)
 
 
 def format_exception(error: BaseException, trace: TracebackType | None) -> str:
@@ -176,7 +178,7 @@ def _summary(error: BaseException) -> str:
     except BaseException as str_failure:
         message = f"(str() raised {_type_name(type(str_failure))})"
     if message and issubclass(type(error), ControlFlow):
-        return message
+        return escape_error(message, names_class=False)
     name = _type_name(type(error))
     return f"{name}: {message}" if message else name
 

@@ -12,9 +12,10 @@ from typing import Any, Final, TypeVar
 import msgspec
 
 from echomq._utils.clock import from_unix_ms
+from echomq._utils.error_text import error_type
 from echomq._utils.redaction import Redactor
 from echomq.engine.tasks.states import JobState, is_stored_as_scheduled, to_job_state
-from echomq.errors import COMPENSATED, UNDO_INCOMPLETE, DecodeError
+from echomq.errors import DecodeError
 from echomq.protocol import Finished
 from echomq.protocol.ids import JobId
 from echomq.protocol.queries.records import StoredJob
@@ -33,9 +34,6 @@ from echomq.serialization.values import decode_stored_arguments
 
 T = TypeVar("T")
 
-_ERROR_TYPE: Final = re.compile(
-    r"((?:[\w<>]+\.)+\w+|[A-Z]\w*(?:Error|Exception|Group|Exit|Interrupt|Iteration))(?::|$)"
-)
 _MAX_PATTERN_LENGTH: Final = 300
 _VARIABLE_TEXT: Final = re.compile(
     r"""
@@ -360,10 +358,3 @@ def _from_unix_seconds(unix_s: float) -> datetime | None:
         return _EPOCH + timedelta(seconds=unix_s)
     except (OverflowError, ValueError):
         return None
-
-
-def error_type(error: str | None) -> str | None:
-    """Return the exception class that an error names, if any."""
-    summary = (error or "").partition("\n")[0]
-    match = _ERROR_TYPE.match(summary.removeprefix(f"{COMPENSATED}: ").removeprefix(f"{UNDO_INCOMPLETE}: "))
-    return None if match is None else match[1]

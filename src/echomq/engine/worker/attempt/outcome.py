@@ -5,6 +5,7 @@ from typing import TYPE_CHECKING, Final
 from msgspec import Struct
 
 from echomq._utils.clock import RandomSource
+from echomq._utils.error_text import escape_ciphertexts, escape_error
 from echomq._utils.errors import MissingKeyError
 from echomq._utils.text import truncate
 from echomq.engine.tasks.defer_reasons import DeferCause, DeferReason
@@ -14,6 +15,7 @@ from echomq.engine.tasks.retry import (
     ControlFlow,
     DeadLetter,
     Fail,
+    LaneDeadlock,
     RateLimited,
     RetryPolicy,
     Snooze,
@@ -25,6 +27,7 @@ from echomq.engine.worker.tracebacks import format_error
 from echomq.errors import (
     CANCELLED,
     COMPENSATED,
+    DEADLOCK,
     DecodeError,
     InvalidResultError,
     UnknownTaskError,
@@ -149,16 +152,18 @@ def action_for_error(
             return _action_for_snooze(decision, rate_limits)
         # The traceback of an invalid result would only show echomq's own frames.
         # isinstance() is avoided because it reads `__class__`, which a broken exception can make raise.
-        text = str(error) if issubclass(type(error), InvalidResultError) else format_error(error)
+        text = escape_error(str(error)) if issubclass(type(error), InvalidResultError) else format_error(error)
+        if isinstance(decision, LaneDeadlock):
+            text = f"{DEADLOCK}: {text}"
         if isinstance(decision, Fail):
             return BuryAction(_add_reason(text, decision.reason))
         if decision.reason is not None and decision.reason not in text:
-            text = f"{text}\n({truncate(decision.reason, _MAX_REASON_LENGTH)})"
+            text = f"{text}\n({escape_ciphertexts(truncate(decision.reason, _MAX_REASON_LENGTH))})"
         delay_ms = decision.delay_ms
         if delay_ms is None:
             delay_ms = (policy.backoff or defaults.backoff).delay_ms(attempt, rng)
     except BaseException as policy_error:  # Without an action, the job would occupy its slot forever.
-        text = f"{type(error).__name__}: (applying the retry policy raised {type(policy_error).__name__})"
+        text = escape_error(f"{type(error).__name__}: (applying the retry policy raised {type(policy_error).__name__})")
         delay_ms = defaults.backoff.delay_ms(attempt, rng)
     return RetryAction(delay_ms, max_attempts, text)
 
@@ -243,7 +248,7 @@ def _describe_dead_letter(ending: DeadLetter) -> str:
 
 def _add_reason(text: str, reason: str) -> str:
     """Append the reason to the first line, which is the line that logs and job statuses show."""
-    if reason in text:
+    if (reason := escape_ciphertexts(reason)) in text:
         return text
     summary, newline, rest = text.partition("\n")
     return f"{summary} ({truncate(reason, _MAX_REASON_LENGTH)}){newline}{rest}"

@@ -11,9 +11,10 @@ from typing import Annotated, Final, NamedTuple
 import msgspec
 from msgspec import Meta, Struct
 
+from echomq._utils.error_text import error_type
 from echomq.engine.tasks.states import JobState
 from echomq.errors import InvalidOptionError
-from echomq.features.history.record import JobRecord, error_group, error_pattern, error_type
+from echomq.features.history.record import JobRecord, error_group, error_pattern
 from echomq.protocol.ids import JobId
 from echomq.protocol.keys import QueueKeys
 from echomq.protocol.search.records import ScanPosition
