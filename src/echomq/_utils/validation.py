@@ -22,6 +22,7 @@ MAX_SAFE_INTEGER: Final = 2**53 - 1
 _FLAGS: Final = dict.fromkeys(("1", "true", "yes", "on"), True) | dict.fromkeys(("0", "false", "no", "off"), False)
 _MILLISECOND: Final = timedelta(milliseconds=1)
 _EPOCH: Final = datetime(1970, 1, 1, tzinfo=UTC)
+_ZONE_NAME: Final = re.compile(r"[A-Za-z][\w+-]{0,31}(?:/[A-Za-z][\w+-]{0,31}){0,3}", re.ASCII)
 _DURATION: Final = re.compile(r"(?:(\d{1,9})d)?(?:(\d{1,9})h)?(?:(\d{1,9})m(?!s))?(?:(\d{1,9})s)?(?:(\d{1,12})ms)?")
 
 
@@ -133,3 +134,8 @@ def _exact_ms(value: object) -> float:
         except OverflowError:
             return math.inf
     return math.nan
+
+
+def is_zone_name(name: object) -> bool:
+    """Return whether a name is safe to pass to `ZoneInfo`, which tries to import each of its parts from `tzdata`."""
+    return isinstance(name, str) and _ZONE_NAME.fullmatch(name) is not None

@@ -2,8 +2,8 @@
 
     {"$echomq": "uuid", "value": "5f0c1b7e-9d0a-4a57-8a1e-0c6f1f1d2b3c"}
 
-A tag is looked up in a fixed table and among the types that the application registered, so a payload can never cause
-an import. See docs/protocol/envelope.md for the list.
+A tag is looked up in a fixed table and among the types that the application registered, so a payload can never import
+the application's or a library's code. See docs/protocol/envelope.md for the list.
 """
 
 import base64
@@ -24,6 +24,7 @@ import msgspec
 from msgspec import Struct
 
 from echomq._utils.declaration import Declaration
+from echomq._utils.validation import is_zone_name
 from echomq.errors import InvalidOptionError
 from echomq.protocol.ids import JobId
 from echomq.serialization.codecs import (
@@ -60,13 +61,19 @@ def _format_zoned(value: datetime | time) -> str:
     return f"{text}[{zone.key}]" if isinstance(zone, ZoneInfo) and zone.key else text
 
 
+def _load_zone(key: str) -> ZoneInfo:
+    if not is_zone_name(key):
+        raise ValueError(f"{key[:50]!r} is not the name of a time zone, such as Europe/Berlin")
+    return ZoneInfo(key)
+
+
 def _parse_datetime(text: str) -> datetime:
     text, _, key = text.removesuffix("]").partition("[")
     value = datetime.fromisoformat(text)
     if not key:
         return value
     # astimezone() would move a time that the clocks skip, so it is only for hosts whose zone rules differ.
-    zone = ZoneInfo(key)
+    zone = _load_zone(key)
     folds = (value.replace(tzinfo=zone, fold=fold) for fold in (0, 1))
     return next((local for local in folds if local.utcoffset() == value.utcoffset()), None) or value.astimezone(zone)
 
@@ -74,7 +81,7 @@ def _parse_datetime(text: str) -> datetime:
 def _parse_time(text: str) -> time:
     text, _, key = text.removesuffix("]").partition("[")
     value = time.fromisoformat(text)
-    return value.replace(tzinfo=ZoneInfo(key)) if key else value
+    return value.replace(tzinfo=_load_zone(key)) if key else value
 
 
 def _read_set(cls: type, items: list[object]) -> object:
@@ -85,6 +92,12 @@ def _read_set(cls: type, items: list[object]) -> object:
 def _read_dict(pairs: list[Any]) -> object:
     check_keys([key for key, _ in pairs], for_dict=True)
     return dict(pairs)
+
+
+def _read_model(fields: object, unset: list[Any]) -> object:
+    if not isinstance(fields, dict):  # A list of pairs would become a dict without `check_keys`.
+        raise TypeError(f"expected its fields as a dict, got {type_name(fields)}")
+    return ModelFields(fields, unset)
 
 
 def _format_timedelta(value: timedelta) -> object:
@@ -122,7 +135,7 @@ _READERS: Final[dict[str, tuple[type, Callable[[Any], object]]]] = {
     "set": (list, lambda items: _read_set(set, items)),
     "dict": (list, _read_dict),
     UNCHECKED_TAG: (object, lambda value: value),
-    "model": (list, lambda pair: ModelFields(*pair)),
+    "model": (list, lambda pair: _read_model(*pair)),
 }
 BUILT_IN_CLASSES: Final = SCALAR_TYPES | {
     *(object, list, dict, tuple, set, frozenset, bytes),

@@ -2,16 +2,23 @@
 
 from collections.abc import Callable
 from dataclasses import dataclass
+from datetime import datetime, time
 from decimal import Decimal
 from itertools import islice, product
 from typing import Any
+from unittest import mock
 from uuid import UUID
+from zoneinfo import available_timezones
 
 import msgspec
 import pytest
 
 from echomq import EchoMQ, JobId, JobState
-from echomq.errors import DecodeError
+from echomq._utils.validation import is_zone_name
+from echomq.errors import DecodeError, InvalidOptionError
+from echomq.features.history import record as history_record
+from echomq.features.steps import exceptions
+from echomq.protocol.timing.triggers import Cron
 from echomq.serialization.codecs import Encoding, InvalidValueError, encode
 from echomq.serialization.envelope import CompressingWriter, decode_envelope
 from echomq.serialization.results import decode_stored_result, result_as_argument
@@ -117,3 +124,69 @@ def test_compressed_arrays_cannot_claim_more_items_than_they_have() -> None:
     envelope, _ = decode_envelope(CompressingWriter("t", 1, "msgpack").write(b"\x81\xa1a" + nested))
     with pytest.raises(DecodeError):
         envelope.arguments("msgpack")
+
+
+@pytest.mark.parametrize("zone", ["a/" * 1000 + "a", "a." * 1000 + "a/b", "Europe/__init__/a"], ids=len)
+def test_malformed_time_zone_is_not_looked_up(zone: str, monkeypatch: pytest.MonkeyPatch) -> None:
+    app, looked_up = EchoMQ(), list[str]()
+    for module in ("serialization.tags", "protocol.timing.cron"):
+        monkeypatch.setattr(f"echomq.{module}.ZoneInfo", looked_up.append)
+
+    @app.task
+    def remind(at: time | datetime) -> None: ...
+
+    with memory_app(app) as memory:
+        for at in (tagged("time", f"12:00[{zone}]"), tagged("datetime", f"2030-01-01T12:00+00:00[{zone}]")):
+            payload = as_json({"task": remind.name, "args": {"at": at}})
+            job = remind.handle(app.jobs("default").enqueue(payload).job_id)
+            memory.drain(raise_errors=False)
+            assert job.status().state is JobState.DEAD
+            assert "not the name of a time zone" in (job.status().error or "")
+            assert record(payload).display_arguments == {"at": at}
+    with pytest.raises(InvalidOptionError):
+        Cron("@daily", timezone=zone)
+    assert looked_up == []
+
+
+def test_every_installed_time_zone_has_a_valid_name() -> None:
+    assert all(is_zone_name(f"right/{name}") for name in available_timezones())
+
+
+def test_model_cannot_have_its_fields_as_unchecked_pairs() -> None:
+    with pytest.raises(InvalidValueError, match="as a dict"):
+        ValueCodec(Any, "json", TypeRegistry()).decode(as_json(tagged("model", [[[1, 0]], []])))
+
+
+@pytest.mark.parametrize("items", [[{"range": [0, 2, 1]}, {"range": [0, 999_999, 1]}], [{"step": 0}] * 700], ids=len)
+def test_node_cannot_multiply_the_results_of_its_workflow(items: list[object]) -> None:
+    app = EchoMQ()
+
+    @app.task
+    def produce() -> str:
+        return "x" * 100_000
+
+    @app.task
+    def consume(parts: object) -> None: ...
+
+    with memory_app(app) as memory:
+        workflow_id = produce.node().enqueue().workflow_id
+        memory.drain()
+        link = {"id": workflow_id, "queue": "default", "step": 1, "inputs": {"parts": {"items": items}}}
+        job = consume.handle(app.jobs("default").enqueue(as_json({"task": consume.name, "workflow": link})).job_id)
+        memory.drain(raise_errors=False)
+        assert job.status().state is JobState.DEAD
+        assert "more than" in (job.status().error or "")
+
+
+def test_stored_exception_lists_the_subclasses_of_a_class_once(monkeypatch: pytest.MonkeyPatch) -> None:
+    spy = mock.Mock(wraps=exceptions._name)
+    monkeypatch.setattr(exceptions, "_name", spy)
+    member = {"classes": ["unknown.Error"] * 10}
+    stored = exceptions.FailedCalls.parse(as_json({"error": {"members": [member] * 10}}))
+    stored.rebuild(ValueCodec(Any, "json", TypeRegistry()), note="")
+    assert spy.call_args_list.count(mock.call(ValueError)) == 1
+
+
+def test_header_cannot_claim_any_number_of_attempts() -> None:
+    payload = as_json({"task": "send", "headers": {"earlier-attempts": "9" * 4000}})
+    assert history_record._earlier_attempts(payload) == 1_000_000

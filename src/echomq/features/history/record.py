@@ -34,6 +34,7 @@ from echomq.serialization.values import decode_stored_arguments
 
 T = TypeVar("T")
 
+_MAX_EARLIER_ATTEMPTS: Final = 1_000_000  # Django's results have a list item for each attempt.
 _MAX_PATTERN_LENGTH: Final = 300
 _VARIABLE_TEXT: Final = re.compile(
     r"""
@@ -313,7 +314,8 @@ def _read_arguments(
 def _earlier_attempts(payload: bytes | None) -> int:
     if payload and EARLIER_ATTEMPTS_HEADER.encode() in payload:
         with suppress(DecodeError, ValueError):
-            return max(int((decode_envelope(payload)[0].headers or {}).get(EARLIER_ATTEMPTS_HEADER, 0)), 0)
+            count = int((decode_envelope(payload)[0].headers or {}).get(EARLIER_ATTEMPTS_HEADER, 0))
+            return min(max(count, 0), _MAX_EARLIER_ATTEMPTS)
     return 0
 
 

@@ -3,7 +3,9 @@
 Stored names only select among the exception classes that the process has loaded, and no `__init__` is called.
 """
 
+from collections.abc import Callable
 from contextlib import suppress
+from functools import cache
 from typing import Any, Final, NoReturn, Self, cast
 
 import msgspec
@@ -17,6 +19,7 @@ from echomq.serialization.values import ValueCodec
 _MAX_MESSAGE_LENGTH: Final = 500
 _MAX_VALUE_BYTES: Final = 4096
 _MAX_MEMBERS: Final = 20
+_MAX_CLASSES: Final = 50
 _MAX_NESTED_ERRORS: Final = 2
 
 
@@ -90,7 +93,7 @@ class FailedCalls(Struct):
 
     def rebuild(self, codec: ValueCodec, *, note: str) -> Exception:
         """Return an instance of the exception's class, or else of its nearest base that can be rebuilt."""
-        error = _from_stored(self.error, codec)
+        error = _from_stored(self.error, codec, cache(_index_subclasses))
         vars(error)["__notes__"] = [note]
         return error
 
@@ -123,16 +126,26 @@ def _to_stored(error: Exception, codec: ValueCodec, depth: int = 0) -> _StoredEx
     return stored
 
 
-def _from_stored(stored: _StoredException, codec: ValueCodec) -> Exception:
+def _index_subclasses(base: type[Exception]) -> dict[str, type[Exception]]:
+    return {_name(cls): cls for cls in base.__subclasses__() if MESSAGE_ATTRIBUTE not in vars(cls)}
+
+
+def _from_stored(
+    stored: _StoredException, codec: ValueCodec, subclasses: Callable[[type[Exception]], dict[str, type[Exception]]]
+) -> Exception:
     args: Any = (stored.message,)
     with suppress(InvalidValueError):
         args = codec.decode(stored.args)
     if stored.members:
-        args = (stored.message.rpartition(" (")[0], [_from_stored(member, codec) for member in stored.members])
+        args = (
+            stored.message.rpartition(" (")[0],
+            [_from_stored(member, codec, subclasses) for member in stored.members],
+        )
     loaded: dict[str, type[Exception]] = {_name(Exception): Exception}
-    for name in reversed(stored.classes):  # Bases come first, so each class is a direct subclass of one in `loaded`.
-        found = [cls for base in loaded.values() for cls in base.__subclasses__() if _name(cls) == name]
-        loaded.update((name, cls) for cls in found if MESSAGE_ATTRIBUTE not in vars(cls))
+    # Bases come first, so each class is a direct subclass of one in `loaded`.
+    for name in reversed(stored.classes[-_MAX_CLASSES:]):
+        found = [cls for base in loaded.values() if (cls := subclasses(base).get(name)) is not None]
+        loaded.update((name, cls) for cls in found)
     for cls in reversed(loaded.values()):
         with suppress(Exception):  # A class of an extension module may need other arguments.
             error = _instantiate(cls, args)
@@ -146,7 +159,7 @@ def _from_stored(stored: _StoredException, codec: ValueCodec) -> Exception:
     for name, raw in stored.attributes.items():
         with suppress(InvalidValueError):
             vars(error)[name] = codec.decode(raw)
-    vars(error).update({name: _from_stored(each, codec) for name, each in stored.errors.items()})
+    vars(error).update({name: _from_stored(each, codec, subclasses) for name, each in stored.errors.items()})
     # Its `__str__` may need something that was dropped.
     if stored.message and not stored.members and _message(error) != stored.message:
         with suppress(Exception):

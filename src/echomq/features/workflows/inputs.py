@@ -4,16 +4,17 @@ A node's payload is written before those results exist, so it has a `NodeInput` 
 `NodeInput(node=2)` stands for the result of node 2, and `NodeInput(range=(0, 9, 1))` for a list of nine results.
 """
 
-from collections.abc import Callable, Iterable, Iterator, Mapping
+from collections import Counter
+from collections.abc import Callable, Collection, Iterable, Iterator, Mapping
 from dataclasses import dataclass
-from typing import Any, TypeVar
+from typing import Any, Final, TypeVar
 
 import msgspec
 from msgspec import Raw
 
 from echomq.engine.tasks.arguments import fill_arguments
 from echomq.errors import DecodeError
-from echomq.protocol.workflows.calls import SEAL_SEPARATOR
+from echomq.protocol.workflows.calls import MAX_NODES, SEAL_SEPARATOR
 from echomq.protocol.workflows.records import NodeInfo, NodeState
 from echomq.serialization.codecs import Encoding
 from echomq.serialization.encryption import check_decrypted
@@ -21,6 +22,8 @@ from echomq.serialization.envelope import NodeInput, decode_envelope, replace_ar
 from echomq.serialization.results import result_as_argument
 
 T = TypeVar("T")
+
+_MAX_REPEATED_BYTES: Final = 64 * 1024 * 1024
 
 
 @dataclass(frozen=True, slots=True)
@@ -43,19 +46,25 @@ class NodeFailure:
 
 
 def result_nodes(inputs: Iterable[NodeInput]) -> list[int]:
-    """Return the distinct indexes of the nodes whose results are needed."""
-    indexes: dict[int, None] = {}
-    for part in _walk(inputs):
-        if part.range is not None:
-            indexes.update(dict.fromkeys(range(*part.range)))
-        elif part.node is not None:
-            indexes[part.node] = None
-    return list(indexes)
+    """Return the distinct indexes of the nodes whose results are needed, or raise `DecodeError`."""
+    return list(_count_uses(inputs))
 
 
 def failure_nodes(inputs: Iterable[NodeInput]) -> list[int]:
     """Return the indexes of the nodes for which the failure that triggered them is needed."""
-    return [part.failure for part in _walk(inputs) if part.failure is not None]
+    return list(dict.fromkeys(part.failure for part in _walk(inputs) if part.failure is not None))
+
+
+def check_repeats(
+    inputs: Collection[NodeInput], nodes: Mapping[int, NodeInfo], failures: Mapping[int, NodeFailure]
+) -> None:
+    """Raise `DecodeError` if inputs repeat so much data that a small payload could exhaust the memory."""
+    uses = _count_uses(inputs)
+    uses.update(part.failure for part in _walk(inputs) if part.failure is not None)
+    sizes = {index: len(node.result or b"") for index, node in nodes.items()}
+    sizes.update((index, len(failure.error)) for index, failure in failures.items())
+    if sum((count - 1) * sizes.get(index, 0) for index, count in uses.items()) > _MAX_REPEATED_BYTES:
+        raise DecodeError(None, f"it repeats more than {_MAX_REPEATED_BYTES:,} bytes of a workflow's results")
 
 
 def assemble(part: NodeInput, value_of: Callable[[int], T]) -> T | list[Any]:
@@ -79,11 +88,13 @@ def bind_inputs(payload: bytes, nodes: Mapping[int, NodeInfo], failures: Mapping
     """
     envelope, encoding = decode_envelope(payload)
     assert envelope.workflow is not None
+    inputs = envelope.workflow.inputs or {}
+    check_repeats(inputs.values(), nodes, failures)
 
     def value_of(index: int) -> NodeFailure | Raw | None:
         return failures[index] if index in failures else _encode_result(envelope.task, nodes.get(index), encoding)
 
-    values = {key: assemble(part, value_of) for key, part in (envelope.workflow.inputs or {}).items()}
+    values = {key: assemble(part, value_of) for key, part in inputs.items()}
     arguments = fill_arguments(envelope.task, envelope.arguments(encoding), values, encoding)
     return replace_arguments(payload, arguments, encoding)
 
@@ -95,6 +106,17 @@ def decode_output(output: bytes) -> NodeInput:
         return msgspec.json.decode(output or b'{"items":[]}', type=NodeInput)
     except (msgspec.DecodeError, RecursionError) as error:
         raise DecodeError(None, f"invalid workflow output: {error}", kind="result") from error
+
+
+def _count_uses(inputs: Iterable[NodeInput]) -> Counter[int]:
+    """Count how often each node's result is used. Raises `DecodeError` above the size of the largest workflow."""
+    uses, total = Counter[int](), 0
+    for part in _walk(inputs):
+        indexes = range(*part.range) if part.range is not None else () if part.node is None else (part.node,)
+        if (total := total + len(indexes)) > MAX_NODES:
+            raise DecodeError(None, f"it uses more than {MAX_NODES:,} results of a workflow")
+        uses.update(indexes)
+    return uses
 
 
 def _walk(inputs: Iterable[NodeInput]) -> Iterator[NodeInput]:

@@ -48,6 +48,7 @@ from echomq.features.workflows.inputs import (
     NodeFailure,
     assemble,
     bind_inputs,
+    check_repeats,
     decode_output,
     failure_nodes,
     result_nodes,
@@ -489,6 +490,7 @@ async def load_result(workflows: AsyncWorkflows, info: WorkflowInfo, registry: T
     nodes = {node.index: node for node in await workflows.nodes(workflow_id, indexes)}
     if len(nodes) < len(indexes):
         raise WorkflowNotFoundError(workflow_id, info.queue)
+    check_repeats([output], nodes, {})
     decoders = {name: _find_decoder(registry, name) for name in {node.name for node in nodes.values()}}
 
     def value_of(index: int) -> Any:

@@ -49,6 +49,7 @@ from echomq.features.workflows.inputs import (
     NodeFailure,
     assemble,
     bind_inputs,
+    check_repeats,
     decode_output,
     failure_nodes,
     result_nodes,
@@ -482,6 +483,7 @@ def load_result(workflows: Workflows, info: WorkflowInfo, registry: TaskRegistry
     nodes = {node.index: node for node in workflows.nodes(workflow_id, indexes)}
     if len(nodes) < len(indexes):
         raise WorkflowNotFoundError(workflow_id, info.queue)
+    check_repeats([output], nodes, {})
     decoders = {name: _find_decoder(registry, name) for name in {node.name for node in nodes.values()}}
 
     def value_of(index: int) -> Any:

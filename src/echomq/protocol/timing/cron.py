@@ -18,6 +18,7 @@ from zoneinfo import ZoneInfo
 from msgspec import Struct
 
 from echomq._utils.lazy import LazyModule
+from echomq._utils.validation import is_zone_name
 from echomq.errors import InvalidOptionError
 
 if TYPE_CHECKING:
@@ -130,7 +131,7 @@ def _naive_datetime(wall_s: int) -> datetime:
 
 def load_timezone(name: str) -> ZoneInfo:
     """Load an IANA time zone from the system or the `tzdata` package, or raise `InvalidOptionError`."""
-    if not isinstance(name, str) or not name or name in _HOST_SPECIFIC_ZONES:
+    if not is_zone_name(name) or name in _HOST_SPECIFIC_ZONES:
         raise InvalidOptionError("timezone", name, _EXPECTED_TIMEZONE)
     try:
         return ZoneInfo(name)
