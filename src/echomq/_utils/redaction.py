@@ -22,6 +22,7 @@ from pathlib import Path
 from typing import Any, Final, Self, TypeVar, cast, overload
 from urllib.parse import quote, quote_plus
 
+from echomq._utils.error_text import split_cause
 from echomq._utils.paths import get_path
 from echomq.errors import InvalidOptionError
 
@@ -29,6 +30,15 @@ T = TypeVar("T")
 
 REDACTED: Final = "[redacted]"
 """Shown in place of a hidden value."""
+
+NOT_SEARCHED: Final = f"{REDACTED} (too large to search for secrets)"
+"""Shown in place of text that may contain a declared secret, if finding out would cost too much."""
+
+MAX_SECRET_VALUES: Final = 20_000
+"""How many strings and other single values are searched for. A worker counts each as stored and as decoded."""
+
+UNREAD_SECRET: Final = object()
+"""Stands for the values of a secret that is too large to decode."""
 
 ENCRYPTED: Final = "[encrypted]"
 """Shown in place of a value that this process cannot decrypt."""
@@ -46,6 +56,9 @@ _MAX_LOGGED_LENGTH: Final = 64 * 1024
 _MAX_SECRET_LENGTH: Final = 8 * 1024
 _MIN_TOKEN_LENGTH: Final = 20
 _FRAGMENT_LENGTH: Final = 12
+_MAX_FRAGMENTS: Final = 100_000  # About 10 MB.
+_MAX_COMPARISONS: Final = 2_000_000  # Each character is compared once for each length of a fragment.
+_COMPARISONS_PER_TEXT: Final = 10
 _MAX_WORD_LENGTH: Final = 3
 _WORD: Final = re.compile(r"[A-Z]{2,}+s(?![a-z])|[A-Z]+(?![a-z])|[A-Z]?[a-z]+")
 # These parts mark a secret anywhere in a name, whatever separates its words.
@@ -156,51 +169,83 @@ class SecretValues:
 
     Messages are often cut short, so any 12 consecutive characters of a secret count. One of up to three characters only
     counts as a whole word.
+
+    The cost is bounded. If the secrets are too large to index, or a value is too large to search, `hide` returns
+    `NOT_SEARCHED` instead.
     """
 
     def __init__(self, values: Iterable[object] = ()) -> None:
-        self._by_length: dict[int, set[str]] = {}
-        for text in {spelling for value in values for spelling in _spell(value) if spelling}:
-            length = min(len(text), _FRAGMENT_LENGTH)
-            last = len(text) - length
-            starts = (*range(0, last, 1 if len(text) <= _MAX_SECRET_LENGTH else length), last)
-            self._by_length.setdefault(length, set()).update(text[start : start + length] for start in starts)
+        self._by_length = _index_fragments(values)
 
     def __bool__(self) -> bool:
-        return bool(self._by_length)
+        return self._by_length != {}
 
     def hide(self, value: T) -> T:
         """Return a copy of text or nested data in which the secrets are replaced by `REDACTED`."""
-        return cast("T", self._hide(value, 0)) if self._by_length else value
+        return cast("T", _SecretSearch(self._by_length).hide(value, 0)) if self else value
 
-    def _hide(self, value: Any, depth: int) -> Any:
+    def hide_error(self, error: str) -> str:
+        """Like `hide`, but keep a cause such as `expired: `, on which the job's report and retry depend."""
+        cause, rest = split_cause(error)
+        return cause + self.hide(rest)
+
+
+class _SecretSearch:
+    """One call of `SecretValues.hide`, with its budget of comparisons."""
+
+    def __init__(self, by_length: dict[int, set[str]] | None) -> None:
+        self._by_length = by_length or {}
+        self._budget = -1 if by_length is None else _MAX_COMPARISONS
+
+    def hide(self, value: Any, depth: int) -> Any:
         if isinstance(value, str):
-            return REDACTED.join(map(self._hide_text, value.split(REDACTED)))
+            return self._hide_text(value)
         if depth >= _MAX_DEPTH:
             return REDACTED
         if isinstance(value, Mapping):
-            return {self._hide(key, depth + 1): self._hide(item, depth + 1) for key, item in value.items()}
+            return {self.hide(key, depth + 1): self.hide(item, depth + 1) for key, item in value.items()}
         for cls in (list, tuple, set, frozenset):
             if isinstance(value, cls):
-                return cls(self._hide(item, depth + 1) for item in value)
+                return cls(self.hide(item, depth + 1) for item in value)
         text = next(_spell(value), "")
         return value if self._hide_text(text) == text else REDACTED
 
     def _hide_text(self, text: str) -> str:
-        spans = sorted(
-            (start, start + length)
-            for length, fragments in self._by_length.items()
-            for start in range(len(text) - length + 1)
-            if text[start : start + length] in fragments
-            and (length > _MAX_WORD_LENGTH or _is_whole_word(text, start, start + length))
-        )
-        parts: list[str] = []
-        copied = 0
-        for start, end in spans:
-            if start > copied or not parts:
-                parts += text[copied:start], REDACTED
-            copied = max(copied, end)
-        return "".join(parts) + text[copied:]
+        self._budget -= (len(text) + _COMPARISONS_PER_TEXT) * len(self._by_length)
+        if text and self._budget < 0:
+            return NOT_SEARCHED
+        return REDACTED.join(map(self._hide_part, text.split(REDACTED)))
+
+    def _hide_part(self, text: str) -> str:
+        is_hidden = bytearray(len(text))
+        for length, fragments in self._by_length.items():
+            for start in range(len(text) - length + 1):
+                if text[start : start + length] in fragments and (
+                    length > _MAX_WORD_LENGTH or _is_whole_word(text, start, start + length)
+                ):
+                    is_hidden[start : start + length] = b"\1" * length
+        runs = re.finditer(rb"(\0+)|\x01+", is_hidden)
+        return "".join(text[run.start() : run.end()] if run[1] else REDACTED for run in runs)
+
+
+def _index_fragments(values: Iterable[object]) -> dict[int, set[str]] | None:
+    """Return the fragments of every spelling of the values by their length, or None if there are too many."""
+    by_length: dict[int, set[str]] = {}
+    seen, fragment_count = set[str](), 0
+    for count, value in enumerate(values, 1):
+        if count > MAX_SECRET_VALUES or value is UNREAD_SECRET:
+            return None
+        for text in _spell(value):
+            if not text or text in seen:
+                continue
+            seen.add(text)
+            length = min(len(text), _FRAGMENT_LENGTH)
+            last = len(text) - length
+            starts = range(0, last, 1 if len(text) <= _MAX_SECRET_LENGTH else length)
+            if (fragment_count := fragment_count + len(starts) + 1) > _MAX_FRAGMENTS:
+                return None
+            by_length.setdefault(length, set()).update(text[start : start + length] for start in (*starts, last))
+    return by_length
 
 
 NO_SECRETS: Final = SecretValues()
@@ -287,7 +332,7 @@ class Redactor:
     def text(self, task: str | None, name: str, text: str | None) -> str | None:
         """Return what may be shown of an "error", a "log" line or a "progress" message."""
         if text and self._hook is None and not is_sensitive(name):
-            return str(redact(self._secrets.hide(text)))
+            return redact(self._secrets.hide_error(text) if name == "error" else self._secrets.hide(text))
         return text and str(self.value(task, name, text))
 
 
@@ -339,15 +384,19 @@ def _check_hook(option: str, hook: RedactHook) -> RedactHook:
 
 
 def _spell(value: object) -> Iterator[str]:
-    """Yield the ways in which a single value is usually written."""
+    """Yield the ways in which a single value is usually written. Each is only built on demand, as it can be long."""
     if value is None or isinstance(value, bool):
         return
     with suppress(Exception):  # `__str__` can raise, also for an integer with thousands of digits.
         if isinstance(value, bytes | bytearray):
-            yield from (value.decode(errors="replace"), repr(bytes(value))[2:-1], value.hex())
+            yield value.decode(errors="replace")
+            yield repr(bytes(value))[2:-1]
+            yield value.hex()
             return
         yield (text := str(value))
-        yield from (text.strip(), repr(text)[1:-1], json.dumps(text)[1:-1], quote(text), quote_plus(text))
+        yield text.strip()
+        yield from (spell(text)[1:-1] for spell in (repr, json.dumps))
+        yield from (spell(text) for spell in (quote, quote_plus))
 
 
 def _is_whole_word(text: str, start: int, end: int) -> bool:

@@ -11,18 +11,27 @@ import typing
 from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from contextlib import suppress
 from inspect import Parameter
+from itertools import islice
 from typing import Annotated, Any, Final, TypeAlias, TypeVar
 
 import msgspec
 
 from echomq._utils.introspection import get_annotations, get_signature
-from echomq._utils.redaction import ALL_ARGUMENTS, Redactor, SecretValues, select_secrets
+from echomq._utils.redaction import (
+    ALL_ARGUMENTS,
+    MAX_SECRET_VALUES,
+    UNREAD_SECRET,
+    Redactor,
+    SecretValues,
+    select_secrets,
+)
 from echomq.errors import DecodeError, InvalidOptionError
+from echomq.serialization.codecs import split_map
 from echomq.serialization.envelope import MAX_DISPLAYED_BYTES, decode_envelope, peek_task_name
 from echomq.serialization.hints import UnsupportedHintError, is_undefined, resolve_hint
 from echomq.serialization.models import is_pydantic_model
 from echomq.serialization.roundtrip import field_names
-from echomq.serialization.values import decode_stored_arguments
+from echomq.serialization.values import decode_stored_value
 
 T = TypeVar("T")
 
@@ -108,14 +117,20 @@ def stored_paths(
 
 def read_secrets(payload: bytes | None, declared: Sequence[str] = ()) -> tuple[tuple[str, ...], list[object]]:
     """Return the paths that a payload lists or its task has `declared`, and the values at those paths."""
-    paths, values = tuple(declared), []
+    paths = tuple(declared)
     if payload and (paths or payload.find(b"secrets") >= 0):
         with suppress(DecodeError, msgspec.MsgspecError, ValueError, RecursionError):
             envelope, encoding = decode_envelope(payload)
             if paths := (*paths, *(envelope.secrets or ())):
-                encoded = envelope.arguments(encoding, max_bytes=MAX_DISPLAYED_BYTES)
-                values = [*list_parts(select_secrets(decode_stored_arguments(encoded, encoding), paths))]
-    return paths, values
+                stored = split_map(encoding, envelope.arguments(encoding))
+                names = stored.keys() & (
+                    stored if ALL_ARGUMENTS in paths else {path.partition(".")[0] for path in paths}
+                )
+                if sum(len(stored[name]) for name in names) > MAX_DISPLAYED_BYTES:
+                    return paths, [UNREAD_SECRET]
+                arguments = {name: decode_stored_value(stored[name], encoding) for name in names}
+                return paths, list_secret_parts(select_secrets(arguments, paths))
+    return paths, []
 
 
 def redactor_for(payload: bytes | None, redactor: Redactor) -> Redactor:
@@ -123,6 +138,11 @@ def redactor_for(payload: bytes | None, redactor: Redactor) -> Redactor:
     find = redactor.find_declared
     paths, values = read_secrets(payload, find(task) if find and (task := peek_task_name(payload)) else ())
     return redactor.with_secrets(paths, SecretValues(values)) if paths else redactor
+
+
+def list_secret_parts(value: object) -> list[object]:
+    """Return the single values of a secret, but no more than `SecretValues` needs to see that they are too many."""
+    return [*islice(list_parts(value), MAX_SECRET_VALUES + 1)]
 
 
 def list_parts(value: object) -> Iterator[object]:

@@ -28,6 +28,7 @@ LOG: Final = logging.getLogger("echomq.runtime")
 _SETTINGS_VARIABLE: Final = "ECHOMQ_TASK_PROCESS_LOG"
 _MAX_EXTRA_LENGTH: Final = 10_000
 _MAX_EXTRA_DEPTH: Final = 5
+_OWN_FIELDS: Final = (*JOB_FIELDS, "levelname", "name", "process", "timestamp")  # They never hold a secret.
 _UNTRUNCATED_FIELDS: Final = ("message", "exc_info", "stack_info")
 
 
@@ -89,7 +90,7 @@ class JsonLogFormatter(MsgspecFormatter):
                 del log_data[name]
             elif name not in _UNTRUNCATED_FIELDS:
                 log_data[name] = _to_json_value(value)
-                if not is_event and name not in JOB_FIELDS:
+                if not is_event and name not in _OWN_FIELDS:
                     log_data[name] = redact({name: current_secrets().hide(log_data[name])}).popitem()[1]
         return log_data
 

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import logging
 import traceback
+import tracemalloc
 from dataclasses import dataclass
 from enum import Enum
 from typing import TYPE_CHECKING, Annotated, Any, NewType, TypedDict
@@ -13,10 +14,10 @@ import pydantic
 import pytest
 
 from echomq import BatchItem, Context, Depends, EchoMQ, JobId, Limit, Secret
-from echomq._utils.redaction import REDACTED, Redactor, SecretValues
+from echomq._utils.redaction import NOT_SEARCHED, REDACTED, Redactor, SecretValues
 from echomq.app import state_of
 from echomq.errors import InvalidArgumentsError, InvalidOptionError, InvalidTaskError, ValidationError
-from echomq.serialization.envelope import decode_envelope
+from echomq.serialization.envelope import CompressingWriter, decode_envelope
 from echomq.serialization.secrets import redactor_for
 from echomq.testing import memory_app
 from echomq.worker import RedactLogFilter
@@ -184,3 +185,70 @@ def test_value_is_found_in_the_forms_that_messages_give_it() -> None:
     texts = ["a b\n'c", "a b\\n'c", "a%20b%0A%27c", "42", long[:50], long[-20:], "\\xffraw"]
     assert [secrets.hide(f"<{text}>") for text in texts] == [f"<{REDACTED}>"] * len(texts)
     assert secrets.hide({"n": [42, 420, None], "text": "line 142"}) == {"n": [REDACTED, 420, None], "text": "line 142"}
+
+
+def chinese(number: int, length: int) -> str:
+    return "".join(chr(0x4E00 + (number * length + index) * 7919 % 20_011) for index in range(length))
+
+
+@pytest.mark.parametrize("count", [400, *(pytest.param(count, marks=pytest.mark.slow) for count in (1, 30_000))])
+def test_secret_that_is_too_large_to_search_for_hides_everything(count: int, caplog: pytest.LogCaptureFixture) -> None:
+    app, secret = EchoMQ(), {str(number): chinese(number, 200_000 // count) for number in range(count)}
+
+    @app.task(max_attempts=1)
+    def store(ctx: Context, data: Secret[dict[str, str]]) -> None:
+        ctx.progress(0.5, f"shown {data['0'][:20]}")
+        raise ValueError(f"shown {data['0'][:20]}")
+
+    with memory_app(app) as test:
+        job = store.enqueue(secret)
+        test.drain(raise_errors=False)
+        status = job.status()
+    assert status.error == NOT_SEARCHED
+    assert not any(text in f"{status!r}{caplog.text}" for text in ("shown", secret["0"][:6]))
+
+
+@pytest.mark.slow
+def test_index_of_a_large_secret_stays_small() -> None:
+    values = [chinese(number, 800) for number in range(40)]
+    tracemalloc.start()
+    try:
+        SecretValues(values)
+        assert tracemalloc.get_traced_memory()[1] < 20_000_000
+    finally:
+        tracemalloc.stop()
+
+
+def test_text_that_is_too_large_to_search_is_hidden() -> None:
+    secrets = SecretValues(["s" * length for length in range(4, 13)])
+    assert secrets.hide(["short", "x" * 300_000, "ssss", 7, None]) == [
+        "short",
+        NOT_SEARCHED,
+        NOT_SEARCHED,
+        REDACTED,
+        None,
+    ]
+
+
+@pytest.mark.parametrize(("large", "expected"), [("document", f"bad {REDACTED}"), ("code", NOT_SEARCHED)])
+def test_tools_hide_the_secret_of_arguments_that_are_too_large_to_show(large: str, expected: str) -> None:
+    arguments = {"document": "", "code": VALUE} | {large: VALUE * 200_000}
+    payload = CompressingWriter("store", 1, "json").write_with_options(msgspec.json.encode(arguments), secrets=["code"])
+    assert redactor_for(payload, Redactor()).text("store", "error", f"bad {VALUE}") == expected
+
+
+def test_hiding_keeps_the_cause_of_an_error() -> None:
+    app = EchoMQ()
+
+    @app.task(max_attempts=1)
+    def book(ctx: Context, code: Secret[str]) -> None:
+        try:
+            ctx.step("seat", int, code)
+        except ValueError:
+            ctx.step("refund", int, 1)
+            raise
+
+    with memory_app(app) as test:
+        job = book.enqueue("compensated")
+        test.drain(raise_errors=False)
+        assert (job.status().error or "").startswith("compensated: ValueError")

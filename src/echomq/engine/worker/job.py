@@ -42,7 +42,7 @@ from echomq.protocol.records import Token
 from echomq.protocol.sizes import MAX_BATCH_SIZE, MAX_PAYLOAD_BYTES
 from echomq.serialization.encryption import NO_KEYS, Keyring
 from echomq.serialization.envelope import decode_envelope
-from echomq.serialization.secrets import list_parts, read_secrets
+from echomq.serialization.secrets import list_secret_parts, read_secrets
 
 if TYPE_CHECKING:  # The supervisor imports this module, but runs no jobs.
     from echomq.engine.session.runner_aio import AsyncCallRunner
@@ -333,7 +333,7 @@ class ActiveJob(AttemptState):
             return []
         received = [getattr(request.arguments, name) for name in request.definition.schema.signature.secret_names]
         stored = read_secrets(self.payload, request.definition.secret_paths)[1]
-        return [*stored, *list_parts([value for value in received if value is not msgspec.UNSET])]
+        return [*stored, *list_secret_parts([value for value in received if value is not msgspec.UNSET])]
 
     @property
     def is_process_task(self) -> bool:

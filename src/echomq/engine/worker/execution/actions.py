@@ -88,7 +88,7 @@ def _ending_of(action: AckAction) -> _Ending:
 def _hide_secrets(job: ActiveJob, action: AckAction) -> AckAction:
     """Hide declared secrets before an error is stored, because events and workflows show it without the arguments."""
     if isinstance(action, RetryAction | BuryAction) and job.secrets:
-        return replace(action, error=job.secrets.hide(action.error))
+        return replace(action, error=job.secrets.hide_error(action.error))
     return action
 
 
