@@ -6,6 +6,7 @@ import os
 import re
 import shlex
 import sys
+from collections.abc import Iterator
 from dataclasses import dataclass
 from typing import Any
 from unittest import mock
@@ -16,6 +17,11 @@ import typer
 from echomq.cli.app import create_app
 
 ROOT_COMMAND: Any = typer.main.get_command(create_app())  # Its class differs between Typer versions.
+
+
+def command_names(command: Any = ROOT_COMMAND, path: str = "") -> Iterator[str]:
+    for name, child in getattr(command, "commands", {}).items():
+        yield from command_names(child, f"{path}{name} ") if hasattr(child, "commands") else [path + name]
 
 
 class FakeTerminal(io.StringIO):

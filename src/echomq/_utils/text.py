@@ -1,5 +1,6 @@
 """Helpers for error messages and command output."""
 
+import re
 from collections.abc import Iterable
 from typing import TYPE_CHECKING, Final, NoReturn
 
@@ -12,6 +13,9 @@ else:
 
 
 DURATION_UNITS_MS: Final = {"d": 86_400_000, "h": 3_600_000, "m": 60_000, "s": 1_000, "ms": 1}
+
+CONTROL_CHARACTERS: Final = r"[\x00-\x1f\x7f-\x9f\u2028-\u202e\u2066-\u2069\ud800-\udfff]"
+"""Matches a character that can start a line, control a terminal, reorder text or fail to encode."""
 
 # What other task queues call our options.
 _SYNONYMS: Final = {
@@ -84,6 +88,25 @@ def ellipsize(text: str, width: int) -> str:
 def truncate(text: str, max_length: int) -> str:
     """Shorten a long string and state its original length."""
     return text if len(text) <= max_length else f"{text[:max_length]} … ({len(text)} characters)"
+
+
+def escape_controls(text: str, pattern: str = CONTROL_CHARACTERS) -> str:
+    """Replace control characters with backslash escapes, for a line of a log."""
+    if text.isprintable():
+        return text
+    return re.sub(pattern, lambda match: match[0].encode("unicode_escape").decode(), text)
+
+
+def escape_message(text: str) -> str:
+    """Escape a message of several lines. The later ones are indented, so that none looks like another message."""
+    return "\n  ".join(map(escape_controls, text.split("\n")))
+
+
+def escape_json(line: str) -> str:
+    """Escape the control characters that JSON allows in its strings. The value stays the same."""
+    if line.isascii() and "\x7f" not in line:
+        return line
+    return re.sub(CONTROL_CHARACTERS, lambda match: f"\\u{ord(match[0]):04x}", line)
 
 
 def closest_name(name: str, valid_names: Iterable[str]) -> str | None:

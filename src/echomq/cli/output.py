@@ -1,7 +1,7 @@
 """Command output: data on stdout as text or JSON, and notices and prompts on stderr.
 
-Text output escapes control characters so that job data cannot manipulate the terminal. Long values are truncated only
-when stdout is a terminal.
+Every function that prints escapes control characters, so that job data cannot manipulate the terminal. Long values are
+truncated only when stdout is a terminal.
 """
 
 import base64
@@ -17,7 +17,7 @@ import msgspec
 
 from echomq._utils.clock import from_unix_ms
 from echomq._utils.errors import InvalidIdError
-from echomq._utils.text import ellipsize, format_rough_duration
+from echomq._utils.text import ellipsize, escape_json, escape_message, format_rough_duration
 from echomq.cli.exit_codes import CommandError, ExitCode
 from echomq.protocol.ids import JobId
 
@@ -38,7 +38,7 @@ def notice(message: str) -> None:
     """Print a diagnostic to stderr, ignoring write errors."""
     if sys.stderr is not None:
         with contextlib.suppress(OSError, ValueError):
-            print(f"echomq: {message}", file=sys.stderr, flush=True)
+            print(f"echomq: {escape_message(message)}", file=sys.stderr, flush=True)
 
 
 def notice_truncated(limit: int) -> None:
@@ -56,7 +56,7 @@ def confirm(action: str, *, yes: bool) -> None:
         return
     if not (_is_terminal(sys.stdin) and _is_terminal(sys.stderr)):
         raise CommandError(f"confirmation required; pass --yes to {action}", ExitCode.NOT_CONFIRMED)
-    print(f"{action[:1].upper()}{action[1:]}? [y/N] ", end="", file=sys.stderr, flush=True)
+    print(escape(f"{action[:1].upper()}{action[1:]}? [y/N] "), end="", file=sys.stderr, flush=True)
     if sys.stdin.readline().strip().lower() not in ("y", "yes"):
         raise CommandError("aborted", ExitCode.NOT_CONFIRMED)
 
@@ -143,7 +143,7 @@ def print_url(url: str, *, json: bool) -> None:
 
 def print_json(value: Mapping[str, JsonValue]) -> None:
     """Print a JSON object on one line."""
-    _write([msgspec.json.encode(value).decode()])
+    _write([escape_json(msgspec.json.encode(value).decode())])
 
 
 def print_lines(lines: Iterable[str]) -> None:

@@ -9,6 +9,7 @@ from typing import Final, Self
 
 import msgspec
 
+from echomq._utils.text import escape_controls, escape_json, escape_message
 from echomq.engine.worker.shutdown import ShutdownReport
 from echomq.engine.worker.stats import WorkerStats
 from echomq.errors import ValidationError
@@ -99,7 +100,7 @@ def format_exit_report(report: ExitReport, *, json: bool) -> list[str]:
     if json:
         printed = msgspec.structs.asdict(report)
         del printed["counted_at"]
-        return [msgspec.json.encode({"event": "stopped", **printed}).decode()]
+        return [escape_json(msgspec.json.encode({"event": "stopped", **printed}).decode())]
     counts = Counter(report.counts)
     counts["dead"] += counts["reaped_dead"]
     totals = ", ".join(f"{counts[name]:,} {name}" for name in ("completed", "retried", "dead"))
@@ -110,10 +111,10 @@ def format_exit_report(report: ExitReport, *, json: bool) -> list[str]:
     if report.killed:
         pids = " ".join(map(str, report.killed))
         lines.append(f"  processes that exited without a report: {pids}")
-    return lines
+    return [*map(escape_controls, lines)]  # The server accepts any id from other clients.
 
 
 def report_fatal_error(error: Exception) -> WorkerExitCode:
     """Print an expected error without a traceback, like the other commands, and return the exit code for it."""
-    print(f"echomq: {error}", file=sys.stderr, flush=True)
+    print(f"echomq: {escape_message(str(error))}", file=sys.stderr, flush=True)
     return WorkerExitCode.USAGE if isinstance(error, ValidationError) else WorkerExitCode.FAILED

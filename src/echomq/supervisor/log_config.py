@@ -10,6 +10,7 @@ from pythonjsonlogger.defaults import unknown_default
 from pythonjsonlogger.msgspec import MsgspecFormatter
 
 from echomq._utils.redaction import redact
+from echomq._utils.text import escape_json
 from echomq.engine.worker.log import (
     JOB_FIELDS,
     DefaultHandler,
@@ -97,14 +98,16 @@ class JsonLogFormatter(MsgspecFormatter):
     def jsonify_log_record(self, log_data: dict[str, Any]) -> str:
         """Serialize the fields, falling back to strings rather than losing the record."""
         try:
-            return super().jsonify_log_record(log_data)
+            return escape_json(super().jsonify_log_record(log_data))
         except (ValueError, TypeError, OverflowError, RecursionError, msgspec.EncodeError):
             # For example, file names can contain surrogates, which are not valid UTF-8.
-            return super().jsonify_log_record(
-                {
-                    name: unknown_default(value).encode(errors="backslashreplace").decode()
-                    for name, value in log_data.items()
-                }
+            return escape_json(
+                super().jsonify_log_record(
+                    {
+                        name: unknown_default(value).encode(errors="backslashreplace").decode()
+                        for name, value in log_data.items()
+                    }
+                )
             )
 
 

@@ -13,10 +13,12 @@ from contextvars import copy_context
 from functools import partial
 from typing import Any, NamedTuple, NoReturn
 
+import msgspec
 from msgspec.structs import replace
 
 from echomq._utils.clock import SYSTEM_CLOCK
 from echomq._utils.event_loop import new_event_loop
+from echomq._utils.redaction import NO_SECRETS, SecretValues
 from echomq.app import EchoMQ, state_of
 from echomq.engine.tasks.batch import ITEM_PARAMETER, BatchItem
 from echomq.engine.tasks.context import Context
@@ -53,16 +55,21 @@ class Outcome(NamedTuple):
 
     value: object = None
     error: BaseException | None = None
+    secrets: SecretValues = NO_SECRETS
+
+
+OnOutput = Callable[[str, object, SecretValues], None]
+"""Receives the type and the value of a progress report, a log line or an emitted value, and the job's secrets."""
 
 
 @contextmanager
-def run_in_foreground(app: EchoMQ, record: JobRecord, on_output: Callable[[str], None]) -> Iterator[Outcome]:
+def run_in_foreground(app: EchoMQ, record: JobRecord, on_output: OnOutput) -> Iterator[Outcome]:
     """Call a job's task. The lifespans stay open during the block, so that a debugger can use their resources.
 
     Args:
         app: The application that has the task.
         record: The job, with its payload.
-        on_output: Receives a line for each progress report, log line and emitted value.
+        on_output: Receives each progress report, log line and emitted value.
 
     Raises:
         EchoMQError: The job cannot be decoded, or its steps cannot be replayed.
@@ -81,7 +88,7 @@ def run_in_foreground(app: EchoMQ, record: JobRecord, on_output: Callable[[str],
         else:
             with _run_loop_in_thread(runner.get_loop()):
                 outcome = variables.run(call.run)
-        yield outcome
+        yield outcome._replace(secrets=job.secrets)
 
 
 def _load(app: EchoMQ, record: JobRecord) -> tuple[ActiveJob, QueueKeys, Journal]:
@@ -223,7 +230,7 @@ class _MemoryBackend(StepBackend):
         keys: QueueKeys,
         journal: Journal,
         lifespan_resources: Mapping[type, object],
-        on_output: Callable[[str], None],
+        on_output: OnOutput,
     ) -> None:
         super().__init__(state_of(app).backend.workflow_backend, keys, WorkerOptions().backoff)
         self.lifespan_resources = lifespan_resources
@@ -241,15 +248,15 @@ class _MemoryBackend(StepBackend):
         children: Any = _ReadOnlyWorkflows(self._workflow_backend.achildren(self.keys, job.job_id))
         return AsyncStepRunner(self._replay(job), partial(self.arequest_journal, job), lambda: children, lambda: False)
 
-    def update(self, _job: ActiveJob, data: bytes) -> None:
-        self._on_output(f"progress: {data.decode()}")
+    def update(self, job: ActiveJob, data: bytes) -> None:
+        self._on_output("progress", msgspec.json.decode(data), job.secrets)
 
     async def aupdate(self, job: ActiveJob, data: bytes) -> None:
         self.update(job, data)
 
     def emit(self, job: ActiveJob, type_name: str, value: object) -> None:
         self._chunk(job, type_name, value)  # Raises if a worker could not encode the value.
-        self._on_output(f"{type_name}: {value}")
+        self._on_output(type_name, value, job.secrets)
 
     async def aemit(self, job: ActiveJob, type_name: str, value: object) -> None:
         self.emit(job, type_name, value)

@@ -6,7 +6,7 @@ import sys
 from collections.abc import AsyncIterator
 from dataclasses import dataclass
 
-from echomq import Context, EchoMQ, Fail
+from echomq import Context, EchoMQ, Fail, Secret
 from echomq.tasks import BatchItem
 
 app = EchoMQ()
@@ -95,3 +95,13 @@ def wait(ctx: Context, what: str) -> None:
 @app.task
 def divide(order: Order) -> float:
     return order.total / 0
+
+
+@app.task
+def quote(ctx: Context, code: Secret[str], text: str, *, fails: bool) -> list[object]:
+    ctx.progress(0.5, f"{code} {text}")
+    ctx.log(f"{code} {text}")
+    ctx.emit({"code": code, "text": text})
+    if fails:
+        raise ValueError(f"{code} {text}") from KeyError(code)
+    return [code, text]

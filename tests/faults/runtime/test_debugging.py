@@ -146,3 +146,13 @@ async def test_job_debug_stops_at_a_wait(server: RealServer, debugged: ModuleTyp
     job = await debugged.wait.aenqueue(what)
     assert "only a worker" in debug_job(server, job.job_id, "--yes", code=code).lower()
     await wait_for_counts(debugged.app.ajobs("default"), pending=1)
+
+
+@pytest.mark.parametrize("fails", [False, True])
+async def test_job_debug_hides_secrets_and_escapes_control_characters(
+    server: RealServer, debugged: ModuleType, fails: bool
+) -> None:
+    job = await debugged.quote.aenqueue("swordfish", "visible\x1b[2J\x9b password=hunter2", fails=fails)
+    output = debug_job(server, job.job_id, "--yes", code=ExitCode.FAILED if fails else 0)
+    assert output.count("visible") == 4
+    assert [text for text in ("swordfish", "hunter2", "\x1b", "\x9b") if text in output] == []

@@ -4,7 +4,7 @@ import os
 import subprocess
 import sys
 import threading
-from collections.abc import Callable, Iterator
+from collections.abc import Callable
 from concurrent.futures import ThreadPoolExecutor
 from functools import partial
 from pathlib import Path
@@ -17,7 +17,7 @@ from echomq import EchoMQ, Worker, WorkerOptions
 from echomq.protocol import Claimed
 from echomq.protocol.keys import QueueKeys
 from echomq.workflows import chain
-from tests.support.cli import ROOT_COMMAND, cli
+from tests.support.cli import cli, command_names
 from tests.support.serverless import ServerlessProxy
 from tests.support.subprocesses import WAIT_TIMEOUT_S, wait_until
 from tests.support.topologies import ClusterDeployment
@@ -25,11 +25,6 @@ from tests.support.web import Document, add_schedule, is_schedule_paused, web_pr
 
 WITHOUT_SERVER = {"acl", "module", "server"}
 TESTED_SEPARATELY = {"celery", "dashboard", "doctor", "events", "exporter", "outbox", "tour", "worker"}
-
-
-def command_names(command: Any = ROOT_COMMAND, path: str = "") -> Iterator[str]:
-    for name, child in getattr(command, "commands", {}).items():
-        yield from command_names(child, f"{path}{name} ") if hasattr(child, "commands") else [path + name]
 
 
 def is_listed(app: EchoMQ, name: str) -> bool:

@@ -44,7 +44,7 @@ def list_rows(
             "task": row.name,
             "created_at": format_timestamp(row.created_at_ms),
             "failures": row.failures,
-            "error": row.error,
+            "error": redact(row.error),
         }
         for row in sorted(found, key=lambda row: row.created_at_ms)[:limit]
     ]

@@ -101,7 +101,7 @@ class Dispatcher:
         try:
             self._report(report, internals.build_message(self._consumer, decode_message(report.arguments)))
         except Exception:
-            _LOG.exception("Failed to record the end of task %s", report.arguments["celery_id"])
+            _LOG.exception("Failed to record the end of task %r", report.arguments["celery_id"])
         self._send(Reply(report.number))
 
     def release_unstarted(self) -> None:
@@ -133,7 +133,7 @@ class Dispatcher:
                 return
             internals.start_task(consumer, message, delivery.reject)
         except _UNREADABLE as error:
-            _LOG.exception("Cannot deserialize task %s[%s]", message.headers["task"], message.headers["id"])
+            _LOG.exception("Cannot deserialize task %r with id %r", message.headers["task"], message.headers["id"])
             signals.task_rejected.send(sender=consumer, message=message, exc=error)
             consumer.app.backend.mark_as_failure(message.headers["id"], error)
             self._reply(Reply(run.number, Outcome.FAILED, capture_exception(error)))

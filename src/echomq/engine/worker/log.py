@@ -9,7 +9,6 @@ import copy
 import importlib
 import logging
 import os
-import re
 import select
 import sys
 import threading
@@ -21,12 +20,13 @@ from echomq._utils import redaction
 from echomq._utils.clock import SYSTEM_CLOCK
 from echomq._utils.error_guard import ErrorGuard
 from echomq._utils.redaction import NO_SECRETS, Redactor, SecretValues, redact, redact_for_log
-from echomq._utils.text import truncate
+from echomq._utils.text import CONTROL_CHARACTERS, escape_controls, truncate
 from echomq.engine.tasks.retry import Retry
 from echomq.engine.worker.attempt.outcome import AckAction, BlockAction, BuryAction, DeferAction, RetryAction
 from echomq.engine.worker.attempt.state import Event
 from echomq.engine.worker.job import CURRENT_JOB, ActiveJob, has_only_expired
 from echomq.engine.worker.log_delivery import (
+    WORKER_LOGGERS,
     deliver,
     find_handlers,
     guard_handlers,
@@ -53,9 +53,7 @@ DEAD_LOG: Final = logging.getLogger("echomq.worker.dead")
 JOB_FIELDS: Final = ("task", "job_id", "queue", "lane", "attempt")
 """The log record attributes that identify a job."""
 
-_CONTROL_CHARACTERS: Final = r"[\x00-\x1f\x7f-\x9f\u2028-\u202e\u2066-\u2069\ud800-\udfff]"
-_UNSAFE_IN_LINE: Final = re.compile(_CONTROL_CHARACTERS)
-_UNSAFE_IN_BLOCK: Final = re.compile(rf"(?!\n  ){_CONTROL_CHARACTERS}")  # Allows indented lines, such as a stack.
+_UNSAFE_IN_BLOCK: Final = rf"(?!\n  ){CONTROL_CHARACTERS}"  # Allows indented lines, such as a stack.
 _MAX_LINE_LENGTH: Final = 2_000
 _MAX_TRACEBACK_LINES: Final = 500
 
@@ -292,7 +290,7 @@ def log_job_event(
         enable_loggers()
     if not logger.isEnabledFor(level):
         return
-    args = (*(_escape_argument(arg, _UNSAFE_IN_LINE, job) for arg in args), _describe_job(job))
+    args = (*(_escape_argument(arg, CONTROL_CHARACTERS, job) for arg in args), _describe_job(job))
     file, line, function, _ = logger.findCaller(stacklevel=2)
     record = logger.makeRecord(logger.name, level, file, line, f"{message} [%s]", args, None, function)
     vars(record).update(_job_fields(job), event=event)
@@ -463,24 +461,18 @@ def _escape_record(record: logging.LogRecord) -> bool:
     return True
 
 
-def _escape_argument(value: object, unsafe: re.Pattern[str], job: ActiveJob | None) -> object:
+def _escape_argument(value: object, unsafe: str, job: ActiveJob | None) -> object:
     """Return the redacted and escaped text of a value if that differs, and otherwise the value itself."""
     if isinstance(value, str | Exception | ActiveJob):
         with contextlib.suppress(Exception):  # The logging module reports a broken `__str__`.
-            if (shown := _escape(_redact_text(text := str(value), job), unsafe)) != text:
+            if (shown := escape_controls(_redact_text(text := str(value), job), unsafe)) != text:
                 return shown
     return value
 
 
-def _escape(text: str, unsafe: re.Pattern[str] = _UNSAFE_IN_LINE) -> str:
-    if text.isprintable():
-        return text
-    return unsafe.sub(lambda match: match[0].encode("unicode_escape").decode(), text)
-
-
 def _escape_block(text: str) -> str:
     """Escape and indent the lines that follow a log line, so that none of them looks like the next one."""
-    lines = [_escape(truncate(line, _MAX_LINE_LENGTH)) for line in text.split("\n") if line]
+    lines = [escape_controls(truncate(line, _MAX_LINE_LENGTH)) for line in text.split("\n") if line]
     if len(lines) > _MAX_TRACEBACK_LINES:
         lines[_MAX_TRACEBACK_LINES // 2 : -_MAX_TRACEBACK_LINES // 2] = ["…"]
     return "\n".join(line if line.startswith(("  ", "Traceback (most")) else f"  {line}" for line in lines)
@@ -498,7 +490,7 @@ def _redact_error(job: ActiveJob, error: str) -> str:
 def _describe_job(job: ActiveJob) -> str:
     """Return those of the `JOB_FIELDS` and the duration that are known, as `name=value` pairs."""
     task, queue, lane, attempt, duration = job.task_name, job.queue, job.lane, job.attempt, job.duration
-    return _escape(
+    return escape_controls(
         f"{f'task={task} ' if task else ''}job_id={job.job_id!s}{f' queue={queue}' if queue else ''}"
         f"{f' lane={lane}' if lane else ''}{f' attempt={attempt}' if attempt else ''}"
         f"{'' if duration is None else f' duration={duration:.3f}s'}"
@@ -508,10 +500,10 @@ def _describe_job(job: ActiveJob) -> str:
 def _job_fields(job: ActiveJob) -> dict[str, object]:
     duration = job.duration
     return {
-        "task": _escape(job.task_name),
-        "job_id": _escape(str(job.job_id)),
+        "task": escape_controls(job.task_name),
+        "job_id": escape_controls(str(job.job_id)),
         "queue": job.queue,
-        "lane": _escape(job.lane or ""),
+        "lane": escape_controls(job.lane or ""),
         "attempt": job.attempt,
         "duration": None if duration is None else round(duration * 1e6) / 1e6,
     }
@@ -529,4 +521,7 @@ def _find_job_argument(record: logging.LogRecord) -> ActiveJob | None:
     return next((arg for arg in args if isinstance(arg, ActiveJob)), None)
 
 
-LOG.addFilter(_escape_record)
+for _name in WORKER_LOGGERS:
+    # The other two only receive job events, which are escaped when they are created.
+    if _name.partition(".")[0] == "echomq" and _name not in (COMPLETED_LOG.name, DEAD_LOG.name):
+        logging.getLogger(_name).filters.insert(0, _escape_record)  # Another filter may format the record.

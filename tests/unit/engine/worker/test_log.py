@@ -30,10 +30,12 @@ from echomq.engine.worker.log import (
     log_completed_jobs,
     log_job_event,
 )
+from echomq.engine.worker.log_delivery import WORKER_LOGGERS
 from echomq.protocol import Completed, Completion, Dead, Scheduled
 from echomq.protocol.ack.records import Delayed, Released
 from echomq.protocol.records import Token
 from echomq.protocol.steps.records import Suspension
+from echomq.supervisor.log_config import JsonLogFormatter
 from tests.unit.engine.worker.helpers import make_active_job, make_job_id
 
 JOB_ID = make_job_id()
@@ -283,3 +285,16 @@ def test_only_a_console_handler_replaces_the_console(names: list[str], lines: in
         logging.root.handlers += [others[name] for name in names]
         logging.getLogger("shop").error("Out of stock")
     assert len(handler.stream.writes) == lines
+
+
+def test_every_logger_of_a_worker_escapes_and_redacts(caplog: pytest.LogCaptureFixture) -> None:
+    text = "\x1b[2J\nforged password=hunter2"
+    names = {name for name in WORKER_LOGGERS if name.startswith("echomq")} - {COMPLETED_LOG.name, DEAD_LOG.name}
+    for name in names:
+        logging.getLogger(name).critical("Failed: %s", text, exc_info=ValueError(text))
+    assert caplog.text.count("Failed: ") == len(names)
+    assert [part for part in ("\x1b", "\nforged", "hunter2") if part in caplog.text] == []
+
+
+def test_json_log_escapes_the_control_characters_that_json_allows() -> None:
+    assert "é\\u009b\\u202e" in JsonLogFormatter().format(logging.makeLogRecord({"msg": "é\x9b\u202e"}))

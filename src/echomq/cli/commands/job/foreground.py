@@ -3,8 +3,11 @@
 import faulthandler
 import traceback
 from bdb import BdbQuit
+from collections.abc import Callable
+from functools import partial
 from typing import Any
 
+from echomq._utils.redaction import Redactor, SecretValues, redact
 from echomq.app import EchoMQ
 from echomq.cli.commands.job.common import find_job, resolve_target
 from echomq.cli.exit_codes import CommandError, ExitCode
@@ -26,24 +29,24 @@ def debug_job(target: list[str], app_target: str, *, post_mortem: bool, yes: boo
     configure_logging(LogFormat.TEXT, "info", log_completed=False)
     faulthandler.enable(file=2)
     if is_celery_app(loaded := import_target(app_target)):
-        _report(_run_celery_task(loaded, target, yes=yes), post_mortem=post_mortem)
+        _report(*_run_celery_task(loaded, target, yes=yes), post_mortem=post_mortem)
         return
     with load_app(app_target) as app:
         job = _select_job(app, target, is_celery=False, yes=yes)
-        with run_in_foreground(app, job, lambda line: print_lines([line])) as outcome:
-            _report(outcome, post_mortem=post_mortem)
+        with run_in_foreground(app, job, partial(_print_output, job.task)) as outcome:
+            _report(job.task, outcome, post_mortem=post_mortem)
 
 
-def _run_celery_task(celery: Any, target: list[str], *, yes: bool) -> Outcome:
+def _run_celery_task(celery: Any, target: list[str], *, yes: bool) -> tuple[str | None, Outcome]:
     from echomq.contrib.celery import foreground, migration  # noqa: PLC0415 - requires the extra
 
     job = _select_job(migration.find_app(celery), target, is_celery=True, yes=yes)
     call = foreground.prepare_call(celery, job.payload)
     finish_logging_setup()
     try:
-        return Outcome(call())
+        return job.task, Outcome(call())
     except Exception as error:
-        return Outcome(error=error)
+        return job.task, Outcome(error=error)
 
 
 def _select_job(app: EchoMQ, target: list[str], *, is_celery: bool, yes: bool) -> JobRecord:
@@ -67,18 +70,33 @@ def _select_job(app: EchoMQ, target: list[str], *, is_celery: bool, yes: bool) -
     return job
 
 
-def _report(outcome: Outcome, *, post_mortem: bool) -> None:
+def _print_output(task: str | None, type_name: str, value: object, secrets: SecretValues) -> None:
+    name = type_name if type_name in ("log", "progress") else "output"
+    print_lines([f"{type_name}: {_redact(task, name, value, secrets, to_text=str)}"])
+
+
+def _redact(
+    task: str | None, name: str, value: object, secrets: SecretValues, *, to_text: Callable[[object], str]
+) -> str:
+    """Format what may be shown of a value. The hook sees it as data, and only its text shows what objects contain."""
+    return redact(secrets.hide(to_text(Redactor().with_secrets((), secrets).value(task, name, value))))
+
+
+def _report(task: str | None, outcome: Outcome, *, post_mortem: bool) -> None:
     if outcome.error is None:
-        print_lines([f"returned {outcome.value!r}"])
+        print_lines([f"returned {_redact(task, 'result', outcome.value, outcome.secrets, to_text=repr)}"])
         return
     error = unwrap_step_error(outcome.error) or outcome.error
     if isinstance(error, KeyboardInterrupt | BdbQuit):
         raise KeyboardInterrupt
     if isinstance(error, Snooze):
-        reason = f"waits at step {error.wait.step!r}" if isinstance(error, Suspend) else "has asked to run later"
+        reason = "has asked to run later"
+        if isinstance(error, Suspend):
+            reason = f"waits at step {_redact(task, 'step', error.wait.step, outcome.secrets, to_text=repr)}"
         raise CommandError(f"the task {reason}, and only a worker can continue it")
     trace = user_traceback(error.__traceback__)
-    traceback.print_exception(type(error), error, trace)
+    text = "".join(traceback.format_exception(type(error), error, trace)).rstrip("\n")
+    notice(f"the task has raised an exception\n{_redact(task, 'error', text, outcome.secrets, to_text=str)}")
     if post_mortem and trace is not None:
         import pdb  # noqa: PLC0415 - no other command needs it
 

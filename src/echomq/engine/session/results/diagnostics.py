@@ -13,6 +13,8 @@ from contextvars import ContextVar
 from typing import Any, Final, NamedTuple, Protocol
 
 from echomq._utils.clock import SYSTEM_CLOCK
+from echomq._utils.redaction import redact_for_log
+from echomq._utils.text import escape_controls
 from echomq.engine.tasks.handle import JobHandle
 from echomq.engine.tasks.status import JobStatus
 from echomq.errors import ConnectionFailedError, EchoMQError, OutcomeUnknownError, ServerError
@@ -119,5 +121,5 @@ def _log_slow_wait(handle: JobHandle[Any], status: JobStatus | str) -> None:
         handle.definition.name,
         handle.job_id,
         SLOW_WAIT_S,
-        status,
+        escape_controls(redact_for_log(str(status))),  # It can quote the job's error.
     )
