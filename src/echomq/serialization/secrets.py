@@ -123,9 +123,8 @@ def read_secrets(payload: bytes | None, declared: Sequence[str] = ()) -> tuple[t
             envelope, encoding = decode_envelope(payload)
             if paths := (*paths, *(envelope.secrets or ())):
                 stored = split_map(encoding, envelope.arguments(encoding))
-                names = stored.keys() & (
-                    stored if ALL_ARGUMENTS in paths else {path.partition(".")[0] for path in paths}
-                )
+                declared_names = {path.partition(".")[0] for path in paths}
+                names = stored.keys() if ALL_ARGUMENTS in paths else stored.keys() & declared_names
                 if sum(len(stored[name]) for name in names) > MAX_DISPLAYED_BYTES:
                     return paths, [UNREAD_SECRET]
                 arguments = {name: decode_stored_value(stored[name], encoding) for name in names}

@@ -131,7 +131,7 @@ def _index_subclasses(base: type[Exception]) -> dict[str, type[Exception]]:
 
 
 def _from_stored(
-    stored: _StoredException, codec: ValueCodec, subclasses: Callable[[type[Exception]], dict[str, type[Exception]]]
+    stored: _StoredException, codec: ValueCodec, subclasses: Callable[[Any], dict[str, type[Exception]]]
 ) -> Exception:
     args: Any = (stored.message,)
     with suppress(InvalidValueError):

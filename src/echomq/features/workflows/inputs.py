@@ -112,7 +112,8 @@ def _count_uses(inputs: Iterable[NodeInput]) -> Counter[int]:
     """Count how often each node's result is used. Raises `DecodeError` above the size of the largest workflow."""
     uses, total = Counter[int](), 0
     for part in _walk(inputs):
-        indexes = range(*part.range) if part.range is not None else () if part.node is None else (part.node,)
+        single = () if part.node is None else (part.node,)
+        indexes = single if part.range is None else range(*part.range)
         if (total := total + len(indexes)) > MAX_NODES:
             raise DecodeError(None, f"it uses more than {MAX_NODES:,} results of a workflow")
         uses.update(indexes)

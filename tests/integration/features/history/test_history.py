@@ -336,10 +336,10 @@ def test_dead_jobs_are_listed_and_retried_by_task_lane_error_and_age() -> None:
             dead(cursor=app.inspector().jobs("state:dead", limit=120, newest_first=False).cursor, lane="acme")
             == old[120:]
         )
-        assert bulk.retry("state:dead", dry_run=True).selected == 133
+        assert bulk.retry("state:dead", dry_run=True).selected == 134
         assert bulk.retry("task:charge", limit=110).changed == 110
-        assert bulk.retry("task:ship").changed == 2  # The text of an error does not cancel a job.
-        assert dead() == [*old[110:], new, expired]
+        assert bulk.retry("task:ship").changed == 3  # The text of an error neither cancels nor expires a job.
+        assert dead() == [*old[110:], new]
 
 
 @pytest.mark.parametrize("lane", [0, 7, UUID(int=1)])
