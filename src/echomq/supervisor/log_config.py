@@ -10,6 +10,7 @@ from pythonjsonlogger.defaults import unknown_default
 from pythonjsonlogger.msgspec import MsgspecFormatter
 
 from echomq._utils.redaction import redact
+from echomq._utils.text import escape_json
 from echomq.engine.worker.log import (
     JOB_FIELDS,
     DefaultHandler,
@@ -28,6 +29,7 @@ LOG: Final = logging.getLogger("echomq.runtime")
 _SETTINGS_VARIABLE: Final = "ECHOMQ_TASK_PROCESS_LOG"
 _MAX_EXTRA_LENGTH: Final = 10_000
 _MAX_EXTRA_DEPTH: Final = 5
+_OWN_FIELDS: Final = (*JOB_FIELDS, "levelname", "name", "process", "timestamp")  # They never hold a secret.
 _UNTRUNCATED_FIELDS: Final = ("message", "exc_info", "stack_info")
 
 
@@ -89,21 +91,23 @@ class JsonLogFormatter(MsgspecFormatter):
                 del log_data[name]
             elif name not in _UNTRUNCATED_FIELDS:
                 log_data[name] = _to_json_value(value)
-                if not is_event and name not in JOB_FIELDS:
+                if not is_event and name not in _OWN_FIELDS:
                     log_data[name] = redact({name: current_secrets().hide(log_data[name])}).popitem()[1]
         return log_data
 
     def jsonify_log_record(self, log_data: dict[str, Any]) -> str:
         """Serialize the fields, falling back to strings rather than losing the record."""
         try:
-            return super().jsonify_log_record(log_data)
+            return escape_json(super().jsonify_log_record(log_data))
         except (ValueError, TypeError, OverflowError, RecursionError, msgspec.EncodeError):
             # For example, file names can contain surrogates, which are not valid UTF-8.
-            return super().jsonify_log_record(
-                {
-                    name: unknown_default(value).encode(errors="backslashreplace").decode()
-                    for name, value in log_data.items()
-                }
+            return escape_json(
+                super().jsonify_log_record(
+                    {
+                        name: unknown_default(value).encode(errors="backslashreplace").decode()
+                        for name, value in log_data.items()
+                    }
+                )
             )
 
 

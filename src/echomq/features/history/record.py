@@ -12,9 +12,10 @@ from typing import Any, Final, TypeVar
 import msgspec
 
 from echomq._utils.clock import from_unix_ms
+from echomq._utils.error_text import error_type
 from echomq._utils.redaction import Redactor
 from echomq.engine.tasks.states import JobState, is_stored_as_scheduled, to_job_state
-from echomq.errors import COMPENSATED, UNDO_INCOMPLETE, DecodeError
+from echomq.errors import DecodeError
 from echomq.protocol import Finished
 from echomq.protocol.ids import JobId
 from echomq.protocol.queries.records import StoredJob
@@ -33,9 +34,7 @@ from echomq.serialization.values import decode_stored_arguments
 
 T = TypeVar("T")
 
-_ERROR_TYPE: Final = re.compile(
-    r"((?:[\w<>]+\.)+\w+|[A-Z]\w*(?:Error|Exception|Group|Exit|Interrupt|Iteration))(?::|$)"
-)
+_MAX_EARLIER_ATTEMPTS: Final = 1_000_000  # Django's results have a list item for each attempt.
 _MAX_PATTERN_LENGTH: Final = 300
 _VARIABLE_TEXT: Final = re.compile(
     r"""
@@ -315,7 +314,8 @@ def _read_arguments(
 def _earlier_attempts(payload: bytes | None) -> int:
     if payload and EARLIER_ATTEMPTS_HEADER.encode() in payload:
         with suppress(DecodeError, ValueError):
-            return max(int((decode_envelope(payload)[0].headers or {}).get(EARLIER_ATTEMPTS_HEADER, 0)), 0)
+            count = int((decode_envelope(payload)[0].headers or {}).get(EARLIER_ATTEMPTS_HEADER, 0))
+            return min(max(count, 0), _MAX_EARLIER_ATTEMPTS)
     return 0
 
 
@@ -360,10 +360,3 @@ def _from_unix_seconds(unix_s: float) -> datetime | None:
         return _EPOCH + timedelta(seconds=unix_s)
     except (OverflowError, ValueError):
         return None
-
-
-def error_type(error: str | None) -> str | None:
-    """Return the exception class that an error names, if any."""
-    summary = (error or "").partition("\n")[0]
-    match = _ERROR_TYPE.match(summary.removeprefix(f"{COMPENSATED}: ").removeprefix(f"{UNDO_INCOMPLETE}: "))
-    return None if match is None else match[1]
