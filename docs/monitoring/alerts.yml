@@ -45,7 +45,7 @@ groups:
       - alert: EchoMQJobsWaitingTooLong
         expr: >-
           max by (job, queue) (echomq_queue_oldest_wait_seconds) > 600
-          and max by (job, queue) (echomq_queue_runnable_jobs) > 0
+          and max by (job, queue) (echomq_queue_paused) == 0
         for: 5m
         labels: {severity: warning}
         annotations:

@@ -66,7 +66,7 @@ def filled(app: EchoMQ, foreign: ForeignClient) -> EchoMQ:
 READERS: dict[str, tuple[Any, object]] = {
     "waiting": (lambda app: app.inspector().backlog(QUEUE).pending_in_lanes, 50),
     "backlog": (lambda app: app.inspector().backlog(QUEUE).pending, 50),
-    "runnable": (lambda app: app.inspector().backlog(QUEUE).runnable, 46),
+    "runnable": (lambda app: app.inspector().backlog(QUEUE).runnable, 44),
     "lane count": (lambda app: app.inspector().queue_info(QUEUE).lanes, 3),
     "jobs": (lambda app: len(app.inspector().jobs(f"queue:{QUEUE} state:pending", limit=100).jobs), 50),
     "lane stats": (lambda app: sorted(lane.pending for lane in app.inspector().lanes(QUEUE).lanes), [2, 4, 44]),
@@ -95,7 +95,7 @@ def test_gauges_include_foreign_lanes(filled: EchoMQ) -> None:
         values = {sample.name: sample.value for metric in registry.collect() for sample in metric.samples}
     finally:
         collector.close()
-    assert (values["echomq_queue_runnable_jobs"], values["echomq_queue_lanes"]) == (46, 3)
+    assert (values["echomq_queue_runnable_jobs"], values["echomq_queue_lanes"]) == (44, 3)
 
 
 def test_backlog_limit_counts_foreign_lanes(filled: EchoMQ) -> None:

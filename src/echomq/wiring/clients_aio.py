@@ -15,7 +15,7 @@ from echomq.engine.tasks.handle import JobHandle, unwrap_result
 from echomq.engine.tasks.message import Message
 from echomq.engine.tasks.states import JobState
 from echomq.engine.tasks.status import JobStatus
-from echomq.errors import EchoMQError, ResultNotFoundError, ResultTimeoutError, WorkflowNotFoundError
+from echomq.errors import EchoMQError, ResultNotFoundError, ResultTimeoutError, ServerError, WorkflowNotFoundError
 from echomq.features.admin.bulk.aio import AsyncBulk, AsyncBulkRunner
 from echomq.features.admin.inspection.health import HealthFinding
 from echomq.features.admin.inspection.inspector_aio import AsyncInspector, assess_queue
@@ -96,7 +96,7 @@ class AsyncClients:
         self.record_action = partial(record_action, runner, namespace)
         self.marks = partial(read_marks, runner, namespace)
         self.namespaces = partial(read_namespaces, runner)
-        self.merged_queue = partial(AsyncMergedQueue, runner, directory, self._read_servers)
+        self.merged_queue = partial(AsyncMergedQueue, runner, directory, self._read_servers, self._count_workers)
         self._list_queues = AsyncActivityReader(runner, sessions.anow_ms, namespace=namespace).queues
         self.describe_move = partial(describe_move, self._stored_jobs, self._list_queues)
         self.create_advancer = partial(AsyncFlowAdvancer, runner)
@@ -109,9 +109,7 @@ class AsyncClients:
         self._workflow_row = cache(
             lambda queue: define_reference("workflow", queue=queue, version=1, types=settings.registry.types)
         )
-        self._status_reader = AsyncStatusReader(
-            runner, lambda channel: runner.command("PUBSUB", "NUMSUB", channel, key=channel), sessions.describe_server
-        )
+        self._status_reader = AsyncStatusReader(runner, self._count_workers, sessions.describe_server)
         self._writer = AsyncJobWriter(runner, minter, publish)
         self.create_firer = partial(
             AsyncScheduleFirer, runner=runner, minter=minter, publishes_events=settings.publishes_events
@@ -194,6 +192,18 @@ class AsyncClients:
     async def _stored_workflows(self, queue: str) -> AsyncWorkflows:
         client = AsyncWorkflows(queue, self.runner, namespace=self._sessions.namespace)
         return pin(client, (await self.directory.load_stored(queue)).shards)
+
+    async def _count_workers(self, keys: QueueKeys) -> int | None:
+        """Count the subscribers of the cancellation channel, one per worker. None if the server forbids it.
+
+        Unlike the worker registry, this is cheap enough for every status and does not depend on another cluster node.
+        The cluster node that owns the queue is queried, because workers subscribe there.
+        """
+        with suppress(ServerError):
+            match await self.runner.command("PUBSUB", "NUMSUB", keys.cancels, key=keys.cancels):
+                case [_, int(count)]:
+                    return count
+        return None
 
     async def _read_servers(self, shards: Sequence[QueueKeys]) -> list[ServerMemory]:
         session = self._sessions.current

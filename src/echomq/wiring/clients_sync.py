@@ -16,7 +16,7 @@ from echomq.engine.tasks.handle import JobHandle, unwrap_result
 from echomq.engine.tasks.message import Message
 from echomq.engine.tasks.states import JobState
 from echomq.engine.tasks.status import JobStatus
-from echomq.errors import EchoMQError, ResultNotFoundError, ResultTimeoutError, WorkflowNotFoundError
+from echomq.errors import EchoMQError, ResultNotFoundError, ResultTimeoutError, ServerError, WorkflowNotFoundError
 from echomq.features.admin.bulk.sync import Bulk, SyncBulkRunner
 from echomq.features.admin.inspection.health import HealthFinding
 from echomq.features.admin.inspection.inspector_sync import Inspector, assess_queue
@@ -97,7 +97,7 @@ class SyncClients:
         self.record_action = partial(record_action, runner, namespace)
         self.marks = partial(read_marks, runner, namespace)
         self.namespaces = partial(read_namespaces, runner)
-        self.merged_queue = partial(SyncMergedQueue, runner, directory, self._read_servers)
+        self.merged_queue = partial(SyncMergedQueue, runner, directory, self._read_servers, self._count_workers)
         self._list_queues = SyncActivityReader(runner, sessions.now_ms, namespace=namespace).queues
         self.describe_move = partial(describe_move, self._stored_jobs, self._list_queues)
         self.create_advancer = partial(SyncFlowAdvancer, runner)
@@ -110,9 +110,7 @@ class SyncClients:
         self._workflow_row = cache(
             lambda queue: define_reference("workflow", queue=queue, version=1, types=settings.registry.types)
         )
-        self._status_reader = SyncStatusReader(
-            runner, lambda channel: runner.command("PUBSUB", "NUMSUB", channel, key=channel), sessions.describe_server
-        )
+        self._status_reader = SyncStatusReader(runner, self._count_workers, sessions.describe_server)
         self._writer = SyncJobWriter(runner, minter, publish)
         self.create_firer = partial(
             SyncScheduleFirer, runner=runner, minter=minter, publishes_events=settings.publishes_events
@@ -193,6 +191,18 @@ class SyncClients:
     def _stored_workflows(self, queue: str) -> Workflows:
         client = Workflows(queue, self.runner, namespace=self._sessions.namespace)
         return pin(client, (self.directory.load_stored(queue)).shards)
+
+    def _count_workers(self, keys: QueueKeys) -> int | None:
+        """Count the subscribers of the cancellation channel, one per worker. None if the server forbids it.
+
+        Unlike the worker registry, this is cheap enough for every status and does not depend on another cluster node.
+        The cluster node that owns the queue is queried, because workers subscribe there.
+        """
+        with suppress(ServerError):
+            match self.runner.command("PUBSUB", "NUMSUB", keys.cancels, key=keys.cancels):
+                case [_, int(count)]:
+                    return count
+        return None
 
     def _read_servers(self, shards: Sequence[QueueKeys]) -> list[ServerMemory]:
         session = self._sessions.current

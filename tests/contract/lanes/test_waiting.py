@@ -21,9 +21,9 @@ def two_lanes(case: Case) -> Seed:
 def test_counts_jobs_that_lane_limits_hold_back(case: Case) -> None:
     case.given(two_lanes(case).pending(make_job_id(8), group=red).pending(make_job_id(9), group=red))
     case.body.run(set_limits(case.keys, lane_rate=RateLimit(1, HOUR, burst=2)))
-    assert case.body.run(waiting(case.keys)).limited == 1
+    assert case.body.run(waiting(case.keys)).limited == 2
     case.body.run(pause_for(case.keys, duration_ms=HOUR, lane=RED))
-    assert case.body.run(waiting(case.keys)).limited == 3
+    assert case.body.run(waiting(case.keys)).limited == 4
 
 
 def test_counts_lanes_but_not_flat_set(case: Case) -> None:

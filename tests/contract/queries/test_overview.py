@@ -35,9 +35,14 @@ def test_counts_what_is_due_separately(case: Case) -> None:
 def test_reports_how_many_jobs_the_limits_let_start(case: Case) -> None:
     case.given(case.seed())
     case.body.run(set_limits(case.keys, rate=RateLimit(5, 2000, burst=4)))
-    assert case.body.run(overview(case.keys)).startable == 4 + 3
+    assert case.body.run(overview(case.keys)).startable == 4 + 2
     case.body.run(pause_for(case.keys, duration_ms=HOUR))
-    assert case.body.run(overview(case.keys)).startable == 1
+    assert case.body.run(overview(case.keys)).startable == 0
+
+
+def test_undelivered_message_of_a_workflow_is_due_maintenance(case: Case) -> None:
+    case.given(case.seed().member(case.keys.base + b"workflows:targets", b"other", 0))
+    case.assert_no_change(overview(case.keys), Overview(0, due_maintenance=1))
 
 
 def test_expired_lease_counts_as_waiting(case: Case) -> None:

@@ -81,6 +81,18 @@ def test_hung_job_and_the_schedule_that_it_holds_back() -> None:
     run_fleet(1, scenario)
 
 
+@pytest.mark.parametrize(("limit", "active"), [(Limit(concurrency=2), 2), (Limit(ordered=True), 1)])
+@pytest.mark.usefixtures("refreeze_gc")
+@pytest.mark.slow
+def test_jobs_that_the_limit_of_their_task_holds_back_are_not_runnable(limit: Limit, active: int) -> None:
+    async def scenario(fleet: Fleet) -> None:
+        await fleet.tasks[0].aenqueue_many([(3600,)] * 50)
+        await fleet.start_workers(1)
+        assert ((await fleet.app.ainspector().backlog("q0")).runnable, fleet.running) == (0, active)
+
+    run_fleet(1, scenario, limit)
+
+
 def test_loss_is_marked_once_even_if_a_new_worker_comes_first(app: EchoMQ, own_server: RealServer) -> None:
     def check(seen_ms: int) -> tuple[int, int | None]:
         return state_of(app).session.sync.run(check_continuity(None, seen_ms))

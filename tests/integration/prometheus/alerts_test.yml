@@ -65,7 +65,7 @@ tests:
     interval: 1m
     input_series:
       - {series: 'echomq_queue_oldest_wait_seconds{queue="slow"}', values: 0+60x70}
-      - {series: 'echomq_queue_runnable_jobs{queue="slow"}', values: 5x70}
+      - {series: 'echomq_queue_runnable_jobs{queue="slow"}', values: 0x70}  # A lane's limit holds its jobs back.
       - {series: 'echomq_queue_paused{queue="slow"}', values: 0x70}
       - {series: 'echomq_queue_oldest_wait_seconds{queue="paused"}', values: 0+60x70}
       - {series: 'echomq_queue_runnable_jobs{queue="paused"}', values: 0x70}

@@ -125,7 +125,7 @@ def test_runnable_jobs_are_what_a_new_worker_would_act_on(app: EchoMQ) -> None:
 
     metrics = read(app)
     assert metrics.by("queue", "queue_runnable_jobs") == {
-        "due": 2,
+        "due": 1,
         "expired": 1,
         "schedule": 1,
         "paused": 0,

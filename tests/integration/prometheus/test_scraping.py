@@ -148,7 +148,7 @@ async def test_scrapes_a_queue_that_scales_from_zero(prometheus: Prometheus, url
         await prometheus.wait_for(KEDA_QUERY, lambda values: values == [0])
 
         greet = app.task_by_name("greet", queue="mail")
-        await app.ajobs("mail").set_limits(concurrency=100)
+        await app.ajobs("mail").set_limits(concurrency=1000)
         for number in range(501):
             await greet.options(lane=f"tenant-{number % 50}").aenqueue("world")
         for query in (KEDA_QUERY, HPA_QUERY):

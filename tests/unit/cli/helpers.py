@@ -64,7 +64,7 @@ class FakeApp:
         self.lose_replies_to: set[str] = set()
         self.denied: set[str] = set()
         self._directory = cast("Any", _UnshardedDirectory())
-        self._merged_queue = partial(SyncMergedQueue, self, self._directory, lambda _: [])
+        self._merged_queue = partial(SyncMergedQueue, self, self._directory, lambda _: [], lambda _: 0)
         clients = SimpleNamespace(
             merged_queue=self._merged_queue,
             bulk_runner=self._bulk_runner,
@@ -111,7 +111,7 @@ class FakeApp:
             history=self.history(),
             namespace=None,
             now_ms=lambda: self.database.now_ms,
-            status_reader=SyncStatusReader(self, lambda channel: [channel, 0], lambda: self.server),
+            status_reader=SyncStatusReader(self, lambda _: 0, lambda: self.server),
         )
 
     def history(self) -> History:

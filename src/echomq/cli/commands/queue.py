@@ -147,7 +147,7 @@ def show_counts(
 
     `pending` counts all jobs that are ready to run. `pending_in_lanes` is the part of them that has a lane.
 
-    `runnable` is the work that a new worker would find: it includes due jobs and leaves out whatever is paused.
+    `runnable` counts the jobs that another worker could start, and leaves out those that a pause or a limit holds back.
 
     `completed` and `dead_lettered` are running totals. `dead` is the current number of dead jobs.
     """

@@ -80,8 +80,8 @@ class WaitingJobs(Struct, frozen=True):
         paused: The part of `count` that is in paused lanes.
         since_ms: When the longest-waiting job outside paused lanes became ready.
         top: The largest lanes and those that have waited longest, in byte order.
-        limited: The part of `count` outside paused lanes that the lanes' rate limits and timed pauses do not let start
-            within a second. It never includes the first job of a lane.
+        limited: The part of `count` outside paused lanes that exceeds their free concurrency, or that their rate
+            limits and timed pauses do not let start within a second.
         corrupt_key: The key of a lane that has the wrong type.
     """
 

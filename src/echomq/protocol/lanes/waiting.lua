@@ -11,8 +11,8 @@
 --
 -- `lanes` is the number examined, and `paused` the part of `count` that is in paused lanes. `since` is when the
 -- longest-waiting job of the other lanes became ready, judging by the first 5 jobs of up to 5 priorities in each. It is
--- empty without `top`. `limited` is the part of `count` in the other lanes that their rate limits and timed pauses do
--- not let start within a second. It never includes the first job of a lane.
+-- empty without `top`. `limited` is the part of `count` in the other lanes that exceeds their free concurrency, or
+-- that their rate limits and timed pauses do not let start within a second.
 --
 -- A lane is `[group, depth, in_flight, limit, weight, paused, oldest id, since]`, in byte order. Unset values are empty
 -- strings and corrupt keys count as empty. If any lane's key has the wrong type, one such key is appended to the reply.
@@ -23,6 +23,7 @@
 --@use range_after
 --@use ready_since
 --@use load_lane_limits
+--@use claimable_count
 --@use count_startable
 
 local max_count, top_count = parse_limit('limit', limit, 1000), parse_limit('top', top, 0)
@@ -32,10 +33,33 @@ if #groups == 0 then
 end
 
 local paused = try_read('SMISMEMBER', base_key .. 'paused', unpack(groups)) or {}
+local active_counts = try_read('HMGET', base_key .. 'gactive', unpack(groups)) or {}
+local active_limits = try_read('HMGET', base_key .. 'glimit', unpack(groups)) or {}
 -- The health checks call this script to find corrupt lanes, so it must not fail on corrupt limits.
 local are_limits_intact, limits = pcall(function()
   return load_lane_limits(base_key)
 end)
+limits = are_limits_intact and limits or nil
+
+-- Return the number of active jobs of the i-th lane, and its own concurrency limit, if any.
+local function read_concurrency(i)
+  local in_flight = active_counts[i] and parse_counter(active_counts[i]) or 0
+  return in_flight, active_limits[i] and parse_setting(active_limits[i])
+end
+
+-- Return how many of the i-th lane's `depth` jobs its limits let start.
+local function count_allowed(i, depth)
+  local in_flight, max_active = read_concurrency(i)
+  local default_limit = limits and limits.concurrency
+  local count =
+    claimable_count({ depth = depth, in_flight = in_flight, limit = max_active, default_limit = default_limit })
+  if limits and count > 0 then
+    local is_intact, throttle = pcall(limits.read_throttle, groups[i])
+    return is_intact and throttle and math.min(count, count_startable(throttle)) or count
+  end
+  return count
+end
+
 local jobs, paused_jobs, limited_jobs, earliest = 0, 0, 0, math.huge
 local depths, times, oldest_ids, corrupt_key = {}, {}, {}, nil
 for i = 1, #groups do
@@ -52,12 +76,7 @@ for i = 1, #groups do
     paused_jobs = paused_jobs + depth
   else
     earliest = math.min(earliest, times[i])
-    if are_limits_intact and limits and depth > 1 then
-      local is_intact, throttle = pcall(limits.read_throttle, groups[i])
-      if is_intact and throttle then
-        limited_jobs = limited_jobs + math.max(depth - count_startable(throttle), 0)
-      end
-    end
+    limited_jobs = limited_jobs + depth - count_allowed(i, depth)
   end
 end
 
@@ -94,15 +113,13 @@ if top_count > 0 then
       names[#names + 1], indexes[#indexes + 1] = groups[i], i
     end
   end
-  local active_counts = try_read('HMGET', base_key .. 'gactive', unpack(names)) or {}
-  local active_limits = try_read('HMGET', base_key .. 'glimit', unpack(names)) or {}
   local weights = try_read('HMGET', base_key .. 'gweight', unpack(names)) or {}
   for at, i in ipairs(indexes) do
-    local in_flight = active_counts[at] and parse_counter(active_counts[at]) or 0
-    local max_active = active_limits[at] and parse_setting(active_limits[at]) or ''
+    local in_flight, max_active = read_concurrency(i)
     local weight = weights[at] and parse_setting(weights[at]) or ''
     local since = times[i] < math.huge and times[i] or ''
-    described[at] = { groups[i], depths[i], in_flight, max_active, weight, paused[i] or 0, oldest_ids[i] or '', since }
+    described[at] =
+      { groups[i], depths[i], in_flight, max_active or '', weight, paused[i] or 0, oldest_ids[i] or '', since }
   end
 end
 local next_after = #groups == max_count and groups[max_count] or ''

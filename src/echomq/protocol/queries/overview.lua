@@ -8,12 +8,13 @@
 --   `["overview", now, paused, concurrency, since, [count, ...], startable]`: unset values are empty strings
 --
 -- The counts are: pending jobs without a lane, active jobs, expired leases, scheduled jobs, due jobs, dead jobs, the
--- completed and failed totals, registered lanes, due schedules, repeatable jobs and gates, blocked jobs, which are not
--- scheduled, cancelled jobs, which are not dead, and their lifetime total.
+-- completed and failed totals, registered lanes, due maintenance, blocked jobs, which are not scheduled, cancelled
+-- jobs, which are not dead, and their lifetime total. Maintenance is the due schedules, repeatable jobs and gates, and
+-- the keys that have work for `pump`.
 --
 -- `since` is the earliest of the times at which a job without a lane became ready (judging by the first
 -- jobs of each priority), a job became due or a lease expired. `startable` is the number of jobs that the queue's rate
--- limit or timed pause lets start within a second, and at least 1. Corrupt keys count as empty. The completed total
+-- limit or timed pause lets start within a second. Corrupt keys count as empty. The completed total
 -- leaves out the failed jobs that were completed because another job retries them (`superseded`).
 --@use now_ms
 --@use parse_counter
@@ -75,6 +76,8 @@ local completions = read_counter('metrics:completed', 'count') or 0
 local superseded = read_counter('metrics:completed', 'superseded') or 0
 local failures, lanes = read_counter('metrics:failed', 'count') or 0, size('lanes')
 local due_timers = count_due('schedules') + count_due('repeat') + count_due('gates')
+local for_pump =
+  redis.call('EXISTS', base_key .. 'flow:outbox', base_key .. 'workflows:busy', base_key .. 'workflows:targets')
 local cancelled = cancelled_in_dead + (cancellations and count_tombstones() or 0)
 local counts = {
   pending,
@@ -86,7 +89,7 @@ local counts = {
   completions - superseded,
   failures,
   lanes,
-  due_timers,
+  due_timers + for_pump,
   blocked,
   cancelled,
   cancellations or 0,

@@ -137,10 +137,11 @@ class Overview(Struct, frozen=True):
         expired: The part of `active` whose leases have expired.
         due: The part of `scheduled` that is due.
         lanes: The number of lanes with waiting or active jobs.
-        due_maintenance: The number of schedules, repeatable jobs and limiters that are due.
+        due_maintenance: The number of schedules, repeatable jobs and limiters that are due, and of the kinds of
+            undelivered messages of workflows.
         blocked: The number of jobs that wait at a limiter. They are not part of `scheduled`.
-        startable: The number of jobs that the queue's rate limit or timed pause lets start within a second, and at
-            least 1. None if it has neither.
+        startable: The number of jobs that the queue's rate limit or timed pause lets start within a second. None
+            if it has neither.
     """
 
     now_ms: int

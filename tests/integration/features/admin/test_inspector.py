@@ -65,7 +65,7 @@ def pages(read: Callable[..., Any], *args: object, **options: object) -> list[An
     return found
 
 
-def test_runnable_counts_lanes_and_due_work_but_nothing_paused(app: EchoMQ) -> None:
+def test_runnable_counts_lanes_but_nothing_paused(app: EchoMQ) -> None:
     jobs, inspector = app.jobs(QUEUE), app.inspector()
     jobs.enqueue_many([b"x"] * 501, lane="acme")
     jobs.enqueue_many([b"x"] * 7, lane="suspended")
@@ -75,7 +75,7 @@ def test_runnable_counts_lanes_and_due_work_but_nothing_paused(app: EchoMQ) -> N
     jobs.enqueue_at(b"x", at_ms=now_ms + HOUR_MS)
 
     backlog, info = inspector.backlog(QUEUE), inspector.queue_info(QUEUE)
-    assert (backlog.pending, backlog.pending_in_lanes, backlog.runnable, backlog.is_complete) == (508, 508, 502, True)
+    assert (backlog.pending, backlog.pending_in_lanes, backlog.runnable, backlog.is_complete) == (508, 508, 501, True)
     assert backlog.oldest_wait == pytest.approx(3600, abs=600)
     assert [(lane.lane, lane.pending) for lane in backlog.largest_lanes] == [("acme", 501), ("suspended", 7)]
     assert (sum_scheduled(info), info.due, info.lanes, info.shards, info.paused) == (2, 1, 2, len(jobs.shards()), False)
@@ -90,13 +90,59 @@ def test_runnable_leaves_out_what_rate_limits_and_timed_pauses_hold_back(app: Ec
         jobs.enqueue_many([b"x"] * 50, lane=lane)
     lanes.set_limits("limited", rate=Rate(3, 1, burst=5))
     lanes.pause_for("resting", duration_ms=HOUR_MS)
-    assert inspector.backlog(QUEUE).runnable == 50 + (5 + 3) + 1
+    assert inspector.backlog(QUEUE).runnable == 50 + (5 + 3)
 
     jobs.enqueue_many([b"x"] * 200)
     jobs.set_limits(rate="1/h")
-    assert inspector.backlog(QUEUE).runnable == 2 * len(jobs.shards())
-    jobs.pause_for(duration_ms=HOUR_MS)
     assert inspector.backlog(QUEUE).runnable == len(jobs.shards())
+    jobs.pause_for(duration_ms=HOUR_MS)
+    assert inspector.backlog(QUEUE).runnable == 1
+
+
+def test_runnable_leaves_out_what_the_concurrency_of_lanes_holds_back(app: EchoMQ) -> None:
+    jobs, lanes, inspector = app.jobs(QUEUE), app.lanes(QUEUE), app.inspector()
+    for lane in ("default", "own", "unlimited"):
+        jobs.enqueue_many([b"x"] * 20, lane=lane)
+    lanes.set_limits("own", concurrency=5)
+    assert inspector.backlog(QUEUE).runnable == 20 + 5 + 20
+    jobs.set_limits(lane_concurrency=2)
+    lanes.set_limits("unlimited", concurrency="unlimited")
+    assert inspector.backlog(QUEUE).runnable == len(take_all(app)) == 2 + 5 + 20
+    assert inspector.backlog(QUEUE).runnable == 0
+
+
+def test_runnable_leaves_out_what_the_concurrency_of_the_queue_holds_back(app: EchoMQ) -> None:
+    jobs, inspector = app.jobs(QUEUE), app.inspector()
+    jobs.enqueue_many([b"x"] * 20, lane="acme")  # One shard has them all, and cannot borrow the slots of the others.
+    jobs.set_limits(concurrency=6)
+    assert inspector.backlog(QUEUE).runnable == len(take_all(app)) == 6 // len(jobs.shards())
+    jobs.set_limits(concurrency=3)
+    assert inspector.backlog(QUEUE).runnable == 0
+
+
+def test_many_lanes_that_wait_for_their_rate_limits_need_one_worker(app: EchoMQ) -> None:
+    jobs, inspector = app.jobs(QUEUE), app.inspector()
+    jobs.set_limits(lane_rate="1/h")
+    for number in range(10):
+        jobs.enqueue_many([b"x"] * (2 + number % 2), lane=f"tenant{number}")
+    assert inspector.backlog(QUEUE).runnable == 10
+    running = take_all(app)
+    assert inspector.backlog(QUEUE).runnable == 0
+    for job in running:
+        for shard in jobs.shards():
+            shard.consumer.complete(job.job_id, job.token)
+    assert inspector.backlog(QUEUE).runnable == 1
+
+
+def test_due_jobs_need_one_worker_until_their_lanes_are_known(app: EchoMQ) -> None:
+    jobs, inspector = app.jobs(QUEUE), app.inspector()
+    jobs.set_limits(lane_concurrency=2)
+    for _ in range(5):
+        jobs.enqueue_at(b"x", at_ms=1, lane="acme")
+    assert inspector.backlog(QUEUE).runnable == 1
+    for shard in jobs.shards():
+        shard.promote()
+    assert inspector.backlog(QUEUE).runnable == 2
 
 
 @pytest.mark.parametrize(("limit", "newest_first"), [(1, False), (4, True), (17, False)])

@@ -73,7 +73,7 @@ def test_expired_leases_and_due_schedules_are_runnable_without_a_worker(memory: 
     assert inspector.backlog(QUEUE).runnable == 0
     memory.clock.advance(DAY_S + 1)
     backlog = inspector.backlog(QUEUE)
-    assert (backlog.pending, backlog.runnable, backlog.oldest_wait) == (0, 2, DAY_S)
+    assert (backlog.pending, backlog.runnable, backlog.oldest_wait) == (0, 1, DAY_S)
     assert [reason.code for reason in inspector.why(job_id, queue=QUEUE)] == ["no_worker", "lease_expired"]
 
 

@@ -2,7 +2,7 @@
 
 import heapq
 from collections import Counter
-from collections.abc import AsyncIterator, Awaitable, Callable, Sequence
+from collections.abc import AsyncIterator, Awaitable, Callable, Mapping, Sequence
 from datetime import UTC, datetime
 from itertools import pairwise
 from typing import Final
@@ -68,11 +68,13 @@ class AsyncMergedQueue:
         runner: AsyncCallRunner,
         directory: AsyncShardDirectory,
         read_servers: Callable[[Sequence[QueueKeys]], Awaitable[list[ServerMemory]]],
+        count_workers: Callable[[QueueKeys], Awaitable[int | None]],
         queue: str,
     ) -> None:
         self._runner = runner
         self._directory = directory
         self._read_servers = read_servers
+        self._count_workers = count_workers
         self._queue = queue
         self._layout: ShardLayout | None = None
 
@@ -180,7 +182,10 @@ class AsyncMergedQueue:
         now_ms = max(part.now_ms for part in parts.values())
         without_lane = sum(part.pending for part in parts.values())
         lane_count = sum(part.lanes for part in parts.values())
-        ready = {keys: part.pending + part.due + part.expired + part.due_maintenance for keys, part in parts.items()}
+        ready = {keys: part.pending for keys, part in parts.items()}
+        # Due work, and jobs that a limit will release, need one worker however many they are.
+        needs_worker = await self._needs_worker(parts)
+        is_idle = all(part.active == part.expired for part in parts.values())
         since_ms = earliest(part.since_ms for part in parts.values())
         in_lanes = paused = scanned = 0
         corrupt_key: str | None = None
@@ -196,6 +201,7 @@ class AsyncMergedQueue:
                 scanned += batch.lanes
                 corrupt_key = corrupt_key or batch.corrupt_key
                 ready[keys] += batch.count - batch.paused - batch.limited
+                needs_worker |= batch.count > batch.paused and not parts[keys].paused
                 since_ms = earliest([since_ms, batch.since_ms])
                 ranked += (lane for lane in batch.top if lane.info.depth)
             cursors = {keys: batch.after for keys, batch in batches.items() if batch.after is not None}
@@ -203,11 +209,12 @@ class AsyncMergedQueue:
             largest = heapq.nlargest(MAX_RANKED_LANES, ranked, key=lambda lane: lane.info.depth)
             slowest = heapq.nsmallest(MAX_RANKED_LANES, ranked, key=lambda lane: lane.since_ms or now_ms)
             ranked = [*{lane.info.lane: lane for lane in largest + slowest}.values()]  # No other can still rank.
+            runnable = sum(_count_runnable(parts[keys], count) for keys, count in ready.items())
             yield Backlog(
                 pending=without_lane + in_lanes,
                 pending_in_lanes=in_lanes,
                 pending_in_paused_lanes=paused,
-                runnable=sum(_count_runnable(parts[keys], count) for keys, count in ready.items()),
+                runnable=max(runnable, int(needs_worker and is_idle)),
                 oldest_wait=seconds_since(since_ms, now_ms),
                 lanes_scanned=scanned,
                 lanes_total=max(lane_count, scanned) if cursors else scanned,
@@ -218,6 +225,18 @@ class AsyncMergedQueue:
             )
             if not cursors:
                 return
+
+    async def _needs_worker(self, parts: Mapping[QueueKeys, Overview]) -> bool:
+        """Return whether a shard that is not paused has work outside its lanes, even if no job can start yet."""
+        for keys, part in parts.items():
+            if part.paused:
+                continue
+            if part.pending or part.due or part.expired:
+                return True
+            # A schedule that stays due although workers are running is one that they refuse, and so would another.
+            if part.due_maintenance and not await self._count_workers(keys):
+                return True
+        return False
 
     async def lane(self, name: LaneName, now_ms: int) -> LaneStats:
         """Read one lane from its shard."""
@@ -330,7 +349,9 @@ def merge_memory(shards: Sequence[QueueMemory]) -> QueueMemory:
 
 
 def _count_runnable(shard: Overview, ready: int) -> int:
-    return 0 if shard.paused else min(ready, shard.startable or ready)
+    """Return how many of the jobs that their lanes let start also fit within the limits of the shard."""
+    free_slots = None if shard.concurrency is None else max(shard.concurrency - shard.active, 0)
+    return 0 if shard.paused else min(limit for limit in (ready, free_slots, shard.startable) if limit is not None)
 
 
 def _just_before(name: bytes) -> bytes | None:

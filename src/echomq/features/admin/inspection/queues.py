@@ -148,10 +148,9 @@ class Backlog(Struct, frozen=True, kw_only=True):
         pending: The number of pending jobs, with or without a lane.
         pending_in_lanes: The part of `pending` that has a lane.
         pending_in_paused_lanes: The part of `pending` whose lanes are paused until someone resumes them.
-        runnable: The amount of work for a worker that started now: pending jobs outside paused lanes, due
-            jobs, jobs whose leases have expired, and due schedules. It is 0 while the queue is paused. A queue or lane
-            with a rate limit or timed pause adds only the jobs that may start within a second, but at least one.
-            Concurrency limits do not lower it.
+        runnable: The number of pending jobs that another worker could start, given the pauses, concurrency limits and
+            rate limits of the queue and its lanes. If no job is running, it is at least 1 while anything needs a
+            worker, such as a due job. The reference of the metrics has the details.
         oldest_wait: The longest time that a job has been pending, due or without a lease, or None if no job is. Jobs in
             paused lanes are left out, but those of a paused queue are not.
         lanes_scanned: The number of lanes read.

@@ -1,10 +1,8 @@
 """Build a `JobStatus` from several queries."""
 
 from collections.abc import Awaitable, Callable, Sequence
-from contextlib import suppress
 from dataclasses import replace
 
-from echomq._utils.errors import NoPermissionError
 from echomq.engine.session.runner_aio import AsyncCallRunner
 from echomq.engine.tasks.states import JobState
 from echomq.engine.tasks.status import JobStatus
@@ -14,7 +12,6 @@ from echomq.features.queue_clients.base_aio import pin, router_of
 from echomq.features.queue_clients.jobs_aio import AsyncJobs
 from echomq.features.queue_clients.reconcile_aio import find_miscounts
 from echomq.protocol import Absent, Failed, Finished
-from echomq.protocol.call import Reply
 from echomq.protocol.gates.calls import get_blocker, get_task_rules
 from echomq.protocol.gates.records import LimiterMode
 from echomq.protocol.ids import JobId
@@ -35,11 +32,11 @@ class AsyncStatusReader:
     def __init__(
         self,
         runner: AsyncCallRunner,
-        numsub: Callable[[bytes], Awaitable[Reply]],
+        count_workers: Callable[[QueueKeys], Awaitable[int | None]],
         describe_server: Callable[[], str],
     ) -> None:
         self._runner = runner
-        self._numsub = numsub
+        self._count_workers = count_workers
         self._describe_server = describe_server
 
     async def status(self, searched: AsyncJobs, job_id: JobId, *, names: Sequence[str] = ()) -> JobStatus:
@@ -137,15 +134,3 @@ class AsyncStatusReader:
             workers=workers,
             server=self._describe_server(),
         )
-
-    async def _count_workers(self, keys: QueueKeys) -> int | None:
-        """Count the subscribers of the cancellation channel, one per worker. None if the ACL forbids it.
-
-        Unlike the worker registry, this is cheap enough for every status and does not depend on another cluster node.
-        The cluster node that owns the queue is queried, because workers subscribe there.
-        """
-        with suppress(NoPermissionError):
-            match await self._numsub(keys.cancels):
-                case [_, int(count)]:
-                    return count
-        return None

@@ -2,10 +2,8 @@
 """Build a `JobStatus` from several queries."""
 
 from collections.abc import Callable, Sequence
-from contextlib import suppress
 from dataclasses import replace
 
-from echomq._utils.errors import NoPermissionError
 from echomq.engine.session.runner_sync import SyncCallRunner
 from echomq.engine.tasks.states import JobState
 from echomq.engine.tasks.status import JobStatus
@@ -15,7 +13,6 @@ from echomq.features.queue_clients.base_sync import pin, router_of
 from echomq.features.queue_clients.jobs_sync import Jobs
 from echomq.features.queue_clients.reconcile_sync import find_miscounts
 from echomq.protocol import Absent, Failed, Finished
-from echomq.protocol.call import Reply
 from echomq.protocol.gates.calls import get_blocker, get_task_rules
 from echomq.protocol.gates.records import LimiterMode
 from echomq.protocol.ids import JobId
@@ -36,11 +33,11 @@ class SyncStatusReader:
     def __init__(
         self,
         runner: SyncCallRunner,
-        numsub: Callable[[bytes], Reply],
+        count_workers: Callable[[QueueKeys], int | None],
         describe_server: Callable[[], str],
     ) -> None:
         self._runner = runner
-        self._numsub = numsub
+        self._count_workers = count_workers
         self._describe_server = describe_server
 
     def status(self, searched: Jobs, job_id: JobId, *, names: Sequence[str] = ()) -> JobStatus:
@@ -138,15 +135,3 @@ class SyncStatusReader:
             workers=workers,
             server=self._describe_server(),
         )
-
-    def _count_workers(self, keys: QueueKeys) -> int | None:
-        """Count the subscribers of the cancellation channel, one per worker. None if the ACL forbids it.
-
-        Unlike the worker registry, this is cheap enough for every status and does not depend on another cluster node.
-        The cluster node that owns the queue is queried, because workers subscribe there.
-        """
-        with suppress(NoPermissionError):
-            match self._numsub(keys.cancels):
-                case [_, int(count)]:
-                    return count
-        return None
