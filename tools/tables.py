@@ -142,6 +142,7 @@ EXTENSION_KEYS = [
     ("unique", "zset", "[Unique keys](unique.md); score is the time of the next check"),
     ("de:<did>:period", "string", "`<id> <duration> <end>` of the period that holds a unique key"),
     ("schedules", "zset", "Schedule names; score is the next run, or `inf`"),
+    ("schedules_unfired", "zset", "Schedules with [unfired ticks](schedules.md#unfired-ticks); score is the first"),
     ("schedules:<name>", "hash", "A [schedule record](schedules.md#the-record)"),
     ("history", "list", "Index of the [history](history.md) of completed jobs; has a TTL"),
     ("history:<number>", "string", "The records of one batch of completed jobs; has a TTL"),

@@ -97,11 +97,23 @@ groups:
       - alert: EchoMQQueueUnhealthy
         expr: >-
           max by (job, queue, code)
-          (echomq_queue_finding{level="problem", code!~"no_workers|long_wait|outbox_stalled|jobs_failing|jobs_deferred"})
+          (echomq_queue_finding{
+            level="problem", code!~"no_workers|long_wait|outbox_stalled|jobs_failing|jobs_deferred|schedule_.*"
+          })
         for: 5m
         labels: {severity: warning}
         annotations:
           summary: "Queue {{ $labels.queue }} has the problem {{ $labels.code }}. See `echomq doctor`."
+
+      # Five minutes outlast a deploy, and the start of a first worker. It is a warning because it also reports a schedule
+      # that was deleted from the code on purpose, or by a rollback. Make it critical for those that you cannot miss.
+      - alert: EchoMQScheduleMissed
+        expr: max by (job, queue, schedule, code, hint) (echomq_queue_schedule_missed_seconds) > 300
+        labels: {severity: warning}
+        annotations:
+          summary: >-
+            Schedule {{ $labels.schedule }} in queue {{ $labels.queue }} does not fire ({{ $labels.code }}).
+            {{ $labels.hint }}
 
       - alert: EchoMQRetentionFilling
         expr: >-

@@ -22,14 +22,14 @@ def test_shows_a_bad_release_and_runs_its_jobs_again(page: Page, app: EchoMQ, da
     with Worker(app, options=WorkerOptions(release="v42")) as worker:
         wait_until(lambda: worker.stats.retried >= 7 and bool(state_of(app).backend.sync.marks()))
         # The worker's own count includes the ticks that were missed before the first job.
-        wait_until(lambda: next(app.schedules("billing").list_all()).count_skipped() > 2)
+        wait_until(lambda: next(app.schedules("billing").list_all()).unfired_since_ms)
 
     page.goto(url := dashboard(app))
     expect(page.locator("#queue-billing")).to_contain_text("Jobs failing")
     assert json.loads(page.locator("#throughput").get_attribute("data-chart") or "")["marks"][0]["label"] == "v42"
     check_page(page, "overview")
     page.get_by_role("link", name="Jobs failing").click()
-    expect(page.get_by_text("its previous job is unfinished")).to_be_visible()
+    expect(page.get_by_text("its previous job was unfinished")).to_be_visible()
     check_page(page, "queue")
     page.get_by_role("link", name="Schedules").click()
     expect(page.get_by_text("Skipping")).to_be_visible()

@@ -91,6 +91,7 @@ def is_time_scored(key: bytes) -> bool:
                 b"}:cancelled",
                 b"}:schedule",
                 b"}:schedules",
+                b"}:schedules_unfired",
                 b"}:repeat",
                 b"}:throttled",
                 b"}:gates",

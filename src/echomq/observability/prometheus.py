@@ -4,6 +4,8 @@
 endpoint of your own instead.
 """
 
+import heapq
+import math
 from collections import Counter
 from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from itertools import accumulate
@@ -17,6 +19,7 @@ from echomq._utils.validation import Duration, check_number, check_type, to_ms
 from echomq.app import EchoMQ, state_of, with_stored_shards
 from echomq.engine.worker.metrics import Histogram
 from echomq.errors import InvalidOptionError
+from echomq.features.admin.inspection.health import MAX_SCHEDULE_FINDINGS
 from echomq.features.admin.inspection.queues import count_by_state
 from echomq.features.transactions.table import OutboxStatus
 from echomq.observability.queue_reader import QueueReader, QueueReading, Reading
@@ -110,7 +113,7 @@ _QUEUE_METRICS: Final = (
     _QueueMetric(
         GaugeMetricFamily,
         "runnable_jobs",
-        "Jobs that need a worker, including lanes and due jobs.",
+        "Jobs that another worker could start.",
         lambda queue: queue.backlog.runnable,
         sum,
     ),
@@ -176,6 +179,26 @@ def _stuck_tasks_family(groups: Mapping[str, list[QueueReading]]) -> Metric:
     return family
 
 
+def _missed_schedules_family(groups: Mapping[str, list[QueueReading]]) -> Metric:
+    family = GaugeMetricFamily(
+        "echomq_queue_schedule_missed_seconds",
+        "Time since the first missed tick of a schedule that does not fire.",
+        labels=["queue", "schedule", "code", "hint"],
+    )
+    for label, queues in groups.items():
+        ages = {  # A schedule that has no next run and no known tick counts as long overdue.
+            (found.schedule, found.code, found.hint or ""): (
+                math.inf if found.missed_at is None else (queue.info.now - found.missed_at).total_seconds()
+            )
+            for queue in queues
+            for found in queue.findings
+            if found.is_problem and found.schedule
+        }
+        for values in heapq.nlargest(MAX_SCHEDULE_FINDINGS, ages, key=ages.__getitem__):
+            family.add_metric([label, *values], ages[values])
+    return family
+
+
 def _findings_family(groups: Mapping[str, list[QueueReading]]) -> Metric:
     family = GaugeMetricFamily("echomq_queue_finding", "A current health finding.", labels=["queue", "code", "level"])
     for label, queues in groups.items():
@@ -215,6 +238,7 @@ def _queue_families(reading: Reading, max_queues: int) -> Iterator[Metric]:
     yield _dropped_family(groups)
     yield _findings_family(groups)
     yield _stuck_tasks_family(groups)
+    yield _missed_schedules_family(groups)
     for metric in _QUEUE_METRICS:
         values = {label: _measure(metric, label, queues) for label, queues in groups.items()}
         yield _per_queue(metric.family, metric.name, metric.description, values)

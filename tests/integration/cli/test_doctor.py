@@ -444,5 +444,6 @@ def test_notes_schedules_that_no_live_worker_declares(server: RealServer) -> Non
         )
     server.execute("HSET", QueueKeys("mail").schedule_record("removed").decode(), "declared_at", "1")
     server.execute("HSET", QueueKeys("mail").schedule_record("kept").decode(), "declared_at", str(2**50))
-    finding = run_doctor(server.url, "--queue mail")["schedules"]
-    assert (finding.level, finding.facts["schedules"]) == (Level.NOTE, ["removed"])
+    finding = run_doctor(server.url, "--queue mail")["health"]
+    assert (finding.level, finding.facts["code"]) == (Level.NOTE, "schedule_undeclared")
+    assert "echomq schedule remove mail removed" in str(finding)

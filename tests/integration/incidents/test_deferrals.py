@@ -3,7 +3,6 @@
 import ast
 import asyncio
 import enum
-import html
 import json
 import logging
 import re
@@ -16,9 +15,8 @@ from unittest.mock import AsyncMock
 import pytest
 from prometheus_client import CollectorRegistry
 
-from echomq import EchoMQ, Every, Limit, Worker
+from echomq import EchoMQ, Limit, Worker
 from echomq._utils.errors import MissingKeyError
-from echomq.dashboard import Dashboard
 from echomq.engine.tasks.defer_reasons import DeferCause, DeferReason
 from echomq.engine.worker.ack.deferrals import DeferralTracker
 from echomq.engine.worker.execution.isolation import Isolation
@@ -28,11 +26,11 @@ from echomq.features.task_processes.process_pool import ProcessPool
 from echomq.observability.prometheus import QueueCollector
 from echomq.protocol.ids import JobId
 from echomq.protocol.records import Token
+from tests.integration.incidents.helpers import read_overview
 from tests.support.cli import cli
 from tests.support.fakes import FakeClock
 from tests.support.servers import RealServer
 from tests.support.topologies import wait_until
-from tests.support.web import asgi_client
 from tests.support.workers import fast_options
 
 pytestmark = pytest.mark.slow
@@ -77,13 +75,6 @@ def alerts(app: EchoMQ) -> list[dict[str, str]]:
     samples = [sample for family in registry.collect() for sample in family.samples]
     collector.close()
     return [sample.labels for sample in samples if sample.name == "echomq_queue_stuck_task"]
-
-
-async def read_overview(app: EchoMQ) -> str:
-    async with EchoMQ(app.server) as viewer, asgi_client(dashboard := Dashboard(viewer, auth="none")) as client:
-        page = await client.get("/")
-        await dashboard.aclose()
-    return html.unescape(re.sub("</?code>", "", page.text))
 
 
 def provoke(reason: DeferReason, app: EchoMQ, server: RealServer, monkeypatch: pytest.MonkeyPatch) -> JobId:
@@ -135,14 +126,6 @@ def test_key_that_a_running_job_lacks(app: EchoMQ) -> None:
     app.task(name=TASK)(read_result).enqueue()
     with worker(app):
         wait_until(lambda: any(it.is_problem and "key 1a2b" in it.message for it in findings(app)))
-
-
-def test_schedule_of_a_renamed_task(app: EchoMQ, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr("echomq.features.admin.inspection.health._SKIPPED_AFTER_MS", 0)
-    app.task(name="shop.renamed")(notify)
-    app.schedules("mail").register("often", Every.from_ms(20), json.dumps({"task": TASK}).encode())
-    with worker(app):
-        wait_until(lambda: [(it["task"], it["reason"]) for it in alerts(app)] == [(TASK, "unknown_task")])
 
 
 def test_printed_cure_runs_the_jobs_of_a_renamed_task(app: EchoMQ, caplog: pytest.LogCaptureFixture) -> None:

@@ -226,3 +226,20 @@ tests:
             exp_annotations: {summary: Jobs of t in queue a cannot run (unknown_task). Deploy it.}
       - alertname: EchoMQQueueUnhealthy
         eval_time: 9m
+
+  - name: a schedule that does not fire raises one alert, and a deploy raises none
+    interval: 1m
+    input_series:
+      - series: 'echomq_queue_schedule_missed_seconds{queue="a", schedule="bill", code="schedule_undeclared", hint="Fix."}'
+        values: _ 61+60x20
+      - series: 'echomq_queue_schedule_missed_seconds{queue="b", schedule="late", code="schedule_overdue", hint="Fix."}'
+        values: _ 61+60x3 stale
+      - {series: 'echomq_queue_finding{queue="a", code="schedule_undeclared", level="problem"}', values: _ 1x20}
+    alert_rule_test:
+      - {alertname: EchoMQScheduleMissed, eval_time: 4m}
+      - alertname: EchoMQScheduleMissed
+        eval_time: 5m
+        exp_alerts:
+          - exp_labels: {severity: warning, queue: a, schedule: bill, code: schedule_undeclared, hint: Fix.}
+            exp_annotations: {summary: Schedule bill in queue a does not fire (schedule_undeclared). Fix.}
+      - {alertname: EchoMQQueueUnhealthy, eval_time: 15m}

@@ -16,7 +16,7 @@ from unittest import mock
 import pytest
 from prometheus_client import CollectorRegistry
 
-from echomq import EchoMQ, Worker
+from echomq import EchoMQ, Every, Worker
 from echomq.app import state_of
 from echomq.cli.exit_codes import ExitCode
 from echomq.cli.permissions import Role
@@ -270,6 +270,9 @@ async def test_in_process_workers_are_added_up_and_every_metric_is_documented(ap
         await app.task_by_name("renamed", queue="mail").aenqueue()
         while not any(finding.reason for finding in await app.ainspector().health("mail")):  # noqa: ASYNC110
             await asyncio.sleep(0.05)
+        schedules = app.aschedules("mail")
+        await schedules.register("renamed", Every(60), b'{"task": "renamed"}')
+        await state_of(app).session.aio.command("ZADD", schedules.keys.schedules, 1, "renamed")
         await app.ajobs("mail").pause()
         while (queues := await asyncio.to_thread(read, app)).get("queue_workers") != 2:  # noqa: ASYNC110
             await asyncio.sleep(0.01)

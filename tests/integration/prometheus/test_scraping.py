@@ -16,10 +16,13 @@ import pytest
 import yaml
 
 from echomq import EchoMQ
+from echomq.app import state_of
+from echomq.protocol import NewSchedule
+from echomq.protocol.timing.triggers import Every
 from tests.faults.runtime.helpers import start_worker
 from tests.integration.prometheus.helpers import ALERTS, REFERENCE, start_exporter, yaml_example
 from tests.support.metrics import metrics_url, scrape
-from tests.support.servers import free_port, valkey_server
+from tests.support.servers import RealServer, free_port, valkey_server
 from tests.support.subprocesses import WAIT_TIMEOUT_S
 from tests.support.topologies import cluster_deployment, sentinel_deployment
 
@@ -31,6 +34,7 @@ KEDA_QUERY = yaml_example("keda.yaml")["spec"]["triggers"][0]["metadata"]["query
 (ADAPTER_RULE,) = yaml_example("adapter-config.yaml")["externalRules"]
 HPA_QUERY = ADAPTER_RULE["metricsQuery"].replace("<<.LabelMatchers>>", 'queue="mail"')
 FAIL = "tests.faults.runtime.shop.fail"
+WAIT = "tests.faults.runtime.shop.wait"
 
 
 class Prometheus:
@@ -185,3 +189,31 @@ async def test_scrapes_a_queue_that_scales_from_zero(prometheus: Prometheus, url
     assert {rule["name"]: rule["health"] for group in groups for rule in group["rules"]} == {
         rule["alert"]: "ok" for rule in RULES
     }
+
+
+@pytest.mark.prometheus
+async def test_lane_limit_asks_for_one_pod_and_a_lost_schedule_raises_an_alert(
+    prometheus: Prometheus, server: RealServer
+) -> None:
+    url = server.url
+    server.execute("FLUSHALL")
+    async with EchoMQ(url) as app, start_exporter(url, "--queues", "mail", "--cache", "0") as exporter:
+        prometheus.add_target("echomq-exporter", await metrics_url(exporter))
+        schedules, jobs = app.aschedules("mail"), app.ajobs("mail")
+        await schedules._register_many([NewSchedule(name="bill", trigger=Every(60), payload=b"", source="billing")])
+        missed_ms = await state_of(app).backend.sessions.anow_ms() - 600_000
+        server.execute("ZADD", schedules.keys.schedules.decode(), str(missed_ms), "bill")
+        server.execute("HSET", schedules.keys.schedule_record("bill").decode(), "declared_at", str(missed_ms))
+        await prometheus.wait_for(KEDA_QUERY, [1].__eq__)
+
+        async with start_worker(url, ECHOMQ_PROCESSES="") as worker:
+            await prometheus.wait_for(KEDA_QUERY, [0].__eq__)
+            await jobs.set_limits(lane_concurrency=2)
+            await app.task_by_name(WAIT, queue="mail").options(lane="acme").aenqueue_many([()] * 500)
+            await prometheus.wait_for('echomq_queue_jobs{queue="mail", state="pending"}', [498].__eq__)
+            for query in (KEDA_QUERY, HPA_QUERY):
+                await prometheus.wait_for(query, [2].__eq__)
+
+            alert = 'ALERTS{alertstate="firing", schedule="bill", hint=~".*echomq schedule remove mail bill.*"}'
+            await prometheus.wait_for(alert)
+            await worker.wait_for_log("echomq schedule remove mail bill")

@@ -69,7 +69,7 @@ def test_list_flags_schedules_removed_from_code(app: FakeApp, schedules: Schedul
     }
     result = cli("schedule list mail")
     assert [line[1] for line in result.words if "undeclared" in line] == ["other", "removed"]
-    assert "no live worker declares them: other, removed;" in result.stderr
+    assert re.findall(r"echomq schedule remove mail (\w+)", result.stderr) == ["other", "removed"]
 
 
 def test_list_stops_at_limit() -> None:
@@ -94,9 +94,9 @@ def test_list_of_unknown_queue() -> None:
 
 def test_list_warns_about_overdue_schedules(app: FakeApp) -> None:
     app.database.advance(HOUR_MS + 50_000)
-    assert "overdue" not in cli("schedule list mail").stderr
+    assert "Schedule hourly" not in cli("schedule list mail").stderr
     app.database.advance(20_000)
-    assert "overdue: hourly;" in cli("schedule list mail").stderr
+    assert "Schedule hourly" in cli("schedule list mail").stderr
 
 
 def test_show_describes_policies() -> None:

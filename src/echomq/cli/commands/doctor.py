@@ -24,7 +24,6 @@ from echomq.cli.doctor.queue_checks import (
     check_outbox,
     check_readiness,
     check_retention,
-    check_schedules,
     check_silent_workers,
 )
 from echomq.cli.doctor.server_checks import connection_failure
@@ -76,7 +75,6 @@ def doctor(
                 findings += check_keys(app, queue)
             with contextlib.suppress(EchoMQError):
                 findings += check_lane_counts(app, queue)
-                findings += check_schedules(app, queue)
                 findings += check_outbox(app)
                 findings += check_retention(app, queue, list(findings))
                 findings += check_health(app, queue)

@@ -1,6 +1,5 @@
 """The `echomq schedule` commands."""
 
-from collections.abc import Iterator
 from itertools import islice
 from typing import Annotated, Final, NoReturn
 
@@ -39,6 +38,7 @@ from echomq.cli.output import (
 )
 from echomq.cli.timing import describe_policies, describe_runs, parse_timestamp_ms
 from echomq.errors import DecodeError, InvalidOptionError, ValidationError
+from echomq.features.admin.inspection.health import assess_schedules
 from echomq.features.schedules.sync import Schedules, register_schedules
 from echomq.protocol import Deferred, Duplicate, NewSchedule, ScheduleGone
 from echomq.protocol.ids import JobId
@@ -75,7 +75,7 @@ def list_schedules(
             now_ms = _server_time_ms(client)
             schedules = list(islice(client.list_all(limit=min(room + 1, MAX_BATCH_SIZE)), room + 1))
             rows += ({"queue": name, **_schedule_row(item, now_ms, json=json)} for item in schedules[:room])
-            warnings += _describe_problems(name, schedules[:room], now_ms)
+            warnings += (f"{found.message} {found.hint}" for found in assess_schedules(name, schedules[:room], now_ms))
             if not (is_complete := len(schedules) <= room):
                 break
         print_table("schedules", rows, {"is_complete": is_complete}, json=json)
@@ -87,16 +87,6 @@ def list_schedules(
         notice(warning)
     if not is_complete:
         notice_truncated(limit)
-
-
-def _describe_problems(queue: str, schedules: list[StoredSchedule], now_ms: int) -> Iterator[str]:
-    if undeclared := [schedule.name for schedule in schedules if schedule.is_undeclared(now_ms)]:
-        yield (
-            f"not firing, because no live worker declares them: {', '.join(undeclared)};"
-            f" start a worker, or remove obsolete ones with `echomq schedule remove {queue} NAME`"
-        )
-    if overdue := [item.name for item in schedules if item.is_overdue(now_ms) and item.name not in undeclared]:
-        yield f"more than a minute overdue: {', '.join(overdue)}; is a worker running for queue {queue}?"
 
 
 @command(group, examples=["echomq schedule show mail nightly", "echomq schedule show mail nightly --next 4"])

@@ -35,6 +35,7 @@ QUEUE_KEY_TYPES: Final = _by_name(
         pending active schedule dead dead:cancelled cancelled g: lanes share:line share:idle gpauses throttled
         gates gate_lanes gate:holders: gate:waiting: gate:share: gate:line: unique schedules repeat moves expiries
         workflows workflows:due workflows:busy workflows:targets outputs outputs:written tags tags:due tags:done
+        schedules_unfired
     """,
     hash="""
         meta metrics:completed metrics:failed metrics:cancelled glimit gactive gweight gdefaults grate gpaused_by share

@@ -2,7 +2,6 @@
 
 from collections import defaultdict
 from collections.abc import Iterator, Mapping, Sequence
-from itertools import islice
 from typing import Final
 
 from echomq._utils.text import ellipsize, format_bytes, format_rough_duration, pluralize
@@ -24,11 +23,9 @@ _CURES: Final[dict[RetainedKind, str]] = {
     "results": "Shorten the task's `result_ttl`, or return less",
     "dead": "Retry or remove them",
 }
-_CHECKED_IN_DETAIL: Final = ("outbox_stalled", "schedule_undeclared", "worker_not_ready")
+_CHECKED_IN_DETAIL: Final = ("outbox_stalled", "worker_not_ready")
 _MAX_NAMED_WORKERS: Final = 10
 _SILENT_WORKER_SHOWN_MS: Final = 3_600_000
-_MAX_SCHEDULES: Final = 10_000
-"""How many schedules are read per queue. Those that do not fire are overdue, and so come first."""
 
 
 def can_read_workers(findings: Sequence[Finding]) -> bool:
@@ -166,20 +163,3 @@ def _check_unrelayed_outbox(app: EchoMQ) -> Iterator[Finding]:
             "Start a worker whose application enables the outbox too",
             used_ago=age_s,
         )
-
-
-def check_schedules(app: EchoMQ, queue: str | None) -> Iterator[Finding]:
-    """Report the schedules from code that no live worker declares, in one queue or in every registered queue."""
-    now_ms = state_of(app).backend.sessions.now_ms()
-    for name in app.inspector().queues() if queue is None else [queue]:
-        schedules = islice(app.schedules(name).list_all(), _MAX_SCHEDULES)
-        if names := sorted(schedule.name for schedule in schedules if schedule.state(now_ms) == "undeclared"):
-            yield note(
-                "schedules",
-                f"Queue {name} has {pluralize(len(names), 'schedule')} from code that no live worker declares, such as"
-                f" {names[0]}. Such schedules do not fire.",
-                "Start a worker that imports their tasks",
-                f"Or remove the obsolete ones: echomq schedule remove {name} NAME",
-                queue=name,
-                schedules=names,
-            )

@@ -301,8 +301,8 @@ def _decode_resume_schedule(name: str, reply: Reply) -> ScheduleResumed | StaleR
 LIST_SCHEDULES = Transition(
     name="list_schedules",
     keys=("schedules",),
-    args=("limit", "after_score", "after_name", "name"),
-    optional_args=1,
+    args=("limit", "after_score", "after_name", "name", "unfired"),
+    optional_args=2,
     idempotent=True,
     effect="read",
 )
@@ -317,6 +317,11 @@ def list_schedules(keys: QueueKeys, *, limit: int = 100, after: ScheduleCursor |
     check_type("after", after, ScheduleCursor | None, "None or the `after` value of the previous page")
     cursor = (b"", b"") if after is None else (after.score, after.name)
     return LIST_SCHEDULES.for_queue(keys, (check_limit(limit), *cursor), _decode_list_schedules)
+
+
+def list_unfired_schedules(keys: QueueKeys, *, limit: int = 100) -> Call[SchedulePage]:
+    """List the schedules whose latest tick got no job, those that have had none for longest first. Read-only."""
+    return LIST_SCHEDULES.for_queue(keys, (check_limit(limit), b"", b"", b"", 1), _decode_list_schedules)
 
 
 def get_schedule(keys: QueueKeys, name: str) -> Call[StoredSchedule | ScheduleGone]:

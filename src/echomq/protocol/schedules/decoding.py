@@ -47,6 +47,7 @@ def decode_schedule(reply: Reply) -> StoredSchedule:
 
 
 def _build_schedule(name: str, next_at_ms: int | None, fields: dict[bytes, bytes]) -> StoredSchedule:
+    unfired_since = fields.pop(b"unfired_since", None)  # It is not part of the record.
     misfire, misfire_error = _read_misfire_policy(fields)
     trigger, trigger_error = _read_trigger(fields)
     template_error = None if b"template" in fields else "the record has no template"
@@ -71,6 +72,7 @@ def _build_schedule(name: str, next_at_ms: int | None, fields: dict[bytes, bytes
         last_job_id=None if last_id is None else JobId.from_server(last_id),
         last_tick_ms=_read_int(fields, b"last_tick"),
         last_at_ms=_read_int(fields, b"last_at"),
+        unfired_since_ms=None if unfired_since is None else decode_score(unfired_since),
         source=None if source is None else source.decode("utf-8", "replace"),
         declared_at_ms=_read_int(fields, b"declared_at"),
         unique=unique,

@@ -22,6 +22,7 @@
 --@use load_schedule
 --@use call_in_chunks
 --@use count_before
+--@use open_unfired
 --@use read_key
 
 local REPLY_FIELDS = { 'every_ms', 'phase_ms', 'cron', 'zone', 'skipped', 'repeated', 'missed', 'grace_ms', 'most' }
@@ -35,7 +36,7 @@ local count = #found / 2
 local after = call('ZRANGE', schedules_key, from + count, from + count, 'WITHSCORES')[2]
 local repeats = read_key('ZCOUNT', repeat_key, '-inf', now)
 
-local due, corrupt, to_remove = {}, {}, {}
+local due, corrupt, to_remove, due_at = {}, {}, {}, {}
 for i = 1, count do
   local name = found[2 * i - 1]
   local record, corruption = load_schedule(schedules_key .. ':' .. name)
@@ -46,10 +47,12 @@ for i = 1, count do
     end
     due[#due + 1] = entry
   else
-    to_remove[#to_remove + 1] = name
+    to_remove[#to_remove + 1], due_at[name] = name, found[2 * i]
     corrupt[#corrupt + 1] = corruption and name or nil
   end
 end
+
+local unfired = #corrupt > 0 and open_unfired(schedules_key)
 
 -- ZREM first: it is allowed at maxmemory, and so is every write after the first.
 if #to_remove > 0 then
@@ -57,6 +60,7 @@ if #to_remove > 0 then
 end
 for _, name in ipairs(corrupt) do
   call('ZADD', schedules_key, 'inf', name)
+  unfired.add(name, due_at[name])
 end
 local next_run = after ~= 'inf' and after or ''
 return { 'due', format_int(now), next_run, due, corrupt, repeats }

@@ -34,6 +34,7 @@
 --@use enqueue_occurrences
 --@use flush_lanes
 --@use find_overlap
+--@use open_unfired
 --@use read_key
 
 local call, now = redis.call, now_ms()
@@ -94,6 +95,7 @@ else
     return redis.error_reply('ERR next_ms must be later than due_ms and each tick')
   end
 end
+local is_too_late = #ticks == 0 -- The misfire policy has dropped every tick.
 
 -- `rewound_tick` is the last tick that fired before the server's clock went back. If the clock has reached it again,
 -- drop the ticks up to it, so that none fires twice.
@@ -140,6 +142,7 @@ end
 if not group and #jobs > 0 then
   load_destination(base_key)
 end
+local unfired = open_unfired(schedules_key)
 
 -- Write.
 enqueue_occurrences(base_key, name, record, lane, jobs, now)
@@ -147,9 +150,14 @@ call('ZADD', schedules_key, format_int(next_run), name)
 if holder and #ticks > 0 then
   hasten_holder(base_key, holder, now) -- If the holder is delayed, it runs now in place of the tick.
 end
-local unfired = misses + #entries - #jobs
-if unfired > 0 then
-  call('HSET', record_key, 'dropped', format_int(record.dropped + unfired))
+local without_job = misses + #entries - #jobs
+if without_job > 0 then
+  call('HSET', record_key, 'dropped', format_int(record.dropped + without_job))
+end
+if #jobs > 0 then
+  unfired.remove(name)
+elseif is_too_late or #ticks > 0 then
+  unfired.add(name, format_int(expected))
 end
 flush_lanes(base_key)
 return { 'fired', format_int(next_run), format_int(misses), entries }

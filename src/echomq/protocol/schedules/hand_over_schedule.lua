@@ -21,6 +21,7 @@
 --@use read_fields
 --@use delete_at
 --@use now_ms
+--@use open_unfired
 --@use read_key
 
 local call, new_epoch = redis.call, parse_int('epoch', epoch, 0)
@@ -30,6 +31,7 @@ if record_err then
   return redis.error_reply(record_err)
 end
 local next_run = read_key('ZSCORE', schedules_key, name)
+local unfired = open_unfired(schedules_key)
 if tonumber(last_epoch or 0) > new_epoch or (parse_counter(row.epoch or '') or 0) >= new_epoch then
   return ''
 end
@@ -46,6 +48,7 @@ if row.source then
   end
   call('ZREM', schedules_key, name)
   call('DEL', record_key)
+  unfired.remove(name)
 end
 call('SET', handover_key, format_int(new_epoch) .. ' ' .. state)
 delete_at(handover_key, now_ms() + 600000)

@@ -6,21 +6,25 @@
 --   limit        maximum entries, 1 to 1000
 --   after_score  last score of the previous page, verbatim, or empty
 --   after_name   last name of the previous page, or empty
---   [name]       return only this schedule and ignore the cursor
+--   [name]       return only this schedule and ignore the cursor, or empty
+--   [unfired]    1 to return the first page of [`schedules_unfired`](schedules.md#unfired-ticks) instead
 -- Reply:
 --   `["schedules", now, more, [[name, score, [field, value, ...]], ...]]`: call again if `more` is 1
 --
--- A page stops early at 1 MiB of templates. A record that is missing or not a hash has no fields.
+-- A page stops early at 1 MiB of templates. A record that is missing or not a hash has no fields. A
+-- schedule's score in `schedules_unfired` is added as the field `unfired_since`.
 --@use parse_limit
 --@use now_ms
 --@use format_int
 --@use schedule_fields
 --@use count_before
 --@use read_fields
+--@use open_unfired
 --@use read_key
 
 local call = redis.call
 local max_count = parse_limit('limit', limit, 100)
+local unfired_key = open_unfired(schedules_key).key
 
 -- Return the record's fields and the length of its template.
 local function read_record(schedule_name)
@@ -33,25 +37,31 @@ local function read_record(schedule_name)
       length = field == 'template' and #text or length
     end
   end
+  local since = call('ZSCORE', unfired_key, schedule_name)
+  if since then
+    fields[#fields + 1], fields[#fields + 2] = 'unfired_since', since
+  end
   return fields, length
 end
 
 if name and name ~= '' then
   local score, fields = read_key('ZSCORE', schedules_key, name), read_record(name)
-  local is_known = #fields > 0 or call('EXISTS', schedules_key .. ':' .. name) == 1
+  local is_known = call('EXISTS', schedules_key .. ':' .. name) == 1
   local page = is_known and { { name, score or 'inf', fields } } or {}
   return { 'schedules', format_int(now_ms()), 0, page }
 end
 
+local index_key = unfired == '1' and unfired_key or schedules_key
 local from = after_score ~= '' and count_before(schedules_key, after_score, after_name, true) or 0
-local found = read_key('ZRANGE', schedules_key, from, from + max_count - 1, 'WITHSCORES')
+local found = read_key('ZRANGE', index_key, from, from + max_count - 1, 'WITHSCORES')
 local page, bytes, count = {}, 0, #found / 2
 for i = 1, count do
   local fields, length = read_record(found[2 * i - 1])
   if i > 1 and bytes + length > 1048576 then
     break
   end
-  page[i], bytes = { found[2 * i - 1], found[2 * i], fields }, bytes + length
+  local next_run = index_key == schedules_key and found[2 * i] or read_key('ZSCORE', schedules_key, found[2 * i - 1])
+  page[i], bytes = { found[2 * i - 1], next_run or 'inf', fields }, bytes + length
 end
-local more = from + #page < call('ZCARD', schedules_key)
+local more = index_key == schedules_key and from + #page < call('ZCARD', schedules_key)
 return { 'schedules', format_int(now_ms()), more and 1 or 0, page }

@@ -8,6 +8,7 @@
 -- Reply:
 --   `["paused"]`: the schedule has no next run
 --   `["gone"]`: the schedule does not exist
+--@use open_unfired
 --@use read_key
 
 if read_key('HLEN', record_key) == 0 then
@@ -15,8 +16,10 @@ if read_key('HLEN', record_key) == 0 then
 end
 
 read_key('ZCARD', schedules_key) -- type check
+local unfired = open_unfired(schedules_key)
 -- ZREM first: it is allowed at maxmemory, and so is every write after the first.
 redis.call('ZREM', schedules_key, name)
 redis.call('ZADD', schedules_key, 'inf', name)
 redis.call('HSET', record_key, 'paused', '1')
+unfired.remove(name)
 return { 'paused' }

@@ -4,7 +4,7 @@ A tick is a time at which a schedule is due. An occurrence is the job enqueued f
 """
 
 from enum import StrEnum
-from itertools import islice, takewhile
+from itertools import islice
 from typing import Final, Literal
 
 from msgspec import Struct, field
@@ -16,8 +16,6 @@ from echomq.protocol.ids import JobId
 from echomq.protocol.timing.misfire import DEFAULT_MISFIRE_POLICY, MisfirePolicy
 from echomq.protocol.timing.triggers import Trigger
 
-_MAX_COUNTED_SKIPS: Final = 100
-_OVERDUE_AFTER_MS: Final = 60_000
 _UNDECLARED_AFTER_MS: Final = 30_000
 
 
@@ -242,6 +240,7 @@ class StoredSchedule(Struct, frozen=True, kw_only=True):
         last_job_id: The most recent occurrence.
         last_tick_ms: The tick of that occurrence.
         last_at_ms: When that occurrence was enqueued.
+        unfired_since_ms: The first tick since then that was skipped, or at which the record was found corrupt.
         declared_at_ms: When a worker was last seen to declare the schedule, to within 15 seconds.
         error: Why the record could not be read completely. If set, `trigger` and `payload` may be None.
     """
@@ -261,6 +260,7 @@ class StoredSchedule(Struct, frozen=True, kw_only=True):
     last_job_id: JobId | None = None
     last_tick_ms: int | None = None
     last_at_ms: int | None = None
+    unfired_since_ms: int | None = None
     source: str | None = None
     declared_at_ms: int | None = None
     unique: UniqueKey | None = None
@@ -281,20 +281,6 @@ class StoredSchedule(Struct, frozen=True, kw_only=True):
     def is_undeclared(self, now_ms: int) -> bool:
         """Return whether the schedule comes from code that no live worker has, which means that it does not fire."""
         return self.source is not None and now_ms - (self.declared_at_ms or 0) > _UNDECLARED_AFTER_MS
-
-    def is_overdue(self, now_ms: int) -> bool:
-        """Return whether the schedule has been due for over a minute, which means that no worker is firing it."""
-        return self.next_at_ms is not None and now_ms - self.next_at_ms > _OVERDUE_AFTER_MS
-
-    def count_skipped(self) -> int:
-        """Return how many ticks in a row have had no job, up to 100."""
-        most, next_at_ms = min(self.skipped, _MAX_COUNTED_SKIPS), self.next_at_ms
-        if not most or next_at_ms is None or self.trigger is None:
-            return 0
-        if self.last_tick_ms is None:
-            return most
-        ticks = takewhile(lambda tick: tick < next_at_ms, self.trigger.runs_after(self.last_tick_ms))
-        return len(list(islice(ticks, most)))
 
     def next_runs(self, count: int = 5, *, after_ms: int | None = None) -> tuple[int, ...]:
         """Return upcoming run times in Unix ms.

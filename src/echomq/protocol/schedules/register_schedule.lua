@@ -51,6 +51,7 @@
 --@use handover_fields
 --@use check_options
 --@use read_fields
+--@use open_unfired
 --@use read_key
 
 -- The settings that a registration replaces. The first six determine the ticks.
@@ -114,6 +115,7 @@ if record_err then
 end
 local score = read_key('ZSCORE', schedules_key, name)
 local wake_length = read_key('LLEN', wake_key)
+local unfired = open_unfired(schedules_key)
 if version and tonumber(string.match(read_key('GET', handover_key) or '', '^%d+') or 0) > own_epoch then
   return { 'superseded', '' }
 end
@@ -212,6 +214,7 @@ if #to_delete > 0 then
 end
 if recompute or is_moved then
   redis.call('ZADD', schedules_key, is_paused and 'inf' or next_run, name)
+  unfired.remove(name)
   if not is_paused then
     wake_if_earliest(schedules_key, wake_key, wake_length, name)
   end

@@ -10,9 +10,12 @@
 --   `["gone"]`: the schedule does not exist
 --
 -- Jobs that it already enqueued are not affected.
+--@use open_unfired
 --@use read_key
 
 read_key('ZCARD', schedules_key) -- type check
+local unfired = open_unfired(schedules_key)
 local unlisted = redis.call('ZREM', schedules_key, name)
 local deleted = redis.call('DEL', record_key)
+unfired.remove(name)
 return { unlisted + deleted > 0 and 'removed' or 'gone' }

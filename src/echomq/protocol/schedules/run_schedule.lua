@@ -28,6 +28,7 @@
 --@use enqueue_occurrences
 --@use flush_lanes
 --@use find_overlap
+--@use open_unfired
 
 local now = now_ms()
 local tick_ms = tick and tick ~= '' and parse_int('tick', tick, 0) or now
@@ -52,10 +53,12 @@ if record.unique_key then
   end
 end
 local lane = load_destination(base_key, record.group)
+local unfired = open_unfired(base_key .. 'schedules')
 
 enqueue_occurrences(base_key, name, record, lane, { { id = id, key = job_key, fields = fields, tick = tick_ms } }, now)
 if not tick or tick == '' then -- It must not share its idempotency keys with another run in this millisecond.
   redis.call('HSET', job_key, 'manual', '1')
 end
+unfired.remove(name)
 flush_lanes(base_key)
 return { 'enqueued', format_int(tick_ms) }

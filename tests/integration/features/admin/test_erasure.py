@@ -40,7 +40,7 @@ ONLY_IDS_NAMES_AND_NUMBERS = """
     gactive gweight wake job:<id>:output:end outputs outputs:written outputs:sizes lanes share:line fresh_next gdefaults
     grate gates gate_rules gate_lanes gate:holders:<gate> gate:waiting:<gate> gate:share:<gate> gate:line:<gate>
     gate:bucket:<gate> gate:quota:<gate> gpauses gpaused_by
-    throttled bucket bucket:<group> watch wake:<random> unique
+    throttled bucket bucket:<group> watch wake:<random> unique schedules_unfired
     de:<did>:period schedules history receipts:<prefix> control:<control_id> stacks:<worker_id> series:<period>
     workflows workflows:due workflows:busy workflows:targets workflows:sent workflows:received resent resent:<id>
     relayed:<marker_id> handover:<name> notices:ticks subscribed:<kind> moved_to:<id> moved_in:<id_prefix> moves results

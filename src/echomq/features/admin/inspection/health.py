@@ -1,17 +1,18 @@
 """Judges the health of a queue, for the dashboard, `top`, `doctor` and the metrics alike. No I/O."""
 
-from collections.abc import Iterator, Mapping, Sequence
-from datetime import datetime
+from collections.abc import Iterable, Iterator, Mapping, Sequence
+from datetime import UTC, datetime
 from typing import Final
 
 from msgspec import Struct
+from msgspec.structs import replace
 
-from echomq._utils.clock import from_unix_ms
+from echomq._utils.clock import format_unix_ms, from_unix_ms
 from echomq._utils.text import format_rough_duration, pluralize
 from echomq.engine.tasks.defer_reasons import DeferCause, DeferReason
 from echomq.features.admin.inspection.deferrals import DeferredTask, is_stuck, knows_task
 from echomq.features.admin.inspection.outliers import find_outliers
-from echomq.features.admin.inspection.queues import Backlog, JobDetails, QueueInfo
+from echomq.features.admin.inspection.queues import Backlog, JobDetails, QueueInfo, earliest
 from echomq.features.admin.workers.activity import MinuteStats, RunningJob, WorkerInfo
 from echomq.features.admin.workers.grouping import find_shared
 from echomq.features.history.budget import ServerMemory
@@ -26,11 +27,12 @@ MAX_WAIT_S: Final = 600
 """A wait or a run that is shorter than this is never reported."""
 MAX_OUTBOX_LAG_S: Final = 60
 RECENT_MINUTES: Final = 5
+MAX_SCHEDULE_FINDINGS: Final = 10  # Each becomes a series of a metric, and there can be a schedule per tenant.
 
 _MIN_FAILURES: Final = 5
 _FULL_SHARE: Final = 0.95
-_SKIPPED_AFTER_MS: Final = 5_000
-_MIN_SKIPS: Final = 3
+_OVERDUE_AFTER_S: Final = 60
+_NEVER: Final = datetime.max.replace(tzinfo=UTC)
 _LOSS_IS_PROBLEM_S: Final = 3_600
 _LOSS_IS_SHOWN_S: Final = 86_400
 
@@ -47,6 +49,8 @@ class HealthFinding(Struct, frozen=True):
         worker_id: The `WorkerInfo.id` of a worker that is failing or not ready.
         task: The task whose jobs are deferred.
         reason: Why the jobs are deferred, such as `unknown_task`. The monitoring reference lists the reasons.
+        schedule: The name of a schedule that does not fire.
+        missed_at: The first tick of that schedule that has had no job, if there is one yet.
     """
 
     code: str
@@ -57,6 +61,8 @@ class HealthFinding(Struct, frozen=True):
     worker_id: str | None = None
     task: str | None = None
     reason: str | None = None
+    schedule: str | None = None
+    missed_at: datetime | None = None
 
     @property
     def label(self) -> str:
@@ -97,7 +103,10 @@ class QueueFacts(Struct, frozen=True, kw_only=True):
 
 
 def assess(facts: QueueFacts) -> list[HealthFinding]:
-    """Return the most serious finding of each code and task. Problems come first, and causes before their effects."""
+    """Return the most serious finding of each code, task and failing schedule.
+
+    Problems come first, and causes before their effects.
+    """
     now_ms = int(facts.info.now.timestamp() * 1000)
     findings = [
         *_check_memory(facts.servers),
@@ -114,7 +123,8 @@ def assess(facts: QueueFacts) -> list[HealthFinding]:
     ]
     by_code: dict[tuple[str | None, ...], HealthFinding] = {}
     for finding in sorted(findings, key=lambda finding: not finding.is_problem):
-        by_code.setdefault((finding.code, finding.task, finding.reason), finding)
+        schedule = finding.schedule if finding.is_problem else None
+        by_code.setdefault((finding.code, finding.task, finding.reason, schedule), finding)
     return list(by_code.values())
 
 
@@ -135,31 +145,67 @@ def long_jobs(info: QueueInfo, workers: Sequence[WorkerInfo]) -> list[tuple[Runn
     )
 
 
-def assess_schedule(queue: str, schedule: StoredSchedule, now_ms: int) -> HealthFinding | None:
-    """Return why a schedule creates no jobs, or None if it works normally or has been paused."""
-    state, subject = schedule.state(now_ms), f"Schedule {schedule.name}"
-    if state == "undeclared":
-        hint = f"Start one, or run `echomq schedule remove {queue} {schedule.name}`."
-        return HealthFinding(
-            "schedule_undeclared", f"{subject} does not fire, because no live worker declares it.", hint
-        )
-    if state in ("corrupt", "disabled"):
-        return _problem("schedule_corrupt", f"{subject} cannot be read.", "Register it again.")
-    if schedule.is_overdue(now_ms):
-        return _problem("schedule_overdue", f"{subject} is overdue.", "Start a worker that has its task.")
-    if not (skipped := schedule.count_skipped()):
+def assess_schedules(
+    queue: str, schedules: Iterable[StoredSchedule], now_ms: int, workers: Sequence[WorkerInfo] = ()
+) -> list[HealthFinding]:
+    """Return the findings of up to ten schedules. Problems come first, beginning with the oldest."""
+    findings = filter(None, (assess_schedule(queue, schedule, now_ms, workers) for schedule in schedules))
+    ordered = sorted(findings, key=lambda found: (not found.is_problem, found.missed_at or _NEVER, found.schedule))
+    return ordered[:MAX_SCHEDULE_FINDINGS]
+
+
+def assess_schedule(
+    queue: str, schedule: StoredSchedule, now_ms: int, workers: Sequence[WorkerInfo] = ()
+) -> HealthFinding | None:
+    """Return why a schedule creates no jobs, or None if it works normally or has been paused.
+
+    One rule decides whether that is a problem, whatever the cause: a tick has had no job for too long, and neither has
+    a later one. The cause only selects the code and the cure. The queue's `workers` can make those more specific.
+    """
+    if schedule.paused:
         return None
-    if not schedule.overlaps and schedule.last_job_id is not None:
-        cause, hint = "its previous job is unfinished", f"See `echomq job why {schedule.last_job_id}`."
-    elif schedule.unique is not None:
-        cause, hint = "another job holds its unique key", f"Look for it with `echomq job list {queue}`."
-    elif schedule.misfire.mode == "skip":
-        cause, hint = "no worker fires it in time", "Keep a worker running, or change its `misfire` policy."
+    due_ms, unfired_ms = schedule.next_at_ms, schedule.unfired_since_ms
+    is_stopped = due_ms is None or now_ms - due_ms > _OVERDUE_AFTER_S * 1000
+    # A schedule that skips ticks gets longer, because `overlaps=False` is meant to absorb a slow job.
+    is_problem = is_stopped or (unfired_ms is not None and now_ms - unfired_ms > MAX_WAIT_S * 1000)
+    remove = f"`echomq schedule remove {queue} {schedule.name}`"
+    if schedule.error is not None or due_ms is None:
+        code, cause = "schedule_corrupt", f"it cannot be read ({schedule.error or 'a setting is invalid'})"
+        hint = f"Run {remove}, and register it again unless your code declares it."
+    elif schedule.is_undeclared(now_ms) and (is_stopped or unfired_ms is None):
+        code, cause = "schedule_undeclared", "no live worker declares it"
+        hint = f"Start a worker that imports its module. If you have deleted it on purpose, run {remove}."
+    elif is_stopped:
+        code, (cause, hint) = "schedule_overdue", _explain_overdue(schedule, workers)
+    elif unfired_ms is not None:
+        code, (cause, hint) = "schedule_skipping", _explain_skips(queue, schedule)
     else:
-        return None  # It was paused.
-    message = f"{subject} has skipped at least {pluralize(skipped, 'tick')} in a row, as it does while {cause}."
-    is_problem = skipped >= _MIN_SKIPS and now_ms - (schedule.last_at_ms or 0) > MAX_WAIT_S * 1000
-    return HealthFinding("schedule_skipping", message, hint, is_problem)
+        return None
+    missed_ms = earliest([unfired_ms, due_ms if is_stopped else None])
+    effect = "does not fire" if missed_ms is None else f"has missed its ticks since {format_unix_ms(missed_ms)}"
+    message = f"Schedule {schedule.name} {effect}, because {cause}."
+    return HealthFinding(code, message, hint, is_problem, schedule=schedule.name, missed_at=from_unix_ms(missed_ms))
+
+
+def _explain_overdue(schedule: StoredSchedule, workers: Sequence[WorkerInfo]) -> tuple[str, str]:
+    task = peek_task_name(schedule.payload)
+    if task and workers and not any(knows_task(worker, task) for worker in workers):
+        cure = DeferCause(DeferReason.UNKNOWN_TASK).describe_cure(task)
+        return f"no worker knows its task {task}", f"To fix this, {cure}."
+    return "no worker fires it", "Start a worker that has its task. If one is running, its log has the reason."
+
+
+def _explain_skips(queue: str, schedule: StoredSchedule) -> tuple[str, str]:
+    """The server does not record why it has skipped a tick, so name each reason that the schedule's settings allow."""
+    cures = {}
+    if not schedule.overlaps and schedule.last_job_id is not None:
+        cures["its previous job was unfinished"] = f"See `echomq job why {schedule.last_job_id}`."
+    if schedule.unique is not None:
+        cures["another job held its unique key"] = f"Look for that job with `echomq job list {queue}`."
+    if schedule.misfire.mode == "skip":
+        cures["no worker fired it in time"] = "Keep a worker running, or change its `misfire` policy."
+    catch_up = f"To run it now, use `echomq schedule run {queue} {schedule.name}`."
+    return " or ".join(cures) or "they were skipped", " ".join([*cures.values(), catch_up])
 
 
 def describe_unready(worker: WorkerInfo, count: int) -> HealthFinding:
@@ -272,19 +318,12 @@ def _check_deferrals(facts: QueueFacts) -> Iterator[HealthFinding]:
 
 
 def _check_schedules(facts: QueueFacts, now_ms: int) -> Iterator[HealthFinding]:
-    for schedule in facts.schedules:
-        task = peek_task_name(schedule.payload) if schedule.state(now_ms - _SKIPPED_AFTER_MS) == "due" else None
-        if (
-            task
-            and facts.workers
-            and schedule.source is None
-            and not any(knows_task(each, task) for each in facts.workers)
-        ):
-            cause = DeferCause(DeferReason.UNKNOWN_TASK)
-            message = f"Schedule {schedule.name} is overdue, because no worker knows its task {task}."
-            hint = f"To fix this, {cause.describe_cure(task)}."
-            yield HealthFinding("schedule_overdue", message, hint, is_problem=True, task=task, reason=cause.reason.code)
-        elif (finding := assess_schedule(facts.info.name, schedule, now_ms)) is not None:
+    queue = facts.info.name
+    for finding in assess_schedules(queue, facts.schedules, now_ms, facts.workers or ()):
+        if facts.info.paused and finding.code != "schedule_corrupt":  # Its jobs cannot end, or no worker is started.
+            hint = f"The queue is paused, so run `echomq queue resume {queue}` or pause the schedule. {finding.hint}"
+            yield replace(finding, hint=hint)
+        else:
             yield finding
 
 

@@ -335,7 +335,7 @@ async def assess_queue(
         workers=None if workers is None else [worker for worker in workers if queue in worker.queues],
         servers=await merged.servers(),
         marks=[] if workers is None else await marks(),
-        schedules=await merged.next_schedules(),
+        schedules=await merged.schedules_to_check(),
         recent=await inspector.series(queue, minutes=RECENT_MINUTES),
         longest_runs={each.task: each.run.max for each in tasks if each.run is not None},
         oldest_blocked=await _oldest_blocked(inspector, info) if info.blocked else None,

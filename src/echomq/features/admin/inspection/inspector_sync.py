@@ -335,7 +335,7 @@ def assess_queue(
         workers=None if workers is None else [worker for worker in workers if queue in worker.queues],
         servers=merged.servers(),
         marks=[] if workers is None else marks(),
-        schedules=merged.next_schedules(),
+        schedules=merged.schedules_to_check(),
         recent=inspector.series(queue, minutes=RECENT_MINUTES),
         longest_runs={each.task: each.run.max for each in tasks if each.run is not None},
         oldest_blocked=_oldest_blocked(inspector, info) if info.blocked else None,

@@ -44,7 +44,7 @@ from echomq.protocol.queries.calls import count_lanes_ahead, get_job, overview
 from echomq.protocol.queries.records import Overview, StoredJob
 from echomq.protocol.retention.calls import measure_records
 from echomq.protocol.retention.records import RETAINED_KINDS, QueueMemory
-from echomq.protocol.schedules.calls import list_schedules
+from echomq.protocol.schedules.calls import list_schedules, list_unfired_schedules
 from echomq.protocol.schedules.records import StoredSchedule
 from echomq.protocol.search.calls import count_scheduled, estimate_jobs
 from echomq.protocol.search.records import ScheduledCounts
@@ -98,10 +98,15 @@ class AsyncMergedQueue:
         """Return the limits that apply to lanes, by their names as strings."""
         return await AsyncLimitStore(self._runner, await self._load_layout()).read_lanes(names)
 
-    async def next_schedules(self) -> list[StoredSchedule]:
-        """Return the schedules that are due soonest in each shard."""
-        calls = [list_schedules(keys, limit=_SCHEDULES_PER_SHARD) for keys in await self.list_keys()]
-        return [schedule for page in await run_or_raise(self._runner, calls) for schedule in page.schedules]
+    async def schedules_to_check(self) -> list[StoredSchedule]:
+        """Return the schedules of each shard that are due soonest, and those that have skipped ticks for longest.
+
+        However many schedules a queue has, one that does not fire is at the front of one of these lists.
+        """
+        listings = (list_schedules, list_unfired_schedules)
+        calls = [listing(keys, limit=_SCHEDULES_PER_SHARD) for keys in await self.list_keys() for listing in listings]
+        pages = await run_or_raise(self._runner, calls)
+        return [*{schedule.name: schedule for page in pages for schedule in page.schedules}.values()]
 
     async def count_scheduled(self, *, max_exact: int = 10_000) -> ScheduledCounts:
         """Return how many of the queue's scheduled jobs are retrying, sleeping or awaiting.
