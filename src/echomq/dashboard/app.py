@@ -10,6 +10,7 @@ from echomq._utils.redaction import RedactHook, Redactor
 from echomq.app import EchoMQ, state_of, with_stored_shards
 from echomq.dashboard.auth import AuthCallback
 from echomq.dashboard.bulk import BulkRuns
+from echomq.dashboard.page_thread import PageThread
 from echomq.dashboard.registry import Registry
 from echomq.dashboard.scans import Scans
 from echomq.dashboard.security import SecurityMiddleware
@@ -23,6 +24,7 @@ class Dashboard:
     """An ASGI application that shows and manages all queues in the namespace of `app`.
 
     It can be mounted under any prefix and needs no lifespan events. Creating it does not contact the server.
+    Its pages run in a thread of their own, so they do not block the event loop of the application that mounts it.
 
     Example:
         ```py
@@ -62,20 +64,20 @@ class Dashboard:
     ) -> None:
         if not isinstance(app, EchoMQ):
             raise ValidationError(f"app must be an EchoMQ instance, got {type(app).__name__}")
-        self._scans = Scans()
+        scans = Scans()
         app = with_stored_shards(app)
-        self._bulk_runs = BulkRuns(app, self._scans)
         Redactor(redact)  # Reject an invalid hook now. ECHOMQ_REDACT can still be set until the first request.
         self._get_redactor = cache(partial(Redactor, redact, state_of(app).registry.find_secret_paths))
         self._state = {
             "app": app,
-            "scans": self._scans,
-            "bulk_runs": self._bulk_runs,
+            "scans": scans,
+            "bulk_runs": BulkRuns(app, scans),
             "registry": Registry(app),
             "registry_failed": False,
         }
+        self._pages = PageThread(create_site(routes))
         self._site = SecurityMiddleware(
-            create_site(routes),
+            self._pages,
             auth=auth,
             read_only=read_only,
             allowed_hosts=allowed_hosts,
@@ -93,5 +95,4 @@ class Dashboard:
 
     async def aclose(self) -> None:
         """Stop the background work. Optional, because it also ends with the event loop. Does not close `app`."""
-        await self._bulk_runs.aclose()
-        await self._scans.aclose()
+        await self._pages.aclose()

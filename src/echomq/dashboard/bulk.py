@@ -14,7 +14,7 @@ import msgspec
 
 from echomq._utils.clock import SYSTEM_RANDOM
 from echomq._utils.errors import OutOfMemoryError
-from echomq._utils.event_loop import allow_abandoning, wait_event
+from echomq._utils.event_loop import wait_event
 from echomq.app import EchoMQ, state_of
 from echomq.dashboard.formatting import clip
 from echomq.dashboard.scans import Scans
@@ -108,7 +108,6 @@ class BulkRuns:
         task = asyncio.create_task(self._supervise(request, run))
         self._tasks.add(task)
         task.add_done_callback(self._tasks.discard)
-        allow_abandoning(task)
         return True
 
     async def latest(self) -> BulkRun | None:
@@ -139,18 +138,11 @@ class BulkRuns:
         seconds, micros = decode_list(decode_int, reply)
         return seconds * 1000 + micros // 1000
 
-    async def aclose(self) -> None:
-        """Interrupt the runs of this process."""
-        for task in self._tasks:
-            task.cancel()
-        await asyncio.gather(*self._tasks, return_exceptions=True)
-
     async def _supervise(self, request: BulkRequest, run: BulkRun) -> None:
         """Run the work, and after each batch report its progress and check for a stop request."""
         progressed = asyncio.Event()
         work = asyncio.create_task(self._work(request, run, progressed))
         work.add_done_callback(lambda _: progressed.set())
-        allow_abandoning(work)
         try:
             while not work.done():
                 await wait_event(progressed, _MAX_REPORT_INTERVAL_S)

@@ -10,7 +10,7 @@ from dataclasses import dataclass, field
 from typing import Any, Final, Generic, Protocol, TypeVar
 
 from echomq._utils.clock import SYSTEM_CLOCK
-from echomq._utils.event_loop import allow_abandoning, create_lazy_task, wait_event
+from echomq._utils.event_loop import create_lazy_task, wait_event
 
 _PAUSE_FACTOR: Final = 2  # Between batches, as a multiple of the time that the last batch took.
 _MAX_PAUSE_S: Final = 0.5
@@ -110,12 +110,6 @@ class Scans:
             if other == key or (isinstance(key, tuple) and isinstance(other, tuple) and other[: len(key)] == key):
                 self._discard(other)
 
-    async def aclose(self) -> None:
-        """Stop all passes and discard their results."""
-        for key in [*self._scans]:
-            self._discard(key)
-        await asyncio.gather(*self._tasks, return_exceptions=True)
-
     def _discard(self, key: Hashable) -> None:
         if (task := self._scans.pop(key).task) is not None:
             task.cancel()
@@ -130,11 +124,11 @@ class Scans:
 
     def _start(self, key: Hashable, scan: _Scan[T], start: Callable[[], AsyncIterator[T]]) -> None:
         first_batch = scan.first_batch = asyncio.Event()
+        scan.requested = asyncio.Event()  # The last pass may have run on an event loop that has ended.
         scan.task = create_lazy_task(asyncio.get_running_loop(), self._run(key, scan, start))
         scan.task.add_done_callback(lambda _: first_batch.set())
         scan.task.add_done_callback(self._tasks.discard)
         self._tasks.add(scan.task)
-        allow_abandoning(scan.task)  # A mounted dashboard is not notified when its host shuts down.
 
     async def _run(self, key: Hashable, scan: _Scan[T], start: Callable[[], AsyncIterator[T]]) -> None:
         batches, busy_s, started_at = 0, 0.0, self._clock()

@@ -4,11 +4,10 @@ Scans, bulk operations and connections outlive a request, so they need an event 
 either start one loop per request or do not survive a fork.
 """
 
-import asyncio
 import atexit
 import os
 from collections.abc import Iterable, Mapping
-from dataclasses import dataclass, field
+from dataclasses import dataclass
 from http import HTTPStatus
 from typing import Any, Final
 from wsgiref.types import StartResponse, WSGIEnvironment
@@ -17,9 +16,9 @@ from starlette.types import ASGIApp, Message, Scope
 
 from echomq._utils.event_loop import LoopThread
 from echomq._utils.locks import ForkSafeLock
+from echomq.dashboard.page_thread import HAS_OWN_LOOP, STOP_TIMEOUT_S, run_buffered
 from echomq.dashboard.security import MAX_BODY_BYTES
 
-_STOP_TIMEOUT_S: Final = 5.0
 _UNKNOWN_PORT: Final = -1  # Port 0 marks an address that the server has taken from X-Forwarded-For.
 
 
@@ -27,9 +26,9 @@ _UNKNOWN_PORT: Final = -1  # Port 0 marks an address that the server has taken f
 class BufferedResponse:
     """A complete HTTP response."""
 
-    status: int = HTTPStatus.INTERNAL_SERVER_ERROR
-    headers: list[tuple[str, str]] = field(default_factory=list)
-    body: bytes = b""
+    status: int
+    headers: list[tuple[str, str]]
+    body: bytes
 
 
 class WsgiAdapter:
@@ -60,28 +59,21 @@ class WsgiAdapter:
             if (thread := self._threads.get(os.getpid())) is None:
                 thread = self._threads[os.getpid()] = LoopThread("echomq-dashboard")
                 atexit.register(self.close)
-        return thread.submit(self._run(scope, body)).result()
+        messages: list[Message] = []
+        thread.submit(run_buffered(self._app, {**scope, HAS_OWN_LOOP: True}, body, messages)).result()
+        start, *parts = messages
+        return BufferedResponse(
+            start["status"],
+            [(key.decode("latin-1"), text.decode("latin-1")) for key, text in start["headers"]],
+            b"" if scope["method"] == "HEAD" else b"".join(part.get("body", b"") for part in parts),
+        )
 
     def close(self) -> None:
         """Cancel the background tasks and stop this process's thread. A later request starts a new one."""
         with self._lock:
             thread = self._threads.pop(os.getpid(), None)
         if thread is not None:
-            thread.stop(_STOP_TIMEOUT_S)
-
-    async def _run(self, scope: Scope, body: bytes) -> BufferedResponse:
-        response, incoming = BufferedResponse(), asyncio.Queue[Message]()
-        incoming.put_nowait({"type": "http.request", "body": body})
-
-        async def send(message: Message) -> None:
-            if message["type"] == "http.response.start":
-                response.status = message["status"]
-                response.headers = [(key.decode("latin-1"), text.decode("latin-1")) for key, text in message["headers"]]
-            elif scope["method"] != "HEAD":
-                response.body += message.get("body", b"")
-
-        await self._app(scope, incoming.get, send)
-        return response
+            thread.stop(STOP_TIMEOUT_S)
 
 
 def build_scope(environ: Mapping[str, Any], *, scheme: str, prefix: str, path: str) -> Scope:

@@ -4,6 +4,7 @@ import asyncio
 import html
 import json
 import re
+import threading
 from collections.abc import AsyncIterator
 from contextlib import asynccontextmanager
 from typing import Any
@@ -123,12 +124,13 @@ async def client(app: EchoMQ) -> AsyncIterator[httpx.AsyncClient]:
 
 
 @pytest.fixture
-def batches(monkeypatch: pytest.MonkeyPatch) -> asyncio.Semaphore:
+def batches(monkeypatch: pytest.MonkeyPatch) -> threading.Semaphore:
     """Lets a bulk deletion process its first batch, and one more for each release."""
-    allowed, change = asyncio.Semaphore(1), AsyncBulkRunner._change
+    allowed, change = threading.Semaphore(1), AsyncBulkRunner._change
 
     async def wait_and_change(*arguments: Any) -> list[str | None]:
-        await allowed.acquire()
+        while not allowed.acquire(blocking=False):  # noqa: ASYNC110 - released by another thread
+            await asyncio.sleep(0.01)
         return await change(*arguments)
 
     monkeypatch.setattr(AsyncBulkRunner, "_change", wait_and_change)
@@ -532,9 +534,9 @@ async def test_counts_many_dead_jobs_in_the_background(app: EchoMQ, client: http
 
 @pytest.mark.slow
 async def test_another_process_sees_and_stops_a_bulk_run(
-    app: EchoMQ, client: httpx.AsyncClient, batches: asyncio.Semaphore, monkeypatch: pytest.MonkeyPatch
+    app: EchoMQ, client: httpx.AsyncClient, batches: threading.Semaphore, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    stop_was_read, report = asyncio.Event(), BulkRuns._report
+    stop_was_read, report = threading.Event(), BulkRuns._report
 
     async def report_and_signal(self: BulkRuns, run: BulkRun) -> bool:
         if not (may_continue := await report(self, run)):
@@ -551,7 +553,7 @@ async def test_another_process_sees_and_stops_a_bulk_run(
         monkeypatch.setattr(BulkRuns, "_report", report_and_signal)
         assert "Stopping" in (await page.click("Stop")).text
         batches.release()  # The run reads the request after this batch. The others must not outrun that.
-        await asyncio.wait_for(stop_was_read.wait(), WAIT_TIMEOUT_S)
+        assert await asyncio.to_thread(stop_was_read.wait, WAIT_TIMEOUT_S)
         for _ in range(4):
             batches.release()
         stopped = await page.until("Stopped")
@@ -564,7 +566,7 @@ async def test_another_process_sees_and_stops_a_bulk_run(
 @pytest.mark.slow
 @pytest.mark.parametrize("is_killed", [False, True])
 async def test_reports_a_bulk_run_whose_process_ended(
-    app: EchoMQ, client: httpx.AsyncClient, server: RealServer, batches: asyncio.Semaphore, is_killed: bool
+    app: EchoMQ, client: httpx.AsyncClient, server: RealServer, batches: threading.Semaphore, is_killed: bool
 ) -> None:
     await add_dead(app, "ValueError", 300)
     key = "{emq}:bulk:run"

@@ -58,10 +58,8 @@ def clock() -> Clock:
 
 
 @pytest.fixture
-async def scans(clock: Clock) -> AsyncIterator[Scans]:
-    scans = Scans(max_entries=2, max_idle=100, clock=clock)
-    yield scans
-    await scans.aclose()
+def scans(clock: Clock) -> Scans:
+    return Scans(max_entries=2, max_idle=100, clock=clock)
 
 
 async def test_first_request_waits_for_one_batch_and_the_pass_continues(scans: Scans) -> None:
@@ -185,11 +183,3 @@ async def test_suspends_a_pass_until_its_page_asks_again(scans: Scans, clock: Cl
     while source.running:  # noqa: ASYNC110 - the pass sleeps between batches
         await asyncio.sleep(0.01)
     assert await scans.latest("a", source) == (1, 5, True)
-
-
-async def test_closing_stops_running_passes(scans: Scans) -> None:
-    source = Source(2, allowed=1)
-    await scans.latest("a", source)
-    await source.allow()
-    await scans.aclose()
-    assert source.running == 0

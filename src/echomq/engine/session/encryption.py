@@ -146,9 +146,12 @@ _DECRYPTED_REPLIES: Final = frozenset(
     {
         *("claim", "gclaim", "gwclaim", "gbclaim", "take", "take_notices"),
         *("get_job", "get_attempt_info", "get_result", "get_children", "load_journal", "logs", "read_output"),
-        *("get_workflow", "get_workflow_nodes", "list_workflows", "list_schedules", "read_history", "scan_jobs"),
+        *("get_workflow", "get_workflow_nodes", "list_workflows", "list_schedules"),
     }
 )
+
+BATCH_READS: Final = frozenset({"read_history", "scan_jobs"})
+"""Their verdicts hold up to 1,000 jobs, so the runner passes them to `decrypt_batch_reads` outside the event loop."""
 
 
 def with_encryption(keyring: Keyring, call: Call[T]) -> Call[T]:
@@ -161,6 +164,14 @@ def with_encryption(keyring: Keyring, call: Call[T]) -> Call[T]:
     if transition.name in _DECRYPTED_REPLIES:
         return replace(call, decoder=lambda reply: decrypt_verdict(keyring, decode(reply), call.subject))
     return encrypt_call(keyring, call)
+
+
+def decrypt_batch_reads(keyring: Keyring, calls: Sequence[Call[Any]], verdicts: Sequence[T]) -> list[T]:
+    """Decrypt the verdicts of those calls that are among the `BATCH_READS`."""
+    return [
+        decrypt_verdict(keyring, verdict, call.subject) if call.transition.name in BATCH_READS else verdict
+        for call, verdict in zip(calls, verdicts, strict=True)
+    ]
 
 
 def encrypt_call(keyring: Keyring, call: Call[T]) -> Call[T]:

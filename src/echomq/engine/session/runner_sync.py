@@ -9,12 +9,13 @@ list. Whether it waits for the disk or replicas is decided below this module, in
 from collections.abc import Callable, Sequence
 from concurrent.futures import Future
 from contextlib import suppress
+from functools import partial
 from typing import Any, Protocol, TypeVar, Unpack
 
 from echomq._utils.clock import SYSTEM_CLOCK
 from echomq._utils.errors import UnconfirmedError
 from echomq.engine.session.connections import CommandOptions
-from echomq.engine.session.encryption import with_encryption
+from echomq.engine.session.encryption import BATCH_READS, decrypt_batch_reads, with_encryption
 from echomq.engine.session.registrar import QueueRegistrar
 from echomq.engine.session.retry_sync import SyncRetrier, SyncWriteHooks
 from echomq.engine.session.session import SessionManager
@@ -77,6 +78,8 @@ class SyncSessionRunner:
         """Run a call and return its verdict."""
         session, transition = self._sessions.current, call.transition
         if self._keyring.key_ids:
+            if transition.name in BATCH_READS:
+                return verdicts_or_raise(self.run_all([call]))[0]
             call = with_encryption(self._keyring, call)
         if (
             transition.retry == "resend_missing"
@@ -110,7 +113,12 @@ class SyncSessionRunner:
     def run_all(self, calls: Sequence[Call[T]]) -> list[T | EchoMQError]:
         """Pipeline calls with the policy of the first, and return a verdict or an exception for each, in order."""
         keyring = self._keyring
-        return self._run_all([with_encryption(keyring, call) for call in calls] if keyring.key_ids else calls)
+        if not keyring.key_ids:
+            return self._run_all(calls)
+        verdicts = self._run_all([with_encryption(keyring, call) for call in calls])
+        if any(call.transition.name in BATCH_READS for call in calls):
+            return SyncWaits.for_call(partial(decrypt_batch_reads, keyring, calls, verdicts))
+        return verdicts
 
     def _run_all(self, calls: Sequence[Call[T]]) -> list[T | EchoMQError]:
         session = self._sessions.current

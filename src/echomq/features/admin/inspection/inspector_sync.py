@@ -17,6 +17,7 @@ from echomq._utils.errors import InvalidIdError
 from echomq._utils.redaction import Redactor
 from echomq._utils.validation import check_number
 from echomq.engine.session.runner_sync import SyncCallRunner
+from echomq.engine.session.waits import SyncWaits
 from echomq.engine.tasks.states import JobState
 from echomq.engine.tasks.status import JobStatus, WaitReason
 from echomq.errors import EchoMQError
@@ -263,7 +264,7 @@ class Inspector(SyncActivityReader):
         wanted = dataclasses.replace(wanted, states=wanted.states or ["failed"])
         grouper, matched = ErrorGrouper(partial(summarize_error, redactor=redactor)), 0
         for batch in self.scan(wanted, newest_first=True, redactor=redactor):
-            grouper.add(batch.jobs)
+            SyncWaits.for_call(partial(grouper.add, batch.jobs))
             matched += len(batch.jobs)
             yield ErrorSummary(
                 groups=grouper.groups(),

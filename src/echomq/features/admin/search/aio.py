@@ -1,6 +1,7 @@
 """Scan the jobs that a filter selects: state by state, then queue by queue.
 
 The server skips most jobs that cannot match, so only candidates are sent and decoded. See docs/protocol/search.md.
+Decoding and matching a batch can still take seconds, so the async client does that in a thread.
 """
 
 import math
@@ -14,6 +15,7 @@ from msgspec.structs import replace
 
 from echomq._utils.clock import from_unix_ms
 from echomq.engine.session.runner_aio import AsyncCallRunner, run_or_raise
+from echomq.engine.session.waits import AsyncWaits
 from echomq.engine.tasks.states import LISTED_STATES, SCHEDULED_STATES, JobState, to_job_state
 from echomq.errors import InvalidOptionError
 from echomq.features.admin.search.filters import FilterMatcher, JobFilter
@@ -117,7 +119,8 @@ class AsyncJobScanner:
         while steps and limit > 0:
             index, queue = next(iter(steps))
             merged = MergedScan(self._shards[queue], positions)
-            jobs, examined = merged.merge(await self._read(self._sources[index], merged.remaining, limit), limit)
+            batches = await self._read(self._sources[index], merged.remaining, limit)
+            jobs, examined = await AsyncWaits.for_call(partial(merged.merge, batches, limit))
             positions = merged.positions
             scanned, limit = scanned + examined, limit - len(jobs)
             if not positions:

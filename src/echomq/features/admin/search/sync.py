@@ -2,6 +2,7 @@
 """Scan the jobs that a filter selects: state by state, then queue by queue.
 
 The server skips most jobs that cannot match, so only candidates are sent and decoded. See docs/protocol/search.md.
+Decoding and matching a batch can still take seconds, so the async client does that in a thread.
 """
 
 import math
@@ -15,6 +16,7 @@ from msgspec.structs import replace
 
 from echomq._utils.clock import from_unix_ms
 from echomq.engine.session.runner_sync import SyncCallRunner, run_or_raise
+from echomq.engine.session.waits import SyncWaits
 from echomq.engine.tasks.states import LISTED_STATES, SCHEDULED_STATES, JobState, to_job_state
 from echomq.errors import InvalidOptionError
 from echomq.features.admin.search.filters import FilterMatcher, JobFilter
@@ -118,7 +120,8 @@ class SyncJobScanner:
         while steps and limit > 0:
             index, queue = next(iter(steps))
             merged = MergedScan(self._shards[queue], positions)
-            jobs, examined = merged.merge(self._read(self._sources[index], merged.remaining, limit), limit)
+            batches = self._read(self._sources[index], merged.remaining, limit)
+            jobs, examined = SyncWaits.for_call(partial(merged.merge, batches, limit))
             positions = merged.positions
             scanned, limit = scanned + examined, limit - len(jobs)
             if not positions:

@@ -2,6 +2,8 @@
 
 A search only sees rows and the history. A job's data can precede or outlast both: in its workflow, in the tag index
 and in a request for its `on_discard` hook. Those have no index by job, so they are read in full.
+
+Matching a job and adding it to the plan both decode its arguments, so the async client does that in a thread.
 """
 
 from collections.abc import AsyncIterator, Awaitable, Callable, Sequence
@@ -16,6 +18,7 @@ from echomq._utils.errors import NoPermissionError, WrongTypeError
 from echomq._utils.redaction import Redactor
 from echomq.engine.session.encryption import decrypt_verdict
 from echomq.engine.session.runner_aio import AsyncCallRunner, run_or_raise
+from echomq.engine.session.waits import AsyncWaits
 from echomq.engine.tasks.states import JobState
 from echomq.errors import EchoMQError, ProtocolError
 from echomq.features.admin.bulk.erasure.plan import ErasurePlan, Node, Target
@@ -69,8 +72,9 @@ class _JobData(Struct):
     error: str = ""
 
 
-async def read_items(runner: AsyncCallRunner, keys: QueueKeys, name: str, start: int = 0) -> AsyncIterator[list[bytes]]:
+async def read_items(runner: AsyncCallRunner, keys: QueueKeys, name: str) -> AsyncIterator[list[bytes]]:
     """Yield the items of a key that `read_stored` supports."""
+    start = 0
     while True:
         start, items = await runner.run(read_stored(keys, name, start))
         for item in items:
@@ -156,13 +160,17 @@ class AsyncSurvey:
         """Add the jobs that match, and count those whose arguments cannot be compared."""
         matcher = partial(FilterMatcher, now_ms=await self._sources.now_ms(), redactor=self._redactor)
         exact, unreadable = matcher(wanted), set[JobId]()
-        async for scan in self._scan(matcher(replace(wanted, contains=None, args={}))):
-            for listed in scan.jobs:
+
+        def add_matches(jobs: Sequence[ListedJob]) -> None:
+            for listed in jobs:
                 if not (wanted.contains or wanted.args) or exact.matches(listed.record):
                     keys = self._intern(QueueKeys(listed.record.queue, self._sources.namespace, listed.shard))
                     self._add(listed.record, Target([keys], row_state(listed.record) if wanted.states else None))
                 elif listed.record.display_arguments is None and not is_tombstone(listed.record):
                     unreadable.add(listed.record.job_id)
+
+        async for scan in self._scan(matcher(replace(wanted, contains=None, args={}))):
+            await AsyncWaits.for_call(partial(add_matches, scan.jobs))
             self._progress = after_scan(self._progress, scan, (), ())
             yield self._progress
         self._plan.gaps["unreadable"] = len(unreadable - self._seen)
@@ -200,7 +208,8 @@ class AsyncSurvey:
                 for start in range(0, len(ids) or 1, _ROWS_AT_ONCE):
                     jobs = await self._read_rows(keys, ids[start : start + _ROWS_AT_ONCE])
                     scanned += len(jobs)
-                    found = tuple(ListedJob(job, keys.shard) for job in jobs if matcher.matches(job))
+                    matches = await _select(matcher.matches, jobs)
+                    found = tuple(ListedJob(job, keys.shard) for job in matches)
                     yield JobScan(found, scanned, max(scanned, sum(sizes)), None)
 
     async def _read_rows(self, keys: QueueKeys, ids: Sequence[JobId]) -> list[JobRecord]:
@@ -225,7 +234,7 @@ class AsyncSurvey:
             if job_id in self._seen or await self._sources.inspector.workflow(job_id):  # That selects its nodes.
                 continue
             if job := await self._sources.history.get(job_id):
-                self._add(job, Target(await self._shards(job.queue)))
+                await AsyncWaits.for_call(partial(self._add, job, Target(await self._shards(job.queue))))
                 if original := job.headers.get(RERUN_HEADER):
                     pending.append(JobId.parse(original))
             elif copy := await find_copy(self._runner, self._plan.shards, job_id):
@@ -240,11 +249,17 @@ class AsyncSurvey:
         pages = await run_or_raise(self._runner, [read_stored(home, f"workflow:{each}") for each in ids])
         for workflow_id, (start, items) in zip(ids, pages, strict=True):
             self._seen.add(workflow_id)
-            found = [self._search_node(home, workflow_id, item) for item in items]
-            if start:
-                async for item in read_items(self._runner, home, f"workflow:{workflow_id}", start):
-                    found += [self._search_node(home, workflow_id, item)]
+            found = await self._search_nodes(home, workflow_id, items)
+            cursor = start
+            while cursor:
+                cursor, more = await self._runner.run(read_stored(home, f"workflow:{workflow_id}", cursor))
+                found += await self._search_nodes(home, workflow_id, more)
             self._plan.gaps["siblings"] += found.count(False) if any(found) else 0
+
+    async def _search_nodes(
+        self, home: QueueKeys, workflow_id: JobId, items: Sequence[list[bytes]]
+    ) -> list[bool | None]:
+        return await AsyncWaits.for_call(lambda: [self._search_node(home, workflow_id, item) for item in items])
 
     def _search_node(self, home: QueueKeys, workflow_id: JobId, item: list[bytes]) -> bool | None:
         """Return whether a node matches, or None if it has no data."""
@@ -273,8 +288,8 @@ class AsyncSurvey:
             job_id = JobId.from_server(stored_id)
             job = _describe(keys, job_id, decrypt_verdict(self._sources.keyring, _JobData(job_id, payload)).payload)
             entries = plan.entries if job_id in plan.jobs else plan.last_entries
-            if (detail or payload) and self._matches(job):
-                self._add(job, Target([keys], StoredState.ABSENT))
+            if (detail or payload) and await _select(self._matches, [job]):
+                await AsyncWaits.for_call(partial(self._add, job, Target([keys], StoredState.ABSENT)))
             if job_id in plan.jobs:
                 entries.append((keys.base + b"notices:discards", entry, b"%b\0%b\0" % (stored_id, reason)))
             elif payload and wanted and (wanted.lane or self._matcher is None):  # A notice does not name the lane.
@@ -319,11 +334,13 @@ class AsyncSurvey:
             page = None
             while page is None or page.after is not None:
                 page = await run(list_schedules(keys, after=page.after if page else None))
-                plan.schedules += [
-                    each.name
-                    for each in page.schedules
-                    if self._matches(_describe(keys, _NO_ID, each.payload, each.lane))
-                ]
+                for each in page.schedules:
+                    if await _select(self._matches, [_describe(keys, _NO_ID, each.payload, each.lane)]):
+                        plan.schedules.append(each.name)
+
+
+async def _select(matches: Callable[[JobRecord], bool], jobs: Sequence[JobRecord]) -> list[JobRecord]:
+    return await AsyncWaits.for_call(lambda: [*filter(matches, jobs)])
 
 
 def _describe(keys: QueueKeys, job_id: JobId, payload: bytes | None = None, lane: str | None = None) -> JobRecord:

@@ -3,6 +3,8 @@
 
 A search only sees rows and the history. A job's data can precede or outlast both: in its workflow, in the tag index
 and in a request for its `on_discard` hook. Those have no index by job, so they are read in full.
+
+Matching a job and adding it to the plan both decode its arguments, so the async client does that in a thread.
 """
 
 from collections.abc import Callable, Iterator, Sequence
@@ -17,6 +19,7 @@ from echomq._utils.errors import NoPermissionError, WrongTypeError
 from echomq._utils.redaction import Redactor
 from echomq.engine.session.encryption import decrypt_verdict
 from echomq.engine.session.runner_sync import SyncCallRunner, run_or_raise
+from echomq.engine.session.waits import SyncWaits
 from echomq.engine.tasks.states import JobState
 from echomq.errors import EchoMQError, ProtocolError
 from echomq.features.admin.bulk.erasure.plan import ErasurePlan, Node, Target
@@ -70,8 +73,9 @@ class _JobData(Struct):
     error: str = ""
 
 
-def read_items(runner: SyncCallRunner, keys: QueueKeys, name: str, start: int = 0) -> Iterator[list[bytes]]:
+def read_items(runner: SyncCallRunner, keys: QueueKeys, name: str) -> Iterator[list[bytes]]:
     """Yield the items of a key that `read_stored` supports."""
+    start = 0
     while True:
         start, items = runner.run(read_stored(keys, name, start))
         yield from items
@@ -155,13 +159,17 @@ class SyncSurvey:
         """Add the jobs that match, and count those whose arguments cannot be compared."""
         matcher = partial(FilterMatcher, now_ms=self._sources.now_ms(), redactor=self._redactor)
         exact, unreadable = matcher(wanted), set[JobId]()
-        for scan in self._scan(matcher(replace(wanted, contains=None, args={}))):
-            for listed in scan.jobs:
+
+        def add_matches(jobs: Sequence[ListedJob]) -> None:
+            for listed in jobs:
                 if not (wanted.contains or wanted.args) or exact.matches(listed.record):
                     keys = self._intern(QueueKeys(listed.record.queue, self._sources.namespace, listed.shard))
                     self._add(listed.record, Target([keys], row_state(listed.record) if wanted.states else None))
                 elif listed.record.display_arguments is None and not is_tombstone(listed.record):
                     unreadable.add(listed.record.job_id)
+
+        for scan in self._scan(matcher(replace(wanted, contains=None, args={}))):
+            SyncWaits.for_call(partial(add_matches, scan.jobs))
             self._progress = after_scan(self._progress, scan, (), ())
             yield self._progress
         self._plan.gaps["unreadable"] = len(unreadable - self._seen)
@@ -199,7 +207,8 @@ class SyncSurvey:
                 for start in range(0, len(ids) or 1, _ROWS_AT_ONCE):
                     jobs = self._read_rows(keys, ids[start : start + _ROWS_AT_ONCE])
                     scanned += len(jobs)
-                    found = tuple(ListedJob(job, keys.shard) for job in jobs if matcher.matches(job))
+                    matches = _select(matcher.matches, jobs)
+                    found = tuple(ListedJob(job, keys.shard) for job in matches)
                     yield JobScan(found, scanned, max(scanned, sum(sizes)), None)
 
     def _read_rows(self, keys: QueueKeys, ids: Sequence[JobId]) -> list[JobRecord]:
@@ -224,7 +233,7 @@ class SyncSurvey:
             if job_id in self._seen or self._sources.inspector.workflow(job_id):  # That selects its nodes.
                 continue
             if job := self._sources.history.get(job_id):
-                self._add(job, Target(self._shards(job.queue)))
+                SyncWaits.for_call(partial(self._add, job, Target(self._shards(job.queue))))
                 if original := job.headers.get(RERUN_HEADER):
                     pending.append(JobId.parse(original))
             elif copy := find_copy(self._runner, self._plan.shards, job_id):
@@ -239,11 +248,15 @@ class SyncSurvey:
         pages = run_or_raise(self._runner, [read_stored(home, f"workflow:{each}") for each in ids])
         for workflow_id, (start, items) in zip(ids, pages, strict=True):
             self._seen.add(workflow_id)
-            found = [self._search_node(home, workflow_id, item) for item in items]
-            if start:
-                for item in read_items(self._runner, home, f"workflow:{workflow_id}", start):
-                    found += [self._search_node(home, workflow_id, item)]
+            found = self._search_nodes(home, workflow_id, items)
+            cursor = start
+            while cursor:
+                cursor, more = self._runner.run(read_stored(home, f"workflow:{workflow_id}", cursor))
+                found += self._search_nodes(home, workflow_id, more)
             self._plan.gaps["siblings"] += found.count(False) if any(found) else 0
+
+    def _search_nodes(self, home: QueueKeys, workflow_id: JobId, items: Sequence[list[bytes]]) -> list[bool | None]:
+        return SyncWaits.for_call(lambda: [self._search_node(home, workflow_id, item) for item in items])
 
     def _search_node(self, home: QueueKeys, workflow_id: JobId, item: list[bytes]) -> bool | None:
         """Return whether a node matches, or None if it has no data."""
@@ -272,8 +285,8 @@ class SyncSurvey:
             job_id = JobId.from_server(stored_id)
             job = _describe(keys, job_id, decrypt_verdict(self._sources.keyring, _JobData(job_id, payload)).payload)
             entries = plan.entries if job_id in plan.jobs else plan.last_entries
-            if (detail or payload) and self._matches(job):
-                self._add(job, Target([keys], StoredState.ABSENT))
+            if (detail or payload) and _select(self._matches, [job]):
+                SyncWaits.for_call(partial(self._add, job, Target([keys], StoredState.ABSENT)))
             if job_id in plan.jobs:
                 entries.append((keys.base + b"notices:discards", entry, b"%b\0%b\0" % (stored_id, reason)))
             elif payload and wanted and (wanted.lane or self._matcher is None):  # A notice does not name the lane.
@@ -318,11 +331,13 @@ class SyncSurvey:
             page = None
             while page is None or page.after is not None:
                 page = run(list_schedules(keys, after=page.after if page else None))
-                plan.schedules += [
-                    each.name
-                    for each in page.schedules
-                    if self._matches(_describe(keys, _NO_ID, each.payload, each.lane))
-                ]
+                for each in page.schedules:
+                    if _select(self._matches, [_describe(keys, _NO_ID, each.payload, each.lane)]):
+                        plan.schedules.append(each.name)
+
+
+def _select(matches: Callable[[JobRecord], bool], jobs: Sequence[JobRecord]) -> list[JobRecord]:
+    return SyncWaits.for_call(lambda: [*filter(matches, jobs)])
 
 
 def _describe(keys: QueueKeys, job_id: JobId, payload: bytes | None = None, lane: str | None = None) -> JobRecord:
