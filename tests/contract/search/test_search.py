@@ -56,6 +56,17 @@ def test_only_payloads_that_may_match_are_returned(case: Case) -> None:
     assert ([job.job_id for job in batch.jobs], batch.examined) == ([J1, J3, J4], 5)
 
 
+def test_end_of_a_batch_does_not_depend_on_what_matches(case: Case) -> None:
+    seed = case.seed()
+    for job in (J1, J2, J3):
+        seed.dead(job, payload=b"hunter2", last_error=b"x" * 2**21)
+    case.given(seed)
+    guesses = (b"hunter2", b"hunter3")
+    right, wrong = (case.body.run(scan_jobs(case.keys, ScanSource.DEAD, contains=[(it, it)])) for it in guesses)
+    assert (len(right.jobs), len(wrong.jobs)) == (2, 0)
+    assert (right.examined, right.after) == (wrong.examined, wrong.after)
+
+
 def test_tag_lookup_ignores_longer_tags_and_the_ninth(case: Case) -> None:
     case.given(case.seed())
     case.body.run(enqueue_many(case.keys, [NewJob(J1, b'{"$tags":"a"}'), NewJob(J2, b'{"$tags":"a! ab a:1"}')]))

@@ -56,7 +56,7 @@ local function has_argument(payload, key)
 end
 
 -- This runs for every job, so it reads only what it needs.
-local function may_match(job_key)
+local function is_in_scope(job_key)
   if splits_schedule and scheduled_kind(job_key) ~= source then
     return false
   end
@@ -66,17 +66,29 @@ local function may_match(job_key)
       return false
     end
   end
-  if group ~= '' and source ~= 'tag' and pcall('HGET', job_key, 'group') ~= group then
-    return false
+  return group == '' or source == 'tag' or pcall('HGET', job_key, 'group') == group
+end
+
+-- Return a row and its payload. The whole row counts toward the limit even if it does not match. Otherwise the size of
+-- the batch would reveal that a payload contains a term, even in a value that the client hides.
+local function read_row(job_key)
+  local row, payload = try_read('HGETALL', job_key) or {}, nil
+  for i = 2, #row, 2 do
+    bytes_left = bytes_left - #row[i]
+    if row[i - 1] == 'payload' then
+      payload = row[i]
+    end
   end
+  return row, payload
+end
+
+local function may_match(payload)
   if not has_needles then
     return true
   end
-  local payload = pcall('HGET', job_key, 'payload')
-  if type(payload) ~= 'string' then
+  if not payload then
     return source == 'tag' -- The job may be in the history.
   end
-  bytes_left = bytes_left - #payload
   for pos = first_needle, last_needle, more_args_width do
     if needles[pos] == '' and has_argument(payload, needles[pos + 1]) then
       return false
@@ -91,13 +103,8 @@ local function position_of(set_key, lane, id)
   return { lane, set_key and redis.call('ZSCORE', set_key, id) or '0', id }
 end
 
-local function add_job(position, id)
-  local row, at = try_read('HGETALL', row_prefix .. id) or {}, position[2]
-  for i = 2, #row, 2 do
-    -- may_match has counted the payload. If a match counted twice, the size of the batch would reveal that a payload
-    -- contains the term, even in a value that the client hides.
-    bytes_left = bytes_left - (has_needles and row[i - 1] == 'payload' and 0 or #row[i])
-  end
+local function add_job(position, id, row)
+  local at = position[2]
   if source == 'tag' then
     at = read_key('ZSCORE', base_key .. 'schedule', id) or read_key('ZSCORE', base_key .. 'active', id) or '0'
   end
@@ -114,8 +121,11 @@ local function examine(set_key, lane, ids)
   for i = first, last, step do
     local id = ids[i]
     examined, jobs_left = examined + 1, jobs_left - 1
-    if may_match(row_prefix .. id) then
-      add_job(position_of(set_key, lane, id), id)
+    if is_in_scope(row_prefix .. id) then
+      local row, payload = read_row(row_prefix .. id)
+      if may_match(payload) then
+        add_job(position_of(set_key, lane, id), id, row)
+      end
     end
     if (jobs_left <= 0 or bytes_left <= 0) and i ~= last then
       return position_of(set_key, lane, id)
