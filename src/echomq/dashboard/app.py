@@ -41,7 +41,8 @@ class Dashboard:
             includes subdomains and `*` matches everything. By default, all names are accepted if there is
             authentication, and no others if there is none.
         trusted_proxies: The addresses or networks of your reverse proxies, such as `["10.0.0.0/8"]`, or "unix" in the
-            list for a Unix socket. Only their `X-Forwarded-For` header is used as the address of a user.
+            list for a Unix socket. Only their `X-Forwarded-For` header is used as the address of a user. Add
+            "server" to accept an address that the web server has taken from that header, as uvicorn does.
 
     Attributes:
         wsgi: The dashboard as a WSGI application, for Flask and other synchronous frameworks.

@@ -8,40 +8,51 @@ from starlette.requests import Request
 
 from echomq.errors import InvalidOptionError
 
+WEB_SERVER: Final = "server"
+"""Among the trusted proxies, this accepts the peer that the web server reports, wherever the server has it from."""
+
 _UNIX_SOCKET: Final = "unix"
 
 
 class TrustedProxies:
-    """The proxies whose `X-Forwarded-For` header is believed. `Dashboard` documents the argument."""
+    """The proxies whose forwarded headers are believed. `Dashboard` documents the argument."""
 
     def __init__(self, proxies: Iterable[str]) -> None:
-        expected = "a list of IP addresses, networks or 'unix', such as ['127.0.0.1', '10.0.0.0/8']"
+        expected = "a list of IP addresses, networks, 'unix' or 'server', such as ['127.0.0.1', '10.0.0.0/8']"
         if isinstance(proxies, str):
             raise InvalidOptionError("trusted_proxies", proxies, expected)
         self._names = [str(proxy) for proxy in proxies]
         try:
-            self._networks = [ip_network(name) for name in self._names if name != _UNIX_SOCKET]
+            self._networks = [ip_network(name) for name in self._names if name not in (_UNIX_SOCKET, WEB_SERVER)]
         except ValueError:
             raise InvalidOptionError("trusted_proxies", self._names, expected) from None
+
+    def is_from_proxy(self, request: Request) -> bool:
+        """Return whether the peer is a trusted proxy, so that its forwarded headers count."""
+        if request.client is None:
+            return _UNIX_SOCKET in self._names
+        return self._is_peer_known(request) and self._trusts(parse_address(request.client.host))
 
     def find_client(self, request: Request) -> tuple[str, int] | None:
         """Return the nearest hop that is not a trusted proxy, or None if it is unknown.
 
         Each proxy appends its own peer to the header, so anything before that hop can be forged.
         """
-        client = request.client
-        hops = [hop.strip() for hop in ",".join(request.headers.getlist("x-forwarded-for")).split(",") if hop.strip()]
-        if not hops:
-            return client
-        # A server that mounts the dashboard may have replaced the peer already, as uvicorn does for local ones.
-        if client is not None and any(_is_source_of(hop, *client) for hop in hops):
-            client, is_trusted = None, bool(self._names)
-        else:
-            is_trusted = _UNIX_SOCKET in self._names if client is None else self._trusts(parse_address(client.host))
-        found: tuple[str, int] | None = client
+        found: tuple[str, int] | None = request.client if self._is_peer_known(request) else None
+        is_trusted, hops = self.is_from_proxy(request), _list_hops(request)
         while is_trusted and hops and (address := parse_address(hops.pop())) is not None:
             found, is_trusted = (str(address), 0), self._trusts(address)
         return found
+
+    def _is_peer_known(self, request: Request) -> bool:
+        """Return False if the web server may have replaced the peer with an address from the header, as uvicorn does.
+
+        A sender can make this return False, so that must never earn it any trust.
+        """
+        peer = request.client
+        if peer is None or WEB_SERVER in self._names:
+            return True
+        return not any(_is_source_of(hop, *peer) for hop in _list_hops(request))
 
     def _trusts(self, address: IPv4Address | IPv6Address | None) -> bool:
         return address is not None and any(address in network for network in self._networks)
@@ -59,10 +70,14 @@ def parse_address(text: str) -> IPv4Address | IPv6Address | None:
     return (address.ipv4_mapped or address) if isinstance(address, IPv6Address) else address
 
 
+def _list_hops(request: Request) -> list[str]:
+    return [hop.strip() for hop in ",".join(request.headers.getlist("x-forwarded-for")).split(",") if hop.strip()]
+
+
 def _is_source_of(hop: str, host: str, port: int) -> bool:
-    """Return whether a peer was copied from the header. No connection comes from port 0."""
+    """Return whether a peer can have been copied from the header. No connection comes from port 0."""
     name, _, number = hop.rpartition(":")
     try:
-        return port == 0 or (name.strip("[]"), int(number)) == (host, port)
+        return port == 0 or (host in name and int(number) == port)
     except ValueError:
         return False

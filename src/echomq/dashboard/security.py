@@ -74,6 +74,7 @@ class SecurityMiddleware:
             return
         # The state is copied because it belongs to the host application.
         request = Request({**scope, "state": dict(scope.get("state", {}))}, receive)
+        is_from_proxy = self._proxies.is_from_proxy(request)
         request.scope["client"] = self._proxies.find_client(request)
         token = request.cookies.get(CSRF_COOKIE, "")
         new_token = None if _CSRF_TOKEN.fullmatch(token) else secrets.token_urlsafe(32)
@@ -83,7 +84,7 @@ class SecurityMiddleware:
             response = await self._identify(request)
             if response is None and request.method not in ("GET", "HEAD"):
                 body = await _read_body(request)
-                _check_csrf(request, body, new_token or token)
+                _check_csrf(request, body, new_token or token, is_from_proxy=is_from_proxy)
                 receive = _replay(body, receive)
         except HTTPException as error:
             response = PlainTextResponse(str(error.detail), error.status_code, error.headers)
@@ -153,7 +154,7 @@ def _replay(body: bytes, receive: Receive) -> Receive:
     return replay
 
 
-def _check_csrf(request: Request, body: bytes, expected: str) -> None:
+def _check_csrf(request: Request, body: bytes, expected: str, *, is_from_proxy: bool) -> None:
     """Require a same-origin request that repeats the token in its cookie, which needs no secret on the server.
 
     The token alone is not enough, because other ports of the host and sibling domains can overwrite the cookie.
@@ -163,10 +164,8 @@ def _check_csrf(request: Request, body: bytes, expected: str) -> None:
         is_same_origin = site in ("same-origin", "none")
     else:  # Browsers only send that header to HTTPS and loopback addresses.
         origin = headers.get("origin")
-        is_same_origin = origin is None or origin.partition("://")[2] in (
-            headers.get("host"),
-            headers.get("x-forwarded-host"),
-        )
+        hosts = headers.get("host"), headers.get("x-forwarded-host") if is_from_proxy else None
+        is_same_origin = origin is None or origin.partition("://")[2] in hosts
     if not is_same_origin:
         message = "This request came from another site. If it did not, make your proxy pass on the Host header."
         raise HTTPException(HTTPStatus.FORBIDDEN, message)
@@ -181,6 +180,7 @@ def _add_headers(request: Request, headers: MutableHeaders, new_token: str | Non
     is_static_file = "etag" in headers
     headers["Cache-Control"] = "private, no-cache" if is_static_file else "no-store"
     if new_token is not None and headers.get("content-type", "").startswith("text/html"):
+        # This header needs no trusted proxy, because it can only restrict the sender's own cookie.
         is_https = "https" in (request.scope.get("scheme"), request.headers.get("x-forwarded-proto"))
         path = quote(request.scope.get("root_path", "").rstrip("/")) or "/"
         cookie = f"{CSRF_COOKIE}={new_token}; Path={path}; HttpOnly; SameSite=Lax"

@@ -86,7 +86,8 @@ def build_scope(environ: Mapping[str, Any], *, scheme: str, prefix: str, path: s
         for name, value in environ.items()
         if name.startswith("HTTP_") or name in ("CONTENT_TYPE", "CONTENT_LENGTH")
     ]
-    port = int(text) if (text := str(environ.get("REMOTE_PORT"))).isdecimal() else _UNKNOWN_PORT
+    text = str(environ.get("REMOTE_PORT"))
+    port = int(text) if text.removeprefix("-").isdecimal() else _UNKNOWN_PORT  # One from a header can be negative.
     return {
         "type": "http",
         "asgi": {"version": "3.0", "spec_version": "2.4"},

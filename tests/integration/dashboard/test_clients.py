@@ -2,6 +2,7 @@
 
 import asyncio
 from collections.abc import Sequence
+from contextlib import closing
 from types import SimpleNamespace
 from typing import Any
 
@@ -14,9 +15,11 @@ from uvicorn.middleware.proxy_headers import ProxyHeadersMiddleware
 
 from echomq import EchoMQ
 from echomq.dashboard import BasicAuth, Dashboard, auth
+from echomq.dashboard.wsgi import build_scope
 from echomq.errors import InvalidOptionError
 
 RIGHT, WRONG = ("ada", "secret"), ("TopSecret", "TopSecret")
+PORT = 40_000
 ASSET = "/static/logo.svg"
 BROWSER = {"Cookie": f"echomq_csrf={'t' * 43}"}
 
@@ -30,7 +33,7 @@ def echo_address(request: Request) -> PlainTextResponse:
 
 
 async def get(site: ASGIApp, peer: str, **options: Any) -> httpx.Response:
-    transport = httpx.ASGITransport(site, client=(peer, 40_000))
+    transport = httpx.ASGITransport(site, client=(peer, PORT))
     async with httpx.AsyncClient(transport=transport, base_url="http://localhost") as client:
         return await client.get(ASSET, **options)
 
@@ -99,14 +102,51 @@ async def test_only_trusted_proxies_forward_addresses(
     site.wsgi.close()
 
 
-@pytest.mark.parametrize("header", ["203.0.113.9", "203.0.113.9:81"])
-@pytest.mark.parametrize(("trusted", "expected"), [([], "unknown"), (["127.0.0.1"], "203.0.113.9")])
-async def test_address_that_uvicorn_took_from_the_header_needs_trust_too(
-    trusted: Sequence[str], expected: str, header: str
-) -> None:
+@pytest.mark.parametrize("header", ["203.0.113.9", "203.0.113.9:81", "[::ffff:203.0.113.9]:81", "[[203.0.113.9]:81"])
+@pytest.mark.parametrize("trusted", [[], ["127.0.0.1"], ["unix"], ["203.0.113.9"]])
+async def test_address_that_uvicorn_took_from_the_header_is_unknown(trusted: Sequence[str], header: str) -> None:
     site: Any = dashboard(auth=echo_address, trusted_proxies=trusted)
+    mounted: Any = ProxyHeadersMiddleware(site, "*")
+    assert (await get(mounted, "192.0.2.1", headers={"X-Forwarded-For": f"{header}, 198.51.100.1"})).text == "unknown"
+
+
+@pytest.mark.parametrize("port", [0, 81, -5])
+def test_address_that_uvicorn_gave_to_django_is_unknown(port: int) -> None:
+    site = dashboard(auth=echo_address)
+    meta = {"REMOTE_ADDR": "203.0.113.9", "REMOTE_PORT": port, "HTTP_X_FORWARDED_FOR": f"203.0.113.9:{port}"}
+    with closing(site.wsgi):
+        scope = build_scope({**meta, "REQUEST_METHOD": "GET"}, scheme="http", prefix="", path=ASSET)
+        assert site.wsgi.handle(scope, b"").body == b"unknown"
+
+
+@pytest.mark.parametrize(
+    ("peer", "header", "expected"),
+    [
+        ("127.0.0.1", "198.51.100.1, 203.0.113.9", "203.0.113.9"),
+        ("127.0.0.1", "198.51.100.1, 203.0.113.9:81, 10.0.0.1", "203.0.113.9"),
+        ("192.0.2.1", f"192.0.2.1:{PORT}, 203.0.113.9", "192.0.2.1"),
+    ],
+)
+async def test_trusted_server_decides_who_the_peer_is(peer: str, header: str, expected: str) -> None:
+    site: Any = dashboard(auth=echo_address, trusted_proxies=["server", "10.0.0.1"])
     mounted: Any = ProxyHeadersMiddleware(site)
-    assert (await get(mounted, "127.0.0.1", headers={"X-Forwarded-For": header})).text == expected
+    assert (await get(mounted, peer, headers={"X-Forwarded-For": header})).text == expected
+
+
+@pytest.mark.usefixtures("clock")
+@pytest.mark.parametrize("trusted", [["10.9.9.9"], ["unix"], ["10.9.9.9", "server"]])
+@pytest.mark.parametrize("first_hop", [f"192.0.2.1:{PORT}", "192.0.2.1", "10.9.9.9"])
+async def test_untrusted_peer_cannot_invent_addresses_to_guess_from(
+    trusted: Sequence[str], first_hop: str, caplog: pytest.LogCaptureFixture
+) -> None:
+    site = dashboard(auth=BasicAuth(*RIGHT), trusted_proxies=trusted)
+    forged = [
+        {"X-Forwarded-For": f"{first_hop}, 203.0.113.{n}", "X-Real-IP": f"203.0.113.{n}", "Forwarded": f"for=::{n}"}
+        for n in range(12)
+    ]
+    statuses = [(await get(site, "192.0.2.1", auth=WRONG, headers=headers)).status_code for headers in forged]
+    assert statuses == [401] * 10 + [429] * 2
+    assert "203.0.113" not in caplog.text
 
 
 @pytest.mark.parametrize("trusted", ["10.0.0.1", ["*"], ["proxy.example"], ["10.0.0.1/8"]])

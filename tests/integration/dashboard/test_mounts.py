@@ -16,6 +16,7 @@ from flask import Flask, session
 from werkzeug.middleware.dispatcher import DispatcherMiddleware
 
 from echomq import EchoMQ
+from echomq._utils.event_loop import run_coroutine
 from echomq.cli import base
 from echomq.cli.exit_codes import ExitCode
 from echomq.dashboard import Dashboard
@@ -175,6 +176,23 @@ async def test_command_serves_behind_a_proxy_and_stops_on_sigterm(app: EchoMQ, s
     assert is_schedule_paused(app)
     assert sum("echomq.audit" in line for line in process.log) == 1
     assert all("127.0.0.1" in line for line in process.log if "echomq.audit" in line)
+
+
+def test_command_attributes_a_request_to_its_untrusted_peer(
+    monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture
+) -> None:
+    async def guess(site: Dashboard) -> None:
+        transport, headers = (
+            httpx.ASGITransport(site, client=("192.0.2.1", 81)),
+            {"X-Forwarded-For": "192.0.2.1:81, ::9"},
+        )
+        async with httpx.AsyncClient(transport=transport, base_url="http://localhost", headers=headers) as client:
+            await client.get("/", auth=("admin", "wrong"))
+
+    monkeypatch.setattr("echomq.cli.commands.run.dashboard._configure_logging", lambda: None)
+    monkeypatch.setattr("echomq.dashboard.server.serve", lambda site, *_: run_coroutine(guess(site), "guess"))
+    cli("dashboard --port 0 --url valkey://unused --trusted-proxy 10.9.9.9", ECHOMQ_DASHBOARD_PASSWORD="secret")
+    assert "192.0.2.1" in caplog.text
 
 
 @pytest.mark.extended

@@ -160,7 +160,7 @@ def test_allowed_hosts_that_could_never_match_are_rejected(allowed_hosts: Any) -
     [
         ({"Sec-Fetch-Site": "same-origin", "Origin": "https://proxy.example"}, True),
         ({"Origin": "http://localhost"}, True),
-        ({"Origin": "http://proxy.example", "X-Forwarded-Host": "proxy.example"}, True),
+        ({"Origin": "http://proxy.example", "X-Forwarded-Host": "proxy.example"}, False),
         ({"Sec-Fetch-Site": "cross-site"}, False),
         ({"Sec-Fetch-Site": "same-site"}, False),
         ({"Origin": "http://localhost:3000"}, False),
@@ -174,6 +174,13 @@ async def test_action_needs_the_same_origin_and_a_matching_cookie(
 ) -> None:
     response = await client.post(form.action, data=form.fields, headers=headers)
     assert (response.status_code, is_schedule_paused(app)) == (303 if is_accepted else 403, is_accepted)
+
+
+async def test_trusted_proxy_can_forward_the_host(app: EchoMQ, client: httpx.AsyncClient, form: Form) -> None:
+    headers = {"Origin": "http://proxy.example", "X-Forwarded-Host": "proxy.example"}
+    async with asgi_client(Dashboard(app, auth="none", trusted_proxies=["127.0.0.1"])) as proxied:
+        proxied.cookies = client.cookies
+        assert (await proxied.post(form.action, data=form.fields, headers=headers)).status_code == 303
 
 
 async def test_token_is_valid_in_another_process(app: EchoMQ, client: httpx.AsyncClient, form: Form) -> None:

@@ -55,7 +55,7 @@ def dashboard(
     logged to stderr.
     """
     require_extra("dashboard", without_url=url is None)
-    from echomq.dashboard import BasicAuth, Dashboard, server  # noqa: PLC0415 - requires the extra
+    from echomq.dashboard import BasicAuth, Dashboard, proxies, server  # noqa: PLC0415 - requires the extra
 
     password = os.environ.get(_PASSWORD_VARIABLE)
     if password == "":  # Probably a secret that failed to load.
@@ -79,7 +79,7 @@ def dashboard(
             read_only=read_only,
             redact=None if redact is None else import_hook("--redact", redact),
             allowed_hosts=allowed_host or (() if is_loopback else None),
-            trusted_proxies=trusted_proxy or (),
+            trusted_proxies=[*(trusted_proxy or ()), proxies.WEB_SERVER],  # This server reports the real peer.
         )
         _configure_logging()
 
