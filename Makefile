@@ -48,7 +48,6 @@ WINDOWS_PYTHON ?= 3.12
 WINDOWS := build/windows-$(WINDOWS_PYTHON)
 RELEASE := build/release
 BIN := $(VENV)/bin
-UV_VERSION := 0.13.15
 INSTALL := $(BIN)/uv pip install --quiet --python $(BIN)/python
 SOURCES := $(shell find src module/src module/Makefile -not -path '*/__pycache__*' -not -path '*/static/vendor/*' -type f)
 CODE := src tests tools bench examples hatch_build.py
@@ -218,7 +217,7 @@ endif
 # The release has its own environment, so that only pinned packages take part in the build.
 $(RELEASE)/installed: $(BIN)/uv tools/release-requirements.txt
 	$(BIN)/uv venv --quiet --clear --python $(BIN)/python $(RELEASE)
-	$(BIN)/uv pip sync --quiet --python $(RELEASE) --only-binary :all: tools/release-requirements.txt
+	$(BIN)/uv pip sync --quiet --python $(RELEASE) --require-hashes --only-binary :all: tools/release-requirements.txt
 	@touch $@
 
 generate: $(EDITING)
@@ -248,8 +247,8 @@ $(CREATED):
 	$(PYTHON) -m venv $(VENV)
 	@touch $@
 
-$(BIN)/uv: $(CREATED)
-	$(BIN)/pip install --quiet uv==$(UV_VERSION)
+$(BIN)/uv: $(CREATED) tools/uv-requirements.txt
+	$(BIN)/pip install --quiet --require-hashes --only-binary :all: -r tools/uv-requirements.txt
 	@touch $@
 
 # With the package's own requirements, mypy need not wait for the wheel.
