@@ -2,11 +2,12 @@
 
 An action runs in the web process that started it. Its progress and its stop request are kept on the server, because
 the next request may reach another process. One key has the `BulkRun` as JSON. Another, the lock, has the id of the
-run, which a stop request replaces with `stop`.
+run, which a stop request replaces with `stop`. Raw commands bypass the runner's encryption, so this module does its own.
 """
 
 import asyncio
 import logging
+from collections.abc import Callable
 from contextlib import suppress
 from typing import Final, Literal
 
@@ -15,6 +16,7 @@ import msgspec
 from echomq._utils.clock import SYSTEM_RANDOM
 from echomq._utils.errors import OutOfMemoryError
 from echomq._utils.event_loop import wait_event
+from echomq._utils.redaction import ENCRYPTED
 from echomq.app import EchoMQ, state_of
 from echomq.dashboard.formatting import clip
 from echomq.dashboard.scans import Scans
@@ -23,11 +25,14 @@ from echomq.features.admin.bulk.selection import BulkAction, BulkPhase, BulkProg
 from echomq.protocol.call import Reply
 from echomq.protocol.decoding import decode_int, decode_list
 from echomq.protocol.keys import shared_key
+from echomq.serialization.encryption import NO_OWNER, is_encrypted
 
 _MAX_REPORT_INTERVAL_S: Final = 5.0
 _LOCK_TTL_MS: Final = 30_000
 _RECORD_TTL_MS: Final = 600_000
 _STOP: Final = b"stop"
+# These hold names and counts, which a process without the keys needs to show and stop a run. Other text is encrypted.
+_READABLE_FIELDS: Final = frozenset({"id", "action", "to", "state", "summary", "skipped"})
 
 _log: Final = logging.getLogger("echomq.dashboard")
 
@@ -72,6 +77,17 @@ class BulkRun(msgspec.Struct, kw_only=True):
         self.done = progress.scanned if self.is_finding else progress.processed
         self.total = progress.total if self.is_finding else progress.selected
         self.summary, self.skipped, self.notes = progress.summary, progress.describe_skipped(), progress.notes
+
+    def convert_private_text(self, convert: Callable[[str], str]) -> "BulkRun":
+        """Return a copy in which each text that can quote a job's data, such as the filter, is converted."""
+
+        def visit(value: object) -> object:
+            if isinstance(value, list | tuple):
+                return type(value)(map(visit, value))
+            return convert(value) if isinstance(value, str) else value
+
+        private = {name: visit(getattr(self, name)) for name in {*self.__struct_fields__} - _READABLE_FIELDS}
+        return msgspec.structs.replace(self, **private)
 
 
 class _StopRequestedError(Exception):
@@ -199,13 +215,22 @@ class BulkRuns:
             self._scans.invalidate(())
 
     async def _save(self, run: BulkRun) -> None:
-        await self._command("SET", self._record_key, msgspec.json.encode(run), "PX", _RECORD_TTL_MS)
+        stored = msgspec.json.encode(run.convert_private_text(self._encrypt))
+        await self._command("SET", self._record_key, stored, "PX", _RECORD_TTL_MS)
 
     async def _load(self) -> BulkRun | None:
         stored = await self._command("GET", self._record_key)
         with suppress(msgspec.DecodeError, ValueError):
-            return msgspec.json.decode(stored, type=BulkRun) if isinstance(stored, bytes) else None
+            if isinstance(stored, bytes):
+                return msgspec.json.decode(stored, type=BulkRun).convert_private_text(self._decrypt)
         return None
+
+    def _encrypt(self, text: str) -> str:
+        return state_of(self._app).registry.keyring.encrypt(text.encode(), b"bulk", NO_OWNER).decode()
+
+    def _decrypt(self, stored: str) -> str:
+        text = state_of(self._app).registry.keyring.decrypt_text(stored, b"bulk", NO_OWNER)
+        return ENCRYPTED if is_encrypted(text.encode()) else text
 
     async def _command(self, name: str, key: bytes, *arguments: bytes | str | int) -> Reply:
         return await state_of(self._app).backend.aio.runner.command(name, key, *arguments, key=key)

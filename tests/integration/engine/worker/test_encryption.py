@@ -25,7 +25,7 @@ from tests.integration.features.transactions.shop import Recorder, Shop, create_
 from tests.support.cli import cli
 from tests.support.proxy import fault_proxy
 from tests.support.servers import RealServer, valkey_server
-from tests.support.web import asgi_client
+from tests.support.web import Document, asgi_client
 from tests.support.workers import WAIT_TIMEOUT_S, eventually, fast_options, running_worker, wait_for_counts
 
 OLD, NEW, HASH = "old" * 11, "new" * 11, "hash:" + "secret" * 6
@@ -36,10 +36,11 @@ FEATURES = {
     *("chained", "callback", "tick", "delayed", "cancel", "running", "workflowcancel", "bulk", "filter"),
     *("outbox", "outboxnode", "outboxsignal", "outboxcancel", "outboxschedule"),
 }
+TYPED = {"query", "term", "reason", "value", "key", "typo"}  # What operators type.
 
 
 def mark(feature: str) -> str:
-    assert feature in FEATURES
+    assert feature in FEATURES | TYPED
     return f"PRIVATE{feature}X"
 
 
@@ -205,6 +206,50 @@ async def test_no_feature_stores_or_sends_plain_data(
         assert in_traffic == FEATURES - {"unique", "item"}
         assert find_marks(data) >= {"compressed", "retried", "step"}
         assert find_marks(table) == {name for name in FEATURES if name.startswith("outbox")}
+
+
+async def act_as_operator(app: EchoMQ, url: str, keys: str) -> None:
+    """Type markers into the dashboard and the CLI, and check that operators get them back."""
+    task, query = app.task_by_name("greet"), f"email={mark('query')}"
+    first, second, _ = [await task.options(delay=60).aenqueue(email=email) for email in ("a", "b", mark("query"))]
+    async with asgi_client(Dashboard(app, auth="none")) as client:
+        preview = await client.get("/bulk/preview", params={"action": "cancel", "q": query}, follow_redirects=True)
+        form = Document(preview).form("Cancel 1 job")
+        await client.post(form.action, data=form.fields)
+
+        async def has_cancelled() -> bool:
+            return "Cancelled 1 job" in (await client.get("/bulk")).text
+
+        await eventually(has_cancelled)
+        assert mark("query") in (await client.get("/bulk")).text
+        async with EchoMQ(url, encryption_keys="none") as other:
+            async with asgi_client(Dashboard(other, auth="none")) as without_keys:
+                page = (await without_keys.get("/bulk")).text
+        assert "Cancelled 1 job" in page
+        assert "$echomq" not in page
+        # The filter is invalid, so the audit log gets the error, and an erasure cannot tell which words to mask.
+        await client.post(form.action, data={**form.fields, "q": f"{query} {mark('typo')}"})
+        await client.get("/jobs", params={"q": f"contains:{mark('term')} error:{mark('term')} x={mark('term')}"})
+        assert mark("typo") in (await client.get("/audit")).text
+        for command in (
+            f"job list x={mark('term')}",
+            f"job signal {first.job_id} go --value '\"{mark('value')}\"' --key {mark('key')}",
+            f"job cancel {second.job_id} --reason {mark('reason')} --yes",
+            f"job cancel email=a --reason {mark('reason')} --yes",
+        ):
+            cli(command, ECHOMQ_URL=url, ECHOMQ_ENCRYPTION_KEYS=keys)
+        await app.abulk().erase(query)
+        assert not find_marks((await client.get("/bulk")).content)
+
+
+@pytest.mark.parametrize("keys", [KEYS, pytest.param("none", marks=pytest.mark.slow)], ids=["encrypted", "control"])
+@pytest.mark.smoke
+async def test_nothing_that_an_operator_types_reaches_the_server_as_plain_data(keys: str) -> None:
+    with valkey_server() as server, fault_proxy(server.unix_path, records=True) as proxy:
+        async with EchoMQ(proxy.url, encryption_keys=keys) as app:
+            await act_as_operator(app, proxy.url, keys)
+    in_traffic = set[str]().union(*(find_marks(bytes(each)) for each in proxy.traffic or ()))
+    assert in_traffic == (set() if keys == KEYS else TYPED)
 
 
 class Service:

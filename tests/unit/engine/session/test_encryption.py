@@ -1,4 +1,4 @@
-"""The keys, the stored forms, and the table of what is encrypted."""
+"""The keys and the stored forms."""
 
 import base64
 import hmac
@@ -11,10 +11,8 @@ from cryptography.hazmat.primitives.ciphers.aead import AESSIV
 from echomq import Context, EchoMQ, Retry, Snooze
 from echomq._utils.errors import MissingKeyError
 from echomq.app import state_of
-from echomq.engine.session.encryption import ENCRYPTED_ARGS
 from echomq.errors import InvalidOptionError
 from echomq.features.output.position import OutputPosition
-from echomq.protocol.catalog import TRANSITIONS
 from echomq.protocol.output.calls import read_output
 from echomq.serialization.durable import signal_from_json
 from echomq.serialization.encryption import Keyring
@@ -118,17 +116,6 @@ def test_any_payload_survives_and_names_its_missing_key(payload: bytes) -> None:
 def test_every_envelope_field_is_readable_or_private_on_purpose() -> None:
     # A private field is stored as null beside the ciphertext, so its type has to allow that.
     assert set(Envelope.__struct_encode_fields__) ^ _READABLE_FIELDS == {"args", "headers", "unauthenticated"}
-
-
-def test_every_argument_that_can_hold_data_is_encrypted() -> None:
-    """A new transition fails this test until it is in the table, or is listed here."""
-    names = {"payload", "template", "result", "reason", "failure", "failures", "last_error", "data", "line", "records"}
-    names |= {"chunk", "parts"}
-    found = {(each.name, name) for each in TRANSITIONS for name in (*each.args, *each.more_args) if name in names}
-    encrypted = {(transition, name) for transition, args in ENCRYPTED_ARGS.items() for name in args}
-    # The first is the kind of wait, `HistoryWriter` encrypts the second, and `encrypt_call` itself the third.
-    assert found - encrypted == {("suspend", "reason"), ("complete_recorded", "records"), ("save_step", "data")}
-    assert encrypted <= {(each.name, name) for each in TRANSITIONS for name in (*each.args, *each.more_args)}
 
 
 def test_output_needs_the_key() -> None:

@@ -17,6 +17,7 @@ from echomq.features.history.record import JobRecord
 from echomq.protocol.ids import JobId
 from echomq.protocol.keys import QueueKeys
 from echomq.protocol.states import StoredState
+from echomq.serialization.encryption import NO_OWNER, Keyring
 from echomq.serialization.secrets import list_parts
 
 _MAX_AUDITED_LENGTH: Final = 150
@@ -127,7 +128,9 @@ def searched_values(wanted: JobFilter | None) -> list[str]:
     return [str(value) for value in values if value]
 
 
-def clean_audit_entry(stored: bytes, entry: AuditEntry, plan: ErasurePlan, wanted: JobFilter | None) -> bytes:
+def clean_audit_entry(
+    stored: bytes, entry: AuditEntry, plan: ErasurePlan, wanted: JobFilter | None, keyring: Keyring
+) -> bytes:
     """Drop the free text from an entry that concerns the erased jobs. `entry` is `stored`, decrypted."""
     text, fields = " ".join(entry.target.values()), msgspec.json.decode(stored)
     lane = f"lane:{wanted.lane}" if wanted and wanted.lane else None
@@ -137,5 +140,5 @@ def clean_audit_entry(stored: bytes, entry: AuditEntry, plan: ErasurePlan, wante
         if name in ("reason", "key") and (is_related or value in plan.values):
             del fields["target"][name]
         elif name in ("jobs", "q") and mask_filter(value) != value and (is_related or plan.is_quoted_in(value)):
-            fields["target"][name] = mask_filter(value)
+            fields["target"][name] = keyring.encrypt(mask_filter(value).encode(), b"audit", NO_OWNER).decode()
     return msgspec.json.encode(fields)

@@ -25,6 +25,7 @@ from echomq.protocol.erasure.calls import ERASED, erase, erase_entry, erase_node
 from echomq.protocol.ids import JobId
 from echomq.protocol.keys import QueueKeys, audit_key, is_lane_name, shared_key
 from echomq.protocol.monitoring.calls import read_audit
+from echomq.serialization.encryption import NO_OWNER
 from echomq.serialization.history import filter_batch
 
 _BATCH_SIZE: Final = 250
@@ -101,7 +102,7 @@ def _erase_mentions(sources: SyncSources, wanted: JobFilter | None, plan: Erasur
     for stored in (runner.run(read_audit(namespace, start=0, count=MAX_ENTRIES)))[1]:
         with suppress(msgspec.DecodeError, ValueError):
             entry = decrypt_entry(sources.keyring, msgspec.json.decode(stored, type=AuditEntry))
-            if (cleaned := clean_audit_entry(stored, entry, plan, wanted)) != stored:
+            if (cleaned := clean_audit_entry(stored, entry, plan, wanted, sources.keyring)) != stored:
                 calls.append(erase_entry(audit_key(namespace), stored, cleaned))
     if wanted and is_lane_name(str(wanted.lane or "")) and wanted == JobFilter(queues=wanted.queues, lane=wanted.lane):
         calls += [erase_usage(keys, str(wanted.lane)) for keys in plan.shards]
@@ -111,5 +112,6 @@ def _erase_mentions(sources: SyncSources, wanted: JobFilter | None, plan: Erasur
     text = ""
     with suppress(msgspec.DecodeError):
         text = str(msgspec.json.decode(run, type=dict).get("filter")) if isinstance(run, bytes) else ""
+    text = sources.keyring.decrypt_text(text, b"bulk", NO_OWNER)
     if plan.is_quoted_in(text) or any(value in text for value in searched_values(wanted)):
         sources.command("DEL", key, key=key)
