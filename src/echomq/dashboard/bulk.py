@@ -2,7 +2,7 @@
 
 An action runs in the web process that started it. Its progress and its stop request are kept on the server, because
 the next request may reach another process. One key has the `BulkRun` as JSON. Another, the lock, has the id of the
-run, which a stop request replaces with `stop`. Raw commands bypass the runner's encryption, so this module does its own.
+run, which a stop request replaces with `stop`. Raw commands bypass the runner's encryption, so it is done here.
 """
 
 import asyncio

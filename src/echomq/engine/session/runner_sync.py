@@ -78,8 +78,6 @@ class SyncSessionRunner:
         """Run a call and return its verdict."""
         session, transition = self._sessions.current, call.transition
         if self._keyring.key_ids:
-            if transition.name in BATCH_READS:
-                return verdicts_or_raise(self.run_all([call]))[0]
             call = with_encryption(self._keyring, call)
         if (
             transition.retry == "resend_missing"
@@ -95,7 +93,7 @@ class SyncSessionRunner:
                 return verdict
             retrier = SyncRetrier(session, self._hooks, started)
             return verdicts_or_raise(retrier.resend_missing([call], [first_error]))[0]
-        if transition.registry == "adds" or transition.retry == "resend":
+        if transition.registry == "adds" or transition.retry == "resend" or self._is_encrypted_batch(call):
             return verdicts_or_raise(self._run_all([call]))[0]
         if transition.retry == "outside_cluster":
             return SyncRetrier(session, self._hooks, SYSTEM_CLOCK.monotonic()).lease_node_id(call)
@@ -113,18 +111,19 @@ class SyncSessionRunner:
     def run_all(self, calls: Sequence[Call[T]]) -> list[T | EchoMQError]:
         """Pipeline calls with the policy of the first, and return a verdict or an exception for each, in order."""
         keyring = self._keyring
-        if not keyring.key_ids:
-            return self._run_all(calls)
-        verdicts = self._run_all([with_encryption(keyring, call) for call in calls])
-        if any(call.transition.name in BATCH_READS for call in calls):
-            return SyncWaits.for_call(partial(decrypt_batch_reads, keyring, calls, verdicts))
-        return verdicts
+        return self._run_all([with_encryption(keyring, call) for call in calls] if keyring.key_ids else calls)
 
     def _run_all(self, calls: Sequence[Call[T]]) -> list[T | EchoMQError]:
         session = self._sessions.current
         if calls and (calls[0].transition.registry == "adds" or calls[0].transition.retry == "resend"):
             return SyncRetrier(session, self._hooks, SYSTEM_CLOCK.monotonic()).write(calls)
-        return session.sync.run_all(calls)
+        verdicts = session.sync.run_all(calls)
+        if any(map(self._is_encrypted_batch, calls)):
+            return SyncWaits.for_call(partial(decrypt_batch_reads, self._keyring, calls, verdicts))
+        return verdicts
+
+    def _is_encrypted_batch(self, call: Call[object]) -> bool:
+        return bool(self._keyring.key_ids) and call.transition.name in BATCH_READS
 
     def _release_unconfirmed(self, call: Call[Any], reply: Reply) -> None:
         """Release the jobs of a claim that was not confirmed, without counting the attempt.

@@ -222,9 +222,8 @@ async def act_as_operator(app: EchoMQ, url: str, keys: str) -> None:
 
         await eventually(has_cancelled)
         assert mark("query") in (await client.get("/bulk")).text
-        async with EchoMQ(url, encryption_keys="none") as other:
-            async with asgi_client(Dashboard(other, auth="none")) as without_keys:
-                page = (await without_keys.get("/bulk")).text
+        async with EchoMQ(url, encryption_keys="none") as other, asgi_client(Dashboard(other, auth="none")) as keyless:
+            page = (await keyless.get("/bulk")).text
         assert "Cancelled 1 job" in page
         assert "$echomq" not in page
         # The filter is invalid, so the audit log gets the error, and an erasure cannot tell which words to mask.
