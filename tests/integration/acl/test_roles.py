@@ -270,8 +270,9 @@ def test_queue_rules_cover_every_shard_and_no_similar_queue(restricted: Site) ->
 
 def test_producer_can_purge_its_queue_as_the_guide_warns(restricted: Site) -> None:
     with EchoMQ(restricted.url("producer"), namespace="shop") as app:
-        app.jobs("mail").enqueue(b"x")
-        assert app.jobs("mail").purge() == 1
+        for lane in (None, "acme", "globex"):
+            app.jobs("mail").enqueue(b"x", lane=lane)
+        assert app.jobs("mail").purge() == 3
 
 
 def test_default_rules_work_in_an_acl_file_and_without_access_to_the_module(tmp_path: Path, module: str) -> None:

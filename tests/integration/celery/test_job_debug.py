@@ -2,6 +2,7 @@
 
 import sys
 from decimal import Decimal
+from pathlib import Path
 from types import ModuleType
 
 import pytest
@@ -13,6 +14,7 @@ from tests.support.celery import celery_project
 from tests.support.search import find_jobs
 from tests.support.servers import RealServer
 from tests.support.subprocesses import WAIT_TIMEOUT_S
+from tests.support.tripwire import Tripwire
 
 
 @pytest.mark.slow
@@ -26,6 +28,19 @@ def test_task_gets_its_request_and_changes_neither_job_nor_result(server: RealSe
             assert f"ValueError: {result.id} got Decimal('5')" in run.log
             assert "The next charge is PENDING" in run.log
         assert (find_jobs(project.mq, "queue:celery"), result.state) == ([job], "PENDING")
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("accepted", ["json", "pickle"])
+def test_message_is_only_unpickled_if_celery_accepts_that(server: RealServer, tmp_path: Path, accepted: str) -> None:
+    server.execute("FLUSHALL")
+    tripwire = Tripwire(tmp_path / "unpickled")
+    with celery_project(server) as project:
+        task_id = project.celery.send_task("charge", [tripwire], serializer="pickle").id
+        command = f"-m echomq job debug celery {task_id} --app debugged:app --yes".split()
+        with project.run(*command, accept_content=["json", accepted]) as run:
+            run.process.wait(WAIT_TIMEOUT_S)
+    assert tripwire.path.exists() == (accepted == "pickle")
 
 
 def test_module_without_an_attribute_gets_a_suggestion(monkeypatch: pytest.MonkeyPatch) -> None:

@@ -9,6 +9,7 @@ import time
 from collections.abc import Iterator
 from contextlib import closing
 from datetime import UTC, datetime, timedelta
+from pathlib import Path
 from types import SimpleNamespace
 from typing import Any
 
@@ -19,12 +20,15 @@ from celery import Celery
 from echomq import EchoMQ
 from echomq.client import Jobs, ListedJob
 from echomq.contrib.celery.revocation import EXPORTED
+from echomq.dashboard import Dashboard
 from echomq.protocol.notices.calls import take_notices
 from echomq.protocol.notices.records import Subscription
 from tests.support.celery import PROJECT, CeleryProject, celery_project
 from tests.support.cli import cli
 from tests.support.servers import RealServer, valkey_server
 from tests.support.subprocesses import WAIT_TIMEOUT_S, wait_until
+from tests.support.tripwire import Tripwire
+from tests.support.web import asgi_client
 
 NEXT_WEEK = datetime.now(UTC).replace(microsecond=0) + timedelta(days=7)
 
@@ -67,7 +71,6 @@ def brokers(server: RealServer, monkeypatch: pytest.MonkeyPatch) -> Iterator[Bro
         EchoMQ(server.url, namespace="shop") as mq,
     ):
         monkeypatch.setitem(sys.modules, "proj", SimpleNamespace(app=project.celery, stock=stock))
-        monkeypatch.setattr(pickle, "loads", None)
         yield Brokers(project, stock, mq)
 
 
@@ -139,6 +142,26 @@ def test_export_leaves_active_and_revoked_jobs(brokers: Brokers) -> None:
         notice.detail for notice in jobs._router.run_on_only_shard(take_notices, subscription, limit=9).discards
     ] == [EXPORTED]
     assert [message.headers["id"] for message in brokers.receive()] == ["waiting"]
+
+
+async def test_dashboard_and_commands_do_not_unpickle_a_message(
+    brokers: Brokers, server: RealServer, tmp_path: Path
+) -> None:
+    tripwire, options = Tripwire(tmp_path / "unpickled"), f"--url {server.url} --namespace shop"
+    for celery in (brokers.stock, brokers.project.celery):
+        celery.conf.accept_content = ["json", "pickle"]
+    brokers.stock.send_task("shop.add", (tripwire,), serializer="pickle")
+    cli("celery import proj:app --force --yes")
+    job_id = brokers.jobs("pending")[0].record.job_id
+    for command in (f"show {job_id}", f"show {job_id} --reveal", f"why {job_id}", "list contains:x", f"run {job_id}"):
+        cli(f"job {command} {options}")
+    async with asgi_client(Dashboard(brokers.mq, auth="none")) as client:
+        for path in (f"/jobs/{job_id}", "/jobs?q=contains:x", "/queues/celery"):
+            assert (await client.get(path)).status_code == 200
+    cli("celery export proj:stock --yes")
+    assert not tripwire.path.exists()
+    pickle.loads(brokers.receive()[0].body)
+    assert tripwire.path.exists()
 
 
 def test_export_restores_the_messages(brokers: Brokers) -> None:

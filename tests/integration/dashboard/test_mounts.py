@@ -16,7 +16,6 @@ from flask import Flask, session
 from werkzeug.middleware.dispatcher import DispatcherMiddleware
 
 from echomq import EchoMQ
-from echomq._utils.event_loop import run_coroutine
 from echomq.cli import base
 from echomq.cli.exit_codes import ExitCode
 from echomq.dashboard import Dashboard
@@ -178,20 +177,28 @@ async def test_command_serves_behind_a_proxy_and_stops_on_sigterm(app: EchoMQ, s
     assert all("127.0.0.1" in line for line in process.log if "echomq.audit" in line)
 
 
-def test_command_attributes_a_request_to_its_untrusted_peer(
+def start_command(monkeypatch: pytest.MonkeyPatch, arguments: str, **variables: Any) -> tuple[Dashboard, str]:
+    """Return the dashboard that the command would serve, and the address that it listens on."""
+    served: list[tuple[Dashboard, str]] = []
+    monkeypatch.setattr("echomq.cli.commands.run.dashboard._configure_logging", lambda: None)
+    monkeypatch.setattr("echomq.dashboard.server.serve", lambda site, at, _: served.append((site, at.getsockname()[0])))
+    cli(f"dashboard --port 0 --url valkey://unused {arguments}", **variables)
+    return served[0]
+
+
+async def test_command_needs_no_login_on_loopback(monkeypatch: pytest.MonkeyPatch) -> None:
+    site, address = start_command(monkeypatch, "")
+    async with asgi_client(site) as client:
+        assert (address, (await client.get("/static/app.css")).status_code) == ("127.0.0.1", 200)
+
+
+async def test_command_attributes_a_request_to_its_untrusted_peer(
     monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture
 ) -> None:
-    async def guess(site: Dashboard) -> None:
-        transport, headers = (
-            httpx.ASGITransport(site, client=("192.0.2.1", 81)),
-            {"X-Forwarded-For": "192.0.2.1:81, ::9"},
-        )
-        async with httpx.AsyncClient(transport=transport, base_url="http://localhost", headers=headers) as client:
-            await client.get("/", auth=("admin", "wrong"))
-
-    monkeypatch.setattr("echomq.cli.commands.run.dashboard._configure_logging", lambda: None)
-    monkeypatch.setattr("echomq.dashboard.server.serve", lambda site, *_: run_coroutine(guess(site), "guess"))
-    cli("dashboard --port 0 --url valkey://unused --trusted-proxy 10.9.9.9", ECHOMQ_DASHBOARD_PASSWORD="secret")
+    site, _ = start_command(monkeypatch, "--trusted-proxy 10.9.9.9", ECHOMQ_DASHBOARD_PASSWORD="secret")
+    transport = httpx.ASGITransport(site, client=("192.0.2.1", 81))
+    async with httpx.AsyncClient(transport=transport, base_url="http://localhost") as client:
+        await client.get("/", auth=("admin", "wrong"), headers={"X-Forwarded-For": "192.0.2.1:81, 203.0.113.9"})
     assert "192.0.2.1" in caplog.text
 
 
