@@ -2,11 +2,12 @@
 
 An action runs in the web process that started it. Its progress and its stop request are kept on the server, because
 the next request may reach another process. One key has the `BulkRun` as JSON. Another, the lock, has the id of the
-run, which a stop request replaces with `stop`.
+run, which a stop request replaces with `stop`. Raw commands bypass the runner's encryption, so it is done here.
 """
 
 import asyncio
 import logging
+from collections.abc import Callable
 from contextlib import suppress
 from typing import Final, Literal
 
@@ -14,7 +15,8 @@ import msgspec
 
 from echomq._utils.clock import SYSTEM_RANDOM
 from echomq._utils.errors import OutOfMemoryError
-from echomq._utils.event_loop import allow_abandoning, wait_event
+from echomq._utils.event_loop import wait_event
+from echomq._utils.redaction import ENCRYPTED
 from echomq.app import EchoMQ, state_of
 from echomq.dashboard.formatting import clip
 from echomq.dashboard.scans import Scans
@@ -23,11 +25,14 @@ from echomq.features.admin.bulk.selection import BulkAction, BulkPhase, BulkProg
 from echomq.protocol.call import Reply
 from echomq.protocol.decoding import decode_int, decode_list
 from echomq.protocol.keys import shared_key
+from echomq.serialization.encryption import NO_OWNER, is_encrypted
 
 _MAX_REPORT_INTERVAL_S: Final = 5.0
 _LOCK_TTL_MS: Final = 30_000
 _RECORD_TTL_MS: Final = 600_000
 _STOP: Final = b"stop"
+# These hold names and counts, which a process without the keys needs to show and stop a run. Other text is encrypted.
+_READABLE_FIELDS: Final = frozenset({"id", "action", "to", "state", "summary", "skipped"})
 
 _log: Final = logging.getLogger("echomq.dashboard")
 
@@ -75,6 +80,17 @@ class BulkRun(msgspec.Struct, kw_only=True):
         self.total = progress.total if self.is_finding else progress.selected
         self.summary, self.skipped, self.notes = progress.summary, progress.describe_skipped(), progress.notes
 
+    def convert_private_text(self, convert: Callable[[str], str]) -> "BulkRun":
+        """Return a copy in which each text that can quote a job's data, such as the filter, is converted."""
+
+        def visit(value: object) -> object:
+            if isinstance(value, list | tuple):
+                return type(value)(map(visit, value))
+            return convert(value) if isinstance(value, str) else value
+
+        private = {name: visit(getattr(self, name)) for name in {*self.__struct_fields__} - _READABLE_FIELDS}
+        return msgspec.structs.replace(self, **private)
+
 
 class _StopRequestedError(Exception):
     """Ends a run between two batches, which keeps its counts exact."""
@@ -110,7 +126,6 @@ class BulkRuns:
         task = asyncio.create_task(self._supervise(request, run))
         self._tasks.add(task)
         task.add_done_callback(self._tasks.discard)
-        allow_abandoning(task)
         return True
 
     async def latest(self) -> BulkRun | None:
@@ -141,18 +156,11 @@ class BulkRuns:
         seconds, micros = decode_list(decode_int, reply)
         return seconds * 1000 + micros // 1000
 
-    async def aclose(self) -> None:
-        """Interrupt the runs of this process."""
-        for task in self._tasks:
-            task.cancel()
-        await asyncio.gather(*self._tasks, return_exceptions=True)
-
     async def _supervise(self, request: BulkRequest, run: BulkRun) -> None:
         """Run the work, and after each batch report its progress and check for a stop request."""
         progressed = asyncio.Event()
         work = asyncio.create_task(self._work(request, run, progressed))
         work.add_done_callback(lambda _: progressed.set())
-        allow_abandoning(work)
         try:
             while not work.done():
                 await wait_event(progressed, _MAX_REPORT_INTERVAL_S)
@@ -209,13 +217,22 @@ class BulkRuns:
             self._scans.invalidate(())
 
     async def _save(self, run: BulkRun) -> None:
-        await self._command("SET", self._record_key, msgspec.json.encode(run), "PX", _RECORD_TTL_MS)
+        stored = msgspec.json.encode(run.convert_private_text(self._encrypt))
+        await self._command("SET", self._record_key, stored, "PX", _RECORD_TTL_MS)
 
     async def _load(self) -> BulkRun | None:
         stored = await self._command("GET", self._record_key)
         with suppress(msgspec.DecodeError, ValueError):
-            return msgspec.json.decode(stored, type=BulkRun) if isinstance(stored, bytes) else None
+            if isinstance(stored, bytes):
+                return msgspec.json.decode(stored, type=BulkRun).convert_private_text(self._decrypt)
         return None
+
+    def _encrypt(self, text: str) -> str:
+        return state_of(self._app).registry.keyring.encrypt(text.encode(), b"bulk", NO_OWNER).decode()
+
+    def _decrypt(self, stored: str) -> str:
+        text = state_of(self._app).registry.keyring.decrypt_text(stored, b"bulk", NO_OWNER)
+        return ENCRYPTED if is_encrypted(text.encode()) else text
 
     async def _command(self, name: str, key: bytes, *arguments: bytes | str | int) -> Reply:
         return await state_of(self._app).backend.aio.runner.command(name, key, *arguments, key=key)

@@ -8,12 +8,13 @@ list. Whether it waits for the disk or replicas is decided below this module, in
 from collections.abc import Awaitable, Callable, Sequence
 from concurrent.futures import Future
 from contextlib import suppress
+from functools import partial
 from typing import Any, Protocol, TypeVar, Unpack
 
 from echomq._utils.clock import SYSTEM_CLOCK
 from echomq._utils.errors import UnconfirmedError
 from echomq.engine.session.connections import CommandOptions
-from echomq.engine.session.encryption import with_encryption
+from echomq.engine.session.encryption import BATCH_READS, decrypt_batch_reads, with_encryption
 from echomq.engine.session.registrar import QueueRegistrar
 from echomq.engine.session.retry_aio import AsyncRetrier, AsyncWriteHooks
 from echomq.engine.session.session import SessionManager
@@ -93,7 +94,7 @@ class AsyncSessionRunner:
                 return verdict
             retrier = AsyncRetrier(session, self._hooks, started)
             return verdicts_or_raise(await retrier.resend_missing([call], [first_error]))[0]
-        if transition.registry == "adds" or transition.retry == "resend":
+        if transition.registry == "adds" or transition.retry == "resend" or self._is_encrypted_batch(call):
             return verdicts_or_raise(await self._run_all([call]))[0]
         if transition.retry == "outside_cluster":
             return await AsyncRetrier(session, self._hooks, SYSTEM_CLOCK.monotonic()).lease_node_id(call)
@@ -117,7 +118,13 @@ class AsyncSessionRunner:
         session = self._sessions.current
         if calls and (calls[0].transition.registry == "adds" or calls[0].transition.retry == "resend"):
             return await AsyncRetrier(session, self._hooks, SYSTEM_CLOCK.monotonic()).write(calls)
-        return await session.aio.run_all(calls)
+        verdicts = await session.aio.run_all(calls)
+        if any(map(self._is_encrypted_batch, calls)):
+            return await AsyncWaits.for_call(partial(decrypt_batch_reads, self._keyring, calls, verdicts))
+        return verdicts
+
+    def _is_encrypted_batch(self, call: Call[object]) -> bool:
+        return bool(self._keyring.key_ids) and call.transition.name in BATCH_READS
 
     async def _release_unconfirmed(self, call: Call[Any], reply: Reply) -> None:
         """Release the jobs of a claim that was not confirmed, without counting the attempt.

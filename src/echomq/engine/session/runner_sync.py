@@ -9,12 +9,13 @@ list. Whether it waits for the disk or replicas is decided below this module, in
 from collections.abc import Callable, Sequence
 from concurrent.futures import Future
 from contextlib import suppress
+from functools import partial
 from typing import Any, Protocol, TypeVar, Unpack
 
 from echomq._utils.clock import SYSTEM_CLOCK
 from echomq._utils.errors import UnconfirmedError
 from echomq.engine.session.connections import CommandOptions
-from echomq.engine.session.encryption import with_encryption
+from echomq.engine.session.encryption import BATCH_READS, decrypt_batch_reads, with_encryption
 from echomq.engine.session.registrar import QueueRegistrar
 from echomq.engine.session.retry_sync import SyncRetrier, SyncWriteHooks
 from echomq.engine.session.session import SessionManager
@@ -92,7 +93,7 @@ class SyncSessionRunner:
                 return verdict
             retrier = SyncRetrier(session, self._hooks, started)
             return verdicts_or_raise(retrier.resend_missing([call], [first_error]))[0]
-        if transition.registry == "adds" or transition.retry == "resend":
+        if transition.registry == "adds" or transition.retry == "resend" or self._is_encrypted_batch(call):
             return verdicts_or_raise(self._run_all([call]))[0]
         if transition.retry == "outside_cluster":
             return SyncRetrier(session, self._hooks, SYSTEM_CLOCK.monotonic()).lease_node_id(call)
@@ -116,7 +117,13 @@ class SyncSessionRunner:
         session = self._sessions.current
         if calls and (calls[0].transition.registry == "adds" or calls[0].transition.retry == "resend"):
             return SyncRetrier(session, self._hooks, SYSTEM_CLOCK.monotonic()).write(calls)
-        return session.sync.run_all(calls)
+        verdicts = session.sync.run_all(calls)
+        if any(map(self._is_encrypted_batch, calls)):
+            return SyncWaits.for_call(partial(decrypt_batch_reads, self._keyring, calls, verdicts))
+        return verdicts
+
+    def _is_encrypted_batch(self, call: Call[object]) -> bool:
+        return bool(self._keyring.key_ids) and call.transition.name in BATCH_READS
 
     def _release_unconfirmed(self, call: Call[Any], reply: Reply) -> None:
         """Release the jobs of a claim that was not confirmed, without counting the attempt.
