@@ -276,8 +276,8 @@ def test_signals_follow_the_steps_that_received_them(test: MemoryApp, shop: Shop
     result = rerun(test, job_id, "quote")
     assert "These waits need a new signal: approved." in result.notes
     assert state(test, result.copies[job_id]) == "awaiting_signal"
-    assert isinstance(jobs.signal(job_id, "paid", b'"again"', key="event"), Duplicate)
-    assert jobs.signal(job_id, "approved", b'"second"', key="event").job_id == result.copies[job_id]
+    assert isinstance(jobs.signal(job_id, "approved", b'"first"', key="event"), Duplicate)
+    assert jobs.signal(job_id, "approved", b'"second"', key="new event").job_id == result.copies[job_id]
     test.drain()
     assert received == ["first", "second", "first"]
 

@@ -41,10 +41,10 @@ if row_err then
   return row_err
 elseif not job.attempts then
   return { 'gone' }
+elseif job['signal:' .. key] or (other and call('HEXISTS', job_key, 'signal:' .. name .. ' ' .. other) == 1) then
+  return { 'duplicate' } -- Also after a rerun, or a redelivered approval would apply to the copy's new result.
 elseif job.rerun_as then
   return { 'rerun', job.rerun_as }
-elseif job['signal:' .. key] or (other and call('HEXISTS', job_key, 'signal:' .. name .. ' ' .. other) == 1) then
-  return { 'duplicate' }
 elseif is_moving_job(job) then
   return { 'locked' }
 end
