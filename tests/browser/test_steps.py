@@ -103,7 +103,7 @@ def test_operator_runs_a_dead_job_again_from_a_step(page: Page, app: EchoMQ, das
         check_page(page, "dead")
         page.get_by_role("button", name="Preview…").click()
         expect(page.locator("#preview")).to_contain_text("with a checkpoint")
-        page.get_by_role("link", name="Preview with force…").click()
+        page.get_by_role("link", name="Preview those too…").click()
         expect(page.get_by_text("These steps run again: quote, book.")).to_be_visible()
         check_page(page, "preview")
         page.get_by_role("button", name="Rerun 1 job from step quote").click()

@@ -166,7 +166,7 @@ def test_job_gets_one_copy_at_a_time(test: MemoryApp, shop: Shop) -> None:
     assert test.app.bulk().retry("queue:default").skipped == {"replaced": 2}
 
     (first_copy,) = result.copies
-    assert rerun(test, first_copy, "mail").skipped == {"rerun": 1}
+    assert rerun(test, first_copy, "mail", allow_ambiguous=True).skipped == {"rerun": 1}
     assert rerun(test, first_copy, "quote", force=True).changed == 1
 
 
@@ -197,12 +197,12 @@ def test_preview_counts_the_steps_of_the_selected_jobs(test: MemoryApp, shop: Sh
     assert (
         test.app.bulk().rerun("queue:default", from_step="quote", dry_run=True, limit=1).notes[0].endswith(": charge.")
     )
-    assert test.app.bulk().rerun("queue:default", from_step="wrap", dry_run=True).skipped == {"no_step": 1}
+    assert test.app.bulk().rerun("queue:default", from_step="wrap", dry_run=True).skipped == {"step_not_found": 1}
 
 
 def test_unfinished_job_is_not_copied(test: MemoryApp, shop: Shop) -> None:
     job_id = run(test, lambda ctx: (shop.step(ctx, "quote"), ctx.sleep("wait", 60)))
-    assert rerun(test, job_id, "quote", force=True).skipped == {"sleeping": 1}
+    assert rerun(test, job_id, "quote", allow_ambiguous=True).skipped == {"sleeping": 1}
 
 
 @pytest.mark.parametrize(("does_undo_fail", "reason"), [(False, "undone"), (True, "undo_incomplete")])
@@ -211,7 +211,7 @@ def test_job_whose_undo_was_called_is_refused(test: MemoryApp, shop: Shop, does_
         shop.step(ctx, "charge", undo=(lambda _: fail()) if does_undo_fail else shop.refund)
         shop.quote_and_book(ctx)
 
-    assert rerun(test, run(test, order), "quote", force=True).skipped == {reason: 1}
+    assert rerun(test, run(test, order), "quote", allow_ambiguous=True).skipped == {reason: 1}
 
 
 def test_copy_only_undoes_its_own_steps(test: MemoryApp, shop: Shop) -> None:
@@ -254,7 +254,7 @@ def test_completed_job_needs_all_earlier_results(
             shop.step(ctx, f"charge-{index}", lambda: "x" * size)
         shop.step(ctx, "quote")
 
-    assert rerun(test, run(test, order, **options), "quote", force=True).skipped == {"no_steps": 1}
+    assert rerun(test, run(test, order, **options), "quote", allow_ambiguous=True).skipped == {"steps_not_kept": 1}
 
 
 def test_signals_follow_the_steps_that_received_them(test: MemoryApp, shop: Shop) -> None:
@@ -300,7 +300,7 @@ def test_steps_inside_the_chosen_step_are_repeated_with_it(test: MemoryApp, shop
 
     job_id = run(test, order)
     shop.fix()
-    refused = rerun(test, job_id, "quote", force=True)
+    refused = rerun(test, job_id, "quote", allow_ambiguous=True)
     assert (refused.skipped, "its step plan." in refused.notes[0]) == ({"inner_step": 1}, True)
     rerun(test, job_id, "plan")
     assert shop.calls == ["quote", "book"]
@@ -315,7 +315,7 @@ def test_loop_is_kept_or_repeated_as_a_whole(test: MemoryApp, shop: Shop, step: 
 
     job_id = run(test, order)
     shop.fix()
-    assert rerun(test, job_id, "2", force=True).skipped == {"inner_step": 1}
+    assert rerun(test, job_id, "2", allow_ambiguous=True).skipped == {"inner_step": 1}
     rerun(test, job_id, step)
     assert shop.calls == calls
 
@@ -337,7 +337,7 @@ def test_handled_failure_is_kept(test: MemoryApp, shop: Shop) -> None:
 @pytest.mark.parametrize(
     ("order_of_branches", "is_refused"), [(("charge", "quote"), False), (("quote", "charge"), True)]
 )
-def test_concurrent_step_is_only_repeated_with_force(
+def test_concurrent_step_is_only_repeated_if_allowed(
     test: MemoryApp, shop: Shop, order_of_branches: tuple[str, str], is_refused: bool
 ) -> None:
     def order(ctx: Context) -> None:
@@ -351,7 +351,7 @@ def test_concurrent_step_is_only_repeated_with_force(
     shop.fix()
     assert rerun(test, job_id, "quote").skipped == ({"concurrent_step": 1} if is_refused else {})
     if is_refused:
-        assert "run again: quote, charge, book." in rerun(test, job_id, "quote", force=True).notes[0]
+        assert "run again: quote, charge, book." in rerun(test, job_id, "quote", allow_ambiguous=True).notes[0]
     assert ("charge" in shop.calls) == is_refused
 
 
@@ -370,11 +370,11 @@ def test_step_after_a_failed_branch_is_refused(test: MemoryApp) -> None:
         failed = asyncio.ensure_future(ctx.astep("card", card))
         await asyncio.gather(failed, ctx.astep("quote", quote))
 
-    assert rerun(test, run(test, order), "quote", force=True).skipped == {"unfinished_step": 1}
+    assert rerun(test, run(test, order), "quote", allow_ambiguous=True).skipped == {"unfinished_step": 1}
 
 
 @pytest.mark.parametrize("has_completed", [False, True])
-def test_checkpoint_is_only_dropped_with_force(test: MemoryApp, shop: Shop, has_completed: bool) -> None:
+def test_checkpoint_is_only_dropped_if_allowed(test: MemoryApp, shop: Shop, has_completed: bool) -> None:
     seen: list[object] = []
 
     def order(ctx: Context) -> None:
@@ -384,8 +384,8 @@ def test_checkpoint_is_only_dropped_with_force(test: MemoryApp, shop: Shop, has_
 
     shop.is_fixed = has_completed
     job_id = run(test, order)
-    assert rerun(test, job_id, "quote").skipped == {"checkpoint": 1}
-    assert (rerun(test, job_id, "quote", force=True).changed, seen) == (1, [None, None])
+    assert rerun(test, job_id, "quote", force=True).skipped == {"checkpoint": 1}
+    assert (rerun(test, job_id, "quote", allow_ambiguous=True).changed, seen) == (1, [None, None])
 
 
 @pytest.mark.parametrize("kind", ["workflow", "name"])
@@ -400,7 +400,7 @@ def test_step_that_belongs_to_the_job_is_not_kept(test: MemoryApp, shop: Shop, k
             shop.step(ctx, f"charge-{ctx.job_id}")
         shop.quote_and_book(ctx)
 
-    assert rerun(test, run(test, order), "quote", force=True).skipped == {"bound_step": 1}
+    assert rerun(test, run(test, order), "quote", allow_ambiguous=True).skipped == {"bound_step": 1}
 
 
 def test_copy_holds_the_unique_key_and_keeps_the_limit(test: MemoryApp, shop: Shop) -> None:

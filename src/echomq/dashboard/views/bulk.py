@@ -45,7 +45,7 @@ async def _preview_page(request: Request) -> Response:
     if bulk.action is BulkAction.ERASE and request.state.read_only:  # Its count would confirm a guess of a secret.
         raise HTTPException(HTTPStatus.FORBIDDEN, "You have read-only access to this dashboard.")
     if bulk.before is None:  # In the URL, the time makes each visit count again, and keeps refreshes from doing so.
-        given = {name: params.get(name) for name in ("action", "q", "to", "from_step", "force")}
+        given = {name: params.get(name) for name in ("action", "q", "to", "from_step", "allow_ambiguous")}
         target = url(request, "bulk_preview", **given, before=await request.state.bulk_runs.now_ms())
         return RedirectResponse(target, HTTPStatus.SEE_OTHER)
 
@@ -56,7 +56,7 @@ async def _preview_page(request: Request) -> Response:
                 yield preview
 
     run, is_move = await request.state.bulk_runs.latest(), bulk.action is BulkAction.MOVE
-    key = ("bulk", bulk.action, str(bulk.jobs), bulk.to, bulk.from_step, bulk.force, bulk.before)
+    key = ("bulk", bulk.action, str(bulk.jobs), bulk.to, bulk.from_step, bulk.allow_ambiguous, bulk.before)
     preview = None if is_move and bulk.to is None else await request.state.scans.latest(key, scan)
     queues = await request.state.registry.queues(request) if is_move else []
     summarize = partial(summarize_error, redactor=request.state.redact)
@@ -103,7 +103,7 @@ def _parse_request(request: Request, params: Mapping[str, Any]) -> BulkRequest:
         reason="requested in the dashboard",
         reset_attempts=text_param(params, "reset_attempts") is not None,
         from_step=from_step,
-        force=from_step is not None and text_param(params, "force") is not None,
+        allow_ambiguous=text_param(params, "allow_ambiguous") is not None,
         redactor=request.state.redact,
     )
 

@@ -87,19 +87,19 @@ def list_starts(journal: Journal) -> list[str]:
 
 
 def plan_rerun(
-    journal: Journal, from_step: str, *, job_id: str, has_checkpoint: bool, force: bool
+    journal: Journal, from_step: str, *, job_id: str, has_checkpoint: bool, allow_ambiguous: bool
 ) -> RerunPlan | Refusal:
-    """Split a journal at a step. `force` accepts a checkpoint and concurrent steps, which the journal cannot order."""
+    """Split a journal at a step. It is ambiguous whether a checkpoint or a concurrent step came before that."""
     if journal.stage:
         return Refusal("undone")
     if journal.outstanding or journal.unsettled:
         return Refusal("undo_incomplete")
     numbers = [step.number for step in journal.steps if step.kind is not RecordKind.CHECKPOINT]
     if sorted(numbers) != list(range(1, len(numbers) + 1)):
-        return Refusal("no_steps")
+        return Refusal("steps_not_kept")
     steps = sorted((step for step in journal.steps if step.kind.is_listed), key=lambda step: step.number)
     if (chosen := next((step for step in steps if step.name == from_step), None)) is None:
-        return Refusal("no_step")
+        return Refusal("step_not_found")
     if chosen.enclosing_step is not None:
         return Refusal("inner_step", chosen.enclosing_step)
     earlier = {step.name for step in steps if step.number < chosen.number}
@@ -111,7 +111,7 @@ def plan_rerun(
     used_up = {_received_signal(step) for step in repeated}
     signals = [signal for signal in journal.signals if signal.name not in used_up]
     refusal = _check_kept(kept, signals, job_id)
-    if refusal is None and not force:
+    if refusal is None and not allow_ambiguous:
         refusal = Refusal("checkpoint") if has_checkpoint else _check_concurrent(chosen, repeated)
     return refusal or RerunPlan(kept, signals, repeated)
 
@@ -123,7 +123,7 @@ def _check_kept(kept: Sequence[Record], signals: Sequence[Record], job_id: str) 
         if is_encrypted(record.value):
             return Refusal("encrypted")
         if (record.kind in _WITH_VALUE and not record.value) or _received_signal(record) not in signal_names:
-            return Refusal("no_steps", record.subject)
+            return Refusal("steps_not_kept", record.subject)
     for step in kept:
         if step.kind is RecordKind.WORKFLOW or job_id in step.name:
             return Refusal("bound_step", step.name)

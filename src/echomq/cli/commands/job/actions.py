@@ -126,13 +126,10 @@ def rerun(
     from_step: Annotated[
         str | None, typer.Option(metavar="NAME", help="Keep the durable steps before this one, and run the rest.")
     ] = None,
-    force: Annotated[
-        bool,
-        typer.Option(
-            "--force",
-            help="Also run the jobs whose copies have completed, and those with a checkpoint or concurrent steps.",
-        ),
+    allow_ambiguous: Annotated[
+        bool, typer.Option("--allow-ambiguous", help="Also run the jobs that have a checkpoint or concurrent steps.")
     ] = False,
+    force: Annotated[bool, typer.Option("--force", help="Also run the jobs whose copies have completed.")] = False,
     limit: Annotated[int | None, typer.Option(min=1, help="Run at most this many jobs, newest first.")] = None,
     dry_run: _DryRunOption = False,
     yes: YesOption = False,
@@ -146,7 +143,7 @@ def rerun(
     names a state. A job that already has a copy is skipped, so you can repeat the command.
     """
     with open_app(url, namespace) as app:
-        options = {"from_step": from_step, "force": force}
+        options = {"from_step": from_step, "allow_ambiguous": allow_ambiguous, "force": force}
         _apply(app, BulkAction.RERUN, jobs, limit=limit, dry_run=dry_run, yes=yes, json=json, **options)
 
 

@@ -149,8 +149,13 @@ class SyncRerun:
             if reason := self._check_dead(keys, found, journal):
                 return Refusal(reason)
         assert self._request.from_step is not None
-        step, force = self._request.from_step, self._request.force
-        plan = plan_rerun(journal, step, job_id=str(job.job_id), has_checkpoint=has_checkpoint, force=force)
+        plan = plan_rerun(
+            journal,
+            self._request.from_step,
+            job_id=str(job.job_id),
+            has_checkpoint=has_checkpoint,
+            allow_ambiguous=self._request.allow_ambiguous,
+        )
         return plan if isinstance(plan, Refusal) else _Source(plan, journal, row)
 
     def _check_dead(self, keys: QueueKeys, row: StoredJob, journal: Journal) -> str | None:

@@ -97,15 +97,15 @@ _SKIP_REASONS: Final = {
     "rerun": "already rerun, or created by a rerun; force it to run those once more",
     "no_worker": "of a task that no running worker has; start one first",
     "needs_task": "unique or limited in a way that needs the task's own `enqueue`",
-    "no_step": "without a step of that name",
-    "no_steps": "with steps or results that the history has not kept",
+    "step_not_found": "without a step of that name",
+    "steps_not_kept": "with steps or results that the history has not kept",
     "undone": "whose steps have been undone or cleaned up; enqueue a new job to start over",
     "undo_incomplete": "with undos that have yet to succeed; retry to run those",
     "inner_step": "in which that step is inside another step or a loop; choose the outer one",
     "unfinished_step": "with an earlier step that did not finish; choose that one",
     "bound_step": "with an earlier step that awaits a workflow or is named after the job's id; choose that one",
-    "concurrent_step": "with a step that ran concurrently and would be repeated too; force it to accept that",
-    "checkpoint": "with a checkpoint, which may belong to an earlier step; force it to start without one",
+    "concurrent_step": "with a concurrent step that would be repeated too; allow ambiguous jobs to accept that",
+    "checkpoint": "with a checkpoint, which may belong to an earlier step; allow ambiguous jobs to start without one",
     "running": "running; wait or cancel, and erase again",
     "undo": "with undos to run; cancel (or if dead, retry), and erase again",
     "moved": "moved meanwhile; erase again",
@@ -237,6 +237,7 @@ class BulkRequest:
     reset_attempts: bool = False
     force: bool = False
     from_step: str | None = None
+    allow_ambiguous: bool = False
     redactor: Redactor | None = None
 
     def __post_init__(self) -> None:
@@ -266,7 +267,7 @@ class BulkRequest:
     @property
     def audit_target(self) -> dict[str, object]:
         """The arguments that were given, for the audit log."""
-        names = ("limit", "to", "reason", "reset_attempts", "force", "from_step")
+        names = ("limit", "to", "reason", "reset_attempts", "force", "from_step", "allow_ambiguous")
         return {"jobs": self.stored_text} | {name: getattr(self, name) or None for name in names}
 
     def skip_reason(self, job: ListedJob) -> str | None:

@@ -148,7 +148,13 @@ class Bulk:
         return self._start(BulkAction.MOVE, jobs, options, to=to)
 
     def rerun(
-        self, jobs: JobSelection, *, from_step: str | None = None, force: bool = False, **options: Unpack[BulkOptions]
+        self,
+        jobs: JobSelection,
+        *,
+        from_step: str | None = None,
+        allow_ambiguous: bool = False,
+        force: bool = False,
+        **options: Unpack[BulkOptions],
     ) -> BulkProgress:
         """Enqueue a copy of each job, unless it has one. Read the `notes` and `skipped` of the result.
 
@@ -157,11 +163,14 @@ class Bulk:
             from_step: The name of a durable step. Each copy keeps the steps before that one, and runs the rest with
                 new idempotency keys. A filter then selects dead jobs, unless it names `cancelled` or `completed`.
                 With `dry_run`, the `notes` list the steps that would run again.
-            force: Also run the jobs whose earlier copies have completed, and those in which a checkpoint or a
-                concurrent step leaves it unclear what came before `from_step`.
+            allow_ambiguous: Also run the jobs in which a checkpoint or a concurrent step leaves it unclear what came
+                before `from_step`.
+            force: Also run the jobs whose earlier copies have completed.
             **options: See `BulkOptions`.
         """
-        return self._start(BulkAction.RERUN, jobs, options, from_step=from_step, force=force)
+        return self._start(
+            BulkAction.RERUN, jobs, options, from_step=from_step, allow_ambiguous=allow_ambiguous, force=force
+        )
 
     def erase(self, jobs: JobSelection, **options: Unpack[BulkOptions]) -> BulkProgress:
         """Delete jobs in any state, and their data in results, output, the history, tags and workflows.
