@@ -8,6 +8,9 @@ from typing import Final
 
 from echomq.errors import CANCELLED, COMPENSATED, DEADLOCK, EXPIRED, UNDO_INCOMPLETE, UNFINISHED_MOVE
 
+CIPHERTEXT_TAG: Final = '{"$echomq":"encrypted"'
+"""How every encrypted value begins."""
+
 _CAUSES: Final = (CANCELLED, COMPENSATED, DEADLOCK, EXPIRED, UNDO_INCOMPLETE, UNFINISHED_MOVE, "interrupted", "refused")
 _CAUSE: Final = re.compile(rf"(?:{'|'.join(_CAUSES)})(?:: ?|$)", re.MULTILINE)
 _ERROR_TYPE: Final = re.compile(
@@ -20,6 +23,11 @@ def split_cause(error: str) -> tuple[str, str]:
     """Split a stored error into its cause with the colon, which is empty if it has none, and the rest."""
     end = match.end() if (match := _CAUSE.match(error)) else 0
     return error[:end], error[end:]
+
+
+def is_deadlock(error: str) -> bool:
+    """Return whether a stored error is that of a deadlocked lane, also if the job has cleaned up since."""
+    return f"{DEADLOCK}: " in _CAUSES_BEFORE_TYPE.match(error)[0]  # type: ignore[index]  # It can match nothing.
 
 
 def error_type(error: str | None) -> str | None:
@@ -36,4 +44,4 @@ def escape_error(text: str, *, names_class: bool = True) -> str:
 
 def escape_ciphertexts(text: str) -> str:
     """Keep any part of the application's text from being read as an encrypted value."""
-    return text.replace('{"$echomq":"encrypted"', '{ "$echomq":"encrypted"')
+    return text.replace(CIPHERTEXT_TAG, "{ " + CIPHERTEXT_TAG[1:])

@@ -175,14 +175,17 @@ class SecretValues:
     """
 
     def __init__(self, values: Iterable[object] = ()) -> None:
-        self._by_length = _index_fragments(values)
+        fragments = _index_fragments(values)
+        self._is_too_large, self._by_length = fragments is None, fragments or {}
 
     def __bool__(self) -> bool:
-        return self._by_length != {}
+        return self._is_too_large or bool(self._by_length)
 
     def hide(self, value: T) -> T:
         """Return a copy of text or nested data in which the secrets are replaced by `REDACTED`."""
-        return cast("T", _SecretSearch(self._by_length).hide(value, 0)) if self else value
+        if not self:
+            return value
+        return cast("T", _SecretSearch(self._by_length, is_too_large=self._is_too_large).hide(value, 0))
 
     def hide_error(self, error: str) -> str:
         """Like `hide`, but keep a cause such as `expired: `, on which the job's report and retry depend."""
@@ -193,9 +196,10 @@ class SecretValues:
 class _SecretSearch:
     """One call of `SecretValues.hide`, with its budget of comparisons."""
 
-    def __init__(self, by_length: dict[int, set[str]] | None) -> None:
-        self._by_length = by_length or {}
-        self._budget = -1 if by_length is None else _MAX_COMPARISONS
+    def __init__(self, by_length: dict[int, set[str]], *, is_too_large: bool) -> None:
+        self._by_length = by_length
+        self._is_too_large = is_too_large
+        self._budget = _MAX_COMPARISONS
 
     def hide(self, value: Any, depth: int) -> Any:
         if isinstance(value, str):
@@ -212,7 +216,7 @@ class _SecretSearch:
 
     def _hide_text(self, text: str) -> str:
         self._budget -= (len(text) + _COMPARISONS_PER_TEXT) * len(self._by_length)
-        if text and self._budget < 0:
+        if text and (self._is_too_large or self._budget < 0):
             return NOT_SEARCHED
         return REDACTED.join(map(self._hide_part, text.split(REDACTED)))
 

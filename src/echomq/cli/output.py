@@ -207,7 +207,7 @@ def _format_value(value: JsonValue) -> str:
 
 
 def escape(text: str) -> str:
-    """Replace non-printable characters with backslash escapes."""
+    """Escape all non-printable characters. Unlike `escape_controls`, this also shows invisible ones in a value."""
     return "".join(char if char.isprintable() else ascii(char)[1:-1] for char in text)
 
 

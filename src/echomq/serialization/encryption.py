@@ -18,6 +18,7 @@ from collections.abc import Callable, Mapping, Sequence
 from typing import TYPE_CHECKING, Final, Self
 
 from echomq._utils.clock import SYSTEM_CLOCK
+from echomq._utils.error_text import CIPHERTEXT_TAG
 from echomq._utils.errors import MissingKeyError
 from echomq._utils.log_throttle import LogThrottle
 from echomq.errors import DecodeError, InvalidOptionError
@@ -32,7 +33,7 @@ ALTERED: Final = "altered"
 NO_OWNER: Final = b""
 """The owner of a value that does not belong to a single job."""
 
-MARKER: Final = b'{"$echomq":"encrypted","value":"'
+MARKER: Final = CIPHERTEXT_TAG.encode() + b',"value":"'
 """How every encrypted value begins."""
 
 _log: Final = logging.getLogger("echomq")

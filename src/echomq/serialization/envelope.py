@@ -366,7 +366,7 @@ def replace_secrets(payload: bytes, paths: Sequence[str]) -> bytes:
 
 
 def copy_payload(payload: bytes, *, tags: Sequence[str], headers: Mapping[str, str], by_name: bool) -> bytes:
-    """Return a valid envelope for a new job that is due now and never expires. `by_name` marks it as enqueued so."""
+    """Return an envelope for a new job that is due now and never expires. It may be marked as enqueued by name."""
     encoding = decode_envelope(payload)[1]
     replaced = (TAGS_FIELD, "expires_at", "scheduled", "expires_in_ms", "delay_ms", "due_at")
     kept = {name: value for name, value in split_map(encoding, payload).items() if name not in replaced}

@@ -22,7 +22,7 @@ _OPTIONAL_COMMANDS: Final = {
     "publish": "progress, completion and cancellation events are not sent",
     "subscribe": "progress, completion and cancellation events are not received",
     "unsubscribe": "subscriptions cannot be ended",
-    "pubsub|numsub": "a job's status does not report that its queue has no workers, and overdue schedules are runnable",
+    "pubsub|numsub": "a job's status cannot report missing workers, and an overdue schedule counts as a runnable job",
     "wait": "a write cannot wait for replication",
     "waitaof": "a write cannot wait for fsync",
     "hpttl": "a job that another client implementation has locked can be removed once its lease has expired",

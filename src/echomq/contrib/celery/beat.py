@@ -73,8 +73,8 @@ class Beat:
         if self._stores_runs:
             service.scheduler_cls = internals.without_schedule_file(scheduler_class)
         self._scheduler: Scheduler | None = None  # Only while leading.
-        self._unused: Scheduler | None = None  # `celery beat` has just set it up, so its runs are up to date.
-        self._kept: Scheduler | None = None  # For the next term, which takes the runs from the server.
+        self._fresh_scheduler: Scheduler | None = None  # `celery beat` has just set it up, so its runs are up to date.
+        self._stale_scheduler: Scheduler | None = None  # For the next term, which takes the runs from the server.
         self._timers: dict[str, _Timer] = {}
         self._status: dict[str, BeatEntry] = {}  # Outlives a term, in case the server loses its copy.
         self._saved: bytes | None = None
@@ -82,9 +82,9 @@ class Beat:
     def adopt(self, scheduler: Scheduler) -> None:
         """Use the scheduler of `celery beat` instead of setting up a second one, unless its runs cannot be trusted."""
         if not internals.has_ticked(scheduler):
-            self._unused = scheduler
+            self._fresh_scheduler = scheduler
         elif self._stores_runs:
-            self._kept = scheduler
+            self._stale_scheduler = scheduler
         else:
             _disable_sync(scheduler)  # It has already counted a run that it will not send.
 
@@ -123,8 +123,8 @@ class Beat:
     def close(self) -> None:
         """Resign for good."""
         self.resign()
-        if self._kept is not None:
-            self._kept.close()
+        if self._stale_scheduler is not None:
+            self._stale_scheduler.close()
 
     def _run_own_loop(self, send_due: Callable[[], float]) -> float:
         """Call a scheduler's own `tick`. Once nothing is due, store its entries for the dashboard."""
@@ -133,12 +133,14 @@ class Beat:
         return min(wait, _RENEW_S)
 
     def _take_over(self, state: bytes) -> None:
-        unused, self._unused = self._unused, None
+        fresh, self._fresh_scheduler = self._fresh_scheduler, None
         self._step_down()
-        self._scheduler = scheduler = unused or self._kept or self._service.get_scheduler()
+        self._scheduler = scheduler = fresh or self._stale_scheduler or self._service.get_scheduler()
         known = (self._status, read_beat_entries(state, self._keyring))
         for name, entry in list(scheduler.schedule.items()):
-            if scheduler is self._kept:  # Others have led since. If the server has lost their runs, start from zero.
+            if (
+                scheduler is self._stale_scheduler
+            ):  # Others have led since. If the server has lost their runs, start from zero.
                 internals.set_last_run(entry, internals.entry_now(entry), 0)
             # Entries from code may have been sent by a leader with another scheduler class.
             if self._stores_runs or name in scheduler.app.conf.beat_schedule or name == "celery.backend_cleanup":
@@ -149,10 +151,10 @@ class Beat:
         _LOG.info("This process now sends the periodic tasks")
 
     def _step_down(self) -> None:
-        scheduler = self._scheduler or self._unused
-        self._scheduler, self._unused, self._timers, self._saved = None, None, {}, None
+        scheduler = self._scheduler or self._fresh_scheduler
+        self._scheduler, self._fresh_scheduler, self._timers, self._saved = None, None, {}, None
         if self._stores_runs:
-            self._kept = scheduler or self._kept
+            self._stale_scheduler = scheduler or self._stale_scheduler
         elif scheduler is not None:  # Only a new one reads the runs that other leaders add to its storage.
             with suppress(Exception):  # Every run has been recorded already.
                 scheduler.close()

@@ -120,7 +120,9 @@ def _render_job(
             (number, each, each and each.error and split_error(each.error)) for number, each in list_attempts(job)
         ],
         steps=steps,
-        rerun_steps=[name for name in list_starts(details.status.journal) if redact.text(job.task, "step", name) == name],
+        rerun_steps=[
+            name for name in list_starts(details.status.journal) if redact.text(job.task, "step", name) == name
+        ],
         earlier_steps=earlier_steps,
         format_value=format_value,
         has_expired=has_expired,

@@ -11,13 +11,12 @@ from msgspec import Struct
 from msgspec.structs import asdict
 
 from echomq._utils.clock import SYSTEM_CLOCK, RandomSource
+from echomq._utils.error_text import is_deadlock
 from echomq._utils.errors import DeadlockError, MissingKeyError
 from echomq._utils.lazy import LazyModule
 from echomq._utils.validation import Duration, check_number, check_type, to_ms
 from echomq.errors import (
     CANCELLED,
-    COMPENSATED,
-    DEADLOCK,
     DecodeError,
     InvalidOptionError,
     InvalidResultError,
@@ -360,7 +359,7 @@ def _apply_rules(policy: RetryPolicy, error: BaseException, attempt: int) -> Ret
 
 def _is_lane_deadlock(error: BaseException) -> bool:
     if isinstance(error, JobFailedError):  # Retrying the parent of a deadlocked job would repeat the deadlock.
-        return error.error.removeprefix(f"{COMPENSATED}: ").startswith(f"{DEADLOCK}:")
+        return is_deadlock(error.error)
     return isinstance(error, DeadlockError) and error.is_lane
 
 

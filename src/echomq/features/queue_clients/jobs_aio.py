@@ -109,7 +109,7 @@ class AsyncJobs(AsyncEnqueuer):
         """Send a signal whose value is encoded as JSON, like `JobHandle.signal`. During a move, it is `Locked`.
 
         With `late`, a wait also receives it after its timeout, unless a worker has already acted on that timeout.
-        If a dead job has been run again from a step, its copy gets the signal, and the verdict has the id of that.
+        If a dead job has been run again from a step, its copy gets the signal, and the verdict has the copy's id.
         """
         due_ms = None
         if late:
@@ -202,7 +202,7 @@ class AsyncJobs(AsyncEnqueuer):
         """Cancel a waiting job at once, or ask the worker to stop a running one.
 
         A parent job treats a cancelled child like a dead one. If a dead job has been run again from a step, this
-        cancels its copy, and the verdict has the id of that.
+        cancels its copy, and the verdict has the copy's id.
 
         Returns:
             `Cancelled` if the job was waiting, `CancelRequested` if it is active or has durable steps, or the

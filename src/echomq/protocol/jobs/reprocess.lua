@@ -11,8 +11,7 @@
 -- Reply:
 --   `1`: the job is ready
 --   `-1`: the job does not exist
---   `["duplicate"]`: another job holds its unique key, a newer debounced job has had it, or it has a
---     [copy](steps.md#reruns)
+--   `["duplicate"]`: a [rerun](steps.md#reruns), or another job with its unique key, has replaced it
 --   `["compensated"]`: it has [cleaned up](steps.md#undos), and has no undos left to run
 --   `["locked"]`: it is being [moved](moves.md)
 --   `EMQSTATE`: the job is not dead

@@ -71,7 +71,7 @@ end
 
 -- Return a row and its payload. The whole row counts toward the limit even if it does not match. Otherwise the size of
 -- the batch would reveal that a payload contains a term, even in a value that the client hides.
-local function read_row(job_key)
+local function read_and_count_row(job_key)
   local row, payload = try_read('HGETALL', job_key) or {}, nil
   for i = 2, #row, 2 do
     bytes_left = bytes_left - #row[i]
@@ -122,7 +122,7 @@ local function examine(set_key, lane, ids)
     local id = ids[i]
     examined, jobs_left = examined + 1, jobs_left - 1
     if is_in_scope(row_prefix .. id) then
-      local row, payload = read_row(row_prefix .. id)
+      local row, payload = read_and_count_row(row_prefix .. id)
       if may_match(payload) then
         add_job(position_of(set_key, lane, id), id, row)
       end

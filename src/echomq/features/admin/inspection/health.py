@@ -166,7 +166,7 @@ def assess_schedule(
         return None
     due_ms, unfired_ms = schedule.next_at_ms, schedule.unfired_since_ms
     is_stopped = due_ms is None or now_ms - due_ms > _OVERDUE_AFTER_S * 1000
-    # A schedule that skips ticks gets longer, because `overlaps=False` is meant to absorb a slow job.
+    # Skipped ticks only become a problem after ten minutes, because `overlaps=False` is meant to absorb a slow job.
     is_problem = is_stopped or (unfired_ms is not None and now_ms - unfired_ms > MAX_WAIT_S * 1000)
     remove = f"`echomq schedule remove {queue} {schedule.name}`"
     if schedule.error is not None or due_ms is None:

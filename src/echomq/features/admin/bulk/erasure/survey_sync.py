@@ -39,6 +39,7 @@ from echomq.protocol.keys import QueueKeys
 from echomq.protocol.queries.calls import get_job, metrics
 from echomq.protocol.queries.records import StoredJob
 from echomq.protocol.schedules.calls import list_schedules
+from echomq.protocol.schedules.records import StoredSchedule
 from echomq.protocol.search.calls import estimate_jobs
 from echomq.protocol.states import CountName, StoredState
 from echomq.protocol.workflows.calls import list_workflows
@@ -331,9 +332,10 @@ class SyncSurvey:
             page = None
             while page is None or page.after is not None:
                 page = run(list_schedules(keys, after=page.after if page else None))
-                for each in page.schedules:
-                    if _select(self._matches, [_describe(keys, _NO_ID, each.payload, each.lane)]):
-                        plan.schedules.append(each.name)
+                plan.schedules += SyncWaits.for_call(partial(self._match_schedules, keys, page.schedules))
+
+    def _match_schedules(self, keys: QueueKeys, schedules: Sequence[StoredSchedule]) -> list[str]:
+        return [each.name for each in schedules if self._matches(_describe(keys, _NO_ID, each.payload, each.lane))]
 
 
 def _select(matches: Callable[[JobRecord], bool], jobs: Sequence[JobRecord]) -> list[JobRecord]:
