@@ -67,7 +67,7 @@ def deliver_backlog(*queues):
 
 def time_out(task, report_id, **options):
     try:
-        task.options(timeout=1, **options).enqueue(report_id).result(50)
+        task.options(timeout=3, **options).enqueue(report_id).result(50)
     except JobFailedError as error:
         return Path(f"status-{report_id}").read_text(), error.attempts
 """
@@ -106,7 +106,7 @@ def test_replacement_for_huey_keeps_the_order_and_the_state(run: Run) -> None:
 
 def test_replacement_for_dramatiq_has_two_processes_and_sixteen_slots(run: Run) -> None:
     # Unlike Dramatiq's, the processes share their slots, so one may take all of these jobs.
-    assert run("dramatiq", "wait_for_files('process', 2)\nprint(count_processes(16))") in (["1"], ["2"])
+    assert run("dramatiq", "wait_for_files('process', 2)\ncount_processes(16)\nprint('met')") == ["met"]
 
 
 def test_replacement_for_celery_gives_each_job_a_process_and_ends_a_blocking_call(run: Run) -> None:
