@@ -214,6 +214,20 @@ def test_job_whose_undo_was_called_is_refused(test: MemoryApp, shop: Shop, does_
     assert rerun(test, run(test, order), "quote", allow_ambiguous=True).skipped == {reason: 1}
 
 
+@pytest.mark.parametrize("ending", ["dead", "completed"])
+def test_job_that_was_retried_after_its_undo_is_refused(test: MemoryApp, shop: Shop, ending: str) -> None:
+    def order(ctx: Context) -> None:
+        shop.step(ctx, "charge", undo=shop.refund)
+        shop.step(ctx, "book", lambda: shop.is_fixed or fail())
+
+    job_id = run(test, order)
+    shop.is_fixed = ending == "completed"
+    test.app.bulk().retry([job_id], force=True)
+    test.drain(raise_errors=False)
+    assert state(test, job_id) == ending
+    assert rerun(test, job_id, "book", force=True).skipped == {"undone": 1}  # The copy would keep a refunded charge.
+
+
 def test_copy_only_undoes_its_own_steps(test: MemoryApp, shop: Shop) -> None:
     def order(ctx: Context) -> None:
         shop.step(ctx, "charge", undo=shop.refund)

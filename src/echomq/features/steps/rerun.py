@@ -80,7 +80,7 @@ class RerunPreview:
 
 def list_starts(journal: Journal) -> list[str]:
     """Return the names of the steps to offer for a rerun, in order. `plan_rerun` may still refuse one."""
-    if journal.stage or journal.outstanding:
+    if journal.stage or journal.outstanding or _has_run_undo(journal):
         return []
     steps = sorted(journal.steps, key=lambda step: step.number)
     return [step.name for step in steps if step.kind.is_listed and not step.is_undo and step.enclosing_step is None]
@@ -94,6 +94,8 @@ def plan_rerun(
         return Refusal("undone")
     if journal.outstanding or journal.unsettled:
         return Refusal("undo_incomplete")
+    if _has_run_undo(journal):
+        return Refusal("undone")
     numbers = [step.number for step in journal.steps if step.kind is not RecordKind.CHECKPOINT]
     if sorted(numbers) != list(range(1, len(numbers) + 1)):
         return Refusal("steps_not_kept")
@@ -139,6 +141,11 @@ def _check_concurrent(chosen: Record, repeated: Sequence[Record]) -> Refusal | N
     failures = (RecordKind.FAILED, RecordKind.RETRYING)
     finished = next((step for step in concurrent if step is not chosen and step.kind not in failures), None)
     return None if finished is None else Refusal("concurrent_step", finished.name)
+
+
+def _has_run_undo(journal: Journal) -> bool:
+    """A forced retry clears the stage, and the history has none, but the outcome of each undo stays in the journal."""
+    return any(step.is_undo and step.kind is not RecordKind.DECLARED for step in journal.steps)
 
 
 def _has_finished(step: Record) -> bool:
