@@ -170,6 +170,13 @@ def test_job_gets_one_copy_at_a_time(test: MemoryApp, shop: Shop) -> None:
     assert rerun(test, first_copy, "quote", force=True).changed == 1
 
 
+def test_copy_cannot_be_moved_out_of_its_originals_reach(test: MemoryApp, shop: Shop) -> None:
+    job_id = run(test, shop.order)
+    copy_id = test.app.bulk().rerun([job_id], from_step="charge").copies[job_id]  # It starts without any step.
+    assert test.app.bulk().move([copy_id], to="other").skipped == {"steps": 1}
+    assert rerun(test, job_id, "charge", force=True).skipped == {"copied": 1}
+
+
 def test_job_that_has_run_since_the_preview_is_not_copied(test: MemoryApp, shop: Shop) -> None:
     job_id = run(test, shop.order)
 

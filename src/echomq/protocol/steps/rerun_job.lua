@@ -98,6 +98,8 @@ create_job(job_key, leftover_count, 'pending', payload, lane_name, job_options)
 -- A worker only looks for stored steps, and for a request to cancel, in a job that has been claimed before. The copy
 -- therefore starts like a job that was claimed once and released without having started.
 redis.call('HSET', job_key, 'attempts', 1, 'unspent', 1, 'unstarted_claims', 1)
+-- Even without records it counts as a job with steps, which cannot be moved: its original has to find it by its id.
+redis.call('HSET', job_key, 'steps', '0 0')
 for _, record in ipairs(records) do
   plan_record(job_key, record.family, record.name, record)()
 end
