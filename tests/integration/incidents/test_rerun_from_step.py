@@ -170,6 +170,19 @@ def test_job_gets_one_copy_at_a_time(test: MemoryApp, shop: Shop) -> None:
     assert rerun(test, first_copy, "quote", force=True).changed == 1
 
 
+@pytest.mark.parametrize("has_completed", [False, True])
+def test_job_gets_no_copy_beside_that_of_its_copy(test: MemoryApp, shop: Shop, has_completed: bool) -> None:
+    job_id, bulk = run(test, shop.order), test.app.bulk()
+    shop.is_fixed = has_completed
+    copy_id = rerun(test, job_id, "quote").copies[job_id]
+    assert bulk.rerun([copy_id], from_step="quote", force=True).changed == 1
+    bulk.remove("queue:default tag:rerun state:dead")
+    assert bulk.rerun("queue:default", from_step="quote", force=True).skipped == {"copied": 1}
+    shop.fix()
+    test.drain()
+    assert rerun(test, job_id, "quote", force=True).changed == 1
+
+
 def test_copy_cannot_be_moved_out_of_its_originals_reach(test: MemoryApp, shop: Shop) -> None:
     job_id = run(test, shop.order)
     copy_id = test.app.bulk().rerun([job_id], from_step="charge").copies[job_id]  # It starts without any step.

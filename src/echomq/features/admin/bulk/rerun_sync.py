@@ -85,17 +85,18 @@ class SyncRerun:
         self._references = references
         self._registry = registry
         self._workers: Sequence[WorkerInfo] = ()
-        self._unfinished: set[str] = set()  # Originals whose copy has yet to complete.
+        self._unfinished: dict[str, str] = {}  # The newest copy of each original that has yet to complete.
         self._last_copies: dict[str, str] = {}  # The newest completed copy of each original.
         self._task_reasons: dict[tuple[str, str], str | None] = {}
 
     def survey(self) -> tuple[str, ...]:
         """Find the existing copies, and return notes on the jobs that a filter misses. Call this first."""
+        for scan in self._inspector.scan(JobFilter(tags=[_TAG], states=_NOT_COMPLETED)):
+            for job in scan.jobs:
+                self._note_unfinished(job.record)
         if (wanted := self._request.filter) and JobState.COMPLETED not in wanted.states:
             return ()
         self._workers = self._inspector.workers()
-        for scan in self._inspector.scan(JobFilter(tags=[_TAG], states=_NOT_COMPLETED)):
-            self._unfinished.update(_original_of(job.record) for job in scan.jobs)
         starts: dict[tuple[str, int], datetime] = {}
         for scan in self._inspector.scan(JobFilter(queues=wanted.queues if wanted else (), states=_COMPLETED)):
             for job in scan.jobs:
@@ -121,11 +122,19 @@ class SyncRerun:
             return reason
         if self._request.from_step is not None:
             source = self._load_source(keys, job)
+            # The copy that a dead job names may be gone, but have a copy of its own.
+            has_newer = self._unfinished.get(_original_of(job), "") > str(job.job_id)
+            if has_newer and isinstance(source, _Source) and source.journal.rerun_as:
+                return "copied"
             self.steps.add(job.job_id, job.task, source if isinstance(source, Refusal) else source.plan)
             if isinstance(source, Refusal):
                 return source.reason
-        self._unfinished.add(_original_of(job))
+        self._note_unfinished(job)
         return None
+
+    def _note_unfinished(self, job: JobRecord) -> None:
+        original = _original_of(job)
+        self._unfinished[original] = max(self._unfinished.get(original, ""), str(job.job_id))
 
     def _check_completed(self, job: JobRecord, task: str, payload: bytes) -> str | None:
         if (original := _original_of(job)) in self._unfinished:
