@@ -83,7 +83,9 @@ ON_MANY_JOBS: Actions = {
     "bulk.retry": lambda r: r.app.abulk().retry(
         r.selection, **{name: value for name, value in r.event.options.items() if name != "cancelled"}
     ),
-    "bulk.rerun": lambda r: r.app.abulk().rerun(r.selection, force="force" in r.event.options),
+    "bulk.rerun": lambda r: r.app.abulk().rerun(
+        r.target or r.selection, from_step=r.event.options.get("from_step"), force="force" in r.event.options
+    ),
     "bulk.run_now": lambda r: r.app.abulk().run_now(r.selection),
     "bulk.move": lambda r: r.app.abulk().move(r.selection, to=OTHER if r.queue == MAIN else MAIN),
 }

@@ -372,6 +372,7 @@ class Behavior:
 
     async def _take_step(self, ctx: Context, step: Step, child: Task[..., int], output: Emitter) -> None:
         async def execute() -> int:
+            step.key = ctx.idempotency_key(step.name)
             return await self._execute(step, output)
 
         match step.kind:

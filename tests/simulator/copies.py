@@ -4,11 +4,9 @@ from collections.abc import Mapping
 
 from msgspec.structs import replace
 
-from tests.simulator.checks.facts import option
-from tests.simulator.history import Action, Enqueue, History
-from tests.simulator.plan import RERUN, RERUN_HEADER, RERUN_TAG, Options
-
-_FIRST_NUMBER = 1001
+from tests.simulator.checks.facts import option, uniqueness
+from tests.simulator.history import Action, Enqueue, History, Stay
+from tests.simulator.plan import FIRST_COPY, RERUN, RERUN_HEADER, RERUN_TAG, Options
 
 
 class Copies:
@@ -29,10 +27,10 @@ class Copies:
         """Return the number of a job that has this one in its arguments. `place` has its queue and lane."""
         if RERUN_HEADER not in headers:
             return number
-        if job_id not in self._numbers:
-            self._numbers[job_id] = _FIRST_NUMBER + len(self._numbers)
-            source = next(each for each in self._history.all(Enqueue) if each.call.number == number)
-            options = _inherit(source, headers[RERUN_HEADER]) | place
+        if (job_id := self._history.original(job_id)) not in self._numbers:
+            self._numbers[job_id] = FIRST_COPY + len(self._numbers)
+            source = self._find_call(number)
+            options = _inherit(source, headers[RERUN_HEADER]) | self._inherit_row(job_id, number) | place
             call = replace(source.call, number=self._numbers[job_id], options=options, waits=False)
             self.calls[call.number] = call
             # An action ends with a listing, so the job is from one that is under way, or whose request was delayed.
@@ -42,6 +40,21 @@ class Copies:
             record.outcome, record.job_id, record.copy_of = "accepted", job_id, number
             self._history.add(record)
         return self._numbers[job_id]
+
+    def _find_call(self, number: int) -> Enqueue:
+        return next(each for each in self._history.all(Enqueue) if each.call.number == number)
+
+    def _inherit_row(self, job_id: str, number: int) -> Options:
+        """Return what only the copy of a dead job gets: its present priority, and a key that it holds to its end."""
+        source_id = self._history.sources.get(job_id, "")
+        stays = [stay for stay in self._history.all(Stay) if self._history.original(stay.job_id) == source_id]
+        if not stays or stays[-1].state != "dead":
+            return {}
+        source, options = self._find_call(self._numbers.get(source_id, number)), Options(priority=stays[-1].priority)
+        if (unique := uniqueness(source)) is not None and unique.get("until") != "started":
+            options |= {name: value for name, value in source.call.options.items() if name == "unique_key"}
+            options["unique"] = {name: value for name, value in unique.items() if name != "period"}
+        return options
 
 
 def _inherit(source: Enqueue, original_id: str) -> Options:

@@ -15,7 +15,21 @@ from tests.simulator.contention import plan_contention
 from tests.simulator.failovers import plan_failovers
 from tests.simulator.jumps import plan_faults, plan_jump
 from tests.simulator.openings import OPENINGS, Opening
-from tests.simulator.plan import LEASE, MAIN, OTHER, SYNC, TAG, UNAWAITED_SIGNALS, Call, Event, Options, Plan
+from tests.simulator.plan import (
+    FIRST_COPY,
+    LEASE,
+    MAIN,
+    OTHER,
+    RERUN,
+    SYNC,
+    TAG,
+    UNAWAITED_SIGNALS,
+    Call,
+    Event,
+    Options,
+    Plan,
+    name_steps,
+)
 from tests.simulator.producer import SHAPES
 from tests.simulator.programs import generate_program
 from tests.simulator.runner import FAULTS
@@ -184,6 +198,7 @@ def generate(seed: int, *, only_programs: bool = False) -> Plan:
         plan = plan_stops(seed)
     else:
         plan = plan_contention(seed) if seed % 10 == 5 else _Generator(seed).plan()
+    _add_reruns_from_steps(plan, Random(f"reruns {seed}"))
     random = Random(f"data {seed}")  # These two features combine with every other.
     _add_output(plan, random)
     if random.random() < 0.35:
@@ -203,6 +218,44 @@ def generate(seed: int, *, only_programs: bool = False) -> Plan:
     _repeat_rate_limits(plan, Random(f"rate limits {seed}"))
     _erase_completed_jobs(plan, Random(f"completed {seed}"))
     return plan
+
+
+def _add_reruns_from_steps(plan: Plan, random: Random) -> None:
+    """Rerun a durable job several times, each after an action that may end it, and before some that may race."""
+    durable = [(event.at, call) for event in plan.events for call in event.calls if name_steps(call)]
+    is_refused = "ordered" in str(plan.tasks) or any(event.do in SHAPES for event in plan.events)
+    if not durable or random.random() < (0.8 if is_refused else 0.2):
+        return
+    at, call = random.choice(durable[:4])
+    if call.steps:  # Give it a step to keep, and perhaps a reason to die.
+        call.steps, call.outcomes = ["step", *call.steps], random.choice((call.outcomes, ["fail"]))
+    steps, has_database = list(name_steps(call)), plan.has_outbox and call.task == "a"
+    at += random.choice((0, 4, 8)) * bool(call.program)
+
+    def add(name: str, seconds: float, options: Options, state: str | None = None) -> None:
+        nonlocal at
+        at = round(at + seconds * random.random(), 4)
+        event = Event(at, name, state=state, options=options, races=random.random() < 0.1)
+        event.job = None if state else random.choice((*[call.number] * 3, FIRST_COPY))
+        event.remote = "transaction" not in options and random.random() < 0.3
+        insort(plan.events, event, key=lambda each: each.at)
+
+    for _ in range(random.randint(2, 4)):
+        if random.random() < 0.3:
+            add("jobs.cancel", 2, {})
+        for index in range(random.randint(1, 4)):
+            name = random.choice((RERUN, "jobs.reprocess", "jobs.cancel", "jobs.signal")) if index else RERUN
+            seconds = random.choice((0.01, 0.03, 1)) if index else 5
+            options: Options = {"force": True} if random.random() < 0.5 else {}
+            if name == RERUN:
+                step = random.choice(random.choice((steps, steps[1:3] or steps)))
+                add(name, seconds, options | {"from_step": step}, random.choice((None, None, "dead", "completed")))
+                continue
+            if name != "jobs.reprocess":
+                options = {"transaction": "commit"} if has_database and call.program else {}
+            if name == "jobs.signal":
+                options |= {"value": 100 + len(plan.events), "repeats": True} if call.program else {"value": index}
+            add(name, seconds, options)
 
 
 def _add_retention(plan: Plan, seed: int) -> None:

@@ -75,8 +75,11 @@ class Stay(Record, kw_only=True):
         cancelled_at: Since when, within this period, the server has had a request to stop it.
         is_expired: Whether it is dead because of its expiry.
         has_work: Whether its journal had a step's result or a workflow at the start of this period.
+        steps: The records of its steps at the start of this period, by name.
+        last_steps: The same as they were last seen in this period.
         has_undos: Whether any were outstanding at the start of this period.
         is_undoing: Whether it had failed for good or been cancelled with some.
+        is_compensated: Whether it was marked as having cleaned up.
         revivals: How often it had been retried by then, since its first step.
         crashes: How many crashes it had been charged with by then.
         tick: The schedule that has created it, and the time that it stands for.
@@ -99,8 +102,11 @@ class Stay(Record, kw_only=True):
     is_cancelled: bool = False
     is_expired: bool = False
     has_work: bool = False
+    steps: dict[str, str] = {}
+    last_steps: dict[str, str] = {}
     has_undos: bool = False
     is_undoing: bool = False
+    is_compensated: bool = False
     revivals: int = 0
     crashes: int = 0
     tick: tuple[str, float] | None = None
@@ -176,13 +182,14 @@ class ChildRun(Record, kw_only=True):
 
 
 class Step(Record, kw_only=True):
-    """A run has reached a durable step, which returned `value` at `end`, if at all."""
+    """A run has reached a durable step, which returned `value` at `end`, if at all. `key` is its idempotency key."""
 
     serial: int
     name: str
     kind: str
     value: Any = None
     is_executed: bool = False
+    key: str = ""
     interrupted_at: float = inf
 
 
@@ -445,6 +452,7 @@ class History:
         self.plan = plan
         self.records: list[Record] = []
         self.originals: dict[str, str] = {}
+        self.sources: dict[str, str] = {}  # For each copy from a step, the id of the job whose steps it was given.
         self.has_settled = False  # Whether all work was done in the end.
 
     def original(self, job_id: str) -> str:
@@ -466,7 +474,7 @@ class History:
 def describe(record: Record) -> str:
     """Return a line of the trace."""
     fields = {name: getattr(record, name) for name in record.__struct_fields__}
-    for name in ("start", "end", "declared", "before", "after", "details"):
+    for name in ("start", "end", "declared", "before", "after", "details", "steps", "last_steps"):
         fields.pop(name, None)
     if isinstance(record, Snapshot):
         fields["jobs"] = " ".join(f"#{job.number}:{job.state}" for job in record.jobs.values())

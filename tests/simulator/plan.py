@@ -1,5 +1,6 @@
 """What a simulation does, as plain data. Every field with a default can be left out, which is how plans shrink."""
 
+from collections.abc import Iterator
 from typing import Any, Literal
 
 import msgspec
@@ -46,9 +47,13 @@ UNAWAITED_SIGNALS = ("g", "o")
 TAG = "label"
 RERUN, RERUN_TAG, RERUN_HEADER = "bulk.rerun", "rerun", "rerun-of"
 """The action, which is also the route of the copies that it makes, and what marks those."""
+FIRST_COPY = 1001
+"""The number that the first copy gets."""
 ITEMS = 3
 """The length of an iteration."""
 LOOP_ITEMS = "xy"
+GUARDS, FORKS = ("catch", "compensate", "finally"), ("gather", "task_group")
+UNRECORDED_STEPS = ("checkpoint", "progress", "log", "emit")
 ALWAYS = 99
 """The number of failures of a call that never succeeds."""
 TASK, CHECKPOINTED = "the task", "the task before its checkpoint"
@@ -74,6 +79,7 @@ class Statement(Struct, omit_defaults=True, repr_omit_defaults=True):
         plain_failures: The same for the plain call.
         options: The names of the step's options. At most one of them limits its attempts.
         is_slow: Whether a step takes longer than the worker's `cancel_timeout`.
+        is_outer: Whether its function gets its result from another step, which is not observed.
     """
 
     do: str
@@ -85,6 +91,7 @@ class Statement(Struct, omit_defaults=True, repr_omit_defaults=True):
     plain_failures: int = 0
     options: list[str] = []
     is_slow: bool = False
+    is_outer: bool = False
 
 
 class Call(Struct, omit_defaults=True, repr_omit_defaults=True):
@@ -141,9 +148,9 @@ class Event(Struct, omit_defaults=True, repr_omit_defaults=True):
         options: The remaining arguments. Those of a deploy are the options of `task`, or else the limits of the queue.
             A schedule that is `declared` is deployed as a decorator. A freeze with `reap` ends just after the
             expired leases were reaped. A signal or a cancellation may be in a `transaction`, "commit" or "rollback".
-            A rerun `by_name` comes from an application that has no tasks. Before a failover, the replica lags for
-            `seconds`, in which it gets only what a `WAIT` asks for, or nothing if it is `detached`. It then takes
-            over after the `downtime`.
+            A rerun may have a `from_step`, and one `by_name` comes from an application that has no tasks. Before a
+            failover, the replica lags for `seconds`, in which it gets only what a `WAIT` asks for, or nothing if it
+            is `detached`. It then takes over after the `downtime`.
         races: Whether it waits up to a second for a run to end, and then comes before the acknowledgement. That
             postpones the later events too.
         remote: Whether an action is subject to latency and faults. Otherwise it takes no time.
@@ -257,6 +264,19 @@ class Plan(Struct, omit_defaults=True):
     @property
     def has_outbox(self) -> bool:
         return any(event.do == "outbox" or "transaction" in event.options for event in self.events)
+
+
+def name_steps(call: Call) -> dict[str, str]:
+    """Map the name of each statement or step of a call to that of the outermost loop around it, or else to itself."""
+
+    def walk(block: list[Statement], loop: str | None) -> Iterator[tuple[str, str]]:
+        for each in block:
+            if each.do not in ("fail", *FORKS, *GUARDS):
+                yield each.name, loop or each.name
+            yield from walk(each.body + each.other, loop or (each.name if each.do == "loop" else None))
+
+    names = [f"{kind}{index}" for index, kind in enumerate(call.steps) if kind not in UNRECORDED_STEPS]
+    return dict(walk(call.program, None)) | {name: name for name in names}
 
 
 def mark(number: int) -> int:

@@ -15,11 +15,14 @@ from typing import Any
 from echomq import Context, Fail, Snooze, Task
 from echomq.engine.tasks.retry import DeadLetter
 from echomq.engine.worker.job import ActiveJob
+from echomq.errors import StepFailedError
 from tests.simulator.history import Effect, History, Run, Stay, Step
 from tests.simulator.output import Emitter
 from tests.simulator.plan import (
     ALWAYS,
     BACKOFF,
+    FORKS,
+    GUARDS,
     LOOP_ITEMS,
     MARKER,
     PAUSE,
@@ -40,8 +43,6 @@ _RETRY_OPTIONS: dict[str, Any] = {
     "never_retry": ConnectionError,
 }
 _WAITS = ("sleep", "sleep", "wait_for_signal", "wait_for")
-_GUARDS = ("catch", "compensate", "finally")
-_FORKS = ("gather", "task_group")
 
 
 class PlannedError(ConnectionError):
@@ -97,6 +98,7 @@ class _Generator:
         if random.random() < self._undo_rate and (not scope.is_item or self._may_be_refused(scope)):
             step.options.append(random.choice(("undo", "undo", "undo", "undo", "irreversible")))
             step.undo_failures = random.choice((0, 0, 0, 0, 0, 1, 1, ALWAYS)) * ("undo" in step.options)
+        step.is_outer = not (step.options or step.failures) and random.random() < 0.3
         return step
 
     def _may_be_refused(self, scope: _Scope) -> bool:
@@ -114,7 +116,7 @@ class _Generator:
         if scope.is_racing or not scope.is_branch:
             kinds += ["call", "call", "fail"]
         if self._random.random() < 0.4 * scope.depth:
-            kinds = ["if", *["loop"] * self._may_loop(scope), *_FORKS, *(() if scope.is_racing else _GUARDS)]
+            kinds = ["if", *["loop"] * self._may_loop(scope), *FORKS, *(() if scope.is_racing else GUARDS)]
         kind, inner = self._random.choice(kinds), replace(scope, depth=scope.depth - 1)
         match kind:
             case "step":
@@ -186,7 +188,7 @@ class Interpreter:
 
     async def run(self, block: list[Statement], suffix: str = "") -> None:
         for statement in block:
-            if statement.do in _GUARDS:
+            if statement.do in GUARDS:
                 await self._guard(statement, suffix)
             else:
                 await self._execute(statement, suffix)
@@ -285,7 +287,8 @@ class Interpreter:
     async def _visit(self, statement: Statement, name: str) -> Any:
         if self.kernel.is_closed:  # The threads of killed processes are being unwound.
             return None
-        kind, is_over = statement.do if statement.do in _WAITS else "step", bool(self.interruptions)
+        kind = statement.do if statement.do in _WAITS else "step"
+        is_over = not all(isinstance(error, StepFailedError) for error in self.interruptions)
         visit = self.history.add(Step(start=self.kernel.now, serial=self.attempt.serial, name=name, kind=kind))
         is_late = self.attempt.end < inf
         try:
@@ -309,13 +312,19 @@ class Interpreter:
     async def _request(self, statement: Statement, visit: Step) -> object:
         ctx, name = self.ctx, visit.name
 
+        async def inner() -> int:
+            return mark(self.attempt.serial)
+
         async def act() -> int:
-            visit.is_executed = True
+            result = mark(self.attempt.serial)
+            if statement.is_outer:
+                result = await ctx.astep(f"{name}-inner", inner)
+            visit.is_executed, visit.key = True, ctx.idempotency_key(name)
             with self._calling("step", name, statement):
                 await self._emit(name, f"start of {name}")
                 await sleep(3 if statement.is_slow else 0.2)
                 await self._emit(name, f"end of {name}")
-            return mark(self.attempt.serial)
+            return result
 
         async def undo(result: int) -> None:
             with self._calling("undo", name, statement) as effect:

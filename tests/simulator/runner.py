@@ -167,7 +167,7 @@ class _Simulation:
         self._stage = min(1, len(plan.keys) - 1)
         self._stages: dict[Process, int] = {}
         self._exposing: set[str] = set()
-        self._server.on_command = self._look_for_marker
+        self._server.on_command = self._on_command
 
     def run(self) -> None:
         operator = Process("operator")
@@ -483,7 +483,7 @@ class _Simulation:
     def _find_target(self, event: Event, jobs: dict[str, Listed]) -> tuple[str, str | None]:
         if event.do in actions.ON_WORKERS:
             return event.queue, self._slots[(event.worker or 0) % self._plan.workers].name
-        if event.do in actions.ON_MANY_JOBS or event.do in actions.ON_SETTINGS:
+        if (event.do in actions.ON_MANY_JOBS and event.job is None) or event.do in actions.ON_SETTINGS:
             return event.queue, ""
         if event.do in actions.ON_ONE_JOB:
             matches = [job_id for job_id, job in jobs.items() if job.state == event.state]
@@ -679,8 +679,11 @@ class _Simulation:
                 run.start, self._server.repeat_stale_writes, self._history.latest(run.job_id), run.token
             )
 
-    def _look_for_marker(self, command: list[bytes]) -> None:
-        if MARKER.encode() in b" ".join(command) and (name := name_command(command)) not in self._exposing:
+    def _on_command(self, command: list[bytes]) -> None:
+        if (name := name_command(command)) == "rerun_job":
+            copy_id, source_id = (key.decode().rpartition(":")[2] for key in command[3:5])
+            self._history.sources[copy_id] = self._history.original(source_id)
+        if MARKER.encode() in b" ".join(command) and name not in self._exposing:
             self._exposing.add(name)
             self._history.add(Exposure(start=self._kernel.now, command=name))
 

@@ -8,6 +8,7 @@ from itertools import permutations
 from pathlib import Path
 
 import pytest
+from msgspec.structs import replace
 
 from tests.simulator.checker import CHECKS, LATE_START, check
 from tests.simulator.checks.facts import Facts
@@ -34,7 +35,7 @@ from tests.simulator.history import (
     Wait,
     Write,
 )
-from tests.simulator.plan import FAILOVER, MAIN, OTHER, SYNC, Call, Event, Jump, Options, Plan, Statement
+from tests.simulator.plan import ALWAYS, FAILOVER, MAIN, OTHER, SYNC, Call, Event, Jump, Options, Plan, Statement
 from tests.simulator.runner import simulate
 
 pytestmark = pytest.mark.usefixtures("refreeze_gc")
@@ -384,6 +385,57 @@ def test_a_stopped_job_is_judged_by_its_options(name: str, damage: Callable[[Fac
     assert name in check(history)
 
 
+RERUN_PROGRAM = [
+    Statement("step", "a", options=["undo"]),
+    Statement("step", "b", options=["irreversible"]),
+    Statement("step", "c", is_outer=True),
+    Statement("step", "d", failures=ALWAYS, options=["never_retry"]),
+]
+RERUN_PLAN = Plan(
+    1,
+    {"a": {}},
+    [
+        Event(0.5, "enqueue", [Call(1, "a", program=RERUN_PROGRAM)]),
+        Event(2, "bulk.rerun", job=1, options={"from_step": "e"}),
+        Event(3, "bulk.rerun", job=1, options={"from_step": "c"}),
+        Event(4, "jobs.reprocess", job=1),
+        Event(5, "jobs.remove", job=1001),
+        Event(6, "bulk.rerun", job=1, options={"from_step": "c", "force": True}),
+    ],
+)
+
+RERUN_BREAKS: list[tuple[str, Callable[[Facts], object]]] = [
+    ("copies_keep_the_earlier_steps", lambda f: change(f.jobs[run(f, 1001).job_id].replays[0], is_executed=True)),
+    ("copies_keep_the_earlier_steps", lambda f: change(f.jobs[run(f, 1001).job_id].replays[0], value=2)),
+    ("copies_keep_the_earlier_steps", lambda f: f.actions[1].event.options.update(from_step="d")),
+    ("copies_repeat_the_later_steps", lambda f: f.actions[1].event.options.update(from_step="b")),
+    ("copies_repeat_the_later_steps", lambda f: change(f.steps[2][0], value=1)),
+    ("copies_repeat_the_later_steps", lambda f: change(f.steps[2][0], key=f.steps[1][2].key)),
+    ("originals_stay_as_they_are", lambda f: stays(f, 1)[-1].last_steps.pop("c")),
+    ("originals_stay_as_they_are", lambda f: f.history.add(replace(stays(f, 1)[0], start=4, end=5))),
+    ("copies_share_no_undo", lambda f: change(add_to_last_run(f, "undo", "a"), argument=1)),
+    ("copies_share_no_undo", lambda f: change(effect(f, "step", "a"), kind="undo")),
+    ("copies_share_no_undo", lambda f: change(stays(f, 1)[-1], has_undos=True)),
+    ("eligible_jobs_are_rerun_from_a_step", lambda f: f.actions[0].event.options.update(from_step="c")),
+    ("eligible_jobs_are_rerun_from_a_step", lambda f: change(f.actions[1], target="another")),
+    ("reruns_copy_a_job_once", lambda f: change(stays(f, 1001)[-1], end=9)),
+]
+
+
+@cache
+def history_of_reruns() -> History:
+    history = simulate(RERUN_PLAN)
+    assert check(history) == {}
+    return history
+
+
+@pytest.mark.parametrize(("name", "damage"), RERUN_BREAKS)
+def test_a_copy_is_judged_by_the_steps_of_its_original(name: str, damage: Callable[[Facts], object]) -> None:
+    history = deepcopy(history_of_reruns())
+    damage(Facts(history))
+    assert name in check(history)
+
+
 def test_a_start_is_either_late_or_a_failure() -> None:
     for name, other in permutations((LATE_START, "ready_jobs_start_promptly")):
         history = deepcopy(real_history())
@@ -395,7 +447,7 @@ def test_the_real_history_passes() -> None:
     assert check(real_history()) == check(real_history(of_program=True)) == check(retried_history()) == {}
 
 
-@pytest.mark.parametrize("name", sorted({*CHECKS, *BREAKS} - dict(FAILOVER_BREAKS + STOP_BREAKS).keys()))
+@pytest.mark.parametrize("name", sorted({*BREAKS, *CHECKS.keys() - dict(FAILOVER_BREAKS + STOP_BREAKS + RERUN_BREAKS)}))
 def test_a_check_fails_when_its_promise_is_broken(name: str) -> None:
     history = real_history(of_program="programs" in name or "undos" in name)
     history = history_of_lanes() if "lanes" in name else history

@@ -11,7 +11,6 @@ from tests.simulator.checks.facts import (
     RESCHEDULES,
     TICK,
     TRANSIT,
-    UNRECORDED_STEPS,
     WORKFLOWS,
     Facts,
     Job,
@@ -23,7 +22,7 @@ from tests.simulator.checks.facts import (
     uniqueness,
 )
 from tests.simulator.history import Action, Blocker, Details, Listed, Run, Snapshot
-from tests.simulator.plan import SIGNAL, Options
+from tests.simulator.plan import SIGNAL, UNRECORDED_STEPS, Options
 
 _CIPHERTEXT_FACTOR, _CIPHERTEXT_BYTES = 1.42, 188
 """Encryption grows a value by at most this factor plus these bytes. A journal's size includes that."""
@@ -62,7 +61,8 @@ def _from_calls(facts: Facts, job: Job, listed: Listed, details: Details, time: 
     if expected == {"max_attempts": None} and details.max_attempts == 1:
         # A worker stores this limit at the start, if the producer did not know it.
         is_declared = any(each.tasks[current.call.task].get("max_attempts") == 1 for each in facts.deploys)
-        if is_declared and any(stay.state == "active" and stay.start <= time for stay in job.stays):
+        stays = [*job.stays, *(stay for copy in job.lineage if copy.replaces for stay in copy.replaces.stays)]
+        if is_declared and any(stay.state == "active" and stay.start <= time for stay in stays):
             expected["max_attempts"] = 1
     if unique_key(job.origin) and (calls := facts.absorbed_calls(job, time)):
         until = (uniqueness(job.origin) or {}).get("until", "finished")
@@ -133,7 +133,7 @@ def journals_list_what_happened(facts: Facts) -> Iterator[str]:
             max_size = _CIPHERTEXT_FACTOR * size + _CIPHERTEXT_BYTES * len(entries) if facts.plan.keys else size
             if usage[0] != len(entries) or not size <= usage[1] <= max_size:
                 yield f"the journal of {job} counts {usage} for {entries}"
-            if not all(job.origin.start - TICK <= entry.saved_at <= time + TICK for entry in entries):
+            if not all(job.lineage[0].origin.start - TICK <= entry.saved_at <= time + TICK for entry in entries):
                 yield f"the journal of {job} has impossible times at {time:.3f}: {entries}"
         steps = [step for run in job.runs for step in facts.steps[run.serial] if step.kind not in UNRECORDED_STEPS]
         created_at = job.created_at(time)  # Limit: manual retries.
@@ -149,8 +149,9 @@ def journals_list_what_happened(facts: Facts) -> Iterator[str]:
 
 
 def _check_signal_verdicts(facts: Facts, job: Job) -> Iterator[str]:
-    signals = [action for action in facts.actions if action.event.do == "jobs.signal" and action.target == job.id]
-    for action in signals:
+    job_ids = [each.id for each in job.lineage]  # A copy also knows the signals that it has kept.
+    signals = [action for action in facts.actions if action.event.do == "jobs.signal" and action.target in job_ids]
+    for action in (action for action in signals if action.target == job.id):
         listed, created_at = action.before.get(job.id), job.created_at(action.end)
         is_present = (
             created_at <= action.start

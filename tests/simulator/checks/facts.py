@@ -12,6 +12,8 @@ from itertools import pairwise
 from math import inf
 from typing import Any, Literal, NamedTuple
 
+from msgspec.structs import replace as replace_fields
+
 from tests.simulator.history import (
     Action,
     Deploy,
@@ -79,8 +81,8 @@ MOVES = ("bulk.move", "lanes.reassign")
 
 POSTPONEMENTS = ("snooze", "rate_limited", "suspended")
 """The outcomes with which a run asks to be called again."""
-UNRECORDED_STEPS = ("checkpoint", "progress", "log", "emit")
 
+_FORWARDED = ("jobs.signal", "jobs.cancel")
 _LEASE_FAULTS = {"freeze", "partition", "outage", "lost_reply"}
 NO_EFFECT = ("refused", "NotDead", "NotScheduled", "AlreadyDead", "Locked", "Gone", "NotInLane")
 
@@ -193,7 +195,12 @@ class Setting(NamedTuple):
 
 @dataclass(eq=False)
 class Job:
-    """Everything that was observed about one job. The first of its `enqueues` created it."""
+    """Everything that was observed about one job. The first of its `enqueues` created it.
+
+    Attributes:
+        source: If it is a copy from a step, the job that it was made from.
+        replays: Its visits to the `kept_results`. They do no work, so `Facts.steps` leaves them out.
+    """
 
     id: str
     enqueues: list[Enqueue] = field(default_factory=list)
@@ -201,6 +208,28 @@ class Job:
     sightings: list[tuple[float, Listed]] = field(default_factory=list)
     actions: list[Action] = field(default_factory=list)
     stays: list[Stay] = field(default_factory=list)
+    source: "Job | None" = None
+    replays: list[Step] = field(default_factory=list)
+
+    @property
+    def kept(self) -> dict[str, str]:
+        """The records of the steps that a copy has started with, by name."""
+        return self.stays[0].steps if self.source else {}
+
+    @property
+    def kept_results(self) -> set[str]:
+        """The names of those that have not failed. A retry calls a failed one again if that has ended the copy."""
+        return {name for name, record in self.kept.items() if record.split()[1] != "failed"}
+
+    @property
+    def lineage(self) -> list["Job"]:
+        """The jobs whose steps were handed down to this one, which comes last."""
+        return [*self.source.lineage, self] if self.source else [self]
+
+    @property
+    def replaces(self) -> "Job | None":
+        """The source of a copy, if that was dead."""
+        return self.source if self.source and self.source.was_dead(self.arrived_at, self.arrived_at) else None
 
     @property
     def origin(self) -> Enqueue:
@@ -339,7 +368,27 @@ class Facts:
         for job in self.jobs.values():
             job.enqueues.sort(key=lambda enqueue: (enqueue.outcome == "duplicate", enqueue.start))
             job.stays = [stay for stay in self.stays if stay.job_id == job.id]
+        self._link_copies()
+        self.actions = [*map(self._forward, self.actions)]
+        for job in self.jobs.values():
             job.actions = [action for action in self.actions if self._may_affect(action, job)]
+
+    def _link_copies(self) -> None:
+        for copy in (job for job in self.jobs.values() if job.id in self.history.sources):
+            copy.source = self.jobs[self.history.sources[copy.id]]
+            for run in copy.runs:
+                copy.replays += [step for step in self.steps[run.serial] if step.name in copy.kept_results]
+                self.steps[run.serial] = [step for step in self.steps[run.serial] if step not in copy.replays]
+
+    def replacements(self, job_id: str, by: float) -> list[Job]:
+        """Return the copies that a dead job had got by a time, oldest first."""
+        copies = [job for job in self.jobs.values() if job.replaces and job.replaces.id == job_id]
+        return sorted((copy for copy in copies if copy.arrived_at <= by), key=lambda copy: copy.arrived_at)
+
+    def _forward(self, action: Action) -> Action:
+        """Address a signal or a cancellation to the copy that it has to reach."""
+        copies = self.replacements(action.target, action.start) if action.event.do in _FORWARDED else []
+        return self._forward(replace_fields(action, target=copies[-1].id)) if copies else action
 
     def _link(self, job_id: str, number: int) -> Job:
         job = self.jobs.setdefault(job_id, Job(job_id))
@@ -366,7 +415,9 @@ class Facts:
         ):
             return False
         if action.target:
-            return action.target == job.id
+            # It may arrive after the job has got this copy. Limit: races.
+            is_forwarded = event.do in _FORWARDED and may_act_at(action, job.arrived_at)
+            return action.target == job.id or (is_forwarded and job in self.replacements(action.target, inf))
         if event.remote:
             states = {"scheduled" if state in ("delayed", "retrying") else state for state in _selected_states(event)}
             is_selected = event.task in (None, job.origin.call.task) and any(
@@ -613,7 +664,7 @@ class Facts:
         if claim.ended_by == "reap":  # A late completion counts unless the job has been claimed again.
             return {"completed" if after.ended_by.startswith("complete") else "lost"}
         # A cancelled job that has steps is released, and its next claim ends it.
-        return {"wait", "cancelled"} if any(self.steps[each.serial] for each in job.runs) else {"wait"}
+        return {"wait", "cancelled"} if job.source or any(self.steps[each.serial] for each in job.runs) else {"wait"}
 
     def allowed_verdicts(self, run: Run) -> set[Verdict]:
         """Return what may become of the job after a run. Only a limit allows more than one."""
@@ -691,6 +742,8 @@ class Facts:
         time = self.cancelled_at(run)
         if verdicts != {"completed"}:
             return self._overrule(run, verdicts - {"completed"}, {"cancelled"}, time) | (verdicts & {"completed"})
+        if any(step.start <= time and run.end - TICK <= step.end < inf for step in self.steps[run.serial]):
+            return verdicts  # It has returned as soon as its current step had finished. Limit: cancelled steps.
         if run.batch:  # It is only asked to stop once all of its jobs are. Limit: shared attempts.
             time = max(self.cancelled_at(self.runs[serial - 1]) for serial in run.batch)
         return self._overrule(run, verdicts, {"cancelled"}, time + self.cancel_timeout(run))  # Limit: threads.
@@ -748,9 +801,23 @@ class Facts:
         return any(step.name[-1] in LOOP_ITEMS for each in nearby for step in self.steps[each.serial])
 
     def signals(self, job: Job) -> list[Action]:
-        return [
-            action for action in job.underwent(["jobs.signal"]) if action.event.options.get("name", SIGNAL) == SIGNAL
-        ]
+        """Return those that the job's waits can receive. A copy also has those that its source has not received."""
+        own = [each for each in job.underwent(["jobs.signal"]) if each.event.options.get("name", SIGNAL) == SIGNAL]
+        if job.source is None:
+            return own
+        waits = [step for run in job.source.runs for step in self.steps[run.serial] if step.kind == "wait_for_signal"]
+        left = [each for each in self.signals(job.source) if each.start <= job.arrived_at and each not in own]
+        for value in {step.name: step.value for step in waits if step.value}.values():
+            equal = [each for each in left if each.event.options.get("value", 1) == value]
+            # Those with a key are one signal.
+            left = [
+                each for each in left if each not in equal or (each in equal[1:] and "repeats" in each.event.options)
+            ]
+        # The history may lack any of them. A wait may also have received one without returning. Limit: races.
+        received = {name for name, record in job.source.stays[-1].last_steps.items() if " received " in record}
+        returned = job.source.kept_results | {step.name for step in waits if step.end < inf}
+        is_known = job.replaces and received <= returned
+        return [each if is_known else replace_fields(each, verdict="unknown") for each in left] + own
 
     def steps_of(self, job: Job, name: str) -> list[Step]:
         return [step for run in job.runs for step in self.steps[run.serial] if step.name == name]
@@ -814,6 +881,18 @@ class Facts:
 
     # Jobs
 
+    def is_replaced(self, action: Action, job: Job) -> bool:
+        """Return whether a dead job's unique key is taken during an action, or a newer debounced call has come."""
+        key = unique_key(job.origin)
+        for rival in self.jobs.values():
+            if key and rival is not job and unique_key(rival.origin) == key:
+                since = action.start - (uniqueness(rival.origin) or {}).get("period", 0)
+                if is_debounced(job.origin) or is_debounced(rival.origin):
+                    since = min(since, job.arrived_at)
+                if any(stay.state != "dead" and overlaps(stay, since, action.end) for stay in rival.stays):
+                    return True
+        return False
+
     def needs_force(self, job: Job, time: float) -> bool:
         """Return whether a job has cleaned up since it last continued, and has no undos left."""
         deaths = [stay for stay in job.stays if stay.state == "dead" and stay.start <= time]
@@ -822,6 +901,8 @@ class Facts:
             return False
         undos = [each for run in job.runs for each in self.effects[run.serial] if each.kind == "undo" and each.succeeds]
         errors = [listed.error for at, listed in job.sightings if deaths[-1].start <= at <= deaths[-1].end]
+        if deaths[-1].is_cancelled and any(run.outcome == "step_failed" for run in job.runs if since < run.end <= time):
+            errors += ["compensated"] * deaths[-1].is_compensated  # A cancellation has replaced that error.
         return any(since < each.end <= time for each in undos) or any(each.startswith("compensated") for each in errors)
 
     def inspections(self) -> Iterator[tuple[float, Job, Listed, Details]]:

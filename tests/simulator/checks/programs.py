@@ -29,6 +29,7 @@ class _Model:
     """Runs a program to its end. It takes only the results that choose branches from the history.
 
     After a retry it is also given the `outcomes` of the calls that have failed or finished before, by kind and name.
+    A copy is given the steps and loops that it has `kept`, and passes those.
 
     Attributes:
         calls: For each step that is reached, whether each call of its function succeeds. A wait has no calls.
@@ -47,6 +48,7 @@ class _Model:
         results: dict[str, int],
         max_attempts: int,
         outcomes: dict[tuple[str, str], bool],
+        kept: set[str],
     ) -> None:
         self.calls: dict[str, list[bool]] = {}
         self.undos: dict[str, list[bool]] = {}
@@ -58,6 +60,8 @@ class _Model:
         self.causes: list[str] = []
         self._results = results
         self._outcomes = outcomes
+        self._kept = kept
+        self._has_undos = False
         self._max_attempts = max_attempts
         self._forks = self._open_items = self._plain_errors = 0
         try:
@@ -89,9 +93,9 @@ class _Model:
                     self._call(statement, suffix)
 
     def _loop(self, statement: Statement, suffix: str) -> None:
-        if self._forks and self.undos:
+        if self._forks and self._has_undos:
             raise _FinalError(statement.name + suffix)  # It is refused.
-        for item in LOOP_ITEMS:
+        for item in () if statement.name + suffix in self._kept else LOOP_ITEMS:
             outer, self._open_items = self._open_items, self._open_items + 1
             self._call(statement, suffix + item)
             self._run(statement.body, suffix + item)
@@ -139,6 +143,9 @@ class _Model:
         name, options = statement.name + suffix, statement.options
         if (statement.do in _WAITS and self._forks) or (self._open_items and {"undo", "irreversible"} & set(options)):
             raise _FinalError(name)  # It is refused.
+        self._has_undos |= "undo" in options
+        if name in self._kept:
+            return
         attempts = next((_ATTEMPTS[option] for option in options if option in _ATTEMPTS), self._max_attempts)
         failures, undo_failures = (
             {None: planned, True: 0, False: ALWAYS}[self._outcomes.get((kind, name))]
@@ -201,8 +208,13 @@ class _Program:
                 outcomes["step", name] = value != "failed"
             elif name not in returned:
                 del self.finished[name]
-        results = {name: value for name, value in self.finished.items() if isinstance(value, int)}
-        return _Model(self.facts.enqueues[self.job.runs[-1].number].call.program, results, self.max_attempts, outcomes)
+        for name in self.job.kept.keys() - self.job.kept_results:
+            if not self.calls("step", name, ever=True):  # It stands until a retry of the copy calls it again.
+                outcomes["step", name] = False
+        values = {step.name: step.value for step in self.job.replays if step.end < inf} | self.finished
+        results = {name: value for name, value in values.items() if isinstance(value, int)}
+        program = self.facts.enqueues[self.job.runs[-1].number].call.program
+        return _Model(program, results, self.max_attempts, outcomes, self.job.kept_results)
 
     def _find_error(self) -> str:
         last = self.stays[-1]
@@ -355,7 +367,7 @@ def programs_have_the_same_effects_under_faults(facts: Facts) -> Iterator[str]:
             ends = [step for step in program.returns if step.name == name]
             if len({step.value for step in ends}) > 1 or any(each.start > step.end for each in calls for step in ends):
                 yield f"{name} of {job} was repeated after it had finished"
-            if ends and expected and not program.calls("step", name, ever=True):
+            if ends and expected and not program.calls("step", name, ever=True) and name not in job.kept:
                 yield f"{name} of {job} has finished without a call"
             if any(second.start < _end(first) for first, second in pairwise(calls)):
                 yield f"{name} of {job} ran twice at once"

@@ -16,17 +16,14 @@ from tests.simulator.checks.facts import (
     REVIVALS,
     TICK,
     TRANSIT,
-    UNRECORDED_STEPS,
     WORKFLOWS,
     Facts,
     Job,
     Verdict,
-    is_debounced,
     may_act_at,
     overlaps,
     selects,
     unique_key,
-    uniqueness,
 )
 from tests.simulator.history import (
     Action,
@@ -41,7 +38,7 @@ from tests.simulator.history import (
     Usage,
     Wait,
 )
-from tests.simulator.plan import RERUN, SIGNAL_TIMEOUT, TAG
+from tests.simulator.plan import RERUN, SIGNAL_TIMEOUT, TAG, UNRECORDED_STEPS
 
 _HOOKS: dict[str, Verdict] = {"success": "completed", "failure": "dead"}
 _CANCELLING = ("cancel", "pump", "deliver")
@@ -374,7 +371,8 @@ def _has_effect(facts: Facts, action: Action, job: Job, before: Listed, after: L
             if death.is_cancelled or (death.cancelled_at < inf and not death.has_undos):
                 return after.listed_as == before.listed_as
         is_skipped |= facts.needs_force(job, action.start) and "force" not in action.event.options
-        return (after.state != "dead" and not after.error) or is_skipped or _is_replaced(facts, action, job)
+        is_skipped |= bool(facts.replacements(job.id, action.end))
+        return (after.state != "dead" and not after.error) or is_skipped or facts.is_replaced(action, job)
     if name == "bulk.move":
         return _is_moved(facts, action, job, before, after)
     if name == "lanes.reassign" and action.verdict == "Reassigned":
@@ -385,19 +383,6 @@ def _has_effect(facts: Facts, action: Action, job: Job, before: Listed, after: L
         stay = job.stay_at(action.end)
         return after.state in ("pending", "active") or bool(stay and stay.wait == "follow")
     return (after.state == "dead") == (before.state == "dead")
-
-
-def _is_replaced(facts: Facts, action: Action, job: Job) -> bool:
-    """Return whether a retry is refused, because the job's unique key is taken or a newer debounced call has come."""
-    key = unique_key(job.origin)
-    for rival in facts.jobs.values():
-        if key and rival is not job and unique_key(rival.origin) == key:
-            since = action.start - (uniqueness(rival.origin) or {}).get("period", 0)
-            if is_debounced(job.origin) or is_debounced(rival.origin):
-                since = min(since, job.arrived_at)
-            if any(stay.state != "dead" and overlaps(stay, since, action.end) for stay in rival.stays):
-                return True
-    return False
 
 
 def _is_deleted(facts: Facts, action: Action, job: Job, before: Listed, after: Listed | None) -> bool:
@@ -420,9 +405,9 @@ def _is_deleted(facts: Facts, action: Action, job: Job, before: Listed, after: L
     # Only a worker can end a job that is running or has steps.
     steps = [step for run in job.runs for step in facts.steps[run.serial] if step.kind not in UNRECORDED_STEPS]
     if after is None:
-        return before.state != "active" and not any(step.end < action.start for step in steps)
+        return before.state != "active" and not (job.source or any(step.end < action.start for step in steps))
     is_asked = any(stay.cancelled_at <= action.end <= stay.end for stay in job.stays)
-    return is_asked and (before.state == "active" or any(step.start <= action.end for step in steps))
+    return is_asked and bool(before.state == "active" or job.source or any(step.start <= action.end for step in steps))
 
 
 def _is_moved(facts: Facts, action: Action, job: Job, before: Listed, after: Listed) -> bool:

@@ -161,6 +161,8 @@ def _find_deadlocks(facts: Facts, event: Event) -> Iterator[str]:
             if retried & {job.number, *dead} and event.do in ("optional", "always", "on_error"):
                 continue
             task = facts.enqueues[job.number].call.task
+            if not any("ordered" in limit for limit, _, _ in facts.declared_limits(task)):
+                continue  # A dead job holds no other limit. `ready_jobs_start_promptly` judges those waits.
             if facts.changed_at(task, "limit") < snapshot.start:  # A worker may have given the node another key.
                 same_task = {number for number, enqueue in facts.enqueues.items() if enqueue.call.task == task}
                 dead |= {other.number for other, _ in jobs if other.state == "dead"} & same_task

@@ -15,6 +15,10 @@ _WORK = re.compile(rb"\d+ (result|keys|workflow) ")
 _FINISHED_STEP = re.compile(rb"\d+ (result|received|slept|workflow) \S+ \S+ (.*)", re.DOTALL)
 
 
+def _read_steps(row: dict[bytes, bytes]) -> dict[str, str]:
+    return {name[5:].decode(): row[name].decode("latin-1") for name in row if name.startswith(b"step:")}
+
+
 class RecordingStore(Store):
     def __init__(self, history: History) -> None:
         super().__init__(0)
@@ -51,11 +55,15 @@ class RecordingStore(Store):
                 stay.end, stay.ended_by, stay.ended_for = now, transition, process
             for job_id, score in sorted(after.items() - before.items()):
                 self._stays[key, job_id] = self._history.add(self._create_stay(now, key, job_id, score, process))
+        self._update_stays(now)
+
+    def _update_stays(self, now: float) -> None:
         for (_, job_id), stay in self._stays.items():
-            if stay.cancelled_at == inf and b"cancel" in self.get(
-                b"emq:{%b}:job:%b" % (stay.shard.encode(), job_id), dict
-            ):
+            row = self.get(b"emq:{%b}:job:%b" % (stay.shard.encode(), job_id), dict)
+            if stay.cancelled_at == inf and b"cancel" in row:
                 stay.cancelled_at = now
+            if b"steps" in row or stay.last_steps:
+                stay.last_steps = _read_steps(row)
 
     def record_writes(
         self, now: float, process: str, transition: str, commands: list[list[bytes]], tokens: dict[bytes, bytes]
@@ -122,8 +130,10 @@ class RecordingStore(Store):
             is_cancelled=b"cancelled" in row,
             is_expired=state == "dead" and row.get(b"last_error", b"").startswith(b"expired"),
             has_work=any(name.startswith(b"step:") and _WORK.match(row[name]) for name in row),
+            steps=_read_steps(row),
             has_undos=b"undo" in row,
             is_undoing=b"ending" in row,
+            is_compensated=b"stage" in row,
             revivals=int(row.get(b"revivals", 0)),
             crashes=int(row.get(b"crashes", 0)),
             tick=(row[b"schedule"].decode(), round(int(row[b"tick"]) / 1000 - EPOCH, 3)) if b"tick" in row else None,
