@@ -4,17 +4,22 @@ import pytest
 from msgspec.structs import replace
 
 from echomq.errors import QueueFullError, ServerError
-from echomq.protocol import Duplicate, Enqueued, NewJob, UniqueKey
+from echomq.protocol import Duplicate, Enqueued, Locked, NewJob, UniqueKey
 from echomq.protocol.call import Call
 from echomq.protocol.enqueue.calls import enqueue
 from echomq.protocol.ids import JobId
-from echomq.protocol.jobs.calls import reprocess
+from echomq.protocol.jobs.calls import remove, reprocess
 from echomq.protocol.jobs.records import StateChanged
 from echomq.protocol.limits.calls import set_max_backlog
+from echomq.protocol.maintenance.calls import purge
+from echomq.protocol.queries.calls import get_state
+from echomq.protocol.retention.calls import list_failures
+from echomq.protocol.states import StoredState
 from echomq.protocol.steps.calls import load_journal, rerun_job, send_signal
 from echomq.protocol.steps.records import MAX_RECORDS, Journal, Record, RecordKind, Replaced
 from tests.support.case import Case
 from tests.support.jobs import J1, J2, J3
+from tests.support.state import HOUR
 
 CHARGE = Record("charge", 3, RecordKind.RESULT, 5, 0, b'"payment"', place="branch")
 PAID = Record("paid 1f", 2, RecordKind.SIGNAL, 4, 0, b"null", sender="ada")
@@ -47,6 +52,19 @@ def test_original_that_was_retried_or_deleted_is_not_copied(case: Case) -> None:
     for seed in (case.seed().pending(J1, 2), case.seed().dead(J1, 3), case.seed()):
         case.given(seed)
         case.assert_no_change(rerun(case), StateChanged(J1))
+
+
+def test_original_is_kept_for_as_long_as_its_copy_exists(case: Case) -> None:
+    case.given(case.seed().dead(J1, 2, died_at=-HOUR))
+    case.body.run(rerun(case))
+    case.assert_no_change(remove(case.keys, J1), Locked(J1))
+    case.body.run(purge(case.keys, age_ms=0))
+    assert not case.body.run(list_failures(case.keys, "dead")).failures
+    assert case.body.run(get_state(case.keys, J1)) is StoredState.DEAD
+
+    case.body.run(remove(case.keys, J2))
+    case.body.run(purge(case.keys, age_ms=0))
+    assert case.body.run(get_state(case.keys, J1)) is StoredState.ABSENT
 
 
 def test_completed_original_gets_one_copy_by_its_key(case: Case) -> None:

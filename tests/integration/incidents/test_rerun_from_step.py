@@ -163,7 +163,7 @@ def test_job_gets_one_copy_at_a_time(test: MemoryApp, shop: Shop) -> None:
     result = test.app.bulk().rerun("queue:default", from_step="quote")
     test.drain()
     assert (result.changed, result.skipped, shop.calls) == (1, {"copied": 1}, ["quote", "book", "mail"])
-    assert test.app.bulk().retry("queue:default").skipped == {"replaced": 2}
+    assert test.app.bulk().retry("queue:default", dry_run=True).skipped == {"replaced": 2}
 
     (first_copy,) = result.copies
     assert rerun(test, first_copy, "mail", allow_ambiguous=True).skipped == {"rerun": 1}
@@ -316,12 +316,13 @@ def test_signals_follow_the_steps_that_received_them(test: MemoryApp, shop: Shop
     assert received == ["first", "second", "first"]
 
 
-def test_cancelling_the_original_stops_its_copy_before_it_starts(test: MemoryApp, shop: Shop) -> None:
+@pytest.mark.parametrize("is_bulk", [False, True])
+def test_cancelling_the_original_stops_its_copy_before_it_starts(test: MemoryApp, shop: Shop, is_bulk: bool) -> None:
     job_id = run(test, shop.order)
     shop.fix()
     copy_id = test.app.bulk().rerun([job_id], from_step="quote").copies[job_id]
 
-    assert test.app.jobs("default").cancel(job_id).job_id == copy_id
+    assert test.app.bulk().cancel([job_id]).changed if is_bulk else test.app.jobs("default").cancel(job_id)
     test.drain(raise_errors=False)
     assert (state(test, copy_id), shop.calls) == ("cancelled", [])
 

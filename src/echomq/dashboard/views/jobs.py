@@ -67,7 +67,7 @@ _NO_EFFECT: Final[dict[type, str]] = {
     BehindBlocked: "is behind jobs that already wait for a limit or pause of its task; raise the limit, or resume it",
     JournalFull: "cannot store more signals",
     AlreadyDead: "is already dead or cancelled",
-    Locked: "is being moved or is locked; cancel it if it is running, or else try again later",
+    Locked: "is locked, is being moved, or is needed by its copy; cancel it if it is running, or try again later",
 }
 
 

@@ -118,6 +118,7 @@ class JobRecord:
     lost_attempts: tuple[int, ...] = ()
     _is_flow_parent: bool = field(default=False, repr=False)
     _has_cancel_request: bool = field(default=False, repr=False)
+    _rerun_as: str = field(default="", repr=False)
     _steps: bytes | None = field(default=None, repr=False)
 
     @property
@@ -232,6 +233,11 @@ def has_cancel_request(job: JobRecord) -> bool:
     return job._has_cancel_request  # noqa: SLF001 - hidden from users
 
 
+def copy_of(job: JobRecord) -> str:
+    """Return the id of the copy of a dead job that was run again from a step, or an empty string."""
+    return job._rerun_as  # noqa: SLF001 - hidden from users
+
+
 def record_from_row(queue: str, row: StoredJob) -> JobRecord:
     """Describe a job that has not completed."""
     enqueued_at, earlier = _enqueued_at(row.job_id), _earlier_attempts(row.payload)
@@ -253,6 +259,7 @@ def record_from_row(queue: str, row: StoredJob) -> JobRecord:
         attempts=attempts,
         lost_attempts=_lost_attempts(failures, earlier) if len(attempts) < len(failures) else (),
         _has_cancel_request=row.cancel_reason is not None and b"undo" not in row.extra,
+        _rerun_as=row.extra.get(b"rerun_as", b"").decode(errors="replace"),
         _is_flow_parent=row.state is StoredState.AWAITING_CHILDREN,
     )
 

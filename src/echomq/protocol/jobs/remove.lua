@@ -15,7 +15,7 @@
 --   `1`: removed
 --   `-1`: there is no row, stored result or tombstone
 --   `["changed"]`: the job has completed, or its row has another state than `state`
---   `EMQLOCK`: another client has locked the job, it is being moved, or it is running and holds back other jobs
+--   `EMQLOCK`: the job is locked by another client, is being moved, holds back other jobs, or has a live [copy](steps.md#reruns)
 --
 -- Deleting a running job does not stop its code. That is therefore refused if it would let another job start too early,
 -- for example under a concurrency limit or with the same unique key.
@@ -31,11 +31,12 @@
 --@use now_ms
 --@use changes
 --@use is_moving_job
+--@use has_live_copy
 --@use read_key
 
 local call = redis.call
 local result_key = job_key .. ':result'
-local job = read_fields(job_key, 'group', 'lock', 'state', 'payload', 'moved_to')
+local job = read_fields(job_key, 'group', 'lock', 'state', 'payload', 'moved_to', 'rerun_as')
 local leased_until = read_key('ZSCORE', active_key, id)
 local owns_dedup
 if did ~= '' then
@@ -51,12 +52,14 @@ local function leased()
   return leased_until and tonumber(leased_until) > now_ms()
 end
 
+local base = queue_base(job_key, id)
 if is_moving_job(job) then
   return redis.error_reply('EMQLOCK ' .. id .. ' is being moved')
+elseif has_live_copy(base, job) then
+  return redis.error_reply('EMQLOCK ' .. id .. ' passes signals on to its copy')
 elseif has_row and is_locked(job_key, job.lock, leased) then
   return redis.error_reply('EMQLOCK a worker holds ' .. id)
 end
-local base = queue_base(job_key, id)
 -- A lane only changes if the job is running or waits in it.
 local waits_in_lane = job.group and try_read('ZSCORE', base .. 'g:' .. job.group .. ':pending', id)
 local group = (leased_until or waits_in_lane) and job.group

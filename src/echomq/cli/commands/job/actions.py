@@ -429,4 +429,6 @@ def _has_stored_result(jobs: Jobs, job_id: JobId) -> bool:
 
 
 def _job_locked(job_id: JobId) -> CommandError:
-    return CommandError(f"job {job_id} is locked by a worker or is being moved; try again later")
+    return CommandError(
+        f"job {job_id} is locked, is being moved, or is needed by the copy from a rerun; try again later"
+    )

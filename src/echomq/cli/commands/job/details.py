@@ -97,6 +97,7 @@ def show(
                 "cancel_requested": is_cancelling if json else is_cancelling or None,
                 "cancel_reason": details.status.cancel_reason or None,
                 "last_error": found.error,
+                **({"rerun_as": copy_id} if (copy_id := details.status.journal.rerun_as) else {}),
                 "died_at": format_timestamp(job.died_at_ms),
                 **value_fields("progress", job.progress, found.task, redactor),
                 **payload,

@@ -41,7 +41,7 @@ from echomq.features.admin.search.results import JobScan, ListedJob
 from echomq.features.audit.aio import AsyncAuditLog
 from echomq.features.events.publisher_aio import publish
 from echomq.features.history.lookup_aio import AsyncHistory
-from echomq.features.history.record import JobRecord
+from echomq.features.history.record import JobRecord, copy_of
 from echomq.features.limits.references_aio import AsyncReferenceChecker
 from echomq.features.queue_clients.advance_aio import apply_change
 from echomq.features.queue_clients.base_aio import router_of
@@ -355,9 +355,12 @@ class AsyncBulkRunner:
             return
         jobs = []
         for job_id in request.jobs:
-            if (record := await self._history.get(job_id)) is not None and record.state in LISTED_STATES:
+            record = await self._history.get(job_id)
+            while request.action is BulkAction.CANCEL and record and copy_of(record) > str(record.job_id):
+                record = await self._history.get(copy_of(record))  # As in `Jobs.cancel`. A copy has a newer id.
+            if record is not None and record.state in LISTED_STATES:
                 client = await self._get_jobs(record.queue)
-                jobs.append(ListedJob(record, (await router_of(client).locate_job(job_id)).shard))
+                jobs.append(ListedJob(record, (await router_of(client).locate_job(record.job_id)).shard))
         yield JobScan(tuple(jobs), len(jobs), len(request.jobs), None)
 
     def _route(self, job: ListedJob) -> _Route:

@@ -14,7 +14,7 @@ from echomq.engine.tasks.states import LISTED_STATES, SCHEDULED_STATES, JobState
 from echomq.errors import CANCELLED, COMPENSATED, EXPIRED, InvalidOptionError, is_expiry
 from echomq.features.admin.search.filters import JobFilter, mask_filter
 from echomq.features.admin.search.results import JobScan, ListedJob
-from echomq.features.history.record import JobRecord, has_cancel_request, has_due_time, is_tombstone
+from echomq.features.history.record import JobRecord, copy_of, has_cancel_request, has_due_time, is_tombstone
 from echomq.features.limits.options import BY_NAME_ERROR
 from echomq.protocol.ids import JobId
 from echomq.protocol.keys import check_queue
@@ -74,7 +74,7 @@ _PAST_TENSE: Final = dict(
 _SKIP_REASONS: Final = {
     LEFT_STATE: "no longer in the state that matched",
     "gone": "no longer in the queue",
-    "locked": "locked, being moved, or running and must be cancelled first",
+    "locked": "locked, being moved, needed by the copy from a rerun, or running and must be cancelled first",
     "deleted": "cancelled while waiting, which deletes the arguments",
     CANCELLED: "failed after a request to cancel; add the state cancelled to retry regardless",
     "replaced": "replaced by a rerun, or by another job with the same unique key",
@@ -286,6 +286,8 @@ class BulkRequest:
 
     def _retry_skip_reason(self, job: ListedJob, wanted: JobFilter) -> str | None:
         error = job.record.error or ""
+        if copy_of(job.record):
+            return "replaced"
         if is_expiry(error) and not (self.force and wanted.error):
             return EXPIRED
         if has_cancel_request(job.record) and JobState.CANCELLED not in wanted.states:

@@ -42,7 +42,7 @@ from echomq.features.admin.search.results import JobScan, ListedJob
 from echomq.features.audit.sync import AuditLog
 from echomq.features.events.publisher_sync import publish
 from echomq.features.history.lookup_sync import History
-from echomq.features.history.record import JobRecord
+from echomq.features.history.record import JobRecord, copy_of
 from echomq.features.limits.references_sync import SyncReferenceChecker
 from echomq.features.queue_clients.advance_sync import apply_change
 from echomq.features.queue_clients.base_sync import router_of
@@ -351,9 +351,12 @@ class SyncBulkRunner:
             return
         jobs = []
         for job_id in request.jobs:
-            if (record := self._history.get(job_id)) is not None and record.state in LISTED_STATES:
+            record = self._history.get(job_id)
+            while request.action is BulkAction.CANCEL and record and copy_of(record) > str(record.job_id):
+                record = self._history.get(copy_of(record))  # As in `Jobs.cancel`. A copy has a newer id.
+            if record is not None and record.state in LISTED_STATES:
                 client = self._get_jobs(record.queue)
-                jobs.append(ListedJob(record, (router_of(client).locate_job(job_id)).shard))
+                jobs.append(ListedJob(record, (router_of(client).locate_job(record.job_id)).shard))
         yield JobScan(tuple(jobs), len(jobs), len(request.jobs), None)
 
     def _route(self, job: ListedJob) -> _Route:
