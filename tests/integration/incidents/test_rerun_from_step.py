@@ -119,6 +119,7 @@ def test_operator_replaces_a_bad_reply_without_paying_twice(
         refused = cli(f"job rerun {job.job_id} --from-step quote", code=ExitCode.NOT_CONFIRMED)
         assert "keep their results: charge." in refused.stderr
         assert "run again: quote, book." in refused.stderr
+        assert "nothing undoes them first: quote." in refused.stderr
         assert app.inspector().count("tag:rerun") == 0
 
         copies = json.loads(cli(f"job rerun {job.job_id} --from-step quote --yes --json").stdout)["copies"]
@@ -127,23 +128,26 @@ def test_operator_replaces_a_bad_reply_without_paying_twice(
             assert ("payment-7" in repr(outsider.jobs("default").get_job(copy.job_id))) == (keys == "none")
         with Worker(app):
             assert copy.result(60) == "payment-7"
+            wait_until(
+                lambda: app.inspector().count("lane:acme tag:rerun state:completed") and app.inspector().workers()
+            )
+            cli(f"job rerun {copy.job_id} --force", code=ExitCode.NOT_CONFIRMED)  # Without a step, it would pay again.
 
         assert shop.calls == ["quote", "book", "mail"]
         assert len({key for _, key in shop.keys}) == len(shop.keys)
         assert job.status().journal.steps == original
         assert isinstance(jobs.reprocess(job.job_id, force=True), Duplicate)
         assert str(copy.job_id) in cli(f"job why {job.job_id}").stdout
-        wait_until(lambda: app.inspector().count("lane:acme tag:rerun state:completed") == 1)
 
 
 def test_process_without_the_keys_makes_no_copy(own_server: RealServer, shop: Shop) -> None:
-    with EchoMQ(own_server.url, encryption_keys=KEYS) as app, Worker(app):
+    with EchoMQ(own_server.url, encryption_keys=KEYS) as app:
 
         @app.task
         def order(ctx: Context) -> str:
             return shop.order(ctx)
 
-        with pytest.raises(JobFailedError):
+        with Worker(app), pytest.raises(JobFailedError):
             (job := order.enqueue()).result(60)
     with EchoMQ(own_server.url) as outsider:
         assert outsider.bulk().rerun([job.job_id], from_step="quote").skipped == {"encrypted": 1}
@@ -157,7 +161,8 @@ def test_job_gets_one_copy_at_a_time(test: MemoryApp, shop: Shop) -> None:
         return True
 
     assert rerun(test, job_id, "quote", confirm=overtake).skipped == {"copied": 1}
-    assert rerun(test, job_id, "quote", force=True).skipped == {"copied": 1}  # The copy is dead too.
+    refused = rerun(test, job_id, "quote", force=True)  # The copy is dead too.
+    assert (refused.skipped, "already has the copy JOB" in refused.notes[0]) == ({"copied": 1}, True)
 
     shop.fix()
     result = test.app.bulk().rerun("queue:default", from_step="quote")
@@ -176,10 +181,11 @@ def test_job_gets_no_copy_beside_that_of_its_copy(test: MemoryApp, shop: Shop, h
     shop.is_fixed = has_completed
     copy_id = rerun(test, job_id, "quote").copies[job_id]
     assert bulk.rerun([copy_id], from_step="quote", force=True).changed == 1
-    bulk.remove("queue:default tag:rerun state:dead")
-    assert bulk.rerun("queue:default", from_step="quote", force=True).skipped == {"copied": 1}
+    assert bulk.remove("queue:default tag:rerun state:dead").changed == 0
+    assert bulk.rerun([job_id], from_step="quote", force=True).skipped == {"copied": 1}
     shop.fix()
     test.drain()
+    bulk.remove("queue:default tag:rerun state:dead")
     assert rerun(test, job_id, "quote", force=True).changed == 1
 
 
@@ -454,6 +460,21 @@ def test_copy_holds_the_unique_key_and_keeps_the_limit(test: MemoryApp, shop: Sh
     assert order.enqueue().job_id == copy_id
     test.drain()
     assert shop.calls == ["quote", "book", "mail"]
+
+
+@pytest.mark.parametrize("max_attempts", [1, 2])
+def test_job_that_crashed_in_a_step_is_only_copied_if_allowed(test: MemoryApp, shop: Shop, max_attempts: int) -> None:
+    job_id = run(test, lambda ctx: (shop.step(ctx, "quote"), ctx.sleep("wait", 60)), max_attempts=max_attempts)
+    jobs = test.app.jobs("default")
+    test.clock.advance(60)
+    jobs.promote()
+    for _ in range(max_attempts):
+        jobs.consumer.claim(lease_ms=1)
+        test.clock.advance(1)
+        jobs.reap(max_crashes=5)
+
+    assert test.app.bulk().rerun([job_id], from_step="quote").skipped == {"interrupted": 1}
+    assert test.app.bulk().rerun([job_id], from_step="quote", allow_ambiguous=True).changed == 1
 
 
 def test_ordered_job_is_refused(test: MemoryApp, shop: Shop) -> None:

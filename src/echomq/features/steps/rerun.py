@@ -17,14 +17,18 @@ from echomq.serialization.encryption import is_encrypted
 
 _MAX_LISTED_STEPS: Final = 100
 _MAX_LISTED_REFUSALS: Final = 5
+_EXPLANATIONS: Final = {
+    "copied": "Job {job} already has the copy {names}. If that has failed too, retry it or run it again.",
+    "step_not_found": "Job {job} has these steps: {names}.",
+}
 _WITH_VALUE: Final = (RecordKind.RESULT, RecordKind.FAILED, RecordKind.SIGNAL)
 
 
 class Refusal(NamedTuple):
-    """Why a job cannot be run again: a key of `BulkProgress.skipped`, and the step that is in the way, if any."""
+    """Why a job cannot be run again: a key of `BulkProgress.skipped`, and any steps or jobs that explain it."""
 
     reason: str
-    step: str | None = None
+    names: Sequence[str] = ()
 
 
 class RerunPlan(NamedTuple):
@@ -42,22 +46,24 @@ class RerunPreview:
         self._limit = limit
         self._redactor = redactor
         self._jobs = 0
-        self._kept, self._repeated, self._waits = Counter[str](), Counter[str](), Counter[str]()
+        self._kept, self._repeated, self._succeeded, self._waits = (Counter[str]() for _ in range(4))
         self._refusals: list[str] = []
 
     def add(self, job_id: JobId, task: str | None, plan: RerunPlan | Refusal) -> None:
-        """Count the steps of a job, or note the step that is in the way."""
+        """Count the steps of a job, or explain its refusal."""
 
         def show(name: str) -> str:
             return name if self._redactor is None else self._redactor.text(task, "step", name)
 
         if isinstance(plan, Refusal):
-            if plan.step is not None and len(self._refusals) < _MAX_LISTED_REFUSALS:
-                self._refusals.append(f"Job {job_id} is skipped because of its step {show(plan.step)}.")
+            if plan.names and len(self._refusals) < _MAX_LISTED_REFUSALS:
+                text = _EXPLANATIONS.get(plan.reason, "Job {job} is skipped because of its step {names}.")
+                self._refusals.append(text.format(job=job_id, names=_join([*map(show, plan.names)])))
         elif self._jobs != self._limit:
             self._jobs += 1
             self._kept.update(show(step.name) for step in plan.kept)
             self._repeated.update(show(step.name) for step in plan.repeated)
+            self._succeeded.update(show(step.name) for step in plan.repeated if step.kind is RecordKind.RESULT)
             self._waits.update(show(step.name) for step in plan.repeated if _received_signal(step))
 
     def describe(self) -> list[str]:
@@ -65,17 +71,23 @@ class RerunPreview:
         lists = {
             "These steps keep their results": self._kept,
             "These steps run again": self._repeated,
+            "Of those, these have already succeeded, and nothing undoes them first": self._succeeded,
             "These waits need a new signal": self._waits,
         }
         notes = [f"{title}: {self._list(names)}." for title, names in lists.items() if names]
         if self._jobs:
-            notes.append("The copy has a new job id and new idempotency keys. Code outside steps runs again too.")
+            notes.append(
+                "The copy has a new job id and new idempotency keys. Later steps, and all code outside steps, run too."
+            )
         return notes + self._refusals
 
     def _list(self, counts: Counter[str]) -> str:
-        names = [name if jobs == self._jobs else f"{name} ({pluralize(jobs, 'job')})" for name, jobs in counts.items()]
-        more = len(names) - _MAX_LISTED_STEPS
-        return ", ".join(names[:_MAX_LISTED_STEPS]) + (f" and {more:,} more" if more > 0 else "")
+        return _join([name if n == self._jobs else f"{name} ({pluralize(n, 'job')})" for name, n in counts.items()])
+
+
+def _join(names: Sequence[str]) -> str:
+    more = len(names) - _MAX_LISTED_STEPS
+    return ", ".join(names[:_MAX_LISTED_STEPS]) + (f" and {more:,} more" if more > 0 else "")
 
 
 def list_starts(journal: Journal) -> list[str]:
@@ -87,9 +99,13 @@ def list_starts(journal: Journal) -> list[str]:
 
 
 def plan_rerun(
-    journal: Journal, from_step: str, *, job_id: str, has_checkpoint: bool, allow_ambiguous: bool
+    journal: Journal, from_step: str, *, job_id: str, ambiguity: str | None, allow_ambiguous: bool
 ) -> RerunPlan | Refusal:
-    """Split a journal at a step. It is ambiguous whether a checkpoint or a concurrent step came before that."""
+    """Split a journal at a step.
+
+    `ambiguity` is a reason to skip the job that the journal does not show. `allow_ambiguous` overrides it, and also
+    accepts a concurrent step that would be repeated.
+    """
     if journal.stage:
         return Refusal("undone")
     if journal.outstanding or journal.unsettled:
@@ -101,9 +117,9 @@ def plan_rerun(
         return Refusal("steps_not_kept")
     steps = sorted((step for step in journal.steps if step.kind.is_listed), key=lambda step: step.number)
     if (chosen := next((step for step in steps if step.name == from_step), None)) is None:
-        return Refusal("step_not_found")
+        return Refusal("step_not_found", list_starts(journal))
     if chosen.enclosing_step is not None:
-        return Refusal("inner_step", chosen.enclosing_step)
+        return Refusal("inner_step", [chosen.enclosing_step])
     earlier = {step.name for step in steps if step.number < chosen.number}
     # A step inside another is stored first, but is only called along with the outer one.
     kept = [step for step in steps if step.name in earlier and (step.enclosing_step or step.name) in earlier]
@@ -114,7 +130,7 @@ def plan_rerun(
     signals = [signal for signal in journal.signals if signal.name not in used_up]
     refusal = _check_kept(kept, signals, job_id)
     if refusal is None and not allow_ambiguous:
-        refusal = Refusal("checkpoint") if has_checkpoint else _check_concurrent(chosen, repeated)
+        refusal = Refusal(ambiguity) if ambiguity else _check_concurrent(chosen, repeated)
     return refusal or RerunPlan(kept, signals, repeated)
 
 
@@ -125,12 +141,12 @@ def _check_kept(kept: Sequence[Record], signals: Sequence[Record], job_id: str) 
         if is_encrypted(record.value):
             return Refusal("encrypted")
         if (record.kind in _WITH_VALUE and not record.value) or _received_signal(record) not in signal_names:
-            return Refusal("steps_not_kept", record.subject)
+            return Refusal("steps_not_kept", [record.subject])
     for step in kept:
         if step.kind is RecordKind.WORKFLOW or job_id in step.name:
-            return Refusal("bound_step", step.name)
+            return Refusal("bound_step", [step.name])
         if step.enclosing_step is None and not _has_finished(step):
-            return Refusal("unfinished_step", step.name)
+            return Refusal("unfinished_step", [step.name])
     return None
 
 
@@ -140,7 +156,7 @@ def _check_concurrent(chosen: Record, repeated: Sequence[Record]) -> Refusal | N
     concurrent = takewhile(lambda step: step.place == IN_BRANCH, outer_steps)
     failures = (RecordKind.FAILED, RecordKind.RETRYING)
     finished = next((step for step in concurrent if step is not chosen and step.kind not in failures), None)
-    return None if finished is None else Refusal("concurrent_step", finished.name)
+    return None if finished is None else Refusal("concurrent_step", [finished.name])
 
 
 def _has_run_undo(journal: Journal) -> bool:

@@ -115,8 +115,7 @@ def retry(
 @command(
     group,
     examples=[
-        "echomq job rerun mail release:v42",
-        "echomq job rerun mail min_age:1h max_age:3h --dry-run",
+        "echomq job rerun mail release:v42 --dry-run",
         "echomq job rerun JOB0NgWefAEJfs --from-step quote",
     ],
 )
@@ -127,7 +126,7 @@ def rerun(
         str | None, typer.Option(metavar="NAME", help="Keep the durable steps before this one, and run the rest.")
     ] = None,
     allow_ambiguous: Annotated[
-        bool, typer.Option("--allow-ambiguous", help="Also run the jobs that have a checkpoint or concurrent steps.")
+        bool, typer.Option("--allow-ambiguous", help="Also run jobs with a crash, a checkpoint or concurrent steps.")
     ] = False,
     force: Annotated[bool, typer.Option("--force", help="Also run the jobs whose copies have completed.")] = False,
     limit: Annotated[int | None, typer.Option(min=1, help="Run at most this many jobs, newest first.")] = None,
@@ -294,7 +293,7 @@ def _apply(
         def ask(found: BulkProgress) -> bool:
             nonlocal report
             bar.close()
-            is_routine = _is_one_job(arguments) and action is not BulkAction.ERASE and request.from_step is None
+            is_routine = _is_one_job(arguments) and action is not BulkAction.ERASE and not found.notes
             confirm(_describe(request, found), yes=yes or is_routine)
             report = bar.enter_context(progress_bar("Changing jobs"))
             return True
@@ -316,7 +315,7 @@ def _print_result(app: EchoMQ, request: BulkRequest, result: BulkProgress, *, dr
         record = record | {"notes": list(result.notes)}
     if request.from_step and json:
         record = record | {"copies": {str(job_id): str(copy_id) for job_id, copy_id in result.copies.items()}}
-    elif request.from_step and len(result.copies) == 1:
+    elif not json and len(result.copies) == 1:
         record = record | {"copy": str(*result.copies.values())}
     if result.window:
         record = record | {"window": result.window}

@@ -12,6 +12,7 @@ from dataclasses import replace
 from datetime import datetime
 from typing import Final, NamedTuple
 
+from echomq._utils.error_text import split_cause
 from echomq._utils.text import pluralize
 from echomq.engine.producer.sync import SyncJobWriter
 from echomq.engine.session.runner_sync import SyncCallRunner
@@ -22,7 +23,7 @@ from echomq.features.admin.bulk.selection import LEFT_STATE, BulkRequest
 from echomq.features.admin.inspection.inspector_sync import Inspector
 from echomq.features.admin.search.filters import JobFilter
 from echomq.features.admin.workers.activity import WorkerInfo
-from echomq.features.history.record import JobRecord, record_from_row, stored_steps
+from echomq.features.history.record import JobRecord, copy_of, record_from_row, stored_steps
 from echomq.features.limits.options import accepts_by_name
 from echomq.features.limits.references_sync import SyncReferenceChecker
 from echomq.features.sharding.directory_sync import SyncShardDirectory
@@ -43,6 +44,9 @@ from echomq.serialization.history import decode_journal
 
 _TAG: Final = "rerun"
 _UNIQUE_MS: Final = 86_400_000  # The other rerun may wait a long time for its operator to confirm.
+_ALL_STEPS_REPEAT: Final = (
+    "Every durable step runs again, with a new idempotency key. To keep the earlier ones, choose a step to start from."
+)
 _FAILED: Final = (JobState.RETRYING, JobState.DEAD)
 _COMPLETED: Final = (JobState.COMPLETED,)
 _NOT_COMPLETED: Final = tuple(state for state in LISTED_STATES if state not in _COMPLETED)
@@ -60,7 +64,6 @@ class SyncRerun:
     """Decides which jobs one action may run again, and copies them.
 
     Attributes:
-        steps: Describes the steps of the jobs that have been selected.
         copies: The id of each new job by the id of its original.
     """
 
@@ -75,7 +78,7 @@ class SyncRerun:
         references: SyncReferenceChecker,
         registry: TaskRegistry,
     ) -> None:
-        self.steps = RerunPreview(request.limit, request.redactor)
+        self._steps = RerunPreview(request.limit, request.redactor)
         self.copies: dict[JobId, JobId] = {}
         self._request = request
         self._runner = runner
@@ -88,12 +91,14 @@ class SyncRerun:
         self._unfinished: dict[str, str] = {}  # The newest copy of each original that has yet to complete.
         self._last_copies: dict[str, str] = {}  # The newest completed copy of each original.
         self._task_reasons: dict[tuple[str, str], str | None] = {}
+        self._has_durable_job = False
 
     def survey(self) -> tuple[str, ...]:
         """Find the existing copies, and return notes on the jobs that a filter misses. Call this first."""
         for scan in self._inspector.scan(JobFilter(tags=[_TAG], states=_NOT_COMPLETED)):
             for job in scan.jobs:
-                self._note_unfinished(job.record)
+                if not copy_of(job.record):  # Otherwise its own copy has taken its place.
+                    self._note_unfinished(job.record)
         if (wanted := self._request.filter) and JobState.COMPLETED not in wanted.states:
             return ()
         self._workers = self._inspector.workers()
@@ -122,15 +127,17 @@ class SyncRerun:
             return reason
         if self._request.from_step is not None:
             source = self._load_source(keys, job)
-            # The copy that a dead job names may be gone, but have a copy of its own.
-            has_newer = self._unfinished.get(_original_of(job), "") > str(job.job_id)
-            if has_newer and isinstance(source, _Source) and source.journal.rerun_as:
-                return "copied"
-            self.steps.add(job.job_id, job.task, source if isinstance(source, Refusal) else source.plan)
+            self._steps.add(job.job_id, job.task, source if isinstance(source, Refusal) else source.plan)
             if isinstance(source, Refusal):
                 return source.reason
+        elif stored_steps(job) is not None:
+            self._has_durable_job = True
         self._note_unfinished(job)
         return None
+
+    def describe_steps(self) -> list[str]:
+        """Return notes on the durable steps of the jobs that have been selected."""
+        return [_ALL_STEPS_REPEAT] if self._has_durable_job else self._steps.describe()
 
     def _note_unfinished(self, job: JobRecord) -> None:
         original = _original_of(job)
@@ -149,35 +156,38 @@ class SyncRerun:
         """Read a job's steps, and decide which of them its copy keeps."""
         if job.state is JobState.COMPLETED:
             row, journal = None, decode_journal(stored_steps(job))
-            has_checkpoint = any(step.kind is RecordKind.CHECKPOINT for step in journal.steps)
+            ambiguity = "checkpoint" if any(step.kind is RecordKind.CHECKPOINT for step in journal.steps) else None
         else:
             found = self._runner.run(get_job(keys, job.job_id))
             if not isinstance(found, StoredJob) or not _is_unchanged(job, found):
                 return Refusal(LEFT_STATE)
-            row, journal, has_checkpoint = found, parse_journal(found.extra), found.checkpoint is not None
-            if reason := self._check_dead(keys, found, journal):
-                return Refusal(reason)
+            row, journal, ambiguity = found, parse_journal(found.extra), _find_ambiguity(job, found)
+            if refusal := self._check_dead(keys, job, found, journal.rerun_as):
+                return refusal
         assert self._request.from_step is not None
         plan = plan_rerun(
             journal,
             self._request.from_step,
             job_id=str(job.job_id),
-            has_checkpoint=has_checkpoint,
+            ambiguity=ambiguity,
             allow_ambiguous=self._request.allow_ambiguous,
         )
         return plan if isinstance(plan, Refusal) else _Source(plan, journal, row)
 
-    def _check_dead(self, keys: QueueKeys, row: StoredJob, journal: Journal) -> str | None:
+    def _check_dead(self, keys: QueueKeys, job: JobRecord, row: StoredJob, copy_id: str) -> Refusal | None:
         if b"parent" in row.extra:
-            return "workflow"
+            return Refusal("workflow")
         # The copy would wait behind its own dead original, or have its arguments replaced by the next enqueue.
         if b"ordered" in row.extra or row.unique_rule == UniqueRule.DEBOUNCE:
-            return "needs_task"
-        if not journal.rerun_as:
+            return Refusal("needs_task")
+        if not copy_id:
             return None
-        if isinstance(self._runner.run(get_job(keys, JobId.parse(journal.rerun_as))), StoredJob):
-            return "copied"
-        return None if self._request.force else "rerun"
+        # The copy that the job names may have completed, and have a copy of its own.
+        if (newest_id := self._unfinished.get(_original_of(job), "")) > str(job.job_id):
+            return Refusal("copied", [newest_id])
+        if isinstance(self._runner.run(get_job(keys, JobId.parse(copy_id))), StoredJob):
+            return Refusal("copied", [copy_id])
+        return None if self._request.force else Refusal("rerun")
 
     def enqueue(self, keys: QueueKeys, jobs: Sequence[JobRecord]) -> list[str | None]:
         """Enqueue a copy of each job of a shard, in order, and return for each why it was skipped, or None."""
@@ -250,6 +260,14 @@ class SyncRerun:
         unique = UniqueKey(f"{RERUN_HEADER}.{self._last_copies.get(original, original)}", period_ms=_UNIQUE_MS)
         envelope = decode_envelope(payload)[0]
         return NewJob(job_id, payload, envelope.max_attempts, job.lane, envelope.priority, unique=unique)
+
+
+def _find_ambiguity(job: JobRecord, row: StoredJob) -> str | None:
+    """A step that was in progress when its job was cut off has no record, so a preview could not list it."""
+    has_crashed = job.attempt_count in job.lost_attempts or b"crashes" in row.extra
+    if has_crashed or split_cause(row.last_error or "")[0] == "interrupted: ":
+        return "interrupted"
+    return None if row.checkpoint is None else "checkpoint"
 
 
 def _is_unchanged(job: JobRecord, row: StoredJob) -> bool:

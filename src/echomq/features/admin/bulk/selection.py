@@ -105,6 +105,7 @@ _SKIP_REASONS: Final = {
     "unfinished_step": "with an earlier step that did not finish; choose that one",
     "bound_step": "with an earlier step that awaits a workflow or is named after the job's id; choose that one",
     "concurrent_step": "with a concurrent step that would be repeated too; allow ambiguous jobs to accept that",
+    "interrupted": "cut off in a step that may have taken effect; allow ambiguous jobs to repeat it with a new key",
     "checkpoint": "with a checkpoint, which may belong to an earlier step; allow ambiguous jobs to start without one",
     "running": "running; wait or cancel, and erase again",
     "undo": "with undos to run; cancel (or if dead, retry), and erase again",

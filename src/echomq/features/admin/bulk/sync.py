@@ -163,8 +163,8 @@ class Bulk:
             from_step: The name of a durable step. Each copy keeps the steps before that one, and runs the rest with
                 new idempotency keys. A filter then selects dead jobs, unless it names `cancelled` or `completed`.
                 With `dry_run`, the `notes` list the steps that would run again.
-            allow_ambiguous: Also run the jobs in which a checkpoint or a concurrent step leaves it unclear what came
-                before `from_step`.
+            allow_ambiguous: Also run the jobs in which a crash, a checkpoint or a concurrent step leaves it unclear
+                what would be repeated.
             force: Also run the jobs whose earlier copies have completed.
             **options: See `BulkOptions`.
         """
@@ -322,7 +322,7 @@ class SyncBulkRunner:
             if scan.is_complete or progress.selected == request.limit:
                 if scan.is_complete and (count := self._count_without_arguments(request, tasks)):
                     progress = replace(progress, skipped={**progress.skipped, "no_argument": count})
-                notes = (*progress.notes, *rerun.steps.describe()) if rerun else ()
+                notes = (*progress.notes, *rerun.describe_steps()) if rerun else ()
                 yield replace(progress, phase=BulkPhase.FOUND, notes=notes)
                 return
             yield progress
