@@ -177,18 +177,21 @@ class SecretValues:
     def __init__(self, values: Iterable[object] = ()) -> None:
         fragments = _index_fragments(values)
         self._is_too_large, self._by_length = fragments is None, fragments or {}
+        self._is_empty = fragments == {}
 
     def __bool__(self) -> bool:
-        return self._is_too_large or bool(self._by_length)
+        return not self._is_empty
 
     def hide(self, value: T) -> T:
         """Return a copy of text or nested data in which the secrets are replaced by `REDACTED`."""
-        if not self:
+        if self._is_empty:
             return value
         return cast("T", _SecretSearch(self._by_length, is_too_large=self._is_too_large).hide(value, 0))
 
     def hide_error(self, error: str) -> str:
         """Like `hide`, but keep a cause such as `expired: `, on which the job's report and retry depend."""
+        if self._is_empty:
+            return error
         cause, rest = split_cause(error)
         return cause + self.hide(rest)
 

@@ -93,7 +93,7 @@ class SyncSessionRunner:
                 return verdict
             retrier = SyncRetrier(session, self._hooks, started)
             return verdicts_or_raise(retrier.resend_missing([call], [first_error]))[0]
-        if transition.registry == "adds" or transition.retry == "resend" or self._is_encrypted_batch(call):
+        if transition.registry == "adds" or transition.retry == "resend" or transition.name in BATCH_READS:
             return verdicts_or_raise(self._run_all([call]))[0]
         if transition.retry == "outside_cluster":
             return SyncRetrier(session, self._hooks, SYSTEM_CLOCK.monotonic()).lease_node_id(call)
@@ -118,12 +118,9 @@ class SyncSessionRunner:
         if calls and (calls[0].transition.registry == "adds" or calls[0].transition.retry == "resend"):
             return SyncRetrier(session, self._hooks, SYSTEM_CLOCK.monotonic()).write(calls)
         verdicts = session.sync.run_all(calls)
-        if any(map(self._is_encrypted_batch, calls)):
+        if self._keyring.key_ids and any(call.transition.name in BATCH_READS for call in calls):
             return SyncWaits.for_call(partial(decrypt_batch_reads, self._keyring, calls, verdicts))
         return verdicts
-
-    def _is_encrypted_batch(self, call: Call[object]) -> bool:
-        return bool(self._keyring.key_ids) and call.transition.name in BATCH_READS
 
     def _release_unconfirmed(self, call: Call[Any], reply: Reply) -> None:
         """Release the jobs of a claim that was not confirmed, without counting the attempt.
