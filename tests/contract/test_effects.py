@@ -16,7 +16,15 @@ from tests.support.servers import RealServer
 
 REFERENCE = Path(__file__).parents[2] / "docs/reference/high-availability.md"
 # They include a fragment that can write, but only call the functions in it that read.
-INCLUDE_WRITES = {"count_blocked", "get_blocker", "get_limits", "list_failures", "overview", "waiting"}
+INCLUDE_WRITES = {
+    "count_blocked",
+    "get_blocker",
+    "get_limits",
+    "list_failures",
+    "list_schedules",
+    "overview",
+    "waiting",
+}
 
 
 def count_changes(connection: RawConnection) -> bytes:

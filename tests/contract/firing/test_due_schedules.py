@@ -74,7 +74,8 @@ def test_corrupt_record_is_reported_and_disabled(case: Case) -> None:
     names = add_corrupt(-2)
     case.given(seed)
     expected = (DueSchedule("s", -1, Every.from_ms(HOUR, 0), MisfirePolicy()),)
-    add_corrupt(NEVER)
+    for name in add_corrupt(NEVER):
+        seed.member(case.keys.schedules + b"_unfired", name.encode(), -2)
     case.assert_step(due_schedules(case.keys), DueSchedules(0, expected, None, corrupt=tuple(names)), seed)
     case.assert_no_change(due_schedules(case.keys), DueSchedules(0, expected, None))
 

@@ -47,6 +47,11 @@ def fired(case: Case, seed: Seed, jobs: Sequence[tuple[JobId, int]], due: int, *
     return after.schedule("s", due=due, **last, **fields)
 
 
+def skipped(case: Case, after: Seed, since: int) -> Seed:
+    """Mark the schedule as having had no job since a tick."""
+    return after.member(case.keys.schedules + b"_unfired", b"s", since)
+
+
 # --- intervals --------------------------------------------------------------------------------------------------------
 
 
@@ -86,7 +91,7 @@ def test_skip_policy_drops_ticks_beyond_grace(case: Case) -> None:
     seed = case.seed().schedule("s", due=-9, every_ms=4 * HOUR, missed=b"skip", grace_ms=HOUR // 2, dropped=5)
     case.given(seed)
     verdict = ScheduleFired("s", (), 3, 3)
-    case.assert_step(fire_interval(case, -9, J1), verdict, fired(case, seed, [], 3, dropped=8))
+    case.assert_step(fire_interval(case, -9, J1), verdict, skipped(case, fired(case, seed, [], 3, dropped=8), -9))
 
 
 def test_skip_policy_fires_tick_within_grace(case: Case) -> None:
@@ -121,7 +126,9 @@ def test_remainder_stays_due_when_ids_run_out(case: Case) -> None:
 def test_without_ids_only_drops_old_ticks(case: Case) -> None:
     seed = case.seed().schedule("s", due=-9, every_ms=2 * HOUR)
     case.given(seed)
-    case.assert_step(fire_interval(case, -9), ScheduleFired("s", (), 4, -1), fired(case, seed, [], -1, dropped=4))
+    case.assert_step(
+        fire_interval(case, -9), ScheduleFired("s", (), 4, -1), skipped(case, fired(case, seed, [], -1, dropped=4), -9)
+    )
 
 
 def test_long_outage_does_not_iterate_over_ticks(case: Case) -> None:
@@ -148,7 +155,9 @@ def test_cron_advances_when_all_ticks_are_skipped(case: Case) -> None:
     seed = case.seed().cron("s", due=-5)
     case.given(seed)
     case.assert_step(
-        fire_cron(case, -5, [], [], 7, 3), ScheduleFired("s", (), 3, 7), fired(case, seed, [], 7, dropped=3)
+        fire_cron(case, -5, [], [], 7, 3),
+        ScheduleFired("s", (), 3, 7),
+        skipped(case, fired(case, seed, [], 7, dropped=3), -5),
     )
 
 
@@ -249,7 +258,7 @@ def test_existing_id_is_duplicate(case: Case) -> None:
     )
     case.body.advance(1)
     case.body.delete([case.keys.wake])
-    after = fired(case, seed, [(J2, 0)], 2, dropped=2)
+    after = skipped(case, fired(case, seed, [(J2, 0)], 2, dropped=2), 1)
     case.assert_step(fire_interval(case, 1, J2), ScheduleFired("s", occurrences[2:], 0, 2), after)
 
 
@@ -257,7 +266,7 @@ def test_corrupt_row_is_duplicate(case: Case) -> None:
     seed = case.seed().schedule("s", due=0).corrupt_row(J1)
     case.given(seed)
     verdict = ScheduleFired("s", (Occurrence(J1, 0, DUPLICATE),), 0, 1)
-    case.assert_step(fire_interval(case, 0, J1), verdict, fired(case, seed, [], 1, dropped=1))
+    case.assert_step(fire_interval(case, 0, J1), verdict, skipped(case, fired(case, seed, [], 1, dropped=1), 0))
 
 
 def test_repeated_id_is_duplicate(case: Case) -> None:
@@ -274,7 +283,7 @@ def test_overlap_skips_tick_while_previous_job_is_unfinished(case: Case) -> None
         seed = last.schedule("s", due=0, overlap=b"skip", last_id=J1, fires=1)
         case.given(seed)
         verdict = ScheduleFired("s", (Occurrence(J2, 0, OVERLAP),), 0, 1)
-        case.assert_step(fire_interval(case, 0, J2), verdict, fired(case, seed, [], 1, dropped=1))
+        case.assert_step(fire_interval(case, 0, J2), verdict, skipped(case, fired(case, seed, [], 1, dropped=1), 0))
 
 
 def test_fires_again_once_previous_job_finished(case: Case) -> None:
