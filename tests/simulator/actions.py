@@ -84,7 +84,7 @@ ON_MANY_JOBS: Actions = {
         r.selection, **{name: value for name, value in r.event.options.items() if name != "cancelled"}
     ),
     "bulk.rerun": lambda r: r.app.abulk().rerun(
-        r.target or r.selection, from_step=r.event.options.get("from_step"), force="force" in r.event.options
+        r.target or r.selection, **{name: value for name, value in r.event.options.items() if name != "by_name"}
     ),
     "bulk.run_now": lambda r: r.app.abulk().run_now(r.selection),
     "bulk.move": lambda r: r.app.abulk().move(r.selection, to=OTHER if r.queue == MAIN else MAIN),

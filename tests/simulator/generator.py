@@ -249,6 +249,7 @@ def _add_reruns_from_steps(plan: Plan, random: Random) -> None:
             options: Options = {"force": True} if random.random() < 0.5 else {}
             if name == RERUN:
                 step = random.choice(random.choice((steps, steps[1:3] or steps)))
+                options |= {"allow_ambiguous": True} if random.random() < 0.6 else {}
                 add(name, seconds, options | {"from_step": step}, random.choice((None, None, "dead", "completed")))
                 continue
             if name != "jobs.reprocess":

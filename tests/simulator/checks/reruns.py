@@ -269,7 +269,9 @@ def _can_split(facts: Facts, action: Action, job: Job) -> bool:
         return False
     calls = [each for older in job.lineage for run in older.runs for each in facts.effects[run.serial]]
     is_concurrent = any(each.branch for each in calls if _outermost(job, each.name) == chosen)
-    if "force" not in action.event.options and (is_concurrent or "checkpoint" in call.steps):
+    was_cut_off = last.state == "dead" and any(stay.ended_by in ("reap", "release") for stay in job.stays)
+    was_cut_off |= last.state == "dead" and any(run.outcome in ("killed", "interrupted") for run in job.runs[-1:])
+    if "allow_ambiguous" not in action.event.options and (is_concurrent or was_cut_off or "checkpoint" in call.steps):
         return False
     earlier = {_outermost(job, name) for name in takewhile(chosen.__ne__, records) if not name.endswith("\tundo")}
     return all(_FINISHED.match(records.get(name, "")) for name in earlier - {chosen})
