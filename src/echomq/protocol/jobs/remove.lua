@@ -31,7 +31,7 @@
 --@use now_ms
 --@use changes
 --@use is_moving_job
---@use has_live_copy
+--@use find_last_copy
 --@use read_key
 
 local call = redis.call
@@ -55,7 +55,7 @@ end
 local base = queue_base(job_key, id)
 if is_moving_job(job) then
   return redis.error_reply('EMQLOCK ' .. id .. ' is being moved')
-elseif has_live_copy(base, job) then
+elseif find_last_copy(base, job) then
   return redis.error_reply('EMQLOCK ' .. id .. ' passes signals on to its copy')
 elseif has_row and is_locked(job_key, job.lock, leased) then
   return redis.error_reply('EMQLOCK a worker holds ' .. id)

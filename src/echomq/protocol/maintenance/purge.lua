@@ -13,7 +13,7 @@
 --
 -- Without `died_at`, the id's timestamp is used. Ids are in mint order, so the first one that is too recent ends the
 -- scan. A job with [outstanding undos](steps.md#undos) is kept until it is retried or removed, one that is being
--- moved until it has a copy, and one that was [run again](steps.md#reruns) until its copy is gone.
+-- moved until it has a copy, and one that was [run again](steps.md#reruns) as long as its copy.
 --@use read_fields
 --@use read_failed_period
 --@use discard_job
@@ -26,7 +26,7 @@
 --@use call_in_chunks
 --@use prune_cancelled
 --@use is_moving_job
---@use has_live_copy
+--@use find_last_copy
 --@use read_key
 
 local max_count = parse_limit('limit', limit, 100)
@@ -48,11 +48,11 @@ for i = 1, #ids do
     break
   end
   local job = read_fields(row_prefix .. id, 'attempts', 'died_at', 'state', 'undo', 'moved_to', 'rerun_as')
+  job = find_last_copy(base_key, job) or job
   local died = job.attempts and job.died_at and parse_counter(job.died_at) or minted
   -- If the row is in another state, this entry is a ghost whose id was enqueued again. Keep the new job.
   local is_alive = job.attempts and job.state and job.state ~= '' and job.state ~= 'dead'
-  local is_needed = job.undo or is_moving_job(job) or has_live_copy(base_key, job)
-  if died <= cutoff and not is_alive and not is_needed then
+  if died <= cutoff and not is_alive and not job.undo and not is_moving_job(job) then
     old[#old + 1] = id
   end
 end

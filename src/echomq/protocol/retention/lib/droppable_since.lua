@@ -8,7 +8,7 @@
 --@use parse_counter
 --@use minted_at
 --@use is_moving_job
---@use has_live_copy
+--@use find_last_copy
 local function droppable_since(base, set, id)
   if set == 'workflows' then
     local workflow = droppable_workflow(base, id, 'failed')
@@ -26,7 +26,7 @@ local function droppable_since(base, set, id)
     or (job.parent and job.steps)
     or job.undo
     or is_moving_job(job)
-    or has_live_copy(base, job)
+    or find_last_copy(base, job)
     or may_block_line
   then
     return nil
