@@ -45,12 +45,13 @@ class Copies:
         return next(each for each in self._history.all(Enqueue) if each.call.number == number)
 
     def _inherit_row(self, job_id: str, number: int) -> Options:
-        """Return what only the copy of a dead job gets: its present priority, and a key that it holds to its end."""
+        """Return what only the copy of a dead job gets: the settings in its row, and a key that it holds to its end."""
         source_id = self._history.sources.get(job_id, "")
         stays = [stay for stay in self._history.all(Stay) if self._history.original(stay.job_id) == source_id]
         if not stays or stays[-1].state != "dead":
             return {}
-        source, options = self._find_call(self._numbers.get(source_id, number)), Options(priority=stays[-1].priority)
+        source = self._find_call(self._numbers.get(source_id, number))
+        options = Options(priority=stays[-1].priority, max_attempts=stays[-1].max_attempts)
         if (unique := uniqueness(source)) is not None and unique.get("until") != "started":
             options |= {name: value for name, value in source.call.options.items() if name == "unique_key"}
             options["unique"] = {name: value for name, value in unique.items() if name != "period"}

@@ -91,6 +91,7 @@ class Stay(Record, kw_only=True):
     shard: str = MAIN
     lane: str | None = None
     priority: int = 0
+    max_attempts: int | None = None
     token: int = 0
     due: float = 0
     wait: str = ""

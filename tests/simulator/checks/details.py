@@ -61,8 +61,7 @@ def _from_calls(facts: Facts, job: Job, listed: Listed, details: Details, time: 
     if expected == {"max_attempts": None} and details.max_attempts == 1:
         # A worker stores this limit at the start, if the producer did not know it.
         is_declared = any(each.tasks[current.call.task].get("max_attempts") == 1 for each in facts.deploys)
-        stays = [*job.stays, *(stay for copy in job.lineage if copy.replaces for stay in copy.replaces.stays)]
-        if is_declared and any(stay.state == "active" and stay.start <= time for stay in stays):
+        if is_declared and any(stay.state == "active" and stay.start <= time for stay in job.stays):
             expected["max_attempts"] = 1
     if unique_key(job.origin) and (calls := facts.absorbed_calls(job, time)):
         until = (uniqueness(job.origin) or {}).get("until", "finished")

@@ -122,6 +122,7 @@ class RecordingStore(Store):
             shard=shard.decode(),
             lane=row.get(b"group", b"").decode() or None,
             priority=int(row.get(b"priority", 0)),
+            max_attempts=int(row.get(b"max_attempts", 0)) or None,
             token=int(row.get(b"attempts", 0)),
             due=round(score / 1000 - EPOCH, 3) if state == "scheduled" else 0,
             wait=wait,
