@@ -51,6 +51,10 @@ def test_simulation_notices_a_missing_rule(
     assert find_problems(seed) == []
 
 
+def test_contended_process_retires_idle_threads_while_a_frozen_sibling_has_jobs() -> None:
+    assert find_problems(558274192) == []
+
+
 @pytest.mark.parametrize("queues", [1, 2])
 def test_process_fetches_once_per_poll_beside_a_sibling_that_only_seems_free(queues: int) -> None:
     table = SiblingTable.create(2)

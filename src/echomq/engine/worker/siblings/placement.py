@@ -172,7 +172,8 @@ class Placement:
         available = [row for row in awake if row[IS_AVAILABLE] or now_ms < self._grace_ends_at_ms]
         total = min(self.concurrency, sum(self._caps.get(queue, self.concurrency) for queue in pool.queues))
 
-        unused = total - sum(row[ALL_QUEUES.running] for row in others) - sum(row[ALL_QUEUES.reserved] for row in awake)
+        running_elsewhere = sum(row[ALL_QUEUES.running] for row in others)
+        unused = total - running_elsewhere - sum(row[ALL_QUEUES.reserved] for row in awake)
         # A sibling's idle threads count until they have exited, because they may hold database connections.
         room = max(0, unused - sum(map(_count_idle_threads, available)))
         share, peers = self._find_share(total, available)
@@ -184,7 +185,8 @@ class Placement:
         limit = max(limit, self._force_fetch(now_ms, is_deferring=limit <= pool.running < unused))
         caps = self._find_caps(others, awake)
 
-        self._resize_threads(limit, total - sum(max(row[SHARE], row[LOAD]) for row in available))
+        wanted = sum(max(row[SHARE], row[LOAD]) - row[ALL_QUEUES.running] for row in available)
+        self._resize_threads(limit, total - running_elsewhere - wanted)
         self._resize_part()
         self._resize_slots(limit, caps, allowed=min(share, room))
         is_capped = any(pool.queues[queue].running == cap < self._caps[queue] for queue, cap in caps.items())
