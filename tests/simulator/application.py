@@ -360,7 +360,7 @@ class Behavior:
         return OUTCOMES[run.outcome]()
 
     async def _execute(self, step: Step, output: Emitter) -> int:
-        step.is_executed = True
+        step.is_executed, step.executed_at = True, self.kernel.now
         try:
             await output.emit(step.name, f"start of {step.name}")
             await sleep(0.4)

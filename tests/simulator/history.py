@@ -183,13 +183,17 @@ class ChildRun(Record, kw_only=True):
 
 
 class Step(Record, kw_only=True):
-    """A run has reached a durable step, which returned `value` at `end`, if at all. `key` is its idempotency key."""
+    """A run has reached a durable step, which returned `value` at `end`, if at all. `key` is its idempotency key.
+
+    Its function is called at `executed_at`, after the attempt has loaded its steps.
+    """
 
     serial: int
     name: str
     kind: str
     value: Any = None
     is_executed: bool = False
+    executed_at: float = 0
     key: str = ""
     interrupted_at: float = inf
 

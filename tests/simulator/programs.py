@@ -319,7 +319,7 @@ class Interpreter:
             result = mark(self.attempt.serial)
             if statement.is_outer:
                 result = await ctx.astep(f"{name}-inner", inner)
-            visit.is_executed, visit.key = True, ctx.idempotency_key(name)
+            visit.is_executed, visit.executed_at, visit.key = True, self.kernel.now, ctx.idempotency_key(name)
             with self._calling("step", name, statement):
                 await self._emit(name, f"start of {name}")
                 await sleep(3 if statement.is_slow else 0.2)

@@ -136,7 +136,8 @@ def only_undone_steps_repeat(facts: Facts) -> Iterator[str]:
                 known = job.claim_of(run).steps.get(step.name)
                 # The record can be undone between the claim and the moment at which the attempt loads its steps.
                 record = next((write for write in job.writes if known and write.steps.get(step.name) == known), None)
-                if step.is_executed and record and not (record.undone_at < step.start and _excuses(facts, record)):
+                is_excused = record and record.undone_at < step.executed_at and _excuses(facts, record)
+                if step.is_executed and record and not is_excused:
                     yield f"{step.name} of {job.name} was executed again at {step.start:.3f}"
                 if _has_result(step):
                     stored = [write for write in job.writes if _stores(write, step)]
