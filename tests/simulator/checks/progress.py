@@ -300,8 +300,7 @@ def _task_limits(facts: Facts, job: Job, stay: Stay) -> Iterator[Period]:
         gates = _gates(facts, job, stay)
         rivals = [other for other in facts.jobs.values() if _gates(facts, other, stay) & gates]
         for other in rivals:  # A worker does not advance a limit that it lacks. Limit: changed rules.
-            runs = [run for run in other.runs if run.declared.get("limit") != other.origin.declared.get("limit")]
-            yield from ((run.end, run.end + RESERVATION + _SWEEP) for run in runs)
+            yield from ((run.end, run.end + RESERVATION + _SWEEP) for run in _runs_under_another_rule(other))
         for limit, start, end in facts.declared_limits(task):
             yield from within(start, end, _exhausted(facts, limit, _holders(rivals, stay)))
             yield from within(start, end, _used_quotas(facts, job, stay, limit, _holders(rivals, stay)))
@@ -318,6 +317,15 @@ def _task_limits(facts: Facts, job: Job, stay: Stay) -> Iterator[Period]:
                 yield from within(setting.start, setting.end, periods)
     for other in rivals:  # Limit: periodic checks.
         yield from ((action.start, action.end + _SWEEP) for action in other.underwent((*DELETIONS, *MOVES)))
+
+
+def _runs_under_another_rule(job: Job) -> Iterator[Run]:
+    """Yield the runs whose limit is not that of the call or of an earlier run, which may have put the job in a line."""
+    limits = [job.origin.declared.get("limit")]
+    for run in job.runs:
+        limits.append(run.declared.get("limit"))
+        if any(limit != limits[-1] for limit in limits):
+            yield run
 
 
 def _gates(facts: Facts, job: Job, waiting: Stay) -> set[object]:
