@@ -444,6 +444,25 @@ def test_step_that_belongs_to_the_job_is_not_kept(test: MemoryApp, shop: Shop, k
     assert rerun(test, run(test, order), "quote", allow_ambiguous=True).skipped == {"bound_step": 1}
 
 
+def test_wait_for_a_workflow_in_a_loop_is_only_repeated_with_the_loop(test: MemoryApp, shop: Shop) -> None:
+    @test.app.task
+    def child() -> None:
+        shop.calls.append("child")
+
+    def order(ctx: Context) -> None:
+        for item in ctx.iterate("items", ["1"]):
+            ctx.wait_for(item, chain(child.node()))
+        shop.quote_and_book(ctx)
+
+    job_id = run(test, order)
+    shop.fix()
+    for step, reason in (("1", "inner_step"), ("quote", "bound_step")):
+        refused = rerun(test, job_id, step)
+        assert (refused.skipped, "its step items." in refused.notes[0]) == ({reason: 1}, True)
+    rerun(test, job_id, "items")
+    assert shop.calls == ["child", "quote", "book"]
+
+
 def test_copy_holds_the_unique_key_and_keeps_the_limit(test: MemoryApp, shop: Shop) -> None:
     @test.app.task(unique=True, limit=Limit(concurrency=1))
     def order(ctx: Context) -> str:

@@ -274,7 +274,10 @@ def _can_split(facts: Facts, action: Action, job: Job) -> bool:
     if "allow_ambiguous" not in action.event.options and (is_concurrent or was_cut_off or "checkpoint" in call.steps):
         return False
     earlier = {_outermost(job, name) for name in takewhile(chosen.__ne__, records) if not name.endswith("\tundo")}
-    return all(_FINISHED.match(records.get(name, "")) for name in earlier - {chosen})
+    earlier.discard(chosen)
+    if any(record.split()[1] == "workflow" for name, record in records.items() if _outermost(job, name) in earlier):
+        return False
+    return all(_FINISHED.match(records.get(name, "")) for name in earlier)
 
 
 def _pairs(facts: Facts) -> list[tuple[Job, Job]]:

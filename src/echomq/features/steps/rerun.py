@@ -144,7 +144,7 @@ def _check_kept(kept: Sequence[Record], signals: Sequence[Record], job_id: str) 
             return Refusal("steps_not_kept", [record.subject])
     for step in kept:
         if step.kind is RecordKind.WORKFLOW or job_id in step.name:
-            return Refusal("bound_step", [step.name])
+            return Refusal("bound_step", [step.enclosing_step or step.name])
         if step.enclosing_step is None and not _has_finished(step):
             return Refusal("unfinished_step", [step.name])
     return None

@@ -215,8 +215,8 @@ def commit_workflow(
 START_CHILD = Transition(
     name="start_child",
     keys=("job", "active", "base"),
-    args=("id", "token", "step", "workflow", "submission", "after"),
-    optional_args=1,
+    args=("id", "token", "step", "workflow", "submission", "after", "place"),
+    optional_args=2,
     idempotent=True,
 )
 
@@ -224,8 +224,9 @@ START_CHILD = Transition(
 def start_child(keys: QueueKeys, job_id: JobId, token: Token, record: NewRecord) -> Call[SaveResult]:
     """Like `save_step`, and also start the draft workflow that the record names. Safe to retry."""
     name, submission = check_step_name(record.name).encode(), check_bytes("submission", record.submission or b"")
-    args = (job_id, check_token(token), name, check_bytes("value", record.value), submission, encode_after(record))
-    return START_CHILD.for_job(keys, job_id, args, partial(decode_save_step, job_id, record))
+    args = (job_id, check_token(token), name, check_bytes("value", record.value), submission)
+    options = (encode_after(record), record.place.encode())
+    return START_CHILD.for_job(keys, job_id, (*args, *options), partial(decode_save_step, job_id, record))
 
 
 CANCEL_WORKFLOW = Transition(name="cancel_workflow", keys=("base",), args=("id", "reason"), idempotent=True)

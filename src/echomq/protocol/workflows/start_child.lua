@@ -11,6 +11,7 @@
 --   workflow    workflow id
 --   submission  the submission id that the workflow was drafted with
 --   [after]     as for `save_step`
+--   [place]     as for `save_step`
 -- Reply:
 --   `["saved", record]`: the workflow was started, by this call or an earlier one; the record lacks its value
 --   `["missing"]`: a failover has lost the record that `after` names
@@ -38,7 +39,7 @@ local is_new = child and is_complete_draft(child, submission) and not is_row_tak
 if not (is_new or (child and get_field(child, 'parent') == id)) then
   return { 'stale' }
 end
-local write, record = plan_record(job_key, 'step', step, { kind = 'workflow', value = workflow })
+local write, record = plan_record(job_key, 'step', step, { kind = 'workflow', value = workflow, place = place })
 if not write then
   return { 'full' }
 end

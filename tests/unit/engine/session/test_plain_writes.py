@@ -90,7 +90,7 @@ READABLE_ARGS = {
     "set_limits": "lane_rate lane_concurrency",
     "set_max_backlog": "scope",
     "set_task_rule": "paused",
-    "start_child": "step workflow submission",
+    "start_child": "step workflow submission place",
     "store_stacks": "dump",
     "suspend": "reason detail due seen cleanup",  # The kind of wait, and signals' names.
     "take": "size wakeups timekeeper prefetch claim_id reports",

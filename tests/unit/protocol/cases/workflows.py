@@ -74,7 +74,7 @@ CASES: tuple[CallCase, ...] = (
     call_case(
         workflows.start_child(KEYS, JOB, TOKEN, child_step(OTHER_JOB)),
         "$ active .",
-        (JOB, 3, b"a", OTHER_JOB.encode(), b"t", b""),
+        (JOB, 3, b"a", OTHER_JOB.encode(), b"t", b"", b""),
         ([b"saved", b"1 workflow 9 0 "], Journal(9, (Record("a", 1, RecordKind.WORKFLOW, 9, 0, OTHER_JOB.encode()),))),
         ([b"stale"], Stale(JOB)),
         ([b"gone"], Gone(JOB)),
