@@ -239,14 +239,18 @@ def eligible_jobs_are_rerun_from_a_step(facts: Facts) -> Iterator[str]:
 
 
 def _selects_dead(action: Action, job: Job) -> bool:
-    is_selected = action.event.state == "dead" and action.event.queue == job.stays[-1].queue
-    return is_selected or action.target == job.id
+    if action.target:
+        return action.target == job.id
+    return action.event.state in (None, "dead") and action.event.queue == job.stays[-1].queue
 
 
 def _lacks_replacement(facts: Facts, action: Action, job: Job) -> bool:
     """Return whether a job was dead throughout an action that selects it, and nothing but its steps is in the way."""
     stay = job.stay_at(action.start)
     if not (stay and stay.state == "dead" and stay.start < action.start and action.end < stay.end):  # Limit: races.
+        return False
+    signals = job.underwent(["jobs.signal"], action.start, action.end)
+    if any(each.verdict in ("SignalSent", "unknown") for each in signals):  # Limit: races.
         return False
     if any(_orders(facts, job)) or is_debounced(job.origin) or job.origin.route in WORKFLOWS:
         return False
