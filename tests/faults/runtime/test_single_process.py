@@ -189,7 +189,7 @@ async def test_lifespan_failure_shows_user_traceback(
         "Traceback (most recent call last):",
         f'  File "{module}", line 7, in database',
         *(line for line in worker.log if line.startswith("    ")),
-        error,
+        f"  {error}",  # Indented, so that its text cannot pass for another line of the log.
     ]
     assert f"{module}:7" in worker.log[-1]
     assert worker.log[-1].endswith(error)
