@@ -805,6 +805,10 @@ class Facts:
         own = [each for each in job.underwent(["jobs.signal"]) if each.event.options.get("name", SIGNAL) == SIGNAL]
         if job.source is None:
             return own
+        # An original drops a repeat of a signal that it has, instead of passing it on.
+        earlier = [each for older in job.lineage[:-1] for each in older.underwent(["jobs.signal"], 0, job.arrived_at)]
+        values = {each.event.options.get("value", 1) for each in earlier}
+        own = [each for each in own if each.verdict != "Duplicate" or each.event.options.get("value", 1) not in values]
         waits = [step for run in job.source.runs for step in self.steps[run.serial] if step.kind == "wait_for_signal"]
         left = [each for each in self.signals(job.source) if each.start <= job.arrived_at and each not in own]
         for value in {step.name: step.value for step in waits if step.value}.values():
