@@ -338,8 +338,10 @@ def parse_selection(
         raise InvalidOptionError("filter", str(found), f"a filter with at least one term, such as {example}")
     if action is BulkAction.ERASE:
         return found
-    readable = allowed if action is BulkAction.RERUN else {*found.states, *default} - {JobState.COMPLETED}
-    states = tuple(state for state in found.states or default if state in readable)
+    if action is BulkAction.RERUN:
+        states = tuple(state for state in found.states or default if state in allowed)
+    else:  # Jobs in the other states are read too, so that they are reported as skipped.
+        states = tuple(state for state in found.states or default if state is not JobState.COMPLETED)
     if set(states).isdisjoint(allowed):
         expected = f"a filter for jobs in one of the states {', '.join(allowed)}, such as {example}"
         raise InvalidOptionError("filter", str(found), expected)
