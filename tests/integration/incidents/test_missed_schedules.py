@@ -152,6 +152,14 @@ def test_all_views_name_the_schedule_and_the_cure(
         assert cure in view
 
 
+def test_each_undeclared_schedule_is_named_before_it_misses_a_tick(app: EchoMQ, own_server: RealServer) -> None:
+    client, names = app.schedules("mail"), ["bill", "remind"]
+    client._register_many([NewSchedule(name=name, trigger=Every(HOUR), payload=b"", source="shop") for name in names])
+    for name in names:
+        own_server.execute("HSET", client.keys.schedule_record(name).decode(), "declared_at", "1")
+    assert about_schedules(app.inspector().health("mail")) == [(name, "schedule_undeclared", False) for name in names]
+
+
 def test_metric_names_only_the_oldest_of_many_schedules(app: EchoMQ, own_server: RealServer) -> None:
     names = [f"tenant{number}" for number in range(30, 0, -1)]
     make_overdue(app, own_server, *(NewSchedule(name=name, trigger=Every(60), payload=b"") for name in names))

@@ -103,7 +103,7 @@ class QueueFacts(Struct, frozen=True, kw_only=True):
 
 
 def assess(facts: QueueFacts) -> list[HealthFinding]:
-    """Return the most serious finding of each code, task and failing schedule.
+    """Return the most serious finding of each code, task and schedule.
 
     Problems come first, and causes before their effects.
     """
@@ -123,8 +123,7 @@ def assess(facts: QueueFacts) -> list[HealthFinding]:
     ]
     by_code: dict[tuple[str | None, ...], HealthFinding] = {}
     for finding in sorted(findings, key=lambda finding: not finding.is_problem):
-        schedule = finding.schedule if finding.is_problem else None
-        by_code.setdefault((finding.code, finding.task, finding.reason, schedule), finding)
+        by_code.setdefault((finding.code, finding.task, finding.reason, finding.schedule), finding)
     return list(by_code.values())
 
 
