@@ -10,7 +10,7 @@ import pytest
 
 from echomq import Context, EchoMQ, Fail, Limit, Worker
 from echomq.cli.exit_codes import ExitCode
-from echomq.errors import JobFailedError
+from echomq.errors import EchoMQError, JobFailedError
 from echomq.features.admin.bulk.selection import BulkProgress
 from echomq.protocol import Duplicate
 from echomq.protocol.ids import JobId
@@ -331,6 +331,24 @@ def test_cancelling_the_original_stops_its_copy_before_it_starts(test: MemoryApp
     assert test.app.bulk().cancel([job_id]).changed if is_bulk else test.app.jobs("default").cancel(job_id)
     test.drain(raise_errors=False)
     assert (state(test, copy_id), shop.calls) == ("cancelled", [])
+
+
+def test_copies_that_form_a_cycle_are_not_followed_forever(own_server: RealServer, shop: Shop) -> None:
+    with EchoMQ(own_server.url) as app:
+
+        @app.task
+        def order(ctx: Context) -> str:
+            return shop.order(ctx)
+
+        with Worker(app), pytest.raises(JobFailedError):
+            (job := order.enqueue()).result(60)
+        jobs = app.jobs("default")
+        own_server.execute("HSET", jobs.keys.job(job.job_id).decode(), "rerun_as", str(job.job_id))
+
+        with pytest.raises(EchoMQError, match="rerun_as"):
+            jobs.signal(job.job_id, "paid")
+        with pytest.raises(EchoMQError, match="rerun_as"):
+            jobs.cancel(job.job_id)
 
 
 def test_steps_inside_the_chosen_step_are_repeated_with_it(test: MemoryApp, shop: Shop) -> None:

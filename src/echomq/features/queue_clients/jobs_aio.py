@@ -1,7 +1,7 @@
 """The low-level client for jobs. Each method runs a transition from `echomq.protocol`."""
 
 from collections.abc import Awaitable, Callable, Sequence
-from typing import TypeVar, Unpack
+from typing import Final, TypeVar, Unpack
 
 from echomq._utils.errors import UnexpectedReplyError, WrongTypeError
 from echomq.engine.tasks.options.naming import check_task_name
@@ -65,6 +65,8 @@ from echomq.protocol.steps.records import RecordKind, Replaced, SignalSent
 
 T = TypeVar("T")
 
+_MAX_RERUNS: Final = 100  # How many copies of copies a signal or a cancellation follows, as in `find_last_copy.lua`.
+
 
 class AsyncJobs(AsyncEnqueuer):
     """The jobs of one queue. Returned by `EchoMQ.ajobs` (asyncio) or `EchoMQ.jobs`.
@@ -111,17 +113,20 @@ class AsyncJobs(AsyncEnqueuer):
         With `late`, a wait also receives it after its timeout, unless a worker has already acted on that timeout.
         If a dead job has been run again from a step, its copy gets the signal, and the verdict has the copy's id.
         """
-        due_ms = None
-        if late:
-            journal = await self._runner.run(load_journal(await self._router.locate_job(job_id), JobId.parse(job_id)))
-            due_ms = min((step.due_ms for step in journal.steps if step.kind is RecordKind.WAIT), default=None)
-        verdict = await self._router.run_for_job(
-            send_signal, job_id, name, value, key=key, due_ms=due_ms, sender=str(Actor.current())
-        )
-        if isinstance(verdict, Replaced):
-            return await self.signal(verdict.job_id, name, value, key=key, late=late)
-        # Without a key, only this call can have sent it before, and lost the reply.
-        return SignalSent(verdict.job_id) if key is None and isinstance(verdict, Duplicate) else verdict
+        for _ in range(_MAX_RERUNS):
+            due_ms = None
+            if late:
+                keys = await self._router.locate_job(job_id)
+                journal = await self._runner.run(load_journal(keys, JobId.parse(job_id)))
+                due_ms = min((step.due_ms for step in journal.steps if step.kind is RecordKind.WAIT), default=None)
+            verdict = await self._router.run_for_job(
+                send_signal, job_id, name, value, key=key, due_ms=due_ms, sender=str(Actor.current())
+            )
+            if not isinstance(verdict, Replaced):
+                # Without a key, only this call can have sent it before, and lost the reply.
+                return SignalSent(verdict.job_id) if key is None and isinstance(verdict, Duplicate) else verdict
+            job_id = verdict.job_id
+        raise _too_many_reruns(job_id)
 
     async def logs(self, job_id: JobId | str, *, start: int = 0, count: int = MAX_BATCH_SIZE) -> Logs | Gone:
         """Return up to `count` lines from `add_log`, from index `start`. `Context.log` writes to the output instead."""
@@ -210,11 +215,14 @@ class AsyncJobs(AsyncEnqueuer):
         """
         self._router.validate(lambda keys: cancel(keys, JobId.parse(job_id), reason=reason))
         keys = await self._router.locate_job(job_id)
-        verdict = await self._runner.run(cancel(keys, JobId.parse(job_id), reason=reason))
-        if isinstance(verdict, AlreadyDead) and (
-            copy_id := (await self._runner.run(load_journal(keys, verdict.job_id))).rerun_as
-        ):
-            return await self.cancel(copy_id, reason=reason)
+        for _ in range(_MAX_RERUNS):
+            verdict = await self._runner.run(cancel(keys, JobId.parse(job_id), reason=reason))
+            if not isinstance(verdict, AlreadyDead):
+                break
+            if not (job_id := (await self._runner.run(load_journal(keys, verdict.job_id))).rerun_as):
+                break
+        else:
+            raise _too_many_reruns(job_id)
         if self.publishes_events and isinstance(verdict, Cancelled):  # The worker of an active job publishes its own.
             await publish(self._runner, {keys: [encode_event(EventType.CANCELLED, verdict.job_id)]})
         return verdict
@@ -492,3 +500,10 @@ class AsyncJobs(AsyncEnqueuer):
             else:
                 verdicts.append(result)
         return verdicts
+
+
+def _too_many_reruns(copy_id: JobId | str) -> EchoMQError:
+    return EchoMQError(
+        f"The job has been run again from a step {_MAX_RERUNS} times or more, or its `rerun_as` field is corrupt. Use"
+        f" the id of a later copy, such as {copy_id}."
+    )
