@@ -60,7 +60,7 @@ def _from_calls(facts: Facts, job: Job, listed: Listed, details: Details, time: 
     expected = {"max_attempts": option(current, "max_attempts")} if facts.is_certain(current) else {}
     if expected == {"max_attempts": None} and details.max_attempts == 1:
         # A worker stores this limit at the start, if the producer did not know it.
-        is_declared = any(each.tasks[current.call.task].get("max_attempts") == 1 for each in facts.deploys)
+        is_declared = facts.declares_one_attempt(current.call.task)
         if is_declared and any(stay.state == "active" and stay.start <= time for stay in job.stays):
             expected["max_attempts"] = 1
     if unique_key(job.origin) and (calls := facts.absorbed_calls(job, time)):

@@ -622,7 +622,15 @@ class Facts:
         return float(run.declared.get("cancel_timeout", CANCEL_TIMEOUT))
 
     def max_attempts(self, run: Run) -> int:
-        return int(option(self.enqueues[run.number], "max_attempts", run.declared.get("max_attempts", MAX_ATTEMPTS)))
+        enqueue, claim = self.enqueues[run.number], self.claim_of(run)
+        # A job that has started with a declared limit of one keeps it, even if a later release allows more attempts.
+        has_kept_one = claim is not None and claim.max_attempts == 1 and self.declares_one_attempt(enqueue.call.task)
+        declared = 1 if has_kept_one else run.declared.get("max_attempts", MAX_ATTEMPTS)
+        return int(option(enqueue, "max_attempts", declared))
+
+    def declares_one_attempt(self, task: str) -> bool:
+        """Return whether any release declares `max_attempts=1` for a task."""
+        return any(deploy.tasks[task].get("max_attempts") == 1 for deploy in self.deploys)
 
     def starts_once(self, run: Run) -> bool:
         """Return whether a run must not be repeated if it is cut off."""
