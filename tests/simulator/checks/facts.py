@@ -844,6 +844,11 @@ class Facts:
         after = claim and claim.ended_by == "delay" and self.jobs[run.job_id].stay_after(claim)
         return round(after.due - after.start, 2) if after else None
 
+    def _is_released_when_stuck(self, run: Run) -> bool:
+        """Return whether a shutdown has discarded a run's outcome, and any delay that it asked for. Limit: threads."""
+        claim = self.claim_of(run)
+        return claim is not None and claim.ended_by == "release" and run.end > self.given_up_at(run)
+
     def due_after(self, run: Run) -> float | None:
         """Return when the next run is due, if that is known."""
         verdict, job = self.verdict(run), self.jobs[run.job_id]
@@ -851,7 +856,7 @@ class Facts:
             return float(run.end + (PAUSE if run.outcome == "retry" else run.declared.get("backoff", BACKOFF)))
         if verdict == "undo":
             return run.end
-        if verdict != "wait" or self.cancelled_at(run) < inf:
+        if verdict != "wait" or self.cancelled_at(run) < inf or self._is_released_when_stuck(run):
             return None
         if run.outcome == "interrupted" and (claim := self.claim_of(run)) and claim.ended_by == "suspend":
             return None  # Its timeout was raised in place of a suspension, which stands. Limit: races.
