@@ -15,6 +15,7 @@ _PAUSES = {"sleep": PAUSE, "wait_for_signal": SIGNAL_TIMEOUT}
 _MAX_BACKOFF = 1.5
 _WAITS = (*_PAUSES, "wait_for")
 _INCOMPLETE, _ORIGINAL = "undo incomplete: ", "Original error: "
+_CONNECTION_ERROR = re.compile(r"echomq\.[\w.]+\.(OutcomeUnknown|Disconnected|ConnectTimeout)Error: ")
 
 
 class _StepError(Exception):
@@ -283,7 +284,7 @@ class _Program:
         timeouts = sum(map(self.facts.has_outlasted_timeout, self.runs))
         used = self.runs[0].retries if self.runs and self.previous else self.max_attempts * bool(self.previous)
         is_spent = used + self.crashes + len(plain_errors) + timeouts >= self.max_attempts
-        if "timed out" in self.cause:  # Limit: shared attempts.
+        if "timed out" in self.cause or self._has_timed_out_in_outage():  # Limit: shared attempts.
             runs = self.facts.runs
             steps = {
                 e.name for e in self.visits if e.end == inf and self.facts.has_outlasted_timeout(runs[e.serial - 1])
@@ -298,6 +299,12 @@ class _Program:
         if "lease" in self.cause:
             return self.crashes >= MAX_CRASHES or (self.crashes > 0 and is_spent)
         return self.is_caused_by(plain_errors) and is_spent
+
+    def _has_timed_out_in_outage(self) -> bool:
+        """Return whether the job's error is that of a write which its timeout has ended. Limit: interrupted steps."""
+        return bool(_CONNECTION_ERROR.match(self.cause)) and any(
+            self.facts.has_outlasted_timeout(run) and not self.facts.is_undisturbed(run) for run in self.runs[-1:]
+        )
 
     def _count_calls(self, name: str) -> int:
         """Include those whose timeout came just before the function of the step."""
