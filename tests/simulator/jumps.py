@@ -72,6 +72,8 @@ class JumpSimulation:
         self._workers: dict[Process, Worker] = {}
         self._lease_holder: Process | None = None
         self._turns: dict[tuple[str, int], str] = {}
+        self._checked_at: dict[str, float] = {}
+        self._server.after_script = self._record_reap
 
     def run(self) -> None:
         with virtual_runtime(self._network, self._random, self._log):
@@ -86,6 +88,12 @@ class JumpSimulation:
 
     def _record(self, activity: str) -> None:
         self._trial.times.setdefault(activity, []).append(self._kernel.now)
+
+    def _record_reap(self, now: float, process: str, transition: str) -> None:
+        if transition == "check_clock":
+            self._checked_at[process] = now
+        elif transition == "reap":
+            self._trial.reaps.append((self._checked_at.get(process, 0), now))
 
     def _create_app(self) -> EchoMQ:
         app = EchoMQ("unix:///simulated", retention={"*": {"failed": 1800}})

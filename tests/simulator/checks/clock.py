@@ -4,7 +4,7 @@ from collections.abc import Iterator
 from itertools import pairwise
 from math import inf
 
-from tests.simulator.checks.facts import Facts
+from tests.simulator.checks.facts import TRANSIT, Facts
 from tests.simulator.history import ClockTrial
 from tests.simulator.plan import JUMP_PERIOD
 
@@ -36,7 +36,8 @@ def work_continues_after_a_clock_jump(facts: Facts) -> Iterator[str]:
                 yield f"the {activity} stalled after {jump}: it ran at {trial.times.get(activity)}"
             if len(times) > (trial.end - noticed_at) / period + 2:
                 yield f"the {activity} ran too often after {jump}: at {times}"
-        if (runs := len(trial.times.get("lease", ()))) != 1 + trial.lost_runs:
+        runs = len(trial.times.get("lease", ()))
+        if not 0 <= runs - 1 - trial.lost_runs <= _has_raced_with_a_reap(trial):
             yield f"a job that was running during {jump} started {runs} times"
         if "date" in trial.times:
             yield f"a job ran before its date after {jump}"
@@ -44,6 +45,15 @@ def work_continues_after_a_clock_jump(facts: Facts) -> Iterator[str]:
             yield f"a dead job or a workflow was purged because of {jump}"
         if not is_brief and "clock_jumped" not in trial.findings:
             yield f"{jump} was not reported"
+
+
+def _has_raced_with_a_reap(trial: ClockTrial) -> bool:
+    """Return whether the clock went ahead just after a worker had checked it for a reap. Limit: races."""
+    jump = trial.jump
+    if jump.seconds < 0 and not jump.lasts:
+        return False
+    ahead_at = trial.start - jump.lasts if jump.seconds > 0 else trial.start
+    return any(checked_at <= ahead_at <= reaped_at < checked_at + TRANSIT for checked_at, reaped_at in trial.reaps)
 
 
 def ticks_keep_their_keys(facts: Facts) -> Iterator[str]:
