@@ -75,8 +75,9 @@ async def test_only_the_crashing_job_of_ten_is_dead(server: RealServer, tasks: M
     [
         ("crash_in_thread", "segfault", "SIGSEGV", []),
         ("crash_in_process", "abort", "SIGABRT", []),
+        ("crash_in_process", "segfault", "SIGSEGV", ["--preload"]),
         pytest.param("crash_in_loop", "abort", "SIGABRT", [], marks=pytest.mark.extended),
-        pytest.param("crash_in_process", "segfault", "SIGSEGV", ["--preload"], marks=pytest.mark.extended),
+        pytest.param("crash_in_loop", "abort", "SIGABRT", ["--preload"], marks=pytest.mark.extended),
     ],
 )
 async def test_crash_shows_its_signal_and_stack(

@@ -135,9 +135,14 @@ def user_traceback(trace: TracebackType | None) -> TracebackType | None:
 def _user_frames(frames: list[traceback.FrameSummary]) -> list[traceback.FrameSummary]:
     """Return the part of a stack (outermost first) that the executor called, or the whole stack if there is none."""
     end = len(frames)
-    executor_index = next((i for i in range(end) if frames[i].filename.startswith(_EXECUTION_DIRS)), end)
+    executor_index = next((i for i in range(end) if _is_executor(frames[i].filename)), end)
     user_index = next((i for i in range(executor_index, end) if not _is_internal(frames[i].filename)), end)
     return frames[user_index:] or frames
+
+
+def _is_executor(filename: str) -> bool:
+    """With `--preload`, the stack of each process begins in the fork server, which does not call the task itself."""
+    return filename.startswith(_EXECUTION_DIRS) and not filename.endswith("fork_server.py")
 
 
 def _is_internal(filename: str) -> bool:
