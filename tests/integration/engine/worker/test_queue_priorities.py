@@ -9,6 +9,13 @@ from echomq.integration import ManagedWorker, ShutdownPhase
 from tests.support.subprocesses import WAIT_TIMEOUT_S
 
 
+@pytest.fixture(autouse=True)
+def _wait_for_slow_replies(monkeypatch: pytest.MonkeyPatch) -> None:
+    """A worker stops waiting for a queue whose server seems silent, which a pause of the test process would imitate."""
+    monkeypatch.setattr("echomq.engine.worker.fetch.priorities._READ_TIMEOUT_S", WAIT_TIMEOUT_S)
+    monkeypatch.setattr("echomq.engine.worker.fetch.fetcher._MAX_URGENT_RESERVATION_S", WAIT_TIMEOUT_S)
+
+
 async def run_in_order(app: EchoMQ, queue: str, labels: list[str], *, concurrency: int = 1) -> list[str]:
     """Run a job for each label, which consists of its queue, its negated priority and optionally its lane."""
     order: list[str] = []
