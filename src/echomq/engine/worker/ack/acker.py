@@ -390,8 +390,8 @@ class Acker(Service):
     async def _send_one(self, ack: PendingAck) -> list[PendingAck]:
         try:
             verdict = await send_ack(self._queue, ack, self._history)
-            if isinstance(verdict, Stale) and ack.maybe_delivered and await _has_begun_undos(self._queue, ack):
-                verdict = _verdict_before_undos(ack)
+            if isinstance(verdict, Stale) and ack.maybe_delivered:
+                verdict = await _find_survival(self._queue, ack) or verdict
         except EchoMQError as error:
             return await self._handle_error([ack], error)
         return self._record([ack], [verdict])
@@ -526,13 +526,21 @@ async def _pause(queue: QueueResources, job: ActiveJob, duration_ms: int) -> Non
         raise own
 
 
-async def _has_begun_undos(queue: QueueResources, ack: PendingAck) -> bool:
-    """Return whether a failure whose reply was lost has left the job alive, to run the `undo` of its steps first."""
-    if not (ack.is_final and ack.job.may_need_cleanup):
-        return False
-    (info,) = await queue.run(get_attempt_info, [ack.job.job_id])
+async def _find_survival(queue: QueueResources, ack: PendingAck) -> Scheduled | Released | None:
+    """Return the lost verdict on a failure that seemed final, if the server has kept the job alive after all."""
+    job = ack.job
+    if not (ack.is_final and (job.may_need_cleanup or job.retries)):
+        return None
+    (info,) = await queue.run(get_attempt_info, [job.job_id])
+    if not isinstance(info, AttemptInfo):
+        return None
     # Starting the undos makes this attempt uncounted, unlike ending them.
-    return isinstance(info, AttemptInfo) and info.ending is not None and info.uncounted >= ack.job.token
+    if info.ending is not None and info.uncounted >= job.token:
+        return _verdict_before_undos(ack)
+    # Progress gives back the earlier attempts. The worker does not know of it if that reply never arrived either.
+    if isinstance(ack.action, RetryAction) and job.retries and info.uncounted >= job.token - 1:
+        return Scheduled(job.job_id)
+    return None
 
 
 def _verdict_before_undos(ack: PendingAck) -> Scheduled | Released:
