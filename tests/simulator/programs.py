@@ -313,6 +313,7 @@ class Interpreter:
         ctx, name = self.ctx, visit.name
 
         async def inner() -> int:
+            visit.has_called_inner = True
             return mark(self.attempt.serial)
 
         async def act() -> int:

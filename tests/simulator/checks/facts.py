@@ -776,8 +776,9 @@ class Facts:
         if calls or (job.origin.call.program and self.has_outlasted_timeout(run)):
             is_stored = calls and run.outcome == "suspended" and self.is_acknowledged(run)
             return 0 if is_stored else None  # Limit: interrupted steps.
-        if job.origin.call.program:  # Without a call, only a wait or a loop can have stored anything.
-            if run.retries and not run.is_undoing and self._may_advance_loop(run):
+        if job.origin.call.program:  # Without a call, only a wait, a loop or a nested step can have stored anything.
+            is_nested = any(step.has_called_inner for step in steps)
+            if run.retries and not run.is_undoing and (is_nested or self._may_advance_loop(run)):
                 return None
             steps = [] if run.is_undoing else [step for step in steps if step.kind != "step"]
         if run.outcome == "interrupted" and steps and steps[-1].end == inf:
