@@ -94,6 +94,7 @@ _TIMESTAMP_FIELDS = (
     "last_tick_ms",
     "last_at_ms",
     "declared_at_ms",
+    "unfired_since_ms",
     "until_ms",
     "paused_until_ms",
     "limited_until_ms",

@@ -36,7 +36,7 @@ def test_skip_keeps_the_earliest_tick(case: Case, stored: int | None, expected: 
     case.given(seed if stored is None else seed.member(unfired_key(case), b"s", stored))
     case.body.run(CLEARING_CALLS["fire"](case))
     (schedule,) = case.body.run(list_unfired_schedules(case.keys)).schedules
-    assert (schedule.name, schedule.unfired_since_ms) == ("s", case.body.at_ms(expected))
+    assert (schedule.name, schedule.unfired_since_ms) == ("s", expected)
 
 
 @pytest.mark.parametrize("name", CLEARING_CALLS)
