@@ -35,8 +35,8 @@ def test_skip_keeps_the_earliest_tick(case: Case, stored: int | None, expected: 
     seed = case.seed().pending(J1).schedule("s", due=-1, overlap=b"skip", last_id=J1).schedule("healthy", due=1)
     case.given(seed if stored is None else seed.member(unfired_key(case), b"s", stored))
     case.body.run(CLEARING_CALLS["fire"](case))
-    (schedule,) = case.body.run(list_unfired_schedules(case.keys)).schedules
-    assert (schedule.name, schedule.unfired_since_ms) == ("s", expected)
+    (schedule,) = case.body.run_exact(list_unfired_schedules(case.keys)).schedules
+    assert (schedule.name, schedule.unfired_since_ms) == ("s", case.body.at_ms(expected))
 
 
 @pytest.mark.parametrize("name", CLEARING_CALLS)
