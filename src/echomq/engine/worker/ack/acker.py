@@ -391,7 +391,7 @@ class Acker(Service):
         try:
             verdict = await send_ack(self._queue, ack, self._history)
             if isinstance(verdict, Stale) and ack.maybe_delivered:
-                verdict = await _find_survival(self._queue, ack) or verdict
+                verdict = await _recover_verdict(self._queue, ack) or verdict
         except EchoMQError as error:
             return await self._handle_error([ack], error)
         return self._record([ack], [verdict])
@@ -526,8 +526,8 @@ async def _pause(queue: QueueResources, job: ActiveJob, duration_ms: int) -> Non
         raise own
 
 
-async def _find_survival(queue: QueueResources, ack: PendingAck) -> Scheduled | Released | None:
-    """Return the lost verdict on a failure that seemed final, if the server has kept the job alive after all."""
+async def _recover_verdict(queue: QueueResources, ack: PendingAck) -> Scheduled | Released | None:
+    """After a lost reply to a failure that seemed final, return the verdict if the job runs again, or else None."""
     job = ack.job
     if not (ack.is_final and (job.may_need_cleanup or job.retries)):
         return None
