@@ -30,6 +30,7 @@ from echomq.errors import DisconnectedError, EchoMQError, OutcomeUnknownError, S
 from echomq.features.history.worker import create_history_writer
 from echomq.protocol import Completed, Completion, Corrupt, Dead, Gone, Scheduled, Stale
 from echomq.protocol.ack.records import Released
+from echomq.protocol.attempt.records import AttemptInfo
 from echomq.protocol.ids import JobId
 from echomq.protocol.records import Token
 from echomq.serialization.encryption import NO_KEYS
@@ -51,6 +52,7 @@ class FakeQueue(FakeResources):
         self.job_errors: dict[JobId, EchoMQError] = {}
         self.verdict: type[Completed | Gone | Stale | Corrupt] = Completed
         self.retry_verdict: type[Scheduled | Dead | Stale] = Scheduled
+        self.uncounted = 0
         self.gate = asyncio.Event()
         self.gate.set()
 
@@ -77,6 +79,9 @@ class FakeQueue(FakeResources):
         self._maybe_raise(job_id)
         return Released(job_id)
 
+    async def get_attempt_info(self, job_ids: Sequence[JobId]) -> list[AttemptInfo]:
+        return [AttemptInfo(job_id, self.uncounted) for job_id in job_ids]
+
     def _maybe_raise(self, *job_ids: JobId) -> None:
         if self.errors:
             raise self.errors.pop(0)
@@ -96,6 +101,7 @@ class AckerHarness:
         self.scheduled: list[int] = []
         self.completed: list[ActiveJob] = []
         listener = Mock(job_scheduled=lambda _, ms: self.scheduled.append(ms), jobs_completed=self.completed.extend)
+        self.job_failed = listener.job_failed
         report = Mock(record_ack=lambda job_id, verdict, **_: self.acked.append((job_id, verdict)))
         recorder = AckRecorder("q", self.active, self.stats, listener, clock=self.clock, report=report)
         self.acker = Acker(
@@ -271,6 +277,29 @@ async def test_rejected_completion_is_reported_only_if_an_earlier_try_explains_i
     harness.add(1)
     await harness.stop()
     assert len(harness.completed) == count
+
+
+@pytest.mark.parametrize(
+    ("attempt", "uncounted", "is_dead"),
+    [
+        pytest.param(3, 0, True, id="no progress"),
+        pytest.param(3, 2, False, id="progress without a step, such as a checkpoint"),
+        pytest.param(3, 3, False, id="progress in the next attempt too"),
+        pytest.param(1, 0, True, id="only attempt"),
+    ],
+)
+async def test_last_failure_whose_reply_is_lost_is_final_unless_the_server_has_stored_progress(
+    attempt: int, uncounted: int, is_dead: bool
+) -> None:
+    harness = AckerHarness()
+    harness.queue.retry_verdict, harness.queue.uncounted = Stale, uncounted
+    harness.queue.errors = [OutcomeUnknownError("retry of q", idempotent=True, reason="connection lost")]
+    ack = harness.add(1, RetryAction(100, attempt, "boom"))
+    ack.job.token, ack.job.max_attempts = Token(attempt), attempt
+    ack.job.earlier = ack.job.earlier._replace(uncounted=0)  # The earlier attempts are known, and left no steps.
+    harness.acker.start()
+    await harness.stop()
+    harness.job_failed.assert_called_once_with(ack.job, ack.action, is_dead=is_dead)
 
 
 async def test_only_failed_calls_of_batch_are_retried() -> None:
