@@ -11,6 +11,7 @@ import types
 import typing
 from collections.abc import Callable, Iterable, Iterator, Mapping
 from contextlib import suppress
+from datetime import date, datetime, time, timedelta
 from decimal import Decimal
 from functools import reduce
 from operator import or_
@@ -21,13 +22,12 @@ from uuid import UUID
 import msgspec
 from msgspec.inspect import (
     AnyType,
+    CollectionType,
     CustomType,
     DataclassType,
-    DecimalType,
     DictType,
-    FloatType,
     FrozenSetType,
-    IntType,
+    LiteralType,
     Metadata,
     NamedTupleType,
     SetType,
@@ -37,7 +37,6 @@ from msgspec.inspect import (
     Type,
     TypedDictType,
     UnionType,
-    UUIDType,
     VarTupleType,
     type_info,
 )
@@ -49,7 +48,12 @@ from echomq.serialization.codecs import suggest_primary_key, type_name
 from echomq.serialization.models import is_pydantic_constraint, is_pydantic_model
 from echomq.serialization.tags import TypeRegistry
 
-_NUMBER_TYPES: Final = {IntType: int, FloatType: float, DecimalType: Decimal, UUIDType: UUID}
+_BUILT_IN_TYPES: Final[dict[type[Type], Any]] = {
+    TupleType: tuple,
+    LiteralType: typing.Literal,
+    **{type(type_info(cls)): cls for cls in (types.NoneType, bool, int, float, str, bytes, bytearray, Decimal, UUID)},
+    **{type(type_info(cls)): cls for cls in (datetime, date, time, timedelta, list, tuple, set, frozenset, dict)},
+}
 _MAX_TYPES: Final = 10_000
 _MAX_REASON_LENGTH: Final = 200
 _RECORD_TYPES: Final = (StructType, DataclassType, TypedDictType)
@@ -235,26 +239,30 @@ def find_key_hints(hint: object) -> Iterator[tuple[Any, bool]]:
                 with suppress(TypeError, NameError):
                     yield from find_key_hints(member)
         elif isinstance(part, SetType | FrozenSetType) and not isinstance(part.item_type, StrType):
-            yield _to_key_hint(part.item_type), False
+            yield to_hint(part.item_type), False
         elif isinstance(part, DictType) and not isinstance(part.key_type, StrType | AnyType):
-            yield _to_key_hint(part.key_type), True
+            yield to_hint(part.key_type), True
 
 
-def _to_key_hint(part: Type) -> Any:
-    """Return an annotation whose values collide if those of this type do."""
-    generic: Any = frozenset if isinstance(part, FrozenSetType) else tuple
+def to_hint(part: Type) -> Any:
+    """Turn msgspec's description of a type back into an annotation, without constraints such as a minimum."""
+    generic = _BUILT_IN_TYPES.get(type(part), Any)
     match part:
         case Metadata():
-            return _to_key_hint(part.type)
+            return to_hint(part.type)
         case UnionType():
-            return reduce(or_, map(_to_key_hint, part.types))
+            return reduce(or_, map(to_hint, part.types))
         case TupleType():
-            return generic[tuple(map(_to_key_hint, part.item_types))]
+            return generic[tuple(map(to_hint, part.item_types))]
         case VarTupleType():
-            return generic[_to_key_hint(part.item_type), ...]
-        case FrozenSetType():
-            return generic[_to_key_hint(part.item_type)]
-    return getattr(part, "cls", None) or _NUMBER_TYPES.get(type(part), Any)
+            return generic[to_hint(part.item_type), ...]
+        case CollectionType():
+            return generic[to_hint(part.item_type)]
+        case DictType():
+            return generic[to_hint(part.key_type), to_hint(part.value_type)]
+        case LiteralType():
+            return generic[part.values]
+    return getattr(part, "cls", generic)
 
 
 def is_undefined(hint: object) -> bool:

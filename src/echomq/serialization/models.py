@@ -37,8 +37,12 @@ def is_pydantic_constraint(metadata: object) -> bool:
     bases = {(cls.__module__, cls.__name__) for cls in type(metadata).__mro__}
     if ("pydantic.fields", "FieldInfo") in bases:
         return bool(getattr(metadata, "metadata", None))
-    is_validator = type(metadata).__module__ == "pydantic.functional_validators"
-    return is_validator or not bases.isdisjoint(_CONSTRAINT_BASES)
+    return is_pydantic_validator(metadata) or not bases.isdisjoint(_CONSTRAINT_BASES)
+
+
+def is_pydantic_validator(metadata: object) -> bool:
+    """Return whether `Annotated` metadata is a validator, such as `AfterValidator(str.lower)`."""
+    return type(metadata).__module__ == "pydantic.functional_validators"
 
 
 def dump_model(model: Any, mode: Literal["json", "python"]) -> object:
@@ -58,7 +62,7 @@ def load_model(cls: Any, value: object) -> object:
     """Validate the result of `dump_model`, or raise `InvalidValueError` with pydantic's errors in one line."""
     try:
         # Strict models accept strings for dates and similar types only when they parse JSON.
-        text = _to_json(value)
+        text = to_json(value)
         if text is None:
             model = cls.model_validate(value, strict=False, **_by_name(cls))
         else:
@@ -86,7 +90,7 @@ def _by_name(cls: Any) -> dict[str, bool]:
     return {"by_name": True} if "by_name" in (cls.model_validate.__kwdefaults__ or ()) else {}
 
 
-def _to_json(value: object) -> bytes | None:
+def to_json(value: object) -> bytes | None:
     """Return the value as JSON, or None if that would change it."""
     try:
         text = msgspec.json.encode(value)

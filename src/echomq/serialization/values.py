@@ -42,6 +42,7 @@ from echomq.serialization.hints import (
     walk_types,
 )
 from echomq.serialization.models import ModelFields, is_pydantic_model, load_model
+from echomq.serialization.post_init import copy_containers, find_type_to_restore, restore_fields, restore_model_fields
 from echomq.serialization.roundtrip import check_equivalent, field_names, has_partial_equality
 from echomq.serialization.tags import UNCHECKED_TAG, Packer, TypeRegistry, find_tag, tagged
 
@@ -91,6 +92,7 @@ class ValueCodec:
         "_key_checker",
         "_needs_inspection",
         "_packer",
+        "_type_to_restore",
         "_types",
         "has_classes",
         "hint",
@@ -108,6 +110,7 @@ class ValueCodec:
         self._encode = get_encoder(encoding)
         self._decode_untyped = partial(decode_untyped, encoding=encoding)
         self._decode_plain = make_decoder(encoding, self.hint, decode_hook)
+        self._type_to_restore = find_type_to_restore(self.hint)
         parts = list(walk_types(info.type_info(self.hint)))
         custom = [part.cls for part in parts if isinstance(part, info.CustomType)]
         self._is_untyped = any(isinstance(part, info.AnyType) for part in parts) or any(
@@ -137,6 +140,11 @@ class ValueCodec:
     def accepts_objects(self) -> bool:
         """Whether msgspec could mistake a tagged value for a dict or record instead of rejecting it."""
         return self._is_untyped or self.has_classes or self._has_dicts
+
+    @property
+    def restores_fields(self) -> bool:
+        """Whether the annotation has a record whose `__post_init__` could change fields, which `decode` restores."""
+        return self._type_to_restore is not None
 
     def may_use_custom_encoder(self, encoded: bytes) -> bool:
         """Return whether a registered type or a model's serializer may have written a value in this data."""
@@ -216,10 +224,16 @@ class ValueCodec:
     def _decode(self, encoded: bytes | msgspec.Raw) -> Any:
         if find_tag(encoded) is None:
             self._key_checker.check_encoded(encoded)
-            return self._decode_plain(encoded)
+            return self._decode_untagged(encoded)
         value = self._packer.unpack(self._decode_untyped(encoded))
         self._key_checker.check_decoded(value)
         return _convert(value, self.hint)
+
+    def _decode_untagged(self, encoded: bytes | msgspec.Raw) -> Any:
+        value = self._decode_plain(encoded)
+        if self._type_to_restore is None:
+            return value
+        return restore_fields(value, self._decode_untyped(encoded), self._type_to_restore, _convert)
 
     def _encode_tagged(self, value: object) -> bytes:
         encoded = self._encode(self._packer.pack(value))
@@ -232,7 +246,7 @@ class ValueCodec:
             encoded = self._encode(value)
             if find_tag(encoded) is not None:
                 return None
-            decoded = self._decode_plain(encoded)
+            decoded = self._decode_untagged(encoded)
             if decoded != value:
                 if self._is_untyped:  # Nothing would turn a list back into a tuple.
                     return None
@@ -348,7 +362,9 @@ def decode_hook(cls: Any, value: Any) -> object:
     if isinstance(value, cls):
         return value
     if is_pydantic_model(cls):
-        return load_model(cls, value)
+        model = load_model(cls, value)
+        restore_model_fields(model, value)
+        return model
     expected = str if cls is JobId or issubclass(cls, PurePath) else _scalar_base(cls)
     if type(value) is not expected and (expected, type(value)) != (float, int):
         raise InvalidValueError(f"Expected `{cls.__name__}`, got `{type_name(value)}`")
@@ -360,6 +376,13 @@ def _scalar_base(cls: type) -> type | None:
 
 
 def _convert(value: object, hint: Any) -> Any:
+    """Convert untyped data to an annotation. The records in the result have the field values of that data."""
+    if (part := find_type_to_restore(hint)) is None:
+        return _convert_with_msgspec(value, hint)
+    return restore_fields(_convert_with_msgspec(copy_containers(value), hint), value, part, _convert)
+
+
+def _convert_with_msgspec(value: object, hint: Any) -> Any:
     try:
         return msgspec.convert(value, hint, str_keys=True, dec_hook=decode_hook)
     except msgspec.ValidationError as error:

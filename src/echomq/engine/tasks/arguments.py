@@ -74,6 +74,7 @@ class ArgumentCodec:
         "_binder",
         "_codecs",
         "_decode",
+        "_decodes_at_once",
         "_encode",
         "_has_optional",
         "_inspected",
@@ -137,6 +138,7 @@ class ArgumentCodec:
         self._var_positional = next((p.name for p in parameters if p.kind is Parameter.VAR_POSITIONAL), None)
         self._var_keyword = next((p.name for p in parameters if p.kind is Parameter.VAR_KEYWORD), None)
         self._is_simple = signature.accepts_keywords and not any(p.kind in _COMPLEX_KINDS for p in signature.all)
+        self._decodes_at_once = self._is_simple and not any(codec.restores_fields for codec in self._codecs.values())
         self._has_optional = any(param.is_optional for param in parameters)
 
     @property
@@ -222,7 +224,7 @@ class ArgumentCodec:
             DecodeError: The arguments are invalid.
         """
         needs_check = self._may_have_slow_keys and len(encoded) >= MIN_CHECKED_BYTES
-        if self._is_simple and not needs_check and not (self._accepts_objects and find_tag(encoded)):
+        if self._decodes_at_once and not needs_check and not (self._accepts_objects and find_tag(encoded)):
             try:
                 arguments: Arguments = self._decode(encoded)
             except Exception as error:
