@@ -28,6 +28,7 @@ from tests.contract.samples import SAMPLES, Sample
 from tests.support.acl import role_rules
 from tests.support.case import Case
 from tests.support.connection import RawConnection
+from tests.support.files import find_files
 from tests.support.jobs import J1, J2
 from tests.support.lua_body import _DATABASE, LuaBody
 from tests.support.servers import RealServer
@@ -81,7 +82,7 @@ def script_commands(transition: Transition, known: set[str]) -> set[str]:
 def client_commands(known: set[str]) -> set[str]:
     """Return the commands that start a tuple or an argument list in the Python source."""
     found = set()
-    for path in [path for path in SOURCE.rglob("*.py") if not {"testing", "embedded"} & {*path.parts}]:
+    for path in [path for path in find_files(SOURCE, "**/*.py") if not {"testing", "embedded"} & {*path.parts}]:
         pattern = r'\(\s*b?"([A-Z]+)(?:(?:", b?"| )([A-Z-]+))?"(?!, (?:b?"HEAD|"HELLO))'
         for name, subcommand in re.findall(pattern, path.read_text(encoding="utf-8")):
             found.add(full if (full := f"{name}|{subcommand}".lower()) in known else name.lower())

@@ -14,6 +14,7 @@ from collections.abc import Callable, Iterator
 from contextlib import contextmanager
 from pathlib import Path
 
+from tests.support.files import find_files
 from tests.support.subprocesses import environ_without_settings
 
 __all__ = [
@@ -32,7 +33,7 @@ __all__ = [
 ]
 
 ROOT = Path(__file__).resolve().parents[2]
-PAGES = ("README.md", *sorted(str(path.relative_to(ROOT)) for path in (ROOT / "docs").rglob("*.md")))
+PAGES = ("README.md", *(str(path.relative_to(ROOT)) for path in find_files(ROOT, "docs/**/*.md")))
 
 _PROGRAM = re.compile(r"^```python\n(.*?)^```", re.DOTALL | re.MULTILINE)
 _FILE = re.compile(r"# (\w+\.py)\n")

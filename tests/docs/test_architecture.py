@@ -5,6 +5,7 @@ import re
 import pytest
 
 from tests.docs.pages import ROOT, page
+from tests.support.files import find_files
 
 SOURCE = ROOT / "src" / "echomq"
 PAGE = page("docs/architecture.md")
@@ -18,9 +19,8 @@ def test_referenced_paths_exist(tier: str) -> None:
 
 
 def test_every_package_is_listed() -> None:
-    files = [*SOURCE.glob("*/__init__.py"), *SOURCE.glob("features/*/__init__.py")]
+    files = find_files(SOURCE, "*/__init__.py", "features/*/__init__.py")
     packages = {f"{path.parent.relative_to(SOURCE)}/" for path in files}
-    assert packages
     assert packages - PATHS == set()
 
 

@@ -6,13 +6,15 @@ from pathlib import Path
 
 import pytest
 
+from tests.support.files import find_files
+
 ROOT = Path(__file__).resolve().parents[2]
 SOURCES = ("*.md", "tests/**/*.md", "docs/**/*.md", "examples/**/*.md", "examples/**/*.py", "src/**/*.py")
 
 
 @pytest.fixture(scope="module")
 def texts() -> dict[Path, str]:
-    return {path: path.read_text("utf-8") for pattern in SOURCES for path in ROOT.glob(pattern)}
+    return {path: path.read_text("utf-8") for path in find_files(ROOT, *SOURCES)}
 
 
 def test_nothing_installs_the_package_by_name(texts: dict[Path, str]) -> None:

@@ -12,10 +12,11 @@ from echomq.protocol.ack.records import Retention
 from echomq.protocol.call import Call
 from tests.contract.samples import SAMPLES
 from tests.support.connection import CommandPart
+from tests.support.files import find_files
 
 SOURCE_DIR = Path(__file__).parents[2] / "module" / "src"
-SOURCES = sorted(SOURCE_DIR.rglob("*.c"))
-POLICY_SOURCES = [path for path in SOURCES if path.parent.name in ("util", "policy")]
+SOURCES = find_files(SOURCE_DIR, "**/*.c")
+POLICY_SOURCES = find_files(SOURCE_DIR, "util/*.c", "policy/*.c")
 """The sources that run without a server."""
 
 UBSAN_FLAGS = ("-O1", "-Wall", "-Wextra", "-Werror", "-fsanitize=undefined,bounds", "-fno-sanitize-recover=all")

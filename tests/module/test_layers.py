@@ -12,6 +12,7 @@ from pathlib import Path
 import pytest
 
 from tests.module.helpers import SOURCE_DIR, SOURCES, compile_c
+from tests.support.files import find_files
 
 LAYERS = ["util", "policy", "core", "access", "storage", "queue", "commands", "."]
 
@@ -28,7 +29,7 @@ def layer_of(unit: Path) -> int:
 
 def include_graph() -> Graph:
     graph: Graph = {}
-    for path in SOURCE_DIR.rglob("*.[ch]"):
+    for path in find_files(SOURCE_DIR, "**/*.[ch]"):
         headers = re.findall(r'^#include "(.+)\.h"', path.read_text(encoding="utf-8"), re.MULTILINE)
         graph.setdefault(unit_of(path), set()).update(map(Path, headers))
     return graph

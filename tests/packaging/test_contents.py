@@ -3,6 +3,7 @@
 from pathlib import Path
 
 import echomq
+from tests.support.files import find_files
 
 SOURCE = Path(__file__).resolve().parents[2] / "src" / "echomq"
 INSTALLED = Path(echomq.__file__).parent
@@ -26,7 +27,7 @@ def test_all_source_files_are_installed() -> None:
 def test_installed_files_are_up_to_date() -> None:
     stale = [
         path.relative_to(SOURCE)
-        for path in (*SOURCE.rglob("*.py"), *SOURCE.rglob("*.lua"))
+        for path in find_files(SOURCE, "**/*.py", "**/*.lua")
         if (INSTALLED / path.relative_to(SOURCE)).read_bytes() != path.read_bytes()
     ]
     assert not stale

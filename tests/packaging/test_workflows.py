@@ -5,7 +5,9 @@ from pathlib import Path
 
 import yaml
 
-WORKFLOWS = sorted((Path(__file__).parents[2] / ".github" / "workflows").glob("*.yml"))
+from tests.support.files import find_files
+
+WORKFLOWS = find_files(Path(__file__).parents[2], ".github/workflows/*.yml")
 
 
 def test_actions_are_pinned_by_commit() -> None:

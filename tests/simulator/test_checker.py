@@ -37,6 +37,7 @@ from tests.simulator.history import (
 )
 from tests.simulator.plan import ALWAYS, FAILOVER, MAIN, OTHER, SYNC, Call, Event, Jump, Options, Plan, Statement
 from tests.simulator.runner import simulate
+from tests.support.files import find_files
 
 pytestmark = pytest.mark.usefixtures("refreeze_gc")
 
@@ -606,7 +607,7 @@ def test_the_marker_is_in_every_kind_of_data() -> None:
 
 def test_the_checker_shares_no_code_with_the_product() -> None:
     here = Path(__file__).parent
-    for path in (*here.glob("checks/*.py"), here / "checker.py", here / "history.py", here / "plan.py"):
+    for path in find_files(here, "checks/*.py", "checker.py", "history.py", "plan.py"):
         imported = re.findall(r"^(?:from|import) (echomq|tests\.\w+\.\w+)", path.read_text(), re.MULTILINE)
         assert set(imported) <= {f"tests.simulator.{name}" for name in ("checks", "history", "plan")}, path
 

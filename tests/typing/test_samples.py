@@ -11,10 +11,12 @@ from pathlib import Path
 
 import pytest
 
+from tests.support.files import find_files
+
 pytestmark = pytest.mark.slow
 
 ROOT = Path(__file__).resolve().parents[2]
-SAMPLES = sorted(path.relative_to(ROOT) for path in Path(__file__).resolve().parent.glob("*/*.py"))
+SAMPLES = [path.relative_to(ROOT) for path in find_files(Path(__file__).resolve().parent, "*/*.py")]
 REPORTED = re.compile(r"^(.*?):(\d+): error: .*\[([\w-]+)\]$", re.MULTILINE)
 EXPECTED = re.compile(r"# error: ([\w-]+(?:, [\w-]+)*)$")
 

@@ -9,11 +9,12 @@ import pytest
 from echomq.protocol import scripts
 from echomq.protocol.call import Transition
 from echomq.protocol.catalog import TRANSITIONS
+from tests.support.files import find_files
 
 LUA = Path(scripts.__file__).parent
-FAMILIES = {path.stem: path.parent.name for path in LUA.glob("*/*.lua")}
-BODIES = {path.stem: path.read_text(encoding="utf-8") for path in LUA.glob("*/*.lua")}
-FRAGMENT_PATHS = {path.stem: path for path in sorted([*LUA.glob("*/lib/*.lua"), *LUA.glob("lib/*/*.lua")])}
+FAMILIES = {path.stem: path.parent.name for path in find_files(LUA, "*/*.lua")}
+BODIES = {path.stem: path.read_text(encoding="utf-8") for path in find_files(LUA, "*/*.lua")}
+FRAGMENT_PATHS = {path.stem: path for path in find_files(LUA, "*/lib/*.lua", "lib/*/*.lua")}
 FRAGMENTS = {name: path.read_text(encoding="utf-8") for name, path in FRAGMENT_PATHS.items()}
 USE = re.compile(r"^ *--@use (\w+)$", re.MULTILINE)
 TOP_LEVEL_USE = re.compile(r"^--@use (\w+)$", re.MULTILINE)

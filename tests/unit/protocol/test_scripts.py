@@ -14,8 +14,9 @@ from echomq.protocol.catalog import TRANSITIONS
 from echomq.protocol.enqueue.calls import ENQUEUE
 from echomq.protocol.queries.calls import COUNTS
 from echomq.protocol.scripts import load_script, locate_error
+from tests.support.files import find_files
 
-LUA_FILES = {path.name: path for path in Path(scripts.__file__).parent.rglob("*.lua")}
+LUA_FILES = {path.name: path for path in find_files(Path(scripts.__file__).parent, "**/*.lua")}
 every_transition = pytest.mark.parametrize("transition", TRANSITIONS, ids=lambda transition: transition.name)
 
 

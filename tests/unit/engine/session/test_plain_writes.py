@@ -11,6 +11,7 @@ from pathlib import Path
 import echomq
 from echomq.engine.session.encryption import ENCRYPTED_ARGS
 from echomq.protocol.catalog import TRANSITIONS
+from tests.support.files import find_files
 
 PACKAGE = Path(echomq.__file__).parent
 
@@ -131,7 +132,7 @@ RAW_WRITES = {
 
 
 def find_raw_commands() -> Iterator[tuple[str, str]]:
-    for path in PACKAGE.rglob("*.py"):
+    for path in find_files(PACKAGE, "**/*.py"):
         source = path.read_text("utf-8")
         for node in ast.walk(ast.parse(source)) if "command(" in source else ():
             match node:

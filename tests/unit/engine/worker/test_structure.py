@@ -8,17 +8,18 @@ from pathlib import Path
 import pytest
 
 import echomq
+from tests.support.files import find_files
 
 pytestmark = pytest.mark.slow
 
 SOURCE = Path(echomq.__file__).parent
-WORKER_PACKAGES = ("engine/worker", "processes", "supervisor")
+WORKER_PACKAGES = ("engine/worker", "features/task_processes", "supervisor")
 MAX_CALLBACKS = 20
 
 
 def nodes(*packages: str) -> Iterator[tuple[str, ast.AST]]:
     for package in packages:
-        for path in sorted((SOURCE / package).rglob("*.py")):
+        for path in find_files(SOURCE / package, "**/*.py"):
             yield from ((str(path.relative_to(SOURCE)), node) for node in ast.walk(ast.parse(path.read_text())))
 
 
