@@ -6,6 +6,7 @@
 #   make lint          check the Python, the Lua, the import contracts and the generated files
 #   make format        format the Python and the Lua
 #   make types         type-check the tests and tools too
+#   make test-fast     run only the tests of `make test`, without the linters and mypy
 #   make test-slow     run the tests that start processes or take long
 #   make test-servers  run the server-dependent tests on other Valkey and Redis versions
 #   make test-browser  run the tests of the dashboard and the site in Chromium, which must be installed
@@ -16,6 +17,7 @@
 #   make test-old-celery run our Celery tests on an older Celery (CELERY=5.4)
 #   make test-django6  run the Django tests on Django 6 (needs PostgreSQL, and finds or installs Python 3.12+)
 #   make test-lowest   run smoke tests on the lowest declared version of each dependency
+#   make test-oldest-python run test-fast and test-lowest on Python 3.11, which it finds or installs
 #   make test-windows  run tests/windows with Python for Windows under Wine (needs x86-64 Linux and micromamba)
 #   make test-upgrade  run this tree and another commit on one server, forward, back and together (FROM=<ref>)
 #   make test-all      run every test, including extended ones, with new seeds on every server version, then fuzz
@@ -68,18 +70,21 @@ CORES := $(shell getconf _NPROCESSORS_ONLN)
 # Many tests spend their time waiting, so run two pytest processes per core.
 export PYTEST_XDIST_AUTO_NUM_WORKERS ?= $(shell expr 2 \* $(CORES))
 
-.PHONY: demo test test-slow lint format types pytest test-servers test-browser test-postgres test-databases test-prometheus test-celery test-old-celery django6-env test-django6 test-lowest test-windows test-upgrade test-all test-long simulate chaos soak soak-page fuzz coverage docs dist generate budgets bench bench-page clean help
+.PHONY: demo test test-fast test-slow lint format types pytest test-servers test-browser test-postgres test-databases test-prometheus test-celery test-old-celery django6-env test-django6 test-lowest test-oldest-python test-windows test-upgrade test-all test-long simulate chaos soak soak-page fuzz coverage docs dist generate budgets bench bench-page clean help
 .NOTPARALLEL:
 
 demo: $(VENV)/installed
 	$(BIN)/python -m examples.demo $(ARGS)
 
 # Each step of the set-up uses one core, so they overlap. If the native module does not compile, its tests say so.
-# The fast tests rarely wait, and each pytest process has to collect them all, so there are fewer processes.
 test:
 	$(MAKE) -C module > /dev/null 2>&1 & $(MAKE) $(VENV)/group-dev && wait
 	$(BIN)/mypy src & types=$$!; $(MAKE) $(DEV) && { $(COMPILE_TESTS) & $(MAKE) lint; }; \
 		status=$$?; wait $$types || status=1; wait; exit $$status
+	$(MAKE) test-fast
+
+# The fast tests rarely wait, and each pytest process has to collect them all, so there are fewer processes.
+test-fast: $(DEV)
 	$(BIN)/python $(PYTEST) --maxprocesses $$(( $(CORES) * 3 / 2 )) --ignore tests/browser -m "not slow or smoke" $(ARGS)
 
 test-slow: $(SLOW)
@@ -132,10 +137,10 @@ test-old-celery: $(DEV)
 
 # Django 6 needs a newer Python than echomq does, so it has its own environment.
 django6-env:
-	python="$(or $(DJANGO6_PYTHON),$$(tools/find_python.sh))" && \
+	python="$(or $(DJANGO6_PYTHON),$$(tools/find_python.sh 3.12 3.13 3.14 3.15))" && \
 		$(MAKE) build/django6/installed build/django6/group-django6 VENV=build/django6 PYTHON="$$python"
 
-# That Python also has other bytecode and another way to trace a thread, on which stopping a job depends.
+# Stopping a job depends on the bytecode, which differs in each version of Python, so its tests run on this version too.
 test-django6: django6-env
 	build/django6/bin/python $(PYTEST) --postgres tests/integration/django tests/unit/utils/test_safe_points.py \
 		-k "not outages" $(ARGS)
@@ -149,6 +154,10 @@ test-lowest: $(BIN)/uv
 		--reinstall-package echomq .
 	grep ^tests/ tests/lowest.txt > build/lowest/tests.txt
 	build/lowest/bin/python $(PYTEST) -W ignore::DeprecationWarning @build/lowest/tests.txt $(ARGS)
+
+# The lowest versions of the dependencies have no wheels for a recent Python, so they are tested here.
+test-oldest-python:
+	python="$$(tools/find_python.sh 3.11)" && $(MAKE) test-fast test-lowest VENV=build/oldest-python PYTHON="$$python"
 
 # Only wheels are accepted, because few Windows machines have a compiler.
 test-windows: $(VENV)/installed $(WINDOWS)/created

@@ -72,14 +72,17 @@ jobs:
     name: Everything that must pass before a merge
     runs-on: ubuntu-24.04
     timeout-minutes: 75
-    # .ci/run installs Debian's packages as root. Django 6 needs Python 3.12, and the tests that kill processes need an init.
+    # .ci/run installs Debian's packages as root. The tests that kill processes need an init.
     container:
-      image: python:3.12-trixie
+      image: python:3.14-trixie
       options: --init --shm-size=1g
     steps:
       - uses: actions/checkout@3d3c42e5aac5ba805825da76410c181273ba90b1 # v7.0.1
         with:
           persist-credentials: false
+      - uses: actions/setup-python@5fda3b95a4ea91299a34e894583c3862153e4b97 # v7.0.0
+        with:
+          python-version: "3.11" # .ci/run repeats the fast tests on the oldest version.
       - run: .ci/run
       - if: failure()
         uses: actions/upload-artifact@bbbca2ddaa5d8feaa63e36b76fdaad77386f024f # v7.0.0

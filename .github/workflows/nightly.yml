@@ -16,7 +16,7 @@ jobs:
     timeout-minutes: 300
     # The same container as in ci.yml.
     container:
-      image: python:3.12-trixie
+      image: python:3.14-trixie
       options: --init --shm-size=1g
     strategy:
       fail-fast: false
