@@ -143,7 +143,7 @@ def restore_model_fields(value: Any, stored: Any, config: Any = None) -> None:
 
     `config` is the configuration of the nearest enclosing model, which also applies to a dataclass inside the model.
     """
-    cls = type(value)
+    cls: Any = type(value)
     if is_pydantic_model(cls) or is_dataclass(cls):
         config = getattr(cls, "model_config", config)
         stored = {"root": stored} if getattr(cls, "__pydantic_root_model__", False) else stored
