@@ -13,6 +13,9 @@ from echomq._utils.log_throttle import LogThrottle
 
 P = ParamSpec("P")
 
+REPORTED_ATTRIBUTE: Final = "__echomq_reported__"
+"""Set on an exception for which the worker must send no Sentry event, because other code reports the exception."""
+
 # This logger hides the secrets of the running job, which a chained exception of its task may contain.
 _log: Final = logging.getLogger("echomq.worker")
 

@@ -32,6 +32,7 @@ from echomq.engine.worker.execution.prepare import identify_tick
 from echomq.engine.worker.job import CURRENT_JOB, ActiveBatch, ActiveJob, EarlierAttempts
 from echomq.engine.worker.log import finish_logging_setup
 from echomq.engine.worker.options import WorkerOptions
+from echomq.engine.worker.sentry import enter_scope
 from echomq.errors import EchoMQError
 from echomq.features.history.record import JobRecord
 from echomq.features.output.writer import OutputChange
@@ -203,6 +204,7 @@ class _Call:
             each.apply(Event.ASSIGN_SLOT)
             each.started_at = SYSTEM_CLOCK.monotonic()
         self._unit.start()
+        enter_scope(self._unit)
         return Context(self._unit, self._backend)
 
     def _check_result(self, value: object) -> object:

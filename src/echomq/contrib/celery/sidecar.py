@@ -44,6 +44,7 @@ from echomq import (
     Snooze,
     WorkerOptions,
 )
+from echomq._utils.error_guard import REPORTED_ATTRIBUTE
 from echomq._utils.event_loop import new_event_loop
 from echomq._utils.framing import FrameBuffer, encode_frame
 from echomq._utils.remote_errors import ExceptionInfo, rebuild_exception
@@ -76,7 +77,7 @@ from echomq.integration import Cancel, ControlFlow, ManagedWorker, ShutdownPhase
 _LOG: Final = logging.getLogger("echomq.celery")
 _DIED_AT_HEADER: Final = "celery-died-at"
 """The job header that holds the token of the attempt with which the job last died."""
-_REPORTED_ATTRIBUTE: Final = "reported_by_celery"
+_HANDLED_ATTRIBUTE: Final = "reported_by_celery"
 _FINISHED: Final = "finished"
 _POLL_INTERVAL_S: Final = 0.2
 _SHORT_WAIT_S: Final = 0.01
@@ -226,7 +227,7 @@ class _Channel(logging.Handler):
                 self.resolve(Reply(number, Outcome.NOT_STARTED))
 
     def emit(self, record: logging.LogRecord) -> None:
-        if record.exc_info and hasattr(record.exc_info[1], _REPORTED_ATTRIBUTE):  # Celery has logged the traceback.
+        if record.exc_info and hasattr(record.exc_info[1], _HANDLED_ATTRIBUTE):  # Celery has logged the traceback.
             record.levelno, record.exc_info, record.exc_text = min(record.levelno, logging.WARNING), None, None
         text = self.format(record).encode(errors="replace").decode()
         with suppress(RuntimeError):  # The event loop is closed.
@@ -346,12 +347,14 @@ class _Runner(Middleware):
         """Report the failures that Celery has not seen."""
         if (arguments := read_arguments(ctx.payload)) is None:
             return
+        # Sentry's integration for Celery reports failed tasks. This process must not send a second event.
+        vars(error)[REPORTED_ATTRIBUTE] = True
         number = next(self._channel.numbers)
         if is_unauthenticated(ctx.payload):
             await self._channel.request(Report(number, arguments, "refused", str(error))).wait()
             return
         await self._record_dead_letter(ctx)
-        if not hasattr(error, _REPORTED_ATTRIBUTE):
+        if not hasattr(error, _HANDLED_ATTRIBUTE):
             is_unknown, has_failed_before = isinstance(error, UnknownTaskError), _DIED_AT_HEADER in ctx.headers
             report = Report(number, arguments, "unknown" if is_unknown else "lost", repr(error), has_failed_before)
             await self._channel.request(report).wait()
@@ -415,7 +418,7 @@ def _rebuild(failure: ExceptionInfo) -> BaseException:
 
 def _as_reported(error: BaseException) -> BaseException:
     """Mark an exception that Celery has already handled."""
-    vars(error)[_REPORTED_ATTRIBUTE] = True
+    vars(error)[_HANDLED_ATTRIBUTE] = True
     return error
 
 

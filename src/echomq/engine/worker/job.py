@@ -239,6 +239,8 @@ class ActiveJob(AttemptState):
     """
     action: AckAction | None = None
     """What the result or the exception calls for. None until the handler has exited."""
+    sentry_scopes: Any = None
+    """Belongs to `sentry.py`. None unless the application uses Sentry."""
     _state: dict[str, Any] | None = None
     _secrets: SecretValues | None = None
     _secret_parts: list[object] | None = None

@@ -6,22 +6,22 @@ that such text cannot forge a log line or control a terminal, and hides what loo
 
 import contextlib
 import copy
-import importlib
 import logging
 import os
 import select
 import sys
 import threading
 from collections.abc import Iterable, Sequence
+from contextvars import copy_context
 from time import strftime  # noqa: TID251 - reads no clock
 from typing import Any, Final
 
 from echomq._utils import redaction
 from echomq._utils.clock import SYSTEM_CLOCK
-from echomq._utils.error_guard import ErrorGuard
 from echomq._utils.redaction import NO_SECRETS, Redactor, SecretValues, redact, redact_for_log
 from echomq._utils.text import CONTROL_CHARACTERS, escape_controls, truncate
 from echomq.engine.tasks.retry import Retry
+from echomq.engine.worker import sentry
 from echomq.engine.worker.attempt.outcome import AckAction, BlockAction, BuryAction, DeferAction, RetryAction
 from echomq.engine.worker.attempt.state import Event
 from echomq.engine.worker.job import CURRENT_JOB, ActiveJob, has_only_expired
@@ -56,8 +56,6 @@ JOB_FIELDS: Final = ("task", "job_id", "queue", "lane", "attempt")
 _UNSAFE_IN_BLOCK: Final = rf"(?!\n  ){CONTROL_CHARACTERS}"  # Allows indented lines, such as a stack.
 _MAX_LINE_LENGTH: Final = 2_000
 _MAX_TRACEBACK_LINES: Final = 500
-
-_sentry_guard: Final = ErrorGuard("Sentry")
 
 
 def current_secrets() -> SecretValues:
@@ -298,12 +296,22 @@ def log_job_event(
         with contextlib.suppress(BaseException):  # If the exception is too broken to format, spare the handlers too.
             trace = user_traceback(error.__traceback__)
             record.exc_text = _escape_block(_redact_error(job, format_exception(error, trace)))
-            if not job.secrets:  # Handlers such as Sentry's would read the message and the local variables.
+            if not job.secrets:  # A handler could read the message and the local variables.
                 record.exc_info = (type(error), error, trace)
     if details and record.exc_text is None:
         record.exc_text = _escape_block(_redact_text(details, job)) or None
-    is_for_sentry = logger is DEAD_LOG and error is not None and "sentry_sdk" in sys.modules
-    deliver(logger, record, _report_to_sentry if is_for_sentry else None)
+    if sentry.SDK_MODULE in sys.modules:
+        copy_context().run(_deliver_in_sentry_scope, logger, record, job)
+    else:
+        deliver(logger, record)
+
+
+def _deliver_in_sentry_scope(logger: logging.Logger, record: logging.LogRecord, job: ActiveJob) -> None:
+    """Sentry may turn a record into a breadcrumb or an event, which must belong to the job that the record is about."""
+    sentry.enter_scope(job)
+    if logger is DEAD_LOG:  # `sentry.report_dead_job` sends the only event of a dead job.
+        sentry.enter_silent_scope()
+    deliver(logger, record)
 
 
 def log_completed_jobs(jobs: Sequence[ActiveJob]) -> None:
@@ -417,18 +425,6 @@ def _log_dead(job: ActiveJob, action: RetryAction | BuryAction) -> None:
         "Job failed with no attempts left: %s" if isinstance(action, RetryAction) else "Job failed permanently: %s"
     )
     log_job_event(logging.ERROR, "dead", job, message, summary, error=job.error, details=details, logger=DEAD_LOG)
-
-
-def _report_to_sentry(record: logging.LogRecord) -> None:
-    """Pass a dead job to Sentry if the application uses it with its default integrations.
-
-    Version 3 of the SDK no longer turns log records into events. Version 2 does, and drops this one as a duplicate.
-    """
-    if (sdk := sys.modules.get("sentry_sdk")) is not None:
-        with _sentry_guard:
-            # Version 1 has no `get_client`, and reports the record itself.
-            if hasattr(sdk, "get_client") and sdk.get_client().get_integration("dedupe") is not None:
-                importlib.import_module("sentry_sdk.integrations.logging").EventHandler().handle(record)
 
 
 def enable_loggers() -> None:

@@ -285,23 +285,15 @@ def _filter(filters: list[Any], record: logging.LogRecord) -> logging.LogRecord 
     return record if result else None
 
 
-def deliver(logger: logging.Logger, record: logging.LogRecord, report: _Receiver | None = None) -> None:
-    """Do what `logger.handle` does, without running the application's code on the worker's path.
-
-    Args:
-        logger: One of the `WORKER_LOGGERS`.
-        record: The record.
-        report: Called with the record after the handlers, in their thread and context.
-    """
+def deliver(logger: logging.Logger, record: logging.LogRecord) -> None:
+    """Do what `logger.handle` does, without running the application's code on the worker's path."""
     if logger.disabled:
         return
     handlers = find_handlers(logger) or [*filter(None, [logging.lastResort])]
     is_ready = type(record) is not _PlainRecord and all(map(_is_own, logger.filters)) and not _console.pending
-    has_observers = report is not None or is_logging_patched()
+    has_observers = is_logging_patched()
     if (is_ready and not has_observers and all(map(_is_own, handlers))) or not _should_queue(logger):
         type(logger).handle(logger, record)
-        if report is not None:
-            report(record)
         return
 
     _filter([*filter(_is_own, logger.filters)], record)
@@ -318,7 +310,7 @@ def deliver(logger: logging.Logger, record: logging.LogRecord, report: _Receiver
         if record := _call_guarded(f"filter of the logger {logger.name}", _filter, filters, record, default=record):
             _console.call_handlers(consoles, record)
             if has_observers or any(record.levelno >= handler.level for handler in others):
-                _others.put(partial(_send, others, report), record)
+                _others.put(partial(_send, others), record)
 
     # A test expects to see its records at once, and a record from `log_in_thread` has already waited for its turn.
     if captures or threading.current_thread() is _console.thread or (is_ready and all(map(_is_own, consoles))):
@@ -345,14 +337,12 @@ def is_console_behind() -> bool:
     return bool(_console.pending)
 
 
-def _send(handlers: Sequence[logging.Handler], report: _Receiver | None, record: logging.LogRecord) -> None:
+def _send(handlers: Sequence[logging.Handler], record: logging.LogRecord) -> None:
     _others.call_handlers(handlers, record)
     if is_logging_patched():
         detached = logging.Logger(record.name)
         detached.handlers = [_NULL_HANDLER]
         _call_guarded("library that patches logging", detached.callHandlers, record)
-    if report is not None:
-        report(record)
 
 
 # Starting and stopping

@@ -40,6 +40,7 @@ from echomq.engine.worker.execution.invoke import MiddlewareChain, TaskResolver
 from echomq.engine.worker.execution.programs import has_zombie, reaped_usage
 from echomq.engine.worker.job import CURRENT_JOB, ActiveJob
 from echomq.engine.worker.log import finish_logging_setup, log_stack
+from echomq.engine.worker.sentry import enter_scope
 from echomq.engine.worker.tracebacks import format_thread_stack, user_traceback
 from echomq.errors import InvalidResultError, InvalidTaskError, JobTimeoutError, UnknownTaskError
 from echomq.features.task_api.registry import MutableTaskRegistry
@@ -284,7 +285,9 @@ def _call_task(loaded: _LoadedTask, request: RunRequest, channel: "_WorkerChanne
         started_at=SYSTEM_CLOCK.monotonic(),
     )
     CURRENT_JOB.set(job)
+    enter_scope(job)  # Decoding can run the application's validators.
     job.set_request(resolver.decode(job.payload))
+    enter_scope(job)  # The task's name and all of its secrets are known now.
     invoker = resolver.invokers[job.task_name]
     flags, result = channel.flags, RunResult(request.run_id)
     backend = IpcContextBackend(

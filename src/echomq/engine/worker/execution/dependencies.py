@@ -2,7 +2,7 @@
 
 import inspect
 import typing
-from collections.abc import Callable, Mapping, Sequence
+from collections.abc import AsyncIterator, Callable, Iterator, Mapping, Sequence
 from contextlib import (
     AbstractAsyncContextManager,
     AbstractContextManager,
@@ -17,6 +17,7 @@ from echomq._utils.event_loop import enter_in_thread
 from echomq._utils.introspection import get_signature
 from echomq.engine.tasks.context import Context, Dependency, DependencyOverrides, Lifespan, find_resource
 from echomq.engine.tasks.definition import TaskDefinition, TaskKind
+from echomq.engine.worker import sentry
 from echomq.errors import InvalidOptionError, InvalidTaskError
 
 _POSITIONAL: Final = (inspect.Parameter.POSITIONAL_ONLY, inspect.Parameter.POSITIONAL_OR_KEYWORD)
@@ -30,7 +31,21 @@ def open_lifespan(lifespan: Lifespan) -> AbstractAsyncContextManager[object]:
         return manager
     if not isinstance(manager, AbstractContextManager):
         raise InvalidOptionError("lifespan", lifespan, "a `def` or `async def` that yields once")
-    return enter_in_thread(manager, "echomq-lifespan")
+    return _enter_sync_lifespan(manager)
+
+
+@asynccontextmanager
+async def _enter_sync_lifespan(manager: AbstractContextManager[object]) -> AsyncIterator[object]:
+    """A lifespan may initialize Sentry and set tags for all jobs, so take over the Sentry scopes of its thread."""
+
+    @contextmanager
+    def enter() -> Iterator[tuple[object, sentry.Scopes | None]]:
+        with manager as resource:
+            yield resource, sentry.get_scopes()
+
+    async with enter_in_thread(enter(), "echomq-lifespan") as (resource, scopes):
+        sentry.set_scopes(scopes)
+        yield resource
 
 
 async def enter_lifespans(lifespans: Sequence[Lifespan], stack: AsyncExitStack) -> dict[type, object]:

@@ -48,6 +48,7 @@ from echomq.engine.worker.feature import Feature
 from echomq.engine.worker.job import CURRENT_JOB, ActiveBatch, ActiveJob, JobProcess, QueueResources
 from echomq.engine.worker.job_table import RecordState
 from echomq.engine.worker.log import log_job_event
+from echomq.engine.worker.sentry import SDK_MODULE, enter_scope
 from echomq.engine.worker.tracebacks import format_thread_stack
 from echomq.protocol import Completion
 
@@ -293,7 +294,7 @@ class Executor:
         if job.asyncio_task is task:
             self.stop(job, Event.RELEASE)
 
-    async def _run(self, job: ActiveJob, invoker: Invoker | None) -> None:
+    async def _run(self, job: ActiveJob, invoker: Invoker | None) -> None:  # noqa: C901 - runs for every job
         """The body of a job's asyncio task. `invoker` is None if the job has yet to be prepared."""
         try:
             while (invoker is None or invoker.is_async) and self._should_yield():  # noqa: ASYNC110 - one iteration
@@ -309,6 +310,8 @@ class Executor:
                 self._end_preparation(job)
                 self._start_timer(job)
                 job.start()
+                if SDK_MODULE in sys.modules:
+                    enter_scope(job)
                 context = Context(job, self._backend)
                 try:
                     if self._middleware.has_async_hooks:
@@ -435,6 +438,8 @@ class Executor:
 
     def _run_in_thread(self, invoker: Invoker, job: ActiveJob) -> AckAction:
         """Call a sync handler and encode its result or error."""
+        if SDK_MODULE in sys.modules:
+            enter_scope(job)
         job.thread_id, called_at = get_ident(), SYSTEM_CLOCK.monotonic()
         cpu_before, read_at = _CPU_READING.latest
         if 0 <= called_at - read_at < _ASSUME_BUSY_S:

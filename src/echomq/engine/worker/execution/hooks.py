@@ -15,6 +15,7 @@ from typing import Any, NamedTuple, TypeVar
 
 from echomq.engine.tasks.context import Context, ContextBackend
 from echomq.engine.tasks.middleware import DiscardedJob, MiddlewareStack
+from echomq.engine.worker import sentry
 from echomq.engine.worker.attempt.outcome import AckAction, BuryAction, RetryAction
 from echomq.engine.worker.execution.thread_pool import ThreadPool
 from echomq.engine.worker.job import CURRENT_JOB, ActiveJob, has_only_expired
@@ -57,6 +58,7 @@ class CallbackRunner:
 
     def _call(self, job: ActiveJob | None, function: Callable[[], T]) -> T:
         CURRENT_JOB.set(job)
+        sentry.enter_scope(job)
         try:
             return function()
         finally:
@@ -100,7 +102,10 @@ class OutcomeHooks:
             reason = DiscardReason.CANCELLED if action.is_cancelled else DiscardReason.EXPIRED
             discarded = DiscardedJob(job.job_id, reason, ending_detail(action.error), context)
             return self._start(self._run(self._on_discard, job, discarded)) if self._on_discard else None
-        if not (hooks := self._on_failure if is_dead else self._on_retry):
+        hooks = self._on_failure if is_dead else self._on_retry
+        if is_dead and sentry.is_initialized():
+            hooks = [*hooks, sentry.report_dead_job]
+        if not hooks:
             return None
         error = job.error
         if error is None:
@@ -109,7 +114,13 @@ class OutcomeHooks:
 
     async def run_in_thread(self, calls: Sequence[Callable[[], None]]) -> None:
         """Make calls that run hooks, in order. Cancelling the caller does not stop them, so that a shutdown waits."""
-        await asyncio.shield(self._start(self._runner.run(None, partial(_call_all, calls))))
+
+        def call_each() -> None:
+            for call in calls:
+                sentry.enter_scope(None)  # Each call is for another job.
+                _call_all([call])
+
+        await asyncio.shield(self._start(self._runner.run(None, call_each)))
 
     async def wait_idle(self) -> None:
         """Wait until no hook is running."""
@@ -137,6 +148,7 @@ class OutcomeHooks:
 
     async def _run(self, hooks: Sequence[_Hook], job: ActiveJob, *args: object) -> None:
         CURRENT_JOB.set(job)
+        sentry.enter_scope(job)
         sync_hooks = [hook for hook in hooks if not inspect.iscoroutinefunction(hook)]
         failures: list[tuple[_Hook, BaseException]] = []
         for hook in filter(inspect.iscoroutinefunction, hooks):
@@ -191,8 +203,14 @@ class ProcessHooks:
         _call_all(self._on_stop)
 
     async def __aenter__(self) -> None:
+        def start_in_thread(scopes: sentry.Scopes | None) -> sentry.Scopes | None:
+            sentry.set_scopes(scopes)
+            self.start()
+            return sentry.get_scopes()
+
         if self._on_start:
-            await asyncio.wrap_future(self._thread.submit(self.start))
+            # A hook may initialize Sentry and set tags for all jobs, which would otherwise stay in the hook's thread.
+            sentry.set_scopes(await asyncio.wrap_future(self._thread.submit(start_in_thread, sentry.get_scopes())))
 
     async def __aexit__(self, *_exc_info: object) -> None:
         try:
