@@ -66,6 +66,5 @@ async def test_sentry_receives_one_event_per_dead_job(server: RealServer, tmp_pa
         frame = exception["stacktrace"]["frames"][-1]
         assert (exception["type"], frame["function"]) == ("ValueError", "charge_card")
         assert "raise ValueError" in frame["context_line"]
-        fields, prefix = (event["tags"], "echomq.") if middleware else (event["extra"], "")
-        reported.append((exception["value"], fields[f"{prefix}task"], fields[f"{prefix}job_id"]))
+        reported.append((exception["value"], event["tags"]["echomq.task"], event["tags"]["echomq.job_id"]))
     assert sorted(reported) == [(f"order {n} was declined", tasks[n], job_ids[n]) for n in range(3)]

@@ -25,7 +25,8 @@ def output(server: RealServer, directory: Path) -> Any:
         patch.setenv("PROJECT_DIRECTORY", str(directory))
         patch.setenv("CELERY_SETTINGS", json.dumps(project.settings))
         run_python(str(PROJECT / "packages.py"), "migrate")
-        with project.worker(target="packages:app", worker_concurrency=1):
+        options = {"app": "with_sentry:mq"}
+        with project.worker(target="packages:app", worker_concurrency=1, broker_transport_options=options):
             (line,) = run_python(str(PROJECT / "packages.py"), "send")
             jobs = project.mq.jobs("celery")
             wait_until(lambda: not any(jobs.counts(["pending", "active"]).by_name.values()))

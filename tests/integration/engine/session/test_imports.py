@@ -80,6 +80,26 @@ def test_producer_does_not_import_worker(server: RealServer) -> None:
     assert not run(server, APP, program) & {"echomq.engine.worker", "psutil"}
 
 
+def test_worker_does_not_import_sentry(server: RealServer) -> None:
+    program = """
+        import asyncio
+        from echomq import Worker
+
+        @app.task(name="fail", max_attempts=1)
+        def fail() -> None:
+            raise ValueError
+
+        async def main():
+            async with app, Worker(app):
+                await fail.aenqueue()
+                while not (await app.ajobs("imports").counts(("dead",)))["dead"]:
+                    await asyncio.sleep(0.01)
+
+        asyncio.run(main())
+    """
+    assert "sentry_sdk" not in run(server, APP, program)
+
+
 def test_django_producer_does_not_import_worker(server: RealServer) -> None:
     program = """
         import sys, django

@@ -1,0 +1,128 @@
+"""Tests for the events that `echomq worker` sends if the application only calls `sentry_sdk.init`."""
+
+import json
+import re
+import signal
+from pathlib import Path
+from typing import Any
+
+import pytest
+
+from echomq import EchoMQ
+from tests.faults.runtime.helpers import start_worker
+from tests.support.servers import RealServer
+
+pytestmark = pytest.mark.slow
+
+APP = "tests.faults.runtime.tracked:app"
+PIN = "correct-horse-battery"
+
+
+@pytest.fixture(autouse=True)
+def empty_server(server: RealServer) -> None:
+    server.execute("FLUSHALL")
+
+
+async def enqueue(app: EchoMQ, task: str, customer: str, **args: str) -> str:
+    payload = json.dumps({"task": task, "args": args, "headers": {"customer": customer}}).encode()
+    return str((await app.ajobs("tracked").enqueue(payload)).job_id)
+
+
+def read_events(path: Path) -> list[Any]:
+    return [json.loads(line) for line in path.read_text().splitlines()]
+
+
+def customers_in(event: Any) -> set[str]:
+    """Return the customers that an event's scope names. Local variables are not part of the scope."""
+    scope = [event.get(name) for name in ("user", "tags", "contexts", "breadcrumbs", "extra")]
+    return set(re.findall(r"customer-\w+", json.dumps(scope)))
+
+
+@pytest.mark.parametrize(
+    ("setup", "flags"),
+    [
+        ("before app", ()),
+        ("after app", ("--preload",)),
+        ("process hook", ()),
+        ("sync lifespan", ()),
+        ("async lifespan", ()),
+    ],
+)
+async def test_each_dead_job_has_one_event_with_only_its_own_data(
+    server: RealServer, tmp_path: Path, setup: str, flags: tuple[str, ...]
+) -> None:
+    path, tasks = tmp_path / "events", ["thread", "coroutine", "process", "batch", "single"] * 2
+    customers = [f"customer-{number}" for number in range(len(tasks))]
+    environ = {"SENTRY_SETUP": setup, "SENTRY_EVENTS": str(path)}
+    async with EchoMQ(server.url) as app, start_worker(server.url, *flags, app=APP, **environ) as worker:  # type: ignore[arg-type]
+        await enqueue(app, "succeed", "customer-earlier")
+        await worker.wait_for_log("Working for customer-earlier", times=3)
+        scheduled = await app.ajobs("tracked").enqueue_in(b'{"task": "succeed"}', delay_ms=3_600_000)
+        await app.ajobs("tracked").cancel(scheduled.job_id)
+        await worker.wait_for_log("Discard hook ran")
+        job_ids = [
+            await enqueue(app, task, customer, **({"value": customer} if task in ("batch", "single") else {}))
+            for task, customer in zip(tasks, customers, strict=True)
+        ]
+        await worker.wait_for_log("echomq.worker.dead", times=len(tasks))
+        worker.signal(signal.SIGTERM)
+        assert await worker.exit_code() == 0
+
+    events = read_events(path)
+    assert [sorted(names) for names in map(customers_in, events) if len(names) > 1] == []
+    errors = [event for event in events if "message" not in event]
+    assert sorted(event["tags"]["echomq.job_id"] for event in errors) == sorted(job_ids)
+    places_by_task = {
+        "thread": {"dependency", "attempt2", "step", "on_failure"},
+        "coroutine": {"dependency", "task", "on_failure"},
+        "single": {"task", "on_failure"},
+        "process": {"on_failure"},  # The worker sends this event, and the task's scope was in another process.
+        "batch": {"on_failure"},  # What the task has set may belong to the other job of the batch.
+    }
+    for event in errors:
+        index = job_ids.index(event["tags"]["echomq.job_id"])
+        task, customer = tasks[index], customers[index]
+        assert customers_in(event) == {customer}
+        assert {tag.partition(".")[0] for tag in event["tags"] if customer in tag} == places_by_task[task]
+        assert event.get("user") == (None if task in ("process", "batch") else {"id": customer})
+        assert (event["tags"]["echomq.task"], event["tags"]["region"]) == (task, "north")
+        assert event["exception"]["values"][-1]["mechanism"]["handled"] is False
+        assert set(re.findall(r"JOB\w+", json.dumps(event["breadcrumbs"]))) <= {job_ids[index]}
+    assert len({event["contexts"]["trace"]["trace_id"] for event in errors}) == len(errors)
+
+    # Both process jobs have run in one task process. Lifespans do not run there, so they cannot initialize Sentry.
+    messages = {event["message"]: event for event in events if "message" in event}
+    expected = [] if "lifespan" in setup else [customers[2], customers[7]]
+    assert sorted(messages) == [f"Message for {customer}" for customer in expected]
+    for customer in expected:
+        event = messages[f"Message for {customer}"]
+        assert (customers_in(event), event["user"], event["tags"]["region"]) == ({customer}, {"id": customer}, "north")
+
+
+async def run_until_dead(server: RealServer, path: Path, tasks: list[str], **args: str) -> list[Any]:
+    """Run one job of each task, and return the events."""
+    async with EchoMQ(server.url) as app:
+        for task in tasks:
+            await enqueue(app, task, "customer-0", **args)
+    async with start_worker(
+        server.url, "--burst", app=APP, SENTRY_SETUP="after app", SENTRY_EVENTS=str(path)
+    ) as worker:
+        await worker.exit_code()
+    return read_events(path)
+
+
+async def test_events_hide_declared_secrets(server: RealServer, tmp_path: Path) -> None:
+    events = await run_until_dead(server, tmp_path / "events", ["secret", "secret_process"], pin=PIN)
+    assert PIN not in json.dumps(events)
+    assert [event["message"] for event in events if "message" in event] == ["Trying [redacted]"] * 2
+    errors = {event["tags"]["echomq.task"]: event for event in events if "message" not in event}
+    assert (len(events), sorted(errors)) == (4, ["secret", "secret_process"])
+    (exception,) = errors["secret"]["exception"]["values"]
+    assert exception["value"] == "wrong pin [redacted]"
+    assert "[redacted]" in exception["stacktrace"]["frames"][-1]["vars"]["card"]
+    assert "Trying [redacted]" in [crumb["message"] for crumb in errors["secret"]["breadcrumbs"]["values"]]
+
+
+async def test_exception_that_the_task_has_reported_is_not_sent_again(server: RealServer, tmp_path: Path) -> None:
+    (event,) = await run_until_dead(server, tmp_path / "events", ["logs_error"])
+    assert (event["logger"], event["tags"]["echomq.task"]) == ("shop", "logs_error")
