@@ -2,16 +2,25 @@
 
 Python 3.12 has `sys.monitoring` for this. Python 3.11 has no public way to trace a thread that is already running, so
 its tracer uses the C API, as debuggers do. Neither slows a thread down until `watch` is called.
+
+`sys.monitoring` cannot trace a single thread. It turns events on for a function, and other jobs that run the same
+function would become 20 times slower. So each traced frame *expects* only the instructions that it can execute next.
+When another job reaches an instruction that no frame expects, the event of that instruction is turned off. The events
+are turned on again when a traced frame comes to expect such an instruction.
 """
 
 import functools
 import gc
+import operator
 import sys
 import threading
 import weakref
+from collections import defaultdict
 from collections.abc import Callable, Iterable
-from types import FrameType
+from types import CodeType, FrameType
 from typing import Any, Final
+
+from echomq._utils.safe_points import site_of
 
 _LOCK: Final = threading.RLock()  # A signal handler may need it.
 """Guards the interpreter's settings. With an audit hook, Python 3.11 fails if two threads set a tracer at once."""
@@ -40,30 +49,126 @@ def stack_of(thread_id: int) -> list[FrameType]:
 
 if sys.version_info >= (3, 12):
     _TOOL_IDS: Final = (4, 3, 5, 2, 1, 0)  # The first two are not reserved for a kind of tool.
-    _CALLBACKS: Final[dict[FrameType, Callable[[FrameType], None]]] = {}
+    _TRACERS: Final[dict[FrameType, "FrameTracer"]] = {}
+    _FUNCTIONS: Final[dict[int, "_TracedFunction"]] = {}  # By the id of the code, because copies of code are equal.
+
+    class _TracedFunction:
+        """The events of one function, which all threads share.
+
+        Attributes:
+            frames: The traced frames of the function, each with the offsets of the instructions that it expects.
+            expected_by: For each offset, the frames that expect it.
+            turned_off: The offsets whose events have been turned off, as keys.
+        """
+
+        def __init__(self, code: CodeType) -> None:
+            self.frames: dict[FrameType, frozenset[int]] = {}
+            self.expected_by = defaultdict[int, set[FrameType]](set)
+            self.turned_off: dict[int, None] = {}
+            set_events = functools.partial(sys.monitoring.set_local_events, _claim_tool_id(), code)
+            self.turn_on = functools.partial(set_events, sys.monitoring.events.INSTRUCTION)
+            self.turn_off = functools.partial(set_events, 0)
+
+        def expect(self, frame: FrameType, offsets: frozenset[int]) -> None:
+            """Replace the instructions that a frame expects, and make sure that their events are on."""
+            previous, self.frames[frame] = self.frames[frame], offsets
+            for offset in offsets:
+                self.expected_by[offset].add(frame)
+            for offset in previous - offsets:
+                self.expected_by[offset].discard(frame)
+            if not self.turned_off.keys().isdisjoint(offsets):
+                # Events can only be restored for the whole function. Another stopped thread must not run while they
+                # are off, so make the three calls from native code, where Python does not switch threads.
+                list(map(operator.call, (self.turn_off, self.turn_on, self.turned_off.clear)))
 
     class FrameTracer:
         """Traces the thread that creates it. That thread has to call `close`."""
 
         def __init__(self) -> None:
-            self._frames: set[FrameType] = set()
+            self._thread_id = threading.get_ident()
+            self._lock = threading.RLock()
+            self._callbacks: dict[FrameType, Callable[[FrameType], None]] = {}
+            self._traced: set[FrameType] = set()  # The watched frames, and those in which a blocked thread will resume.
+            self._position: tuple[FrameType, int] | None = None
 
         def watch(self, frames: Iterable[FrameType], callback: Callable[[FrameType], None]) -> None:
             """Replace the frames that are traced. Any thread may call this, one at a time."""
-            with _LOCK:
-                previous, self._frames = self._frames, set(frames)
-                _CALLBACKS.update(dict.fromkeys(self._frames, callback))
-                for frame in previous - self._frames:
-                    _CALLBACKS.pop(frame, None)
-                in_use = {id(frame.f_code) for frame in _CALLBACKS}  # Events are set per function, for all threads.
-                for frame in previous ^ self._frames:
-                    events = sys.monitoring.events.INSTRUCTION if id(frame.f_code) in in_use else 0
-                    sys.monitoring.set_local_events(_claim_tool_id(), frame.f_code, events)
+            with self._lock:
+                self._callbacks = dict.fromkeys(frames, callback)
+                self.refresh()
+
+        def refresh(self) -> None:
+            """Check whether the thread is blocked, and trace less if it is. Call this at intervals.
+
+            Suppose that a task calls `lookup` in a loop, and the thread is blocked in a socket below `lookup`. Other
+            jobs keep passing the instruction after the call of `lookup`. The thread cannot get there before it has
+            left the socket's function, so only that function needs to expect anything.
+            """
+            with self._lock:
+                previous, stack = self._position, self._read_position()
+                exits = _find_exits(stack) if self._callbacks and stack and self._position == previous else {}
+                self._trace(self._callbacks.keys() | exits.keys())
+                for frame, offsets in exits.items():
+                    _expect(frame, offsets)
+                if exits and self._read_position() and self._position == previous:  # It has not left in the meantime.
+                    for frame in self._traced - exits.keys():
+                        _expect(frame, frozenset())
+                else:
+                    for frame in self._traced:
+                        _expect(frame, site_of(frame).next_offsets)
 
         def close(self) -> None:
             """Stop tracing."""
-            if self._frames:
+            if self._traced or self._position:
                 self.watch((), lambda _: None)
+
+        def advance(self, frame: FrameType) -> None:
+            """Handle the event of a traced frame that is about to execute an instruction."""
+            with self._lock:
+                if self._position is not None:  # This is the first event since `refresh` may have found it blocked.
+                    self.refresh()
+                if (callback := self._callbacks.get(frame)) is None:
+                    return
+                _expect(frame, site_of(frame).next_offsets)
+            callback(frame)
+
+        def _read_position(self) -> list[FrameType]:
+            """Record where the thread is, and return its stack. Return no frames if the thread is in the tracer."""
+            stack = [] if threading.get_ident() == self._thread_id else stack_of(self._thread_id)
+            if any(frame.f_code is _on_instruction.__code__ for frame in stack):
+                stack = []
+            self._position = (stack[0], stack[0].f_lasti) if stack else None
+            return stack
+
+        def _trace(self, frames: set[FrameType]) -> None:
+            """Replace the traced frames. A function has events for as long as any thread traces one of its frames."""
+            with _LOCK:
+                previous, self._traced = self._traced, frames
+                for frame in frames - previous:
+                    if (key := id(frame.f_code)) not in _FUNCTIONS:
+                        _FUNCTIONS[key] = _TracedFunction(frame.f_code)
+                    _FUNCTIONS[key].frames[frame], _TRACERS[frame] = frozenset(), self
+                    _FUNCTIONS[key].turn_on()
+                for frame in previous - frames:
+                    function = _FUNCTIONS[key := id(frame.f_code)]
+                    function.expect(frame, frozenset())
+                    del function.frames[frame], _TRACERS[frame]
+                    if not function.frames:
+                        _FUNCTIONS.pop(key).turn_off()
+
+    def _expect(frame: FrameType, offsets: frozenset[int]) -> None:
+        _FUNCTIONS[id(frame.f_code)].expect(frame, offsets)
+
+    def _find_exits(stack: list[FrameType]) -> dict[FrameType, frozenset[int]]:
+        """Return the instructions at which a blocked thread can resume, if its call returns and if its call raises."""
+        if site_of(stack[0]).returns:
+            return {}
+        exits = {stack[0]: site_of(stack[0]).next_offsets}
+        for frame in stack:
+            if (handler := site_of(frame).handler_offset) is not None:
+                exits.setdefault(frame, frozenset([handler]))
+                break
+        return exits
 
     @functools.cache
     def _claim_tool_id() -> int:
@@ -72,10 +177,16 @@ if sys.version_info >= (3, 12):
         sys.monitoring.register_callback(tool_id, sys.monitoring.events.INSTRUCTION, _on_instruction)
         return tool_id
 
-    def _on_instruction(_code: Any, _offset: int) -> None:
-        frame = sys._getframe(1)  # noqa: SLF001 - documented
-        if (callback := _CALLBACKS.get(frame)) is not None:
-            callback(frame)
+    def _on_instruction(code: CodeType, offset: int) -> object:
+        frame, key = sys._getframe(1), id(code)  # noqa: SLF001 - documented
+        if (tracer := _TRACERS.get(frame)) is not None:
+            tracer.advance(frame)
+            return None
+        # Make no call from here on. A call could switch to a thread that then comes to expect this instruction.
+        if key not in _FUNCTIONS or _FUNCTIONS[key].expected_by[offset]:
+            return None
+        _FUNCTIONS[key].turned_off[offset] = None
+        return sys.monitoring.DISABLE
 
 else:
 
@@ -95,6 +206,9 @@ else:
             for frame in self._frames:  # A debugger that was in the middle of an event has reset `f_trace`.
                 if frame not in previous or not isinstance(frame.f_trace, functools.partial):
                     self._attach(frame, callback)
+
+        def refresh(self) -> None:
+            """Do nothing, because this tracer costs other threads nothing while its own thread is blocked."""
 
         def close(self) -> None:
             """Stop tracing."""

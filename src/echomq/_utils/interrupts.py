@@ -181,6 +181,8 @@ class Interrupt:
                 outside = [*takewhile(lambda frame: not _is_protected(frame), reversed(stack))][::-1]
                 frames = self._finder.sample(outside, elapsed_s)
                 self._tracer.watch([frame for frame in frames if frame.f_code is not _BOUNDARY], self._on_instruction)
+            elif self._state is _State.RAISED:
+                self._tracer.refresh()  # The cleanup can block too.
 
     def _note_position(self, error: BaseException) -> None:
         """Name the call that is taking the time, because the traceback will show the one after it."""

@@ -25,6 +25,8 @@ _RAISES: Final = ("RAISE_VARARGS", "RERAISE")
 _JUMPS: Final = ("JUMP_FORWARD", "JUMP_BACKWARD", "JUMP_BACKWARD_NO_INTERRUPT")
 _FILLERS: Final = ("NOP", "NOT_TAKEN", "EXTENDED_ARG")
 """These cannot fail, so the compiler may leave them out of the `try` block that surrounds them."""
+_UNREPORTED: Final = {"RESUME": 1, "END_FOR": 2}
+"""How many instructions Python can pass without telling a tracer, beginning with one of these."""
 
 
 class Region(Enum):
@@ -45,6 +47,8 @@ class Site(NamedTuple):
         ends_block: Whether it is the last chance for a `try` or `with` block to see a stop that came during its call.
         returns: Whether it passes a value to the caller.
         ends_handler: Whether it ends an `except` clause that does not raise.
+        next_offsets: The instructions that the function can execute next, including the handler.
+        handler_offset: Where the function continues if the instruction raises. None if the exception leaves it.
     """
 
     offset: int
@@ -53,6 +57,8 @@ class Site(NamedTuple):
     ends_block: bool = False
     returns: bool = False
     ends_handler: bool = False
+    next_offsets: frozenset[int] = frozenset()
+    handler_offset: int | None = None
 
 
 def site_of(frame: FrameType) -> Site:
@@ -74,10 +80,16 @@ def find_sites(code: CodeType) -> list[Site]:
             ends_block=index in block_ends,
             returns=each.opname in _RETURNS,
             ends_handler=each.opname == "POP_EXCEPT" and listing.names[index + 1] != "RERAISE",
+            next_offsets=listing.find_next_offsets(index),
+            handler_offset=listing.find_handler_offset(index),
         )
         for index, each in enumerate(listing.instructions)
     ]
-    return sorted(sites + [Site(offset, Region.FINALLY) for offset in listing.filler_offsets])
+    fillers = [
+        Site(offset, Region.FINALLY, next_offsets=frozenset(each.offset for each in sites[index : index + 1]))
+        for offset, index in listing.fillers.items()
+    ]
+    return sorted(sites + fillers)
 
 
 class _Listing:
@@ -87,9 +99,9 @@ class _Listing:
         bytecode = dis.Bytecode(code)
         everything = list(bytecode)
         self.instructions = [each for each in everything if each.opname not in _FILLERS]
-        self.filler_offsets = [each.offset for each in everything if each.opname in _FILLERS]
         self.names = [each.opname for each in self.instructions]
         self._index_at = functools.partial(bisect.bisect_left, [each.offset for each in self.instructions])
+        self.fillers = {each.offset: self._index_at(each.offset) for each in everything if each.opname in _FILLERS}
         self._handlers = {
             index: self._index_at(entry.target)
             for entry in vars(bytecode)["exception_entries"]
@@ -134,6 +146,19 @@ class _Listing:
                     ends.add(index)
         # Skipping POP_EXCEPT would leave the thread handling an old exception.
         return {index for index in ends - before_block if self.names[index] != "POP_EXCEPT"}
+
+    def find_next_offsets(self, index: int) -> frozenset[int]:
+        """Return the offsets of the instructions at which a tracer can see the function next."""
+        following = [index + 1] if self.names[index] == "YIELD_VALUE" else self._successors(index)
+        for each in following.copy():
+            following += range(each + 1, min(each + 1 + _UNREPORTED.get(self.names[each], 0), len(self.names)))
+        if index in self._handlers:
+            following.append(self._handlers[index])
+        return frozenset(self.instructions[each].offset for each in following)
+
+    def find_handler_offset(self, index: int) -> int | None:
+        """Return the offset of the handler that an exception from an instruction goes to."""
+        return self.instructions[self._handlers[index]].offset if index in self._handlers else None
 
     def _blocks(self, index: int) -> set[int]:
         """Return the `try` and `with` blocks around an instruction, each as the start of its handler."""
