@@ -158,8 +158,9 @@ class Interrupt:
             elif site.is_safe_point and site.region is Region.BODY:
                 self._state = _State.DUE
         if self._state is _State.DUE and self._is_allowed and self._finder is not None:
-            stack = [*takewhile(lambda each: each.f_code is not _BOUNDARY, stack_from(frame))]
-            if self._finder.is_safe(stack):
+            job_stack = _inside_job(stack_from(frame))
+            stack = [*takewhile(lambda each: each.f_code is not _BOUNDARY, job_stack)]
+            if self._finder.is_safe(stack, keeps_result=len(stack) < len(job_stack)):  # A step has its own boundary.
                 self.raise_if_due()
 
     def _start_sampling(self, interval_s: float) -> None:

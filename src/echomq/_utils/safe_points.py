@@ -7,6 +7,10 @@ locks and pools in order. `find_sites` finds those *safe points* in a function's
 A library can also compute or poll for minutes, and waiting for it would cost the process. `SafePointFinder` therefore
 samples the thread's stack, and after a while also accepts the safe points of the functions that have not returned. The
 short calls that such a function makes still run to their end.
+
+The end of a `try` or `with` block is a safe point too, so that the block can see a stop that came during its last call.
+That call may have acquired something, though, as in a helper with `try: return pool.get()`. The end of a block is
+therefore skipped if the code that follows, in this function or in its callers, is about to take care of the result.
 """
 
 import bisect
@@ -14,7 +18,7 @@ import dis
 import functools
 import sys
 from collections import defaultdict
-from collections.abc import Sequence
+from collections.abc import Callable, Sequence
 from enum import Enum, auto
 from types import CodeType, FrameType
 from typing import Final, NamedTuple
@@ -23,6 +27,8 @@ _CALLS: Final = ("PRECALL", "CALL", "CALL_KW", "CALL_FUNCTION_EX")
 _RETURNS: Final = ("RETURN_VALUE", "RETURN_CONST", "YIELD_VALUE")
 _RAISES: Final = ("RAISE_VARARGS", "RERAISE")
 _JUMPS: Final = ("JUMP_FORWARD", "JUMP_BACKWARD", "JUMP_BACKWARD_NO_INTERRUPT")
+_TESTS: Final = ("LOAD_", "TO_BOOL", "COMPARE_OP", "IS_OP", "CONTAINS_OP")
+"""The prefixes of the instructions that make up a simple condition, such as `client is None`."""
 _FILLERS: Final = ("NOP", "NOT_TAKEN", "EXTENDED_ARG")
 """These cannot fail, so the compiler may leave them out of the `try` block that surrounds them."""
 _UNREPORTED: Final = {"RESUME": 1, "END_FOR": 2}
@@ -43,8 +49,12 @@ class Site(NamedTuple):
     Attributes:
         offset: Its position in the bytecode.
         region: Whether it is cleanup code.
-        is_safe_point: Whether it is a call, begins a turn of a loop, or ends a block.
+        is_call_or_turn: Whether it is a call, or begins a turn of a loop.
         ends_block: Whether it is the last chance for a `try` or `with` block to see a stop that came during its call.
+        tests_loop: Whether it begins a turn of a loop with a condition, which may end the loop.
+        leads_to_return: Whether the function can return or yield after it, without another call.
+        leads_to_owner: Whether the function can take ownership of a result after it, without another call. A function
+            does that by entering a `try` or `with` block, or by storing the result where cleanup code can find it.
         returns: Whether it passes a value to the caller.
         ends_handler: Whether it ends an `except` clause that does not raise.
         next_offsets: The instructions that the function can execute next, including the handler.
@@ -53,12 +63,20 @@ class Site(NamedTuple):
 
     offset: int
     region: Region
-    is_safe_point: bool = False
+    is_call_or_turn: bool = False
     ends_block: bool = False
+    tests_loop: bool = False
+    leads_to_return: bool = False
+    leads_to_owner: bool = False
     returns: bool = False
     ends_handler: bool = False
     next_offsets: frozenset[int] = frozenset()
     handler_offset: int | None = None
+
+    @property
+    def is_safe_point(self) -> bool:
+        """Whether the exception can take its place, depending on the region and on the rest of the stack."""
+        return self.is_call_or_turn or self.ends_block
 
 
 def site_of(frame: FrameType) -> Site:
@@ -71,13 +89,24 @@ def site_of(frame: FrameType) -> Site:
 def find_sites(code: CodeType) -> list[Site]:
     """Describe each instruction of a function, in order."""
     listing = _Listing(code)
-    regions, loop_starts, block_ends = listing.find_regions(), listing.find_loop_starts(), listing.find_block_ends()
+    regions, loop_starts = listing.find_regions(), listing.find_loop_starts()
+    calls, loop_tests = listing.find_calls(), {index for index in loop_starts if listing.is_condition(index)}
+    # A stop that is due gets no further than these. It lets cleanup code run, and lets a loop test its condition.
+    barriers = {index for index in calls if regions[index] is Region.BODY} | (loop_starts - loop_tests)
+    stores = listing.find_stores_for_cleanup(regions)
+    before_return = listing.find_leading_to(lambda _, after: listing.names[after] in _RETURNS, barriers)
+    before_owner = listing.find_leading_to(lambda at, after: after in stores or listing.enters(at, after), barriers)
+    # A block that leads straight into another is left out, because the second may release what the first acquired.
+    block_ends = listing.find_block_ends() - stores - listing.find_leading_to(listing.enters, calls | barriers)
     sites = [
         Site(
             each.offset,
             regions[index],
-            is_safe_point=each.opname in _CALLS or index in loop_starts or index in block_ends,
+            is_call_or_turn=each.opname in _CALLS or index in loop_starts,
             ends_block=index in block_ends,
+            tests_loop=index in loop_tests,
+            leads_to_return=index in before_return,
+            leads_to_owner=index in before_owner,
             returns=each.opname in _RETURNS,
             ends_handler=each.opname == "POP_EXCEPT" and listing.names[index + 1] != "RERAISE",
             next_offsets=listing.find_next_offsets(index),
@@ -129,23 +158,62 @@ class _Listing:
         jumps = [each for each in self.instructions if "JUMP_BACKWARD" in each.opname]
         return {self._index_at(each.argval) for each in jumps if "NO_INTERRUPT" not in each.opname}
 
-    def find_block_ends(self) -> set[int]:
-        """Return the last instructions of the `try` and `with` blocks that make a call.
+    def is_condition(self, index: int) -> bool:
+        """Return whether an instruction begins a simple condition."""
+        return "POP_JUMP" in next(name for name in self.names[index:] if not name.startswith(_TESTS))
 
-        A block that leads straight into another is left out, because the second may release what the first acquired.
-        """
+    def find_calls(self) -> set[int]:
+        """Return the first instruction of each call. In Python 3.11, most calls consist of PRECALL and CALL."""
+        return {index for index, name in enumerate(self.names) if name in _CALLS and self.names[index - 1] != "PRECALL"}
+
+    def find_block_ends(self) -> set[int]:
+        """Return the last instructions of the `try` and `with` blocks that make a call."""
         blocks = [self._blocks(index) for index in range(len(self.names))]
-        with_calls = {block for index, name in enumerate(self.names) if name in _CALLS for block in blocks[index]}
-        ends, before_block = set[int](), set[int]()
-        for index in reversed(range(len(self.names))):
-            for successor in self._successors(index):
-                enters_block = successor > index and blocks[successor] - blocks[index]
-                if enters_block or (successor in before_block and self.names[successor] not in _CALLS):
-                    before_block.add(index)
-                if (blocks[index] - blocks[successor]) & with_calls:
-                    ends.add(index)
-        # Skipping POP_EXCEPT would leave the thread handling an old exception.
-        return {index for index in ends - before_block if self.names[index] != "POP_EXCEPT"}
+        with_calls = {block for index in self.find_calls() for block in blocks[index]}
+        return {
+            index
+            for index, name in enumerate(self.names)
+            if name != "POP_EXCEPT"  # Skipping POP_EXCEPT would leave the thread handling an old exception.
+            and any((blocks[index] - blocks[after]) & with_calls for after in self._successors(index))
+        }
+
+    def find_stores_for_cleanup(self, regions: list[Region]) -> set[int]:
+        """Return the instructions that set an attribute, or a variable that this function's cleanup code reads."""
+        read_by_cleanup = {
+            variable
+            for each, region in zip(self.instructions, regions, strict=True)
+            if region is not Region.BODY and each.opname.startswith(("LOAD_FAST", "LOAD_DEREF", "LOAD_GLOBAL"))
+            for variable in _variables_of(each)
+        }
+        return {
+            index
+            for index, each in enumerate(self.instructions)
+            if each.opname == "STORE_ATTR" or (each.opname.startswith("STORE_") and read_by_cleanup & _variables_of(each))
+        }
+
+    def find_leading_to(self, is_goal: Callable[[int, int], bool], barriers: set[int]) -> set[int]:
+        """Return the instructions from which the function can get to a goal without executing one of the barriers.
+
+        Args:
+            is_goal: Is given an instruction, and an instruction that can follow it.
+            barriers: The instructions at which the search ends.
+        """
+        predecessors, pending = defaultdict[int, list[int]](list), list[int]()
+        for index in range(len(self.names)):
+            for after in self._successors(index):
+                predecessors[after].append(index)
+                if is_goal(index, after):
+                    pending.append(index)
+        found = set[int]()
+        while pending:
+            if (index := pending.pop()) not in found:
+                found.add(index)
+                pending += [] if index in barriers else predecessors[index]
+        return found
+
+    def enters(self, index: int, after: int) -> bool:
+        """Return whether going from one instruction to the next enters a `try` or `with` block."""
+        return after > index and bool(self._blocks(after) - self._blocks(index))
 
     def find_next_offsets(self, index: int) -> frozenset[int]:
         """Return the offsets of the instructions at which a tracer can see the function next."""
@@ -186,6 +254,11 @@ class _Listing:
         return "manager" if "BEFORE_WITH" in following or "LOAD_SPECIAL" in following else "call"
 
 
+def _variables_of(instruction: dis.Instruction) -> set[object]:
+    """Return the names that an instruction loads or stores. Since Python 3.13, one instruction can have two."""
+    return set(instruction.argval) if isinstance(instruction.argval, tuple) else {instruction.argval}
+
+
 def is_application(frame: FrameType, package: str) -> bool:
     """Return whether a frame is not that of a library. The task's own `package` may be installed like one."""
     name, path = str(frame.f_globals.get("__name__")).partition(".")[0], frame.f_code.co_filename
@@ -202,6 +275,7 @@ class _History:
         busy_s: For how much of that time the thread was running Python code, and not waiting in one place.
         offsets: The instructions at which it was seen.
         has_looped: Whether it has gone back to before one of them.
+        tested_loops: The loops that have been allowed to test their condition, each as its first instruction.
     """
 
     def __init__(self, outer: "_History | None" = None) -> None:
@@ -210,6 +284,7 @@ class _History:
         self.busy_s = 0.0
         self.offsets = frozenset[int]()
         self.has_looped = False
+        self.tested_loops: set[int] = set()
 
     def is_repeating(self, offset: int) -> bool:
         """Return whether an instruction would begin another turn of the loop or the recursion that takes the time."""
@@ -246,15 +321,25 @@ class SafePointFinder:
         self._histories = histories
         return [frame for frame in stack if self._is_candidate(frame)]
 
-    def is_safe(self, stack: Sequence[FrameType]) -> bool:
-        """Return whether the exception may take the place of the thread's next instruction."""
+    def is_safe(self, stack: Sequence[FrameType], *, keeps_result: bool) -> bool:
+        """Return whether the exception may take the place of the thread's next instruction.
+
+        Args:
+            stack: The frames of the task, or of its current step.
+            keeps_result: Whether the outermost function's result is still wanted after a stop, as a step's result is.
+        """
         frame, site = stack[0], site_of(stack[0])
         history = self._histories.get(frame) or _History()
         if site.returns:
-            return self._may_replace_return(stack)
+            return self._may_replace_return(stack, keeps_result=keeps_result)
         is_overdue = history.age_s >= self._max_wait_s
         history.has_looped |= is_overdue and site.offset < max(history.offsets, default=0)
         if not site.is_safe_point or site.region is Region.FINALLY:
+            return False
+        if site.tests_loop and site.offset not in history.tested_loops:
+            history.tested_loops.add(site.offset)  # The loop may be about to end, as in `while client is None:`.
+            return False
+        if not site.is_call_or_turn and self._is_handing_over(stack, keeps_result=keeps_result):
             return False
         if site.region is Region.BODY and is_application(frame, self._package):
             return is_overdue or not _is_cleaning_up(stack)
@@ -265,14 +350,37 @@ class SafePointFinder:
         is_overdue = self._histories[frame].age_s >= self._max_wait_s
         return is_overdue or is_application(frame, self._package) or self._is_last_chance(frame)
 
-    def _may_replace_return(self, stack: Sequence[FrameType]) -> bool:
-        return len(stack) > 1 and self._is_last_chance(stack[0]) and not _is_cleaning_up(stack[1:])
+    def _may_replace_return(self, stack: Sequence[FrameType], *, keeps_result: bool) -> bool:
+        if len(stack) < 2 or not self._is_last_chance(stack[0]) or _is_cleaning_up(stack[1:]):
+            return False
+        return self._loops_natively(stack[1]) or not self._is_handing_over(stack[1:], keeps_result=keeps_result)
+
+    def _is_handing_over(self, stack: Sequence[FrameType], *, keeps_result: bool) -> bool:
+        """Return whether the innermost function is about to return, and a caller will then own what it has acquired.
+
+        If the exception is going to replace the caller's next call before that, waiting would save nothing.
+        """
+        if not site_of(stack[0]).leads_to_return:
+            return False
+        for index, caller in enumerate(stack[1:], start=1):
+            if not keeps_result and not any(is_application(frame, self._package) for frame in stack[index:]):
+                return False  # The task itself is returning, to a library's decorator.
+            site = site_of(caller)
+            if site.leads_to_owner:
+                return True
+            if not site.leads_to_return:
+                return not is_application(caller, self._package)  # A library runs on, as `ExitStack.enter_context` does.
+        return keeps_result
+
+    def _loops_natively(self, frame: FrameType) -> bool:
+        """Return whether a frame's time goes to a loop in native code, as in `list(map(...))`."""
+        return frame in self._histories and self._histories[frame].busy_s >= 2 * self._max_wait_s
 
     def _is_last_chance(self, frame: FrameType) -> bool:
         """Return whether the caller's next safe point would come too late once this frame has returned."""
-        if (caller := frame.f_back) is None or (history := self._histories.get(caller)) is None:
+        if (caller := frame.f_back) is None or caller not in self._histories:
             return False
-        if history.busy_s >= 2 * self._max_wait_s:  # The loop is in native code, as in `list(map(...))`.
+        if self._loops_natively(caller):
             return True
         involves_application = is_application(frame, self._package) or is_application(caller, self._package)
         return involves_application and site_of(caller).ends_block  # As in `try: return fetch()`.

@@ -79,6 +79,22 @@ TASKS = {
         "try: n = fetch()\nexcept OSError: return\ntry: log('body')\nfinally: log('released')",
         "fetched released",
     ),
+    "acquired in inner try": (
+        "n = 0\ntry:\n  try: n = fetch()\n  except OSError: return\n  log('body')\nfinally: log(str(n))",
+        "fetched 1",
+    ),
+    "acquired in a loop": (
+        "n = 0\nwhile not n: n = fetch()\ntry: log('body')\nfinally: log('released')",
+        "fetched released",
+    ),
+    "helper's block is rolled back": (
+        "def save():\n  with atomic(): return fetch()\nn = save(); log('next')",
+        "begin fetched rollback",
+    ),
+    "decorated task is rolled back": (
+        "def save():\n  with atomic(): return fetch()\nn = save(); return n",
+        "begin fetched rollback",
+    ),
     "finally finishes": ("try: int()\nfinally: stop(); log('released')\nlog('next')", "released"),
     "cleanup after error finishes": (
         "try:\n  with atomic(): fail()\nexcept OSError: log('handled')\nlog('next')",
@@ -93,12 +109,81 @@ TASKS = {
     "suppressed on purpose": ("with contextlib.suppress(Stop): stop()\nlog('saved'); raise Stop", "saved"),
 }
 
+# Each helper acquires a client with `get()`. `guard` is a context manager.
+HELPERS = {
+    "plain": "return get()",
+    "try": "try: return get()\nexcept Empty: raise OSError",
+    "try with variable": "try: client = get()\nexcept Empty: raise OSError\nreturn client",
+    "try with else": "try: client = get()\nexcept Empty: raise OSError\nelse: return client",
+    "finally": "try: return get()\nfinally: int()",
+    "with": "with guard: return get()",
+    "with and variable": "with guard: client = get(); count = 1\nreturn client",
+    "nested blocks": "with guard:\n  try: return get()\n  except Empty: raise OSError",
+    "decorator": "return decorated_get()",
+    "conditional": "try: return get() if guard else None\nexcept Empty: raise OSError",
+    "or": "try: return get() or None\nexcept Empty: raise OSError",
+    "tuple": "try: client, _ = get(), 1\nexcept Empty: raise OSError\nreturn client",
+    "attribute": "with guard: state.client = get()\nreturn state.client",
+    "fallback": "try: raise Empty\nexcept Empty:\n  with guard: return get()",
+    "retry": "while True:\n  try: return get()\n  except Empty: pass",
+    "retry until set": "client = None\nwhile client is None:\n  try: client = get()\n  except Empty: pass\nreturn client",
+    "retry with break": "for _ in 1, 2:\n  try: client = get(); break\n  except Empty: pass\nreturn client",
+}
+
+# Each of these calls `acquire`, and gives the client back with `put` whatever happens afterwards.
+BORROWERS = {
+    "before try": "client = acquire()\ntry: use(client)\nfinally: put(client)",
+    "inside try": "client = None\ntry: client = acquire(); use(client)\nfinally:\n  if client: put(client)",
+    "in earlier block": "try: client = acquire()\nexcept OSError: return\ntry: use(client)\nfinally: put(client)",
+    "under a lock": "with guard: client = acquire()\ntry: use(client)\nfinally: put(client)",
+    "generator": "for client in generate():\n  try: use(client)\n  finally: put(client)",
+    "contextmanager": "with borrow() as client: use(client)",
+    "class": "with Lease() as client: use(client)",
+    "exit stack": "with contextlib.ExitStack() as stack: use(stack.enter_context(Lease()))",
+    "open and close": "lease = Lease()\ntry: lease.open(); use(lease.client)\nfinally: lease.__exit__()",
+}
+BORROWING = """
+guard, state = contextlib.nullcontext(), threading.local()
+decorate = contextlib.contextmanager(lambda: (yield))()
+
+def generate():
+    try: client = acquire()
+    except Empty: return
+    yield client
+
+@contextlib.contextmanager
+def borrow():
+    client = acquire()
+    try: yield client
+    finally: put(client)
+
+class Lease:
+    client = None
+    def open(self):
+        with guard: self.client = acquire()
+    def __enter__(self):
+        self.open()
+        return self.client
+    def __exit__(self, *_):
+        if self.client: put(self.client)
+"""
+
+
+def write_borrower(borrower: str, *helpers: str) -> str:
+    """Return the source of `work`, which gets a client from `get0` through a chain of helpers, innermost first."""
+    source = BORROWING + f"def work():\n{indent(BORROWERS[borrower], '  ')}\n"
+    for level, name in enumerate(helpers):
+        body = HELPERS[name].replace("get()", f"get{level}()")
+        source += f"decorated_get{level} = decorate(get{level})\n"
+        source += f"def get{level + 1}():\n{indent(body, '  ')}\n"
+    return source + f"acquire = get{len(helpers)}\n"
+
 
 class Stop(BaseException):
     pass
 
 
-def run_until_stopped(body: str, *, grace_s: float | None = None) -> tuple[list[str], Stop]:
+def run_until_stopped(body: str, *, module: str = "", grace_s: float | None = None) -> tuple[list[str], Stop]:
     """Run a task that is installed beside its library, and return its log and its exception."""
     log, interrupt, requested = list[str](), Interrupt(0, package="shop"), queue.SimpleQueue[None]()
     reached = queue.SimpleQueue[object]()
@@ -111,7 +196,8 @@ def run_until_stopped(body: str, *, grace_s: float | None = None) -> tuple[list[
     stop: Any = partial(list, zip(map(reached.put, [None]), iter(requested.get, 0), strict=False))
     library: dict[str, Any] = {"contextlib": contextlib, "time": time, "Stop": Stop, "log": log.append, "stop": stop}
     exec(compile(LIBRARY, "site-packages/library.py", "exec"), library)
-    shop: dict[str, Any] = library | {"__name__": "shop.tasks"}
+    shop: dict[str, Any] = library | {"__name__": "shop.tasks", "threading": threading, "Empty": queue.Empty}
+    exec(compile(module, "site-packages/shop/helpers.py", "exec"), shop)
     exec(compile(f"def task():\n{indent(body, '  ')}", "site-packages/shop/tasks.py", "exec"), shop)
     threading.Thread(target=request, daemon=True).start()
     with pytest.raises(Stop) as caught, interrupt:
@@ -123,6 +209,31 @@ def run_until_stopped(body: str, *, grace_s: float | None = None) -> tuple[list[
 def test_stop_replaces_the_next_call_outside_cleanup(name: str) -> None:
     body, expected = TASKS[name]
     assert run_until_stopped(body)[0] == expected.split()
+
+
+@pytest.mark.parametrize("borrower", BORROWERS)
+@pytest.mark.parametrize("get", ["fetch", "functools.partial(next, map(len, map(str, iter(stop, 0))))"], ids=["python", "native"])
+def test_client_that_a_helper_is_about_to_return_is_given_back(borrower: str, get: str) -> None:
+    pool = f"import functools\nget0, use, put = {get}, int, lambda _: log('put')\n"
+    logs = {name: run_until_stopped("work()", module=pool + write_borrower(borrower, name))[0] for name in HELPERS}
+    assert [name for name, log in logs.items() if log.count("put") != 1] == []
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("borrower", BORROWERS)
+def test_client_is_given_back_after_a_long_wait(borrower: str) -> None:
+    """After a wait, the frames of libraries and of cleanup code have safe points too."""
+    pool = "def get0():\n  try: pass\n  finally: stop(); time.sleep(0.5)\n  return 1\nuse, put = int, lambda _: log('put')\n"
+    module = pool + write_borrower(borrower, "try", "decorator")
+    assert run_until_stopped("work()", module=module, grace_s=1)[0] == ["put"]
+
+
+@pytest.mark.parametrize("helper", HELPERS)
+def test_result_that_a_step_is_about_to_return_is_kept(helper: str) -> None:
+    module = "from echomq._utils.interrupts import interruptible, shielded\nget0 = fetch\n"
+    module += write_borrower("before try", helper)
+    body = "shielded(lambda: log(str(interruptible(acquire, keeps_result=True)())))(); log('next')"
+    assert run_until_stopped(body, module=module)[0] == ["fetched", "1"]
 
 
 @pytest.mark.slow
@@ -162,26 +273,26 @@ def frequent_switches() -> Iterator[None]:
 @pytest.mark.usefixtures("frequent_switches")
 @pytest.mark.parametrize("count", [200, pytest.param(20_000, marks=pytest.mark.extended)])
 def test_random_stops_leave_shared_objects_intact(count: int) -> None:
+    """Each job borrows from a shared pool, in a random way and through up to three random helpers."""
     pool, semaphore, logger = queue.Queue[int](), threading.Semaphore(2), logging.Logger("task")
     pool.put(1)
 
-    @contextlib.contextmanager
-    def borrow() -> Iterator[int]:
-        item = pool.get(timeout=30)
-        try:
-            yield item
-        finally:
-            pool.put(item)
-
-    def task(on_start: Callable[[], None]) -> None:
+    def task(work: Callable[[], None], on_start: Callable[[], None]) -> None:
         on_start()
         while True:
-            with semaphore, borrow() as item:
-                logger.warning("%s", item)
+            with semaphore:
+                work()
 
     def run(seed: int) -> None:
+        rng = random.Random(seed)
+        source = write_borrower(rng.choice([*BORROWERS]), *rng.choices([*HELPERS], k=rng.randint(0, 3)))
+        shop: dict[str, Any] = {"contextlib": contextlib, "threading": threading, "Empty": queue.Empty}
+        shop |= {"get0": partial(pool.get, timeout=30), "use": partial(logger.warning, "%s"), "put": pool.put}
+        exec(compile(source, "shop.py", "exec"), shop)
         with pytest.raises(Stop), Interrupt(0) as interrupt:
-            interruptible(task)(threading.Timer(random.Random(seed).random() / 1000, interrupt.request, [Stop()]).start)
+            timer = threading.Timer(rng.random() / 1000, interrupt.request, [Stop()])
+            interruptible(task)(shop["work"], timer.start)
+        pool.put(pool.get(timeout=30))  # Fail at the first job that loses the client.
 
     with contextlib.closing(logging.FileHandler(os.devnull)) as handler, ThreadPoolExecutor(3) as threads:
         logger.addHandler(handler)

@@ -12,6 +12,7 @@ from collections import Counter
 from collections.abc import Callable
 from functools import partial
 from pathlib import Path
+from queue import Empty, Queue
 from typing import Any
 
 import pytest
@@ -98,6 +99,33 @@ async def test_step_that_finishes_while_the_stop_waits_is_not_repeated(app: Echo
     async with running_worker(Worker(app, queue, options=options)):
         await job.aresult(timeout=WAIT_TIMEOUT_S)
     assert len(payments) == 1
+
+
+@pytest.mark.slow
+async def test_pool_keeps_the_client_that_a_helper_was_waiting_for(app: EchoMQ, queue: str) -> None:
+    pool = Queue[str]()
+
+    def acquire() -> str:
+        try:
+            return pool.get(timeout=WAIT_TIMEOUT_S)
+        except Empty:
+            raise ConnectionError from None
+
+    @app.task(queue=queue, timeout=1, hard_timeout=3600, max_attempts=1)
+    def export() -> None:
+        client = acquire()
+        try:
+            client.upper()
+        finally:
+            pool.put(client)
+
+    job = await export.aenqueue()
+    async with running_worker(Worker(app, queue, options=fast_options())):
+        await wait_until(lambda: any(each._error for each in [*interrupts._BY_THREAD.values()]))
+        pool.put("client")
+        with pytest.raises(JobFailedError, match="JobTimeoutError"):
+            await job.aresult(timeout=WAIT_TIMEOUT_S)
+    assert pool.qsize() == 1
 
 
 async def test_next_job_does_not_get_the_thread_local_state_of_an_interrupted_one(app: EchoMQ, queue: str) -> None:
