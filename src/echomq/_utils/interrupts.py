@@ -8,10 +8,14 @@ each instruction, until it reaches one that `safe_points.py` accepts. Some code 
 - An import, and a commit that `protect_commits` has named, are never cut short, not even in `limit_wait`.
 
 Outside an `Interrupt` block, none of these has any effect.
+
+On a Python that is newer than `safe_points.py` knows, no thread is traced. The exception is then raised only by
+`limit_wait`, by `interruptible` and by a signal handler. A thread that reaches none of them runs into its hard timeout.
 """
 
 import functools
 import inspect
+import logging
 import sys
 import threading
 import traceback
@@ -24,7 +28,7 @@ from typing import Any, Final, NoReturn, Self, TypeVar, cast
 
 from echomq._utils.clock import SYSTEM_CLOCK
 from echomq._utils.frame_tracer import FrameTracer, stack_from, stack_of
-from echomq._utils.safe_points import Region, SafePointFinder, is_application, site_of
+from echomq._utils.safe_points import Region, SafePointFinder, can_read_bytecode, is_application, site_of
 
 F = TypeVar("F", bound=Callable[..., Any])
 T = TypeVar("T")
@@ -38,12 +42,23 @@ _MAX_LIBRARY_WAIT_S: Final = 0.5
 _SAMPLES_PER_WAIT: Final = 10
 _MIN_POLL_INTERVAL_S: Final = 0.005
 
+_log: Final = logging.getLogger("echomq.worker")
+
 _BY_THREAD: Final[dict[int, "Interrupt"]] = {}
 _COMMITS: Final[list[CodeType]] = []
 _IS_EXITING: Final = threading.Event()
 
 
 def _do_nothing() -> None: ...
+
+
+@functools.cache  # Once for each process.
+def _warn_of_unknown_python() -> None:
+    _log.warning(
+        "This version of echomq cannot interrupt a sync task in a thread on Python %d.%d. A task that does not return "
+        "runs until its hard timeout, and its worker process is then replaced. Upgrade echomq, or use an older Python.",
+        *sys.version_info[:2],
+    )
 
 
 class _State(Enum):
@@ -103,13 +118,17 @@ class Interrupt:
         with self._lock:
             if self._state is not _State.IDLE:
                 return
-            self._error, self._finder = error, SafePointFinder(self._package, max_wait_s)
+            self._error = error
+            self._finder = SafePointFinder(self._package, max_wait_s) if can_read_bytecode() else None
             self._state = _State.DUE
             if self._is_allowed and self._thread_id == threading.get_ident():
                 self.raise_if_due()
             self._note_position(error)
             self._sample()
-        self._start_sampling(max(max_wait_s / _SAMPLES_PER_WAIT, _MIN_POLL_INTERVAL_S))
+        if can_read_bytecode():
+            self._start_sampling(max(max_wait_s / _SAMPLES_PER_WAIT, _MIN_POLL_INTERVAL_S))
+        else:
+            _warn_of_unknown_python()
 
     def call(self, is_interruptible: bool, function: Callable[..., T], /, *args: Any, **kwargs: Any) -> T:  # noqa: FBT001
         """Call a function with interruptions allowed or not, and then restore the previous setting."""
@@ -140,7 +159,9 @@ class Interrupt:
         assert self._error is not None
         with self._lock:
             self._state, self.has_raised = _State.RAISED, True
-            self._tracer.watch([frame for frame in stack if is_application(frame, self._package)], self._on_instruction)
+            if can_read_bytecode():
+                frames = [frame for frame in stack if is_application(frame, self._package)]
+                self._tracer.watch(frames, self._on_instruction)
         self._on_raise()
         raise self._error.with_traceback(None)
 

@@ -23,6 +23,9 @@ from enum import Enum, auto
 from types import CodeType, FrameType
 from typing import Final, NamedTuple
 
+NEWEST_KNOWN_PYTHON: Final = (3, 15)
+"""Bytecode changes in every version. Raise this number only once the tests of this module pass on the new version."""
+
 _CALLS: Final = ("PRECALL", "CALL", "CALL_KW", "CALL_FUNCTION_EX")
 _RETURNS: Final = ("RETURN_VALUE", "RETURN_CONST", "YIELD_VALUE")
 _RAISES: Final = ("RAISE_VARARGS", "RERAISE")
@@ -77,6 +80,11 @@ class Site(NamedTuple):
     def is_safe_point(self) -> bool:
         """Whether the exception can take its place, depending on the region and on the rest of the stack."""
         return self.is_call_or_turn or self.ends_block
+
+
+def can_read_bytecode() -> bool:
+    """Return whether this module knows the bytecode of the running Python. If not, nothing else in it may be used."""
+    return sys.version_info[:2] <= NEWEST_KNOWN_PYTHON
 
 
 def site_of(frame: FrameType) -> Site:

@@ -7,9 +7,12 @@ import time
 from collections.abc import Iterator
 from concurrent.futures import ThreadPoolExecutor
 from typing import Any
+from unittest.mock import Mock
 
 import pytest
 
+from echomq._utils import interrupts, safe_points
+from echomq._utils.frame_tracer import FrameTracer
 from echomq._utils.interrupts import Interrupt, interruptible, limit_wait, protect_commits, shielded, shielded_iterator
 
 
@@ -138,6 +141,29 @@ def test_wait_is_limited_until_the_exception_has_been_raised() -> None:
         with pytest.raises(Requested):
             limit_wait(3600)
         assert limit_wait(3600) == 3600
+
+
+def test_unknown_python_is_not_traced_and_warns_once(monkeypatch: pytest.MonkeyPatch) -> None:
+    events, tracing, log = list[str](), Mock(), Mock()
+    monkeypatch.setattr(safe_points, "NEWEST_KNOWN_PYTHON", (3, sys.version_info.minor - 1))
+    monkeypatch.setattr(safe_points, "find_sites", tracing)
+    monkeypatch.setattr(FrameTracer, "watch", tracing)
+    monkeypatch.setattr(interrupts, "_log", log)
+    interrupts._warn_of_unknown_python.cache_clear()
+
+    @interruptible
+    def task(interrupt: Interrupt, is_waiting: bool) -> None:
+        request_from_another_thread(interrupt)
+        events.append("went on")
+        if is_waiting:
+            limit_wait(1)
+        events.append("returned")
+
+    for is_waiting in (False, True):
+        with Interrupt(0) as interrupt, pytest.raises(Requested):
+            task(interrupt, is_waiting)
+    assert events == ["went on", "returned", "went on"]
+    assert (tracing.call_count, log.warning.call_count) == (0, 1)
 
 
 def test_signal_handler_ends_a_blocking_call(request: pytest.FixtureRequest) -> None:

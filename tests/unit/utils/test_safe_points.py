@@ -8,16 +8,19 @@ import random
 import sys
 import threading
 import time
+import tomllib
 import traceback
 from collections.abc import Callable, Iterator
 from concurrent.futures import ThreadPoolExecutor
 from functools import partial
+from pathlib import Path
 from textwrap import indent
 from typing import Any
 
 import pytest
 
 from echomq._utils.interrupts import Interrupt, interruptible
+from echomq._utils.safe_points import NEWEST_KNOWN_PYTHON
 
 # `stop()` is a native call, during which the stop is requested. `log` records how far the code gets.
 LIBRARY = """
@@ -260,6 +263,12 @@ def test_error_names_the_slow_call_and_ends_in_the_task() -> None:
     _, error = run_until_stopped("fetch()\nlog('next')")
     assert 'tasks.py", line 2' in error.__notes__[0]
     assert traceback.extract_tb(error.__traceback__)[-1][:2] == ("site-packages/shop/tasks.py", 3)
+
+
+def test_bytecode_is_read_up_to_the_newest_supported_python() -> None:
+    project = tomllib.loads((Path(__file__).parents[3] / "pyproject.toml").read_text(encoding="utf-8"))["project"]
+    minors = [int(each.rpartition(".")[2]) for each in project["classifiers"] if " :: Python :: 3." in each]
+    assert (3, max(minors)) == NEWEST_KNOWN_PYTHON
 
 
 @pytest.fixture
