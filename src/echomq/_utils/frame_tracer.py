@@ -79,7 +79,8 @@ if sys.version_info >= (3, 12):
             if not self.turned_off.keys().isdisjoint(offsets):
                 # Events can only be restored for the whole function. Another stopped thread must not run while they
                 # are off, so make the three calls from native code, where Python does not switch threads.
-                list(map(operator.call, (self.turn_off, self.turn_on, self.turned_off.clear)))
+                calls: list[Callable[[], None]] = [self.turn_off, self.turn_on, self.turned_off.clear]
+                list(map(operator.call, calls))
 
     class FrameTracer:
         """Traces the thread that creates it. That thread has to call `close`."""

@@ -196,7 +196,8 @@ class _Listing:
         return {
             index
             for index, each in enumerate(self.instructions)
-            if each.opname == "STORE_ATTR" or (each.opname.startswith("STORE_") and read_by_cleanup & _variables_of(each))
+            if each.opname == "STORE_ATTR"
+            or (each.opname.startswith("STORE_") and read_by_cleanup & _variables_of(each))
         }
 
     def find_leading_to(self, is_goal: Callable[[int, int], bool], barriers: set[int]) -> set[int]:
@@ -377,7 +378,9 @@ class SafePointFinder:
             if site.leads_to_owner:
                 return True
             if not site.leads_to_return:
-                return not is_application(caller, self._package)  # A library runs on, as `ExitStack.enter_context` does.
+                return not is_application(
+                    caller, self._package
+                )  # A library runs on, as `ExitStack.enter_context` does.
         return keeps_result
 
     def _loops_natively(self, frame: FrameType) -> bool:

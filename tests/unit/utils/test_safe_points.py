@@ -12,7 +12,7 @@ import tomllib
 import traceback
 from collections.abc import Callable, Iterator
 from concurrent.futures import ThreadPoolExecutor
-from functools import partial
+from functools import cache, partial
 from pathlib import Path
 from textwrap import indent
 from typing import Any
@@ -129,7 +129,7 @@ HELPERS = {
     "attribute": "with guard: state.client = get()\nreturn state.client",
     "fallback": "try: raise Empty\nexcept Empty:\n  with guard: return get()",
     "retry": "while True:\n  try: return get()\n  except Empty: pass",
-    "retry until set": "client = None\nwhile client is None:\n  try: client = get()\n  except Empty: pass\nreturn client",
+    "retry until set": "client = 0\nwhile not client:\n  try: client = get()\n  except Empty: pass\nreturn client",
     "retry with break": "for _ in 1, 2:\n  try: client = get(); break\n  except Empty: pass\nreturn client",
 }
 
@@ -215,7 +215,9 @@ def test_stop_replaces_the_next_call_outside_cleanup(name: str) -> None:
 
 
 @pytest.mark.parametrize("borrower", BORROWERS)
-@pytest.mark.parametrize("get", ["fetch", "functools.partial(next, map(len, map(str, iter(stop, 0))))"], ids=["python", "native"])
+@pytest.mark.parametrize(
+    "get", ["fetch", "functools.partial(next, map(len, map(str, iter(stop, 0))))"], ids=["python", "native"]
+)
 def test_client_that_a_helper_is_about_to_return_is_given_back(borrower: str, get: str) -> None:
     pool = f"import functools\nget0, use, put = {get}, int, lambda _: log('put')\n"
     logs = {name: run_until_stopped("work()", module=pool + write_borrower(borrower, name))[0] for name in HELPERS}
@@ -226,7 +228,8 @@ def test_client_that_a_helper_is_about_to_return_is_given_back(borrower: str, ge
 @pytest.mark.parametrize("borrower", BORROWERS)
 def test_client_is_given_back_after_a_long_wait(borrower: str) -> None:
     """After a wait, the frames of libraries and of cleanup code have safe points too."""
-    pool = "def get0():\n  try: pass\n  finally: stop(); time.sleep(0.5)\n  return 1\nuse, put = int, lambda _: log('put')\n"
+    pool = "def get0():\n  try: pass\n  finally: stop(); time.sleep(0.5)\n  return 1\n"
+    pool += "use, put = int, lambda _: log('put')\n"
     module = pool + write_borrower(borrower, "try", "decorator")
     assert run_until_stopped("work()", module=module, grace_s=1)[0] == ["put"]
 
@@ -292,15 +295,21 @@ def test_random_stops_leave_shared_objects_intact(count: int) -> None:
             with semaphore:
                 work()
 
-    def run(seed: int) -> None:
+    @cache
+    def load_work(seed: int) -> Any:
         rng = random.Random(seed)
         source = write_borrower(rng.choice([*BORROWERS]), *rng.choices([*HELPERS], k=rng.randint(0, 3)))
         shop: dict[str, Any] = {"contextlib": contextlib, "threading": threading, "Empty": queue.Empty}
         shop |= {"get0": partial(pool.get, timeout=30), "use": partial(logger.warning, "%s"), "put": pool.put}
         exec(compile(source, "shop.py", "exec"), shop)
-        with pytest.raises(Stop), Interrupt(0) as interrupt:
-            timer = threading.Timer(rng.random() / 1000, interrupt.request, [Stop()])
-            interruptible(task)(shop["work"], timer.start)
+        return shop["work"]
+
+    def run(seed: int) -> None:
+        work = load_work(seed // 5)  # Jobs that run at the same time often share their code, and so its events.
+        interrupt = Interrupt(0)
+        timer = threading.Timer(random.Random(seed).random() / 1000, interrupt.request, [Stop()])
+        with pytest.raises(Stop), interrupt:
+            interruptible(task)(work, timer.start)
         pool.put(pool.get(timeout=30))  # Fail at the first job that loses the client.
 
     with contextlib.closing(logging.FileHandler(os.devnull)) as handler, ThreadPoolExecutor(3) as threads:
