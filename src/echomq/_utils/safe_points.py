@@ -378,9 +378,8 @@ class SafePointFinder:
             if site.leads_to_owner:
                 return True
             if not site.leads_to_return:
-                return not is_application(
-                    caller, self._package
-                )  # A library runs on, as `ExitStack.enter_context` does.
+                # A library's function continues, as `ExitStack.enter_context` does, and may register the result.
+                return not is_application(caller, self._package)
         return keeps_result
 
     def _loops_natively(self, frame: FrameType) -> bool:
