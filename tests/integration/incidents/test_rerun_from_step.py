@@ -1,6 +1,7 @@
 """Running a durable job again from one of its steps."""
 
 import asyncio
+import inspect
 import json
 import threading
 from collections.abc import Callable, Iterator
@@ -81,7 +82,7 @@ def run(test: MemoryApp, function: Callable[[Context], Any], **options: Any) -> 
     async def async_task(ctx: Context) -> None:
         await function(ctx)
 
-    task: Any = async_task if asyncio.iscoroutinefunction(function) else sync_task
+    task: Any = async_task if inspect.iscoroutinefunction(function) else sync_task
     job_id: JobId = test.app.task(name="order", **options)(task).enqueue().job_id
     test.drain(raise_errors=False)
     return job_id
