@@ -4,6 +4,11 @@ A job of a batch task never occupies a slot. It is prepared like any other job a
 task. A batch closes when it is full or its first job has waited for `max_wait`, and only then competes for a slot.
 Open batches therefore cannot use up the slots that the fetcher needs in order to fill them.
 
+While a batch is open, jobs that were claimed later can take the last slot. The batch then closes without a slot, and
+the run queue releases its jobs. The same would happen after every claim, so a batch with a job that was released before
+is *overdue*: it closes early, whenever other work is about to take a slot ahead of it. For example, a quiet lane's only
+job loses one slot to a full batch of a busy lane, and gets the next slot.
+
 One bad item can make a whole call fail. Retries are therefore collected apart from other jobs, and each such batch is
 split in two, which halves the batch that failed however full it was. A job's last retry runs alone, and so does the
 extra run that `ActionChooser.for_item` grants instead of dead-lettering it.
@@ -11,7 +16,7 @@ extra run that `ActionChooser.for_item` grants instead of dead-lettering it.
 
 import asyncio
 import contextvars
-from collections.abc import Callable, Iterator, Sequence
+from collections.abc import Callable, Collection, Iterator, Sequence
 from typing import Final
 
 from msgspec import Struct
@@ -26,6 +31,9 @@ from echomq.engine.worker.job import CURRENT_JOB, ActiveBatch, ActiveJob
 from echomq.serialization.envelope import peek_task_name
 
 _MAX_OPEN_JOBS: Final = 10_000
+
+_MAX_RECLAIM_WAIT_S: Final = 0.25
+"""How long other work waits for a job that was claimed before. Such a job needs a round trip to be prepared."""
 
 
 class _Key(Struct, frozen=True, gc=False):
@@ -69,12 +77,13 @@ class Batcher:
         self._on_ready = on_ready
         self._capacity = capacity
         self._uses_timers = uses_timers
-        self._overdue: set[_Key] = set()  # The open batches that contain a job which was released before.
+        self._releases: dict[_Key, int] = {}  # For each overdue batch, the most times that a job of it was released.
         self._loop = asyncio.get_running_loop()
         self._open: dict[_Key, ActiveBatch] = {}  # Oldest first.
         self._timers: dict[_Key, asyncio.TimerHandle] = {}
         self._open_jobs = 0
         self._latest: _Key | None = None
+        self._has_claimed_others = False  # Whether the latest fetch had jobs that do not belong to a batch task.
 
     @property
     def is_empty(self) -> bool:
@@ -84,7 +93,7 @@ class Batcher:
     @property
     def remaining_capacity(self) -> int:
         """The number of jobs that would fill the batch of the task and lane that was claimed last."""
-        if self._latest is None or self.preparing:
+        if self._latest is None or self.preparing or self._has_claimed_others:
             return 0
         key = self._latest
         return key.max_size - (len(self._open[key].jobs) if key in self._open else 0)
@@ -97,13 +106,22 @@ class Batcher:
 
     def collect(self, jobs: Sequence[ActiveJob]) -> Sequence[ActiveJob]:
         """Take the claimed jobs that belong to batch tasks, and return the others."""
+        reclaimed = None  # The preparation of the latest of these jobs that was claimed before.
         for job in jobs:
             if peek_task_name(job.payload) in self.task_names:
-                self.preparing[job] = create_lazy_task(self._loop, self._prepare(job))
-        if others := [job for job in jobs if job not in self.preparing]:
-            for key in list(self._overdue):  # Otherwise newer jobs could take the slots from it every time.
-                self._close(key)
+                self.preparing[job] = create_lazy_task(self._loop, self._prepare(job, after=reclaimed))
+                if job.token > 1:
+                    reclaimed = self.preparing[job]
+        others = [job for job in jobs if job not in self.preparing]
+        self._has_claimed_others = bool(others)
+        if others:
+            self.close_overdue()
         return others
+
+    def close_overdue(self) -> None:
+        """Close the overdue batches, so that they get the free slots before other work does."""
+        for key in self._by_urgency(self._releases):
+            self._hand_over(key)
 
     def remove(self, job: ActiveJob) -> None:
         """Take a job out of its preparation or out of its batch, which must not have started."""
@@ -132,10 +150,18 @@ class Batcher:
         while self.preparing:
             await asyncio.wait(self.preparing.values())
 
-    async def _prepare(self, job: ActiveJob) -> None:
+    async def wait_for_reclaimed(self, jobs: Sequence[ActiveJob]) -> None:
+        """Wait briefly until the jobs of one fetch have joined their batches, if one of the batches may be overdue."""
+        preparing = [job for job in jobs if job in self.preparing]
+        if any(job.token > 1 for job in preparing):
+            await asyncio.wait([self.preparing[job] for job in preparing], timeout=_MAX_RECLAIM_WAIT_S)
+
+    async def _prepare(self, job: ActiveJob, *, after: asyncio.Task[None] | None) -> None:
         CURRENT_JOB.set(job)
         try:
             await self._executor.preparer.prepare(job)
+            if after is not None and not after.done():  # Or this job could fill a batch before the earlier job has one.
+                await asyncio.wait([after], timeout=_MAX_RECLAIM_WAIT_S)
         except BaseException as error:
             if job in self.preparing:  # Otherwise `remove` has cancelled this task.
                 self._end_preparation(job)
@@ -162,18 +188,36 @@ class Batcher:
             if self._uses_timers:
                 delay = policy.max_wait_ms / 1000
                 self._timers[key] = self._loop.call_later(delay, self._close, key, context=contextvars.Context())
-        if job.earlier.unstarted_claims:
-            self._overdue.add(key)
+        if job.earlier.unstarted_claims > self._releases.get(key, 0):
+            self._releases[key] = job.earlier.unstarted_claims
         max_open_jobs = _MAX_OPEN_JOBS
         if policy.per_lane:
             slots = self._options.concurrency
             max_open_jobs = min(slots, self._options.queue_concurrency.get(job.queue, slots)) * policy.max_size
         if len(batch.jobs) >= key.max_size:
-            self._close(key)
+            self._close_full(key)
         elif self._open_jobs >= min(max_open_jobs, _MAX_OPEN_JOBS):
             self.flush_oldest()  # With many lanes, the worker would otherwise claim the whole backlog.
 
     def _close(self, key: _Key) -> None:
+        """Close a batch that is not full, and with it the overdue batches, which have waited even longer."""
+        for each in self._by_urgency({key, *self._releases}):
+            self._hand_over(each)
+
+    def _close_full(self, key: _Key) -> None:
+        """Close a full batch, after the overdue batches that are more urgent. The less urgent batches go on filling."""
+        keys = self._by_urgency({key, *self._releases})
+        for each in keys[: keys.index(key) + 1]:
+            self._hand_over(each)
+
+    def _by_urgency(self, keys: Collection[_Key]) -> list[_Key]:
+        """Sort open batches by their releases, and then by age. A batch that keeps losing thus moves to the front."""
+        if len(keys) <= 1:
+            return list(keys)
+        oldest_first = [key for key in self._open if key in keys]
+        return sorted(oldest_first, key=lambda key: -self._releases.get(key, 0))
+
+    def _hand_over(self, key: _Key) -> None:
         batches = [batch := self._pop(key)]
         if key.are_retries and len(batch.jobs) > 1:
             batches.append(batch.split())
@@ -183,7 +227,7 @@ class Batcher:
     def _pop(self, key: _Key) -> ActiveBatch:
         if (timer := self._timers.pop(key, None)) is not None:
             timer.cancel()
-        self._overdue.discard(key)
+        self._releases.pop(key, None)
         batch = self._open.pop(key)
         self._open_jobs -= len(batch.jobs)
         return batch

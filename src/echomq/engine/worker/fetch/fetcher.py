@@ -124,6 +124,7 @@ class Fetcher(Service):
         self._run_queue = run_queue
         self._slots = run_queue.slots
         self._share = run_queue.share
+        self._batcher = run_queue.batcher
         self._capacity = run_queue.capacity
         self._options = options
         self._grace_ms = failover_grace_ms(options, session)
@@ -427,7 +428,9 @@ class Fetcher(Service):
         if verdict.jobs:
             self.status.ruled_tasks = verdict.ruled_tasks
             self.status.lanes_compete = bool(verdict.charges_ms)
-            self._deliver(verdict, request)
+            jobs = self._deliver(verdict, request)
+            if self._slots.is_shared and self._batcher.preparing:  # The slots stay reserved meanwhile.
+                await self._batcher.wait_for_reclaimed(jobs)
         self.status.is_idle = len(verdict.jobs) < request.size and not verdict.more
         self._finish_fetch(is_backlogged=verdict.more)
         if verdict.jobs and not (verdict.more and self._capacity.free() >= self._capacity.min_batch):
@@ -449,6 +452,8 @@ class Fetcher(Service):
 
     def _finish_fetch(self, *, is_backlogged: bool) -> None:
         self._slots.fetch_finished(is_backlogged=is_backlogged)
+        if self._slots.is_shared and self._batcher.task_names and self._slots.is_giving_way():
+            self._batcher.close_overdue()
         if ledger := self._slots.sibling_ledger():
             ledger.record_fetch()
 
@@ -479,7 +484,7 @@ class Fetcher(Service):
         if self._stall_backoff.failures and (verdict.jobs or verdict.corrupt or not (verdict.more or verdict.due)):
             self._stall_backoff.reset()
 
-    def _deliver(self, verdict: Taken, request: _FetchRequest) -> None:
+    def _deliver(self, verdict: Taken, request: _FetchRequest) -> list[ActiveJob]:
         # The local deadline must not be later than the server's.
         deadline_ms = request.sent_ms + self._options.lease_ms
         queue, is_prefetch = self._queue.keys.queue, request.is_prefetch
@@ -500,6 +505,7 @@ class Fetcher(Service):
             self._share.record_claim(jobs, verdict.charges_ms)
         # A request that was not sent before the connection was lost goes to whichever server comes back.
         self._run_queue.add(jobs, may_start=not (self._conditions and self._unmet_condition()))
+        return jobs
 
     async def _maintain(self) -> _IdleWait | None:
         if await self._maintenance.catch_up():

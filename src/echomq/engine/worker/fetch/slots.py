@@ -312,6 +312,12 @@ class QueueSlots:
         """Return whether a claimed job would have no slot, because the queue has no share and can take no more."""
         return (self._pool.free <= 0 or self._state.running >= self._state.cap) and not self._state.is_backlogged
 
+    def is_giving_way(self) -> bool:
+        """Return whether a slot that this consumer could use now is about to go to another queue or shard."""
+        has_slot = self._pool.free > 0 and self._state.room() > 0
+        has_share = self._state.is_backlogged and self.free() > 0
+        return has_slot and not has_share and self._pool.has_backlog
+
     def is_used_by_others(self) -> bool:
         """Return whether more slots will become free for this consumer even if it is running no jobs."""
         return False
