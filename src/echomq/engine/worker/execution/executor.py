@@ -42,6 +42,7 @@ from echomq.engine.worker.execution.features import AttemptFeatures, WorkerResou
 from echomq.engine.worker.execution.hooks import CallbackRunner, EncodedResult, OutcomeHooks
 from echomq.engine.worker.execution.invoke import Invoker, MiddlewareChain
 from echomq.engine.worker.execution.prepare import JobPreparer
+from echomq.engine.worker.execution.process_turns import ProcessTurns
 from echomq.engine.worker.execution.programs import PROGRAMS
 from echomq.engine.worker.execution.timeouts import TimeoutTracker
 from echomq.engine.worker.feature import Feature
@@ -144,6 +145,7 @@ class Executor:
         self._awaiting_strategy: set[ActiveJob] = set()  # They have finished without starting, and have no slot.
         self._jobs_since_process_job = 0
         self._on_prepared: Callable[[], None] | None = None
+        self._process_turns: ProcessTurns | None = None
         self._new_jobs: list[ActiveJob] = []
         self._time_slice_end: float | None = None
         self._late_report_timer: asyncio.TimerHandle | None = None
@@ -204,10 +206,10 @@ class Executor:
         if self._processes is not None:
             self._processes.pool.announce_shutdown()
 
-    def watch_processes(self, callback: Callable[[], None]) -> None:
-        """Register a function to call whenever `process_fetch_limit` may have increased."""
+    def watch_processes(self, callback: Callable[[], None], turns: ProcessTurns) -> None:
+        """Call `callback` whenever `process_fetch_limit` may have increased, and take turns with the other queues."""
         assert self._processes is not None
-        self._on_prepared = callback
+        self._on_prepared, self._process_turns = callback, turns
         self._processes.pool.add_listener(callback)
 
     def process_fetch_limit(self, *, only_processes: bool, has_backlog: bool, is_prefetching: bool) -> int:
@@ -481,13 +483,20 @@ class Executor:
             job.process = process
             self._start_timer(job)  # Waiting for a subprocess does not count toward the timeout.
 
-        self._end_preparation(job)
+        def on_acquired() -> None:
+            self.awaiting_process.discard(job)
+            if self._process_turns is not None:
+                self._process_turns.record_start(self._queue.keys)
+
         assert self._processes is not None
-        self._jobs_since_process_job = 0
         self.awaiting_process.add(job)
         self._owner.limit_wait()
         try:
-            on_acquired = partial(self.awaiting_process.discard, job)
+            if self._process_turns is not None:  # The job still counts as preparing, so the queue claims no other.
+                count_free = partial(self._processes.pool.fetch_limit, 0, only_processes=True)
+                await self._process_turns.give_way(self._queue.keys, count_free)
+            self._end_preparation(job)
+            self._jobs_since_process_job = 0
             return await self._processes.run(job, on_acquired=on_acquired, on_started=on_started)
         finally:
             self.awaiting_process.discard(job)

@@ -111,7 +111,7 @@ class RunQueue:
         self.batcher = Batcher(resources, self.executor, self._start_or_wait, capacity=self.capacity)
         self._isolation.add_listener(self.wake_fetcher)
         if self._uses_processes:
-            self.executor.watch_processes(self._on_process_limit_changed)
+            self.executor.watch_processes(self._on_process_limit_changed, slots.process_turns)
 
     @property
     def is_empty(self) -> bool:
@@ -220,8 +220,10 @@ class RunQueue:
                 LOG.info("Queue %s: releasing %s because the running jobs are taking longer", overdue[0].queue, jobs)
             else:
                 LOG.debug("Queue %s: releasing %s that this worker cannot start now", overdue[0].queue, jobs)
-            if not self._uses_processes and not self.executor.awaiting_process.isdisjoint(overdue):
-                self._expect_process_jobs()
+            if not self.executor.awaiting_process.isdisjoint(overdue):
+                self.slots.process_turns.record_release(self._queue.keys)
+                if not self._uses_processes:
+                    self._expect_process_jobs()
             self.release(job for job in overdue if job in self.waiting or job in self.executor.awaiting_process)
         self._check_timer = None
         if self.waiting or self.executor.awaiting_process:
@@ -231,7 +233,7 @@ class RunQueue:
         """Handle a process task that was declared for another queue, or this worker would keep claiming its job."""
         self._kinds.add(TaskKind.PROCESS)
         self._uses_processes = True
-        self.executor.watch_processes(self._on_process_limit_changed)
+        self.executor.watch_processes(self._on_process_limit_changed, self.slots.process_turns)
 
     # `JobOwner`
 

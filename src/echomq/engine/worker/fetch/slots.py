@@ -23,6 +23,7 @@ from heapq import heapify, heapreplace
 from typing import ClassVar, Final, Protocol
 
 from echomq._utils.event_loop import wait_event
+from echomq.engine.worker.execution.process_turns import ProcessTurns
 from echomq.engine.worker.fetch.prefetch import PrefetchLimit
 from echomq.engine.worker.options import check_weights
 from echomq.errors import InvalidOptionError
@@ -96,6 +97,7 @@ class SlotPool:
             with the highest one have a share.
         claimed_priorities: Their values at each queue's latest fetch, which decide between waiting jobs.
         ledger: Set in the worker processes of `echomq worker`.
+        process_turns: Divides the task processes by the same weights.
     """
 
     def __init__(
@@ -124,6 +126,7 @@ class SlotPool:
         self.concurrency = concurrency
         self.running = 0
         self.ledger: SlotLedger | None = None
+        self.process_turns = ProcessTurns(weights, strict=strict)
 
     @property
     def has_backlog(self) -> bool:
@@ -265,6 +268,7 @@ class QueueSlots:
 
     Attributes:
         prefetch: The pool's prefetch limit.
+        process_turns: The pool's turns at the task processes.
         cap: The most slots that the queue may ever use, which may exceed those of the pool.
         is_shared: Whether other consumers use the same slots.
     """
@@ -277,6 +281,7 @@ class QueueSlots:
         self._queue = queue
         self._state = pool.queues[queue]
         self.prefetch = pool.prefetch
+        self.process_turns = pool.process_turns
         self.cap = self._state.cap
         self.is_shared = self.takes_turns or len(pool.queues) > 1
 
