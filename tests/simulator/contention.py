@@ -3,9 +3,15 @@
 from itertools import count
 from random import Random
 
-from tests.simulator.plan import Call, Event, Options, Plan
+from tests.simulator.plan import MAIN, OTHER, Call, Event, Options, Plan
 
-_TASKS: list[Options] = [{}, {}, {}, {}, {"limit": {"concurrency": 2}}, {"max_size": 2, "max_wait": 0.2}]
+_BATCH_TASKS: list[Options] = [
+    {"max_size": 2, "max_wait": 0.2},
+    {"max_size": 2, "max_wait": 0.2, "per_lane": True},
+    {"max_size": 4, "max_wait": 0.2, "per_lane": True},
+    {"max_size": 3, "per_lane": True},
+]
+_TASKS: list[Options] = [{}, {}, {}, {}, {"limit": {"concurrency": 2}}, *_BATCH_TASKS]
 _LIMITS: list[Options] = [
     {},
     {},
@@ -23,7 +29,10 @@ _DISTURBANCES = (
 
 
 def plan_contention(seed: int) -> Plan:
-    """Return a plan with a lane of slow jobs, one of fast jobs, one that returns with a backlog, and quiet ones."""
+    """Return a plan with a lane of slow jobs, one of fast jobs, one that returns with a backlog, and quiet ones.
+
+    The backlogs belong to the task `a`. The quiet lanes may use a task `b` instead, which cannot join a batch of `a`.
+    """
     random, numbers = Random(seed), count(1)
     workers, concurrency = random.choice(((1, 1), (1, 1), (1, 2), (1, 2), (2, 1), (2, 1), (3, 1), (2, 2)))
     size = 8 + 3 * workers * concurrency
@@ -31,19 +40,25 @@ def plan_contention(seed: int) -> Plan:
     slow, fast, late = lanes = random.sample(("red", "blue", "green", None), 3)
     priorities, failure_rate = random.choice(((0,), (0, 0, 5))), random.choice((0, 0, 0.2))
 
-    def enqueue(at: float, lane: str | None, jobs: int, *lengths: float) -> Event:
-        calls = [Call(next(numbers), "a", work=random.choice(lengths)) for _ in range(jobs)]
+    tasks = {"a": random.choice(_TASKS)}
+    if random.random() < 0.4:
+        tasks["b"] = random.choice([{}, *_BATCH_TASKS]) | {"queue": random.choice((MAIN, MAIN, OTHER))}
+    quiet_task = "b" if "b" in tasks else "a"
+    backlog = size * tasks["a"].get("max_size", 1)
+
+    def enqueue(at: float, lane: str | None, jobs: int, *lengths: float, task: str = "a") -> Event:
+        calls = [Call(next(numbers), task, work=random.choice(lengths)) for _ in range(jobs)]
         for call in calls:
             call.options = {"priority": random.choice(priorities)} | ({"lane": lane} if lane else {})
             call.outcomes = [random.choice(("error", "fail", "snooze"))] if random.random() < failure_rate else []
         return Event(round(at, 4), "enqueue_many", calls)
 
     events = [
-        enqueue(0.5, slow, size, *random.choice(((0.95,), (1.1,), (2,), (0.1, 1.1, 1.1, 1.1)))),
+        enqueue(0.5, slow, backlog, *random.choice(((0.95,), (1.1,), (2,), (0.1, 1.1, 1.1, 1.1)))),
         enqueue(0.5 + random.random(), fast, size, *random.choice(((0.01,), (0.1,), (0.05, 0.3)))),
         enqueue(0.6, late, 1, 0.1),
         enqueue(1 + duration * random.uniform(0.5, 0.9), late, random.choice((1, size - 4)), 0.95),
-        *(enqueue(1 + duration * random.random(), f"quiet{index}", 1, 0.05) for index in range(2)),
+        *(enqueue(1 + duration * random.random(), f"quiet{index}", 1, 0.05, task=quiet_task) for index in range(2)),
     ]
     named = [lane for lane in lanes if lane]
     if random.random() < 0.4:
@@ -52,7 +67,7 @@ def plan_contention(seed: int) -> Plan:
         events += _disturb(name, round(0.6 + duration * random.random(), 4), random.choice(named), random)
     return Plan(
         seed,
-        {"a": random.choice(_TASKS)},
+        tasks,
         sorted(events, key=lambda event: event.at),
         workers=workers,
         concurrency=concurrency,

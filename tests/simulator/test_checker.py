@@ -246,6 +246,12 @@ BREAKS: dict[str, Callable[[Facts], object]] = {
     "queue_caps_hold": lambda f: change(f.plan, caps={MAIN: 2}),
     "lanes_share_worker_time": lambda f: [change(each, end=each.start + 0.1) for each in f.runs if each.lane == "l0"],
     "quiet_lanes_go_next": lambda f: change(stays(f, 15)[0], start=4),
+    "released_jobs_keep_their_turn": lambda f: [
+        f.history.add(
+            Stay(start=at, end=at + 1, job_id=run(f, 1).job_id, state="active", process="worker0", ended_by="release")
+        )
+        for at in (0.4, 1.4)
+    ],
     "rate_limits_hold": lambda f: change(run(f, 6), start=0.8),
     "paused_jobs_do_not_start": lambda f: change(f.actions[0], event=Event(1.2, "jobs.pause")),
     "ordered_jobs_run_in_order": lambda f: change(run(f, 3), start=3, end=4),
@@ -450,7 +456,7 @@ def test_the_real_history_passes() -> None:
 @pytest.mark.parametrize("name", sorted({*BREAKS, *CHECKS.keys() - dict(FAILOVER_BREAKS + STOP_BREAKS + RERUN_BREAKS)}))
 def test_a_check_fails_when_its_promise_is_broken(name: str) -> None:
     history = real_history(of_program="programs" in name or "undos" in name)
-    history = history_of_lanes() if "lanes" in name else history
+    history = history_of_lanes() if "lanes" in name or "released" in name else history
     history = deepcopy(retried_history() if name == "retries_continue_programs" else history)
     BREAKS[name](Facts(history))
     assert name in check(history)

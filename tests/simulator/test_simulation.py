@@ -2,6 +2,7 @@ import json
 import os
 import subprocess
 import sys
+from itertools import pairwise
 from pathlib import Path
 from typing import Any
 
@@ -13,7 +14,7 @@ from echomq.engine.session.retry_aio import AsyncRetrier
 from tests.simulator.checker import check
 from tests.simulator.generator import generate
 from tests.simulator.history import Enqueue, Interrupt, Run, Step, Wait
-from tests.simulator.plan import POLL, SYNC, Call, Event, Plan
+from tests.simulator.plan import POLL, SYNC, Call, Event, Options, Plan
 from tests.simulator.runner import simulate
 from tests.simulator.shrinker import shrink
 
@@ -109,6 +110,28 @@ def test_a_batch_that_starts_before_it_can_fill_is_found() -> None:
     assert check(history) == {}
     history.all(Run)[0].start -= 0.5
     assert "batches_fill_within_their_bounds" in check(history)
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("interval", [0.7, 0.3], ids=["within the capacity", "beyond the capacity"])
+def test_one_job_lanes_neither_starve_a_busy_lane_nor_shrink_its_batches(interval: float) -> None:
+    def simulate_calls(task: Options) -> list[Run]:
+        """Return one run for each call of the task, while a new lane gets a job at every interval."""
+        backlog = [Call(100 + n, "a", options={"lane": "busy"}, work=1) for n in range(7 * task.get("max_size", 1))]
+        quiet = [Call(1 + n, "a", options={"lane": f"quiet{n}"}, work=1) for n in range(30)]
+        events = [Event(1 + n * interval, "enqueue", [call]) for n, call in enumerate(quiet)]
+        history = simulate(Plan(1, {"a": task}, [Event(0.5, "enqueue_many", backlog), *events], concurrency=2))
+        return [run for run in history.all(Run) if run.serial not in run.batch[1:]]
+
+    def count_most_overtakers(calls: list[Run]) -> int:
+        places = [place for place, run in enumerate(calls) if run.lane == "busy"]
+        return max(later - earlier - 1 for earlier, later in pairwise(places))
+
+    batches = simulate_calls({"max_size": 32, "max_wait": 0.2, "per_lane": True})
+    assert [len(run.batch) for run in batches if run.lane == "busy"] == [32] * 7
+    assert next(run.start for run in batches if run.lane == "quiet0") < 3  # It loses the slots that are freed at 1.5.
+    # The server lets ten new lanes go first, and more if they arrive faster than the worker runs them.
+    assert count_most_overtakers(batches) <= max(10, count_most_overtakers(simulate_calls({})))
 
 
 @pytest.mark.slow

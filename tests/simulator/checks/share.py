@@ -6,11 +6,13 @@ from math import inf
 
 from tests.simulator.checks.facts import TICK, Facts, parse_rate
 from tests.simulator.checks.periods import Period, crowded, gaps, within
-from tests.simulator.history import Run
+from tests.simulator.history import Run, Stay
 from tests.simulator.plan import PAUSE
 
 _MIN_JOB = 1.0
 """A shorter job counts as this long in the bound."""
+_MIN_WAIT_FOR_SLOT = 0.2
+"""A worker keeps a job for at least this long before it releases the job for lack of a slot."""
 
 
 def lanes_share_worker_time(facts: Facts) -> Iterator[str]:
@@ -28,12 +30,54 @@ def lanes_share_worker_time(facts: Facts) -> Iterator[str]:
 def quiet_lanes_go_next(facts: Facts) -> Iterator[str]:
     """A lane that is new, or was idle while another used more than the bound, goes before that one's backlog."""
     for lane, other in _pairs(facts):
-        for start, end in lane.startable:
+        for start, end in lane.claimable:
             served_at = min([end, *(claim.start for claim in lane.claims if claim.start >= start)])
             overtaking = [claim.start for claim in other.claims if start < claim.start < served_at]
             overtaking = [time for time in overtaking if other.is_working_off_backlog(time)]
             if overtaking and _is_quiet(facts, lane, other, start):
                 yield f"{other} was served at {overtaking[0]:.3f}, while the quiet {lane} had waited since {start:.3f}"
+
+
+def released_jobs_keep_their_turn(facts: Facts) -> Iterator[str]:
+    """A claimed job may lose the last slot once, while its batch fills. It does not lose to newer claims again.
+
+    The check above cannot see this, because a job that is claimed first and then released was "served" on the server.
+    """
+    unused = _unused_claims(facts)
+    for job in facts.jobs.values():
+        losses = [
+            f"to #{winner.number} at {winner.start:.3f}"
+            for claim in unused
+            if claim.job_id == job.id and (winner := _find_overtaker(facts, claim))
+        ]
+        if len(losses) > 1:
+            yield f"{job} was released after losing its slot {losses[0]}, and lost it again {losses[1]}"
+
+
+def _unused_claims(facts: Facts) -> list[Stay]:
+    """Return the claims that a worker has released without running the job. Limit: worker faults."""
+    used = {id(facts.claim_of(run)) for run in facts.runs}
+    released = [claim for claim in facts.claims if claim.ended_by == "release" and id(claim) not in used]
+    return [claim for claim in released if not facts.is_disturbed(claim.start, claim.end)]
+
+
+def _find_overtaker(facts: Facts, claim: Stay) -> Run | None:
+    """Return the run that took the last slot from a claim, if it was claimed later and had been released less often."""
+
+    def count_releases(job_id: str) -> int:
+        stays = facts.jobs[job_id].stays
+        return sum(stay.ended_by == "release" and stay.start < claim.start for stay in stays)
+
+    started = [run for run in facts.runs if run.worker == claim.process and claim.start < run.start < claim.end]
+    rivals = [run for run in started if (facts.claim_of(run) or claim).shard == claim.shard]
+    if not rivals:  # Other shards and queues compete for the same slots, unless the job waits for its queue's cap.
+        rivals = [run for run in started if run.queue == claim.queue or claim.queue not in facts.plan.caps]
+    if not rivals or claim.end - claim.start < _MIN_WAIT_FOR_SLOT:
+        return None
+    members = [facts.runs[serial - 1] for serial in rivals[-1].batch] or rivals[-1:]
+    is_later = any(facts.claimed_at(run) > claim.start for run in members)
+    has_waited_less = all(count_releases(run.job_id) < max(count_releases(claim.job_id), 1) for run in members)
+    return members[0] if is_later and has_waited_less else None
 
 
 class _Lane:
@@ -52,8 +96,16 @@ class _Lane:
             if action.verdict != "refused"
         }
         end = facts.snapshots[-1].start
-        empty = within(0, end, gaps(0, end, [(stay.start, stay.end) for stay in stays if stay.state == "pending"]))
-        self.startable = within(0, end, gaps(0, end, [*empty, *self._held_back(facts)]))
+        held_back = list(self._held_back(facts))
+
+        def when_allowed(waits: list[Stay]) -> list[Period]:
+            empty = within(0, end, gaps(0, end, [(stay.start, stay.end) for stay in waits]))
+            return within(0, end, gaps(0, end, [*empty, *held_back]))
+
+        pending = [stay for stay in stays if stay.state == "pending"]
+        self.claimable = when_allowed(pending)
+        # A job that a worker claims and releases has been waiting all along.
+        self.startable = when_allowed(pending + [claim for claim in _unused_claims(facts) if claim in self.claims])
 
     def __str__(self) -> str:
         return f"lane {self._name}"
@@ -70,7 +122,7 @@ class _Lane:
 
     def is_working_off_backlog(self, time: float) -> bool:
         """Return whether it has had jobs to start ever since an earlier claim."""
-        return any(start <= claim.start < time <= end for start, end in self.startable for claim in self.claims)
+        return any(start <= claim.start < time <= end for start, end in self.claimable for claim in self.claims)
 
     def _held_back(self, facts: Facts) -> Iterator[Period]:
         for run in self.runs:
