@@ -23,6 +23,7 @@ from heapq import heapify, heapreplace
 from typing import ClassVar, Final, Protocol
 
 from echomq._utils.event_loop import wait_event
+from echomq.engine.worker.execution.process_turns import ProcessTurns
 from echomq.engine.worker.fetch.prefetch import PrefetchLimit
 from echomq.engine.worker.options import check_weights
 from echomq.errors import InvalidOptionError
@@ -96,6 +97,7 @@ class SlotPool:
             with the highest one have a share.
         claimed_priorities: Their values at each queue's latest fetch, which decide between waiting jobs.
         ledger: Set in the worker processes of `echomq worker`.
+        process_turns: Divides the task processes by the same weights.
     """
 
     def __init__(
@@ -124,6 +126,7 @@ class SlotPool:
         self.concurrency = concurrency
         self.running = 0
         self.ledger: SlotLedger | None = None
+        self.process_turns = ProcessTurns(weights, strict=strict)
 
     @property
     def has_backlog(self) -> bool:
@@ -265,6 +268,7 @@ class QueueSlots:
 
     Attributes:
         prefetch: The pool's prefetch limit.
+        process_turns: The pool's turns at the task processes.
         cap: The most slots that the queue may ever use, which may exceed those of the pool.
         is_shared: Whether other consumers use the same slots.
     """
@@ -277,6 +281,7 @@ class QueueSlots:
         self._queue = queue
         self._state = pool.queues[queue]
         self.prefetch = pool.prefetch
+        self.process_turns = pool.process_turns
         self.cap = self._state.cap
         self.is_shared = self.takes_turns or len(pool.queues) > 1
 
@@ -311,6 +316,12 @@ class QueueSlots:
     def is_full(self) -> bool:
         """Return whether a claimed job would have no slot, because the queue has no share and can take no more."""
         return (self._pool.free <= 0 or self._state.running >= self._state.cap) and not self._state.is_backlogged
+
+    def is_giving_way(self) -> bool:
+        """Return whether a slot that this consumer could use now is about to go to another queue or shard."""
+        has_slot = self._pool.free > 0 and self._state.room() > 0
+        has_share = self._state.is_backlogged and self.free() > 0
+        return has_slot and not has_share and self._pool.has_backlog
 
     def is_used_by_others(self) -> bool:
         """Return whether more slots will become free for this consumer even if it is running no jobs."""
