@@ -139,8 +139,9 @@ class UsageError(EchoMQError, RuntimeError):
 # Error replies
 
 _TRANSIENT_CODES: Final = frozenset(
-    {"BUSY", "CLUSTERDOWN", "LOADING", "MASTERDOWN", "NOREPLICAS", "READONLY", "TRYAGAIN"}
+    {"BUSY", "CLUSTERDOWN", "LOADING", "MASTERDOWN", "MISCONF", "NOREPLICAS", "READONLY", "TRYAGAIN"}
 )
+"""`MISCONF` means that the server cannot write to its disk. It keeps trying, and accepts writes once it succeeds."""
 
 
 class ServerError(EchoMQError):
@@ -166,7 +167,7 @@ class ServerError(EchoMQError):
         self.reply = reply
         self.code = reply.split(" ", 1)[0]
         self.is_transient |= self.code in _TRANSIENT_CODES
-        self.is_server_wide |= self.is_transient or self.code in ("MISCONF", "NOAUTH")
+        self.is_server_wide |= self.is_transient or self.code == "NOAUTH"
         self.operation = operation
 
 

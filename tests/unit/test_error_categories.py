@@ -13,7 +13,7 @@ from echomq.protocol.enqueue.calls import ENQUEUE
         ("LOADING", True, True),
         ("CLUSTERDOWN", True, True),
         ("OOM", False, True),
-        ("MISCONF", False, True),
+        ("MISCONF", True, True),
         ("WRONGTYPE", False, False),
         ("ERR", False, False),
     ],

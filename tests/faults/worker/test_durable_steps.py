@@ -1,8 +1,10 @@
-"""Durable steps in each executor, while the server is full or down and while the worker stops."""
+"""Durable steps in each executor, while the server is full, down or refuses writes, and while the worker stops."""
 
 import asyncio
 import contextlib
 import os
+import re
+import shlex
 import time
 from collections.abc import AsyncIterator, Callable
 from functools import partial
@@ -21,6 +23,7 @@ from tests.integration.engine.worker.helpers import enqueue, poll_until, wait_fo
 from tests.support.durable import as_sync
 from tests.support.errors import raises
 from tests.support.servers import RealServer, valkey_server
+from tests.support.topologies import wait_until
 from tests.support.workers import fast_options, running_worker, wait_for_counts
 
 tasks = EchoMQ("valkey://127.0.0.1:1")
@@ -98,6 +101,26 @@ def rent_in_process(ctx: Context, directory: str) -> None:
     as_sync(partial(rent, directory=directory))(ctx)
 
 
+def decline(directory: str, name: str) -> None:
+    if act(directory, name) == "b":
+        raise ConnectionError(name)
+
+
+@tasks.task(name="fail-coroutine", retry_on=())
+async def fail_in_coroutine(ctx: Context, directory: str) -> None:
+    await rent(ctx, directory, lambda *args: asyncio.to_thread(decline, *args))
+
+
+@tasks.task(name="fail-thread", retry_on=())
+def fail_in_thread(ctx: Context, directory: str) -> None:
+    as_sync(partial(rent, directory=directory, call=decline))(ctx)
+
+
+@tasks.task(name="fail-process", retry_on=(), executor="process")
+def fail_in_process(ctx: Context, directory: str) -> None:
+    as_sync(partial(rent, directory=directory, call=decline))(ctx)
+
+
 def kill_once(directory: str, name: str) -> None:
     if Path(directory, "effects").read_text().count(act(directory, name)) == 0:
         os.kill(os.getpid(), SIGKILL)
@@ -119,6 +142,21 @@ def timed(ctx: Context, directory: str) -> None:
 
 def is_retrying(caplog: pytest.LogCaptureFixture) -> bool:
     return any(record.funcName == "_wait_to_repeat" for record in caplog.records)
+
+
+def refuse_writes(server: RealServer, code: str = "MISCONF") -> Callable[[], object]:
+    """Make the server answer every write with this error, and return the function that ends the refusal."""
+    (server.directory / "dump.rdb").mkdir(exist_ok=True)  # A snapshot fails, because it cannot replace a directory.
+    begin, end = {
+        "MISCONF": (["CONFIG SET save '3600 1'", "BGSAVE"], "CONFIG SET stop-writes-on-bgsave-error no"),
+        "NOREPLICAS": (["CONFIG SET min-replicas-to-write 1"], "CONFIG SET min-replicas-to-write 0"),
+        "READONLY": (["REPLICAOF 127.0.0.1 1"], "REPLICAOF NO ONE"),
+        "NOPERM": (["ACL SETUSER default -@write"], "ACL SETUSER default +@all"),
+    }[code]
+    for command in begin:
+        server.execute(*shlex.split(command))
+    wait_until(lambda: server.execute("DEL", "unused").startswith(b"-" + code.encode()))
+    return partial(server.execute, *end.split())
 
 
 class Scenario:
@@ -209,6 +247,116 @@ async def test_wait_for_waits_out_an_outage(scenario: Scenario, caplog: pytest.L
         scenario.server.start()
         await poll_until(lambda: worker.stats.completed + worker.stats.dead == 2)
     assert worker.stats.dead == 0
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("kind", KINDS)
+@pytest.mark.parametrize(
+    ("prefix", "held_at", "effects"),
+    [("", "a", "axy"), ("", "x", "axy"), ("fail-", "b", "abc"), ("fail-", "c", "abc")],
+    ids=["step", "item", "failed step", "undo"],
+)
+async def test_finished_work_is_stored_once_the_disk_works_again(
+    scenario: Scenario, kind: str, prefix: str, held_at: str, effects: str, caplog: pytest.LogCaptureFixture
+) -> None:
+    caplog.set_level("DEBUG", "echomq.worker")
+    await scenario.start(prefix + kind, held_at=held_at)
+    async with running_worker(scenario.worker()):
+        await scenario.reach(held_at)
+        accept_writes = refuse_writes(scenario.server)
+        scenario.release(held_at)
+        await poll_until(lambda: is_retrying(caplog))
+        accept_writes()
+        await (wait_for_counts(scenario.jobs, dead=1) if prefix else scenario.finish())
+    assert scenario.effects() == effects
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("code", ["NOREPLICAS", "READONLY", "NOPERM"])
+async def test_step_waits_out_other_refusals(scenario: Scenario, code: str, caplog: pytest.LogCaptureFixture) -> None:
+    caplog.set_level("DEBUG", "echomq.worker")
+    await scenario.start("thread", held_at="a")
+    async with running_worker(scenario.worker()):
+        await scenario.reach("a")
+        accept_writes = refuse_writes(scenario.server, code)
+        scenario.release("a")
+        await poll_until(lambda: is_retrying(caplog))
+        accept_writes()
+        await scenario.reach("y")
+        async with EchoMQ(scenario.server.url) as scenario.app:  # The test's own connection may still be down.
+            scenario.jobs = scenario.app.ajobs("q")
+            await scenario.finish()
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("call", ["sleep", "signal", "workflow", "checkpoint", "output", "enqueue"])
+async def test_other_calls_of_a_task_wait_for_the_disk(scenario: Scenario, call: str) -> None:
+    server, has_started, is_refused = scenario.server, asyncio.Event(), asyncio.Event()
+
+    @scenario.app.task(name="child", queue="q")
+    def child() -> None:
+        act(str(scenario.directory), "c")
+
+    @scenario.app.task(name="parent", queue="q", max_attempts=1)
+    async def parent(ctx: Context) -> None:
+        calls: dict[str, Callable[[], Any]] = {
+            "sleep": lambda: ctx.asleep("nap", 0.001),
+            "signal": lambda: ctx.await_for_signal("go", timeout=0.001),
+            "workflow": lambda: ctx.await_for("child", child.node()),
+            "checkpoint": lambda: ctx.acheckpoint(1),
+            "output": lambda: ctx.astep("write", ctx.aemit, "chunk"),
+            "enqueue": lambda: ctx.astep("send", child.aenqueue),
+        }
+        has_started.set()
+        await is_refused.wait()
+        await calls[call]()
+
+    def count_refusals() -> int:
+        found = re.search(rb"MISCONF:count=(\d+)", server.execute("INFO", "errorstats"))
+        return int(found[1]) if found else 0
+
+    job, children = await parent.aenqueue(), int(call in ("workflow", "enqueue"))
+    async with running_worker(worker := scenario.worker(concurrency=1)):
+        await poll_until(has_started.is_set)
+        accept_writes, refusals = refuse_writes(server), count_refusals()
+        is_refused.set()
+        result = asyncio.create_task(job.aresult(60))  # The caller's wait begins with a write too.
+        await poll_until(lambda: count_refusals() > refusals + 5 or result.done())
+        accept_writes()
+        await result
+        await poll_until(lambda: worker.stats.completed == 1 + children)
+    assert worker.stats.dropped_updates == 0
+    assert not children or scenario.effects() == "c"
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("reason", ["timeout", "shutdown", "lost lease"])
+async def test_refused_step_is_sent_again_until_its_attempt_is_stopped(
+    scenario: Scenario, reason: str, caplog: pytest.LogCaptureFixture
+) -> None:
+    stops: list[str | None] = []
+
+    async def charge_and_fill_the_disk() -> None:
+        if not stops:
+            refuse_writes(scenario.server)
+
+    @scenario.app.task(name="task", queue="q", timeout=3 if reason == "timeout" else 600)
+    async def task(ctx: Context) -> None:
+        try:
+            await ctx.astep("charge", charge_and_fill_the_disk)
+        finally:
+            stops.append(ctx.cancelled)
+
+    caplog.set_level("DEBUG", "echomq.worker")
+    await task.aenqueue()
+    worker = scenario.worker(shutdown_timeout=0.01, lease=3 if reason == "lost lease" else 600)
+    async with running_worker(worker):
+        if reason == "shutdown":
+            await poll_until(lambda: is_retrying(caplog))
+            worker.stop()
+        await poll_until(lambda: bool(stops))
+        scenario.server.execute("CONFIG", "SET", "stop-writes-on-bgsave-error", "no")
+    assert stops[0] is not None
 
 
 @pytest.mark.slow

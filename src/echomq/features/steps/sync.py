@@ -20,13 +20,14 @@ from msgspec.structs import replace
 
 from echomq._utils.clock import SYSTEM_CLOCK
 from echomq._utils.errors import MissingKeyError, OutOfMemoryError
+from echomq._utils.log_throttle import LogThrottle
 from echomq.engine.session.runner_sync import SyncCallRunner
 from echomq.engine.session.waits import SyncWaits
 from echomq.engine.tasks.context import CURRENT_STEP, RunningStep, Signal
 from echomq.engine.tasks.retry import ControlFlow, Snooze
 from echomq.engine.worker.attempt.state import Event
 from echomq.engine.worker.job import ActiveJob
-from echomq.errors import DurabilityError, EchoMQError, WorkflowFailedError
+from echomq.errors import DurabilityError, EchoMQError, ServerError, WorkflowFailedError
 from echomq.features.steps.exceptions import FailedCalls
 from echomq.features.steps.iteration import create_iteration, identify_item
 from echomq.features.steps.replay import JournalReply, Replay, may_finish_steps
@@ -71,12 +72,17 @@ A checkpoint is not among them, since it may announce work that has yet to start
 """
 
 _log: Final = logging.getLogger("echomq.worker")
+_log_throttle: Final = LogThrottle(initial=100, maximum=10_000)
 
 
 def request_journal(
     runner: SyncCallRunner, keys: QueueKeys, attempt: ActiveJob, record: NewRecord | None, *, max_bytes: int
 ) -> JournalReply:
-    """Store a step or load the journal. The step's work is done, so wait out an outage while the attempt lasts."""
+    """Store a step or load the journal.
+
+    The step's work is done, and would be repeated if the attempt failed. While the server is unreachable or refuses
+    writes, the request is therefore sent again, for as long as the attempt lasts.
+    """
     while True:
         try:
             if record is None:
@@ -94,17 +100,24 @@ def request_journal(
             if isinstance(error, DurabilityError) and record is not None and record.kind in _FINISHED_WORK:
                 with suppress(EchoMQError):
                     runner.run(save_step(keys, attempt.job_id, attempt.token, record, max_bytes).exempt())
-            _wait_to_repeat(attempt, error, outlasts_cancellation=record is not None)
+            _wait_to_repeat(attempt, error, is_write=record is not None)
         else:
             return verdict if isinstance(verdict, Journal) else _REPLIES.get(type(verdict), "lost")
 
 
-def _wait_to_repeat(attempt: ActiveJob, error: EchoMQError, *, outlasts_cancellation: bool = False) -> None:
-    """Pause before a request is sent again, or raise its error if that is permanent or the attempt is over."""
-    is_stopped = attempt.stop_message is not None and not outlasts_cancellation
-    if is_stopped or not (error.is_transient and may_finish_steps(attempt)):
+def _wait_to_repeat(attempt: ActiveJob, error: EchoMQError, *, is_write: bool = False) -> None:
+    """Pause before a request is sent again, or raise its error if that is permanent or the attempt is over.
+
+    A write to the journal outlasts a cancellation. Like an acknowledgement, it also outlasts a server-wide error that
+    an operator has to fix, such as a missing permission.
+    """
+    is_stopped = attempt.stop_message is not None and not is_write
+    may_pass = error.is_transient or (is_write and isinstance(error, ServerError) and error.is_server_wide)
+    if is_stopped or not (may_pass and may_finish_steps(attempt)):
         raise error
-    _log.debug("Job %s: a step failed to reach the server, retrying: %s", attempt.job_id, error)
+    # The worker reports an outage elsewhere, but a step may be the only write that lacks a permission.
+    level = logging.DEBUG if error.is_transient else _log_throttle.level(type(error).__name__)
+    _log.log(level, "Job %s: failed to store or load a step, retrying: %s", attempt.job_id, error)
     SyncWaits.sleep(_RETRY_DELAY_S)
 
 

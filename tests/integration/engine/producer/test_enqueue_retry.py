@@ -131,7 +131,7 @@ async def test_every_path_enqueues_each_job_once(
     assert app.jobs(queue).get_job(handles[-1].job_id).payload  # type: ignore[union-attr]
 
 
-@pytest.mark.parametrize("code", ["LOADING", "MASTERDOWN", "BUSY", "NOREPLICAS"])
+@pytest.mark.parametrize("code", ["LOADING", "MASTERDOWN", "BUSY", "NOREPLICAS", "MISCONF"])
 def test_transient_error_replies_are_retried_with_a_warning(
     server: RealServer, app: EchoMQ, queue: str, code: str, caplog: pytest.LogCaptureFixture
 ) -> None:

@@ -19,7 +19,7 @@ from echomq.connector.aio.long_poll import LongPollConnection
 from echomq.engine.session.session import Session
 from echomq.engine.worker.log import LOG
 from echomq.engine.worker.service import MAX_OUTAGE_BACKOFF_MS
-from echomq.errors import ClosedError, EchoMQError, ServerError
+from echomq.errors import ClosedError, EchoMQError
 from echomq.protocol.keys import QueueKeys
 
 _MAX_BLOCK_MS: Final = 10_000  # A connection that has gone silent is only noticed when a reply is due.
@@ -145,7 +145,7 @@ class _Dispatcher:
         except EchoMQError as error:
             if error.is_fatal:
                 self.error = error
-            elif error.is_transient or (isinstance(error, ServerError) and error.code == "MISCONF"):  # A full disk.
+            elif error.is_transient:
                 for queue in self._queues.values():
                     queue.on_error()
                 await asyncio.sleep(MAX_OUTAGE_BACKOFF_MS / 1000)
