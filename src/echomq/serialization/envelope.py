@@ -36,6 +36,9 @@ EARLIER_ATTEMPTS_HEADER: Final = "earlier-attempts"
 RERUN_HEADER: Final = "rerun-of"
 """On the copy of a completed job, the id of the original."""
 
+RERUN_STEPS_HEADER: Final = "rerun-steps"
+"""On the copy of a job that runs again from a step, the steps of the original. See `OriginalSteps`."""
+
 Compression = Literal["zlib"]
 """The format in which a task's large arguments are compressed."""
 

@@ -1,9 +1,12 @@
 """Running a durable job again from one of its steps."""
 
 import asyncio
+import inspect
 import json
+import re
 import threading
 from collections.abc import Callable, Iterator
+from pathlib import Path
 from typing import Any, NoReturn
 
 import pytest
@@ -17,10 +20,26 @@ from echomq.protocol.ids import JobId
 from echomq.testing import MemoryApp, memory_app
 from echomq.workflows import chain
 from tests.support.cli import cli
+from tests.support.durable import DAY, as_sync, each_join
 from tests.support.servers import RealServer
 from tests.support.topologies import wait_until
 
 KEYS = f"{'k' * 64},hash:{'h' * 64}"
+KINDS = ["thread", pytest.param("process", marks=pytest.mark.slow)]
+
+tasks = EchoMQ("valkey://127.0.0.1:1")
+
+
+@tasks.task(name="thread")
+def charge_daily(ctx: Context, directory: str) -> None:
+    day = Path(directory, "day").read_text()
+    ctx.step(f"charge {day}", lambda: Path(directory, f"charge {day}").touch())
+    ctx.step("book", lambda: day != "day 1" or fail())
+
+
+@tasks.task(name="process", executor="process")
+def charge_daily_in_a_process(ctx: Context, directory: str) -> None:
+    charge_daily(ctx, directory)
 
 
 class Shop:
@@ -81,7 +100,7 @@ def run(test: MemoryApp, function: Callable[[Context], Any], **options: Any) -> 
     async def async_task(ctx: Context) -> None:
         await function(ctx)
 
-    task: Any = async_task if asyncio.iscoroutinefunction(function) else sync_task
+    task: Any = async_task if inspect.iscoroutinefunction(function) else sync_task
     job_id: JobId = test.app.task(name="order", **options)(task).enqueue().job_id
     test.drain(raise_errors=False)
     return job_id
@@ -479,6 +498,178 @@ def test_wait_for_a_workflow_in_a_loop_is_only_repeated_with_the_loop(test: Memo
         assert (refused.skipped, "its step items." in refused.notes[0]) == ({reason: 1}, True)
     rerun(test, job_id, "items")
     assert shop.calls == ["child", "quote", "book"]
+
+
+def error_of(test: MemoryApp, job_id: JobId) -> str:
+    with pytest.raises(JobFailedError) as caught:
+        test.app.task_by_name("order").handle(job_id).result(0)
+    return str(caught.value)
+
+
+@pytest.mark.parametrize("has_completed", [False, True])
+@pytest.mark.parametrize("is_async", [False, True])
+def test_copy_stops_before_a_kept_step_that_has_another_name(
+    test: MemoryApp, shop: Shop, has_completed: bool, is_async: bool
+) -> None:
+    names: list[str] = []
+
+    async def order(ctx: Context) -> None:
+        names.append(f"charge-{ctx.enqueued_at:%F}")
+        await ctx.astep(names[0] if shop.is_fixed and is_stable else names[-1], shop.calls.append, "charge")
+        quote = await ctx.astep("quote", lambda: shop.is_fixed or has_completed)
+        await ctx.astep("book", lambda: quote or fail())
+        await ctx.astep("mail", shop.calls.append, "mail")
+
+    is_stable = False
+    job_id = run(test, order if is_async else as_sync(order))
+    shop.fix()
+    test.clock.advance(DAY)
+    copy_id = rerun(test, job_id, "quote").copies[job_id]
+    assert (state(test, copy_id), shop.calls) == ("dead", [])
+    assert all(name in error_of(test, copy_id) for name in names)
+
+    test.app.bulk().retry([copy_id], force=True)  # A retry alone changes nothing.
+    test.drain(raise_errors=False)
+    assert (state(test, copy_id), shop.calls) == ("dead", [])
+
+    is_stable = True
+    test.app.bulk().retry([copy_id])
+    test.drain()
+    assert (state(test, copy_id), shop.calls) == ("completed", ["mail"])
+
+
+@pytest.mark.parametrize("kind", KINDS)
+def test_worker_stops_a_copy_and_the_error_has_the_command_to_continue(
+    own_server: RealServer, kind: str, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setenv("ECHOMQ_ENCRYPTION_KEYS", KEYS)
+    with EchoMQ(own_server.url) as app:
+        app._registry.add(tasks.registry.get(kind))
+        order = app.task_by_name(kind)
+        with Worker(app):
+            (tmp_path / "day").write_text("day 1")
+            with pytest.raises(JobFailedError):
+                (job := order.enqueue(str(tmp_path))).result(60)
+            (tmp_path / "day").write_text("day 2")
+            copy_id = app.bulk().rerun([job.job_id], from_step="book").copies[job.job_id]
+            with pytest.raises(JobFailedError) as caught:
+                order.handle(copy_id).result(60)
+            assert [path.name for path in tmp_path.glob("charge*")] == ["charge day 1"]
+
+            [command] = re.findall("`echomq (.*)`", str(caught.value))
+            copies = json.loads(cli(f"{command} --yes --json").stdout)["copies"]
+            order.handle(copies[str(copy_id)]).result(60)
+            assert (tmp_path / "charge day 2").exists()
+
+
+def test_copy_that_skips_a_kept_step_only_runs_the_steps_of_its_original(test: MemoryApp, shop: Shop) -> None:
+    def order(ctx: Context) -> None:
+        if not shop.is_fixed:
+            shop.step(ctx, "charge")
+        shop.quote_and_book(ctx)
+        shop.step(ctx, "mail")
+
+    job_id = run(test, order)
+    shop.fix()
+    copy_id = rerun(test, job_id, "quote").copies[job_id]
+    assert (state(test, copy_id), shop.calls) == ("dead", ["quote", "book"])
+
+    second_id = rerun(test, copy_id, "book").copies[copy_id]  # It has kept the charge too.
+    assert (state(test, second_id), shop.calls) == ("dead", ["quote", "book", "book"])
+
+    shop.calls.clear()
+    assert rerun(test, second_id, "mail").skipped == {"step_not_found": 1}
+    assert rerun(test, second_id, "other", allow_ambiguous=True).skipped == {"step_not_found": 1}
+    third_id = rerun(test, second_id, "mail", allow_ambiguous=True).copies[second_id]
+    assert (state(test, third_id), shop.calls) == ("completed", ["mail"])
+
+
+@pytest.mark.parametrize("has_completed", [False, True])
+def test_stopped_copy_undoes_its_own_steps(test: MemoryApp, shop: Shop, has_completed: bool) -> None:
+    def order(ctx: Context) -> None:
+        if shop.is_fixed:
+            shop.quote_and_book(ctx, undo=shop.refund)
+            shop.step(ctx, "mail")
+        else:
+            shop.step(ctx, "charge")
+            shop.step(ctx, "quote")
+            shop.step(ctx, "book", lambda: has_completed or fail())
+
+    job_id = run(test, order)
+    shop.fix()
+    copy_id = rerun(test, job_id, "quote").copies[job_id]
+    assert (state(test, copy_id), shop.calls) == ("dead", ["quote", "book", "refund"])
+
+    shop.calls.clear()
+    test.app.bulk().remove([copy_id])
+    rerun(test, job_id, "quote", force=True, allow_ambiguous=True)
+    assert shop.calls == ["quote", "book", "mail"]
+
+
+@pytest.mark.parametrize("call", ["loop", "inner step", "sleep", "signal", "workflow"])
+def test_copy_stops_before_every_kind_of_new_call(test: MemoryApp, shop: Shop, call: str) -> None:
+    @test.app.task
+    def child() -> None:
+        shop.calls.append("child")
+
+    def order(ctx: Context) -> None:
+        calls: dict[str, Callable[[], object]] = {
+            "loop": lambda: shop.calls.extend(ctx.iterate("new", ["1"])),
+            "inner step": lambda: ctx.step("quote", lambda: shop.step(ctx, "new")),
+            "sleep": lambda: ctx.sleep("new", 60),
+            "signal": lambda: ctx.wait_for_signal("new", timeout=60),
+            "workflow": lambda: ctx.wait_for("new", child.node()),
+        }
+        calls[call]() if shop.is_fixed else shop.order(ctx)
+
+    job_id = run(test, order)
+    shop.fix()
+    copy_id = rerun(test, job_id, "quote").copies[job_id]
+    assert (state(test, copy_id), shop.calls) == ("dead", [])
+
+
+def test_copy_that_has_replayed_its_kept_steps_once_is_not_stopped_later(test: MemoryApp, shop: Shop) -> None:
+    def order(ctx: Context) -> None:
+        if "mail" not in shop.calls:
+            shop.step(ctx, "charge")
+        shop.quote_and_book(ctx)
+        shop.step(ctx, "mail")
+        ctx.sleep("nap", 60)
+        shop.step(ctx, "survey")
+
+    job_id = run(test, order)
+    shop.fix()
+    rerun(test, job_id, "quote")
+    test.clock.advance(60)
+    test.drain()
+    assert shop.calls == ["quote", "book", "mail", "survey"]
+
+
+@each_join
+@pytest.mark.parametrize("is_renamed", [False, True])
+def test_new_step_waits_for_another_branch_to_replay_a_kept_step(
+    test: MemoryApp, shop: Shop, join: Any, is_renamed: bool, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    async def order(ctx: Context) -> None:
+        has_gift_begun = asyncio.Event()
+
+        async def gift() -> None:
+            has_gift_begun.set()
+            if shop.is_fixed:
+                await ctx.astep("gift", shop.calls.append, "gift")
+
+        async def charge() -> None:
+            await has_gift_begun.wait()
+            await ctx.astep(f"charge {is_renamed and shop.is_fixed}", shop.calls.append, "charge")
+
+        await join(charge(), gift())
+        await ctx.astep("book", lambda: shop.is_fixed or fail())
+
+    job_id = run(test, order)
+    shop.fix()
+    monkeypatch.setattr("echomq.features.steps.replay.REACH_TIMEOUT_S", 0.05 if is_renamed else 600)
+    copy_id = rerun(test, job_id, "book").copies[job_id]
+    assert (state(test, copy_id), shop.calls) == (("dead", []) if is_renamed else ("completed", ["gift"]))
 
 
 def test_copy_holds_the_unique_key_and_keeps_the_limit(test: MemoryApp, shop: Shop) -> None:

@@ -58,6 +58,7 @@ from echomq.serialization.values import ValueCodec
 _RETRY_DELAY_S: Final = 0.1
 _MIN_POLL_S: Final = 0.002
 _MAX_POLL_S: Final = 0.1
+_KEPT_STEP_POLL_S: Final = 0.02
 _FULL_SERVER_WAIT_MS: Final = 5_000
 _RECHECK_MS: Final = 2_000
 """How often a parked branch looks for its signal or workflow while other branches keep the job running."""
@@ -407,6 +408,9 @@ class AsyncStepRunner:
             replay.undos.refused = replay.undos.refused or name
             await self._run_undos_once_reached(before=math.inf)
             raise asyncio.CancelledError(replay.attempt.earlier.ending)
+        while replay.awaits_kept_steps(name):
+            await AsyncWaits.sleep(_KEPT_STEP_POLL_S)
+            replay.check_waiting()
         replay.check_room(name)
 
     async def _park(self, wait: Suspension) -> None:

@@ -41,7 +41,8 @@ from echomq.features.output.writer import OutputChange
 from echomq.features.steps.branches import Branches
 from echomq.features.steps.exceptions import FailedCalls
 from echomq.features.steps.output import OutputOwners
-from echomq.features.steps.undo import StepCall, Undos
+from echomq.features.steps.rerun import OriginalSteps, explain_new_step
+from echomq.features.steps.undo import REACH_TIMEOUT_S, StepCall, Undos
 from echomq.features.transactions.selection import Transaction, Transactions
 from echomq.protocol.steps.records import (
     IN_BRANCH,
@@ -59,6 +60,7 @@ from echomq.protocol.validation import check_checkpoint, check_step_name
 from echomq.serialization.codecs import InvalidValueError
 from echomq.serialization.durable import LostResultError, codec_for, self_describing_codec
 from echomq.serialization.encryption import check_decrypted, escape_marker
+from echomq.serialization.envelope import RERUN_STEPS_HEADER
 from echomq.serialization.hints import UnregisteredTypeError
 from echomq.serialization.tags import TypeRegistry
 from echomq.serialization.values import ValueCodec
@@ -150,6 +152,8 @@ class Replay:
         self.has_saved_call = False
         self._has_undo = self._has_concurrent_loop = False
         self._transactions = transactions
+        self._original = OriginalSteps.parse(attempt.headers.get(RERUN_STEPS_HEADER, ""))
+        self._claimed_at = SYSTEM_CLOCK.monotonic()  # When the task last called a step.
         self._taken: set[str] = set()  # The signals that a wait has received.
         # The order in which steps were called, and in which they raised their final errors.
         self._order = itertools.count(1)
@@ -217,7 +221,7 @@ class Replay:
             raise self._refuse(name, _CONCURRENT_WAIT)
         if self._claims.setdefault(name, claim := next(self._order)) != claim:
             raise self._refuse(name, "is used twice. Give each call its own name, such as f'charge-{item_id}'")
-        self.places[name] = self._find_place()
+        self.places[name], self._claimed_at = self._find_place(), SYSTEM_CLOCK.monotonic()
         if (enclosing := self.enclosing_step) is not None:
             enclosing.nested.append(name)
             self._claims[name] = 0  # It follows whatever its enclosing step follows.
@@ -261,6 +265,24 @@ class Replay:
         """Raise unless a record can be stored."""
         if name not in self.steps and len(self.steps) >= MAX_RECORDS:
             raise self.fail(name, _TOO_MANY)
+
+    def awaits_kept_steps(self, name: str) -> bool:
+        """Return whether a step of a rerun's copy has to wait, because another branch may yet replay a kept step.
+
+        A step that the original never recorded may be a kept step under another name. It therefore only runs once all
+        kept steps have been replayed. This fails the job if that can no longer be expected.
+        """
+        if (original := self._original) is None or original.repeats(name) or self.is_undoing:
+            return False
+        required = original.find_required(list(self.steps.values()))
+        if not (missing := [step for step in required if step.name not in self.places]):
+            self._original = None  # No later step needs this check.
+            return False
+        # The task's own function has passed the steps that it should have called itself.
+        passed = [step for step in missing if self.branches.is_main and step.place != IN_BRANCH]
+        if passed or SYSTEM_CLOCK.monotonic() - self._claimed_at >= REACH_TIMEOUT_S:
+            raise self.fail(name, explain_new_step(name, (passed or missing)[0].name, self.attempt.job_id))
+        return True
 
     def is_due(self, retry: Record) -> bool:
         """Return whether to retry a failed step now. If the job was woken early, the step that is due first counts."""

@@ -2,12 +2,18 @@
 
 Records are numbered by their first write. A step with a lower number than the chosen one has therefore begun before the
 chosen one had a result, and cannot depend on it. The copy keeps those steps. See docs/protocol/steps.md.
+
+A copy finds a kept step by its name. If the task computes another name in the copy, for example from the date, the step
+would run a second time. `OriginalSteps` lets the copy notice that, and stop first.
 """
 
+import hashlib
+import re
+import shlex
 from collections import Counter
-from collections.abc import Sequence
+from collections.abc import Collection, Sequence
 from itertools import takewhile
-from typing import Final, NamedTuple
+from typing import Final, NamedTuple, Self
 
 from echomq._utils.redaction import Redactor
 from echomq._utils.text import pluralize
@@ -22,6 +28,7 @@ _EXPLANATIONS: Final = {
     "step_not_found": "Job {job} has these steps: {names}.",
 }
 _WITH_VALUE: Final = (RecordKind.RESULT, RecordKind.FAILED, RecordKind.SIGNAL)
+_NEW_STEP: Final = "did not run in the original job"
 
 
 class Refusal(NamedTuple):
@@ -37,6 +44,63 @@ class RerunPlan(NamedTuple):
     kept: Sequence[Record]
     signals: Sequence[Record]
     repeated: Sequence[Record]
+
+
+class OriginalSteps(NamedTuple):
+    """What a copy knows about the steps of its original, which may no longer be stored when the copy runs.
+
+    Attributes:
+        kept_count: How many steps the copy has kept. They are the first records of its journal.
+        repeated: A hash of the name of each other step.
+    """
+
+    kept_count: int
+    repeated: frozenset[str]
+
+    @classmethod
+    def of(cls, plan: RerunPlan) -> Self:
+        """Describe the original of a planned copy."""
+        return cls(len(plan.kept), frozenset(_hash_name(step.name) for step in plan.repeated))
+
+    @classmethod
+    def parse(cls, header: str) -> Self | None:
+        """Decode the result of `encode`, or return None for any other text."""
+        found = re.fullmatch(r"([0-9]{1,4})((?: [0-9a-f]{8})*)", header)
+        return None if found is None else cls(int(found[1]), frozenset(found[2].split()))
+
+    def encode(self) -> str:
+        """Return the value of the copy's header, such as `1 0c5a1e77 9b3f02d4`."""
+        return " ".join([str(self.kept_count), *sorted(self.repeated)])
+
+    def repeats(self, name: str) -> bool:
+        """Return whether the original has recorded this step, and the copy has not kept it."""
+        return _hash_name(name) in self.repeated
+
+    def find_required(self, steps: Collection[Record]) -> list[Record]:
+        """Return the kept steps that a copy with this journal must replay before it may run a new step."""
+        own = (step for step in steps if step.number > self.kept_count and step.kind.is_listed)
+        if not all(self.repeats(step.name) for step in own):
+            return []  # The copy has already run a new step, so it has replayed all kept steps before.
+        # A replay skips the steps inside another step or a loop.
+        return [step for step in steps if step.number <= self.kept_count and step.enclosing_step is None]
+
+
+def _hash_name(name: str) -> str:
+    return hashlib.blake2b(name.encode(), digest_size=4).hexdigest()
+
+
+def explain_new_step(name: str, kept_name: str, job_id: JobId) -> str:
+    """Return the rest of the error "Step <name> ...", for a copy that stops because it has not replayed a kept step."""
+    return (
+        f"{_NEW_STEP}, and this copy has not replayed the kept step {kept_name!r}. If both are the same step, its work"
+        " would be done twice. Make the task use the original name, and retry this job. To run the step anyway, use"
+        f" `echomq job rerun {job_id} --from-step {shlex.quote(name)} --allow-ambiguous`"
+    )
+
+
+def _has_stopped_before(name: str, error: str) -> bool:
+    """Return whether this is the error of a copy that has refused to run the step `name`."""
+    return f"Step {name!r} {_NEW_STEP}" in error
 
 
 class RerunPreview:
@@ -99,12 +163,13 @@ def list_starts(journal: Journal) -> list[str]:
 
 
 def plan_rerun(
-    journal: Journal, from_step: str, *, job_id: str, ambiguity: str | None, allow_ambiguous: bool
+    journal: Journal, from_step: str, *, job_id: str, error: str, ambiguity: str | None, allow_ambiguous: bool
 ) -> RerunPlan | Refusal:
     """Split a journal at a step.
 
     `ambiguity` is a reason to skip the job that the journal does not show. `allow_ambiguous` overrides it, and also
-    accepts a concurrent step that would be repeated.
+    accepts a concurrent step that would be repeated. If the job is a copy that has stopped before `from_step`, as its
+    `error` shows, `allow_ambiguous` accepts that step too, although the journal has no record of it.
     """
     if journal.stage:
         return Refusal("undone")
@@ -116,6 +181,8 @@ def plan_rerun(
     if sorted(numbers) != list(range(1, len(numbers) + 1)):
         return Refusal("steps_not_kept")
     steps = sorted((step for step in journal.steps if step.kind.is_listed), key=lambda step: step.number)
+    if allow_ambiguous and _has_stopped_before(from_step, error):
+        steps.append(Record(from_step, len(numbers) + 1, RecordKind.FAILED, 0, 0, b""))
     if (chosen := next((step for step in steps if step.name == from_step), None)) is None:
         return Refusal("step_not_found", list_starts(journal))
     if chosen.enclosing_step is not None:

@@ -16,7 +16,7 @@ from echomq.protocol.steps.records import IN_BRANCH, Journal, Record, RecordKind
 from echomq.serialization.codecs import InvalidValueError
 from echomq.serialization.values import ValueCodec
 
-_REACH_TIMEOUT_S: Final = 30.0
+REACH_TIMEOUT_S: Final = 30.0
 """How long to wait for the task's other threads or asyncio tasks to reach a step, before it counts as missing."""
 
 
@@ -101,7 +101,7 @@ class Undos:
 
     def expects_any(self, journal: Journal, steps: dict[str, Record], *, before: float, is_main: bool) -> bool:
         """Return whether another thread or asyncio task may yet reach a missing step numbered less than `before`."""
-        if SYSTEM_CLOCK.monotonic() - self._reached_at >= _REACH_TIMEOUT_S:
+        if SYSTEM_CLOCK.monotonic() - self._reached_at >= REACH_TIMEOUT_S:
             return False
         records = [record for name in self.find_missing(journal) if (record := steps[undo_name(name)]).number < before]
         if is_main:  # The task's own function only waits for steps that may have been called elsewhere.

@@ -527,7 +527,7 @@ def test_branch_that_never_arrives_is_reported(jobs: MemoryApp, monkeypatch: pyt
         names[1] = "renamed"
         raise Fail("no")
 
-    monkeypatch.setattr(undo, "_REACH_TIMEOUT_S", 0.01)
+    monkeypatch.setattr(undo, "REACH_TIMEOUT_S", 0.01)
     job = enqueue(jobs, program)
     jobs.drain()
     assert (service.done[2:], error_of(job).partition(":")[0]) == (["-a"], "undo incomplete")

@@ -126,7 +126,10 @@ def rerun(
         str | None, typer.Option(metavar="NAME", help="Keep the durable steps before this one, and run the rest.")
     ] = None,
     allow_ambiguous: Annotated[
-        bool, typer.Option("--allow-ambiguous", help="Also run jobs with a crash, a checkpoint or concurrent steps.")
+        bool,
+        typer.Option(
+            "--allow-ambiguous", help="Also run jobs with a crash, a checkpoint, or concurrent or renamed steps."
+        ),
     ] = False,
     force: Annotated[bool, typer.Option("--force", help="Also run the jobs whose copies have completed.")] = False,
     limit: Annotated[int | None, typer.Option(min=1, help="Run at most this many jobs, newest first.")] = None,

@@ -27,7 +27,7 @@ from echomq.features.limits.options import accepts_by_name
 from echomq.features.limits.references_aio import AsyncReferenceChecker
 from echomq.features.sharding.directory_aio import AsyncShardDirectory
 from echomq.features.sharding.layout import ShardLayout
-from echomq.features.steps.rerun import Refusal, RerunPlan, RerunPreview, plan_rerun
+from echomq.features.steps.rerun import OriginalSteps, Refusal, RerunPlan, RerunPreview, plan_rerun
 from echomq.protocol import Duplicate, Enqueued, NewJob
 from echomq.protocol.enqueue.records import UniqueKey, UniqueRule
 from echomq.protocol.ids import JobId
@@ -38,7 +38,13 @@ from echomq.protocol.states import StoredState
 from echomq.protocol.steps.calls import rerun_job
 from echomq.protocol.steps.records import Journal, RecordKind, parse_journal
 from echomq.protocol.tags import MAX_TAGS
-from echomq.serialization.envelope import RERUN_HEADER, copy_payload, decode_envelope, peek_task_name
+from echomq.serialization.envelope import (
+    RERUN_HEADER,
+    RERUN_STEPS_HEADER,
+    copy_payload,
+    decode_envelope,
+    peek_task_name,
+)
 from echomq.serialization.history import decode_journal
 
 _TAG: Final = "rerun"
@@ -168,6 +174,7 @@ class AsyncRerun:
             journal,
             self._request.from_step,
             job_id=str(job.job_id),
+            error=(row and row.last_error) or "",
             ambiguity=ambiguity,
             allow_ambiguous=self._request.allow_ambiguous,
         )
@@ -210,7 +217,7 @@ class AsyncRerun:
         if isinstance(source := await self._load_source(keys, job), Refusal):
             return source.reason
         plan, journal, row = source
-        copy = self._copy(job, copy_id, row)
+        copy = self._copy(job, copy_id, row, plan)
         keys, dead = (layout.route(copy), None) if row is None else (keys, (row.attempts, journal))
         verdict = await self._runner.run(rerun_job(keys, copy, [*plan.kept, *plan.signals], job.job_id, dead))
         if isinstance(verdict, Duplicate):
@@ -250,10 +257,15 @@ class AsyncRerun:
             notes.append(f"This leaves out {pluralize(failed, 'failed job')} of the same kind, which you can retry.")
         return notes
 
-    def _copy(self, job: JobRecord, job_id: JobId, row: StoredJob | None = None) -> NewJob:
+    def _copy(
+        self, job: JobRecord, job_id: JobId, row: StoredJob | None = None, plan: RerunPlan | None = None
+    ) -> NewJob:
         """The `row` of a dead job has its limiter and unique key. The history lacks both, so that copy is by name."""
         original, tags = _original_of(job), list(dict.fromkeys([_TAG, *job.tags]))[:MAX_TAGS]
         headers = {**job.headers, RERUN_HEADER: original}
+        headers.pop(RERUN_STEPS_HEADER, None)  # The job may be a copy itself.
+        if plan is not None and plan.kept and not self._request.allow_ambiguous:
+            headers[RERUN_STEPS_HEADER] = OriginalSteps.of(plan).encode()
         payload = copy_payload(job.payload or b"", tags=tags, headers=headers, by_name=row is None)
         if row is not None:
             key = UniqueKey(row.dedup_id) if row.dedup_id and row.unique_rule == UniqueRule.FINISHED else None

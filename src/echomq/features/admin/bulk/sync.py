@@ -164,7 +164,7 @@ class Bulk:
                 new idempotency keys. A filter then selects dead jobs, unless it names `cancelled` or `completed`.
                 With `dry_run`, the `notes` list the steps that would run again.
             allow_ambiguous: Also run the jobs in which a crash, a checkpoint or a concurrent step leaves it unclear
-                what would be repeated.
+                what would be repeated. Also let a copy run new steps although it has not replayed all kept steps.
             force: Also run the jobs whose earlier copies have completed.
             **options: See `BulkOptions`.
         """
