@@ -29,6 +29,7 @@ from echomq.errors import (
     ConnectionFailedError,
     JobTimeoutError,
     OutcomeUnknownError,
+    ServerError,
     StepFailedError,
     ValidationError,
     WorkflowFailedError,
@@ -45,6 +46,8 @@ from tests.simulator.plan import (
     MARKER,
     MAX_PAUSES,
     PAUSE,
+    REFUSAL_CODES,
+    RERUN_STEPS_HEADER,
     SIGNAL,
     SIGNAL_TIMEOUT,
     SYNC,
@@ -291,7 +294,7 @@ class Behavior:
             token=ctx.token,
             attempt=ctx.attempt,
             retries=ctx.retries,
-            headers=dict(ctx.headers),
+            headers={name: value for name, value in ctx.headers.items() if name != RERUN_STEPS_HEADER},
             declared=declared,
         )
         self._on_run(run)
@@ -334,8 +337,14 @@ class Behavior:
     async def _enqueue(self, run: Run, child: Task[..., int]) -> None:
         record = self.history.add(ChildEnqueue(start=self.kernel.now, serial=run.serial))
         task, value = child.options(queue=UNSERVED), mark(run.serial)
-        with suppress(ConnectionFailedError, OutcomeUnknownError, OutOfMemoryError):
+        try:
             handle = task.enqueue(value) if is_in_thread() else await task.aenqueue(value)
+        except (ConnectionFailedError, OutcomeUnknownError, OutOfMemoryError):
+            pass
+        except ServerError as error:
+            if not is_refusal(error):
+                raise
+        else:
             record.job_id, record.end = str(handle.job_id), self.kernel.now
 
     def _record_interrupt(self, error: BaseException) -> None:
@@ -368,6 +377,7 @@ class Behavior:
         except (asyncio.CancelledError, JobTimeoutError):
             step.interrupted_at = self.kernel.now  # The run goes on until this failure is stored.
             raise
+        step.returned_at = self.kernel.now
         return mark(step.serial)
 
     async def _take_step(self, ctx: Context, step: Step, child: Task[..., int], output: Emitter) -> None:
@@ -402,7 +412,14 @@ class Behavior:
                 await (ctx.aprogress(0.5) if step.kind == "progress" else ctx.alog(MARKER))
 
 
+def is_refusal(error: BaseException) -> bool:
+    """Return whether an error comes from the fault in which the server refuses all writes."""
+    return isinstance(error, ServerError) and error.code in REFUSAL_CODES
+
+
 def _name_outcome(error: BaseException) -> str:
+    if is_refusal(error):
+        return "interrupted"
     if isinstance(error, asyncio.CancelledError | JobTimeoutError | ConnectionFailedError | OutcomeUnknownError):
         return "interrupted"
     if isinstance(error, BaseExceptionGroup):

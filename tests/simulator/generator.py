@@ -20,6 +20,8 @@ from tests.simulator.plan import (
     LEASE,
     MAIN,
     OTHER,
+    REFUSAL,
+    REFUSAL_CODES,
     RERUN,
     SYNC,
     TAG,
@@ -208,6 +210,7 @@ def generate(seed: int, *, only_programs: bool = False) -> Plan:
     _add_threads(plan, Random(f"threads {seed}"))
     _add_interruptible(plan, Random(f"interruptible {seed}"))
     _add_late_signals(plan, Random(f"late {seed}"))
+    _add_write_refusals(plan, Random(f"refusals {seed}"))
     plan.siblings = seed % 10 == 2
     if seed % 25 == 24:
         plan.jump = plan_jump(Random(f"clock {seed}"))
@@ -269,6 +272,18 @@ def _add_late_signals(plan: Plan, random: Random) -> None:
     for event in plan.events:
         if event.do == "jobs.signal" and "transaction" not in event.options and random.random() < 0.4:
             event.options = event.options | {"late": True}
+
+
+def _add_write_refusals(plan: Plan, random: Random) -> None:
+    """Have the server refuse writes soon after an enqueue. Most refusals are too short to excuse a repeated step."""
+    durable = [event.at for event in plan.events if any(call.steps or call.program for call in event.calls)]
+    starts = durable or [event.at for event in plan.events if event.calls]
+    if starts and random.random() < (0.5 if durable else 0.1):
+        for start in random.choices(starts, k=random.choice((1, 1, 2))):
+            at = start + random.choice((0.4, 0.4, 3)) * random.random()  # A job's first step takes up to 0.4 seconds.
+            event = Event(round(at, 4), REFUSAL, seconds=random.choice((0.3, 1, 1, 5)))
+            event.options = {"code": random.choice(("MISCONF", *REFUSAL_CODES))}
+            insort(plan.events, event, key=lambda each: each.at)
 
 
 def _repeat_rate_limits(plan: Plan, random: Random) -> None:

@@ -185,8 +185,9 @@ class ChildRun(Record, kw_only=True):
 class Step(Record, kw_only=True):
     """A run has reached a durable step, which returned `value` at `end`, if at all. `key` is its idempotency key.
 
-    Its function is called at `executed_at`, after the attempt has loaded its steps. A step that is nested in it comes
-    first, and sets `has_called_inner`.
+    Its function is called at `executed_at`, after the attempt has loaded its steps, and returns a result at
+    `returned_at`, which only a call without a program records. A step that is nested in it comes first, and sets
+    `has_called_inner`.
     """
 
     serial: int
@@ -195,6 +196,7 @@ class Step(Record, kw_only=True):
     value: Any = None
     is_executed: bool = False
     executed_at: float = 0
+    returned_at: float = inf
     has_called_inner: bool = False
     key: str = ""
     interrupted_at: float = inf

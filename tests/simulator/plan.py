@@ -32,6 +32,10 @@ POLL = 0.04
 FAILOVER = "failover"
 """The fault that undoes writes."""
 
+REFUSAL = "refuse_writes"
+"""The fault in which the server answers reads, but rejects every write with the error `code` in the event's options."""
+REFUSAL_CODES = ("MISCONF", "NOREPLICAS", "READONLY")
+
 JUMP_PERIOD = 20
 """The period of the activities in `jumps.py`."""
 
@@ -47,6 +51,8 @@ UNAWAITED_SIGNALS = ("g", "o")
 TAG = "label"
 RERUN, RERUN_TAG, RERUN_HEADER = "bulk.rerun", "rerun", "rerun-of"
 """The action, which is also the route of the copies that it makes, and what marks those."""
+RERUN_STEPS_HEADER = "rerun-steps"
+"""Describes the original's steps to a copy from a step."""
 FIRST_COPY = 1001
 """The number that the first copy gets."""
 ITEMS = 3
@@ -141,7 +147,7 @@ class Event(Struct, omit_defaults=True, repr_omit_defaults=True):
     Attributes:
         at: When it starts. It does not wait for earlier events.
         do: A name from `producer.ROUTES`, `actions.ACTIONS` or `runner.FAULTS`, or "inspect", "consume",
-            "erase_completed", `FAILOVER` or "missing_key", which adds a worker that only has the key "old".
+            "erase_completed", `FAILOVER`, `REFUSAL` or "missing_key", which adds a worker that only has the key "old".
         job: Selects the job, workflow or schedule of the call with this number.
         state: Selects the newest job in this state, or all of them for a bulk action.
         worker: Selects a worker. A fault without one affects the producer.

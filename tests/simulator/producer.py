@@ -17,7 +17,7 @@ from echomq._utils.errors import OutOfMemoryError
 from echomq._utils.event_loop import run_in_thread
 from echomq.contrib.sqlalchemy import outbox_table
 from echomq.workflows import Workflow, WorkflowHandle, chain, group
-from tests.simulator.application import Behavior, Release, schedule_options, task_arguments, to_arguments
+from tests.simulator.application import Behavior, Release, is_refusal, schedule_options, task_arguments, to_arguments
 from tests.simulator.history import Enqueue, Read, Wait
 from tests.simulator.moves import handle_of_copy
 from tests.simulator.output import follow
@@ -173,7 +173,9 @@ class Producer:
         elif isinstance(error, errors.ConnectionFailedError | errors.DurabilityError | OutOfMemoryError):
             record.outcome = "unsent"
         elif not isinstance(error, errors.OutcomeUnknownError):
-            raise error
+            if not is_refusal(error):
+                raise error
+            record.outcome = "unsent"
 
     def _start_waiting(self, record: Enqueue, handle: JobHandle[Any] | WorkflowHandle[Any]) -> None:
         wait = self._history.add(Wait(start=self._kernel.now, number=record.call.number, job_id=record.job_id))

@@ -18,7 +18,14 @@ from echomq._utils.event_loop import run_in_thread, wait_event
 from echomq.app import state_of
 from echomq.contrib.sqlalchemy import install
 from echomq.engine.worker.shutdown import ShutdownPhase
-from echomq.errors import DurabilityError, PartialEnqueueError, QueueFullError, ValidationError, WorkflowNotFoundError
+from echomq.errors import (
+    DurabilityError,
+    PartialEnqueueError,
+    QueueFullError,
+    ServerError,
+    ValidationError,
+    WorkflowNotFoundError,
+)
 from echomq.features.history.policy import check_policies
 from echomq.features.queue_clients.advance_aio import advance_queues
 from echomq.features.queue_clients.purge_aio import shrink
@@ -29,7 +36,7 @@ from echomq.protocol.retention.records import RetentionPolicy
 from echomq.tasks import RetentionOptions
 from echomq.workflows import WorkflowState
 from tests.simulator import actions
-from tests.simulator.application import Behavior, Release
+from tests.simulator.application import Behavior, Release, is_refusal
 from tests.simulator.history import (
     Action,
     BareToken,
@@ -67,6 +74,7 @@ from tests.simulator.plan import (
     MAIN,
     MARKER,
     MAX_ATTEMPTS,
+    REFUSAL,
     SHUTDOWN_TIMEOUT,
     UNSERVED,
     Event,
@@ -219,7 +227,7 @@ class _Simulation:
             self._deploy_schedule(event)
         elif event.do in ROUTES:
             self._operations.append(self._in_producer(self._producer.enqueue(event)))
-        elif event.do in FAULTS:
+        elif event.do in (*FAULTS, REFUSAL):
             self._inject(event)
         elif event.do == FAILOVER:
             self._operations.append(asyncio.create_task(self._fail_over(event)))
@@ -285,6 +293,8 @@ class _Simulation:
         self._workers[process] = Worker(release.app, self._plan.queues, options=options)
         if self._kernel.now < self._outage_ends:
             self._cut_off(process)
+        if self._kernel.now < self._server.refuses_until:
+            self._record_fault(REFUSAL, process, self._server.refuses_until)
         self._spawn(process, self._serve_worker(slot, process))
 
     async def _serve_worker(self, slot: int, process: Process) -> None:
@@ -336,6 +346,8 @@ class _Simulation:
                 route.lose_reply = lambda: self._kernel.now < end and self._loses_reply(process)
             case "outage":
                 self._begin_outage(end)
+            case "refuse_writes":
+                self._refuse_writes(event.options["code"], end)
             case "full" | "evict":
                 self._exhaust_memory(event.do, end)
             case "deploy":
@@ -346,6 +358,12 @@ class _Simulation:
         self._server.flush_scripts()
         for process in (self._producer_process, *self._workers):
             self._cut_off(process)
+
+    def _refuse_writes(self, code: str, end: float) -> None:
+        end = max(self._server.refuses_until, end)
+        self._server.refuses_until, self._server.refusal_code = end, code
+        for process in (self._producer_process, *self._workers):
+            self._record_fault(REFUSAL, process, end)
 
     async def _fail_over(self, event: Event) -> None:
         assert isinstance(self._server, ReplicatedServer)
@@ -718,5 +736,9 @@ async def _perform(request: actions.Request, action: Action) -> str:
         return "full" if isinstance(error.cause, QueueFullError) else "unknown"
     except (ConnectionFailedError, OutcomeUnknownError):
         return "unknown"
+    except ServerError as error:
+        if not is_refusal(error):
+            raise
+        return "unknown"  # A bulk action may have changed some of its jobs.
     action.awaited_instead = getattr(verdict, "awaited_instead", ())
     return str(verdict) if isinstance(verdict, int) else type(verdict).__name__

@@ -19,7 +19,7 @@ from echomq.workflows import Workflow
 from tests.simulator.actions import ACTIONS
 from tests.simulator.application import OUTCOMES
 from tests.simulator.generator import generate
-from tests.simulator.plan import FAILOVER, Call, Event, Options, Plan
+from tests.simulator.plan import FAILOVER, REFUSAL, Call, Event, Options, Plan
 from tests.simulator.producer import ROUTES, SHAPES
 from tests.simulator.runner import FAULTS
 
@@ -123,7 +123,7 @@ def test_every_method_of_the_context_is_generated() -> None:
 def test_every_route_fault_and_outcome_is_generated() -> None:
     assert_covered(methods(Workflow), SHAPES, {WORKERS: "enqueue aenqueue"})
     assert_covered(
-        [*ROUTES, *ACTIONS, *FAULTS, FAILOVER, "inspect", "consume", "erase_completed", "missing_key"],
+        [*ROUTES, *ACTIONS, *FAULTS, FAILOVER, REFUSAL, "inspect", "consume", "erase_completed", "missing_key"],
         (event.do for event in events()),
         {},
     )

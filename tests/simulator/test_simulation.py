@@ -13,7 +13,7 @@ from echomq.engine.session.retry_aio import AsyncRetrier
 from tests.simulator.checker import check
 from tests.simulator.generator import generate
 from tests.simulator.history import Enqueue, Interrupt, Run, Step, Wait
-from tests.simulator.plan import POLL, SYNC, Call, Event, Plan
+from tests.simulator.plan import POLL, REFUSAL, SYNC, Call, Event, Plan
 from tests.simulator.runner import simulate
 from tests.simulator.shrinker import shrink
 
@@ -63,6 +63,18 @@ def test_a_timeout_reaches_a_thread_when_it_resumes(blocks: bool, seconds: float
     [run], [interrupt], [wait] = history.all(Run), history.all(Interrupt), history.all(Wait)
     assert seconds <= interrupt.start - run.start <= seconds + POLL
     assert (wait.answer, check(history)) == ("failed", {})
+
+
+def test_a_step_that_repeats_because_its_result_was_refused_is_found(monkeypatch: pytest.MonkeyPatch) -> None:
+    refusal = Event(0.6, REFUSAL, seconds=0.5, options={"code": "MISCONF"})
+    plan = Plan(1, {"a": {}}, [Event(0.5, "enqueue", [Call(1, "a", steps=["step"])]), refusal])
+    assert check(simulate(plan)) == {}
+
+    async def give_up(_attempt: object, error: Exception, **_: object) -> None:
+        raise error
+
+    monkeypatch.setattr("echomq.features.steps.aio._wait_to_repeat", give_up)
+    assert "finished_steps_do_not_repeat" in check(simulate(plan))
 
 
 def test_a_job_that_pauses_without_bound_is_found(monkeypatch: pytest.MonkeyPatch) -> None:

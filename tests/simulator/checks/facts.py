@@ -38,6 +38,7 @@ from tests.simulator.plan import (
     MAIN,
     MAX_ATTEMPTS,
     PAUSE,
+    REFUSAL,
     RERUN,
     SHUTDOWN_TIMEOUT,
     SIGNAL,
@@ -83,7 +84,7 @@ POSTPONEMENTS = ("snooze", "rate_limited", "suspended")
 """The outcomes with which a run asks to be called again."""
 
 _FORWARDED = ("jobs.signal", "jobs.cancel")
-_LEASE_FAULTS = {"freeze", "partition", "outage", "lost_reply"}
+_LEASE_FAULTS = {"freeze", "partition", "outage", "lost_reply", REFUSAL}
 NO_EFFECT = ("refused", "NotDead", "NotScheduled", "AlreadyDead", "Locked", "Gone", "NotInLane")
 
 Verdict = Literal["completed", "dead", "retry", "wait", "cancelled", "deleted", "lost", "undo"]

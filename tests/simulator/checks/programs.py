@@ -15,7 +15,7 @@ _PAUSES = {"sleep": PAUSE, "wait_for_signal": SIGNAL_TIMEOUT}
 _MAX_BACKOFF = 1.5
 _WAITS = (*_PAUSES, "wait_for")
 _INCOMPLETE, _ORIGINAL = "undo incomplete: ", "Original error: "
-_CONNECTION_ERROR = re.compile(r"echomq\.[\w.]+\.(OutcomeUnknown|Disconnected|ConnectTimeout)Error: ")
+_CONNECTION_ERROR = re.compile(r"echomq\.[\w.]+\.(OutcomeUnknown|Disconnected|ConnectTimeout|Server)Error: ")
 
 
 class _StepError(Exception):

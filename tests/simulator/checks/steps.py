@@ -28,7 +28,7 @@ def _journals(facts: Facts) -> Iterator[tuple[Job, list[Step]]]:
 
 
 def finished_steps_do_not_repeat(facts: Facts) -> Iterator[str]:
-    """Once a durable step has returned, it is not executed again and always returns the same value."""
+    """Once the function of a durable step has returned, it is not called again, and the step keeps that value."""
     for job, visits in _journals(facts):
         # `retries_continue_programs` covers a step that has failed.
         finished = [step for step in visits if step.end < inf and step.value != "failed"]
@@ -37,12 +37,26 @@ def finished_steps_do_not_repeat(facts: Facts) -> Iterator[str]:
             yield f"{name} of {job} returned {[step.value for step in finished]}"
         healthy = [step for step in visits if facts.kept_lease(facts.runs[step.serial - 1])]
         for first, second in pairwise(healthy):
-            if first in finished and (second.is_executed or (kind == "iterate" and second.value)):
+            is_final = first in finished or _had_time_to_store(facts, first)
+            if is_final and (second.is_executed or (kind == "iterate" and second.value)):
                 yield f"{name} of {job} was executed again at {second.start:.3f}"
             if first.end < inf and kind == "checkpoint" and healthy == visits and (second.value or 0) < first.serial:
                 yield f"{job} lost its checkpoint at {second.start:.3f}"
         if kind == "iterate" and finished and len({item for step in visits for item in step.value}) < ITEMS:
             yield f"{name} of {job} skipped an item"
+
+
+def _had_time_to_store(facts: Facts, step: Step) -> bool:
+    """Return whether a step's function has returned, and nothing has stopped its run before the result was stored.
+
+    Limit: interrupted steps. `programs_have_the_same_effects_under_faults` covers the steps of programs.
+    """
+    run = facts.runs[step.serial - 1]
+    if step.returned_at == inf:
+        return False
+    return (
+        facts.is_acknowledged(run) and not facts.has_outlasted_timeout(run) and run.end < facts.shutdown_deadline(run)
+    )
 
 
 def durable_waits_end_on_time(facts: Facts) -> Iterator[str]:

@@ -63,6 +63,7 @@ class Server:
         self._awaited = Counter[bytes]()
         self._runnable = deque[Client]()
         self.full_until = 0.0
+        self.refuses_until, self.refusal_code = 0.0, "MISCONF"
         self.clock_offset = 0
         self.on_command: Callable[[list[bytes]], None] = lambda _: None
         self.on_bare_token: Callable[[str], object] = lambda _transition: None
@@ -143,7 +144,10 @@ class Server:
 
     def _respond(self, client: Client, command: list[bytes]) -> bytes:
         self.on_command(command)
+        is_refusing = self._kernel.now < self.refuses_until and client.name != "operator"
         match command:
+            case [name, *_] if is_refusing and self._is_refused(name):
+                return encode(self._refusal)
             case [b"BLPOP", *keys, timeout]:
                 popped = self._pop(keys)
                 return encode(popped) if popped else self._block(client, keys, float(timeout), None)
@@ -155,8 +159,11 @@ class Server:
                 return b"".join(_push(name.lower(), channel, len(client.channels)) for channel in channels)
             case [b"HELLO", *_]:
                 return encode(_HELLO)
-        is_full = self._kernel.now < self.full_until
-        reply = self._execute_while_full(command) if is_full else self._execute(command)
+        if is_refusing:
+            reply = self._execute_while_refusing(command)
+        else:
+            is_full = self._kernel.now < self.full_until
+            reply = self._execute_while_full(command) if is_full else self._execute(command)
         if command[0] == b"EVALSHA":
             self._record(client, command, reply)
         if command[0] in (b"EVAL", b"EVALSHA"):
@@ -176,6 +183,25 @@ class Server:
         if self._trace is not None:
             words = b" ".join(word[:40] for word in keys[:1] + arguments)
             self._trace(f"{client.name} {name_command(command)} {words!r:.250} -> {reply!r:.250}")
+
+    @property
+    def _refusal(self) -> ErrorReply:
+        return ErrorReply(f"{self.refusal_code} The server accepts no writes.")
+
+    def _is_refused(self, name: bytes) -> bool:
+        """A real server that cannot write to its disk also rejects PING."""
+        is_write = name in _ALLOCATING or name in _OTHER_WRITES or name == b"BLPOP"
+        return is_write or (name, self.refusal_code) == (b"PING", "MISCONF")
+
+    def _execute_while_refusing(self, command: list[bytes]) -> Reply:
+        """Let a script run until its first write."""
+        execute = vars(lua)["execute"]  # A subclass may have replaced it too.
+
+        def execute_if_allowed(store: Store, name: bytes, *words: bytes) -> Reply:
+            return self._refusal if self._is_refused(name) else execute(store, name, *words)
+
+        with patch.object(lua, "execute", execute_if_allowed):
+            return self._execute(command)
 
     def _execute_while_full(self, command: list[bytes]) -> Reply:
         """Reject what needs memory, unless it is in a script that has already written."""
