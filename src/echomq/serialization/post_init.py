@@ -11,7 +11,7 @@ without an annotation.
 
 import sys
 import typing
-from collections.abc import Callable, Iterator
+from collections.abc import Callable, Iterable
 from dataclasses import fields, is_dataclass
 from functools import lru_cache
 from typing import Any, Final
@@ -24,9 +24,12 @@ from echomq.serialization.hints import to_hint, walk_types
 from echomq.serialization.models import is_pydantic_model, is_pydantic_validator, to_json
 
 Convert = Callable[[object, Any], Any]
-"""Converts stored data to an annotation, and restores the fields of the records in the result."""
+"""Converts stored data to an annotation."""
 
 _COLLECTIONS: Final = (list, tuple, set, frozenset)
+_RECORD_TYPES: Final = (info.DataclassType, info.StructType)
+_MAP_TYPES: Final = (info.DataclassType, info.DictType, info.TypedDictType)
+_ARRAY_TYPES: Final = (info.CollectionType, info.TupleType, info.NamedTupleType)
 
 
 def has_post_init(cls: Any) -> bool:
@@ -47,10 +50,10 @@ def copy_containers(stored: Any) -> Any:
 def _is_unchanged(value: object, stored: object) -> bool:
     """Return whether a value would be stored in the same way again.
 
-    This is not `==`, so that a `__post_init__` may still convert a field, such as from a `str` to a `Path`.
+    More than `==` is accepted, so that a `__post_init__` may still convert a field, such as from a `str` to a `Path`.
     """
     try:
-        return encode("json", value) == encode("json", stored)
+        return value is stored or bool(value == stored) or encode("json", value) == encode("json", stored)
     except Exception as error:  # A registered type, for example, has no plain form.
         reraise_if_from_signal_handler(error)
         return False
@@ -75,116 +78,170 @@ def find_type_to_restore(hint: Any) -> info.Type | None:
 
 @lru_cache(maxsize=1024)
 def _find_type_to_restore(hint: Any) -> info.Type | None:
-    root = info.type_info(hint)
-    records = (part for part in walk_types(root) if isinstance(part, info.DataclassType | info.StructType))
-    return root if any(has_post_init(_class_of(record)) for record in records) else None
+    parts = list(walk_types(root := info.type_info(hint)))
+    if any(isinstance(part, info.RawType) for part in parts):  # Its bytes cannot be recovered from `stored`.
+        return None
+    classes = (typing.get_origin(part.cls) or part.cls for part in parts if isinstance(part, _RECORD_TYPES))
+    return root if any(map(has_post_init, classes)) else None
 
 
-def restore_fields(value: Any, stored: Any, part: info.Type, convert: Convert) -> Any:
-    """Return `value`, which was just decoded from `stored` as the type `part`, with the stored field values."""
+def restore_fields(value: Any, stored: Any, root: info.Type, convert: Convert) -> Any:
+    """Return `value`, which was just decoded from `stored` as the type `root`, or a copy with the stored fields.
+
+    The copy is built from the inside out, so that each record is converted once more, however deeply it is nested.
+    """
     if _is_unchanged(value, stored):
         return value
+    records: list[tuple[object, dict[str, object]]] = []
 
-    def read(item: object, item_type: info.Type) -> Any:
-        return convert(item, to_hint(item_type))
+    def read(data: Any, part: info.Type) -> Any:
+        part = _select_member(part, data)
+        children = _read_children(data, part, read)
+        result = convert(copy_containers(children), to_hint(part))
+        if isinstance(part, _RECORD_TYPES) and result is not data:  # A type tag may have made it an instance already.
+            records.append((result, {field.name: children[key] for key, field in _stored_fields(part, children)}))
+            _assign_fields(*records[-1])
+        return result
 
+    result = read(stored, root)
+    for record, sent in records:  # The `__post_init__` of one record may have changed the records inside it.
+        _assign_fields(record, sent)
+    return result
+
+
+def _select_member(part: info.Type, stored: object) -> info.Type:
+    """Return the member of a union that a stored map or array belongs to. Return any other type unchanged."""
     if isinstance(part, info.Metadata):
-        return restore_fields(value, stored, part.type, convert)
-    if isinstance(part, info.UnionType):  # The members have distinct stored forms, so only one of them has any effect.
-        for member in part.types:
-            value = restore_fields(value, stored, member, convert)
-        return value
-    if not isinstance(part, info.DataclassType | info.StructType):
-        return _rebuild_container(value, stored, part, read)
-    # If the record's class is registered, `stored` is already an instance, whose fields have been restored.
-    if type(value) is _class_of(part) and value is not stored:
-        for field, item in _stored_fields(part, stored):
-            # A `Raw` field holds bytes that `stored` no longer has.
-            if not (isinstance(field.type, info.RawType) or _is_unchanged(getattr(value, field.name), item)):
-                _set_field(value, field.name, read(item, field.type))
-    return value
+        return _select_member(part.type, stored)
+    if not isinstance(part, info.UnionType):
+        return part
+    members = (_select_member(member, stored) for member in part.types)
+    return next((member for member in members if _has_form_of(member, stored)), part)
 
 
-def _rebuild_container(value: Any, stored: Any, part: info.Type, read: Callable[[object, info.Type], Any]) -> Any:
-    """Convert each item of a container again. Return `value` itself if `part` is not that kind of container."""
-    is_array, is_map = isinstance(stored, _COLLECTIONS), isinstance(stored, dict)
-    match part:
-        case info.TypedDictType() if is_map:
-            return {field.name: read(item, field.type) for field, item in _stored_fields(part, stored)}
-        case info.DictType() if is_map:
-            return {key: read(item, part.value_type) for key, item in zip(value, stored.values(), strict=True)}
-        case info.NamedTupleType() if is_array:
-            items = {field.name: read(item, field.type) for field, item in _stored_fields(part, stored)}
-            return value._replace(**items)
-        case info.TupleType() if is_array:
-            return tuple(map(read, stored, part.item_types))
-        case info.CollectionType() if is_array:
-            return type(value)(read(item, part.item_type) for item in stored)
-    return value
+def _has_form_of(part: info.Type, stored: Any) -> bool:
+    """A union has at most one map type and one array type, apart from structs, which are then told apart by a tag."""
+    if not isinstance(part, info.StructType):
+        return isinstance(part, _MAP_TYPES if isinstance(stored, dict) else _ARRAY_TYPES) and _is_container(stored)
+    if part.array_like:
+        return isinstance(stored, list | tuple) and (part.tag is None or stored[0] == part.tag)
+    return isinstance(stored, dict) and (part.tag is None or stored.get(part.tag_field) == part.tag)
 
 
-def _class_of(record: info.DataclassType | info.StructType) -> Any:
-    return typing.get_origin(record.cls) or record.cls
+def _is_container(stored: object) -> bool:
+    return isinstance(stored, (dict, *_COLLECTIONS))
 
 
-def _stored_fields(record: Any, stored: Any) -> Iterator[tuple[info.Field, object]]:
-    """Pair the fields of a record type with their stored values. A job that is older than a field has no value."""
+def _read_children(stored: Any, part: info.Type, read: Callable[[object, info.Type], Any]) -> Any:
+    """Return a copy of a stored map or array in which each item is converted. Return anything else unchanged."""
+    if not _is_container(stored):
+        return stored
+    if isinstance(part, info.DictType):
+        return {key: read(item, part.value_type) for key, item in stored.items()}
+    if isinstance(part, info.CollectionType):
+        return [item if type(item) in SCALAR_TYPES else read(item, part.item_type) for item in stored]
+    if isinstance(part, info.TupleType):
+        return list(map(read, stored, part.item_types))
+    if not hasattr(part, "fields"):
+        return stored
+    children = dict(stored) if isinstance(stored, dict) else list(stored)
+    for key, field in _stored_fields(part, stored):
+        children[key] = read(children[key], field.type)
+    return children
+
+
+def _stored_fields(record: Any, stored: Any) -> Iterable[tuple[Any, info.Field]]:
+    """Return each field of a record type that is stored, after its key or index. An old job lacks the newer fields."""
     if isinstance(stored, dict):
-        return ((field, stored[field.encode_name]) for field in record.fields if field.encode_name in stored)
-    has_tag = getattr(record, "tag", None) is not None
-    return zip(record.fields, list(stored)[1:] if has_tag else stored, strict=False)
+        return ((field.encode_name, field) for field in record.fields if field.encode_name in stored)
+    first = 0 if getattr(record, "tag", None) is None else 1
+    return zip(range(first, len(stored)), record.fields, strict=False)
+
+
+def _assign_fields(record: object, sent: dict[str, object]) -> None:
+    for name, value in sent.items():
+        if not _is_unchanged(getattr(record, name), value):
+            _set_field(record, name, copy_containers(value))
 
 
 # Pydantic models, and the dataclasses inside them, which pydantic decodes
 
 
-def restore_model_fields(value: Any, stored: Any, config: Any = None) -> None:
-    """Give the models and dataclasses in `value`, which pydantic has just decoded, their stored field values.
-
-    `config` is the configuration of the nearest enclosing model, which also applies to a dataclass inside the model.
-    """
-    cls: Any = type(value)
-    if is_pydantic_model(cls) or is_dataclass(cls):
-        config = getattr(cls, "model_config", config)
-        stored = {"root": stored} if getattr(cls, "__pydantic_root_model__", False) else stored
-        for name, keys, annotation in _fields_without_validator(cls) if isinstance(stored, dict) else ():
-            if (key := next((key for key in keys if key in stored), None)) is None:
-                continue
-            if has_post_init(cls) and not _is_unchanged(getattr(value, name), stored[key]):
-                _set_field(value, name, _validate_field(stored[key], annotation, config))
-            restore_model_fields(getattr(value, name), stored[key], config)
-    elif isinstance(value, dict) and isinstance(stored, dict):
-        restore_model_fields(list(value.values()), list(stored.values()), config)
-    elif isinstance(value, list | tuple) and isinstance(stored, list | tuple) and len(value) == len(stored):
-        for item, stored_item in zip(value, stored, strict=True):
-            if type(item) not in SCALAR_TYPES:
-                restore_model_fields(item, stored_item, config)
+def restore_model_fields(model: Any, stored: object) -> None:
+    """Give a model that pydantic has just decoded, and the models and dataclasses inside it, their stored fields."""
+    cls: Any = type(model)
+    if _contains_post_init(cls) and not _is_dumped_as(model, stored):
+        _restore_nested(model, stored, cls)
 
 
 @lru_cache(maxsize=1024)
-def _fields_without_validator(cls: Any) -> list[tuple[str, tuple[str, ...], Any]]:
-    """Return the name, the possible stored names and the annotation of each field that no validator rewrites.
+def _contains_post_init(model_class: Any) -> bool:
+    """Search the schema of a model, which names each class that the model can contain."""
+
+    def search(node: object) -> bool:
+        if isinstance(node, dict | list | tuple):
+            return any(map(search, node.values() if isinstance(node, dict) else node))
+        return isinstance(node, type) and has_post_init(node)
+
+    return search(model_class.__pydantic_core_schema__)
+
+
+def _is_dumped_as(model: Any, stored: object) -> bool:
+    try:
+        dumped = model.model_dump(mode="json", by_alias=True, round_trip=True, exclude_unset=True, warnings=False)
+    except ValueError:  # Not every model has a JSON form.
+        return False
+    return bool(dumped == stored)
+
+
+def _restore_nested(value: Any, stored: Any, model_class: Any) -> None:
+    """`model_class` is the nearest enclosing model, whose configuration also applies to a dataclass inside it."""
+    cls: Any = type(value)
+    if is_pydantic_model(cls) or is_dataclass(cls):
+        model_class = cls if is_pydantic_model(cls) else model_class
+        stored = {"root": stored} if getattr(cls, "__pydantic_root_model__", False) else stored
+        may_have_changed = has_post_init(cls)
+        for name, (alias, _) in _fields_without_validator(cls).items() if isinstance(stored, dict) else ():
+            if (item := stored.get(alias, stored.get(name, msgspec.UNSET))) is msgspec.UNSET:
+                continue
+            if may_have_changed and not _is_unchanged(getattr(value, name), item):
+                _set_field(value, name, _validate_field(item, _field_adapter(cls, name, model_class)))
+            _restore_nested(getattr(value, name), item, model_class)
+    elif isinstance(value, dict) and isinstance(stored, dict):
+        _restore_nested(list(value.values()), list(stored.values()), model_class)
+    elif isinstance(value, list | tuple) and isinstance(stored, list | tuple) and len(value) == len(stored):
+        for item, stored_item in zip(value, stored, strict=True):
+            if type(item) not in SCALAR_TYPES:
+                _restore_nested(item, stored_item, model_class)
+
+
+@lru_cache(maxsize=1024)
+def _fields_without_validator(cls: Any) -> dict[str, tuple[str, Any]]:
+    """Return the stored name and the annotation of each field that no validator rewrites.
 
     A validator may clean up what a producer in another language has sent, so the validator's result has to stay.
     """
     if _model_validator_modes(cls) - {"after"}:  # The other modes rewrite the input for all fields.
-        return []
+        return {}
     decorators = getattr(cls, "__pydantic_decorators__", None)
     validators = [*decorators.field_validators.values(), *decorators.validators.values()] if decorators else []
     validated = {name for validator in validators for name in validator.info.fields}
     if is_pydantic_model(cls):
-        found = [
-            (name, (field.serialization_alias or name, name), field.rebuild_annotation())
+        found = {
+            name: (field.serialization_alias or name, field.rebuild_annotation())
             for name, field in cls.model_fields.items()
-        ]
+        }
     else:
-        hints = typing.get_type_hints(cls, include_extras=True)
-        found = [(field.name, (field.name, field.name), hints[field.name]) for field in fields(cls)]
-    return [
-        (name, keys, annotation)
-        for name, keys, annotation in found
+        try:
+            hints = typing.get_type_hints(cls, include_extras=True)
+        except NameError:  # Only pydantic can resolve the name of a class that was defined inside a function.
+            return {}
+        found = {field.name: (field.name, hints[field.name]) for field in fields(cls)}
+    return {
+        name: (alias, annotation)
+        for name, (alias, annotation) in found.items()
         if validated.isdisjoint((name, "*")) and not _mentions_validator(annotation)
-    ]
+    }
 
 
 def _mentions_validator(annotation: Any) -> bool:
@@ -196,9 +253,14 @@ def _model_validator_modes(cls: Any) -> set[str]:
     return {validator.info.mode for validator in decorators.model_validators.values()} if decorators else set()
 
 
-def _validate_field(stored: object, annotation: Any, config: Any) -> object:
-    # An adapter refuses a configuration if the annotation is itself a model, but accepts one for a list of models.
-    adapter = sys.modules["pydantic"].TypeAdapter(list[annotation], config=config)
+@lru_cache(maxsize=1024)
+def _field_adapter(cls: Any, name: str, model_class: Any) -> Any:
+    """Return a validator for a list of values of one field. Without the list, a model would refuse a configuration."""
+    _, annotation = _fields_without_validator(cls)[name]
+    return sys.modules["pydantic"].TypeAdapter(list[annotation], config=model_class.model_config)  # type: ignore[valid-type]
+
+
+def _validate_field(stored: object, adapter: Any) -> object:
     text = to_json([stored])
     [value] = adapter.validate_python([stored], strict=False) if text is None else adapter.validate_json(text)
     return value

@@ -233,7 +233,7 @@ class ValueCodec:
         value = self._decode_plain(encoded)
         if self._type_to_restore is None:
             return value
-        return restore_fields(value, self._decode_untyped(encoded), self._type_to_restore, _convert)
+        return restore_fields(value, self._decode_untyped(encoded), self._type_to_restore, _convert_with_msgspec)
 
     def _encode_tagged(self, value: object) -> bytes:
         encoded = self._encode(self._packer.pack(value))
@@ -379,7 +379,7 @@ def _convert(value: object, hint: Any) -> Any:
     """Convert untyped data to an annotation. The records in the result have the field values of that data."""
     if (part := find_type_to_restore(hint)) is None:
         return _convert_with_msgspec(value, hint)
-    return restore_fields(_convert_with_msgspec(copy_containers(value), hint), value, part, _convert)
+    return restore_fields(_convert_with_msgspec(copy_containers(value), hint), value, part, _convert_with_msgspec)
 
 
 def _convert_with_msgspec(value: object, hint: Any) -> Any:

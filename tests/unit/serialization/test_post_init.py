@@ -136,6 +136,35 @@ class Tree:
     children: "list[Tree]"
 
 
+@dataclass
+class Node:
+    size: int
+    children: "list[Node]"
+
+    def __post_init__(self) -> None:
+        self.size = read_size()
+
+
+@dataclass
+class Part:
+    size: int = 0
+
+
+@dataclass
+class Archive:
+    """Changes the records inside it, which have no `__post_init__` of their own."""
+
+    parts: list[Part]
+
+    def __post_init__(self) -> None:
+        for part in self.parts:
+            part.size = read_size()
+
+
+class OtherUpload(StructUpload):
+    pass
+
+
 class Pair(NamedTuple):
     upload: Upload
     note: str = ""
@@ -183,6 +212,8 @@ def examples() -> Iterator[tuple[Any, object]]:
     yield frozenset[FrozenUpload], frozenset({FrozenUpload("a")})
     yield tuple[Upload, datetime], (upload, datetime(2030, 1, 2, tzinfo=BERLIN))  # The time zone needs a type tag.
     yield tuple[Page[UUID], datetime], (Page([uuid4()]), datetime(2030, 1, 2, tzinfo=BERLIN))
+    yield list[StructUpload | OtherUpload | list[Upload] | int], [OtherUpload("a"), StructUpload("b"), [upload], 1]
+    yield Archive, Archive([Part()])
     yield Pair, Pair(upload)
     yield Entry, {"upload": upload}
     yield Tree, Tree(upload, [Tree(Upload("b"), [])])
@@ -255,6 +286,27 @@ def test_registered_class_keeps_its_fields() -> None:
 def test_post_init_runs_once_if_it_changes_nothing() -> None:
     receive(list[Page[Upload]], b'[{"items":[{"name":"a","size":3}],"total":3,"details":{"first":{"size":3}}}]')
     assert DISK.reads == 2  # Once for the page, and once for its upload.
+
+
+def test_nesting_does_not_multiply_the_calls_of_post_init() -> None:
+    node = receive(Node, b'{"size":1,"children":[' * 50 + b"]}" * 50)
+    assert (node.size, node.children[0].size, DISK.reads) == (1, 1, 2 * 50)
+
+
+def test_model_can_hold_a_dataclass_whose_annotations_only_pydantic_resolves() -> None:
+    @dataclass
+    class Inner:
+        number: int
+
+    @dataclass
+    class Outer:
+        inner: "Inner"
+
+    class Holder(ModelUpload):
+        outer: Outer
+
+    holder = receive(Holder, b'{"name":"a","sizeInBytes":1,"outer":{"inner":{"number":2}}}')
+    assert (holder.size, holder.outer) == (1, Outer(Inner(2)))
 
 
 def test_post_init_still_sets_what_is_not_stored() -> None:
