@@ -126,3 +126,13 @@ async def test_events_hide_declared_secrets(server: RealServer, tmp_path: Path) 
 async def test_exception_that_the_task_has_reported_is_not_sent_again(server: RealServer, tmp_path: Path) -> None:
     (event,) = await run_until_dead(server, tmp_path / "events", ["logs_error"])
     assert (event["logger"], event["tags"]["echomq.task"]) == ("shop", "logs_error")
+
+
+async def test_exception_that_a_batch_has_reported_is_not_sent_again(server: RealServer, tmp_path: Path) -> None:
+    (event,) = await run_until_dead(server, tmp_path / "events", ["batch_logs_error"] * 3, value="x")
+    assert event["logger"] == "shop"
+
+
+async def test_event_keeps_the_transaction_name_that_the_task_has_set(server: RealServer, tmp_path: Path) -> None:
+    (event,) = await run_until_dead(server, tmp_path / "events", ["renamed"])
+    assert event["transaction"] == "checkout"

@@ -153,11 +153,26 @@ def single(items: list[BatchItem[str, None]]) -> None:
 
 @app.task(name="logs_error", max_attempts=1)
 def logs_error(customer: Customer) -> None:
+    log_and_raise(customer)
+
+
+def log_and_raise(customer: str) -> None:
     try:
         int(customer)
     except ValueError:
         log.exception("Cannot charge")
         raise
+
+
+@app.batch_task(name="batch_logs_error", max_size=3, max_wait=600, max_attempts=1)
+def batch_logs_error(items: list[BatchItem[str, None]]) -> None:
+    log_and_raise(items[0].value)
+
+
+@app.task(name="renamed", max_attempts=1)
+def renamed() -> None:
+    sdk().get_isolation_scope().set_transaction_name("checkout")
+    raise ValueError
 
 
 @dataclass

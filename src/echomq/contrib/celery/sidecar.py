@@ -347,8 +347,6 @@ class _Runner(Middleware):
         """Report the failures that Celery has not seen."""
         if (arguments := read_arguments(ctx.payload)) is None:
             return
-        # Sentry's integration for Celery reports failed tasks. This process must not send a second event.
-        vars(error)[REPORTED_ATTRIBUTE] = True
         number = next(self._channel.numbers)
         if is_unauthenticated(ctx.payload):
             await self._channel.request(Report(number, arguments, "refused", str(error))).wait()
@@ -419,6 +417,7 @@ def _rebuild(failure: ExceptionInfo) -> BaseException:
 def _as_reported(error: BaseException) -> BaseException:
     """Mark an exception that Celery has already handled."""
     vars(error)[_HANDLED_ATTRIBUTE] = True
+    vars(error)[REPORTED_ATTRIBUTE] = True  # Sentry's integration for Celery has seen the exception too.
     return error
 
 

@@ -16,6 +16,7 @@ import importlib
 import sys
 import threading
 from contextvars import ContextVar
+from dataclasses import dataclass
 from typing import Any, Final, NamedTuple
 
 from echomq._utils.error_guard import REPORTED_ATTRIBUTE, ErrorGuard
@@ -66,9 +67,13 @@ class _EventProcessor:
         return None  # Drop an event that may still contain a secret.
 
 
-class _JobScopes(NamedTuple):
+@dataclass
+class _JobScopes:
+    """The scopes of one attempt. `task_name` is the name by which they describe the job so far."""
+
     scopes: Scopes
     processor: _EventProcessor
+    task_name: str | None = ""
 
 
 _WORKER_SCOPES: Final[ContextVar[Scopes | None]] = ContextVar("echomq_sentry_worker_scopes", default=None)
@@ -144,11 +149,13 @@ def enter_scope(job: ActiveJob | None) -> None:
             created = _JobScopes(_copy_scopes(worker_scopes), _EventProcessor())
             created.scopes.isolation.add_event_processor(created.processor)
             owner.sentry_scopes = owner.sentry_scopes or created  # Another thread may have been faster.
-        scopes, processor = owner.sentry_scopes
-        set_scopes(scopes)
-        # A job's task and secrets are only known after it has been decoded, so they are updated on every call.
-        processor.secrets = job.secrets
-        _describe_job(job, scopes.isolation)
+        own: _JobScopes = owner.sentry_scopes
+        set_scopes(own.scopes)
+        # A job's task and secrets are only known after it has been decoded, which may be since the last call.
+        own.processor.secrets = job.secrets
+        if own.task_name != job.task_name:  # Otherwise, keep a transaction name that the task has chosen.
+            own.task_name = job.task_name
+            _describe_job(job, own.scopes.isolation)
 
 
 def enter_silent_scope() -> None:
@@ -167,7 +174,7 @@ def report_dead_job(_context: object, error: BaseException) -> None:
     sdk = sys.modules[SDK_MODULE]
     # One exception can end several jobs of a batch. The lock lets each of those jobs remove the marks of its report.
     with _report_lock, _guard:
-        if vars(error).pop(REPORTED_ATTRIBUTE, False):  # For example, the task has called `capture_exception`.
+        if REPORTED_ATTRIBUTE in vars(error):  # For example, the task has called `capture_exception`.
             return
         vars(error).pop("_handled_by_sentry", None)  # Version 3 drops an exception that it has seen with any job.
         options: dict[str, Any] = {"mechanism": {"type": "echomq", "handled": False}}
