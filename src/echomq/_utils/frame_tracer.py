@@ -184,9 +184,13 @@ if sys.version_info >= (3, 12):
             tracer.advance(frame)
             return None
         # Make no call from here on. A call could switch to a thread that then comes to expect this instruction.
-        if key not in _FUNCTIONS or _FUNCTIONS[key].expected_by[offset]:
+        try:
+            function = _FUNCTIONS[key]
+        except KeyError:
             return None
-        _FUNCTIONS[key].turned_off[offset] = None
+        if function.expected_by[offset]:
+            return None
+        function.turned_off[offset] = None
         return sys.monitoring.DISABLE
 
 else:
