@@ -77,7 +77,8 @@ class Batcher:
         self._on_ready = on_ready
         self._capacity = capacity
         self._uses_timers = uses_timers
-        self._releases: dict[_Key, int] = {}  # For each overdue batch, the most times that a job of it was released.
+        # For each overdue batch, the most times that one of its jobs was released or deferred before it started.
+        self._releases: dict[_Key, int] = {}
         self._loop = asyncio.get_running_loop()
         self._open: dict[_Key, ActiveBatch] = {}  # Oldest first.
         self._timers: dict[_Key, asyncio.TimerHandle] = {}
@@ -92,7 +93,11 @@ class Batcher:
 
     @property
     def remaining_capacity(self) -> int:
-        """The number of jobs that would fill the batch of the task and lane that was claimed last."""
+        """The number of jobs that would fill the batch of the task and lane that was claimed last.
+
+        If the latest fetch had ordinary jobs, this is 0. Each of those needs a slot, so a fetch of a batch's size
+        would claim more of them than the worker can start.
+        """
         if self._latest is None or self.preparing or self._has_claimed_others:
             return 0
         key = self._latest
@@ -200,7 +205,7 @@ class Batcher:
             self.flush_oldest()  # With many lanes, the worker would otherwise claim the whole backlog.
 
     def _close(self, key: _Key) -> None:
-        """Close a batch that is not full, and with it the overdue batches, which have waited even longer."""
+        """Close a batch that is not full. Close the overdue batches too, so that it cannot take their slot."""
         for each in self._by_urgency({key, *self._releases}):
             self._hand_over(each)
 
