@@ -32,6 +32,10 @@ def read_events(path: Path) -> list[Any]:
     return [json.loads(line) for line in path.read_text().splitlines()]
 
 
+def has_local_variables(event: Any) -> bool:
+    return '"vars"' in json.dumps(event["exception"])
+
+
 def customers_in(event: Any) -> set[str]:
     """Return the customers that an event's scope names. Local variables are not part of the scope."""
     scope = [event.get(name) for name in ("user", "tags", "contexts", "breadcrumbs", "extra")]
@@ -86,6 +90,7 @@ async def test_each_dead_job_has_one_event_with_only_its_own_data(
         assert {tag.partition(".")[0] for tag in event["tags"] if customer in tag} == places_by_task[task]
         assert event.get("user") == (None if task in ("process", "batch") else {"id": customer})
         assert (event["tags"]["echomq.task"], event["tags"]["region"]) == (task, "north")
+        assert task == "process" or has_local_variables(event) == (task != "batch")
         assert event["exception"]["values"][-1]["mechanism"]["handled"] is False
         assert set(re.findall(r"JOB\w+", json.dumps(event["breadcrumbs"]))) <= {job_ids[index]}
     assert len({event["contexts"]["trace"]["trace_id"] for event in errors}) == len(errors)
@@ -119,7 +124,7 @@ async def test_events_hide_declared_secrets(server: RealServer, tmp_path: Path) 
     assert (len(events), sorted(errors)) == (4, ["secret", "secret_process"])
     (exception,) = errors["secret"]["exception"]["values"]
     assert exception["value"] == "wrong pin [redacted]"
-    assert "[redacted]" in exception["stacktrace"]["frames"][-1]["vars"]["card"]
+    assert not has_local_variables(errors["secret"])  # One of them could be an encoded form of the secret.
     assert "Trying [redacted]" in [crumb["message"] for crumb in errors["secret"]["breadcrumbs"]["values"]]
 
 
@@ -136,3 +141,8 @@ async def test_exception_that_a_batch_has_reported_is_not_sent_again(server: Rea
 async def test_event_keeps_the_transaction_name_that_the_task_has_set(server: RealServer, tmp_path: Path) -> None:
     (event,) = await run_until_dead(server, tmp_path / "events", ["renamed"])
     assert event["transaction"] == "checkout"
+
+
+async def test_exception_that_jobs_share_is_sent_without_local_variables(server: RealServer, tmp_path: Path) -> None:
+    events = await run_until_dead(server, tmp_path / "events", ["shares_load"] * 3)
+    assert [has_local_variables(event) for event in events] == [False] * 3

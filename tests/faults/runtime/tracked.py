@@ -175,6 +175,22 @@ def renamed() -> None:
     raise ValueError
 
 
+async def load_model() -> None:
+    await all_waiting.wait()
+    raise OSError("the model is missing")
+
+
+all_waiting = asyncio.Barrier(4)
+loads: list[asyncio.Task[None]] = []
+
+
+@app.task(name="shares_load", max_attempts=1)
+async def shares_load(customer: Customer) -> None:
+    if not loads:
+        loads.append(asyncio.create_task(load_model()))
+    await asyncio.gather(all_waiting.wait(), asyncio.shield(loads[0]))
+
+
 @dataclass
 class Card:
     pin: str

@@ -21,7 +21,7 @@ from typing import Any, Final, NamedTuple
 
 from echomq._utils.error_guard import REPORTED_ATTRIBUTE, ErrorGuard
 from echomq._utils.redaction import NO_SECRETS, SecretValues
-from echomq.engine.worker.job import ActiveJob
+from echomq.engine.worker.job import CURRENT_JOB, ActiveJob
 from echomq.engine.worker.tracebacks import user_traceback
 
 SDK_MODULE: Final = "sentry_sdk"
@@ -31,6 +31,9 @@ _DATA_FIELDS: Final = frozenset(
     {"data", "description", "extra", "fingerprint", "formatted", "message", "params", "tags", "user", "value", "vars"}
 )
 """The keys, at any depth of an event, under which the application's data can appear."""
+
+_OWNER_ATTRIBUTE: Final = "__echomq_job_id__"
+"""On an exception, the id of the job that has failed with it. None if several jobs have."""
 
 _guard: Final = ErrorGuard("Sentry")
 _report_lock: Final = threading.Lock()
@@ -169,6 +172,13 @@ def enter_silent_scope() -> None:
             set_scopes(scopes)
 
 
+def record_failure(job: ActiveJob) -> None:
+    """Note that a job has failed with `job.error`. Jobs that await the same future all get the same exception."""
+    attributes, job_id = vars(job.error), str(job.job_id)
+    if attributes.setdefault(_OWNER_ATTRIBUTE, job_id) != job_id:
+        attributes[_OWNER_ATTRIBUTE] = None
+
+
 def report_dead_job(_context: object, error: BaseException) -> None:
     """Send the event of a dead job, unless its exception has been reported. Runs as the last `on_failure` hook."""
     sdk = sys.modules[SDK_MODULE]
@@ -183,8 +193,19 @@ def report_dead_job(_context: object, error: BaseException) -> None:
         elif sdk.VERSION.startswith("2."):
             options["client_options"] = sdk.get_client().options
         exc_info = (type(error), error, user_traceback(error.__traceback__))
-        sdk.capture_event(*_sdk_module("utils").event_from_exception(exc_info, **options))
+        event, hint = _sdk_module("utils").event_from_exception(exc_info, **options)
+        if not _may_send_local_variables(error):
+            for exception in event["exception"]["values"]:
+                for frame in exception.get("stacktrace", {}).get("frames", ()):
+                    frame.pop("vars", None)
+        sdk.capture_event(event, hint)
         vars(error).pop(REPORTED_ATTRIBUTE, None)
+
+
+def _may_send_local_variables(error: BaseException) -> bool:
+    """Return False if the variables may hold another job's data, or a value that the task derived from a secret."""
+    job, is_shared = CURRENT_JOB.get(), vars(error).get(_OWNER_ATTRIBUTE, "") is None
+    return job is not None and not (job.secrets or job.batch_size > 1 or is_shared)
 
 
 def _sdk_module(name: str) -> Any:

@@ -6,6 +6,7 @@ A job with `max_attempts=1` fails instead of being released, once it has started
 """
 
 import asyncio
+import sys
 from collections.abc import Mapping
 from enum import Enum, auto
 from typing import Any, Final
@@ -16,6 +17,7 @@ from echomq._utils.clock import RandomSource
 from echomq._utils.remote_errors import ExceptionInfo, rebuild_exception
 from echomq.engine.tasks.batch import BatchItem
 from echomq.engine.tasks.retry import Retry, RetryPolicy, unwrap_step_error
+from echomq.engine.worker import sentry
 from echomq.engine.worker.attempt.outcome import (
     AckAction,
     BuryAction,
@@ -181,6 +183,8 @@ class ActionChooser:
             return overruled
         if job.phase is not Phase.ABANDONED:
             job.error = unwrap_step_error(error)
+            if sentry.SDK_MODULE in sys.modules:
+                sentry.record_failure(job)
         # An error during preparation did not come from the task, so the task's rules do not apply.
         request = None if job.phase in (Phase.WAITING, Phase.STARTING) else job.request
         policy = _DEFAULT_POLICY if request is None else request.definition.policy
