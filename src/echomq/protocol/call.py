@@ -95,6 +95,7 @@ _ADVICE_BY_CODE: Final = {
     "EMQKIND": "Job ids must start with JOB; nothing was written.",
     "READONLY": "Connect to the primary; nothing was written.",
     "LOADING": "Retry when the server has finished loading; nothing was written.",
+    "MISCONF": "Free space on the server's disk, or check its log; nothing was written.",
 }
 _RETRY_ADVICE: Final = "Fix the problem that the server reports. The call is safe to retry."
 
