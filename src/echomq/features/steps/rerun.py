@@ -93,7 +93,8 @@ def explain_new_step(name: str, kept_name: str, job_id: JobId) -> str:
     """Return the rest of the error "Step <name> ...", for a copy that stops because it has not replayed a kept step."""
     return (
         f"{_NEW_STEP}, and this copy has not replayed the kept step {kept_name!r}. If both are the same step, its work"
-        " would be done twice. Make the task use the original name, and retry this job. To run the step anyway, use"
+        " would be done twice. In that case, make the task use the original name, and retry this job."
+        " If the step is new and should run, use"
         f" `echomq job rerun {job_id} --from-step {shlex.quote(name)} --allow-ambiguous`"
     )
 
