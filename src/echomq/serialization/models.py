@@ -7,7 +7,7 @@ the value, as with `default_factory=uuid4`, the field is stored and listed as un
 
 import sys
 import typing
-from collections.abc import Iterator, Sequence
+from collections.abc import Callable, Iterator, Sequence
 from typing import Any, Final, Literal
 
 import msgspec
@@ -52,14 +52,22 @@ def dump_model(model: Any, mode: Literal["json", "python"]) -> object:
         model = model.model_copy(deep=True)
         for *parents, name in unset:
             _follow(model, parents).model_fields_set.add(name)
-    # An alias may apply to writing or to reading only, so the fallback mode uses the field names.
-    by_alias = mode == "json" or not _by_name(type(model))
-    fields = model.model_dump(mode=mode, by_alias=by_alias, round_trip=True, exclude_unset=True, warnings=False)
+    fields = dump_set_fields(model, mode)
     return ModelFields(fields, unset) if unset and isinstance(fields, dict) else fields
 
 
-def load_model(cls: Any, value: object) -> object:
-    """Validate the result of `dump_model`, or raise `InvalidValueError` with pydantic's errors in one line."""
+def dump_set_fields(model: Any, mode: Literal["json", "python"]) -> object:
+    """Like `dump_model`, but leave out every field that is unset."""
+    # An alias may apply to writing or to reading only, so the fallback mode uses the field names.
+    by_alias = mode == "json" or not _by_name(type(model))
+    return model.model_dump(mode=mode, by_alias=by_alias, round_trip=True, exclude_unset=True, warnings=False)
+
+
+def load_model(cls: Any, value: object, restore: Callable[[Any, object], None] | None = None) -> object:
+    """Validate the result of `dump_model`, or raise `InvalidValueError` with pydantic's errors in one line.
+
+    `restore` is called with the new model and `value`, while the model still counts every stored field as set.
+    """
     try:
         # Strict models accept strings for dates and similar types only when they parse JSON.
         text = to_json(value)
@@ -74,6 +82,8 @@ def load_model(cls: Any, value: object) -> object:
         details = "; ".join(f"{'.'.join(map(str, item['loc'])) or 'model'}: {item['msg']}" for item in errors)
         is_unknown = any(item["type"] in _UNKNOWN_NAME_ERRORS for item in errors)
         raise (UnknownNameError if is_unknown else InvalidValueError)(f"invalid {cls.__name__} ({details})") from None
+    if restore is not None:
+        restore(model, value)
     for *parents, name in value.unset if isinstance(value, ModelFields) else ():
         if is_pydantic_model(type(owner := _follow(model, parents))):
             owner.model_fields_set.discard(name)

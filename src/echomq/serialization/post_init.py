@@ -12,6 +12,7 @@ without an annotation.
 import sys
 import typing
 from collections.abc import Callable, Iterable
+from contextlib import suppress
 from dataclasses import fields, is_dataclass
 from functools import lru_cache
 from typing import Any, Final
@@ -21,7 +22,7 @@ from msgspec import inspect as info
 
 from echomq.serialization.codecs import SCALAR_TYPES, encode, reraise_if_from_signal_handler
 from echomq.serialization.hints import to_hint, walk_types
-from echomq.serialization.models import is_pydantic_model, is_pydantic_validator, to_json
+from echomq.serialization.models import dump_model, dump_set_fields, is_pydantic_model, is_pydantic_validator, to_json
 
 Convert = Callable[[object, Any], Any]
 """Converts stored data to an annotation."""
@@ -47,16 +48,27 @@ def copy_containers(stored: Any) -> Any:
     return type(stored)(map(copy_containers, stored)) if type(stored) in _COLLECTIONS else stored
 
 
-def _is_unchanged(value: object, stored: object) -> bool:
+def _is_unchanged(value: Any, stored: Any) -> bool:
     """Return whether a value would be stored in the same way again.
 
     More than `==` is accepted, so that a `__post_init__` may still convert a field, such as from a `str` to a `Path`.
     """
     try:
-        return value is stored or bool(value == stored) or encode("json", value) == encode("json", stored)
+        if value is stored or value == stored:
+            return True
+        if isinstance(value, set | frozenset) and isinstance(stored, list) and value == set(stored):
+            return True
+        return _encode(value) == _encode(stored)
     except Exception as error:  # A registered type, for example, has no plain form.
         reraise_if_from_signal_handler(error)
         return False
+
+
+def _to_stored_form(value: object) -> object:
+    return dump_model(value, "json") if is_pydantic_model(type(value)) else msgspec.Raw(encode("json", value))
+
+
+_encode: Final = msgspec.json.Encoder(enc_hook=_to_stored_form).encode
 
 
 def _set_field(record: object, name: str, value: object) -> None:
@@ -168,7 +180,7 @@ def _assign_fields(record: object, sent: dict[str, object]) -> None:
 
 
 def restore_model_fields(model: Any, stored: object) -> None:
-    """Give a model that pydantic has just decoded, and the models and dataclasses inside it, their stored fields."""
+    """Give a model that pydantic has just validated, and the models and dataclasses inside it, their stored fields."""
     cls: Any = type(model)
     if _contains_post_init(cls) and not _is_dumped_as(model, stored):
         _restore_nested(model, stored, cls)
@@ -187,11 +199,13 @@ def _contains_post_init(model_class: Any) -> bool:
 
 
 def _is_dumped_as(model: Any, stored: object) -> bool:
-    try:
-        dumped = model.model_dump(mode="json", by_alias=True, round_trip=True, exclude_unset=True, warnings=False)
-    except ValueError:  # Not every model has a JSON form.
-        return False
-    return bool(dumped == stored)
+    """`dump_model` stores JSON values if they can represent the model, and Python objects otherwise."""
+    with suppress(ValueError):
+        if dump_set_fields(model, "json") == stored:
+            return True
+    with suppress(ValueError):
+        return dump_set_fields(model, "python") == stored
+    return False
 
 
 def _restore_nested(value: Any, stored: Any, model_class: Any) -> None:

@@ -362,9 +362,7 @@ def decode_hook(cls: Any, value: Any) -> object:
     if isinstance(value, cls):
         return value
     if is_pydantic_model(cls):
-        model = load_model(cls, value)
-        restore_model_fields(model, value)
-        return model
+        return load_model(cls, value, restore_model_fields)
     expected = str if cls is JobId or issubclass(cls, PurePath) else _scalar_base(cls)
     if type(value) is not expected and (expected, type(value)) != (float, int):
         raise InvalidValueError(f"Expected `{cls.__name__}`, got `{type_name(value)}`")

@@ -1,7 +1,7 @@
 """A reader receives the field values that were sent, although `__post_init__` runs again while they are decoded."""
 
 import enum
-from collections.abc import Iterator
+from collections.abc import Collection, Iterator
 from dataclasses import dataclass, field
 from datetime import UTC, datetime, timedelta
 from decimal import Decimal
@@ -113,6 +113,33 @@ class PydanticDataclassUpload:
 class Folder(pydantic.BaseModel):
     models: dict[str, list[ModelUpload]]
     record: FrozenUpload | None
+
+
+class Line(pydantic.BaseModel):
+    """Leaves one field unset that is stored, and one that is not."""
+
+    id: UUID = pydantic.Field(default_factory=uuid4)
+    quantity: int = 1
+
+
+class Order(ValidatedUpload):
+    lines: list[Line]
+    _first: Line = pydantic.PrivateAttr()
+
+    def model_post_init(self, _context: object, /) -> None:
+        self._first = self.lines[0]
+
+
+@dataclass
+class Cart:
+    lines: list[Line]
+    coupon: Any
+    tags: Collection[int]
+    size: int = 0
+
+    def __post_init__(self) -> None:
+        self.first, self.size = self.lines[0], read_size()
+        self.coupon, self.tags = Line.model_validate(self.coupon), frozenset(self.tags)
 
 
 class Sizes(pydantic.RootModel[list[int]]):
@@ -333,6 +360,20 @@ def test_post_init_can_still_convert_a_field() -> None:
 
     report = receive(Report, b'{"path":"a/b","level":8,"size":1}')
     assert (report.path, report.level, report.size) == (Path("a/b"), Level.HIGH, 1)
+
+
+@pytest.mark.parametrize("later_size", [3, 8])
+def test_fields_that_post_init_has_not_changed_are_not_replaced(later_size: int) -> None:
+    orders: Any = echo_task(Order).definition.schema.codec
+    carts: Any = echo_task(Cart).definition.schema.codec
+    sent_order, sent_cart = Order(name="a", lines=[Line()]), Cart([Line()], {"id": uuid4()}, [9, 1, 17])
+    stored_order, stored_cart = orders.encode((sent_order,), {}), carts.encode((sent_cart,), {})
+    DISK.size = later_size
+    order, cart = orders.decode(stored_order).value, carts.decode(stored_cart).value
+    assert (order, cart) == (sent_order, sent_cart)
+    assert order._first is order.lines[0]
+    assert cart.first is cart.lines[0]
+    assert order.lines[0].model_fields_set == set()
 
 
 def test_shared_object_that_post_init_assigns_is_not_modified() -> None:
