@@ -147,6 +147,25 @@ def test_one_job_lanes_neither_starve_a_busy_lane_nor_shrink_its_batches(interva
 
 
 @pytest.mark.slow
+@pytest.mark.parametrize(("max_size", "workers", "concurrency"), [(2, 1, 2), (4, 1, 2), (8, 1, 1), (4, 2, 1)])
+def test_one_job_lanes_that_are_released_do_not_starve_a_busy_lane(
+    max_size: int, workers: int, concurrency: int
+) -> None:
+    """About 15 new lanes are waiting at all times, which is more than the workers hold in their open batches."""
+    lanes, slots = 100, workers * concurrency
+    backlog = [Call(200 + n, "a", options={"lane": "busy"}, work=1) for n in range(10 * max_size)]
+    quiet = [Call(1 + n, "a", options={"lane": f"quiet{n}"}, work=1) for n in range(lanes)]
+    events = [Event(1 + max(0, n - 15) / slots, "enqueue", [call]) for n, call in enumerate(quiet)]
+    tasks: dict[str, Options] = {"a": {"max_size": max_size, "max_wait": 0.2, "per_lane": True}}
+    plan = Plan(1, tasks, [Event(0.5, "enqueue_many", backlog), *events], workers=workers, concurrency=concurrency)
+
+    calls = [run for run in simulate(plan).all(Run) if run.serial not in run.batch[1:]]
+    places = [place for place, run in enumerate(calls) if run.lane == "busy"]
+    # The busy lane waits for the lanes that are in line and ten more, and for a second round if its job is released.
+    assert max(later - earlier - 1 for earlier, later in pairwise(places)) <= 2 * (15 + 10)
+
+
+@pytest.mark.slow
 def test_seeds_replay_exactly_in_another_process_after_other_seeds() -> None:
     longer = run_command("--start", "2", "--seeds", "12", "--trace", "--trace").splitlines()
     shorter = run_command("--start", "4", "--seeds", "10", "--trace", "--trace").splitlines()

@@ -10,7 +10,7 @@ from typing import cast
 import pytest
 
 from echomq.protocol import Completion
-from echomq.protocol.ack.calls import complete_many
+from echomq.protocol.ack.calls import complete_many, release
 from echomq.protocol.claim.calls import gclaim, take
 from echomq.protocol.claim.records import TimeReport
 from echomq.protocol.enqueue.calls import enqueue_many
@@ -46,6 +46,14 @@ class Tenants:
                 self._case.body.run(complete_many(self._case.keys, finished))
             order += "".join((job.lane or "-")[0] for job in taken.jobs)
         return order
+
+    def release_next(self) -> str | None:
+        """Take a job and release it without running it, and return its lane."""
+        taken = run_take(self._case, 1, reports=self.reports)
+        (job,), (charge_ms,) = taken.jobs, taken.charges_ms
+        self._case.body.run(release(self._case.keys, job.job_id, job.token, unstarted=True))
+        self.reports = [TimeReport(job.lane, 1 - charge_ms)]
+        return job.lane
 
 
 def has_share(case: Case) -> bool:
@@ -135,6 +143,14 @@ def test_endless_new_lanes_do_not_starve_the_others(case: Case) -> None:
         tenants.enqueue(f"n{number}")
         order += tenants.work(1)
     assert order.replace("n", "") == "a-a-"
+
+
+def test_new_lanes_whose_jobs_are_released_do_not_starve_the_others(case: Case) -> None:
+    tenants = Tenants(case)
+    tenants.enqueue("a", count=9)
+    tenants.work(3)
+    tenants.enqueue("x", "y", "z")
+    assert "a" in [tenants.release_next() for _ in range(15)]
 
 
 def test_time_used_while_no_other_lane_waited_is_not_a_debt(case: Case) -> None:

@@ -7,18 +7,22 @@
 --@use load_weights
 --@use fairness
 
--- Return the first account in line that is not quiet, if there is one.
-local function find_front(share)
-  local names = share.is_new and {} or redis.call('ZRANGE', share.line_key, '0', '+inf', 'BYSCORE', 'LIMIT', '0', '1')
+-- Return the first `count` stored accounts in line that are not quiet, and those that reports have changed, in order.
+local function read_front(share, count)
+  local names = share.is_new and {} or redis.call('ZRANGE', share.line_key, '0', '+inf', 'BYSCORE', 'LIMIT', '0', count)
   load_accounts(share, names)
-  local front = names[1] and share.accounts[names[1]]
-  front = front and front.stored_score and front or nil
-  for _, account in ipairs(share.beyond) do -- Reports have changed these.
-    if not is_quiet(account) and not (front and front.used <= account.used) then
-      front = account
-    end
+  local accounts = {}
+  for _, name in ipairs(names) do
+    local account = share.accounts[name]
+    accounts[#accounts + 1] = account.stored_score and not account.is_listed and account or nil
   end
-  return front
+  for _, account in ipairs(share.beyond) do
+    accounts[#accounts + 1] = not is_quiet(account) and account or nil
+  end
+  table.sort(accounts, function(a, b)
+    return a.used < b.used
+  end)
+  return accounts
 end
 
 -- Make a lane quiet. Tickets are negative and count up, so quiet lanes come before all others, in order of arrival.
@@ -27,17 +31,30 @@ local function go_first(share, account)
   account.score = share.ticket
 end
 
+-- Make the lanes at the front of the line quiet, up to and including the first lane that has an estimate.
+--
+-- A new lane whose job a worker has released has used almost no time, and so is ahead of every lane with a backlog.
+-- If only the front lane went first, a stream of released lanes would starve the lanes with a backlog.
+local function let_front_go_first(share)
+  for _, account in ipairs(read_front(share, fairness.SPARE_READS)) do
+    go_first(share, account)
+    mark_changed(share, account)
+    if not account.is_listed then
+      list_account(share, account)
+    end
+    if account.estimate > 0 then
+      break
+    end
+  end
+end
+
 local function line_up(base, share, arrivals)
-  local front = find_front(share)
+  local front = read_front(share, 1)[1]
   local new_used = share.clock -- What load_accounts has given the lanes that had no account.
   -- If too many new lanes have overtaken the front lane, it goes first as well.
   if front and share.newcomers >= fairness.MAX_NEWCOMERS then
+    let_front_go_first(share)
     share.clock, share.newcomers = front.used, 0
-    go_first(share, front)
-    mark_changed(share, front)
-    if not front.is_listed then
-      list_account(share, front)
-    end
   elseif front then
     share.clock = math.min(share.clock, front.used) -- A refund can have put the front lane below the clock.
   end

@@ -29,7 +29,10 @@ end
 local function set_clock(share, account, lane, charge)
   local unconfirmed = account.estimate == 0 and lane.in_flight * charge or 0
   share.clock = math.max(account.used - unconfirmed, math.min(share.clock, account.used))
-  share.newcomers, share.has_set_clock = 0, true
+  share.has_set_clock = true
+  if account.estimate > 0 then -- A lane without an estimate may be a new lane whose job a worker has released.
+    share.newcomers = 0
+  end
 end
 
 -- Return how many jobs in a row a lane may start. Only a lane with short jobs gets more than one.
