@@ -101,6 +101,21 @@ def rent_in_process(ctx: Context, directory: str) -> None:
     as_sync(partial(rent, directory=directory))(ctx)
 
 
+@tasks.task(name="once-coroutine", max_attempts=1, timeout=5)
+async def once_in_coroutine(ctx: Context, directory: str) -> None:
+    await rent(ctx, directory, lambda *args: asyncio.to_thread(act, *args))
+
+
+@tasks.task(name="once-thread", max_attempts=1, timeout=5)
+def once_in_thread(ctx: Context, directory: str) -> None:
+    as_sync(partial(rent, directory=directory))(ctx)
+
+
+@tasks.task(name="once-process", max_attempts=1, timeout=5, executor="process")
+def once_in_process(ctx: Context, directory: str) -> None:
+    as_sync(partial(rent, directory=directory))(ctx)
+
+
 def decline(directory: str, name: str) -> None:
     if act(directory, name) == "b":
         raise ConnectionError(name)
@@ -142,6 +157,11 @@ def timed(ctx: Context, directory: str) -> None:
 
 def is_retrying(caplog: pytest.LogCaptureFixture) -> bool:
     return any(record.funcName == "_wait_to_repeat" for record in caplog.records)
+
+
+def is_acknowledging(caplog: pytest.LogCaptureFixture) -> bool:
+    """Return whether a task has ended, and the server has refused its acknowledgement or a write before that."""
+    return any(record.funcName in ("before_ack", "record_send_failure") for record in caplog.records)
 
 
 def refuse_writes(server: RealServer, code: str = "MISCONF") -> Callable[[], object]:
@@ -331,32 +351,84 @@ async def test_other_calls_of_a_task_wait_for_the_disk(scenario: Scenario, call:
 
 @pytest.mark.slow
 @pytest.mark.parametrize("reason", ["timeout", "shutdown", "lost lease"])
-async def test_refused_step_is_sent_again_until_its_attempt_is_stopped(
-    scenario: Scenario, reason: str, caplog: pytest.LogCaptureFixture
-) -> None:
+async def test_refused_step_outlasts_its_task_but_not_its_lease(scenario: Scenario, reason: str) -> None:
     stops: list[str | None] = []
+    charges: list[str] = []
 
-    async def charge_and_fill_the_disk() -> None:
+    async def charge_and_fill_the_disk(ctx: Context) -> None:
+        charges.append("charge")
         if not stops:
             refuse_writes(scenario.server)
+        await ctx.aemit("receipt")
 
-    @scenario.app.task(name="task", queue="q", timeout=3 if reason == "timeout" else 600)
+    @scenario.app.task(name="task", queue="q", timeout=3 if reason == "timeout" else 600, backoff=0)
     async def task(ctx: Context) -> None:
         try:
-            await ctx.astep("charge", charge_and_fill_the_disk)
+            await ctx.astep("charge", charge_and_fill_the_disk, ctx)
         finally:
             stops.append(ctx.cancelled)
 
-    caplog.set_level("DEBUG", "echomq.worker")
-    await task.aenqueue()
+    job = await task.aenqueue()
     worker = scenario.worker(shutdown_timeout=0.01, lease=3 if reason == "lost lease" else 600)
     async with running_worker(worker):
         if reason == "shutdown":
-            await poll_until(lambda: is_retrying(caplog))
+            await poll_until(lambda: bool(charges))
             worker.stop()
         await poll_until(lambda: bool(stops))
         scenario.server.execute("CONFIG", "SET", "stop-writes-on-bgsave-error", "no")
     assert stops[0] is not None
+    async with running_worker(scenario.worker()):
+        await job.aresult(60)
+    assert len(charges) == (2 if reason == "lost lease" else 1)
+    assert reason == "lost lease" or [chunk.value async for chunk in job.aoutput()] == ["receipt"]
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("kind", KINDS)
+async def test_step_that_is_refused_until_the_timeout_is_undone(
+    scenario: Scenario, kind: str, caplog: pytest.LogCaptureFixture
+) -> None:
+    caplog.set_level("DEBUG", "echomq.worker")
+    await scenario.start(f"once-{kind}", held_at="a")
+    async with running_worker(scenario.worker()):
+        await scenario.reach("a")
+        accept_writes = refuse_writes(scenario.server)
+        scenario.release("a")
+        await poll_until(lambda: is_acknowledging(caplog))
+        accept_writes()
+        await wait_for_counts(scenario.jobs, dead=1)
+    assert scenario.effects() == "ac"
+
+
+@pytest.mark.slow
+async def test_concurrent_steps_and_items_that_are_refused_until_the_timeout_do_not_repeat(
+    scenario: Scenario, caplog: pytest.LogCaptureFixture
+) -> None:
+    calls: list[str] = []
+    is_refused = asyncio.Event()
+
+    async def work(name: str) -> None:
+        calls.append(name)
+        await is_refused.wait()
+
+    @scenario.app.task(name="task", queue="q", timeout=5, backoff=0)
+    async def task(ctx: Context) -> None:
+        async def loop() -> None:
+            async for item in ctx.aiterate("items", "xy"):
+                await work(item)
+
+        await asyncio.gather(ctx.astep("first", work, "a"), ctx.astep("second", work, "b"), loop())
+
+    caplog.set_level("DEBUG", "echomq.worker")
+    job = await task.aenqueue()
+    async with running_worker(scenario.worker()):
+        await poll_until(lambda: len(calls) == 3)
+        accept_writes = refuse_writes(scenario.server)
+        is_refused.set()
+        await poll_until(lambda: is_acknowledging(caplog))
+        accept_writes()
+        await job.aresult(60)
+    assert sorted(calls) == ["a", "b", "x", "y"]
 
 
 @pytest.mark.slow

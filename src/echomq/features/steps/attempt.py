@@ -4,8 +4,11 @@
 one `Replay`, their state in memory, and read and write the job's *journal*, the stored outcomes of its steps.
 """
 
+import logging
 import threading
 from abc import ABC, abstractmethod
+from collections.abc import Awaitable, Callable, Iterator
+from contextlib import contextmanager
 from functools import partial
 from typing import Final
 
@@ -18,6 +21,7 @@ from echomq.engine.worker.attempt.outcome import (
     EndAttempt,
 )
 from echomq.engine.worker.job import ActiveBatch, ActiveJob, QueueResources
+from echomq.errors import EchoMQError
 from echomq.features.output.chunks import encode_chunk_value
 from echomq.features.output.writer import OutputChange, OutputChannel, OutputWriter
 from echomq.features.steps import aio as async_steps
@@ -30,11 +34,16 @@ from echomq.protocol.ids import JobId
 from echomq.protocol.keys import QueueKeys
 from echomq.protocol.output.records import LOG
 from echomq.protocol.steps.calls import load_journal, save_step
-from echomq.protocol.steps.records import Journal, NewRecord, Record, RecordKind, Suspension
+from echomq.protocol.steps.records import Journal, JournalFull, NewRecord, Record, RecordKind, Suspension
 from echomq.protocol.workflows.records import WorkflowState
+from echomq.serialization.durable import OVERSIZED_RESULT
 from echomq.serialization.tags import TypeRegistry
 
 _NO_TYPES: Final = TypeRegistry()
+_SUCCESSES: Final = (RecordKind.RESULT, RecordKind.CURSOR, RecordKind.KEYS)
+"""The records of a step, an undo or an item that has succeeded."""
+
+_log: Final = logging.getLogger("echomq.worker")
 
 
 class _StepState(RecordedSteps):
@@ -43,6 +52,27 @@ class _StepState(RecordedSteps):
     replay: Replay | None = None
     last_outcome: Record | None = None
     """The latest outcome that this attempt has stored."""
+
+    def __init__(self) -> None:
+        self.pending_writes: dict[str, Callable[[], Awaitable[None]]] = {}
+        """By the name of the record, a function that stores each success whose write has not had a reply."""
+
+    @property
+    def delays_ack(self) -> bool:  # type: ignore[override]
+        return bool(self.pending_writes)
+
+    async def before_ack(self) -> bool:
+        """Store the steps that had succeeded when the task was stopped, such as by a timeout during an outage."""
+        for name, write in self.pending_writes.copy().items():
+            try:
+                await write()
+            except EchoMQError as error:
+                _log.debug("Failed to store the step %r before its job's acknowledgement: %s", name, error)
+                if error.is_transient:  # Any other error could hold the job forever, because its lease is renewed.
+                    return False
+            else:
+                self.pending_writes.pop(name, None)
+        return True
 
     def resists_cancellation(self) -> bool:
         """Return whether a cancellation has to wait for a step. A task process that uses steps may always be in one."""
@@ -218,12 +248,13 @@ class LocalStepBackend(StepBackend):
         queue = self._queue
         reply: JournalReply = "lost"
         for member in job.members:  # The checkpoint of a batch is that of each of its jobs.
-            if record is not None and (output := member.find(OutputWriter)):
-                output.flush(partial(_is_stopped, member))  # A stored step never emits its output again.
-            request = _after_last_outcome(member, record)
-            reply = sync_steps.request_journal(
-                queue.sync_runner, queue.keys, member, request, max_bytes=queue.max_payload_bytes
-            )
+            with self._track_write(member, record):
+                if record is not None and (output := member.find(OutputWriter)):
+                    output.flush(partial(_is_stopped, member))  # A stored step never emits its output again.
+                request = _after_last_outcome(member, record)
+                reply = sync_steps.request_journal(
+                    queue.sync_runner, queue.keys, member, request, max_bytes=queue.max_payload_bytes
+                )
             if reply == "lost":
                 member.lease.reject_update()
             self._record_journal(member, record, reply)
@@ -234,16 +265,44 @@ class LocalStepBackend(StepBackend):
         queue = self._queue
         reply: JournalReply = "lost"
         for member in job.members:
-            if record is not None and (output := member.find(OutputWriter)):
-                await output.aflush(partial(_is_stopped, member))
-            request = _after_last_outcome(member, record)
-            reply = await async_steps.request_journal(
-                queue.runner, queue.keys, member, request, max_bytes=queue.max_payload_bytes
-            )
+            with self._track_write(member, record):
+                if record is not None and (output := member.find(OutputWriter)):
+                    await output.aflush(partial(_is_stopped, member))
+                request = _after_last_outcome(member, record)
+                reply = await async_steps.request_journal(
+                    queue.runner, queue.keys, member, request, max_bytes=queue.max_payload_bytes
+                )
             if reply == "lost":
                 member.lease.reject_update()
             self._record_journal(member, record, reply)
         return reply
+
+    @contextmanager
+    def _track_write(self, job: ActiveJob, record: NewRecord | None) -> Iterator[None]:
+        """Leave the write of a success to `_StepState.before_ack`, unless the block gets a reply.
+
+        The write is noted first, because a concurrent branch may still be in the block when the job is acknowledged.
+        """
+        if record is None or record.kind not in _SUCCESSES or not record.is_progress:
+            yield
+            return
+        pending_writes = self._state(job).pending_writes
+        pending_writes[record.name] = partial(self._store_before_ack, job, record)
+        yield
+        pending_writes.pop(record.name, None)
+
+    async def _store_before_ack(self, job: ActiveJob, record: NewRecord) -> None:
+        """Try once to store a record after its output. The acknowledgement that follows confirms the write."""
+        queue = self._queue
+        if output := job.find(OutputWriter):
+            await output.aflush(partial(_is_stopped, job))
+        request = replace(record, after=self._state(job).last_outcome)
+        call = save_step(queue.keys, job.job_id, job.token, request, queue.max_payload_bytes)
+        verdict = await queue.runner.run(call.exempt())
+        if isinstance(verdict, Journal):
+            self._record_journal(job, record, verdict)
+        elif isinstance(verdict, JournalFull) and record.kind is RecordKind.RESULT and record.value != OVERSIZED_RESULT:
+            await self._store_before_ack(job, replace(record, value=OVERSIZED_RESULT))
 
 
 async def end_steps(queue: QueueResources, workflows: AsyncWorkflows, job: ActiveJob) -> bool:
