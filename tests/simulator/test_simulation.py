@@ -66,15 +66,16 @@ def test_a_timeout_reaches_a_thread_when_it_resumes(blocks: bool, seconds: float
     assert (wait.answer, check(history)) == ("failed", {})
 
 
-def test_a_step_that_repeats_because_its_result_was_refused_is_found(monkeypatch: pytest.MonkeyPatch) -> None:
-    refusal = Event(0.6, REFUSAL, seconds=0.5, options={"code": "MISCONF"})
-    plan = Plan(1, {"a": {}}, [Event(0.5, "enqueue", [Call(1, "a", steps=["step"])]), refusal])
+@pytest.mark.parametrize("is_sync", [False, True])
+def test_a_step_that_repeats_because_its_result_was_refused_is_found(
+    monkeypatch: pytest.MonkeyPatch, is_sync: bool
+) -> None:
+    refusal = Event(0.6, REFUSAL, seconds=0.9, options={"code": "MISCONF"})
+    task: dict[str, Any] = {"timeout": 0.7} | ({SYNC: True} if is_sync else {})  # It times out during the refusal.
+    plan = Plan(1, {"a": task}, [Event(0.5, "enqueue", [Call(1, "a", steps=["step"])]), refusal])
     assert check(simulate(plan)) == {}
 
-    async def give_up(_attempt: object, error: Exception, **_: object) -> None:
-        raise error
-
-    monkeypatch.setattr("echomq.features.steps.aio._wait_to_repeat", give_up)
+    monkeypatch.setattr("echomq.features.steps.attempt._SUCCESSES", ())
     assert "finished_steps_do_not_repeat" in check(simulate(plan))
 
 

@@ -514,6 +514,15 @@ class Facts:
     def is_acknowledged(self, run: Run) -> bool:
         return self.kept_lease(run) and run.outcome != "killed" and "kill" not in self.fault_kinds(run)
 
+    def stores_successes(self, run: Run) -> bool:
+        """Return whether the worker lasts long enough to store every step of a run whose function has returned.
+
+        A timeout is no excuse. A shutdown is one only if it may end without the run. Limit: interrupted steps.
+        """
+        faults = [each for each in self.worker_faults(run.start, run.end + TRANSIT) if each.process == run.worker]
+        reachable_at = max([run.end, *(each.end + RECONNECT for each in faults)])
+        return self.is_acknowledged(run) and reachable_at + TRANSIT < self.given_up_at(run)
+
     def is_certain(self, enqueue: Enqueue) -> bool:
         """Return whether the call reached the server once, before it returned, and reported what happened there.
 

@@ -266,6 +266,8 @@ class _Program:
         """Return whether a call may not count. Limit: worker faults. Limit: interrupted steps."""
         run = self.facts.runs[effect.serial - 1]
         is_cancelled = self.may_lose_race(effect.name, run) and effect.end + TRANSIT > run.end
+        if effect.succeeds and effect.end < inf and self.facts.stores_successes(run):
+            return False
         return is_cancelled or self.is_hit_by_fault(effect) or self.has_timed_out(effect)
 
     @property
@@ -428,7 +430,8 @@ def undos_run_exactly_when_due(facts: Facts) -> Iterator[str]:
         # Limit: incomplete undos.
         has_crashed = "lease" in program.error.partition("\n")[0] and program.crashes >= MAX_CRASHES
         single = program.steps_with_one_call
-        is_in_doubt = any(step.name in single - program.finished.keys() for step in program.visits)
+        stored = {name for name in single if not all(map(program.may_be_cut_off, program.successes(name)))}
+        is_in_doubt = any(step.name in single - stored - program.finished.keys() for step in program.visits)
         gave_up = program.is_incomplete and (has_crashed or is_in_doubt)
         for name in sorted(single):
             if len(program.calls("step", name)) > 1:

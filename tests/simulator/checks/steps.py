@@ -47,16 +47,11 @@ def finished_steps_do_not_repeat(facts: Facts) -> Iterator[str]:
 
 
 def _had_time_to_store(facts: Facts, step: Step) -> bool:
-    """Return whether a step's function has returned, and nothing has stopped its run before the result was stored.
+    """Return whether a step's function has returned, and its worker has lasted long enough to store the result.
 
-    Limit: interrupted steps. `programs_have_the_same_effects_under_faults` covers the steps of programs.
+    `programs_have_the_same_effects_under_faults` covers the steps of programs.
     """
-    run = facts.runs[step.serial - 1]
-    if step.returned_at == inf:
-        return False
-    return (
-        facts.is_acknowledged(run) and not facts.has_outlasted_timeout(run) and run.end < facts.shutdown_deadline(run)
-    )
+    return step.returned_at < inf and facts.stores_successes(facts.runs[step.serial - 1])
 
 
 def durable_waits_end_on_time(facts: Facts) -> Iterator[str]:
