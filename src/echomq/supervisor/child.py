@@ -19,9 +19,8 @@ from echomq._utils.clock import SYSTEM_CLOCK
 from echomq._utils.event_loop import in_background
 from echomq._utils.framing import RECV_BYTES, FrameBuffer, encode_frame
 from echomq.connector.credentials import Credentials
-from echomq.engine.worker.fetch.slots import MAX_CONSUMERS
 from echomq.engine.worker.job_table import JobTable, TableField, create_anonymous_file
-from echomq.engine.worker.options import MAX_PENDING_ACKS
+from echomq.engine.worker.options import MAX_CONSUMERS, MAX_PENDING_ACKS
 from echomq.engine.worker.shutdown import ShutdownPhase
 from echomq.engine.worker.siblings.table import SiblingTable
 from echomq.features.admin.workers.control import DesiredState, ReportedControl

@@ -12,7 +12,8 @@ from typing import Final
 from echomq._utils.clock import SYSTEM_CLOCK, Clock
 from echomq.engine.worker.consumer import QueueConsumer
 from echomq.engine.worker.consumer_set import ConsumedQueue
-from echomq.engine.worker.fetch.slots import MAX_CONSUMERS, QueueSlots, SlotPool
+from echomq.engine.worker.fetch.slots import QueueSlots, SlotPool
+from echomq.engine.worker.options import MAX_CONSUMERS
 from echomq.engine.worker.stats import ConsumerHealth
 from echomq.errors import InvalidOptionError
 from echomq.protocol.keys import QueueKeys

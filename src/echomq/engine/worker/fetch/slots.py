@@ -29,9 +29,6 @@ from echomq.engine.worker.options import check_weights
 from echomq.errors import InvalidOptionError
 from echomq.protocol.sizes import MAX_BATCH_SIZE
 
-MAX_CONSUMERS: Final = 512
-"""In a cluster, an idle worker has a connection for each consumer."""
-
 # With fewer slots than this, fetching half of them at a time would make the batches too small.
 _MIN_SLOTS_TO_SPLIT: Final = 64
 
