@@ -141,7 +141,9 @@ def journals_list_what_happened(facts: Facts) -> Iterator[str]:
         # Steps that overlap are numbered as they are first stored.
         starts = {step.name: step.start for step in reversed(steps) if created_at <= step.start}
         ends = {step.name: step.end for step in reversed(steps) if created_at <= step.start and step.end < time}
-        if sorted(shown) != sorted(finished) or any(ends[b] <= starts[a] for a, b in combinations(shown, 2)):
+        # The steps that a copy has kept are in the order of its original, whatever the order of their replays.
+        pairs = [(a, b) for a, b in combinations(shown, 2) if a not in job.kept or b not in job.kept]
+        if sorted(shown) != sorted(finished) or any(ends[b] <= starts[a] for a, b in pairs):
             yield f"{job} lists the steps {shown} instead of {finished} at {time:.3f}"
     for job in facts.jobs.values():
         yield from _check_signal_verdicts(facts, job)
