@@ -77,7 +77,7 @@ async def test_each_dead_job_has_one_event_with_only_its_own_data(
     errors = [event for event in events if "message" not in event]
     assert sorted(event["tags"]["echomq.job_id"] for event in errors) == sorted(job_ids)
     places_by_task = {
-        "thread": {"dependency", "attempt2", "step", "on_failure"},
+        "thread": {"dependency", "attempt3", "step", "on_failure"},  # Its sleep has ended attempt 1.
         "coroutine": {"dependency", "task", "on_failure"},
         "single": {"task", "on_failure"},
         "process": {"on_failure"},  # The worker sends this event, and the task's scope was in another process.

@@ -117,6 +117,7 @@ def charge(customer: str) -> None:
 
 @app.task(name="thread", max_attempts=2, backoff=0)
 def thread(ctx: Context, customer: Customer) -> None:
+    ctx.sleep("pause", 0.01)
     work_for(customer, f"attempt{ctx.attempt}")
     ctx.step("charge", charge, customer)
 

@@ -174,9 +174,10 @@ def enter_silent_scope() -> None:
 
 def record_failure(job: ActiveJob) -> None:
     """Note that a job has failed with `job.error`. Jobs that await the same future all get the same exception."""
-    attributes, job_id = vars(job.error), str(job.job_id)
-    if attributes.setdefault(_OWNER_ATTRIBUTE, job_id) != job_id:
-        attributes[_OWNER_ATTRIBUTE] = None
+    job_id = str(job.job_id)
+    # A job that suspends itself, as in `ctx.sleep`, has no error.
+    if job.error is not None and vars(job.error).setdefault(_OWNER_ATTRIBUTE, job_id) != job_id:
+        vars(job.error)[_OWNER_ATTRIBUTE] = None
 
 
 def report_dead_job(_context: object, error: BaseException) -> None:
