@@ -175,9 +175,10 @@ def enter_silent_scope() -> None:
 def record_failure(job: ActiveJob) -> None:
     """Note that a job has failed with `job.error`. Jobs that await the same future all get the same exception."""
     job_id = str(job.job_id)
-    # A job that suspends itself, as in `ctx.sleep`, has no error.
-    if job.error is not None and vars(job.error).setdefault(_OWNER_ATTRIBUTE, job_id) != job_id:
-        vars(job.error)[_OWNER_ATTRIBUTE] = None
+    with _guard:  # Reading the attributes of an exception can run the application's code.
+        # A job that suspends itself, as in `ctx.sleep`, has no error.
+        if job.error is not None and vars(job.error).setdefault(_OWNER_ATTRIBUTE, job_id) != job_id:
+            vars(job.error)[_OWNER_ATTRIBUTE] = None
 
 
 def report_dead_job(_context: object, error: BaseException) -> None:
