@@ -30,7 +30,8 @@ local function set_clock(share, account, lane, charge)
   local unconfirmed = account.estimate == 0 and lane.in_flight * charge or 0
   share.clock = math.max(account.used - unconfirmed, math.min(share.clock, account.used))
   share.has_set_clock = true
-  if account.estimate > 0 then -- A lane without an estimate may be a new lane whose job a worker has released.
+  -- A lane without an estimate may be a new lane whose job a worker has released. The flat set is never a new lane.
+  if account.estimate > 0 or account.name == '' then
     share.newcomers = 0
   end
 end
