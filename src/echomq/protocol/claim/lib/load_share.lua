@@ -16,7 +16,7 @@
 -- These fields of the share are stored together in the field `{state}`:
 --   clock       the least `used` with which a lane joins the line. It follows the front of the line (see set_clock).
 --   ticket      the score of the latest quiet lane
---   newcomers   the lanes without an estimate that have arrived since a lane with an estimate got its turn
+--   newcomers   the lanes without an estimate that have arrived since the flat set or an estimated lane was served
 --   waiting     the number of lanes in line
 --   popped      the number of entries that `take` has removed from the ring's head
 --   takes       the number of calls so far
