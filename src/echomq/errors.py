@@ -571,11 +571,17 @@ class JobTimeoutError(BaseException):
 
 
 class TaskProcessExitedError(EchoMQError):
-    """The subprocess running a process task exited before the task finished."""
+    """The subprocess running a process task exited before the task finished.
 
-    def __init__(self, reason: str) -> None:
+    Attributes:
+        reason: How it exited.
+        was_killed: Whether it received SIGKILL, which usually means that the memory has run out.
+    """
+
+    def __init__(self, reason: str, *, was_killed: bool = False) -> None:
         super().__init__(f"The task's subprocess exited unexpectedly: {reason}")
         self.reason = reason
+        self.was_killed = was_killed
 
 
 # Embedded server

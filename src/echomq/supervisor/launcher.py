@@ -23,7 +23,7 @@ class ProcessFiles(NamedTuple):
     Attributes:
         table: Holds the `JobTable`.
         siblings: Holds the `SiblingTable`.
-        lock: The file for `Replacement`.
+        lock: The file for `SupervisedCommand`.
         crash: The file for `dump_stack_on_crash`.
         assignment: Holds the `Assignment`, as JSON.
         fork_client: With `--preload`, the socket on which to ask for task processes.

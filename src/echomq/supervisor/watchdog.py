@@ -5,6 +5,7 @@ recovers the jobs that a replaced or crashed process leaves behind.
 """
 
 import asyncio
+import signal
 from collections.abc import Callable, Sequence
 from itertools import starmap
 from typing import Final
@@ -100,7 +101,7 @@ class Watchdog:
 
     def time_out_running_jobs(self) -> None:
         """Have `recover_jobs` treat every job that is running now as timed out."""
-        running = (RecordState.RUNNING, RecordState.INACTIVE)
+        running = (RecordState.RUNNING, RecordState.IN_TASK_PROCESS, RecordState.INACTIVE)
         self._timed_out = [record for record in self._table.records() if record.state in running]
         self._blame = _BLOCKED_REPLACEMENT
 
@@ -123,23 +124,34 @@ class Watchdog:
             for record in timed_out
         ]
 
-    async def recover_after_crash(self, exit_code: int, dump: str) -> None:
-        """Requeue the jobs of a crashed process. If only one was running, it is to blame and loses an attempt."""
+    async def recover_after_crash(self, exit_code: int, dump: str, *, has_had_siblings: bool) -> None:
+        """Requeue the jobs of a crashed process. If only one job can have caused the crash, that job loses an attempt.
+
+        SIGKILL usually means that the memory has run out. The jobs in task processes can have caused that too, and so
+        can the other worker processes of the command, unless they were idle for a suspect.
+        """
+        is_killed = exit_code == -signal.SIGKILL
+        states = (RecordState.RUNNING, RecordState.IN_TASK_PROCESS) if is_killed else (RecordState.RUNNING,)
         records, timed_out = self._table.records(), self._find_timed_out()
-        running = [record for record in records if record.state is RecordState.RUNNING]
-        records = [record for record in records if record not in timed_out]
+        running = [record for record in records if record.state in states]
         await self._release(timed_out, "timeout")
-        circumstance = "while only this job was running"
         if len(running) > 1:
-            circumstance = "while several jobs were running, so another job may be the cause"
+            doubt = "while several jobs were running, so another job may be the cause"
+        elif is_killed and has_had_siblings and not self._table[TableField.HAS_WHOLE_COMMAND]:
+            doubt = "beside other worker processes, which may have used up the memory"
+        else:
+            doubt = ""
+        circumstance = doubt or "while only this job was running"
         report = f"Worker process {describe_crash(exit_code, dump, circumstance=circumstance)}"
-        if len(running) == 1 and running[0] in records:
-            records.remove(running[0])
-            await self._charge(running[0], report)
-        elif len(running) > 1:
-            job_ids = ", ".join(str(record.job_id) for record in running[:_MAX_LOGGED_JOBS])
-            LOG.warning("%d jobs were running when the process crashed, including %s", len(running), job_ids)
-        await self._release(records, "crash", report)
+        involved = [record for record in running if record not in timed_out]
+        if involved and doubt:
+            job_ids = ", ".join(str(record.job_id) for record in involved[:_MAX_LOGGED_JOBS])
+            LOG.warning("The process crashed %s. Its jobs included %s", doubt, job_ids)
+            await self._release(involved, "crash", report, crashed=True)
+        elif involved:
+            await self._charge(involved[0], report)
+        others = [record for record in records if record not in running and record not in timed_out]
+        await self._release(others, "crash")
 
     async def renew_remaining(self) -> set[tuple[str, bytes]]:
         """After `recover_jobs`, renew the remaining leases and return the attempts that have yet to be failed."""
@@ -182,7 +194,7 @@ class Watchdog:
         except EchoMQError as error:
             LOG.error("Failed to record the crash of job %s; it runs after its lease expires: %s", record.job_id, error)
 
-    def _release_call(self, record: TableRecord, cause: CutOff, report: str) -> Call[object]:
+    def _release_call(self, record: TableRecord, cause: CutOff, report: str, *, crashed: bool) -> Call[object]:
         """Return the call that ends a lease. A failure that the worker had already seen stands."""
         keys, job_id, token, state = self._keys[record.queue_number], record.job_id, record.token, record.state
         if state is RecordState.DEAD:
@@ -191,14 +203,14 @@ class Watchdog:
             return retry(keys, job_id, token, delay_ms=0, max_attempts=self._max_attempts, error=_ERROR_LOST)
         if state is RecordState.WAITING:
             return release(keys, job_id, token, unstarted=True)
-        if cause == "crash" and state is RecordState.RUNNING:
-            return release_cut_off(keys, job_id, token, cause, crashed=True, report=report)
-        return release_cut_off(keys, job_id, token, cause)
+        return release_cut_off(keys, job_id, token, cause, crashed=crashed, report=report)
 
-    async def _release(self, records: Sequence[TableRecord], cause: CutOff, report: str = "") -> None:
+    async def _release(
+        self, records: Sequence[TableRecord], cause: CutOff, report: str = "", *, crashed: bool = False
+    ) -> None:
         if not records:
             return
-        calls = [self._release_call(record, cause, report) for record in records]
+        calls = [self._release_call(record, cause, report, crashed=crashed) for record in records]
         try:
             verdicts = await self._connector.run_all(calls)
         except EchoMQError as error:

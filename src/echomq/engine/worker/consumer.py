@@ -276,6 +276,7 @@ class QueueConsumer:
         for feature in self._features:
             feature.stop()
         self._draining.set()
+        self._isolation.is_draining = True
         if phase is not ShutdownPhase.DRAINING:
             self._isolation.close()
             self._graceful.set()
@@ -386,6 +387,8 @@ class QueueConsumer:
         # A job may also have a slot, and wait for an earlier run that never returns.
         lost = self.queue.lost_handlers
         run_queue.release(job for job in self.executor.running if job.job_id in lost and not job.has_started)
+        if batcher.preparing and self._isolation.has_suspects:  # This process may be draining for their sake.
+            await wait_for_any(batcher.wait_prepared(), self._graceful.wait())
         if timeout_ms and not batcher.is_empty:
             await wait_for_any(batcher.wait_prepared(), self._immediate.wait(), timeout_s=timeout_ms / 1000)
             while not self._immediate.is_set() and batcher.flush_oldest():

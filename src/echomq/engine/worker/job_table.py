@@ -37,11 +37,13 @@ class RecordState(IntEnum):
     RUNNING = 1
     """The job's code is running in this process, which includes decoding its payload. It can cause a crash."""
     INACTIVE = 2
-    """The handler has been called but cannot crash this process: it is in a subprocess, or ended without failing."""
+    """The handler has ended without failing."""
     FAILED = 3
     """The attempt has failed, and the job is retried if it has attempts left."""
     DEAD = 4
     """The job must not be retried."""
+    IN_TASK_PROCESS = 5
+    """The job's code is running in a task process. It can only harm this process by using up the memory."""
 
 
 class TableField(IntEnum):
@@ -59,6 +61,12 @@ class TableField(IntEnum):
     """Set when the process has a stuck job. It goes on fetching until the supervisor drains it."""
     IS_SUSPENDED = 5
     """Set when the process suspends itself along with the supervisor, which clears it and resumes the process."""
+    KEEPS_JOBS_WAITING = 6
+    """Set while a crash suspect has the process to itself, and other jobs wait. The supervisor clears it when read."""
+    HAS_WHOLE_COMMAND = 7
+    """Set while the other processes of the command stay idle for such a suspect."""
+    REPLACEMENT_HAS_FAILED = 8
+    """Set by the supervisor while the process keeps serving only because its replacement cannot start."""
 
 
 _HEADER_BYTES: Final = len(TableField) * _WORD_BYTES

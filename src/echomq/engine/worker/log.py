@@ -22,7 +22,14 @@ from echomq._utils.redaction import NO_SECRETS, Redactor, SecretValues, redact, 
 from echomq._utils.text import CONTROL_CHARACTERS, escape_controls, truncate
 from echomq.engine.tasks.retry import Retry
 from echomq.engine.worker import sentry
-from echomq.engine.worker.attempt.outcome import AckAction, BlockAction, BuryAction, DeferAction, RetryAction
+from echomq.engine.worker.attempt.outcome import (
+    AckAction,
+    BlockAction,
+    BuryAction,
+    DeferAction,
+    ReleaseAction,
+    RetryAction,
+)
 from echomq.engine.worker.attempt.state import Event
 from echomq.engine.worker.job import CURRENT_JOB, ActiveJob, has_only_expired
 from echomq.engine.worker.log_delivery import (
@@ -365,14 +372,22 @@ def log_ack(job: ActiveJob, action: AckAction, verdict: Completed | Scheduled | 
     elif isinstance(action, DeferAction):
         level = logging.INFO if action.cause is None else logging.DEBUG  # `DeferralTracker` sums up each cause.
         log_job_event(level, "deferred", job, "Job deferred for %gs", action.delay_ms / 1000)
-    elif isinstance(verdict, Released) and job.stopped_by is Event.CANCEL:
-        log_job_event(logging.INFO, "released", job, "Job is cancelled, and ends at its next claim")
     elif isinstance(verdict, Released):
+        _log_release(job, action)
+    else:
+        log_completed_jobs([job])
+
+
+def _log_release(job: ActiveJob, action: AckAction) -> None:
+    if job.stopped_by is Event.CANCEL:
+        log_job_event(logging.INFO, "released", job, "Job is cancelled, and ends at its next claim")
+    elif isinstance(action, ReleaseAction) and action.crashed:
+        message = "Job's task process was killed, possibly for the memory of other jobs, so the job gets another run"
+        log_job_event(logging.WARNING, "released", job, message)
+    else:
         # Hundreds of waiting jobs can be released at once, which the worker reports in one line.
         level = logging.DEBUG if not job.has_started else logging.INFO
         log_job_event(level, "released", job, "Job released back to the queue")
-    else:
-        log_completed_jobs([job])
 
 
 def log_failure(job: ActiveJob, action: AckAction, verdict: Scheduled | Dead, *, has_callbacks: bool) -> None:

@@ -608,7 +608,7 @@ class TaskProcess(asyncio.Protocol):
             problem = await self._explain(error)
             if not self._is_importing and self.has_been_idle and not self.flags[SharedFlag.HAS_READ_REQUEST]:
                 raise EndAttempt(ReleaseAction()) from None  # It broke while idle, which is not this job's fault.
-            raise TaskProcessExitedError(problem) from error
+            raise TaskProcessExitedError(problem, was_killed=self._popen.returncode == -signal.SIGKILL) from error
 
     def close(self) -> None:
         """Kill the session and close the socket."""

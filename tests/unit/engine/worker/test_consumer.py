@@ -191,7 +191,7 @@ class FakeApp:
         self.completed += [item.job_id for item in items]
         return [Completed(item.job_id) for item in items]
 
-    async def release(self, job: JobId, token: Token, *, unstarted: bool, held_ms: int | None) -> Released:
+    async def release(self, job: JobId, token: Token, **_options: object) -> Released:
         if self.error is not None:
             raise self.error
         self.released.append(job)

@@ -484,10 +484,9 @@ async def _send_action(queue: QueueResources, ack: PendingAck, history: HistoryW
             return await _send_retry(queue, ack.job, action)
         case ReleaseAction() if ack.job.has_started and ack.job.starts_once:
             return await _release_only_attempt(queue, ack.job)
-        case ReleaseAction():
-            return await queue.run(
-                release, job_id, token, unstarted=not ack.job.has_started, held_ms=ack.job.lease.held_ms()
-            )
+        case ReleaseAction(crashed):
+            unstarted, held_ms = not ack.job.has_started, ack.job.lease.held_ms()
+            return await queue.run(release, job_id, token, unstarted=unstarted, crashed=crashed, held_ms=held_ms)
         case DeferAction(wait=Suspension() as wait):
             return await queue.run(suspend, job_id, token, wait)
         case BlockAction(limiter):

@@ -99,6 +99,9 @@ class BuryAction(Struct, frozen=True, tag=True):
 class ReleaseAction(Struct, frozen=True, tag=True):
     """Return the job to the queue without counting the attempt."""
 
+    crashed: bool = False
+    """Whether the job's task process was killed, possibly for the memory of other jobs. Counts toward `max_crashes`."""
+
 
 AckAction = Completion | RetryAction | DeferAction | BlockAction | BuryAction | ReleaseAction
 """The acknowledgement to send for an attempt. Success is the protocol's `Completion`, ready for batching."""

@@ -9,7 +9,7 @@ import asyncio
 import sys
 from collections.abc import Mapping
 from enum import Enum, auto
-from typing import Any, Final
+from typing import Any, Final, cast
 
 from msgspec.structs import replace
 
@@ -198,9 +198,18 @@ class ActionChooser:
         )
         action = _hide_secrets(job, action)
         if issubclass(type(error), TaskProcessExitedError):
-            if job.starts_once and isinstance(action, RetryAction | BuryAction):
-                action = replace(action, error=f"interrupted: {action.error}")
-            return action_for_crash(action, crashes=job.earlier.crashes + 1, max_crashes=self._max_crashes)
+            return self._for_crash(job, action, was_killed=cast("TaskProcessExitedError", error).was_killed)
+        return action
+
+    def _for_crash(self, job: ActiveJob, action: AckAction, *, was_killed: bool) -> AckAction:
+        """Adjust the action of the retry policy for a job whose task process has died."""
+        if job.starts_once and isinstance(action, RetryAction | BuryAction):
+            action = replace(action, error=f"interrupted: {action.error}")
+        action = action_for_crash(action, crashes=job.earlier.crashes + 1, max_crashes=self._max_crashes)
+        is_fatal = type(action) is BuryAction or (type(action) is RetryAction and job.is_last_attempt)
+        has_run_alone = job.earlier.crashes >= self._max_crashes  # See `JobPreparer._isolate`.
+        if was_killed and is_fatal and not has_run_alone and not job.starts_once:  # Other jobs may be the cause.
+            return ReleaseAction(crashed=True)
         return action
 
     def for_item(

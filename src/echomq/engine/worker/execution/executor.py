@@ -260,8 +260,9 @@ class Executor:
         if self._late_report_timer is None:
             self._report_late_starts(set())
         time_slice_end = SYSTEM_CLOCK.monotonic() + _TIME_SLICE_S  # Decoding can be slow.
+        isolation = self._resources.isolation
         for job in jobs:
-            if (suspect := self._resources.isolation.suspect) is not None and suspect.batch is not job:
+            if isolation.is_blocking and (isolation.suspect is None or isolation.suspect.batch is not job):
                 self.stop(job, Event.RELEASE, "another job has to run alone")
             elif job in self.running:
                 self._context_vars.copy().run(self._start_job, job, SYSTEM_CLOCK.monotonic() < time_slice_end)
@@ -484,7 +485,7 @@ class Executor:
         async def on_started(process: JobProcess) -> None:
             if self.preparer.must_report_start(job):
                 await self.preparer.report_start(job)
-            job.start(RecordState.INACTIVE)
+            job.start(RecordState.IN_TASK_PROCESS)
             job.process = process
             self._start_timer(job)  # Waiting for a subprocess does not count toward the timeout.
 

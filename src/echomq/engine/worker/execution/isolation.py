@@ -1,61 +1,181 @@
 """Runs a job that may be crashing its workers alone, so that the next crash identifies it and harms no other job.
 
-Such a job is called a *suspect*, and `prepare.py` decides which jobs are.
+Such a job is called a *suspect*, and `prepare.py` decides which jobs are. There are two degrees of running alone:
+
+- A suspect first has one worker process to itself. That is enough to find the job that causes a segmentation fault.
+- All processes of an `echomq worker` command use the same memory, so any of them can cause an out-of-memory kill.
+  A suspect that is killed again therefore gets the whole command to itself, and only then can it be dead-lettered.
+
 See "What a crash costs" in docs/concepts/leases.md.
 """
 
 import asyncio
+import contextlib
+import os
+import struct
 import sys
-from collections.abc import Callable, Collection
-from typing import Final, NamedTuple
+from collections.abc import Awaitable, Callable, Collection
+from typing import Final
 
 from echomq.engine.worker.attempt.state import Phase
 from echomq.engine.worker.job import ActiveJob, ActiveJobSet
+from echomq.engine.worker.job_table import JobTable, TableField
 
 if sys.platform != "win32":
     import fcntl
 
-_TURN_TIMEOUT_S: Final = 1.0
-"""How long a suspect waits for other suspects."""
 _POLL_INTERVAL_S: Final = 0.01
-_MAX_BLOCKED_S: Final = 1.0
-"""How long a suspect keeps other jobs out before a supervised process is replaced."""
-_REPLACED_DRAIN_TIMEOUT_S: Final = 3600.0
-"""How long it then waits for the running jobs. Giving up sooner would only have the next process replaced too."""
+_TURN_TIMEOUT_S: Final = 1.0
+"""How long a suspect waits for a suspect in another process."""
+_LINE_TIMEOUT_S: Final = 60.0
+"""How long suspects wait for one suspect in their own process. Moving them on could cost a new process for each."""
+_MAX_WAIT_S: Final = 300.0
+"""The longest that a suspect keeps new jobs out while it waits for the running jobs."""
+_MAX_DRAINING_WAIT_S: Final = 3600.0
+"""The same in a draining process, which starts no new jobs anyway."""
+_REST_FACTOR: Final = 4
+"""After a wait in vain, no suspect gets a turn for this many times as long, so that the other jobs are served."""
+_BACKLOG_CHECK_INTERVAL_S: Final = 1.0
+
+# The bytes of the command's lock file that serve as separate locks. `Command` explains them.
+_TURN, _REQUEST, _WORK = range(3)
+_REST_END: Final = struct.Struct("d")  # The contents of that file.
 
 
-class Replacement(NamedTuple):
-    """Has the supervisor start another worker process, so that the queue is served while a suspect runs alone.
+class Command:
+    """What `Isolation` needs to know of the other processes. This base class is for a worker that has none.
 
     Attributes:
-        request: Drains this process and has another one started.
-        lock_fd: A file shared with the processes before and after this one, and locked by the one that has a suspect.
-            Suspects that ran out of memory together would do so again in separate processes.
+        rest_ends_at: Until this time on the event loop's clock, suspects get no turn.
     """
 
-    request: Callable[[], None]
-    lock_fd: int
+    rest_ends_at = 0.0
+
+    def try_take_turn(self) -> bool:
+        """Become the only process that has a suspect, unless another process is."""
+        return True
+
+    def try_take_command(self) -> bool:
+        """Ask the other processes to give way, and return whether all have. The caller must have the turn."""
+        return True
+
+    def end_turn(self) -> None:
+        """Undo the two methods above."""
+
+    async def ask_for_replacement(self) -> None:
+        """Have another process serve the jobs that a suspect keeps out. Runs until cancelled."""
+
+
+class SupervisedCommand(Command):
+    """Coordinates the processes of `echomq worker` with three file locks, which end with a process however it exits.
+
+    - The *turn* is held by the one process that has a suspect.
+    - The *request* is held by that process if its suspect needs the whole command.
+    - The *work* lock is shared by every process that is loading the application or may run jobs. A process that sees a
+      request finishes its jobs and lets go. The suspect starts when its process holds this lock exclusively.
+
+    Args:
+        lock_fd: The command's lock file. This process must have passed it to `join_command`.
+        table: Shows the supervisor what the suspect is doing.
+        has_backlog: Returns whether jobs are waiting on the server. None if processes must not overlap.
+    """
+
+    def __init__(self, lock_fd: int, table: JobTable, has_backlog: Callable[[], Awaitable[bool]] | None) -> None:
+        self._fd = lock_fd
+        self._table = table
+        self._has_backlog = has_backlog
+
+    @property
+    def rest_ends_at(self) -> float:
+        """The value is in the lock file, because it applies to all processes. They all have the same clock."""
+        data = os.pread(self._fd, _REST_END.size, 0)
+        return _REST_END.unpack(data)[0] if data else 0.0
+
+    @rest_ends_at.setter
+    def rest_ends_at(self, time: float) -> None:
+        os.pwrite(self._fd, _REST_END.pack(time), 0)
+
+    def try_take_turn(self) -> bool:
+        """See `Command`."""
+        return self._try_lock(_TURN, fcntl.LOCK_EX)
+
+    def try_take_command(self) -> bool:
+        """See `Command`."""
+        has_command = self._try_lock(_REQUEST, fcntl.LOCK_EX) and self._try_lock(_WORK, fcntl.LOCK_EX)
+        self._table[TableField.HAS_WHOLE_COMMAND] = has_command
+        return has_command
+
+    def end_turn(self) -> None:
+        """See `Command`."""
+        self._table[TableField.HAS_WHOLE_COMMAND] = self._table[TableField.KEEPS_JOBS_WAITING] = False
+        self.try_resume_work()  # This turns an exclusive lock into a shared one.
+        for lock in (_REQUEST, _TURN):
+            fcntl.lockf(self._fd, fcntl.LOCK_UN, 1, lock)
+
+    async def ask_for_replacement(self) -> None:
+        """See `Command`. The supervisor only follows the request if the memory has room for another process."""
+        while self._has_backlog is not None:
+            await asyncio.sleep(_BACKLOG_CHECK_INTERVAL_S)
+            self._table[TableField.KEEPS_JOBS_WAITING] = await self._has_backlog()
+
+    def is_requested(self) -> bool:
+        """Return whether another process needs the whole command. The caller must not have the turn."""
+        if is_free := self._try_lock(_REQUEST, fcntl.LOCK_SH):
+            fcntl.lockf(self._fd, fcntl.LOCK_UN, 1, _REQUEST)
+        return not is_free
+
+    def give_way(self) -> None:
+        """Declare that this process runs no job, and starts none until `try_resume_work` succeeds."""
+        fcntl.lockf(self._fd, fcntl.LOCK_UN, 1, _WORK)
+
+    def try_resume_work(self) -> bool:
+        """Return whether this process may run jobs again."""
+        return self._try_lock(_WORK, fcntl.LOCK_SH)
+
+    def _try_lock(self, lock: int, mode: int) -> bool:
+        try:
+            fcntl.lockf(self._fd, mode | fcntl.LOCK_NB, 1, lock)
+        except (BlockingIOError, PermissionError):
+            return False
+        return True
+
+
+def join_command(lock_fd: int) -> None:
+    """In a new worker process, wait until no suspect needs the whole command. Call this before loading anything."""
+    for mode, lock in ((fcntl.LOCK_SH, _REQUEST), (fcntl.LOCK_SH, _WORK), (fcntl.LOCK_UN, _REQUEST)):
+        fcntl.lockf(lock_fd, mode, 1, lock)
 
 
 class Isolation:
-    """Gives one job at a time exclusive use of a worker. Shared by all of its queues.
+    """Gives one job at a time exclusive use of a worker process, or of its whole command. Shared by all of its queues.
 
     Attributes:
-        suspect: The job that is running alone, or is waiting for the running jobs to finish. While it is set, no
-            jobs may be fetched or started.
+        suspect: The job that is running alone in this process, or is waiting for the running jobs to finish.
+        is_blocking: Whether no other job may be fetched or started, because of a suspect in this process or another.
+        is_draining: Whether the worker starts no more jobs anyway. A suspect may have caused that, and still runs.
         is_closed: Whether the worker is shutting down, so that no more suspects may start.
     """
 
-    def __init__(self, replacement: Replacement | None = None) -> None:
+    def __init__(self, command: Command | None = None) -> None:
         self.suspect: ActiveJob | None = None
-        self.is_closed = False
-        self._replacement = replacement
-        self._replacement_timer: asyncio.TimerHandle | None = None
+        self.is_blocking = self.is_draining = self.is_closed = False
+        self._command = command or Command()
+        self._asking: asyncio.Task[None] | None = None
         self._lock = asyncio.Lock()
-        self._in_line: set[ActiveJob] = set()
+        self._in_line: dict[ActiveJob, asyncio.Timeout] = {}  # The suspects that wait for their turn.
         self._running: list[Collection[ActiveJob]] = []
         self._leased: list[ActiveJobSet] = []
         self._listeners: list[Callable[[], None]] = []
+
+    @property
+    def rest_ms(self) -> int:
+        """How long it will be until suspects get a turn again."""
+        return max(0, round(1000 * (self._command.rest_ends_at - asyncio.get_running_loop().time())))
+
+    @property
+    def has_suspects(self) -> bool:
+        """Whether any suspect is running or waiting in this process."""
+        return self.suspect is not None or bool(self._in_line)
 
     def add_queue(self, running: Collection[ActiveJob], leased: ActiveJobSet) -> None:
         """Register live views of a queue's jobs that occupy a slot, and of all that have not been acknowledged."""
@@ -66,66 +186,91 @@ class Isolation:
         """Register a function to call when fetching may resume."""
         self._listeners.append(callback)
 
-    async def acquire(self, job: ActiveJob, *, drain_timeout_s: float) -> bool:
-        """Wait until no other job is running. Always call `release` later.
+    async def acquire(self, job: ActiveJob, *, wait_s: float, needs_command: bool) -> bool:
+        """Wait for the job's turn, and then until no other job is running. Always call `release` later.
+
+        Args:
+            job: The suspect.
+            wait_s: How long to wait for the running jobs, up to `_MAX_WAIT_S`.
+            needs_command: Whether to wait for the other processes of the command too.
 
         Returns:
             False if that takes too long, or the isolation has been closed.
         """
-        self._in_line.add(job)
-        try:
-            async with asyncio.timeout(_TURN_TIMEOUT_S):
-                await self._wait_for_turn()
-            self.suspect = job
-            if self._replacement is not None:
-                loop = asyncio.get_running_loop()
-                self._replacement_timer = loop.call_later(_MAX_BLOCKED_S, self._replacement.request)
-                if drain_timeout_s > _MAX_BLOCKED_S:
-                    drain_timeout_s = _REPLACED_DRAIN_TIMEOUT_S
-            async with asyncio.timeout(drain_timeout_s):
-                while self._is_busy() and not self.is_closed:  # noqa: ASYNC110 - an event would slow every job
-                    await asyncio.sleep(_POLL_INTERVAL_S)
-        except TimeoutError:
+        if self.is_closed or not await self._wait_for_turn(job):
             return False
-        finally:
-            self._in_line.remove(job)
-        return not self.is_closed
-
-    def close(self) -> None:
-        """Refuse the waiting suspects at a shutdown. Draining does not call this, as a suspect may have caused it."""
-        self.is_closed = True
+        self.suspect, self.is_blocking = job, True
+        self._limit_line(_LINE_TIMEOUT_S)
+        if not needs_command:
+            self._asking = asyncio.create_task(self._command.ask_for_replacement())
+        loop = asyncio.get_running_loop()
+        started_at, wait_s = loop.time(), min(wait_s, _MAX_WAIT_S)
+        while not self.is_closed:
+            if (not needs_command or self._command.try_take_command()) and not self._is_busy():
+                return True
+            keeps_jobs_out = needs_command or not self.is_draining
+            if loop.time() - started_at > (wait_s if keeps_jobs_out else _MAX_DRAINING_WAIT_S):
+                self._command.rest_ends_at = loop.time() + _REST_FACTOR * wait_s
+                break
+            await asyncio.sleep(_POLL_INTERVAL_S)  # An event for the end of each job would slow every job.
+        return False
 
     def release(self, job: ActiveJob) -> None:
         """Let other jobs run again, if this job was keeping them out."""
         if self.suspect is job:
             self.suspect = None
-            if self._replacement is not None and self._replacement_timer is not None:
-                self._replacement_timer.cancel()
-                fcntl.lockf(self._replacement.lock_fd, fcntl.LOCK_UN)
+            if self._asking is not None:
+                self._asking.cancel()
+            self._command.end_turn()
+            self._limit_line(_TURN_TIMEOUT_S)
             self._lock.release()
-            for callback in self._listeners:
-                callback()
+            self._resume()
 
-    async def _wait_for_turn(self) -> None:
-        await self._lock.acquire()
+    def close(self) -> None:
+        """Refuse the waiting suspects at a shutdown."""
+        self.is_closed = True
+        self._limit_line(0)
+
+    def give_way_if_requested(self, command: SupervisedCommand) -> None:
+        """Stay idle while a suspect in another process needs the whole command. Call this several times a second."""
+        if self.suspect is not None:
+            return
+        if command.is_requested():
+            self.is_blocking = True
+            if not self._is_busy():
+                command.give_way()
+        elif self.is_blocking and command.try_resume_work():
+            self._resume()
+
+    def _resume(self) -> None:
+        self.is_blocking = False
+        for callback in self._listeners:
+            callback()
+
+    async def _wait_for_turn(self, job: ActiveJob) -> bool:
         try:
-            while self._replacement is not None and not _try_lock(self._replacement.lock_fd):  # noqa: ASYNC110 - a file
-                await asyncio.sleep(_POLL_INTERVAL_S)
-        except BaseException:
-            self._lock.release()
-            raise
+            async with asyncio.timeout(_TURN_TIMEOUT_S if self.suspect is None else _LINE_TIMEOUT_S) as timeout:
+                self._in_line[job] = timeout
+                with contextlib.ExitStack() as on_failure:
+                    await self._lock.acquire()
+                    on_failure.callback(self._lock.release)
+                    while self.rest_ms or not self._command.try_take_turn():  # noqa: ASYNC110 - there is no event
+                        await asyncio.sleep(_POLL_INTERVAL_S)
+                    on_failure.pop_all()
+        except TimeoutError:
+            return False
+        finally:
+            del self._in_line[job]
+        return True
+
+    def _limit_line(self, seconds: float) -> None:
+        """Have the suspects that wait for their turn give up after this time."""
+        for timeout in self._in_line.values():
+            if not timeout.expired():
+                timeout.reschedule(asyncio.get_running_loop().time() + seconds)
 
     def _is_busy(self) -> bool:
         """Return whether a crash would make another job run again. Stuck jobs are ignored, as they may never end."""
         others = [job for running in self._running for job in running if job not in self._in_line]
         others += [job for leased in self._leased for job in leased.snapshot() if job.has_started]
-        return any(job.phase not in (Phase.STUCK, Phase.ABANDONED) for job in others)
-
-
-def _try_lock(fd: int) -> bool:
-    """Lock a file unless another process has. The lock ends with this process, however it exits."""
-    try:
-        fcntl.lockf(fd, fcntl.LOCK_EX | fcntl.LOCK_NB)
-    except (BlockingIOError, PermissionError):
-        return False
-    return True
+        return any(job is not self.suspect and job.phase not in (Phase.STUCK, Phase.ABANDONED) for job in others)

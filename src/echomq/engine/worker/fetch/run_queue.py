@@ -333,7 +333,7 @@ class RunQueue:
 
     def _ack_capacity(self) -> int:
         # A fetch could overtake a pause and start more jobs of that lane.
-        if self._acker.unsent_pauses or self._isolation.suspect is not None or self._is_paused:
+        if self._acker.unsent_pauses or self._isolation.is_blocking or self._is_paused:
             return 0
         # While a corrupt key fails the acks, a restart would count every job that has run as crashed.
         if self._acker.recorder.awaiting_cure:

@@ -74,7 +74,7 @@ class FakeQueue(FakeResources):
         self._maybe_raise(job_id)
         return Dead(job_id)
 
-    async def release(self, job_id: JobId, token: Token, *, unstarted: bool, held_ms: int | None) -> Released:
+    async def release(self, job_id: JobId, token: Token, **_options: object) -> Released:
         self.single_calls.append("release")
         self._maybe_raise(job_id)
         return Released(job_id)

@@ -6,7 +6,7 @@ import sys
 from collections.abc import Iterator, Sequence
 from subprocess import PIPE
 from typing import Any
-from unittest.mock import Mock
+from unittest.mock import AsyncMock
 
 import pytest
 
@@ -16,7 +16,7 @@ from echomq.engine.worker.attempt.outcome import DeferAction, ReleaseAction, Ret
 from echomq.engine.worker.attempt.state import Event
 from echomq.engine.worker.execution import executor, isolation, prepare
 from echomq.engine.worker.job import ActiveJob
-from echomq.engine.worker.job_table import create_anonymous_file
+from echomq.engine.worker.job_table import JobTable, TableField, create_anonymous_file
 from echomq.errors import DisconnectedError
 from echomq.protocol import Completion
 from echomq.protocol.records import Token
@@ -195,20 +195,42 @@ class TestIsolation:
         assert isinstance(await harness.action_for(claims.start(3, payload)), Completion)
         assert claims.marked == [[3]]
 
-    async def test_suspect_is_deferred_and_then_waits_longer(
-        self, harness: ExecutorHarness, claims: Claims, monkeypatch: pytest.MonkeyPatch
+    @pytest.mark.parametrize(("token", "wait_ms"), [(3, 8_000), (4, 16_000), (11, 300_000)])
+    async def test_wait_for_running_jobs_doubles_up_to_a_bound_and_is_followed_by_a_rest(
+        self, harness: ExecutorHarness, claims: Claims, monkeypatch: pytest.MonkeyPatch, token: int, wait_ms: int
     ) -> None:
+        monkeypatch.setattr(isolation, "_TURN_TIMEOUT_S", 1.0)
         clock = ManualLoopTime(monkeypatch)
         claims.start(1)
         await claims.wait_for_running(1)
-        for token in (8, 9):
-            job = claims.start(token)
-            await wait_until(lambda: harness.executor._resources.isolation.suspect is not None)
-            await clock.advance(2**token * 750)
-            assert not job.is_resolved
-            await clock.advance(2**token * 500)
-            assert isinstance(await harness.action_for(job), DeferAction)
-        assert len(claims.running) == 1
+        job = claims.start(token)
+        await wait_until(lambda: harness.isolation.suspect is job)
+        await clock.advance(wait_ms - 100)
+        assert not job.is_resolved
+        await clock.advance(200)
+        assert isinstance(action := await harness.action_for(job), DeferAction)
+        assert action.delay_ms >= 4 * wait_ms - 1
+
+        during_rest = claims.start(token)
+        await clock.advance(500)
+        claims.start(1)
+        await claims.wait_for_running(2)
+        await clock.advance(1_500)
+        assert isinstance(await harness.action_for(during_rest), DeferAction)
+
+    async def test_suspects_stay_in_line_unless_one_of_them_runs_for_long(
+        self, claims: Claims, monkeypatch: pytest.MonkeyPatch
+    ) -> None:
+        monkeypatch.setattr(isolation, "_TURN_TIMEOUT_S", 1.0)
+        clock = ManualLoopTime(monkeypatch)
+        jobs = [claims.start(9) for _ in range(4)]
+        for run_ms in (59_000, 59_000, 61_000):
+            while not claims.running:
+                await clock.advance(1)
+            await clock.advance(run_ms)
+            claims.running.pop().set()
+        assert isinstance(jobs[3].action, DeferAction)
+        assert [job.has_started for job in jobs] == [True, True, True, False]
 
     async def test_shutdown_releases_waiting_suspects(self, harness: ExecutorHarness, claims: Claims) -> None:
         claims.start(1)
@@ -241,48 +263,65 @@ class TestIsolation:
         await claims.wait_for_running(1)
 
 
-class TestReplacement:
+class TestSupervisedCommand:
     @pytest.fixture
-    def replacement(self, harness: ExecutorHarness, monkeypatch: pytest.MonkeyPatch) -> Iterator[Any]:
-        monkeypatch.setattr(isolation, "_MAX_BLOCKED_S", 200.0)
-        replacement = isolation.Replacement(Mock(), create_anonymous_file("test"))
-        harness.isolation = isolation.Isolation(replacement)
-        yield replacement
-        os.close(replacement.lock_fd)
+    def table(self, harness: ExecutorHarness) -> Iterator[JobTable]:
+        table, self.lock_fd = JobTable.create(1), create_anonymous_file("test")
+        self.has_backlog = AsyncMock(return_value=True)
+        harness.isolation = isolation.Isolation(isolation.SupervisedCommand(self.lock_fd, table, self.has_backlog))
+        yield table
+        os.close(self.lock_fd)
+        table.close()
 
-    @pytest.mark.parametrize("is_long", [True, False])
-    async def test_is_requested_for_a_long_suspect(
-        self, harness: ExecutorHarness, claims: Claims, replacement: Any, monkeypatch: pytest.MonkeyPatch, is_long: bool
+    @pytest.mark.parametrize(("crashes", "has_backlog", "expected"), [(2, True, 1), (2, False, 0), (3, True, 0)])
+    async def test_replacement_is_requested_for_waiting_jobs_unless_the_suspect_needs_the_command(
+        self,
+        harness: ExecutorHarness,
+        claims: Claims,
+        table: JobTable,
+        monkeypatch: pytest.MonkeyPatch,
+        crashes: int,
+        has_backlog: bool,
+        expected: int,
     ) -> None:
+        stub_attempt_info(monkeypatch, crashes=crashes)
+        self.has_backlog.return_value = has_backlog
         clock = ManualLoopTime(monkeypatch)
         suspect = claims.start(9)
         await claims.wait_for_running(1)
-        await clock.advance(201_000 if is_long else 1_000)
+        await clock.advance(1_100)
+        assert (table[TableField.KEEPS_JOBS_WAITING], table[TableField.HAS_WHOLE_COMMAND]) == (expected, crashes == 3)
         claims.running.pop().set()
         assert isinstance(await harness.action_for(suspect), Completion)
-        await clock.advance(201_000)
-        assert replacement.request.call_count == is_long
+        await clock.advance(1_100)
+        assert (table[TableField.KEEPS_JOBS_WAITING], table[TableField.HAS_WHOLE_COMMAND]) == (0, 0)
 
-    async def test_suspect_stays_in_the_replaced_process_until_its_long_jobs_end(
-        self, harness: ExecutorHarness, claims: Claims, replacement: Any, monkeypatch: pytest.MonkeyPatch
+    @pytest.mark.usefixtures("table")
+    async def test_suspect_stays_in_a_draining_process_until_its_long_jobs_end(
+        self, harness: ExecutorHarness, claims: Claims, monkeypatch: pytest.MonkeyPatch
     ) -> None:
         clock = ManualLoopTime(monkeypatch)
         claims.start(1)
         await claims.wait_for_running(1)
         suspect = claims.start(8)
         await wait_until(lambda: harness.isolation.suspect is suspect)
+        harness.isolation.is_draining = True
         await clock.advance(500_000)
-        assert (replacement.request.call_count, suspect.is_resolved) == (1, False)
+        assert not suspect.is_resolved
         claims.running.pop().set()
+        await clock.advance(1_000)
         await clock.advance(1_000)
         await wait_until(lambda: suspect.has_started)
 
     @pytest.mark.slow
+    @pytest.mark.usefixtures("table")
     async def test_processes_take_turns_with_their_suspects(
-        self, harness: ExecutorHarness, claims: Claims, replacement: Any, monkeypatch: pytest.MonkeyPatch
+        self, harness: ExecutorHarness, claims: Claims, monkeypatch: pytest.MonkeyPatch
     ) -> None:
-        fd = replacement.lock_fd
-        code = f"import fcntl; fcntl.lockf({fd}, fcntl.LOCK_EX | fcntl.LOCK_NB); print('locked', flush=True); input()"
+        fd = self.lock_fd
+        code = (
+            f"import fcntl; fcntl.lockf({fd}, fcntl.LOCK_EX | fcntl.LOCK_NB, 1); print('locked', flush=True); input()"
+        )
         for _ in range(2):  # The second round shows that a finished suspect has given up the lock.
             other = await asyncio.create_subprocess_exec(
                 sys.executable, "-S", "-c", code, stdin=PIPE, stdout=PIPE, pass_fds=[fd]
