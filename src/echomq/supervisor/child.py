@@ -7,9 +7,9 @@ A process may skip states, but never goes back.
 
 import asyncio
 import contextlib
+import dataclasses
 import os
 import signal
-from dataclasses import replace
 from enum import IntEnum, auto
 from typing import Final, Protocol
 
@@ -58,7 +58,7 @@ class ProcessState(IntEnum):
     SERVING = auto()
     """It fetches jobs."""
     REPLACING = auto()
-    """It has a stuck job, and fetches others until its replacement is ready."""
+    """It has a stuck job or runs an old release, and fetches jobs until its replacement is ready."""
     DRAINING = auto()
     """It finishes its running jobs. There is no deadline unless its replacement has to wait for it."""
     STOPPING = auto()
@@ -98,6 +98,8 @@ class ChildProcess:
         report: What the process reported when it exited.
         has_reported_error: Whether the process ends because of an exception, such as one from a lifespan.
         watchdog: Present once the process has started.
+        fork_server_pid: Present once the process has started with `--preload`.
+        has_had_siblings: Whether the command has had another worker process at any time in this one's life.
     """
 
     def __init__(
@@ -119,7 +121,8 @@ class ChildProcess:
         self._state = self._last_live_state = ProcessState.STARTING
         self._reached = {state: asyncio.Event() for state in ProcessState}
         self._ready_at = 0.0
-        self.has_reported_error = False
+        self.has_reported_error = self.has_had_siblings = False
+        self.fork_server_pid: int | None = None
         self._credentials: Credentials | None = None
         self._health_reply: asyncio.Future[HealthReport] | None = None
         self._writer: asyncio.StreamWriter | None = None
@@ -202,11 +205,32 @@ class ChildProcess:
         """Wait until the process has reached or passed a state."""
         await self._reached[state].wait()
 
-    def shut_down(self, phase: ShutdownPhase) -> None:
+    @property
+    def replacement_has_failed(self) -> bool:
+        """Whether the process serves only because a new one cannot start. It reports that to `echomq doctor`."""
+        return self._state is ProcessState.REPLACING and bool(self._table[TableField.REPLACEMENT_HAS_FAILED])
+
+    @replacement_has_failed.setter
+    def replacement_has_failed(self, has_failed: bool) -> None:
+        self._table[TableField.REPLACEMENT_HAS_FAILED] = has_failed and self._state is ProcessState.REPLACING
+
+    def take_suspect_request(self) -> bool:
+        """Return whether the process has reported, since the last call, that a crash suspect keeps jobs waiting."""
+        if is_requested := bool(self._table[TableField.KEEPS_JOBS_WAITING]):
+            self._table[TableField.KEEPS_JOBS_WAITING] = False
+        return is_requested and self._state is ProcessState.SERVING
+
+    def replace(self) -> None:
+        """Have another process started. If this one is serving, it goes on until the new one is ready."""
+        if self._state is ProcessState.STARTING:
+            self.shut_down(ShutdownPhase.DRAINING)
+        self._advance(ProcessState.REPLACING)
+
+    def shut_down(self, phase: ShutdownPhase, reason: str | None = None) -> None:
         """Ask the process to enter a shutdown phase, and kill it if it overruns that phase's deadline."""
         if not self._advance(_STATE_BY_PHASE[phase]):
             return
-        self.send(ShutdownRequest(phase))
+        self.send(ShutdownRequest(phase, reason))
         if not self.has_started:  # It reads no messages while it imports the application.
             self._popen.send_signal(signal.SIGTERM)
         if phase is not ShutdownPhase.DRAINING:
@@ -275,7 +299,7 @@ class ChildProcess:
             await asyncio.wait({reply}, timeout=_HEALTH_TIMEOUT_S)
             if reply.done() and not reply.cancelled():
                 return reply.result()
-        if self._state is not ProcessState.SERVING:
+        if self._state not in (ProcessState.SERVING, ProcessState.REPLACING):
             return HealthReport(pid=self.pid, readiness_error=f"{self} is starting or stopping")
         return HealthReport(pid=self.pid, liveness_error=f"{self} is not responding; its event loop may be blocked")
 
@@ -334,13 +358,13 @@ class ChildProcess:
         match message:
             case WorkerReady() as ready:
                 if ready.has_credentials_callback:
-                    connection = replace(ready.connection, credentials=self._get_credentials)
+                    connection = dataclasses.replace(ready.connection, credentials=self._get_credentials)
                     ready = msgspec.structs.replace(ready, connection=connection)
                 options = self._config.options
                 self.watchdog = Watchdog(
                     self._table, ready, lease_ms=options.lease_ms, max_attempts=options.max_attempts
                 )
-                self._ready_at = SYSTEM_CLOCK.monotonic()
+                self._ready_at, self.fork_server_pid = SYSTEM_CLOCK.monotonic(), ready.fork_server_pid
                 self._advance(ProcessState.SERVING)
                 self._listener.handle_ready(self, ready.code)
                 LOG.info("%s started", self)

@@ -61,9 +61,10 @@ class HealthRequest(msgspec.Struct, frozen=True, tag=True):
 
 
 class ShutdownRequest(msgspec.Struct, frozen=True, tag=True):
-    """Asks the process to enter a shutdown phase."""
+    """Asks the process to enter a shutdown phase. `reason` is for its `ExitReport`, unless the cause is a signal."""
 
     phase: ShutdownPhase
+    reason: str | None = None
 
 
 class TimedOutJob(msgspec.Struct, frozen=True):
@@ -91,6 +92,8 @@ class WorkerReady(msgspec.Struct, frozen=True, tag=True):
     has_credentials_callback: bool = False
     code: ModuleFiles = {}
     """What the process has imported, unless the number of processes is fixed."""
+    fork_server_pid: int | None = None
+    """With `--preload`, the parent of the process's task processes."""
 
 
 class WorkerFailed(msgspec.Struct, frozen=True, tag=True):

@@ -5,40 +5,32 @@ lock, and if some jobs have to share a process. It costs a copy of their memory,
 because the first job often loads a model.
 """
 
-import contextlib
 import math
-from collections.abc import Mapping
-from pathlib import Path
+from collections.abc import Callable, Mapping
 from typing import Final, NamedTuple
 
 import psutil
 
 from echomq._utils.text import format_rough_duration, pluralize
 from echomq.engine.worker.siblings.table import ALL_QUEUES, TOTAL_SLOTS, is_contended
-from echomq.engine.worker.stats import private_bytes
-from echomq.features.task_processes.subprocesses import available_cpus, list_cgroups
+from echomq.features.task_processes.subprocesses import available_cpus
 from echomq.supervisor.log_config import LOG
+from echomq.supervisor.memory import MIB, Room
 
-_MIB: Final = 2**20
 _MIN_CONTENDED_S: Final = 0.25
 """One job that computes for a moment is not worth a process that stays for good."""
 _MIN_USED_CORES: Final = 0.75
 """Below this, the jobs mostly wait, or other programs leave no core for another process."""
-_MAX_BYTES_GAINED_PER_S: Final = 20 * _MIB
+_MAX_BYTES_GAINED_PER_S: Final = 20 * MIB
 """A process that has grown faster since the contention began may be loading a model, so its size is not known yet."""
 _RECHECK_AFTER_S: Final = 5.0
 """A busy worker may meet the same obstacle for days, and reading the memory of large processes is slow."""
 _INITIAL_RETRY_DELAY_S: Final = 60
 """It doubles with each failed start, because the cause may be a port that the first process listens on."""
-_MAX_PROCESS_BYTES: Final = 512 * _MIB
+_MAX_PROCESS_BYTES: Final = 512 * MIB
 """A larger process probably holds a model, possibly on a GPU, whose free memory is unknown."""
 _ROOM_FACTOR: Final = 3
 """The free memory must hold the copy, a replacement beside a draining process, and as much again for the jobs."""
-# The files with a control group's limit and its use, and the prefix in `memory.stat`, for versions 2 and 1.
-_MEMORY_FILES: Final = (
-    ("memory.max", "memory.current", ""),
-    ("memory.limit_in_bytes", "memory.usage_in_bytes", "total_"),
-)
 
 
 class _Usage(NamedTuple):
@@ -52,16 +44,14 @@ class Growth:
     """Watches the worker processes of a command that chooses their number itself.
 
     Args:
-        is_preloaded: Whether a new process is a fork, which shares the memory of the import.
-        max_memory_bytes: The size to which `--max-memory` allows each process to grow, if it is set.
+        find_room: Measures the memory for another process. It returns None if the memory cannot be read.
 
     Attributes:
         has_failed: Whether the process that was last asked for has failed to start.
     """
 
-    def __init__(self, *, is_preloaded: bool, max_memory_bytes: int | None = None) -> None:
-        self._max_memory_bytes = max_memory_bytes
-        self._is_preloaded = is_preloaded
+    def __init__(self, find_room: Callable[[], Room | None]) -> None:
+        self._find_room = find_room
         self.has_failed = False
         self._retry_delay_s: int = _INITIAL_RETRY_DELAY_S
         self._contended_since = self._next_check_at = 0.0
@@ -93,7 +83,7 @@ class Growth:
         slots = min(row[TOTAL_SLOTS] for row in rows.values())
         if self._most_running <= len(rows) and self._most_running < slots:  # Each job has a process to itself.
             return False
-        if self._decide(usage, slots=slots):
+        if self._decide(len(rows), slots=slots):
             self.has_failed = False
             return True
         self._next_check_at = now + _RECHECK_AFTER_S
@@ -112,31 +102,25 @@ class Growth:
         self.has_failed, self._next_check_at, self._retry_delay_s = False, 0.0, _INITIAL_RETRY_DELAY_S
         self._logged_obstacles.clear()
 
-    def _decide(self, usage: Mapping[int, _Usage], *, slots: int) -> bool:
-        count, cpus = len(usage), available_cpus()
+    def _decide(self, count: int, *, slots: int) -> bool:
+        cpus = available_cpus()
         if count >= cpus:
             return self._decline("cpus", count, f"the command may use {pluralize(cpus, 'CPU')}", "--processes N")
         if count >= slots:
             return self._decline("slots", count, f"the command has {pluralize(slots, 'slot')}", "--concurrency N")
-        size = max(each.resident_bytes for each in usage.values())
-        if self._is_preloaded:
-            size = max(private_bytes(list(usage)).values(), default=0)
-        room = available_memory()
-        if not size or room is None:
+        if (room := self._find_room()) is None:
             return self._decline("unknown", count, "the memory use cannot be read", "--processes N")
-        if size > _MAX_PROCESS_BYTES:
-            reason = f"another takes about {size / _MIB:.0f} MiB, which is more than {_MAX_PROCESS_BYTES // _MIB} MiB"
+        if (size := room.copy_bytes) > _MAX_PROCESS_BYTES:
+            reason = f"another takes about {size / MIB:.0f} MiB, which is more than {_MAX_PROCESS_BYTES // MIB} MiB"
             return self._decline("size", count, reason, "--processes N")
-        size = max(size, self._max_memory_bytes or 0)
-        memory = f"another may take {size / _MIB:.0f} MiB of the {room / _MIB:.0f} MiB that are free"
-        if size * _ROOM_FACTOR > room:
-            return self._decline("room", count, f"{memory}, which leaves too little", "--processes N")
+        if not room.holds(_ROOM_FACTOR):
+            return self._decline("room", count, f"{room}, which leaves too little", "--processes N")
         LOG.info(
             "Adding worker process %d: jobs keep the interpreter busy, the command may use %d CPUs, and %s."
             " --processes %d prevents this.",
             count + 1,
             cpus,
-            memory,
+            room,
             count,
         )
         self._logged_obstacles.clear()
@@ -161,27 +145,3 @@ def _read_usage(pid: int) -> _Usage:
         return _Usage(times.user + times.system, process.memory_info().rss)
     except Exception:  # It has exited, or /proc is restricted.
         return _Usage(0, 0)
-
-
-def available_memory(root: Path = Path("/")) -> int | None:
-    """Return the free bytes of the machine or the container, whichever has fewer. Tests replace `root`.
-
-    Cached files count as free, because the system drops them when it needs room. None means that nothing can be read.
-    """
-    amounts = []
-    with contextlib.suppress(Exception):  # /proc may be restricted.
-        amounts.append(psutil.virtual_memory().available)
-    for directory in list_cgroups("memory", root):
-        for limit_name, usage_name, prefix in _MEMORY_FILES:
-            with contextlib.suppress(OSError, ValueError):  # Without a limit, version 2 has the word "max".
-                limit, usage = (int((directory / name).read_text()) for name in (limit_name, usage_name))
-                amounts.append(max(0, limit - usage + _cached_bytes(directory, prefix)))
-    return min(amounts, default=None)
-
-
-def _cached_bytes(directory: Path, prefix: str) -> int:
-    try:
-        stats = dict(line.split() for line in (directory / "memory.stat").read_text().splitlines())
-    except OSError:  # Some sandboxes lack the file.
-        return 0
-    return sum(int(stats.get(f"{prefix}{name}", 0)) for name in ("active_file", "inactive_file"))

@@ -63,6 +63,11 @@ class ProcessStarter:
         self._forks: ForkClient | None = None
         self._is_importing = False  # Whether the process that will leave the fork server behind is still starting.
 
+    @property
+    def will_fork(self) -> bool:
+        """Whether the next process is a fork, which shares the memory of the import."""
+        return self._forks is not None
+
     async def start(self, *, is_added: bool) -> NewProcess:
         """Start a process in the current release, or in that of its siblings if it `is_added`. Raises `OSError`.
 
@@ -82,7 +87,7 @@ class ProcessStarter:
 
     def reset(self) -> None:
         """Have the next process import the current release. The fork server exits after its last process."""
-        self._location = None
+        self._location, self._code = None, {}
         self._forget_fork_server()
 
     def _choose_location(self, *, is_joining: bool) -> _CodeLocation:

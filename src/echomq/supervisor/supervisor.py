@@ -38,9 +38,10 @@ from echomq.engine.worker.job_table import create_anonymous_file
 from echomq.engine.worker.shutdown import ShutdownPhase
 from echomq.engine.worker.siblings.table import SiblingTable
 from echomq.errors import ValidationError
-from echomq.features.admin.workers.control import DesiredState, ReportedControl
+from echomq.features.admin.workers.control import REPLACEMENT_HINT, DesiredState, ReportedControl
 from echomq.features.task_processes.debugging import describe_crash
 from echomq.features.task_processes.subprocesses import current_directory, describe_exit
+from echomq.supervisor import memory
 from echomq.supervisor.child import ChildProcess, ProcessState
 from echomq.supervisor.config import RuntimeConfig
 from echomq.supervisor.control import Handover, TimedOutJob
@@ -62,6 +63,8 @@ _MAX_REAPED_PER_SIGNAL: Final = 1_000
 _MAX_SIBLING_ROWS: Final = 4_096  # A process needs several file descriptors, so those run out before the rows do.
 _POLL_INTERVAL_S: Final = 0.1
 _HANDOVER_TIMEOUT_S: Final = 60.0  # If no process fails them in this time, timed-out jobs are left to the reaper.
+_ROOM_CHECK_INTERVAL_S: Final = 1.0
+_SLOW_START_S: Final = 300  # A replacement that takes longer may be waiting for a lock that the old process holds.
 
 
 class Supervisor:
@@ -89,11 +92,13 @@ class Supervisor:
         self._config = config
         self._launcher = launcher
         self._starter = ProcessStarter(launcher, preload=config.preload)
-        self._growth = Growth(is_preloaded=config.preload, max_memory_bytes=config.max_memory_bytes)
+        self._growth = Growth(self._find_room)
         self._on_report = on_report
         self._render_metrics = render_metrics
         self._metrics = MetricsAggregator()
         self._children: set[ChildProcess] = set()
+        self._launching: set[int] = set()  # The numbers of the processes that wait for the fork server.
+        self._without_room: ChildProcess | None = None  # The process for which `_replace_for_suspect` has logged that.
         self._siblings = SiblingTable.create(_MAX_SIBLING_ROWS)
         self._siblings.record_kept(config.processes or 1)
         self._timed_out: dict[TimedOutJob, ChildProcess | None] = {}  # With the process that was asked to fail each.
@@ -149,10 +154,10 @@ class Supervisor:
 
     async def _run_processes(self) -> None:
         async with contextlib.AsyncExitStack() as stack:
+            lock_fd = create_anonymous_file("echomq-isolation")
+            stack.callback(os.close, lock_fd)
 
             async def add(number: int) -> asyncio.Task[None]:
-                lock_fd = create_anonymous_file("echomq-isolation")
-                stack.callback(os.close, lock_fd)
                 return await stack.enter_async_context(in_background(self._keep_running(number, lock_fd)))
 
             running = {await add(index + 1) for index in range(self._config.processes or 1)}
@@ -162,6 +167,8 @@ class Supervisor:
                     task.result()
                 for child in self._children:
                     child.poll()
+                    if child.take_suspect_request():
+                        self._replace_for_suspect(child)
                 if self._config.processes is None and self._should_grow(len(running)):
                     running.add(await add(len(running) + 1))
         if self._is_quiet:  # Exiting would make the process manager start the command again.
@@ -174,6 +181,39 @@ class Supervisor:
         rows = {child.pid: self._siblings.row(child.position) for child in serving if is_steady}
         return self._growth.should_add(rows, SYSTEM_CLOCK.monotonic())
 
+    def _find_room(self) -> memory.Room | None:
+        """Measure whether another process would fit. Return None if the memory cannot be read."""
+        live = [child for child in self._children if child.state is not ProcessState.EXITED]
+        footprints = memory.measure({child.pid: child.fork_server_pid for child in live})
+        processes = [
+            memory.ProcessMemory(
+                footprints[child.pid],
+                takes_jobs=not child.is_retired,
+                is_new=not child.has_started or bool(self._draining(child.number)),
+            )
+            for child in live
+        ]
+        about_to_start = self._launching | (self._started - {child.number for child in live})
+        processes += [memory.ProcessMemory(memory.Footprint(0), is_new=True)] * len(about_to_start)
+        return memory.find_room(
+            processes,
+            free_bytes=memory.available_memory(),
+            max_memory_bytes=self._config.max_memory_bytes,
+            is_fork=self._starter.will_fork,
+        )
+
+    def _replace_for_suspect(self, child: ChildProcess) -> None:
+        """Leave a process to the crash suspect that it runs alone, if another process can take the waiting jobs."""
+        if len(self._draining(child.number)) >= self._config.max_draining:
+            return
+        if (room := self._find_room()) is None or room.holds(1):
+            child.shut_down(ShutdownPhase.DRAINING, "a job has to run alone")
+        elif self._without_room is not child:
+            self._without_room = child
+            LOG.warning(
+                "%s runs a job alone, and other jobs wait. There is no room for another process: %s", child, room
+            )
+
     def _is_being_added(self, number: int) -> bool:
         """Return whether this is the first start of a process that the command can do without."""
         return self._config.processes is None and number > 1 and number not in self._started
@@ -184,7 +224,11 @@ class Supervisor:
 
     async def _start_child(self, number: int, lock_fd: int) -> ChildProcess | None:
         """Return a new process, or None if it is no longer needed by the time that it could start."""
-        process = await self._starter.start(is_added=self._is_being_added(number))
+        self._launching.add(number)
+        try:
+            process = await self._starter.start(is_added=self._is_being_added(number))
+        finally:
+            self._launching.remove(number)
         if not self._is_wanted(number):
             process.discard()
             return None
@@ -197,28 +241,36 @@ class Supervisor:
             process.discard()
             raise
         self._children.add(child)  # Before any await, or `_reap` could mistake it for an orphan.
+        for each in self._children:
+            each.has_had_siblings |= len(self._children) > 1
         return child
 
     async def _keep_running(self, number: int, lock_fd: int) -> None:
         """Keep one process serving until shutdown, while those that it has replaced drain."""
         backoff = ExponentialBackoff(SYSTEM_RANDOM, initial_ms=_INITIAL_RESTART_DELAY_MS, max_ms=_MAX_RESTART_DELAY_MS)
         retired: set[asyncio.Task[None]] = set()
-        while self._is_wanted(number):
+        replaced: list[ChildProcess] = []  # The latest process that has served, and any that were stopped since.
+        while await self._wait_for_room(number, replaced):
             wakeup = self._wakeup  # Captured first, so that a change during a failing startup is not missed.
             try:
                 if (child := await self._start_child(number, lock_fd)) is None:
                     break
             except OSError as error:
+                self._report_old_release(f"Worker process {number} could not start")
                 await self._retry_start(number, f"Worker process {number} failed to start ({error})", backoff, wakeup)
                 continue
             supervising = asyncio.create_task(self._supervise(child))
-            await child.wait_until(ProcessState.SERVING)
+            await self._wait_for_startup(child)
             has_predecessors = bool(retired)
             await child.wait_until(ProcessState.REPLACING)
+            replaced = [child] if child.has_started else [*filter(self._children.__contains__, replaced), child]
+            if child.is_retired and self._is_being_added(number):
+                await supervising  # It was stopped while starting. `Growth` decides again, with the new code.
+                break
             if child.is_retired:
                 retired.add(supervising)
                 supervising.add_done_callback(retired.discard)
-                if not (max_draining := 0 if self._config.reload else self._config.max_draining):
+                if not (max_draining := self._max_draining):
                     child.shut_down(ShutdownPhase.DRAINING)  # Its replacement has to wait for it.
                 await self._wait_for_draining(number, max_draining)
                 continue
@@ -231,6 +283,55 @@ class Supervisor:
             else:
                 break
         await asyncio.gather(*retired)
+
+    async def _wait_for_startup(self, child: ChildProcess) -> None:
+        await wait_for_any(child.wait_until(ProcessState.SERVING), timeout_s=_SLOW_START_S)
+        if child.state is ProcessState.STARTING:
+            self._report_old_release(f"{child} is still starting after {_SLOW_START_S} seconds")
+            await child.wait_until(ProcessState.SERVING)
+
+    async def _wait_for_room(self, number: int, replaced: list[ChildProcess]) -> bool:
+        """Wait until a new process fits beside those that it replaces, or they have exited. Return if it is wanted.
+
+        Without room, the old process has to finish its jobs first. Unlike `_wait_for_draining`, this never kills it.
+        """
+        overdue_at, has_logged = SYSTEM_CLOCK.monotonic() + self._config.drain_timeout, False
+        while self._is_wanted(number):
+            old = [child for child in replaced if child.state is not ProcessState.EXITED]
+            if not old or (room := self._find_room()) is None or room.holds(1):
+                return True
+            if self._is_next_to_drain(old[0], is_overdue=SYSTEM_CLOCK.monotonic() > overdue_at) and not has_logged:
+                has_logged = True
+                LOG.warning("%s finishes its jobs before it is replaced, for lack of memory: %s", old[0], room)
+                old[0].shut_down(ShutdownPhase.DRAINING)
+            exits = [child.wait_until(ProcessState.EXITED) for child in old]
+            await wait_for_any(*exits, timeout_s=_ROOM_CHECK_INTERVAL_S)
+        return False
+
+    def _is_next_to_drain(self, child: ChildProcess, *, is_overdue: bool) -> bool:
+        """Return whether a process should make room for its replacement now.
+
+        Processes that still serve take turns, so that the command keeps working. A turn ends when the replacement is
+        ready. If a long job delays that, the next process is `is_overdue`, and goes ahead.
+        """
+        if child.state is not ProcessState.REPLACING:
+            return True
+        others = [other for other in self._children if other.number != child.number]
+        serving = {other.number for other in others if other.state in (ProcessState.SERVING, ProcessState.REPLACING)}
+        is_starting = bool(self._launching) or any(other.state is ProcessState.STARTING for other in others)
+        is_its_turn = not is_starting and serving >= self._started - {child.number}
+        return (is_its_turn or is_overdue) and not child.replacement_has_failed
+
+    def _report_old_release(self, failure: str) -> None:
+        """Say so if old processes go on serving because a new one cannot start."""
+        for child in self._children:
+            child.replacement_has_failed = True
+        if any(child.replacement_has_failed for child in self._children):
+            LOG.error("%s, so the old release is still serving. %s", failure, REPLACEMENT_HINT)
+
+    @property
+    def _max_draining(self) -> int:
+        return 0 if self._config.reload else self._config.max_draining
 
     @property
     def _is_out_of_service(self) -> bool:
@@ -295,7 +396,8 @@ class Supervisor:
     async def _recover_jobs(self, child: ChildProcess, watchdog: Watchdog) -> list[TimedOutJob]:
         """Release the jobs that an exited process leaves behind, except for the timed-out ones, which are returned."""
         if child.has_crashed:
-            await watchdog.recover_after_crash(child.exit_code, child.read_crash_dump())
+            dump = child.read_crash_dump()
+            await watchdog.recover_after_crash(child.exit_code, dump, has_had_siblings=child.has_had_siblings)
             return []
         return await watchdog.recover_jobs()
 
@@ -322,10 +424,15 @@ class Supervisor:
 
     def handle_ready(self, child: ChildProcess, code: ModuleFiles) -> None:
         """Implement `ChildListener`."""
+        if child.is_retired and self._started:  # It was stopped while it started, so it takes nobody's place.
+            child.send(Handover([]))
+            return
         self._started.add(child.number)
         self._siblings.record_kept(self._config.processes or len(self._started))
         self._starter.record_ready(code)
         self._failed_starts.clear()
+        for other in self._children:
+            other.replacement_has_failed = False
         for predecessor in self._draining(child.number):
             if predecessor is not child:
                 predecessor.shut_down(ShutdownPhase.DRAINING)
@@ -346,6 +453,8 @@ class Supervisor:
         is_replacement = child.number in self._started
         is_invalid = code == WorkerExitCode.USAGE and not (is_replacement and self._has_working_process())
         has_failed_to_start = not child.has_started and code != -signal.SIGTERM
+        if has_failed_to_start and is_replacement:
+            self._report_old_release(f"{child} could not start")
         if self._is_being_added(child.number):
             failure = f"{child} {describe_exit(code)} during startup"
             is_outage = child.has_reported_error and code != WorkerExitCode.USAGE
@@ -463,7 +572,8 @@ class Supervisor:
         else:
             self._is_quiet |= signum is signal.SIGTSTP
             action = "starting no more jobs" if self._is_quiet else "replacing the worker processes"
-            self._shut_down_processes(ShutdownPhase.DRAINING)
+            keeps_serving = self._max_draining > 0 and not self._is_out_of_service
+            self._shut_down_processes(None if keeps_serving else ShutdownPhase.DRAINING)
         if self._started:
             LOG.info("Received %s; %s", signum.name, action)
 
@@ -475,14 +585,21 @@ class Supervisor:
         self._shut_down_processes(phase)
         asyncio.get_running_loop().call_later(self._config.total_timeout(phase), self._out_of_time.set)
 
-    def _shut_down_processes(self, phase: ShutdownPhase) -> None:
-        """End all processes. Any that replace them load the application again."""
+    def _shut_down_processes(self, phase: ShutdownPhase | None) -> None:
+        """End all processes. Any that replace them load the application again.
+
+        Without a `phase`, each process goes on serving until its replacement is ready.
+        """
         self._starter.reset()
         self._growth.reset()
         self._wakeup.set()
         self._wakeup = asyncio.Event()
         for child in self._children:
-            child.shut_down(phase)
+            child.replacement_has_failed = False
+            if phase is None:
+                child.replace()
+            else:
+                child.shut_down(phase)
 
     def _reap(self) -> None:
         """Handle SIGCHLD. As PID 1, the supervisor also inherits orphaned processes and must reap them."""

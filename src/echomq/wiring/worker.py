@@ -43,7 +43,7 @@ from echomq.engine.worker.execution.dependencies import enter_lifespans
 from echomq.engine.worker.execution.features import WorkerResources
 from echomq.engine.worker.execution.hooks import ProcessHooks
 from echomq.engine.worker.execution.invoke import RawHandler, RawInvoker, TaskResolver
-from echomq.engine.worker.execution.isolation import Isolation, Replacement
+from echomq.engine.worker.execution.isolation import Isolation
 from echomq.engine.worker.execution.programs import PROGRAMS
 from echomq.engine.worker.execution.thread_pool import ThreadPool
 from echomq.engine.worker.fetch.prefetch import PrefetchLimit
@@ -102,7 +102,7 @@ class Supervision(Struct, frozen=True):
         on_started: Awaited when the lifespans and task processes are ready, before the first fetch.
         on_stuck: Called when a handler is still running in this process after its hard timeout.
         on_directory_lost: Called when no task process can start, because the working directory is gone.
-        replacement: Used when a job has to run alone for long. If None, the other jobs wait for it.
+        isolation: Runs crash suspects alone, in agreement with the other processes of the command.
         control: The control id that this process shares with the others of its command, and their desired state.
         on_control: Called with each new desired state, from any thread.
     """
@@ -116,7 +116,7 @@ class Supervision(Struct, frozen=True):
     on_directory_lost: Callable[[], None]
     control: ReportedControl
     on_control: Callable[[DesiredState], None]
-    replacement: Replacement | None = None
+    isolation: Isolation
 
 
 class Worker:
@@ -490,7 +490,7 @@ class Worker:
             metrics=self._metrics,
             hook_threads=hook_threads,
             callback_threads=callback_threads,
-            isolation=Isolation(None if self._supervision is None else self._supervision.replacement),
+            isolation=Isolation() if self._supervision is None else self._supervision.isolation,
             on_stuck=None if self._supervision is None else self._supervision.on_stuck,
             on_interrupt=self._handle_interrupt if ctrl_c_raises and is_main_thread else None,
         )
@@ -667,6 +667,7 @@ class Worker:
             metrics=list(self._metrics.values()),
             keyring=app.registry.keyring,
             readiness_error=lambda: self._readiness_error or consumers.write_error(),
+            job_table=None if self._supervision is None else self._supervision.table,
             outbox=relays,
         )
         recorded = queues if options.record_metrics else []

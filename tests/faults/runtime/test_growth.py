@@ -14,13 +14,13 @@ import pytest
 
 from echomq import EchoMQ
 from tests.faults.runtime.helpers import ROOT, WAIT_TIMEOUT_S, WorkerCommand, pid_in, start_worker
+from tests.support.memory import MIB, REPORTED_LIMIT, total_memory
 from tests.support.servers import RealServer
 from tests.support.workers import until
 from tests.unit.features.task_processes.pool_helpers import wait_for_exit
 
 pytestmark = pytest.mark.slow
 
-MIB = 2**20
 APP = """
 import atexit, os, socket, tempfile
 from tests.faults.runtime.spread import app, emit
@@ -50,22 +50,16 @@ def connect():
 """
 # The supervisor sees a host with 12 cores, and a container whose limit applies to the command's real memory.
 # The other tests may not leave a whole core for each process, so those that want growth accept a part of one.
-MACHINE = """
-import os, sys
+MACHINE = f"""{REPORTED_LIMIT}
 if "-c" in sys.orig_argv and "grown:app" in sys.orig_argv:
-    import psutil
     from echomq.features.task_processes import fork_server
     from echomq.supervisor import growth
-
-    def used():
-        return sum(each.memory_full_info().pss for each in [psutil.Process(), *psutil.Process().children(True)])
 
     if "WHOLE_CORES" not in os.environ:
         growth._MIN_USED_CORES = 0.01
     fork_server._FORK_TIMEOUT_S = float(os.environ.get("FORK_TIMEOUT_S", fork_server._FORK_TIMEOUT_S))
     growth._INITIAL_RETRY_DELAY_S = 1
     growth.available_cpus = lambda: int(os.environ.get("CPUS", 12))
-    growth.available_memory = lambda: int(os.environ.get("MEMORY_LIMIT", 2**40)) - used()
 """
 
 
@@ -122,11 +116,6 @@ def printed(worker: WorkerCommand, event: str) -> list[int]:
 
 def decisions(worker: WorkerCommand) -> list[str]:
     return [line for line in worker.log if "dding worker process" in line]
-
-
-def total_memory(worker: WorkerCommand) -> int:
-    command = psutil.Process(worker.pid)
-    return sum(each.memory_full_info().pss for each in [command, *command.children(recursive=True)])
 
 
 @pytest.fixture
@@ -189,7 +178,7 @@ async def test_command_stays_within_the_memory_limit_on_a_large_host(project: Pr
                 break
         assert len(decisions(worker)) > 1
         assert "leaves too little" in decisions(worker)[-1]
-        assert total_memory(worker) < 768 * MIB
+        assert total_memory(worker.pid) < 768 * MIB
 
 
 async def test_import_that_binds_a_port_ends_the_growth_and_not_the_worker(project: Project) -> None:
@@ -270,6 +259,22 @@ async def test_code_that_was_changed_in_place_is_not_started_until_a_restart(
         await worker.wait_for_output("serving two", times=2)
 
 
+async def test_usr2_while_a_process_is_being_added_lets_the_growth_continue_with_the_new_code(project: Project) -> None:
+    hold = project.root / "hold"
+    slow_import = f"while os.path.exists({str(hold)!r}): emit('importing'); __import__('time').sleep(0.1)"
+    project.write(slow_import)
+    async with project.start(CPUS="2") as worker:
+        hold.touch()
+        await project.occupy(worker, 1)
+        await worker.wait_for_output("importing")
+        project.write(release="two")
+        worker.signal(signal.SIGUSR2)
+        await worker.wait_for_log(") started", times=2)
+        await project.spread.compute.aenqueue_many([(str(project.root / "gate"),)] * 2)
+        await worker.wait_for_output("serving two", times=2)
+    assert not any("has changed" in line for line in worker.log)
+
+
 async def test_default_socket_timeout_does_not_cut_processes_off_from_the_supervisor(project: Project) -> None:
     project.write("socket.setdefaulttimeout(0.001)")
     async with project.start("--processes=2", "--preload") as worker:
@@ -285,7 +290,7 @@ async def test_preloaded_import_is_shared(project: Project) -> None:
         await worker.wait_for_log(") started", times=4)
         await project.run_short_job()
         assert len(printed(worker, "imported")) == 1
-        assert total_memory(worker) < 300 * MIB
+        assert total_memory(worker.pid) < 300 * MIB
 
 
 async def test_preloaded_import_outlives_its_process_until_usr2(project: Project) -> None:

@@ -157,8 +157,8 @@ class EntryPoints(Protocol):
         """Be a task process."""
 
 
-def start_fork_server(requests_fd: int, close_fds: Sequence[int], entry_points: EntryPoints) -> None:
-    """Fork the server. Call this before starting any thread or event loop.
+def start_fork_server(requests_fd: int, close_fds: Sequence[int], entry_points: EntryPoints) -> int:
+    """Fork the server, and return its pid. Call this before starting any thread or event loop.
 
     Args:
         requests_fd: The server's end of the socket pair, which this process gives up.
@@ -174,13 +174,14 @@ def start_fork_server(requests_fd: int, close_fds: Sequence[int], entry_points: 
             stream.flush()
     gc.freeze()  # A collection writes to every object, which would copy the shared memory.
     with socket.socket(fileno=requests_fd) as requests, block_signals():  # The server never unblocks them.
-        if not os.fork():
+        if not (pid := os.fork()):
             with _exit_afterwards():
                 os.setsid()
                 for fd in close_fds:
                     os.close(fd)
                 _Server(requests, entry_points).serve()
     _forget_finalizers()
+    return pid
 
 
 class _Server:

@@ -32,7 +32,7 @@ from echomq.app import EchoMQ, state_of
 from echomq.connector.credentials import fetch_credentials
 from echomq.connector.options import ConnectionOptions
 from echomq.engine.worker.execution.hooks import ProcessHooks
-from echomq.engine.worker.execution.isolation import Replacement
+from echomq.engine.worker.execution.isolation import Isolation, SupervisedCommand, join_command
 from echomq.engine.worker.execution.programs import PROGRAMS
 from echomq.engine.worker.job_table import NO_POSITION, JobTable, TableField
 from echomq.engine.worker.log_delivery import start_queueing
@@ -103,6 +103,7 @@ class _Import(NamedTuple):
     app: EchoMQ
     seconds: float
     code: ModuleFiles
+    fork_server_pid: int | None = None
 
 
 def main(socket_fd: int, liveness_fd: int) -> int:
@@ -120,6 +121,7 @@ def main(socket_fd: int, liveness_fd: int) -> int:
     handle_signals(CONTROL_SIGNALS, ignore_signal)
     signal.signal(signal.SIGTERM, signal.SIG_DFL)  # There is nothing to finish while the application is loading.
     unblock_signals()
+    join_command(start.files.lock)
     configure_logging(config.log_format, config.log_level, log_completed=config.log_completed, with_pid=True)
     shorten_switch_interval()
     started_at = SYSTEM_CLOCK.monotonic()
@@ -129,7 +131,7 @@ def main(socket_fd: int, liveness_fd: int) -> int:
         code = identify_code(start.assignment.expected_code) if config.processes is None else {}
         imported = _Import(app, SYSTEM_CLOCK.monotonic() - started_at, code)
         if config.preload:
-            _start_fork_server(start, imported)
+            imported = imported._replace(fork_server_pid=_start_fork_server(start, imported))
     except ForkExit:
         raise
     except BaseException as error:
@@ -183,8 +185,9 @@ class _Preloaded(NamedTuple):
         if (forked := _receive_start(socket_fd, liveness_fd)) is None:
             return WorkerExitCode.FAILED
         unblock_signals()
+        join_command(forked.files.lock)
         try:
-            return _run(forked, self.imported)
+            return _run(forked, self.imported._replace(fork_server_pid=os.getppid()))
         except Exception as error:  # Report it as the interpreter would, and let the exit hooks run.
             sys.excepthook(type(error), error, error.__traceback__)
             return WorkerExitCode.FAILED
@@ -195,13 +198,13 @@ class _Preloaded(NamedTuple):
         return WorkerExitCode.OK
 
 
-def _start_fork_server(start: _Start, imported: _Import) -> None:
+def _start_fork_server(start: _Start, imported: _Import) -> int:
     files, preloaded = start.files, _Preloaded(imported, start.assignment.config.app)
     assert files.fork_client is not None
     assert files.fork_server is not None
     private_fds = [start.socket_fd, start.liveness_fd, files.table, files.siblings, files.lock, files.crash]
     ProcessHooks(state_of(imported.app).middleware).close_connections()
-    start_fork_server(files.fork_server, [*private_fds, files.fork_client], preloaded)
+    pid = start_fork_server(files.fork_server, [*private_fds, files.fork_client], preloaded)
     # Counted afterwards, because libraries that are prepared for a fork, such as OpenBLAS, stop their threads for it.
     count = threading.active_count() - 1
     with contextlib.suppress(Exception):  # /proc may be restricted.
@@ -214,6 +217,7 @@ def _start_fork_server(start: _Start, imported: _Import) -> None:
             " Start them on first use, or remove --preload.",
             ", ".join([*names, f"{count - len(names)} in native code"] if count > len(names) else names),
         )
+    return pid
 
 
 class _WorkerProcess:
@@ -227,7 +231,7 @@ class _WorkerProcess:
         imported: _Import,
         fork_server: ForkClient | None,
     ) -> None:
-        self._app, self._code = imported.app, imported.code
+        self._app, self._code, self._fork_server_pid = imported.app, imported.code, imported.fork_server_pid
         self._fork_server = fork_server
         self._config = config = start.assignment.config
         self._timer = timer
@@ -236,8 +240,9 @@ class _WorkerProcess:
         self._siblings = Siblings(SiblingTable(start.files.siblings), start.assignment.position)
         self._supervisor_pid = start.assignment.supervisor_pid
         self._queues = select_queues(self._app, config.queues)
-        retire = partial(self._retire, "a job has to run alone")
-        replacement = Replacement(retire, start.files.lock) if config.max_draining and not config.burst else None
+        has_backlog = self._has_backlog if config.max_draining and not config.burst else None
+        self._command = SupervisedCommand(start.files.lock, self._table, has_backlog)
+        self._isolation = Isolation(self._command)
         supervision = Supervision(
             self._table,
             config.app,
@@ -248,7 +253,7 @@ class _WorkerProcess:
             on_directory_lost=partial(self._retire, "the working directory has been deleted"),
             control=start.assignment.control,
             on_control=channel.send,
-            replacement=replacement,
+            isolation=self._isolation,
         )
         self._worker = CommandLineWorker(self._app, self._queues, config, supervision, self._siblings)
         self._health = HealthMonitor(
@@ -311,7 +316,7 @@ class _WorkerProcess:
         await self._send_credentials(options)  # Before the first job, which may never release the GIL.
         connection, has_callback = replace(options, credentials=None), options.credentials is not None
         prefixes = [keys.base for keys in consumed_keys(self._app, self._queues)]
-        self._channel.send(WorkerReady(connection, prefixes, has_callback, self._code))
+        self._channel.send(WorkerReady(connection, prefixes, has_callback, self._code, self._fork_server_pid))
         await self._handed_over.wait()
         threading.Thread(target=watch_contention, args=(self._siblings,), name="echomq-contention", daemon=True).start()
 
@@ -325,6 +330,15 @@ class _WorkerProcess:
                 raise
             except EchoMQError:
                 pass  # The worker's services report it.
+
+    async def _has_backlog(self) -> bool:
+        """Return whether any of the worker's queues has a job that could start now."""
+        with contextlib.suppress(EchoMQError):  # The worker's services report it.
+            for queue in self._queues:
+                scan = state_of(self._app).backend.aio.merged_queue(queue).scan_backlog()
+                if (await anext(scan)).runnable:  # The first page of lanes is enough, and there may be 100,000.
+                    return True
+        return False
 
     async def _share_credentials(self) -> None:
         options = state_of(self._app).session.sync.resolve_options()
@@ -360,6 +374,8 @@ class _WorkerProcess:
         if isinstance(message, ShutdownRequest):
             if message.phase is not ShutdownPhase.DRAINING:
                 PROGRAMS.record_stop()
+            if message.reason is not None:
+                self._reason.record(message.reason, WorkerExitCode.LIMIT_REACHED)
             self._worker.shut_down(message.phase)
         elif self._loop is not None:
             with contextlib.suppress(RuntimeError):  # The loop is closed, so the process is already exiting.
@@ -395,11 +411,13 @@ class _WorkerProcess:
         self._table[TableField.WANTS_REPLACEMENT] = True
 
     async def _tick(self) -> None:
-        """Show the supervisor that the event loop is responsive, and keep the switch interval up to date."""
+        """Show the supervisor that the event loop is responsive, and follow what the other processes do."""
         while True:
             self._table[TableField.LOOP_TICKS] += 1
             self._table[TableField.BLOCKING_POSITION] = NO_POSITION
             adjust_switch_interval(has_siblings=any(row[SEEN_AT_MS] for row in self._siblings.others()))
+            if self._handed_over.is_set():  # A suspect also has to wait for a process that is still loading.
+                self._isolation.give_way_if_requested(self._command)
             await asyncio.sleep(_TICK_S)
 
     async def _crash_if_cancelled(self) -> None:

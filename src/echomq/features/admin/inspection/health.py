@@ -14,6 +14,7 @@ from echomq.features.admin.inspection.deferrals import DeferredTask, is_stuck, k
 from echomq.features.admin.inspection.outliers import find_outliers
 from echomq.features.admin.inspection.queues import Backlog, JobDetails, QueueInfo, earliest
 from echomq.features.admin.workers.activity import MinuteStats, RunningJob, WorkerInfo
+from echomq.features.admin.workers.control import REPLACEMENT_HINT
 from echomq.features.admin.workers.grouping import find_shared
 from echomq.features.history.budget import ServerMemory
 from echomq.features.limits.reports import LaneLimitInfo, QueueLimitInfo
@@ -272,6 +273,9 @@ def _check_outliers(facts: QueueFacts) -> Iterator[HealthFinding]:
 def _check_readiness(facts: QueueFacts) -> Iterator[HealthFinding]:
     if workers := [worker for worker in facts.workers or () if worker.readiness_error]:
         yield describe_unready(workers[0], len(workers))
+    if worker := next((worker for worker in facts.workers or () if worker.replacement_has_failed), None):
+        message = f"Worker {worker.label} is still serving the old release, because its replacement cannot start."
+        yield HealthFinding("replacement_failed", message, REPLACEMENT_HINT, is_problem=True, worker_id=worker.id)
 
 
 def _check_workers(facts: QueueFacts) -> Iterator[HealthFinding]:

@@ -30,6 +30,7 @@ from echomq.engine.session.session import Session
 from echomq.engine.tasks.defer_reasons import ReportedDeferral
 from echomq.engine.tasks.definition import TaskDefinition
 from echomq.engine.worker.job import ActiveJob
+from echomq.engine.worker.job_table import JobTable, TableField
 from echomq.engine.worker.log import LOG
 from echomq.engine.worker.metrics import QueueMetrics, TaskMetrics
 from echomq.engine.worker.options import WorkerOptions
@@ -186,6 +187,7 @@ class StatusReporter(Reporter):
         metrics: Provide the outcomes of each task.
         keyring: Counts the plain data that was read.
         readiness_error: Provides `WorkerInfo.readiness_error`. It may be called from another thread.
+        job_table: Shows whether the worker's replacement has failed, if the worker has a supervisor.
         outbox: Provides the state of the transactional outbox.
 
     Attributes:
@@ -206,6 +208,7 @@ class StatusReporter(Reporter):
         metrics: Sequence[QueueMetrics],
         keyring: Keyring,
         readiness_error: Callable[[], str | None],
+        job_table: JobTable | None = None,
         outbox: Relays | None = None,
     ) -> None:
         super().__init__("worker report", session, options)
@@ -218,6 +221,7 @@ class StatusReporter(Reporter):
         self._recent = RecentOutcomes(metrics, SYSTEM_CLOCK.monotonic_ms())
         self._keyring = keyring
         self._readiness_error = readiness_error
+        self._job_table = job_table
         self._outbox = outbox
         self._host = socket.gethostname()
         self.id = f"{self._host}:{os.getpid()}:{SYSTEM_RANDOM.token_hex(3)}"
@@ -252,7 +256,14 @@ class StatusReporter(Reporter):
         self._recent.update(SYSTEM_CLOCK.monotonic_ms())
         report = self._build_report()
         counts = (report.completed, report.failed, self._stats.deferred)
-        activity = (report.state, report.readiness_error, counts, report.outbox, report.jobs)
+        activity = (
+            report.state,
+            report.readiness_error,
+            report.replacement_has_failed,
+            counts,
+            report.outbox,
+            report.jobs,
+        )
         if report.jobs or activity != self._last_activity or self._intervals >= self._next_repeat:
             self._last_activity = None  # The server may store this report even if the call fails.
             await self._store(report, self._session.aio)
@@ -302,6 +313,7 @@ class StatusReporter(Reporter):
             durability=format_durability(self._session.durability),
             rss_bytes=rss_bytes(),
             readiness_error=self._readiness_error(),
+            replacement_has_failed=bool(self._job_table and self._job_table[TableField.REPLACEMENT_HAS_FAILED]),
             completed=self._stats.completed,
             failed=self._stats.retried + self._stats.dead,
             recent=self._recent.rows,

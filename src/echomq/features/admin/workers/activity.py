@@ -77,6 +77,7 @@ class WorkerInfo(Struct, frozen=True, kw_only=True):
         unencrypted: Plain jobs, results, steps and signals that it has read although it expects encryption.
         rss_bytes: The resident memory of the process and its task processes.
         readiness_error: Why it cannot work although it is running, and what to do about it. None if it can.
+        replacement_has_failed: Whether it still runs an old release, because the process with the new one cannot start.
         completed: Jobs that it has completed.
         failed: Its attempts that have failed.
         recent: The queue, the task, and the completed and failed attempts of about the last ten minutes, for its 50
@@ -113,6 +114,7 @@ class WorkerInfo(Struct, frozen=True, kw_only=True):
     unencrypted: int = 0
     rss_bytes: int
     readiness_error: str | None = None
+    replacement_has_failed: bool = False
     completed: int
     failed: int
     recent: tuple[tuple[str, str, int, int], ...] = ()
@@ -241,6 +243,7 @@ class WorkerReport(msgspec.Struct, frozen=True, kw_only=True):
     fingerprint: str = ""
     blocked: bool = False
     readiness_error: str | None = None
+    replacement_has_failed: bool = False
     outbox: OutboxStatus | None = None
 
 
@@ -290,6 +293,7 @@ def worker_info(
         unencrypted=report.unencrypted,
         rss_bytes=report.rss_bytes,
         readiness_error=report.readiness_error,
+        replacement_has_failed=report.replacement_has_failed,
         completed=report.completed,
         failed=report.failed,
         recent=report.recent,

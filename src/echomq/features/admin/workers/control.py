@@ -3,7 +3,7 @@
 from collections.abc import Mapping
 from datetime import datetime
 from enum import StrEnum
-from typing import Annotated, Self
+from typing import Annotated, Final, Self
 
 import msgspec
 from msgspec import Struct
@@ -11,6 +11,12 @@ from msgspec.structs import asdict, replace
 
 from echomq._utils.redaction import Redactor
 from echomq._utils.validation import MAX_CONCURRENCY
+
+REPLACEMENT_HINT: Final = (
+    "The worker's log has the error. If the new process needs a port, a lock or a GPU that the old process holds,"
+    " restart the worker with --max-draining 0."
+)
+"""What to do if a worker process keeps serving because its replacement cannot start."""
 
 
 class DesiredState(Struct, frozen=True, kw_only=True, omit_defaults=True, tag=True):

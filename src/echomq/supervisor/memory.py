@@ -1,0 +1,190 @@
+"""Decides whether the memory has room for another worker process. The supervisor asks before it starts any.
+
+`measure` reads what the command uses, and `find_room` decides. See "Room for another process" in
+docs/reference/workers.md.
+"""
+
+import contextlib
+from collections import Counter, defaultdict
+from collections.abc import Collection, Mapping, Sequence
+from pathlib import Path
+from typing import Final, NamedTuple
+
+import psutil
+
+from echomq.features.task_processes.subprocesses import list_cgroups
+
+MIB: Final = 2**20
+
+# The files with a control group's limit and its use, and the prefix in `memory.stat`, for versions 2 and 1.
+_MEMORY_FILES: Final = (
+    ("memory.max", "memory.current", ""),
+    ("memory.limit_in_bytes", "memory.usage_in_bytes", "total_"),
+)
+
+
+class Footprint(NamedTuple):
+    """The memory of one worker process, with its task processes and all programs that they have started.
+
+    Attributes:
+        own_bytes: What the system would get back if they all exited. 0 if that cannot be read.
+        preloaded_bytes: With `--preload`, the imported application, which they share with the other forks.
+    """
+
+    own_bytes: int
+    preloaded_bytes: int = 0
+
+
+class ProcessMemory(NamedTuple):
+    """What the decision needs to know of one worker process.
+
+    Attributes:
+        footprint: Its memory now.
+        takes_jobs: Whether it is going to run more jobs, and so may grow to `--max-memory`.
+        is_new: Whether it may have yet to load what the other processes hold, such as a model.
+    """
+
+    footprint: Footprint
+    takes_jobs: bool = True
+    is_new: bool = False
+
+
+class Room(NamedTuple):
+    """How much memory another worker process would take, and how much there is for it.
+
+    Attributes:
+        copy_bytes: The size of the largest process, which a new one will probably reach too.
+        needed_bytes: That size, or `--max-memory` if that is more.
+        spare_bytes: The free memory, less what the existing processes may still take.
+    """
+
+    copy_bytes: int
+    needed_bytes: int
+    spare_bytes: int
+
+    def holds(self, copies: int) -> bool:
+        """Return whether this many more processes would fit."""
+        return copies * self.needed_bytes <= self.spare_bytes
+
+    def __str__(self) -> str:
+        return (
+            f"another may take {self.needed_bytes / MIB:.0f} MiB of the {self.spare_bytes / MIB:.0f} MiB that are free"
+        )
+
+
+def find_room(
+    processes: Sequence[ProcessMemory], *, free_bytes: int | None, max_memory_bytes: int | None, is_fork: bool
+) -> Room | None:
+    """Return the room for another process, or None if the memory cannot be read.
+
+    For example, 600 MiB are free, `--max-memory` is 250 MiB, and two processes use 100 MiB each. Each of them may grow
+    by 150 MiB, which leaves 300 MiB. That holds one more process of 250 MiB.
+
+    Args:
+        processes: All worker processes of the command, including those that are starting or draining.
+        free_bytes: The result of `available_memory`.
+        max_memory_bytes: `--max-memory`, if it is set.
+        is_fork: Whether the new process shares the preloaded application, instead of importing it again.
+    """
+    footprints = [process.footprint for process in processes]
+    if free_bytes is None or not any(each.own_bytes for each in footprints):
+        return None
+    limit, largest = max_memory_bytes or 0, max(each.own_bytes for each in footprints)
+    copy_bytes = largest if is_fork else max(map(sum, footprints))
+    reserved = 0
+    for (own_bytes, preloaded_bytes), takes_jobs, is_new in processes:
+        if takes_jobs:  # `--max-memory` counts the preloaded application in every process.
+            reserved += max(0, limit - own_bytes - preloaded_bytes, copy_bytes - own_bytes if is_new else 0)
+    shared_bytes = max(each.preloaded_bytes for each in footprints) if is_fork else 0
+    return Room(copy_bytes, max(copy_bytes, limit - shared_bytes), max(0, free_bytes - reserved))
+
+
+def measure(fork_servers: Mapping[int, int | None]) -> dict[int, Footprint]:
+    """Return the footprint of each worker process. This takes about 10 ms per GiB.
+
+    Args:
+        fork_servers: For the pid of each worker process, the pid of its fork server if it has one.
+    """
+    children = _list_children()
+    workers_per_server = Counter(filter(None, fork_servers.values()))
+    roots = {*fork_servers, *workers_per_server}
+    # Task processes are children of the fork server, which does not know whose they are. They are divided equally.
+    task_bytes = {
+        server: sum(_read_tree(pid, children, roots, is_fork=True) for pid in children[server] if pid not in roots)
+        for server in workers_per_server
+    }
+    footprints = {}
+    for pid, server in fork_servers.items():
+        own_bytes = _read_tree(pid, children, roots, is_fork=server is not None)
+        if server is None:
+            footprints[pid] = Footprint(own_bytes)
+        else:
+            memory = _read_memory(pid)
+            own_bytes += task_bytes[server] // workers_per_server[server]
+            footprints[pid] = Footprint(own_bytes, memory.resident - memory.private)
+    return footprints
+
+
+class _Memory(NamedTuple):
+    """The bytes of one process. `proportional` divides each shared page among the processes that use the page."""
+
+    resident: int
+    proportional: int
+    private: int
+
+
+def _read_memory(pid: int) -> _Memory:
+    with contextlib.suppress(Exception):  # The process has exited, or /proc is restricted.
+        process = psutil.Process(pid)
+        resident = process.memory_info().rss
+        with contextlib.suppress(Exception):  # On macOS, only root may ask. Some Linux sandboxes have no `smaps`.
+            info = process.memory_full_info()
+            return _Memory(info.rss, getattr(info, "pss", info.rss), info.uss)
+        return _Memory(resident, resident, resident)
+    return _Memory(0, 0, 0)
+
+
+def _read_tree(pid: int, children: Mapping[int, list[int]], excluded: Collection[int], *, is_fork: bool) -> int:
+    """Return the bytes of a process and its descendants, with the pages that they share counted once."""
+    memory = _read_memory(pid)
+    total, pending = memory.private if is_fork else memory.proportional, list(children[pid])
+    seen = {pid, *excluded}
+    while pending:
+        if (descendant := pending.pop()) not in seen:
+            seen.add(descendant)
+            total += _read_memory(descendant).proportional
+            pending += children[descendant]
+    return total
+
+
+def _list_children() -> dict[int, list[int]]:
+    children: dict[int, list[int]] = defaultdict(list)
+    with contextlib.suppress(Exception):  # /proc may be restricted.
+        for pid in psutil.pids():
+            with contextlib.suppress(psutil.Error):
+                children[psutil.Process(pid).ppid()].append(pid)
+    return children
+
+
+def available_memory(root: Path = Path("/")) -> int | None:
+    """Return the free bytes of the machine or the container, whichever has fewer. Tests replace `root`.
+
+    Cached files count as free, because the system drops them when it needs room. None means that nothing can be read.
+    """
+    amounts = []
+    with contextlib.suppress(Exception):  # /proc may be restricted.
+        amounts.append(psutil.virtual_memory().available)
+    for directory in list_cgroups("memory", root):
+        for limit_name, usage_name, prefix in _MEMORY_FILES:
+            with contextlib.suppress(OSError, ValueError):  # Without a limit, version 2 has the word "max".
+                limit, usage = (int((directory / name).read_text()) for name in (limit_name, usage_name))
+                amounts.append(max(0, limit - usage + _cached_bytes(directory, prefix)))
+    return min(amounts, default=None)
+
+
+def _cached_bytes(directory: Path, prefix: str) -> int:
+    try:
+        stats = dict(line.split() for line in (directory / "memory.stat").read_text().splitlines())
+    except OSError:  # Some sandboxes lack the file.
+        return 0
+    return sum(int(stats.get(f"{prefix}{name}", 0)) for name in ("active_file", "inactive_file"))

@@ -1,0 +1,76 @@
+"""Imitates a container's memory limit for `echomq worker`, without the privileges that a control group needs.
+
+A limit has two effects, and a test can choose either or both. `REPORTED_LIMIT` makes the supervisor see it, and
+`kill_at_limit` enforces it as the kernel would.
+"""
+
+import contextlib
+import threading
+from collections.abc import Iterator
+
+import psutil
+
+MIB = 2**20
+REPORTED_LIMIT = """
+import os, sys
+if "-c" in sys.orig_argv and "MEMORY_LIMIT" in os.environ and any(each.endswith(":app") for each in sys.orig_argv):
+    from echomq.supervisor import memory
+    from tests.support.memory import total_memory
+
+    memory.available_memory = lambda: max(0, int(os.environ["MEMORY_LIMIT"]) - total_memory(os.getpid()))
+"""
+"""The text of a `sitecustomize.py`. The variable `MEMORY_LIMIT` has the bytes that the command may use."""
+
+_CHECK_INTERVAL_S = 0.02
+
+
+def total_memory(pid: int) -> int:
+    """Return the bytes of a command and all its descendants, with shared pages counted once."""
+    return sum(_measure(pid).values())
+
+
+class MemoryLimit:
+    """What has happened under `kill_at_limit`.
+
+    Attributes:
+        killed: The pids of the killed processes.
+        peak_bytes: The most that the command has been seen to use.
+    """
+
+    def __init__(self) -> None:
+        self.killed: list[int] = []
+        self.peak_bytes = 0
+
+
+@contextlib.contextmanager
+def kill_at_limit(pid: int, limit_bytes: int) -> Iterator[MemoryLimit]:
+    """Kill the largest descendant of a command whenever the command and its descendants together exceed the limit."""
+    limit, is_done = MemoryLimit(), threading.Event()
+
+    def enforce() -> None:
+        while not is_done.wait(_CHECK_INTERVAL_S):
+            sizes = {process: size for process, size in _measure(pid).items() if process.pid not in limit.killed}
+            limit.peak_bytes = max(limit.peak_bytes, sum(sizes.values()))
+            if sum(sizes.values()) > limit_bytes:
+                largest = max((process for process in sizes if process.pid != pid), key=sizes.__getitem__)
+                limit.killed.append(largest.pid)
+                with contextlib.suppress(psutil.NoSuchProcess):
+                    largest.kill()
+
+    thread = threading.Thread(target=enforce, name="memory-limit")
+    thread.start()
+    try:
+        yield limit
+    finally:
+        is_done.set()
+        thread.join()
+
+
+def _measure(pid: int) -> dict[psutil.Process, int]:
+    sizes = {}
+    with contextlib.suppress(psutil.Error):
+        command = psutil.Process(pid)
+        for process in (command, *command.children(recursive=True)):
+            with contextlib.suppress(psutil.Error):
+                sizes[process] = process.memory_full_info().pss
+    return sizes
