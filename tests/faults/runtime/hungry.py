@@ -1,0 +1,87 @@
+"""Tasks that need memory, and a lifespan that stands for a model. Variables set the sizes, in MiB."""
+
+import fcntl
+import os
+import subprocess
+import sys
+import time
+from collections.abc import Iterator
+from contextlib import ExitStack
+from pathlib import Path
+
+from echomq import BatchItem, EchoMQ
+
+MIB = 2**20
+
+app = EchoMQ()
+_leaked: list[bytes] = []
+
+
+def emit(event: str) -> None:
+    os.write(1, f"{event} {os.getpid()}\n".encode())
+
+
+@app.lifespan
+def load_model() -> Iterator[None]:
+    """The load lasts while the file `HOLD` exists. With `DEVICE`, it fails while another process has that file."""
+    emit("loading")
+    with ExitStack() as stack:
+        if device := os.environ.get("DEVICE"):
+            fcntl.flock(stack.enter_context(Path(device).open("w")), fcntl.LOCK_EX | fcntl.LOCK_NB)
+        _leaked.append(b"x" * int(os.environ.get("MODEL", "0")) * MIB)
+        if size := os.environ.get("BROWSER_SIZE"):
+            code = f"pages = b'x' * {size} * 2**20; print(flush=True); input()"
+            browser = subprocess.Popen(
+                [sys.executable, "-S", "-c", code], stdin=subprocess.PIPE, stdout=subprocess.PIPE
+            )
+            assert browser.stdout is not None
+            browser.stdout.readline()
+            stack.enter_context(browser)
+            stack.callback(browser.kill)
+        while "HOLD" in os.environ and Path(os.environ["HOLD"]).exists():
+            time.sleep(0.01)
+        yield
+
+
+def _use(size: int, seconds: float, gate: str) -> int:
+    emit(f"began {size}")
+    pages = b"x" * size * MIB
+    time.sleep(seconds)
+    while not Path(gate).exists():
+        time.sleep(0.01)
+    del pages
+    return os.getpid()
+
+
+@app.task
+def use(size: int = 0, seconds: float = 0, gate: str = "/") -> int:
+    """Hold memory for some seconds, and then until the file `gate` exists. Return the pid."""
+    return _use(size, seconds, gate)
+
+
+@app.task(queue="video", executor="process")
+def use_in_process(size: int = 0, seconds: float = 0, gate: str = "/") -> int:
+    return _use(size, seconds, gate)
+
+
+@app.batch_task(max_size=8, max_wait=0.5)
+def use_in_batch(items: list[BatchItem[int]], /) -> None:
+    _use(sum(item.value for item in items), 1.5, "/")
+
+
+@app.task
+def leak(size: int) -> None:
+    _leaked.append(b"x" * size * MIB)
+    time.sleep(0.5)
+
+
+@app.task
+def compute(gate: str) -> None:
+    while not Path(gate).exists():
+        for _ in range(100_000):
+            pass
+
+
+@app.task(timeout=0.1, hard_timeout=0.2, max_attempts=1)
+def block() -> None:
+    time.sleep(3600)
