@@ -1,14 +1,19 @@
 """`echomq worker --preload` forks its task processes from one that has imported the application."""
 
+import bz2
+import gzip
+import io
+import lzma
 import os
 import signal
+import zipfile
 from pathlib import Path
 from types import ModuleType
 
 import psutil
 import pytest
 
-from echomq import JobFailedError
+from echomq import EchoMQ, JobFailedError
 from tests.faults.runtime.helpers import WAIT_TIMEOUT_S, pid_in, start_worker
 from tests.support.servers import RealServer
 from tests.unit.features.task_processes.pool_helpers import wait_for_exit
@@ -78,3 +83,48 @@ async def test_no_process_outlives_a_killed_supervisor(server: RealServer, tasks
         pids = [process.pid for process in psutil.Process(worker.pid).children(recursive=True)]
         os.kill(worker.pid, signal.SIGKILL)
         await wait_for_exit(*pids)
+
+
+def read_files(directory: Path, pattern: str) -> list[bytes]:
+    return [path.read_bytes() for path in directory.glob(pattern)]
+
+
+class TestExit:
+    async def run_jobs(self, server: RealServer, output: Path, task: str, *flags: str, **kwargs: object) -> list[str]:
+        """Run three jobs of a task, and return what the worker has printed."""
+        async with EchoMQ(server.url) as app:
+            for _ in range(3):
+                await app.task_by_name(task).aenqueue(**kwargs)
+        target = "tests.faults.task_processes.exiting:app"
+        async with start_worker(server.url, *flags, "--burst", "-c", "1", app=target, OUTPUT=str(output)) as worker:
+            assert await worker.exit_code() == 0
+        return [line.strip() for line in worker.out]
+
+    @pytest.mark.parametrize("freezes", [False, True])
+    async def test_files_are_complete_and_nothing_is_written_twice(
+        self, server: RealServer, tmp_path: Path, *, freezes: bool
+    ) -> None:
+        printed = await self.run_jobs(server, tmp_path, "write", *RECYCLE, freezes=freezes)
+        assert "torn down" not in printed
+        assert ("scanned" in printed) == freezes
+        for name in ("import.txt", "binary", "stdio"):
+            assert (tmp_path / name).read_text().split() == ["import", "job", "job", "job"]
+        assert read_files(tmp_path, "job*.txt") == [b"job\n"] * 3
+        for suffix, decompress in {"gz": gzip.decompress, "bz2": bz2.decompress, "xz": lzma.decompress}.items():
+            for name in ("import", "job"):
+                assert b"".join(map(decompress, read_files(tmp_path, f"{name}*.{suffix}"))) == b"job\n" * 3
+        assert [zipfile.is_zipfile(io.BytesIO(data)) for data in read_files(tmp_path, "*.zip")] == [True] * 3
+        assert not read_files(tmp_path, "*.tmp")
+
+    async def test_threads_and_hooks_finish_despite_errors_and_a_blocked_reader(
+        self, server: RealServer, tmp_path: Path
+    ) -> None:
+        assert "torn down" not in await self.run_jobs(server, tmp_path, "leave_work", *RECYCLE)
+        expected = ["thread", "atexit", "weakref", "multiprocessing", "logging", "garbage", "file"]
+        assert sorted((tmp_path / "events").read_text().split()) == sorted(expected * 3)
+
+    async def test_forked_worker_process_exits_in_the_same_way(self, server: RealServer, tmp_path: Path) -> None:
+        printed = await self.run_jobs(server, tmp_path, "write_in_thread", "--preload", "--max-jobs", "1")
+        assert not {"torn down", "scanned"} & set(printed)
+        assert (tmp_path / "binary").read_text().split() == ["import", "job", "job"]
+        assert (tmp_path / "job.txt").read_text().split() == ["job"] * 2

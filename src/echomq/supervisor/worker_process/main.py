@@ -43,7 +43,7 @@ from echomq.engine.worker.stats import rss_bytes
 from echomq.errors import EchoMQError, InvalidOptionError
 from echomq.features.task_processes import process_main
 from echomq.features.task_processes.debugging import dump_stack_on_crash, explain_breakpoints
-from echomq.features.task_processes.fork_server import ForkClient, ForkExit, start_fork_server
+from echomq.features.task_processes.fork_server import ForkClient, start_fork_server
 from echomq.features.task_processes.subprocesses import SETUP_HOOK_VARIABLE, exit_with_parent, kill_on_hangup
 from echomq.protocol.declarations.calls import declare
 from echomq.protocol.ids import JobId
@@ -132,8 +132,6 @@ def main(socket_fd: int, liveness_fd: int) -> int:
         imported = _Import(app, SYSTEM_CLOCK.monotonic() - started_at, code)
         if config.preload:
             imported = imported._replace(fork_server_pid=_start_fork_server(start, imported))
-    except ForkExit:
-        raise
     except BaseException as error:
         imported = error
     return _run(start, imported)
@@ -233,6 +231,7 @@ class _WorkerProcess:
     ) -> None:
         self._app, self._code, self._fork_server_pid = imported.app, imported.code, imported.fork_server_pid
         self._fork_server = fork_server
+        self._is_fork = fork_server is not None and start.files.fork_server is None
         self._config = config = start.assignment.config
         self._timer = timer
         self._channel = channel
@@ -272,7 +271,7 @@ class _WorkerProcess:
         handle_signals(STACK_SIGNALS, lambda _: self._worker.log_stacks())
         self._channel.listen(self._receive)
 
-        with _tune_garbage_collector(self._config.options.concurrency):
+        with _tune_garbage_collector(self._config.options.concurrency, is_fork=self._is_fork):
             blockers = run_event_loop(self._serve(), self._reason)
 
         self._send_report()
@@ -455,7 +454,7 @@ class _WorkerProcess:
 
 
 @contextlib.contextmanager
-def _tune_garbage_collector(concurrency: int) -> Iterator[None]:
+def _tune_garbage_collector(concurrency: int, *, is_fork: bool) -> Iterator[None]:
     """Keep the collector from scanning the loaded application, and from mistaking running jobs for new garbage.
 
     The threshold grows with the concurrency, so that the garbage of only a few jobs per slot can accumulate.
@@ -463,6 +462,9 @@ def _tune_garbage_collector(concurrency: int) -> Iterator[None]:
     threshold, *others = gc.get_threshold()
     if threshold:  # 0 disables automatic collection.
         gc.set_threshold(threshold + _GC_OBJECTS_PER_SLOT * concurrency, *others)
+    if is_fork:  # The fork server has frozen the application, which stays frozen so that the exit does not scan it.
+        yield
+        return
     gc.freeze()
     try:
         yield
