@@ -3,6 +3,7 @@
 import asyncio
 import contextlib
 import importlib
+import sys
 import threading
 from asyncio import _get_running_loop  # Returns None instead of raising, which is much faster.
 from collections.abc import AsyncIterator, Awaitable, Callable, Coroutine, Iterator
@@ -12,7 +13,7 @@ from importlib.util import find_spec
 from types import FrameType
 from typing import Any, TypeVar
 
-from echomq.errors import UsageError
+from echomq.errors import UsageError, ValidationError
 
 T = TypeVar("T")
 
@@ -22,6 +23,33 @@ def new_event_loop() -> asyncio.AbstractEventLoop:
     loop_module = importlib.import_module("uvloop" if find_spec("uvloop") else "asyncio")
     loop: asyncio.AbstractEventLoop = loop_module.new_event_loop()
     return loop
+
+
+def check_monkey_patches(*, only_threads: bool = False) -> None:
+    """Raise `ValidationError` if gevent or eventlet has applied a patch under which a worker hangs or fails jobs.
+
+    Green threads block each other and the event loop. A socket of gevent fails in every thread but the one that has
+    created it. With gevent's `os` or `signal`, the fork server never learns that a fork has exited, and eventlet's
+    `select` lacks the `poll` that the fork server needs. Other patches, such as those of `time`, are harmless.
+    """
+    patches: dict[str, bool] = {}
+    if (gevent := sys.modules.get("gevent.monkey")) is not None:
+        patches["gevent has monkey-patched threads"] = gevent.is_module_patched("threading")
+        if not only_threads:
+            patches["gevent has monkey-patched sockets"] = gevent.is_object_patched("socket", "socket")  # Not just DNS.
+            patches["gevent has monkey-patched `os`"] = gevent.is_module_patched("os")
+            patches["gevent has monkey-patched `signal`"] = gevent.is_module_patched("signal")
+    if (eventlet := sys.modules.get("eventlet.patcher")) is not None:
+        patches["eventlet has monkey-patched threads"] = eventlet.is_monkey_patched("thread")
+        if not only_threads:
+            patches["eventlet has monkey-patched `select`"] = eventlet.is_monkey_patched("select")
+    for reason, is_applied in patches.items():
+        if is_applied:
+            raise ValidationError(
+                f"Cannot run a worker, because {reason} in this process. Apply the patches only in the entry point of"
+                " the program that needs them, such as wsgi.py, and not in a module that the worker imports."
+                " To run many jobs at once, use `async def` tasks or raise the worker's concurrency."
+            )
 
 
 def running_task() -> asyncio.Task[Any] | None:

@@ -17,7 +17,7 @@ from msgspec import Struct, structs
 
 from echomq._utils.clock import SYSTEM_CLOCK, SYSTEM_RANDOM, Clock, RandomSource
 from echomq._utils.errors import ShardCountError, already_running_error
-from echomq._utils.event_loop import run_coroutine
+from echomq._utils.event_loop import check_monkey_patches, run_coroutine
 from echomq._utils.redaction import Redactor
 from echomq._utils.signals import (
     STOP_SIGNALS,
@@ -179,6 +179,7 @@ class Worker:
         self._name = "all queues" if self._weights is None else ", ".join(self._weights)
         self._strict_priority = check_flag("strict_priority", strict_priority)
         self._compares_priorities = False
+        self._allows_partial_patches = False
         self._is_suspended = False
         self._job_limit = (
             None if max_jobs is None else JobLimit(max_jobs, partial(self.shut_down, ShutdownPhase.DRAINING))
@@ -319,8 +320,8 @@ class Worker:
             UsageError: The worker is already running, or this thread is running an event loop.
             InvalidTaskError: A task has unusable type annotations or dependencies.
             InvalidArgumentsError: A periodic task's arguments do not match its signature.
-            ValidationError: The app's shard count for a queue differs from the server's. If the count changes while
-                the worker runs, it shuts down gracefully first.
+            ValidationError: gevent or eventlet has patched this process, or the app's shard count for a queue differs
+                from the server's. If the count changes while the worker runs, it shuts down gracefully first.
             EchoMQError: A fatal error occurred, such as `HandshakeError` or `ClosedError`.
         """
         return run_coroutine(self.arun(ctrl_c_raises=ctrl_c_raises), "run")
@@ -333,6 +334,7 @@ class Worker:
         self._desired = self._initial_state
         self._flush_deadline = math.inf
         try:
+            check_monkey_patches(only_threads=self._allows_partial_patches)
             self._state.session.address.check_settings()  # Otherwise every service would log the error first.
             if self._options.release is None and (release := os.environ.get("ECHOMQ_RELEASE", "").strip()):
                 self._options = replace(self._options, release=release)
@@ -404,6 +406,7 @@ class Worker:
         """
         if self._thread is not None:
             raise already_running_error(self._name)
+        check_monkey_patches()  # The thread's error would only be raised after the block, which may wait for a job.
         self._thread = BackgroundThread(partial(self.run, ctrl_c_raises=False))  # Only the main thread gets it.
         return self
 
@@ -449,7 +452,10 @@ class Worker:
         await stack.enter_async_context(process_hooks)
         setup_s = SYSTEM_CLOCK.monotonic() - started_at + (self._supervision.import_s if self._supervision else 0)
         lifespans = self._state.lifespans if self._lifespans is None else self._lifespans
-        lifespan_resources = await enter_lifespans(lifespans, stack)
+        # A hook or a lifespan may apply monkey patches, which would make the thread of the next lifespan hang.
+        check_patches = partial(check_monkey_patches, only_threads=self._allows_partial_patches)
+        check_patches()
+        lifespan_resources = await enter_lifespans(lifespans, stack, check=check_patches)
         late_middleware = [  # If a lifespan has imported the module that adds it, a task process can do so too.
             name
             for name, module in middleware.origins(*TASK_PROCESS_HOOKS).items()
@@ -739,6 +745,10 @@ class ManagedWorker(Worker):
     def compare_priorities(self) -> None:
         """Serve the queue whose next job has the highest priority first. Call this before the worker runs."""
         self._compares_priorities = True
+
+    def allow_partial_patches(self) -> None:
+        """Accept monkey patches that leave threads alone. The jobs must use neither threads nor forks."""
+        self._allows_partial_patches = True
 
     def set_readiness_error(self, error: str | None) -> None:
         """Have the worker report why it cannot work and what to do, in full sentences. None withdraws the error."""

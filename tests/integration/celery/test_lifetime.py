@@ -30,6 +30,11 @@ def test_native_task_on_a_queue_of_celery_is_refused(project: CeleryProject, mon
         assert "echomq worker" in worker.log
 
 
+def test_gevent_pool_with_an_application_that_patches_sockets(project: CeleryProject) -> None:
+    with project.worker("--pool=gevent", broker_transport_options={"app": "green_sockets:mq"}):
+        assert project.call("shop.add", 2, 3) == 5
+
+
 def test_invalid_worker_option_is_refused(project: CeleryProject) -> None:
     with project.worker(broker_transport_options={"worker_options": {"lease": -1}}) as worker:
         assert worker.process.wait(WAIT_TIMEOUT_S) == 1

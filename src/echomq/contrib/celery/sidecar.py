@@ -532,6 +532,7 @@ class _Sidecar:
                 self._app, settings.queues, strict_priority=settings.strict_priority, options=options
             )
             self._worker.compare_priorities()
+            self._worker.allow_partial_patches()  # The module of the transport option `app` may import grequests.
             if self._retired is not None:
                 self._worker.inherit_pause(self._retired)
             self._runs.add(run := asyncio.create_task(self._run_worker(self._worker)))

@@ -224,9 +224,10 @@ class _LifespanWrapper(contextlib.AbstractAsyncContextManager[object]):
 
     async def __aenter__(self) -> object:
         try:
-            self._manager = dependencies.open_lifespan(self._lifespan)
+            self._manager = dependencies.open_lifespan(self._lifespan, event_loop.check_monkey_patches)
             return await self._manager.__aenter__()
         except Exception as error:
+            event_loop.check_monkey_patches()  # Report them as an invalid application, and not as a passing failure.
             raise self._log_and_wrap(error) from error
 
     async def __aexit__(

@@ -19,7 +19,7 @@ import psutil
 
 from echomq._utils.clock import SYSTEM_CLOCK
 from echomq._utils.errors import CredentialsError, ScriptsRestrictedError
-from echomq._utils.event_loop import new_event_loop, run_in_thread
+from echomq._utils.event_loop import check_monkey_patches, new_event_loop, run_in_thread
 from echomq._utils.signals import (
     CONTROL_SIGNALS,
     STACK_SIGNALS,
@@ -40,7 +40,7 @@ from echomq.engine.worker.shutdown import ShutdownPhase
 from echomq.engine.worker.siblings.contention import watch_contention
 from echomq.engine.worker.siblings.table import SEEN_AT_MS, Siblings, SiblingTable
 from echomq.engine.worker.stats import rss_bytes
-from echomq.errors import EchoMQError, InvalidOptionError
+from echomq.errors import EchoMQError, InvalidOptionError, ValidationError
 from echomq.features.task_processes import process_main
 from echomq.features.task_processes.debugging import dump_stack_on_crash, explain_breakpoints
 from echomq.features.task_processes.fork_server import ForkClient, start_fork_server
@@ -130,11 +130,22 @@ def main(socket_fd: int, liveness_fd: int) -> int:
         app = load_app(config.app)
         code = identify_code(start.assignment.expected_code) if config.processes is None else {}
         imported = _Import(app, SYSTEM_CLOCK.monotonic() - started_at, code)
+        check_monkey_patches()  # Before the fork server, which could not run either.
         if config.preload:
             imported = imported._replace(fork_server_pid=_start_fork_server(start, imported))
     except BaseException as error:
         imported = error
+    _exit_if_patched(start)
     return _run(start, imported)
+
+
+def _exit_if_patched(start: _Start) -> None:
+    """Report monkey patches before `_run` starts its threads. As green threads, they would block the whole process."""
+    try:
+        check_monkey_patches()
+    except ValidationError as error:
+        ControlChannel(start.socket_fd).send(WorkerFailed())
+        os._exit(report_fatal_error(error))  # No thread could limit the time that the exit hooks take.
 
 
 def _receive_start(socket_fd: int, liveness_fd: int) -> _Start | None:

@@ -5,6 +5,7 @@ import os
 import sys
 from typing import Final
 
+from echomq._utils.event_loop import check_monkey_patches
 from echomq._utils.signals import (
     STOP_SIGNALS,
     InterruptCounter,
@@ -39,6 +40,7 @@ def run_single_process(config: RuntimeConfig) -> int:
     unblock_signals()
     shorten_switch_interval()
     app = load_app(config.app)
+    check_monkey_patches()
     start_queueing()
     survive_stray_signals()
     worker = CommandLineWorker(app, select_queues(app, config.queues), config)

@@ -24,23 +24,30 @@ _POSITIONAL: Final = (inspect.Parameter.POSITIONAL_ONLY, inspect.Parameter.POSIT
 _VARIADIC: Final = (inspect.Parameter.VAR_POSITIONAL, inspect.Parameter.VAR_KEYWORD)
 
 
-def open_lifespan(lifespan: Lifespan) -> AbstractAsyncContextManager[object]:
-    """Return the context manager of a lifespan. A sync one gets a thread, so that it cannot block the event loop."""
+def open_lifespan(lifespan: Lifespan, check: Callable[[], None]) -> AbstractAsyncContextManager[object]:
+    """Return the context manager of a lifespan. A sync one gets a thread, so that it cannot block the event loop.
+
+    That thread calls `check` once the lifespan has started. If the lifespan has applied monkey patches, for example,
+    the thread has to fail before it waits for the end of the block, which would hang.
+    """
     manager = lifespan()
     if isinstance(manager, AbstractAsyncContextManager):
         return manager
     if not isinstance(manager, AbstractContextManager):
         raise InvalidOptionError("lifespan", lifespan, "a `def` or `async def` that yields once")
-    return _enter_sync_lifespan(manager)
+    return _enter_sync_lifespan(manager, check)
 
 
 @asynccontextmanager
-async def _enter_sync_lifespan(manager: AbstractContextManager[object]) -> AsyncIterator[object]:
+async def _enter_sync_lifespan(
+    manager: AbstractContextManager[object], check: Callable[[], None]
+) -> AsyncIterator[object]:
     """A lifespan may initialize Sentry and set tags for all jobs, so take over the Sentry scopes of its thread."""
 
     @contextmanager
     def enter() -> Iterator[tuple[object, sentry.Scopes | None]]:
         with manager as resource:
+            check()
             yield resource, sentry.get_scopes()
 
     async with enter_in_thread(enter(), "echomq-lifespan") as (resource, scopes):
@@ -48,11 +55,14 @@ async def _enter_sync_lifespan(manager: AbstractContextManager[object]) -> Async
         yield resource
 
 
-async def enter_lifespans(lifespans: Sequence[Lifespan], stack: AsyncExitStack) -> dict[type, object]:
-    """Enter the lifespans in order and return the objects they yield, by type."""
+async def enter_lifespans(
+    lifespans: Sequence[Lifespan], stack: AsyncExitStack, *, check: Callable[[], None] = lambda: None
+) -> dict[type, object]:
+    """Enter the lifespans in order and return the objects they yield, by type. Call `check` after each lifespan."""
     resources: dict[type, object] = {}
     for lifespan in lifespans:
-        resource = await stack.enter_async_context(open_lifespan(lifespan))
+        resource = await stack.enter_async_context(open_lifespan(lifespan, check))
+        check()
         if resource is None:
             continue
         if type(resource) in resources:
