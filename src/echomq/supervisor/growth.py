@@ -27,6 +27,7 @@ _RECHECK_AFTER_S: Final = 5.0
 """A busy worker may meet the same obstacle for days, and reading the memory of large processes is slow."""
 _INITIAL_RETRY_DELAY_S: Final = 60
 """It doubles with each failed start, because the cause may be a port that the first process listens on."""
+_FIXED_NUMBER_ADVICE: Final = "--processes N sets a fixed number."
 _MAX_PROCESS_BYTES: Final = 512 * MIB
 """A larger process probably holds a model, possibly on a GPU, whose free memory is unknown."""
 _ROOM_FACTOR: Final = 3
@@ -89,13 +90,19 @@ class Growth:
         self._next_check_at = now + _RECHECK_AFTER_S
         return False
 
-    def record_failure(self, failure: str, now: float, *, is_final: bool) -> None:
+    def record_failure(self, failure: str, now: float, *, is_final: bool, advice: str = _FIXED_NUMBER_ADVICE) -> None:
         """Add no process for a while, or none until `reset` if the failure `is_final`."""
         self.has_failed = True
         self._next_check_at = math.inf if is_final else now + self._retry_delay_s
         until = "until SIGUSR2 or a restart" if is_final else f"for {format_rough_duration(self._retry_delay_s)}"
         self._retry_delay_s *= 2
-        LOG.warning("%s, so no more are added %s. --processes N sets a fixed number.", failure, until)
+        LOG.warning("%s, so no more are added %s. %s", failure, until, advice)
+
+    def record_failed_probation(self, process: str, now: float) -> None:
+        """Add no process for a while, because an added process is being given up. See `Probation`."""
+        failure = f"{process} is given up because it fails a task that another process completes"
+        advice = "If the task needs something that only one process can have, such as a file lock, pass --processes 1."
+        self.record_failure(failure, now, is_final=False, advice=advice)
 
     def reset(self) -> None:
         """Allow growth again, because the processes are about to load new code."""

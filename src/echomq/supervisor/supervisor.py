@@ -36,7 +36,7 @@ from echomq._utils.signals import (
 )
 from echomq.engine.worker.job_table import create_anonymous_file
 from echomq.engine.worker.shutdown import ShutdownPhase
-from echomq.engine.worker.siblings.table import SiblingTable
+from echomq.engine.worker.siblings.table import HAS_FAILED_PROBATION, SiblingTable
 from echomq.errors import ValidationError
 from echomq.features.admin.workers.control import REPLACEMENT_HINT, DesiredState, ReportedControl
 from echomq.features.task_processes.debugging import describe_crash
@@ -114,6 +114,7 @@ class Supervisor:
         self._exit_code = WorkerExitCode.OK
         self._total = ExitReport()
         self._started: set[int] = set()  # The numbers of the processes that have ever been ready.
+        self._given_up: set[int] = set()  # These numbers are not replaced, and leave `_started`, until added again.
 
     async def run(self) -> WorkerExitCode:
         """Run until all processes have exited for good. Call this once, from the main thread."""
@@ -158,6 +159,7 @@ class Supervisor:
             stack.callback(os.close, lock_fd)
 
             async def add(number: int) -> asyncio.Task[None]:
+                self._given_up.discard(number)
                 return await stack.enter_async_context(in_background(self._keep_running(number, lock_fd)))
 
             running = {await add(index + 1) for index in range(self._config.processes or 1)}
@@ -169,10 +171,24 @@ class Supervisor:
                     child.poll()
                     if child.take_suspect_request():
                         self._replace_for_suspect(child)
+                self._give_up_failing_processes()
                 if self._config.processes is None and self._should_grow(len(running)):
                     running.add(await add(len(running) + 1))
         if self._is_quiet:  # Exiting would make the process manager start the command again.
             await self._stopping.wait()
+
+    def _give_up_failing_processes(self) -> None:
+        """Drain a process that has failed its probation. Those added after it go too, so the numbers have no gap."""
+        for child in self._children:
+            if child.state is ProcessState.SERVING and self._siblings.row(child.position)[HAS_FAILED_PROBATION]:
+                self._growth.record_failed_probation(str(child), SYSTEM_CLOCK.monotonic())
+                numbers = self._started | {each.number for each in self._children}
+                self._given_up |= {number for number in numbers if number >= child.number}
+                for each in self._children:
+                    if each.number in self._given_up:
+                        each.shut_down(ShutdownPhase.DRAINING, "given up")
+                self._started -= self._given_up
+                self._siblings.record_kept(len(self._started))
 
     def _should_grow(self, count: int) -> bool:
         """Return whether to add a process to the `count` that are kept running."""
@@ -219,7 +235,7 @@ class Supervisor:
         return self._config.processes is None and number > 1 and number not in self._started
 
     def _is_wanted(self, number: int) -> bool:
-        is_given_up = self._is_being_added(number) and self._growth.has_failed
+        is_given_up = number in self._given_up or (self._is_being_added(number) and self._growth.has_failed)
         return not (self._stopping.is_set() or self._is_out_of_service or is_given_up)
 
     async def _start_child(self, number: int, lock_fd: int) -> ChildProcess | None:
@@ -265,7 +281,9 @@ class Supervisor:
             await child.wait_until(ProcessState.REPLACING)
             replaced = [child] if child.has_started else [*filter(self._children.__contains__, replaced), child]
             if child.is_retired and self._is_being_added(number):
-                await supervising  # It was stopped while starting. `Growth` decides again, with the new code.
+                await (
+                    supervising
+                )  # It was given up, or stopped while starting. `Growth` decides whether to add it again.
                 break
             if child.is_retired:
                 retired.add(supervising)
@@ -362,7 +380,7 @@ class Supervisor:
         After `drain_timeout`, all of them are ended. Their jobs are then retried in one process, instead of one each.
         """
         timeout_s = self._config.drain_timeout
-        while len(draining := self._draining(number)) > limit:
+        while len(draining := self._draining(number)) > limit and number not in self._given_up:
             if limit and not (self._stopping.is_set() or self._is_out_of_service):
                 pids = ", ".join(str(child.pid) for child in draining)
                 LOG.warning("Reached --max-draining: process %d is replaced when one of pids %s exits", number, pids)

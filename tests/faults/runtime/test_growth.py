@@ -3,6 +3,7 @@
 import asyncio
 import contextlib
 import os
+import re
 import signal
 import socket
 from collections.abc import AsyncIterator
@@ -58,7 +59,7 @@ if "-c" in sys.orig_argv and "grown:app" in sys.orig_argv:
     if "WHOLE_CORES" not in os.environ:
         growth._MIN_USED_CORES = 0.01
     fork_server._FORK_TIMEOUT_S = float(os.environ.get("FORK_TIMEOUT_S", fork_server._FORK_TIMEOUT_S))
-    growth._INITIAL_RETRY_DELAY_S = 1
+    growth._INITIAL_RETRY_DELAY_S = int(os.environ.get("RETRY_DELAY_S", 1))
     growth.available_cpus = lambda: int(os.environ.get("CPUS", 12))
 """
 
@@ -109,9 +110,25 @@ class Project:
         pid: int = await (await self.spread.wait.aenqueue("/")).aresult(timeout=WAIT_TIMEOUT_S)
         return pid
 
+    async def query(self, count: int, database: str = "database") -> set[int]:
+        """Run jobs that lock a file, and return the processes that have completed them. Raises if a job is dead."""
+        jobs = await self.spread.query.aenqueue_many([(str(self.root / database),)] * count)
+        return set(await asyncio.gather(*(job.aresult(timeout=WAIT_TIMEOUT_S) for job in jobs)))
+
+    async def query_until_given_up(self, worker: WorkerCommand, pid: int, *, count: int) -> str:
+        """Enqueue backlogs of jobs that only one process can run, and return the log line about giving up `pid`."""
+        async with asyncio.timeout(WAIT_TIMEOUT_S):
+            while not (lines := [line for line in worker.log if f"(pid {pid}) is given up" in line]):
+                assert pid not in await self.query(count)
+        return lines[0]
+
 
 def printed(worker: WorkerCommand, event: str) -> list[int]:
     return [pid_in(line) for line in worker.out if line.startswith(event)]
+
+
+def started(worker: WorkerCommand, number: int) -> list[int]:
+    return [int(pid) for pid in re.findall(rf"process {number} \(pid (\d+)\) started", "\n".join(worker.log))]
 
 
 def decisions(worker: WorkerCommand) -> list[str]:
@@ -220,6 +237,76 @@ async def test_task_processes_are_only_handed_over_to_a_start_that_succeeds(proj
         await worker.wait_for_output("began video", times=4)
         added = sum("Adding" in line for line in decisions(worker))
         assert len(printed(worker, "imported")) == 1 + added + 3  # Two task processes, and one after the handover.
+
+
+async def test_added_process_that_cannot_lock_a_file_is_given_up(project: Project) -> None:
+    project.write()
+    async with project.start("--max-attempts=3", CPUS="2", RETRY_DELAY_S="600") as worker:
+        [first] = await project.query(1)
+        await project.occupy(worker, 1)
+        await worker.wait_for_log(") started", times=2)
+        os.kill(started(worker, 2)[0], signal.SIGTERM)  # Its replacement is on probation too.
+        await worker.wait_for_log(") started", times=3)
+        added = started(worker, 2)[1]
+        assert "--processes 1" in await project.query_until_given_up(worker, added, count=300)
+        assert len(printed(worker, "failed")) <= 30
+        await wait_for_exit(added)
+
+        await project.spread.wait.aenqueue_many([(str(project.root / "gate"),)] * 8)
+        await worker.wait_for_output(f"began default {first}", times=len(printed(worker, "ended")) + 9)  # All slots.
+        (project.root / "gate").touch()
+        worker.signal(signal.SIGTERM)
+        assert await worker.exit_code() == 0
+    assert len(printed(worker, "serving")) == 3
+
+
+async def test_process_that_fails_one_task_is_given_up_with_later_ones_and_added_again(project: Project) -> None:
+    project.write()
+    flags = "--queues=default,video", "--process-pool-size=2", "--max-draining=0", "--max-attempts=20"
+    async with project.start(*flags, CPUS="3") as worker:
+        await project.query(1)
+        await project.occupy(worker, 1)
+        second = await project.occupy(worker, 2)  # It completes another task.
+        await worker.wait_for_log(") started", times=3)
+        [third] = started(worker, 3)
+        await project.query_until_given_up(worker, second, count=60)
+        await wait_for_exit(third)
+        assert psutil.pid_exists(second)  # Its job is still running.
+
+        (project.root / "gate").touch()
+        await wait_for_exit(second)
+        await project.spread.render.aenqueue_many([(str(project.root / "rendered"),)] * 2)
+        await worker.wait_for_output("began video", times=2)
+        await project.spread.compute.aenqueue_many([(str(project.root / "never"),)] * 2)
+        await until(lambda: len(started(worker, 2)) == 2)
+
+
+async def test_task_that_fails_in_every_process_costs_none(project: Project) -> None:
+    project.write()
+    async with project.start(CPUS="2") as worker:
+        await project.occupy(worker, 1)
+        await worker.wait_for_log(") started", times=2)
+        (project.root / "gate").touch()
+        [added] = started(worker, 2)
+        async with asyncio.timeout(WAIT_TIMEOUT_S):
+            while printed(worker, "failed").count(added) < 20:
+                count = len(printed(worker, "failed"))
+                await project.spread.query.aenqueue_many([(str(project.root / "mount/{pid}"),)] * 20)
+                await worker.wait_for_output("failed", times=count + 20)
+            (project.root / "mount").mkdir()
+            while added not in await project.query(20, "mount/{pid}"):
+                pass
+    assert not any("given up" in line for line in worker.log)
+
+
+async def test_fixed_number_of_processes_is_not_reduced(project: Project) -> None:
+    project.write()
+    async with project.start("--processes=2") as worker:
+        await worker.wait_for_log(") started", times=2)
+        (project.root / str(started(worker, 1)[0])).mkdir()
+        await project.spread.query.aenqueue_many([(str(project.root / "{pid}/database"),)] * 300)
+        await worker.wait_for_output("failed", times=60)
+    assert not any("given up" in line for line in worker.log)
 
 
 async def test_added_process_stays_in_the_release_of_its_siblings(project: Project) -> None:

@@ -247,7 +247,8 @@ class _WorkerProcess:
         self._timer = timer
         self._channel = channel
         self._table = JobTable(start.files.table)
-        self._siblings = Siblings(SiblingTable(start.files.siblings), start.assignment.position)
+        position = start.assignment.position
+        self._siblings = Siblings(SiblingTable(start.files.siblings), position, may_grow=config.processes is None)
         self._supervisor_pid = start.assignment.supervisor_pid
         self._queues = select_queues(self._app, config.queues)
         has_backlog = self._has_backlog if config.max_draining and not config.burst else None

@@ -13,7 +13,7 @@ While lanes compete, `start_order.py` can reorder the waiting jobs or release th
 
 import asyncio
 from collections import OrderedDict
-from collections.abc import Collection, Iterable, Sequence
+from collections.abc import Callable, Collection, Iterable, Sequence
 from contextvars import copy_context
 from typing import Final
 
@@ -64,6 +64,7 @@ class RunQueue:
         batcher: Collects the jobs of batch tasks.
         capacity: Lets the fetcher wait until more jobs may be claimed.
         waiting: The jobs and closed batches that have no slot, oldest first, with the size of their payloads.
+        on_outcome: If set, it is called with the outcome of each job, before the job's slot can be filled again.
     """
 
     def __init__(
@@ -94,6 +95,8 @@ class RunQueue:
         self._is_short_of_processes = False
         self._only_batches = {task.batch is not None for task in tasks} == {True}
         self._is_paused = False
+        self._is_held = False
+        self.on_outcome: Callable[[ActiveJob, AckAction], None] | None = None
         self._cached_order: StartOrder | None = None
         self.concurrency = options.concurrency
         self.slots = slots
@@ -133,7 +136,8 @@ class RunQueue:
             if not earlier.is_resolved:
                 earlier.lease.lost_reason = "the job was claimed again"
                 self.executor.stop(earlier, Event.LOSE_LEASE, earlier.lease.lost_reason)
-        allowed = () if is_expired or not may_start or self._is_paused or self._queue.is_stopping else jobs
+        is_closed = self._is_paused or self._is_held or self._queue.is_stopping
+        allowed = () if is_expired or not may_start or is_closed else jobs
         if self._acker.unsent_pauses:  # The fetch was under way when a job raised `RateLimited`.
             allowed = [job for job in allowed if not self._acker.pauses(job.lane)]
         allowed = self._without_long_backlog(allowed) if self.share.charged and jobs[0].is_prefetched else allowed
@@ -259,6 +263,8 @@ class RunQueue:
         self._acker.acknowledge(job, action, is_last=not (self.executor.running or self.waiting))
         if type(action) is DeferAction and action.pauses_lane:
             self.release(other for other in self.waiting if job.lane in (None, other.lane))
+        if self.on_outcome is not None:
+            self.on_outcome(job, action)
 
     def free_slot(self, job: ActiveJob) -> None:
         """Give a slot to the next waiting job, or else offer it to the fetchers once any successor is ready."""
@@ -288,6 +294,13 @@ class RunQueue:
         self.resize(concurrency)
         self._is_paused = is_paused
         self.release(self.waiting)
+        self.wake_fetcher()
+
+    def set_held(self, *, is_held: bool) -> None:
+        """Stop or resume claiming and starting jobs, independently of an operator's pause."""
+        self._is_held = is_held
+        if is_held:
+            self.release(self.waiting)
         self.wake_fetcher()
 
     def resize(self, concurrency: int) -> None:
@@ -333,7 +346,7 @@ class RunQueue:
 
     def _ack_capacity(self) -> int:
         # A fetch could overtake a pause and start more jobs of that lane.
-        if self._acker.unsent_pauses or self._isolation.is_blocking or self._is_paused:
+        if self._acker.unsent_pauses or self._isolation.is_blocking or self._is_paused or self._is_held:
             return 0
         # While a corrupt key fails the acks, a restart would count every job that has run as crashed.
         if self._acker.recorder.awaiting_cure:

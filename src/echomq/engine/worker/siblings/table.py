@@ -40,6 +40,16 @@ AWAITING_PROCESSES: Final = 9
 """How many of its `SlotFields.awaiting` jobs occupy a task process."""
 AWAITING_SINCE_MS: Final = 10
 """The oldest of the times at which each of those jobs was last known to wait."""
+FAILING_TASK: Final = 11
+"""The checksum of a task that it keeps failing, or 0. This asks its siblings how their jobs of that task end."""
+REPORTED_TASK: Final = 12
+"""The checksum of the task of its latest job that a sibling has asked about."""
+REPORTED_IS_COMPLETED: Final = 13
+"""Whether that job has completed. Otherwise it has failed."""
+REPORTED_START_MS: Final = 14
+"""When that job started."""
+HAS_FAILED_PROBATION: Final = 15
+"""Whether it cannot run a task that a sibling can, so that the supervisor has to give it up."""
 
 
 class SlotFields(NamedTuple):
@@ -57,7 +67,7 @@ class SlotFields(NamedTuple):
 
 
 def _slot_fields(index: int) -> SlotFields:
-    start = AWAITING_SINCE_MS + 1 + 3 * index
+    start = HAS_FAILED_PROBATION + 1 + 3 * index
     return SlotFields(start, start + 1, start + 2)
 
 
@@ -133,10 +143,12 @@ class Siblings:
     Attributes:
         own: Its row.
         number: Its number.
+        may_grow: Whether the command chooses the number of its processes itself.
         job_started: Wakes the thread that keeps `IS_CONTENDED` up to date.
     """
 
-    def __init__(self, table: SiblingTable, position: int) -> None:
+    def __init__(self, table: SiblingTable, position: int, *, may_grow: bool = False) -> None:
+        self.may_grow = may_grow
         self.own = table.row(position)
         self.number = self.own[NUMBER]
         self.job_started = threading.Event()
