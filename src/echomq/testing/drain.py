@@ -446,7 +446,8 @@ class _DrainedQueue:
         self.resources = queue = create_queue_resources(app, jobs.keys, ActiveJobSet())
         self.features = QueueFeatures(app, queue, resources, None)
         self.events = EventPublisher(queue.runner, queue.keys) if state_of(app).publishes_events else None
-        self.executor = Executor(resources, queue, self.features.attempts, self, [self.events] if self.events else [])
+        observers = [self.events] if self.events else []
+        self.executor = Executor(resources, queue, self.features.attempts, self, observers, keeps_locals=True)
         self.batcher = Batcher(resources, self.executor, self.executor.start, uses_timers=False)
         self._options = resources.options
         self._hook_requests = HookRequestReader(queue, self.executor.hooks)

@@ -319,6 +319,9 @@ class QueueConsumer:
         if is_dead:
             self._shared.storage.record_dead(job)
         if (hooks := self.executor.hooks.dispatch_failure(job, action, is_dead=is_dead)) is not None:
+            if job.failed_call is not None:
+                job.failed_call.holders.add(hooks)
+                hooks.add_done_callback(job.failed_call.release)
             hooks.add_done_callback(lambda _: self.run_queue.wake_fetcher())
 
     # Shutdown

@@ -9,6 +9,7 @@ from collections.abc import Awaitable, Callable, Collection, Iterable, Mapping, 
 from contextvars import ContextVar
 from dataclasses import dataclass, field
 from datetime import UTC, datetime
+from functools import partial
 from typing import TYPE_CHECKING, Any, Concatenate, Final, NamedTuple, ParamSpec, Protocol, Self, TypeVar
 
 import msgspec
@@ -29,7 +30,9 @@ from echomq.engine.worker.attempt.outcome import (
 )
 from echomq.engine.worker.attempt.state import AttemptState, Effect, Event, Phase, StopReason
 from echomq.engine.worker.job_table import JobTable, RecordState
+from echomq.engine.worker.log_delivery import call_when_logged
 from echomq.engine.worker.stats import FetchStatus
+from echomq.engine.worker.tracebacks import clear_locals
 from echomq.engine.worker.write_failures import WriteFailures
 from echomq.errors import DecodeError, JobTimeoutError, is_expiry
 from echomq.protocol import Claimed, Corrupt, Gone
@@ -111,6 +114,10 @@ class Attachment:
     def check_return(self, job: "ActiveJob") -> None:
         """Raise if the feature has ended the attempt, and the handler has returned regardless."""
 
+    def take_errors(self) -> list[BaseException]:
+        """After the handler has exited, return and forget the exceptions that the feature has kept."""
+        return []
+
     # The acknowledgement. Both are repeated if it has to be sent again.
 
     async def before_ack(self) -> bool:
@@ -150,6 +157,29 @@ class EarlierAttempts(NamedTuple):
 
 
 _FIRST_ATTEMPT: Final = EarlierAttempts()
+
+
+class FailedCall(msgspec.Struct, eq=False, weakref=True):
+    """The exceptions of a handler's call, whose tracebacks keep its local variables alive. A batch's jobs share it.
+
+    The variables can be large, such as the tensors of a batch that did not fit. They are often part of a reference
+    cycle, which the garbage collector may not find for a long time. So they are cleared after their last use.
+
+    Attributes:
+        errors: The exceptions. Empty once their variables have been cleared.
+        holders: What may still pass an exception to the application: the job or batch until it has left its slot,
+            each acknowledgement until it has been logged, and the asyncio task that runs each job's hooks.
+    """
+
+    errors: list[BaseException]
+    holders: set[object]
+
+    def release(self, holder: object) -> None:
+        """Remove a holder. After the last one, clear the variables as soon as the log handlers have seen them."""
+        if holder in self.holders:
+            self.holders.remove(holder)
+            if not self.holders:
+                call_when_logged(self.errors, partial(clear_locals, self.errors))
 
 
 @dataclass(slots=True, eq=False, repr=False)
@@ -232,6 +262,10 @@ class ActiveJob(AttemptState):
     """The handler's return value, kept for the hooks."""
     error: BaseException | None = None
     """The exception that failed the attempt, kept for the log and the hooks until the job is acknowledged."""
+    raised: BaseException | None = None
+    """What the handler has raised, even if that is not a failure, such as the `CancelledError` of a shutdown."""
+    failed_call: FailedCall | None = None
+    """Set once the handler has exited, if it has left any exception behind."""
     recorded_retry: tuple[Any, int] | None = None
     """The error and the delay in milliseconds, if the handler has enqueued another job as its retry.
 
@@ -412,6 +446,13 @@ class ActiveJob(AttemptState):
         """Let the attachments store what has to come first, and return whether the acknowledgement may follow."""
         return all([await attachment.before_ack() for attachment in self.attachments])
 
+    def take_errors(self) -> list[BaseException]:
+        """After the handler has exited, return and forget the exceptions of its call. Only `error` stays."""
+        errors, self.raised = [] if self.raised is None else [self.raised], None
+        for attachment in self.attachments:
+            errors += attachment.take_errors()
+        return errors
+
     def return_completes(self) -> bool:
         """Return whether the job is complete, now that its handler has returned.
 
@@ -574,6 +615,15 @@ class ActiveBatch(ActiveJob):
     def apply(self, event: Event, message: str = "") -> tuple[Effect, ...]:
         """Make the same transitions as a job, but without an acknowledgement."""
         return tuple(effect for effect in ActiveJob.apply(self, event, message) if effect is not Effect.ACKNOWLEDGE)
+
+    def take_errors(self) -> list[BaseException]:
+        """Also take the exceptions of the items. By now, each job has its own `error`."""
+        errors, self.error = ActiveJob.take_errors(self), None
+        for item in self.jobs.values():
+            if item is not None and item.error is not None:
+                errors.append(item.error)
+                item.error = None
+        return errors
 
     def __repr__(self) -> str:
         return f"batch of {len(self.jobs)} starting with {self.job_id}"

@@ -54,6 +54,7 @@ MAX_RECORDS: Final = 10_000
 MAX_RECORDS_BELOW_ERROR: Final = 9_000  # A flood of completed jobs must leave room for failed jobs.
 MAX_EXCEPTIONS: Final = 100  # Each keeps the local variables of a task alive.
 
+_NO_RECORD: Final = 0  # In place of a record's id, for a function of `call_when_logged`.
 _YIELD_ABOVE_RECORDS: Final = 1_000
 _YIELD_S: Final = 0.0001
 _FINAL_FLUSH_S: Final = 1.0
@@ -152,6 +153,7 @@ class _Stage:
     Attributes:
         pending: The deliveries that have not finished, each with the id of its record.
         handler: The handler that is being called.
+        exception_ids: By the id of each pending record that has an exception, the id of that exception.
     """
 
     def __init__(self, name: str) -> None:
@@ -164,7 +166,7 @@ class _Stage:
         self.thread: threading.Thread | None = None
         self._has_thread = threading.Lock()
         self._wakeups: SimpleQueue[None] = SimpleQueue()
-        self._with_exception: set[int] = set()
+        self.exception_ids: dict[int, int] = {}
         self._dropped = 0
         self._throttle = LogThrottle(initial=10, maximum=60)
 
@@ -174,8 +176,8 @@ class _Stage:
             if self._throttle.should_log(now=int(SYSTEM_CLOCK.monotonic())):
                 self.report_dropped()
             return
-        if record.exc_info and len(self._with_exception) < MAX_EXCEPTIONS:
-            self._with_exception.add(id(record))
+        if record.exc_info and len(self.exception_ids) < MAX_EXCEPTIONS:
+            self.exception_ids[id(record)] = id(record.exc_info[1])
         elif record.exc_text:
             record.exc_info = None
         self.pending.append((id(record), partial(copy_context().run, receive, record)))
@@ -226,7 +228,7 @@ class _Stage:
             if len(self.pending) == 1:
                 self.report_dropped()
                 _close_connections()
-            self._with_exception.discard(self.pending[0][0])
+            self.exception_ids.pop(self.pending[0][0], None)
             self.pending.popleft()
 
 
@@ -332,6 +334,16 @@ def log_in_thread(
     _console.put(lambda record: log(record.exc_info[1] if record.exc_info else None), placeholder)
 
 
+def call_when_logged(errors: Sequence[BaseException], function: Callable[[], object]) -> None:
+    """Call a function once no queued record has any of these exceptions: either now, or later in a log thread."""
+    for stage in (_console, _others):  # A record enters the second stage before it leaves the first.
+        if stage.exception_ids and not set(stage.exception_ids.copy().values()).isdisjoint(map(id, errors)):
+            stage.pending.append((_NO_RECORD, partial(call_when_logged, errors, function)))
+            stage.wake()
+            return
+    function()
+
+
 def is_console_behind() -> bool:
     """Return whether a line that is written to the console now would overtake queued records."""
     return bool(_console.pending)
@@ -393,7 +405,7 @@ def flush_before_exit() -> None:
 
 
 def _count_pending() -> int:
-    return len(_console.pending) + len(_others.pending)
+    return sum(record_id != _NO_RECORD for stage in (_console, _others) for record_id, _ in stage.pending.copy())
 
 
 def _reset_after_fork() -> None:

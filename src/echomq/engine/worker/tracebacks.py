@@ -1,4 +1,4 @@
-"""Formats exceptions for storage as a job's error, and hides the worker's own frames in tracebacks.
+"""Formats exceptions as a job's error, hides the worker's own frames in tracebacks, and clears their local variables.
 
 A task can raise anything, including exceptions with a broken `__str__`, huge messages or invalid Unicode.
 `format_error` never raises and always produces valid UTF-8 of bounded size.
@@ -6,8 +6,10 @@ A task can raise anything, including exceptions with a broken `__str__`, huge me
 
 import asyncio
 import contextlib
+import gc
 import os
 import re
+import sys
 import traceback
 from collections.abc import Iterable, Sequence
 from itertools import takewhile
@@ -21,7 +23,7 @@ from echomq._utils.error_text import escape_error
 from echomq._utils.event_loop import walk_awaits
 from echomq._utils.frame_tracer import stack_of
 from echomq._utils.text import truncate
-from echomq.engine.tasks.retry import ControlFlow, Retry
+from echomq.engine.tasks.retry import ControlFlow, DeadLetter, Retry, Suspend
 from echomq.errors import TaskProcessExitedError
 
 _MAX_MESSAGE_LENGTH: Final = 2_000
@@ -51,6 +53,12 @@ _EXECUTION_FILES: Final = (
     interrupts.__file__,
     str(Path(__file__).parents[1] / "session" / "waits.py"),  # The supervisor must not import the session package.
 )
+
+# These bypass an exception's own `__getattribute__` and properties, which can raise.
+_get_traceback: Final = vars(BaseException)["__traceback__"].__get__
+_get_cause: Final = vars(BaseException)["__cause__"].__get__
+_get_context: Final = vars(BaseException)["__context__"].__get__
+_get_members: Final = vars(BaseExceptionGroup)["exceptions"].__get__
 
 
 class _FormattedStack(traceback.StackSummary):
@@ -132,6 +140,38 @@ def user_traceback(trace: TracebackType | None) -> TracebackType | None:
     return remaining or trace
 
 
+def clear_locals(errors: list[BaseException]) -> None:
+    """Clear the local variables that exceptions keep alive, including those of their causes and group members.
+
+    The tracebacks can still be formatted. Code that is running or suspended keeps its variables. Empties the
+    list at the end, which shows other threads that the memory is free.
+    """
+    unvisited: list[BaseException | None] = list(errors)
+    seen: dict[int, object] = {}  # The exceptions and the frames, by id.
+    while unvisited:
+        if (error := unvisited.pop()) is None or id(error) in seen:
+            continue
+        seen[id(error)] = error
+        unvisited += _get_cause(error), _get_context(error)
+        if issubclass(type(error), BaseExceptionGroup):
+            unvisited += _get_members(error)
+        elif type(error) is Suspend or type(error) is DeadLetter:
+            unvisited.append(error.error)
+        trace = _get_traceback(error)
+        while trace is not None:
+            frame, trace = trace.tb_frame, trace.tb_next
+            # A frame also keeps its callers alive. The garbage collector only tracks a frame once its call has ended.
+            # `traceback.clear_frames` lacks this check, and before Python 3.13 it closes a suspended coroutine.
+            while frame is not None and id(frame) not in seen and gc.is_tracked(frame):
+                seen[id(frame)], caller = frame, frame.f_back
+                frame.clear()
+                if sys.version_info < (3, 13):
+                    frame.f_locals  # noqa: B018 - refreshes the copy that is left if an error tracker has read them
+                frame = caller
+    seen.clear()
+    errors.clear()
+
+
 def _user_frames(frames: list[traceback.FrameSummary]) -> list[traceback.FrameSummary]:
     """Return the part of a stack (outermost first) that the executor called, or the whole stack if there is none."""
     end = len(frames)
@@ -151,7 +191,9 @@ def _is_internal(filename: str) -> bool:
 
 def _list_members(error: BaseException) -> tuple[BaseException, ...]:
     """Return the first members of a group. Those of nested groups, as nested `TaskGroup`s raise, take their place."""
-    members: tuple[BaseException, ...] = (error,) if isinstance(error, BaseExceptionGroup) else ()
+    if not isinstance(error, BaseExceptionGroup):
+        return ()
+    members: tuple[BaseException, ...] = (error,)
     for _ in range(_MAX_GROUP_DEPTH):
         groups = [each.exceptions if isinstance(each, BaseExceptionGroup) else (each,) for each in members]
         members = tuple(each for group in groups for each in group[:_MAX_GROUP_MEMBERS])[:_MAX_GROUP_MEMBERS]

@@ -88,6 +88,9 @@ class _StepState(RecordedSteps):
         if self.replay is not None and self.replay.interruption is not None and job.is_leased:
             raise self.replay.interruption
 
+    def take_errors(self) -> list[BaseException]:
+        return [] if self.replay is None else self.replay.take_errors()
+
 
 class StepBackend(ABC):
     """Creates the step runners. Subclasses decide how their requests reach the server."""

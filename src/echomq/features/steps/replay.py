@@ -439,6 +439,15 @@ class Replay:
             return DeadLetter(reason, error, is_compensated=True), [_COMPENSATED, *marks]
         return DeadLetter(_describe_failure(causes[0]), error) if causes else error, marks
 
+    def take_errors(self) -> list[BaseException]:
+        """After the task has exited, return and forget its exceptions. Also forget its undos, which hold variables."""
+        errors = [*self._originals.values(), *self._failures.values()]
+        self._originals, self._failures, self.undos = {}, {}, Undos()
+        if self.interruption is not None:
+            errors.append(self.interruption)
+            self.interruption = asyncio.CancelledError("the task has ended")  # A branch may outlive the task.
+        return errors
+
     def expects_undos(self, before: float) -> bool:
         """Return whether another branch may yet reach a missing undo whose record precedes a number."""
         assert self.journal is not None

@@ -213,8 +213,13 @@ class Acker(Service):
         """Queue the ack for a job's action, unless the job has lost its lease."""
         if job.lease.lost_reason is not None:
             self.recorder.record_lost(job, job.lease.lost_reason)
-        else:
-            self.add(PendingAck(job, action), is_last=is_last)
+            return
+        ack = PendingAck(job, action)
+        if job.failed_call is not None and type(action) is not Completion:
+            job.failed_call.holders.add(ack)
+            if job.error is not None:  # It is not always what the handler has raised, for example after a timeout.
+                job.failed_call.errors.append(job.error)
+        self.add(ack, is_last=is_last)
 
     def add(self, ack: PendingAck, *, is_last: bool = False) -> None:
         """Queue an ack. `is_last` means that no job is running, so waiting would not make the batch larger."""
@@ -794,10 +799,13 @@ class AckRecorder:
         if ack.rejections:  # Such an ack is sent on its own, so it never reaches `record_completed`.
             self.awaiting_cure.discard(ack)
         ack.job.error = None  # Its traceback refers to the job.
+        if ack.job.failed_call is not None:
+            ack.job.failed_call.release(ack)
         self._active.discard([ack.job])
-        self._shutdown_report.record_ack(
-            ack.job.job_id,
-            verdict,
-            maybe_applied=ack.action if ack.maybe_delivered else None,
-            is_cancelled=is_cancellation(ack.action),
-        )
+        if self._shutdown_report.is_started:
+            self._shutdown_report.record_ack(
+                ack.job.job_id,
+                verdict,
+                maybe_applied=ack.action if ack.maybe_delivered else None,
+                is_cancelled=is_cancellation(ack.action),
+            )

@@ -157,12 +157,13 @@ class ActionChooser:
         """
         if job.recorded_retry is not None and type(job.action) is Completion:
             error, delay_ms = job.recorded_retry
-            job.error = rebuild_exception(error) if isinstance(error, ExceptionInfo) else error
+            job.error = job.raised = rebuild_exception(error) if isinstance(error, ExceptionInfo) else error
             job.action = RetryAction(delay_ms, 0, job.secrets.hide(format_error(job.error)), superseded=True)
         job.recorded_retry = None  # Its traceback refers to the job.
 
     def for_exception(self, job: ActiveJob, error: BaseException) -> AckAction:
         """Return the action for any exception that ended a job's preparation or execution."""
+        job.raised = error
         if type(error) is EndAttempt:
             job.error = rebuild_exception(error.error) if isinstance(error.error, ExceptionInfo) else error.error
             return _hide_secrets(job, error.action) if job.has_started else error.action  # From a task process.

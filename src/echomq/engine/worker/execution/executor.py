@@ -28,6 +28,7 @@ from itertools import starmap
 from threading import Lock, get_ident, local
 from time import thread_time  # noqa: TID251 - measures CPU use
 from typing import Final, Protocol, TypeVar, cast
+from weakref import WeakValueDictionary
 
 from echomq._utils.clock import SYSTEM_CLOCK
 from echomq._utils.event_loop import create_lazy_task
@@ -46,12 +47,13 @@ from echomq.engine.worker.execution.process_turns import ProcessTurns
 from echomq.engine.worker.execution.programs import PROGRAMS
 from echomq.engine.worker.execution.timeouts import TimeoutTracker
 from echomq.engine.worker.feature import Feature
-from echomq.engine.worker.job import CURRENT_JOB, ActiveBatch, ActiveJob, JobProcess, QueueResources
+from echomq.engine.worker.job import CURRENT_JOB, ActiveBatch, ActiveJob, FailedCall, JobProcess, QueueResources
 from echomq.engine.worker.job_table import RecordState
 from echomq.engine.worker.log import log_job_event
 from echomq.engine.worker.sentry import SDK_MODULE, enter_scope
 from echomq.engine.worker.tracebacks import format_thread_stack
 from echomq.protocol import Completion
+from echomq.protocol.ids import JobId
 
 T = TypeVar("T")
 
@@ -64,6 +66,8 @@ _JOBS_PER_EXTRA_CLAIM: Final = 10
 _LATE_REPORT_INTERVAL_S: Final = 2.0
 _CANCEL_RECHECK_MS: Final = 1_000
 _COMMIT_RECHECK_S: Final = 0.002
+_MAX_LOCALS_WAIT_S: Final = 1.0
+_LOCALS_RECHECK_S: Final = 0.005
 _ASSUME_BUSY_S: Final = 0.0002
 """For this long, a thread is assumed to use the CPU throughout. Reading its CPU clock is a system call, and two of them
 would add 4% to a job that does nothing."""
@@ -97,7 +101,8 @@ class JobOwner(Protocol):
 class Executor:
     """Runs the jobs of one queue. Must be used from the event loop.
 
-    Jobs inherit the context variables that were set when the executor was created.
+    Jobs inherit the context variables that were set when the executor was created. With `keeps_locals`, the
+    exception of a failed job keeps its local variables, for a debugger. Otherwise a `FailedCall` clears them.
 
     Attributes:
         running: The jobs and batches that occupy a slot, as an ordered set.
@@ -117,6 +122,8 @@ class Executor:
         features: AttemptFeatures,
         owner: JobOwner,
         observers: Sequence[Feature] = (),
+        *,
+        keeps_locals: bool = False,
     ) -> None:
         self.running: dict[ActiveJob, None] = {}
         self.stuck: set[ActiveJob] = set()
@@ -138,6 +145,8 @@ class Executor:
         self._metrics = resources.metrics.get(queue.keys.queue)
         self._owner = owner
         self._observers = observers
+        self._keeps_locals = keeps_locals
+        self._failed_batches: WeakValueDictionary[JobId, FailedCall] = WeakValueDictionary()  # By the id of each job.
         self._loop = asyncio.get_running_loop()
         self._context_vars = copy_context()
         self._may_be_idle = asyncio.Event()
@@ -389,6 +398,8 @@ class Executor:
 
     async def _prepare_batch(self, batch: ActiveBatch) -> Invoker:
         """Drop the jobs that expired while they waited, and create the items of the others."""
+        if self._failed_batches:
+            await self._wait_for_locals(batch)
         if any(map(self.preparer.must_report_start, batch.jobs)):
             await self.preparer.report_start(batch)
         for job in batch.members:
@@ -403,6 +414,13 @@ class Executor:
             raise EndAttempt(ReleaseAction())
         batch.seal()
         return self._resources.resolver.batch_invokers[batch.task_name]
+
+    async def _wait_for_locals(self, batch: ActiveBatch) -> None:
+        """Let a retry wait briefly for the hooks of the failed call, whose variables may fill the memory it needs."""
+        calls = {call for job in batch.members if (call := self._failed_batches.get(job.job_id)) is not None}
+        deadline = self._loop.time() + _MAX_LOCALS_WAIT_S
+        while any(call.errors for call in calls) and self._loop.time() < deadline:  # noqa: ASYNC110 - a log thread may end it
+            await asyncio.sleep(_LOCALS_RECHECK_S)
 
     def _end_preparation(self, job: ActiveJob) -> None:
         self._preparing.discard(job)
@@ -605,15 +623,23 @@ class Executor:
             return {job: self.actions.for_item(job, item, batch, invoker, action) for job, item in items.items()}
 
         def finish(_batch: ActiveJob, actions: dict[ActiveJob, AckAction]) -> None:
+            self._collect_errors(batch)
             for job in batch.members:
                 if job.phase is not Phase.FINISHED:
                     job.cpu_time = batch.cpu_time
+                    if batch.failed_call is not None:
+                        job.failed_call = self._failed_batches[job.job_id] = batch.failed_call
                     if batch.state:
                         job.state.update({**batch.state, **job.state})
                     self._exit(job, actions.get(job, action))
             self._finish(batch, action)
 
         self._choose(batch, choose, finish, in_thread=any(starmap(has_callbacks, items.items())))
+
+    def _collect_errors(self, job: ActiveJob) -> None:
+        """Create the `FailedCall` of a job or batch whose handler has exited, if it has left any exception behind."""
+        if not self._keeps_locals and (errors := job.take_errors()) and job.has_started:
+            job.failed_call = FailedCall(errors, holders={job})
 
     def _handle_timeout(self, job: ActiveJob, timeout_ms: int) -> None:
         if job in self.running and not job.is_disarmed:
@@ -738,6 +764,8 @@ class Executor:
         if job.lane is not None and self._metrics is not None and type(job) is not ActiveBatch:
             self._metrics.record_worker_time(job)
         job.asyncio_task = None  # Break the reference cycle through CURRENT_JOB.
+        if job.failed_call is None and (job.raised is not None or job.attachments):
+            self._collect_errors(job)
         if job.timeout_ms is not None:
             self._stop_timeout(job)
         if job.stop_reason is not None:
@@ -770,5 +798,7 @@ class Executor:
 
     def _free_slot(self, job: ActiveJob) -> None:
         if job.batch is None:
+            if job.failed_call is not None:
+                job.failed_call.release(job)
             self._owner.free_slot(job)
         job.batch = None

@@ -97,10 +97,9 @@ class OutcomeHooks:
         """Start the hooks for a job that the server has retried or dead-lettered, if there are any."""
         if not isinstance(action, RetryAction | BuryAction):
             return None
-        context = Context(job, self._backend)
         if isinstance(action, BuryAction) and (action.is_cancelled or has_only_expired(job, action)):
             reason = DiscardReason.CANCELLED if action.is_cancelled else DiscardReason.EXPIRED
-            discarded = DiscardedJob(job.job_id, reason, ending_detail(action.error), context)
+            discarded = DiscardedJob(job.job_id, reason, ending_detail(action.error), Context(job, self._backend))
             return self._start(self._run(self._on_discard, job, discarded)) if self._on_discard else None
         hooks = self._on_failure if is_dead else self._on_retry
         if is_dead and sentry.is_initialized():
@@ -110,7 +109,7 @@ class OutcomeHooks:
         error = job.error
         if error is None:
             error = JobFailedError(str(job.job_id), job.task_name, action.error, job.attempt)
-        return self._start(self._run(hooks, job, context, error))
+        return self._start(self._run(hooks, job, Context(job, self._backend), error))
 
     async def run_in_thread(self, calls: Sequence[Callable[[], None]]) -> None:
         """Make calls that run hooks, in order. Cancelling the caller does not stop them, so that a shutdown waits."""
