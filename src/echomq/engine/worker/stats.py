@@ -1,8 +1,11 @@
 """Worker counters, health snapshots and memory usage."""
 
 import contextlib
-from collections.abc import Sequence
+import mmap
+import sys
+from collections.abc import Callable, Sequence
 from dataclasses import dataclass, replace
+from functools import cache
 from typing import Final
 
 import psutil
@@ -152,3 +155,37 @@ def private_bytes(pids: Sequence[int]) -> dict[int, int]:
             except Exception:  # On macOS, only root may ask. Some Linux kernels and sandboxes have no `smaps`.
                 sizes[pid] = psutil.Process(pid).memory_info().rss
     return sizes
+
+
+TRIM_THRESHOLD_BYTES: Final = 32 * 2**20
+"""After a process has grown by this much, it calls `trim_memory`."""
+
+
+def allocated_bytes() -> int:
+    """Return this process's resident memory without mapped files, or 0 on a system where it cannot be trimmed."""
+    if sys.platform == "linux":
+        with contextlib.suppress(OSError, ValueError), open("/proc/self/statm", "rb", buffering=0) as file:  # noqa: PTH123
+            _, resident, shared, *_ = file.read().split()
+            return (int(resident) - int(shared)) * mmap.PAGESIZE
+    return 0
+
+
+def trim_memory() -> None:
+    """Have glibc return freed memory to the system. This can take tens of milliseconds, but releases the GIL.
+
+    glibc keeps freed memory for later allocations, in a separate arena for each thread. Ten threads that have each run
+    a job of 100 MB can therefore keep 1 GB. With another allocator, this function has no effect.
+    """
+    if (malloc_trim := _find_malloc_trim()) is not None:
+        malloc_trim(0)
+
+
+@cache
+def _find_malloc_trim() -> Callable[[int], object] | None:
+    if sys.platform == "linux":
+        # Python may be built without ctypes or linked statically, and musl lacks the function.
+        with contextlib.suppress(ImportError, OSError, AttributeError):
+            import ctypes  # noqa: PLC0415 - most workers never need it
+
+            return ctypes.CFUNCTYPE(ctypes.c_int, ctypes.c_size_t)(("malloc_trim", ctypes.CDLL(None)))
+    return None

@@ -41,7 +41,8 @@ from echomq.engine.worker.execution.programs import has_zombie, reaped_usage
 from echomq.engine.worker.job import CURRENT_JOB, ActiveJob
 from echomq.engine.worker.log import finish_logging_setup, log_stack
 from echomq.engine.worker.sentry import enter_scope
-from echomq.engine.worker.tracebacks import format_thread_stack, user_traceback
+from echomq.engine.worker.stats import TRIM_THRESHOLD_BYTES, allocated_bytes, trim_memory
+from echomq.engine.worker.tracebacks import clear_locals, format_thread_stack, user_traceback
 from echomq.errors import InvalidResultError, InvalidTaskError, JobTimeoutError, UnknownTaskError
 from echomq.features.task_api.registry import MutableTaskRegistry
 from echomq.features.task_api.task import Task, backend_of
@@ -87,6 +88,9 @@ if sys.platform != "win32":
     _CPU_TIMERS: Final = {signal.SIGVTALRM: signal.ITIMER_VIRTUAL, signal.SIGPROF: signal.ITIMER_PROF}
     _RESTORED_SIGNALS: Final = (*_CPU_TIMERS, INTERRUPT_SIGNAL, *CONTROL_SIGNALS, signal.SIGALRM, signal.SIGCHLD)
 
+_MIN_GROWTH_CPU_S: Final = 0.002
+"""A job that has used less CPU time cannot have filled much memory, so the size of the process is not even read."""
+
 _HAS_ENTERED_MAIN: Final = threading.Event()
 
 _decode_request: Final = msgspec.msgpack.Decoder(LoadRequest | RunRequest).decode
@@ -131,18 +135,24 @@ def main(
         channel = _WorkerChannel(sock, flags)
         DEADLOCK_CHECK.set(channel)
         tasks = _TaskCache(ModuleLoader(main_file, main_package, app_target))
+        normal_bytes = 0
         while (request := channel.receive_request()) is not None:
             cpu_before = _read_cpu_time()
             result = _load(request, tasks) if isinstance(request, LoadRequest) else _run(request, channel, tasks)
             if channel.is_fork:  # The task forked and both sides returned. Only the parent reports.
                 os._exit(0)
             result.cpu_time = cpu_time = _read_cpu_time() - cpu_before
+            if isinstance(request, LoadRequest):
+                normal_bytes = allocated_bytes()
+            elif cpu_time >= _MIN_GROWTH_CPU_S:
+                normal_bytes = _trim_if_grown(normal_bytes)
             try:
                 channel.send_result(result)
             except ValueError as error:
                 too_large = InvalidResultError(request.task_name, f"returned a result that is too large: {error}")
                 failure, info = BuryAction(str(too_large)), _capture(too_large)
                 channel.send_result(RunResult(request.run_id, failure=failure, error=info, cpu_time=cpu_time))
+            del request, result  # The wait for the next job may be long.
         for started in tasks.hooks.values():
             started.stop()
 
@@ -219,6 +229,14 @@ def _read_cpu_time() -> float:
     return own.ru_utime + own.ru_stime + programs.ru_utime + programs.ru_stime
 
 
+def _trim_if_grown(normal_bytes: int) -> int:
+    """Return freed memory to the system if the process has outgrown its normal size, and return the new normal size."""
+    if (size := allocated_bytes()) - normal_bytes < TRIM_THRESHOLD_BYTES:
+        return min(normal_bytes, size)
+    trim_memory()
+    return allocated_bytes()
+
+
 def _load(request: LoadRequest, tasks: _TaskCache) -> RunResult:
     try:
         tasks.load(request)
@@ -231,9 +249,11 @@ def _run(request: RunRequest, channel: "_WorkerChannel", tasks: _TaskCache) -> R
     # Later jobs see the context variables that the imports have set, but not those of this job.
     variables, usage, loaded = copy_context(), reaped_usage(), tasks.loaded[request.task_name]
     policy = loaded.task.definition.policy
+    errors: list[BaseException] = []
     try:
         return variables.run(_call_task, loaded, request, channel, tasks.retry_defaults.backoff)
     except BaseException as error:
+        errors.append(error)
         job = variables.get(CURRENT_JOB)
         if job is not None and job.stopped_by not in (None, Event.TIME_OUT) and job.has_obeyed_stop(error):
             return RunResult(request.run_id, failure=ReleaseAction())
@@ -248,8 +268,15 @@ def _run(request: RunRequest, channel: "_WorkerChannel", tasks: _TaskCache) -> R
             rate_limits=earlier.rate_limits,
         )
         has_ended_program = reaped_usage() != usage or has_zombie()
-        info = None if (cause := unwrap_step_error(error)) is None else _capture(cause)
+        cause = unwrap_step_error(error)
+        info = None if cause is None else _capture(cause)
+        del cause  # Its traceback refers to this frame.
         return RunResult(request.run_id, failure=action, error=info, has_ended_program=has_ended_program)
+    finally:  # The hooks for the outcome run in the worker process, so nothing here needs the variables any more.
+        if (job := variables.get(CURRENT_JOB)) is not None and (job.raised is not None or job.attachments):
+            errors += job.take_errors()
+        if errors:
+            clear_locals(errors)
 
 
 def _load_middleware(task: Task[..., object], expected: dict[str, str], loader: "ModuleLoader") -> None:
@@ -319,6 +346,7 @@ def _call_task(loaded: _LoadedTask, request: RunRequest, channel: "_WorkerChanne
     if job.recorded_retry is not None:
         cause, delay_ms = job.recorded_retry
         result.recorded_retry = (_capture(cause), delay_ms)
+        job.raised, job.recorded_retry = cause, None
     return result
 
 

@@ -74,7 +74,13 @@ from echomq.supervisor.worker_process.loader import (
     select_queues,
     shorten_switch_interval,
 )
-from echomq.supervisor.worker_process.monitors import HealthMonitor, Monitor, enforce_memory_limit, run_monitors
+from echomq.supervisor.worker_process.monitors import (
+    HealthMonitor,
+    Monitor,
+    enforce_memory_limit,
+    return_freed_memory,
+    run_monitors,
+)
 from echomq.supervisor.worker_process.shutdown import ExitReason, ForceExitTimer
 from echomq.supervisor.worker_process.worker import CommandLineWorker
 from echomq.wiring import backend  # noqa: F401 - the app would import it later, when nothing runs beside it
@@ -300,6 +306,7 @@ class _WorkerProcess:
 
     def _create_monitors(self) -> list[Monitor]:
         monitors = [self._health.run(self._retire), self._tick(), self._crash_if_cancelled()]
+        monitors.append(return_freed_memory(self._worker))
         if self._config.max_memory_bytes is not None:
             monitors.append(enforce_memory_limit(self._config.max_memory_bytes, self._reason, self._handed_over))
         if state_of(self._app).session.sync.credentials is not None:

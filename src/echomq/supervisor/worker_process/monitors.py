@@ -8,18 +8,21 @@ from dataclasses import asdict
 from typing import Any, Final, TypeAlias
 
 from echomq._utils.clock import SYSTEM_CLOCK, Clock
+from echomq._utils.event_loop import run_in_thread
 from echomq.app import EchoMQ, state_of
-from echomq.engine.worker.stats import ConsumerHealth, rss_bytes
+from echomq.engine.worker.stats import TRIM_THRESHOLD_BYTES, ConsumerHealth, allocated_bytes, rss_bytes, trim_memory
 from echomq.supervisor.exit import WorkerExitCode
 from echomq.supervisor.health import HealthReport
 from echomq.supervisor.log_config import LOG
 from echomq.supervisor.worker_process.shutdown import ExitReason
+from echomq.supervisor.worker_process.worker import CommandLineWorker
 from echomq.wiring.worker import Worker
 
 Monitor: TypeAlias = Coroutine[Any, Any, None]
 
 _SAMPLE_INTERVAL_S: Final = 1.0
 _MEMORY_CHECK_INTERVAL_S: Final = 1.0
+_BUSY_TRIM_INTERVAL_S: Final = 10.0
 
 
 @contextlib.asynccontextmanager
@@ -47,10 +50,39 @@ async def run_monitors(reason: ExitReason, monitors: Sequence[Monitor]) -> Async
 async def enforce_memory_limit(max_bytes: int, reason: ExitReason, started: asyncio.Event) -> None:
     """Drain the worker once it exceeds the limit together with its task processes."""
     await started.wait()  # An excess at startup is an error, because the replacement would have it too.
-    while (used := rss_bytes()) <= max_bytes:  # noqa: ASYNC110 - there is no event to wait for
+    while True:
+        if (used := rss_bytes()) > max_bytes:
+            await run_in_thread(trim_memory)  # Memory that is already free is no reason to replace the process.
+            used = rss_bytes()
+        if used > max_bytes:
+            break
         await asyncio.sleep(_MEMORY_CHECK_INTERVAL_S)
     LOG.warning("Replacing this process: using %.0f MiB of memory, limit is %.0f MiB", used / 2**20, max_bytes / 2**20)
     reason.request_stop("memory limit reached", WorkerExitCode.LIMIT_REACHED)
+
+
+async def return_freed_memory(worker: CommandLineWorker) -> None:
+    """Return freed memory to the system whenever the process has grown considerably since it was last idle.
+
+    What is left after a trim of an idle process is in lasting use, such as a model, and becomes the new normal size.
+    What is left in a busy process may belong to a job that will free it, so the trim is repeated.
+    """
+    normal_bytes, next_busy_trim = allocated_bytes(), 0.0
+    while normal_bytes:
+        await asyncio.sleep(_MEMORY_CHECK_INTERVAL_S)
+        size = allocated_bytes() or normal_bytes
+        normal_bytes = min(normal_bytes, size)
+        if size - normal_bytes < TRIM_THRESHOLD_BYTES:
+            continue
+        was_idle, claimed = worker.is_idle, worker.stats.claimed
+        if not was_idle and SYSTEM_CLOCK.monotonic() < next_busy_trim:
+            continue
+        await run_in_thread(trim_memory)
+        remaining = allocated_bytes() or size
+        if was_idle and worker.stats.claimed == claimed:
+            normal_bytes = remaining
+        elif size - remaining < TRIM_THRESHOLD_BYTES:  # It has gained little.
+            next_busy_trim = SYSTEM_CLOCK.monotonic() + _BUSY_TRIM_INTERVAL_S
 
 
 class HealthMonitor:

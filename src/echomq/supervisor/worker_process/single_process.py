@@ -24,7 +24,7 @@ from echomq.supervisor.main import print_report, survive_stray_signals
 from echomq.supervisor.worker_process.burst import stop_when_idle
 from echomq.supervisor.worker_process.loader import load_app, select_queues, shorten_switch_interval
 from echomq.supervisor.worker_process.main import run_event_loop
-from echomq.supervisor.worker_process.monitors import run_monitors
+from echomq.supervisor.worker_process.monitors import return_freed_memory, run_monitors
 from echomq.supervisor.worker_process.shutdown import ExitReason
 from echomq.supervisor.worker_process.worker import CommandLineWorker
 from echomq.wiring.worker import Worker
@@ -49,6 +49,7 @@ def run_single_process(config: RuntimeConfig) -> int:
 
     async def serve() -> None:
         monitors = [stop_when_idle(app, worker, reason)] if config.burst else []
+        monitors.append(return_freed_memory(worker))
         async with app, PROGRAMS.watch(), run_monitors(reason, monitors):
             await worker.arun(ctrl_c_raises=False)
 

@@ -77,6 +77,12 @@ class CommandLineWorker(ManagedWorker):
         """Whether the worker has started `max_jobs` jobs."""
         return self._job_limit is not None and not self._job_limit.remaining
 
+    @property
+    def is_idle(self) -> bool:
+        """Whether no job is using memory: none is running or awaiting its acknowledgement, and no hook is running."""
+        consumers = () if self._consumers is None else self._consumers.consumers
+        return not any(each.queue.active or each.executor.running or each.executor.hooks.pending for each in consumers)
+
     def find_job(self, task: "asyncio.Task[Any] | None") -> ActiveJob | None:
         """Return the job to blame for a blocked event loop, given the loop's current asyncio task. Thread-safe."""
         consumers = self._consumers
