@@ -20,6 +20,7 @@ from typing import Final
 from echomq.engine.worker.attempt.state import Phase
 from echomq.engine.worker.job import ActiveJob, ActiveJobSet
 from echomq.engine.worker.job_table import JobTable, TableField
+from echomq.engine.worker.stats import trim_memory
 
 if sys.platform != "win32":
     import fcntl
@@ -126,6 +127,7 @@ class SupervisedCommand(Command):
 
     def give_way(self) -> None:
         """Declare that this process runs no job, and starts none until `try_resume_work` succeeds."""
+        trim_memory()
         fcntl.lockf(self._fd, fcntl.LOCK_UN, 1, _WORK)
 
     def try_resume_work(self) -> bool:
@@ -207,6 +209,7 @@ class Isolation:
         started_at, wait_s = loop.time(), min(wait_s, _MAX_WAIT_S)
         while not self.is_closed:
             if (not needs_command or self._command.try_take_command()) and not self._is_busy():
+                trim_memory()  # The suspect must not be blamed for memory that earlier jobs have only just freed.
                 return True
             keeps_jobs_out = needs_command or not self.is_draining
             if loop.time() - started_at > (wait_s if keeps_jobs_out else _MAX_DRAINING_WAIT_S):
