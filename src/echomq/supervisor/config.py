@@ -93,6 +93,11 @@ class RuntimeConfig:
                 raise ValidationError(describe_unsupported("The supervisor", f"remove {' and '.join(flags)}"))
             raise ValidationError(f"--single-process has no supervisor, so remove {' and '.join(flags)}")
 
+    @property
+    def max_overlapping(self) -> int:
+        """How many old processes may drain beside a new one. With `--reload`, the old process exits first."""
+        return 0 if self.reload else self.max_draining
+
     def exit_timeout(self, phase: ShutdownPhase) -> float:
         """Return the seconds from the start of a shutdown phase until a worker process forces its own exit."""
         wait_ms = self.options.shutdown_timeout_ms if phase is ShutdownPhase.GRACEFUL else 0

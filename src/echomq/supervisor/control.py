@@ -61,7 +61,10 @@ class HealthRequest(msgspec.Struct, frozen=True, tag=True):
 
 
 class ShutdownRequest(msgspec.Struct, frozen=True, tag=True):
-    """Asks the process to enter a shutdown phase. `reason` is for its `ExitReport`, unless the cause is a signal."""
+    """Asks the process to enter a shutdown phase.
+
+    `reason` appears in the process's `ExitReport`. It is None if a signal or an operator has caused the request.
+    """
 
     phase: ShutdownPhase
     reason: str | None = None

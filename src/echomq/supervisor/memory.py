@@ -12,6 +12,7 @@ from typing import Final, NamedTuple
 
 import psutil
 
+from echomq.engine.worker.stats import read_memory
 from echomq.features.task_processes.subprocesses import list_cgroups
 
 MIB: Final = 2**20
@@ -27,7 +28,7 @@ class Footprint(NamedTuple):
     """The memory of one worker process, with its task processes and all programs that they have started.
 
     Attributes:
-        own_bytes: What the system would get back if they all exited. 0 if that cannot be read.
+        own_bytes: Their memory, with each shared page divided among its users. 0 if the memory cannot be read.
         preloaded_bytes: With `--preload`, the imported application, which they share with the other forks.
     """
 
@@ -100,7 +101,7 @@ def find_room(
 
 
 def measure(fork_servers: Mapping[int, int | None]) -> dict[int, Footprint]:
-    """Return the footprint of each worker process. This takes about 10 ms per GiB.
+    """Return the footprint of each worker process.
 
     Args:
         fork_servers: For the pid of each worker process, the pid of its fork server if it has one.
@@ -119,40 +120,21 @@ def measure(fork_servers: Mapping[int, int | None]) -> dict[int, Footprint]:
         if server is None:
             footprints[pid] = Footprint(own_bytes)
         else:
-            memory = _read_memory(pid)
+            memory = read_memory(pid)
             own_bytes += task_bytes[server] // workers_per_server[server]
             footprints[pid] = Footprint(own_bytes, memory.resident - memory.private)
     return footprints
 
 
-class _Memory(NamedTuple):
-    """The bytes of one process. `proportional` divides each shared page among the processes that use the page."""
-
-    resident: int
-    proportional: int
-    private: int
-
-
-def _read_memory(pid: int) -> _Memory:
-    with contextlib.suppress(Exception):  # The process has exited, or /proc is restricted.
-        process = psutil.Process(pid)
-        resident = process.memory_info().rss
-        with contextlib.suppress(Exception):  # On macOS, only root may ask. Some Linux sandboxes have no `smaps`.
-            info = process.memory_full_info()
-            return _Memory(info.rss, getattr(info, "pss", info.rss), info.uss)
-        return _Memory(resident, resident, resident)
-    return _Memory(0, 0, 0)
-
-
 def _read_tree(pid: int, children: Mapping[int, list[int]], excluded: Collection[int], *, is_fork: bool) -> int:
     """Return the bytes of a process and its descendants, with the pages that they share counted once."""
-    memory = _read_memory(pid)
+    memory = read_memory(pid)
     total, pending = memory.private if is_fork else memory.proportional, list(children[pid])
     seen = {pid, *excluded}
     while pending:
         if (descendant := pending.pop()) not in seen:
             seen.add(descendant)
-            total += _read_memory(descendant).proportional
+            total += read_memory(descendant).proportional
             pending += children[descendant]
     return total
 

@@ -98,7 +98,7 @@ class Supervisor:
         self._metrics = MetricsAggregator()
         self._children: set[ChildProcess] = set()
         self._launching: set[int] = set()  # The numbers of the processes that wait for the fork server.
-        self._without_room: ChildProcess | None = None  # The process for which `_replace_for_suspect` has logged that.
+        self._without_room: ChildProcess | None = None  # The last one whose suspect was logged as having no room.
         self._siblings = SiblingTable.create(_MAX_SIBLING_ROWS)
         self._siblings.record_kept(config.processes or 1)
         self._timed_out: dict[TimedOutJob, ChildProcess | None] = {}  # With the process that was asked to fail each.
@@ -114,7 +114,7 @@ class Supervisor:
         self._exit_code = WorkerExitCode.OK
         self._total = ExitReport()
         self._started: set[int] = set()  # The numbers of the processes that have ever been ready.
-        self._given_up: set[int] = set()  # These numbers are not replaced, and leave `_started`, until added again.
+        self._given_up: set[int] = set()  # The numbers of added processes that are not to be restarted.
 
     async def run(self) -> WorkerExitCode:
         """Run until all processes have exited for good. Call this once, from the main thread."""
@@ -198,14 +198,17 @@ class Supervisor:
         return self._growth.should_add(rows, SYSTEM_CLOCK.monotonic())
 
     def _find_room(self) -> memory.Room | None:
-        """Measure whether another process would fit. Return None if the memory cannot be read."""
+        """Measure whether another process would fit. Return None if the memory cannot be read.
+
+        This does not yield to the event loop, so that two replacements cannot both count on the same room.
+        """
         live = [child for child in self._children if child.state is not ProcessState.EXITED]
         footprints = memory.measure({child.pid: child.fork_server_pid for child in live})
         processes = [
             memory.ProcessMemory(
                 footprints[child.pid],
-                takes_jobs=not child.is_retired,
-                is_new=not child.has_started or bool(self._draining(child.number)),
+                takes_jobs=child.state <= ProcessState.REPLACING,
+                is_new=not child.is_retired and (not child.has_started or bool(self._draining(child.number))),
             )
             for child in live
         ]
@@ -220,7 +223,7 @@ class Supervisor:
 
     def _replace_for_suspect(self, child: ChildProcess) -> None:
         """Leave a process to the crash suspect that it runs alone, if another process can take the waiting jobs."""
-        if len(self._draining(child.number)) >= self._config.max_draining:
+        if len(self._draining(child.number)) >= self._config.max_overlapping:
             return
         if (room := self._find_room()) is None or room.holds(1):
             child.shut_down(ShutdownPhase.DRAINING, "a job has to run alone")
@@ -281,14 +284,13 @@ class Supervisor:
             await child.wait_until(ProcessState.REPLACING)
             replaced = [child] if child.has_started else [*filter(self._children.__contains__, replaced), child]
             if child.is_retired and self._is_being_added(number):
-                await (
-                    supervising
-                )  # It was given up, or stopped while starting. `Growth` decides whether to add it again.
+                # The process was given up, or stopped while starting. `Growth` decides whether to add it again.
+                await supervising
                 break
             if child.is_retired:
                 retired.add(supervising)
                 supervising.add_done_callback(retired.discard)
-                if not (max_draining := self._max_draining):
+                if not (max_draining := self._config.max_overlapping):
                     child.shut_down(ShutdownPhase.DRAINING)  # Its replacement has to wait for it.
                 await self._wait_for_draining(number, max_draining)
                 continue
@@ -309,19 +311,26 @@ class Supervisor:
             await child.wait_until(ProcessState.SERVING)
 
     async def _wait_for_room(self, number: int, replaced: list[ChildProcess]) -> bool:
-        """Wait until a new process fits beside those that it replaces, or they have exited. Return if it is wanted.
+        """Wait until a new process fits beside those that it replaces, or until they have exited.
 
         Without room, the old process has to finish its jobs first. Unlike `_wait_for_draining`, this never kills it.
+
+        Returns:
+            False if no new process is needed any more.
         """
-        overdue_at, has_logged = SYSTEM_CLOCK.monotonic() + self._config.drain_timeout, False
+        overdue_at, logged = SYSTEM_CLOCK.monotonic() + self._config.drain_timeout, ""
         while self._is_wanted(number):
             old = [child for child in replaced if child.state is not ProcessState.EXITED]
             if not old or (room := self._find_room()) is None or room.holds(1):
                 return True
-            if self._is_next_to_drain(old[0], is_overdue=SYSTEM_CLOCK.monotonic() > overdue_at) and not has_logged:
-                has_logged = True
-                LOG.warning("%s finishes its jobs before it is replaced, for lack of memory: %s", old[0], room)
+            message = logged
+            if old[0].replacement_has_failed:  # The last release that works must not exit.
+                message = "%s keeps serving, and the next start has to wait for memory: %s"
+            elif self._is_next_to_drain(old[0], is_overdue=SYSTEM_CLOCK.monotonic() > overdue_at):
+                message = "%s finishes its jobs before it is replaced, for lack of memory: %s"
                 old[0].shut_down(ShutdownPhase.DRAINING)
+            if message != logged:
+                LOG.warning(logged := message, old[0], room)
             exits = [child.wait_until(ProcessState.EXITED) for child in old]
             await wait_for_any(*exits, timeout_s=_ROOM_CHECK_INTERVAL_S)
         return False
@@ -338,18 +347,18 @@ class Supervisor:
         serving = {other.number for other in others if other.state in (ProcessState.SERVING, ProcessState.REPLACING)}
         is_starting = bool(self._launching) or any(other.state is ProcessState.STARTING for other in others)
         is_its_turn = not is_starting and serving >= self._started - {child.number}
-        return (is_its_turn or is_overdue) and not child.replacement_has_failed
+        return is_its_turn or is_overdue
 
     def _report_old_release(self, failure: str) -> None:
         """Say so if old processes go on serving because a new one cannot start."""
         for child in self._children:
             child.replacement_has_failed = True
         if any(child.replacement_has_failed for child in self._children):
-            LOG.error("%s, so the old release is still serving. %s", failure, REPLACEMENT_HINT)
-
-    @property
-    def _max_draining(self) -> int:
-        return 0 if self._config.reload else self._config.max_draining
+            LOG.error(
+                "%s, so the old process is still serving, with the release that it has loaded. %s",
+                failure,
+                REPLACEMENT_HINT,
+            )
 
     @property
     def _is_out_of_service(self) -> bool:
@@ -590,7 +599,7 @@ class Supervisor:
         else:
             self._is_quiet |= signum is signal.SIGTSTP
             action = "starting no more jobs" if self._is_quiet else "replacing the worker processes"
-            keeps_serving = self._max_draining > 0 and not self._is_out_of_service
+            keeps_serving = self._config.max_overlapping > 0 and not self._is_out_of_service
             self._shut_down_processes(None if keeps_serving else ShutdownPhase.DRAINING)
         if self._started:
             LOG.info("Received %s; %s", signum.name, action)

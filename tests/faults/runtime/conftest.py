@@ -67,13 +67,13 @@ async def spread(server: RealServer, monkeypatch: pytest.MonkeyPatch) -> AsyncIt
 
 
 @pytest.fixture
-def gate(tmp_path: Path) -> Path:
-    """A file that lets waiting tasks finish once it is created."""
-    return tmp_path / "gate"
-
-
-@pytest.fixture
 async def exporting(server: RealServer, monkeypatch: pytest.MonkeyPatch) -> AsyncIterator[ModuleType]:
     """The same for the `exporting` module."""
     async with _open_module("exporting", server, monkeypatch) as module:
         yield module
+
+
+@pytest.fixture
+def gate(tmp_path: Path) -> Path:
+    """A file that lets waiting tasks finish once it is created."""
+    return tmp_path / "gate"

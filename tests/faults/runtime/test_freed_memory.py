@@ -11,13 +11,13 @@ import pytest
 from echomq.engine.worker.stats import rss_bytes, trim_memory
 from echomq.supervisor.worker_process import monitors
 from tests.faults.runtime.helpers import WAIT_TIMEOUT_S, start_worker
+from tests.support.memory import MIB
 from tests.support.servers import RealServer
 from tests.support.workers import until
 
 pytestmark = [pytest.mark.slow, pytest.mark.skipif(platform.libc_ver()[0] != "glibc", reason="needs malloc_trim")]
 
 EXPORTING = "tests.faults.runtime.exporting:app"
-MIB = 2**20
 
 
 @pytest.mark.parametrize(

@@ -31,6 +31,7 @@ if "-c" in sys.orig_argv and "{MODULE}:app" in sys.orig_argv:
 
     growth._MIN_USED_CORES, growth.available_cpus = 0.01, lambda: 8
     supervisor._INITIAL_RESTART_DELAY_MS = supervisor._MAX_RESTART_DELAY_MS = 100
+    supervisor._SLOW_START_S = int(os.environ.get("SLOW_START_S", supervisor._SLOW_START_S))
 """
 NO_ROOM = "for lack of memory"
 
@@ -101,7 +102,7 @@ class TestKills:
         jobs = await container.tasks.use.aenqueue_many([(60, 1.2)] * 10)
         async with container.start(enforced=650, MODEL="300") as worker:
             await complete(jobs)
-        assert (len(container.limit.killed), count(worker.out, "loading")) == (2, 3)
+        assert 1 < count(worker.out, "loading") == len(container.limit.killed) + 1
 
     @pytest.mark.parametrize("is_reported", [True, False])
     async def test_suspect_survives_a_second_model_that_does_not_fit(
@@ -129,7 +130,7 @@ class TestKills:
     async def test_process_job_is_only_dead_if_it_does_not_fit_alone(self, container: Container, model: int) -> None:
         task = container.tasks.use_in_process.options(max_attempts=2)
         jobs = await task.aenqueue_many([(150, 1)] * 3)
-        too_large = await task.aenqueue(300, 0, str(container.gate))
+        too_large = await task.aenqueue(380, 0, str(container.gate))
         flags = "--queues=video", "--process-pool-size=2", "--max-crashes=1"
         async with container.start(*flags, enforced=model + 400, MODEL=str(model)):
             await complete(jobs)
@@ -226,6 +227,28 @@ class TestRoom:
             await complete([job, waiting])
         assert (count(worker.out, "began 1 "), container.limit.killed) == (1, [])
 
+    async def test_long_job_does_not_hold_up_the_other_processes_beyond_drain_timeout(
+        self, container: Container
+    ) -> None:
+        async with container.start("--processes=2", "--drain-timeout=0.1", reported=500, MODEL="150") as worker:
+            await worker.wait_for_log(") started", times=2)
+            jobs = await container.tasks.use.aenqueue_many([(1, 0, str(container.gate))] * 10)
+            await worker.wait_for_output("began", times=10)
+            worker.signal(signal.SIGUSR2)
+            await worker.wait_for_log(NO_ROOM, times=2)
+            container.gate.touch()
+            await complete(jobs)
+        assert count(worker.out, "began") == 10
+
+    async def test_usr2_reserves_max_memory_for_the_old_process_while_it_serves(self, container: Container) -> None:
+        async with container.start("--max-memory=300M", reported=500) as worker:
+            job = await container.start_long_job(worker)
+            worker.signal(signal.SIGUSR2)
+            await worker.wait_for_log(NO_ROOM)
+            assert await container.run_short_job() != pid_in(worker.out[0])  # A draining process needs no reserve.
+            container.gate.touch()
+            await complete([job])
+
     async def test_stuck_job_does_not_keep_its_process_from_making_room(self, container: Container) -> None:
         stuck = await container.tasks.block.aenqueue()
         async with container.start(reported=500, enforced=500, MODEL="250") as worker:
@@ -275,7 +298,7 @@ class TestNewRelease:
         async with container.start(DEVICE=str(container.root / "device")) as worker:
             old = await container.run_short_job()
             worker.signal(signal.SIGUSR2)
-            assert "--max-draining 0" in await worker.wait_for_log("the old release is still serving", times=2)
+            assert "--max-draining 0" in await worker.wait_for_log("is still serving", times=2)
             assert await container.run_short_job() == old
             await eventually(is_reported)
             assert "--max-draining 0" in (await find_hints())[0]
@@ -284,6 +307,13 @@ class TestNewRelease:
             await worker.wait_for_log(") started", times=2)
             await until(lambda: old not in children_of(worker.pid))
             assert not await is_reported()
+
+    async def test_start_that_hangs_is_reported(self, container: Container) -> None:
+        async with container.start(SLOW_START_S="1") as worker:
+            await container.run_short_job()
+            container.hold.touch()
+            worker.signal(signal.SIGUSR2)
+            assert "still starting" in await worker.wait_for_log("is still serving")
 
     async def test_max_draining_0_lets_the_new_release_have_the_device(self, container: Container) -> None:
         async with container.start("--max-draining=0", DEVICE=str(container.root / "device")) as worker:

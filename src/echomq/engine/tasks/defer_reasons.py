@@ -62,7 +62,7 @@ class DeferReason(Enum):
     CRASH_SUSPECT = (
         "crash_suspect",
         "the job may have crashed a worker and has to run alone, but the worker is busy",
-        "wait for the running jobs to finish, or start another worker",
+        "wait for the running jobs to finish, or start a worker with --concurrency 1",
     )
 
     def __new__(cls, code: str, problem: str, cure: str) -> Self:

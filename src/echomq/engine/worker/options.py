@@ -67,7 +67,8 @@ class WorkerOptions:
             the default backoff, 20 attempts span between 76 and 152 minutes. With 1, such a job does not start twice,
             and keeps that limit once it has started.
         max_crashes: Dead-letter a job after this many crashes, even if it has attempts left. A crash is a started
-            attempt whose process died or whose lease expired.
+            attempt whose process died or whose lease expired. If other jobs may have caused the last crash, the job
+            first runs once more by itself.
         backoff: Retry delay for tasks that do not set their own.
         result_ttl: How long the results of raw handlers are stored. None stores no results.
         shutdown_timeout: How long running jobs may continue after `Worker.stop` before they are cancelled and released.

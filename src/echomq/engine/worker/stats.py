@@ -6,7 +6,7 @@ import sys
 from collections.abc import Callable, Sequence
 from dataclasses import dataclass, replace
 from functools import cache
-from typing import Final
+from typing import Final, NamedTuple
 
 import psutil
 
@@ -145,16 +145,29 @@ def rss_bytes() -> int:
         return 0
 
 
+class MemoryUse(NamedTuple):
+    """The bytes of one process. `proportional` divides each shared page among the processes that use the page."""
+
+    resident: int
+    proportional: int
+    private: int
+
+
+def read_memory(pid: int) -> MemoryUse:
+    """Return the memory of a process, or zeros if it cannot be read. This takes about 10 ms per GiB."""
+    with contextlib.suppress(Exception):  # The process has exited, or /proc is restricted.
+        process = psutil.Process(pid)
+        resident = process.memory_info().rss
+        with contextlib.suppress(Exception):  # On macOS, only root may ask. Some Linux sandboxes have no `smaps`.
+            info = process.memory_full_info()
+            return MemoryUse(info.rss, getattr(info, "pss", info.rss), info.uss)
+        return MemoryUse(resident, resident, resident)
+    return MemoryUse(0, 0, 0)
+
+
 def private_bytes(pids: Sequence[int]) -> dict[int, int]:
-    """Return the resident memory that each process does not share, so that a preloaded model is counted once. Slow."""
-    sizes = {}
-    for pid in pids:
-        with contextlib.suppress(Exception):  # It has exited, or /proc is restricted.
-            try:
-                sizes[pid] = psutil.Process(pid).memory_full_info().uss
-            except Exception:  # On macOS, only root may ask. Some Linux kernels and sandboxes have no `smaps`.
-                sizes[pid] = psutil.Process(pid).memory_info().rss
-    return sizes
+    """Return the resident memory that each process does not share, so that a preloaded model is counted once."""
+    return {pid: size for pid in pids if (size := read_memory(pid).private)}
 
 
 TRIM_THRESHOLD_BYTES: Final = 32 * 2**20

@@ -136,8 +136,8 @@ def main(socket_fd: int, liveness_fd: int) -> int:
         app = load_app(config.app)
         code = identify_code(start.assignment.expected_code) if config.processes is None else {}
         imported = _Import(app, SYSTEM_CLOCK.monotonic() - started_at, code)
-        check_monkey_patches()  # Before the fork server, which could not run either.
         if config.preload:
+            _exit_if_patched(start)  # The fork server could not run either.
             imported = imported._replace(fork_server_pid=_start_fork_server(start, imported))
     except BaseException as error:
         imported = error
@@ -257,7 +257,7 @@ class _WorkerProcess:
         self._siblings = Siblings(SiblingTable(start.files.siblings), position, may_grow=config.processes is None)
         self._supervisor_pid = start.assignment.supervisor_pid
         self._queues = select_queues(self._app, config.queues)
-        has_backlog = self._has_backlog if config.max_draining and not config.burst else None
+        has_backlog = self._has_backlog if config.max_overlapping and not config.burst else None
         self._command = SupervisedCommand(start.files.lock, self._table, has_backlog)
         self._isolation = Isolation(self._command)
         supervision = Supervision(

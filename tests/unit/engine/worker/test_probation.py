@@ -8,7 +8,7 @@ from typing import Any
 import pytest
 
 from echomq.engine.worker.attempt.outcome import AckAction, BuryAction, DeferAction, ReleaseAction, RetryAction
-from echomq.engine.worker.siblings import placement
+from echomq.engine.worker.siblings import probation
 from echomq.engine.worker.siblings.table import HAS_FAILED_PROBATION, Siblings, SiblingTable
 from echomq.protocol import Completion
 from echomq.protocol.ids import JobId
@@ -34,7 +34,7 @@ class Process:
         self.on_outcome: Any = None
         self.siblings = Siblings(table, table.add(number), may_grow=True)
         consumer: Any = SimpleNamespace(run_queue=self, fetcher=SimpleNamespace(end_long_poll=lambda: None))
-        self.probation = placement.Probation(self.siblings, [consumer])
+        self.probation = probation.Probation(self.siblings, [consumer])
 
     @property
     def is_given_up(self) -> bool:
@@ -56,7 +56,7 @@ class Process:
 @pytest.fixture
 def processes(monkeypatch: pytest.MonkeyPatch) -> Iterator[list[Process]]:
     table, clock = SiblingTable.create(3), Clock()
-    monkeypatch.setattr(placement, "SYSTEM_CLOCK", clock)
+    monkeypatch.setattr(probation, "SYSTEM_CLOCK", clock)
     yield [Process(table, number, clock) for number in (1, 2, 3)]
     os.close(table.fd)
 

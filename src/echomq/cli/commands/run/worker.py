@@ -248,7 +248,8 @@ def worker(
         int,
         typer.Option(
             envvar="ECHOMQ_MAX_CRASHES",
-            help="Dead-letter a job once its process has died this many times while running it.",
+            help="Dead-letter a job once its process has died this many times while running it. If other jobs may have"
+            " caused the last crash, the job first runs once more by itself.",
         ),
     ] = _DEFAULTS.max_crashes,
     process_pool_size: Annotated[

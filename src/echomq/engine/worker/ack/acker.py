@@ -802,7 +802,7 @@ class AckRecorder:
         if ack.job.failed_call is not None:
             ack.job.failed_call.release(ack)
         self._active.discard([ack.job])
-        if self._shutdown_report.is_started:
+        if self._shutdown_report.is_started:  # This saves calls for each failed job.
             self._shutdown_report.record_ack(
                 ack.job.job_id,
                 verdict,

@@ -208,8 +208,8 @@ class ActionChooser:
             action = replace(action, error=f"interrupted: {action.error}")
         action = action_for_crash(action, crashes=job.earlier.crashes + 1, max_crashes=self._max_crashes)
         is_fatal = type(action) is BuryAction or (type(action) is RetryAction and job.is_last_attempt)
-        has_run_alone = job.earlier.crashes >= self._max_crashes  # See `JobPreparer._isolate`.
-        if was_killed and is_fatal and not has_run_alone and not job.starts_once:  # Other jobs may be the cause.
+        had_whole_command = job.earlier.crashes >= self._max_crashes  # `JobPreparer._isolate` has seen to that.
+        if was_killed and is_fatal and not had_whole_command and not job.starts_once:
             return ReleaseAction(crashed=True)
         return action
 

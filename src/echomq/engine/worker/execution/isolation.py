@@ -61,7 +61,7 @@ class Command:
         return True
 
     def end_turn(self) -> None:
-        """Undo the two methods above."""
+        """Release the turn, and let the other processes run jobs again."""
 
     async def ask_for_replacement(self) -> None:
         """Have another process serve the jobs that a suspect keeps out. Runs until cancelled."""
@@ -85,6 +85,7 @@ class SupervisedCommand(Command):
         self._fd = lock_fd
         self._table = table
         self._has_backlog = has_backlog
+        self._may_work = True
 
     @property
     def rest_ends_at(self) -> float:
@@ -127,12 +128,15 @@ class SupervisedCommand(Command):
 
     def give_way(self) -> None:
         """Declare that this process runs no job, and starts none until `try_resume_work` succeeds."""
-        trim_memory()
-        fcntl.lockf(self._fd, fcntl.LOCK_UN, 1, _WORK)
+        if self._may_work:
+            self._may_work = False
+            trim_memory()
+            fcntl.lockf(self._fd, fcntl.LOCK_UN, 1, _WORK)
 
     def try_resume_work(self) -> bool:
         """Return whether this process may run jobs again."""
-        return self._try_lock(_WORK, fcntl.LOCK_SH)
+        self._may_work = self._try_lock(_WORK, fcntl.LOCK_SH)
+        return self._may_work
 
     def _try_lock(self, lock: int, mode: int) -> bool:
         try:
@@ -188,12 +192,12 @@ class Isolation:
         """Register a function to call when fetching may resume."""
         self._listeners.append(callback)
 
-    async def acquire(self, job: ActiveJob, *, wait_s: float, needs_command: bool) -> bool:
+    async def acquire(self, job: ActiveJob, *, claims: int, needs_command: bool) -> bool:
         """Wait for the job's turn, and then until no other job is running. Always call `release` later.
 
         Args:
             job: The suspect.
-            wait_s: How long to wait for the running jobs, up to `_MAX_WAIT_S`.
+            claims: How often it was claimed since its last start. Each claim doubles the wait for the running jobs.
             needs_command: Whether to wait for the other processes of the command too.
 
         Returns:
@@ -206,7 +210,7 @@ class Isolation:
         if not needs_command:
             self._asking = asyncio.create_task(self._command.ask_for_replacement())
         loop = asyncio.get_running_loop()
-        started_at, wait_s = loop.time(), min(wait_s, _MAX_WAIT_S)
+        started_at, wait_s = loop.time(), min(2 ** min(claims, 32), _MAX_WAIT_S)
         while not self.is_closed:
             if (not needs_command or self._command.try_take_command()) and not self._is_busy():
                 trim_memory()  # The suspect must not be blamed for memory that earlier jobs have only just freed.

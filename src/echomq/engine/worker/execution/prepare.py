@@ -77,8 +77,6 @@ _MAX_START_DELAY_S: Final = 0.05
 _UNLIMITED_TTL_S: Final = 10
 """How long to rely on a reply that the queue has no rate limit. Asking for each late job would delay the next ones."""
 _SUSPECT_BACKOFF: Final = Backoff(initial=0.5, maximum=120)
-_MAX_WAIT_DOUBLINGS: Final = 12
-"""A suspect waits for the running jobs twice as long with each claim. `Isolation` has the upper bound."""
 _MAX_UNSTARTED_CLAIMS: Final = 10
 """After this many unexplained claims without a start, decoding the job may be what crashes its workers."""
 
@@ -484,8 +482,7 @@ class JobPreparer:
         claims = max(1, job.token - info.started_token)
         # A job is only still alive at its crash limit if other jobs may have caused the last crash.
         needs_command = info.crashes >= self._options.max_crashes
-        wait_s = 2 ** min(claims, _MAX_WAIT_DOUBLINGS)
-        if not await self._isolation.acquire(job, wait_s=wait_s, needs_command=needs_command):
+        if not await self._isolation.acquire(job, claims=claims, needs_command=needs_command):
             if self._isolation.is_closed:
                 raise EndAttempt(ReleaseAction())
             job.task_name = job.task_name or peek_task_name(job.payload) or ""

@@ -21,29 +21,20 @@ Processes do not notify each other. One that waits for a sibling reads the table
 import asyncio
 from collections.abc import Sequence
 from contextvars import copy_context
-from dataclasses import dataclass, field
 from math import inf
 from typing import Final, Protocol
-from zlib import crc32
 
 from echomq._utils.clock import SYSTEM_CLOCK
-from echomq.engine.worker.attempt.outcome import AckAction, BuryAction, RetryAction, is_cancellation
 from echomq.engine.worker.consumer import QueueConsumer
 from echomq.engine.worker.execution.thread_pool import ThreadPool
 from echomq.engine.worker.fetch.slots import SlotPool
-from echomq.engine.worker.job import ActiveJob
-from echomq.engine.worker.log import LOG
 from echomq.engine.worker.options import WorkerOptions
+from echomq.engine.worker.siblings.probation import Probation
 from echomq.engine.worker.siblings.table import (
     ALL_QUEUES,
-    FAILING_TASK,
-    HAS_FAILED_PROBATION,
     IS_AVAILABLE,
     LOAD,
     NUMBER,
-    REPORTED_IS_COMPLETED,
-    REPORTED_START_MS,
-    REPORTED_TASK,
     SEEN_AT_MS,
     SHARE,
     TASK_PROCESSES,
@@ -54,8 +45,6 @@ from echomq.engine.worker.siblings.table import (
     is_contended,
     split_evenly,
 )
-from echomq.protocol import Completion
-from echomq.protocol.ids import JobId
 
 # How often a process reads the table while it waits for a sibling, while it has siblings, while it is alone, and
 # while it is also idle.
@@ -65,9 +54,6 @@ _ALONE_INTERVAL_S: Final = 0.25
 _IDLE_INTERVAL_S: Final = 1.0
 _FROZEN_AFTER_MS: Final = 500
 _RESUME_GRACE_MS: Final = 500
-_MAX_FIRST_FAILURES: Final = 3
-_MAX_HOLD_MS: Final = 5_000
-"""No sibling may ever get a job of the failing task. This is long enough for a retry with the default backoff."""
 
 
 class TaskProcessPool(Protocol):
@@ -295,124 +281,6 @@ class Placement:
         if self._probation is not None:
             self._probation.update()
         self.update()
-
-
-@dataclass(slots=True)
-class _Failures:
-    """The failures of a task that this process has never completed. The times are on the monotonic clock.
-
-    Attributes:
-        since_ms: When the first job failed, or a sibling last answered. Only jobs that start later give an answer.
-        starts: When each of the first few jobs started. The jobs of a batch have the same start, and count as one.
-        completed_elsewhere_ms: When this process learned that a sibling has completed the task.
-    """
-
-    since_ms: int
-    starts: dict[JobId, float] = field(default_factory=dict)
-    completed_elsewhere_ms: float = inf
-
-    @property
-    def are_enough(self) -> bool:
-        return len(set(self.starts.values())) >= _MAX_FIRST_FAILURES
-
-
-class Probation:
-    """Finds out whether an added process cannot run a task, for example because the first process has locked a file.
-
-    Such a process fails each job at once, so it always has a free slot, and would use up the attempts of a whole
-    backlog. Every process but the first is therefore on probation for each task, until it has completed that task once.
-
-    After three different jobs of the task have failed, the process is *held*: it claims no jobs, and asks its siblings
-    how their next job of the task ends. It resumes when a sibling answers, or after `_MAX_HOLD_MS`.
-
-    - If the sibling's job has failed, the task fails everywhere. The count starts again.
-    - If the sibling's job has completed, an outage may just have ended, so this process's next job of the task decides.
-      If that job fails too, the process is held for good, and the supervisor drains it.
-
-    The process is also held when the same job fails in it twice, so that a sibling gets the job's next attempt.
-    The first process only looks at the outcomes of its jobs while a sibling asks for them.
-    """
-
-    def __init__(self, siblings: Siblings, consumers: Sequence[QueueConsumer]) -> None:
-        self._siblings = siblings
-        self._own = siblings.own
-        self._consumers = consumers
-        self._is_added = siblings.number > 1
-        self._completed: set[str] = set()
-        self._failures: dict[int, _Failures] = {}  # By the checksum of the task.
-        self._asked: set[int] = set()  # The checksums of the tasks that siblings are failing.
-        self._held_until_ms: float | None = None
-        self.update()
-
-    def update(self) -> None:
-        """Read the siblings' questions and answers. Call this several times a second while there are siblings."""
-        others, now_ms = self._siblings.others(), SYSTEM_CLOCK.monotonic_ms()
-        self._asked = {row[FAILING_TASK] for row in others} - {0}
-        for consumer in self._consumers:
-            consumer.run_queue.on_outcome = self._record if self._is_added or self._asked else None
-        if self._own[HAS_FAILED_PROBATION]:
-            return
-        if checksum := self._own[FAILING_TASK]:
-            # A job that started before the failures may have been past the point at which the task now fails.
-            failures = self._failures[checksum]
-            recent = [row for row in others if row[REPORTED_START_MS] > failures.since_ms]
-            answers = [row for row in recent if row[REPORTED_TASK] == checksum]
-            if any(row[REPORTED_IS_COMPLETED] for row in answers):
-                failures.completed_elsewhere_ms = failures.since_ms = now_ms
-                self._stop_asking()
-            elif answers:
-                del self._failures[checksum]
-                self._stop_asking()
-        if self._held_until_ms is not None and now_ms >= self._held_until_ms:
-            self._hold(None)
-
-    def _record(self, job: ActiveJob, action: AckAction) -> None:
-        task, is_completed = job.task_name, type(action) is Completion
-        is_on_probation = self._is_added and task not in self._completed
-        if not (is_on_probation or self._asked) or self._own[HAS_FAILED_PROBATION]:
-            return
-        is_failed = isinstance(action, RetryAction | BuryAction) and not is_cancellation(action)
-        if not (is_completed or is_failed) or not job.has_started or job.started_at is None:
-            return
-        checksum = crc32(task.encode())
-        # Two added processes that both cannot run the task must not take each other's failures for an outage.
-        if checksum in self._asked and (is_completed or not is_on_probation):
-            self._own[REPORTED_TASK], self._own[REPORTED_IS_COMPLETED] = checksum, is_completed
-            self._own[REPORTED_START_MS] = int(job.started_at * 1000)
-        if is_on_probation and (is_completed or job.is_process_task):  # `--processes 1` would not cure a task process.
-            self._completed.add(task)
-            self._failures.pop(checksum, None)
-            if self._own[FAILING_TASK] == checksum:
-                self._stop_asking()
-        elif is_on_probation:
-            self._record_failure(job, checksum, job.started_at)
-
-    def _record_failure(self, job: ActiveJob, checksum: int, started_at: float) -> None:
-        now_ms = SYSTEM_CLOCK.monotonic_ms()
-        failures = self._failures.setdefault(checksum, _Failures(now_ms))
-        is_repeated = job.job_id in failures.starts
-        if not failures.are_enough:
-            failures.starts[job.job_id] = started_at
-        needs_answer = failures.are_enough and failures.completed_elsewhere_ms == inf
-        if failures.are_enough and started_at * 1000 >= failures.completed_elsewhere_ms:
-            LOG.warning("Task %s has only failed in this worker process, while another completes it", job.task_name)
-            self._own[FAILING_TASK], self._own[HAS_FAILED_PROBATION] = 0, True
-            self._hold(inf)
-        elif (needs_answer or is_repeated) and self._held_until_ms is None:
-            self._own[FAILING_TASK] = checksum
-            self._hold(now_ms + _MAX_HOLD_MS)
-
-    def _stop_asking(self) -> None:
-        self._own[FAILING_TASK] = 0
-        self._hold(None)
-
-    def _hold(self, until_ms: float | None) -> None:
-        """Claim no jobs until this time. None ends the hold."""
-        self._held_until_ms = until_ms
-        for consumer in self._consumers:
-            consumer.run_queue.set_held(is_held=until_ms is not None)
-            if until_ms is not None:
-                consumer.fetcher.end_long_poll()
 
 
 def _count_idle_threads(row: memoryview) -> int:

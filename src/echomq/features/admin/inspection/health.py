@@ -274,8 +274,9 @@ def _check_readiness(facts: QueueFacts) -> Iterator[HealthFinding]:
     if workers := [worker for worker in facts.workers or () if worker.readiness_error]:
         yield describe_unready(workers[0], len(workers))
     if worker := next((worker for worker in facts.workers or () if worker.replacement_has_failed), None):
-        message = f"Worker {worker.label} is still serving the old release, because its replacement cannot start."
-        yield HealthFinding("replacement_failed", message, REPLACEMENT_HINT, is_problem=True, worker_id=worker.id)
+        message = f"Worker {worker.label} cannot start a new process, so its old release is still serving."
+        hint = f"The worker's log has the reason. {REPLACEMENT_HINT}"
+        yield HealthFinding("replacement_failed", message, hint, is_problem=True, worker_id=worker.id)
 
 
 def _check_workers(facts: QueueFacts) -> Iterator[HealthFinding]:

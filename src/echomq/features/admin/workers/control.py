@@ -13,8 +13,8 @@ from echomq._utils.redaction import Redactor
 from echomq._utils.validation import MAX_CONCURRENCY
 
 REPLACEMENT_HINT: Final = (
-    "The worker's log has the error. If the new process needs a port, a lock or a GPU that the old process holds,"
-    " restart the worker with --max-draining 0."
+    "If the new process needs a port, a lock or a GPU that the old process holds, restart the worker with"
+    " --max-draining 0."
 )
 """What to do if a worker process keeps serving because its replacement cannot start."""
 
