@@ -1,4 +1,4 @@
-"""Finds and flushes the files of a fork, which leaves with `os._exit` instead of tearing down the application."""
+"""Finds and flushes the files of a process that exits without destroying the application's objects."""
 
 import contextlib
 import gc
@@ -78,6 +78,17 @@ class OpenFiles:
         self._flush_c_streams()
 
 
+def flush_all_files(pid: int) -> None:
+    """Flush every file, as an exit hook of the process `pid`. Its forks inherit the hook, but have `OpenFiles`.
+
+    Python only flushes a file when it destroys the file object. The daemon threads of a worker process keep the
+    application's objects alive, including a file that a module has opened.
+    """
+    if os.getpid() == pid:
+        OpenFiles().flush_at_exit()
+        gc.unfreeze()
+
+
 def _find_files(objects: list[Any]) -> list[Any]:
     """Select the files that may have a buffer, and the owners of files. `isinstance` would evaluate lazy proxies."""
     classes = {id(cls): cls for cls in map(type, objects)}  # A metaclass can make its classes unhashable.
@@ -113,7 +124,7 @@ def _fileno(file: Any) -> int | None:
 def _load_fflush() -> Callable[[], object]:
     """Return a function that flushes the streams of C's stdio, which extension modules may write to."""
     try:
-        import ctypes  # noqa: PLC0415 - only `--preload` needs it
+        import ctypes  # noqa: PLC0415 - not needed at startup
 
         fflush = ctypes.CDLL(None).fflush
     except (ImportError, OSError, AttributeError):  # Python was built without ctypes, or is linked statically.

@@ -1,6 +1,7 @@
 """The entry point of a worker process, which loads the application and runs a `Worker` under the supervisor."""
 
 import asyncio
+import atexit
 import contextlib
 import gc
 import os
@@ -44,6 +45,7 @@ from echomq.errors import EchoMQError, InvalidOptionError, ValidationError
 from echomq.features.task_processes import process_main
 from echomq.features.task_processes.debugging import dump_stack_on_crash, explain_breakpoints
 from echomq.features.task_processes.fork_server import ForkClient, start_fork_server
+from echomq.features.task_processes.open_files import flush_all_files
 from echomq.features.task_processes.subprocesses import SETUP_HOOK_VARIABLE, exit_with_parent, kill_on_hangup
 from echomq.protocol.declarations.calls import declare
 from echomq.protocol.ids import JobId
@@ -130,6 +132,7 @@ def main(socket_fd: int, liveness_fd: int) -> int:
     join_command(start.files.lock)
     configure_logging(config.log_format, config.log_level, log_completed=config.log_completed, with_pid=True)
     shorten_switch_interval()
+    atexit.register(flush_all_files, os.getpid())  # Registered before the application's hooks, so it runs after them.
     started_at = SYSTEM_CLOCK.monotonic()
     imported: _Import | BaseException  # An error waits for the control channel, which a fork must not inherit.
     try:
@@ -392,7 +395,7 @@ class _WorkerProcess:
         if isinstance(message, ShutdownRequest):
             if message.phase is not ShutdownPhase.DRAINING:
                 PROGRAMS.record_stop()
-            if message.reason is not None:
+            if message.reason is not None and self._reason.code is WorkerExitCode.OK:  # The first reason counts.
                 self._reason.record(message.reason, WorkerExitCode.LIMIT_REACHED)
             self._worker.shut_down(message.phase)
         elif self._loop is not None:
