@@ -517,6 +517,10 @@ class Worker:
                 await self._pool.start(self._siblings.part_of(options.concurrency), loads)
             finally:
                 self._starting_pool = None
+        elif options.max_jobs_per_child and all(
+            task.definition.kind is not TaskKind.PROCESS for task in self._app.registry
+        ):
+            LOG.warning('--max-jobs-per-child has no effect, because no task has executor="process"')
 
     async def _join_fleet(
         self, stack: contextlib.AsyncExitStack, weights: Mapping[str, int], context: ServiceContext
