@@ -101,7 +101,10 @@ class Growth:
     def record_failed_probation(self, process: str, now: float) -> None:
         """Add no process for a while, because an added process is being given up. See `Probation`."""
         failure = f"{process} is given up because it fails a task that another process completes"
-        advice = "If the task needs something that only one process can have, such as a file lock, pass --processes 1."
+        advice = (
+            "If the task needs something that only one process can have, such as a file lock,"
+            " pass --processes 1 --max-draining 0."
+        )
         self.record_failure(failure, now, is_final=False, advice=advice)
 
     def reset(self) -> None:

@@ -36,7 +36,7 @@ from echomq._utils.signals import (
 )
 from echomq.engine.worker.job_table import create_anonymous_file
 from echomq.engine.worker.shutdown import ShutdownPhase
-from echomq.engine.worker.siblings.table import HAS_FAILED_PROBATION, SiblingTable
+from echomq.engine.worker.siblings.table import HAS_FAILED_PROBATION, HAS_PREDECESSOR, SiblingTable
 from echomq.errors import ValidationError
 from echomq.features.admin.workers.control import REPLACEMENT_HINT, DesiredState, ReportedControl
 from echomq.features.task_processes.debugging import describe_crash
@@ -260,6 +260,8 @@ class Supervisor:
             process.discard()
             raise
         self._children.add(child)  # Before any await, or `_reap` could mistake it for an orphan.
+        is_overlapping = any(each.state is ProcessState.REPLACING for each in self._draining(number))
+        self._siblings.row(child.position)[HAS_PREDECESSOR] = is_overlapping
         for each in self._children:
             each.has_had_siblings |= len(self._children) > 1
         return child
@@ -404,6 +406,9 @@ class Supervisor:
             await child.watch()
             self._children.remove(child)
             self._siblings.exclude(child.position)  # Free its slots now. `close` frees the row, after the recovery.
+            for other in self._children:
+                if not self._draining(other.number):
+                    self._siblings.row(other.position)[HAS_PREDECESSOR] = False
             self._metrics.remove(child, child.exit_cause)
             if dump := child.read_crash_dump():
                 LOG.error("%s %s", child, describe_crash(child.exit_code, dump))
@@ -462,7 +467,7 @@ class Supervisor:
             other.replacement_has_failed = False
         for predecessor in self._draining(child.number):
             if predecessor is not child:
-                predecessor.shut_down(ShutdownPhase.DRAINING)
+                predecessor.shut_down(ShutdownPhase.DRAINING, "replaced by a new process")
                 self._siblings.exclude(predecessor.position)
         # A new process waits for this, because the first job that it fetches may block it too.
         child.send(Handover(self._assign_timed_out(child)))
@@ -600,6 +605,7 @@ class Supervisor:
             self._is_quiet |= signum is signal.SIGTSTP
             action = "starting no more jobs" if self._is_quiet else "replacing the worker processes"
             keeps_serving = self._config.max_overlapping > 0 and not self._is_out_of_service
+            action += ", which keep serving until the new ones are ready" if keeps_serving else ""
             self._shut_down_processes(None if keeps_serving else ShutdownPhase.DRAINING)
         if self._started:
             LOG.info("Received %s; %s", signum.name, action)

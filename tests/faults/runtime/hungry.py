@@ -7,7 +7,9 @@ import sys
 import time
 from collections.abc import Iterator
 from contextlib import ExitStack
+from functools import cache
 from pathlib import Path
+from typing import IO
 
 from echomq import BatchItem, EchoMQ
 
@@ -67,6 +69,18 @@ def use_in_process(size: int = 0, seconds: float = 0, gate: str = "/") -> int:
 @app.batch_task(max_size=8, max_wait=0.5)
 def use_in_batch(items: list[BatchItem[int]], /) -> None:
     _use(sum(item.value for item in items), 1.5, "/")
+
+
+@cache
+def _open_database(path: str) -> IO[str]:
+    file = Path(path).open("a")  # noqa: SIM115 - it stays open
+    fcntl.lockf(file, fcntl.LOCK_EX | fcntl.LOCK_NB)
+    return file
+
+
+@app.task(max_attempts=1)
+def query(path: str) -> None:
+    _open_database(path).write("row\n")
 
 
 @app.task

@@ -19,7 +19,7 @@ from echomq.protocol.ack.calls import release
 from tests.faults.runtime.helpers import ROOT, WAIT_TIMEOUT_S, WorkerCommand, children_of, pid_in, start_worker
 from tests.support.memory import MIB, REPORTED_LIMIT, kill_at_limit, total_memory
 from tests.support.servers import RealServer
-from tests.support.workers import eventually, until
+from tests.support.workers import eventually, until, wait_for_counts
 
 pytestmark = pytest.mark.slow
 
@@ -307,6 +307,25 @@ class TestNewRelease:
             await worker.wait_for_log(") started", times=2)
             await until(lambda: old not in children_of(worker.pid))
             assert not await is_reported()
+
+    async def test_new_process_waits_if_the_old_one_has_locked_a_file(self, container: Container) -> None:
+        database, jobs = container.root / "database", container.tasks.app.ajobs("default")
+        async with container.start("--max-prefetch=0") as worker:
+            await complete([await container.tasks.query.aenqueue(str(database))])
+            await container.start_long_job(worker)
+            worker.signal(signal.SIGUSR2)
+            await worker.wait_for_log(") started", times=2)
+            await container.tasks.query.aenqueue_many([(str(database),)] * 200)
+            assert "--max-draining 0" in await worker.wait_for_log("waits for the old one")
+            container.gate.touch()
+            await wait_for_counts(jobs, pending=0, active=0)
+            worker.signal(signal.SIGTERM)
+            assert await worker.exit_code() == 0
+        dead = (await jobs.counts(("dead",)))["dead"]
+        assert 3 <= dead <= 20
+        assert (
+            len(database.read_text().splitlines()) == 201 - dead
+        )  # Both processes have flushed the file at their exit.
 
     async def test_start_that_hangs_is_reported(self, container: Container) -> None:
         async with container.start(SLOW_START_S="1") as worker:

@@ -32,6 +32,7 @@ from echomq.engine.worker.options import WorkerOptions
 from echomq.engine.worker.siblings.probation import Probation
 from echomq.engine.worker.siblings.table import (
     ALL_QUEUES,
+    HAS_PREDECESSOR,
     IS_AVAILABLE,
     LOAD,
     NUMBER,
@@ -106,7 +107,7 @@ class Placement:
         self._consumers = consumers
         self._threads = threads
         self._processes = processes
-        self._probation = Probation(siblings, consumers) if siblings.may_grow else None
+        self._probation = Probation(siblings, consumers) if siblings.may_grow or self._own[HAS_PREDECESSOR] else None
         self._loop = asyncio.get_running_loop()
         self._context_vars = copy_context()
         self._timer: asyncio.Handle | None = None

@@ -12,6 +12,9 @@ how their next job of the task ends. It resumes when a sibling answers, or after
 
 The process is also held when the same job fails in it twice, so that a sibling gets the job's next attempt.
 The first process only looks at the outcomes of its jobs while a sibling asks for them.
+
+A replacement can meet the same problem after `USR2`, because its *predecessor* still has the lock while it drains.
+After three such failures, the replacement is held until the predecessor has exited, but only once and not for long.
 """
 
 from collections.abc import Sequence
@@ -28,6 +31,7 @@ from echomq.engine.worker.log import LOG
 from echomq.engine.worker.siblings.table import (
     FAILING_TASK,
     HAS_FAILED_PROBATION,
+    HAS_PREDECESSOR,
     REPORTED_IS_COMPLETED,
     REPORTED_START_MS,
     REPORTED_TASK,
@@ -39,6 +43,8 @@ from echomq.protocol.ids import JobId
 _MAX_FIRST_FAILURES: Final = 3
 _MAX_HOLD_MS: Final = 5_000
 """No sibling may ever get a job of the failing task. This is long enough for a retry with the default backoff."""
+_MAX_PREDECESSOR_HOLD_MS: Final = 30_000
+"""The task may fail for another reason, and the predecessor's jobs may take hours."""
 
 
 @dataclass(slots=True)
@@ -67,7 +73,8 @@ class Probation:
         self._siblings = siblings
         self._own = siblings.own
         self._consumers = consumers
-        self._is_added = siblings.number > 1
+        self._is_added = siblings.may_grow and siblings.number > 1
+        self._may_wait_for_predecessor = bool(self._own[HAS_PREDECESSOR])
         self._completed: set[str] = set()
         self._failures: dict[int, _Failures] = {}  # By the checksum of the task.
         self._asked: set[int] = set()  # The checksums of the tasks that siblings are failing.
@@ -78,8 +85,14 @@ class Probation:
         """Read the siblings' questions and answers. Call this several times a second while there are siblings."""
         others, now_ms = self._siblings.others(), SYSTEM_CLOCK.monotonic_ms()
         self._asked = {row[FAILING_TASK] for row in others} - {0}
+        is_hold_over = self._held_until_ms is not None and now_ms >= self._held_until_ms
+        if self._may_wait_for_predecessor and (is_hold_over or not self._own[HAS_PREDECESSOR]):
+            self._may_wait_for_predecessor = False
+            self._failures.clear()
+            self._hold(None)
+        is_watching = self._is_added or self._may_wait_for_predecessor or self._asked
         for consumer in self._consumers:
-            consumer.run_queue.on_outcome = self._record if self._is_added or self._asked else None
+            consumer.run_queue.on_outcome = self._record if is_watching else None
         if self._own[HAS_FAILED_PROBATION]:
             return
         if checksum := self._own[FAILING_TASK]:
@@ -93,12 +106,12 @@ class Probation:
             elif answers:
                 del self._failures[checksum]
                 self._stop_asking()
-        if self._held_until_ms is not None and now_ms >= self._held_until_ms:
+        if is_hold_over:
             self._hold(None)
 
     def _record(self, job: ActiveJob, action: AckAction) -> None:
         task, is_completed = job.task_name, type(action) is Completion
-        is_on_probation = self._is_added and task not in self._completed
+        is_on_probation = (self._is_added or self._may_wait_for_predecessor) and task not in self._completed
         if not (is_on_probation or self._asked) or self._own[HAS_FAILED_PROBATION]:
             return
         is_failed = isinstance(action, RetryAction | BuryAction) and not is_cancellation(action)
@@ -124,7 +137,16 @@ class Probation:
         if not failures.are_enough:
             failures.starts[job.job_id] = started_at
         needs_answer = failures.are_enough and failures.completed_elsewhere_ms == inf
-        if failures.are_enough and started_at * 1000 >= failures.completed_elsewhere_ms:
+        if self._may_wait_for_predecessor:
+            if failures.are_enough and self._held_until_ms is None:
+                LOG.warning(
+                    "Task %s has only failed in this new worker process, which now waits for the old one to exit."
+                    " If the task needs something that only one process can have, such as a file lock,"
+                    " pass --max-draining 0.",
+                    job.task_name,
+                )
+                self._hold(now_ms + _MAX_PREDECESSOR_HOLD_MS)
+        elif failures.are_enough and started_at * 1000 >= failures.completed_elsewhere_ms:
             LOG.warning("Task %s has only failed in this worker process, while another completes it", job.task_name)
             self._own[FAILING_TASK], self._own[HAS_FAILED_PROBATION] = 0, True
             self._hold(inf)

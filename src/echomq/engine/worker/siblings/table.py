@@ -1,7 +1,7 @@
 """A table in shared memory, with one row for each worker process of a command.
 
 Nobody takes a lock, because a process may be frozen or killed at any point. Each field is an aligned 64-bit word with
-one writer: the supervisor writes the header and `NUMBER`, and a process writes the rest of its own row.
+one writer: the supervisor writes the header, `NUMBER` and `HAS_PREDECESSOR`, and a process writes the rest of its row.
 """
 
 import mmap
@@ -50,6 +50,8 @@ REPORTED_START_MS: Final = 14
 """When that job started."""
 HAS_FAILED_PROBATION: Final = 15
 """Whether it cannot run a task that a sibling can, so that the supervisor has to give it up."""
+HAS_PREDECESSOR: Final = 16
+"""Whether the process that served while this one was loading is still alive."""
 
 
 class SlotFields(NamedTuple):
@@ -67,7 +69,7 @@ class SlotFields(NamedTuple):
 
 
 def _slot_fields(index: int) -> SlotFields:
-    start = HAS_FAILED_PROBATION + 1 + 3 * index
+    start = HAS_PREDECESSOR + 1 + 3 * index
     return SlotFields(start, start + 1, start + 2)
 
 
