@@ -25,6 +25,7 @@ from echomq.engine.worker.shutdown import ShutdownPhase
 from echomq.engine.worker.siblings.table import SiblingTable
 from echomq.features.admin.workers.control import DesiredState, ReportedControl
 from echomq.features.task_processes.debugging import MAX_DUMP_BYTES
+from echomq.features.task_processes.fork_server import ForkedChild
 from echomq.protocol.sizes import MAX_BATCH_SIZE
 from echomq.supervisor.config import RuntimeConfig
 from echomq.supervisor.control import (
@@ -98,6 +99,7 @@ class ChildProcess:
         report: What the process reported when it exited.
         has_reported_error: Whether the process ends because of an exception, such as one from a lifespan.
         watchdog: Present once the process has started.
+        is_fork: Whether the process shares a preloaded application, instead of importing the application itself.
         fork_server_pid: Present once the process has started with `--preload`.
         has_had_siblings: Whether the command has had another worker process at any time in this one's life.
     """
@@ -145,6 +147,7 @@ class ChildProcess:
         self._process = process
         self._popen = process.child.popen
         self.pid = self._popen.pid
+        self.is_fork = isinstance(process.child, ForkedChild)
 
     def __str__(self) -> str:
         return f"Worker process {self.number} (pid {self.pid})"
@@ -214,6 +217,11 @@ class ChildProcess:
     def replacement_has_failed(self, has_failed: bool) -> None:
         self._table[TableField.REPLACEMENT_HAS_FAILED] = has_failed and self._state is ProcessState.REPLACING
 
+    @property
+    def has_whole_command(self) -> bool:
+        """Whether the process runs a crash suspect beside which nothing else may run or load."""
+        return self._state is not ProcessState.EXITED and bool(self._table[TableField.HAS_WHOLE_COMMAND])
+
     def take_suspect_request(self) -> bool:
         """Return whether the process has reported, since the last call, that a crash suspect keeps jobs waiting."""
         if is_requested := bool(self._table[TableField.KEEPS_JOBS_WAITING]):
@@ -224,6 +232,7 @@ class ChildProcess:
         """Have another process started. If this one is serving, it goes on until the new one is ready."""
         if self._state is ProcessState.STARTING:
             self.shut_down(ShutdownPhase.DRAINING)
+        self._table[TableField.IS_BEING_REPLACED] = True
         self._advance(ProcessState.REPLACING)
 
     def shut_down(self, phase: ShutdownPhase, reason: str | None = None) -> None:

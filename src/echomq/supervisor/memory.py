@@ -43,11 +43,13 @@ class ProcessMemory(NamedTuple):
         footprint: Its memory now.
         takes_jobs: Whether it is going to run more jobs, and so may grow to `--max-memory`.
         is_new: Whether it may have yet to load what the other processes hold, such as a model.
+        is_fork: Whether it shares a preloaded application, and so does not have to load that part.
     """
 
     footprint: Footprint
     takes_jobs: bool = True
     is_new: bool = False
+    is_fork: bool = False
 
 
 class Room(NamedTuple):
@@ -55,7 +57,7 @@ class Room(NamedTuple):
 
     Attributes:
         copy_bytes: The size of the largest process, which a new one will probably reach too.
-        needed_bytes: That size, or `--max-memory` if that is more.
+        needed_bytes: That size, or for an added process `--max-memory` if that is more.
         spare_bytes: The free memory, less what the existing processes may still take.
     """
 
@@ -74,30 +76,32 @@ class Room(NamedTuple):
 
 
 def find_room(
-    processes: Sequence[ProcessMemory], *, free_bytes: int | None, max_memory_bytes: int | None, is_fork: bool
+    processes: Sequence[ProcessMemory], *, free_bytes: int | None, max_memory_bytes: int, is_fork: bool, is_added: bool
 ) -> Room | None:
     """Return the room for another process, or None if the memory cannot be read.
 
-    For example, 600 MiB are free, `--max-memory` is 250 MiB, and two processes use 100 MiB each. Each of them may grow
-    by 150 MiB, which leaves 300 MiB. That holds one more process of 250 MiB.
+    For example, 450 MiB are free, `--max-memory` is 250 MiB, and two processes use 100 MiB each. Each of them may grow
+    by 150 MiB, which leaves 150 MiB. That holds one more process of 100 MiB.
 
     Args:
         processes: All worker processes of the command, including those that are starting or draining.
         free_bytes: The result of `available_memory`.
-        max_memory_bytes: `--max-memory`, if it is set.
+        max_memory_bytes: `--max-memory`, or 0. It counts a preloaded application in every process.
         is_fork: Whether the new process shares the preloaded application, instead of importing it again.
+        is_added: Whether the new process comes on top for good, instead of replacing another.
     """
     footprints = [process.footprint for process in processes]
     if free_bytes is None or not any(each.own_bytes for each in footprints):
         return None
-    limit, largest = max_memory_bytes or 0, max(each.own_bytes for each in footprints)
-    copy_bytes = largest if is_fork else max(map(sum, footprints))
+    fork_bytes, whole_bytes = max(each.own_bytes for each in footprints), max(map(sum, footprints))
+    preloaded_bytes = whole_bytes - fork_bytes
     reserved = 0
-    for (own_bytes, preloaded_bytes), takes_jobs, is_new in processes:
-        if takes_jobs:  # `--max-memory` counts the preloaded application in every process.
-            reserved += max(0, limit - own_bytes - preloaded_bytes, copy_bytes - own_bytes if is_new else 0)
-    shared_bytes = max(each.preloaded_bytes for each in footprints) if is_fork else 0
-    return Room(copy_bytes, max(copy_bytes, limit - shared_bytes), max(0, free_bytes - reserved))
+    for process in processes:
+        size = process.footprint.own_bytes + preloaded_bytes if process.is_fork else sum(process.footprint)
+        if process.takes_jobs:
+            reserved += max(0, max_memory_bytes - size, whole_bytes - size if process.is_new else 0)
+    needed_bytes = max(whole_bytes, max_memory_bytes if is_added else 0) - (preloaded_bytes if is_fork else 0)
+    return Room(fork_bytes if is_fork else whole_bytes, needed_bytes, max(0, free_bytes - reserved))
 
 
 def measure(fork_servers: Mapping[int, int | None]) -> dict[int, Footprint]:

@@ -92,7 +92,7 @@ class Supervisor:
         self._config = config
         self._launcher = launcher
         self._starter = ProcessStarter(launcher, preload=config.preload)
-        self._growth = Growth(self._find_room)
+        self._growth = Growth(partial(self._find_room, is_added=True))
         self._on_report = on_report
         self._render_metrics = render_metrics
         self._metrics = MetricsAggregator()
@@ -197,7 +197,7 @@ class Supervisor:
         rows = {child.pid: self._siblings.row(child.position) for child in serving if is_steady}
         return self._growth.should_add(rows, SYSTEM_CLOCK.monotonic())
 
-    def _find_room(self) -> memory.Room | None:
+    def _find_room(self, *, is_added: bool = False) -> memory.Room | None:
         """Measure whether another process would fit. Return None if the memory cannot be read.
 
         This does not yield to the event loop, so that two replacements cannot both count on the same room.
@@ -209,16 +209,19 @@ class Supervisor:
                 footprints[child.pid],
                 takes_jobs=child.state <= ProcessState.REPLACING,
                 is_new=not child.is_retired and (not child.has_started or bool(self._draining(child.number))),
+                is_fork=child.is_fork,
             )
             for child in live
         ]
         about_to_start = self._launching | (self._started - {child.number for child in live})
-        processes += [memory.ProcessMemory(memory.Footprint(0), is_new=True)] * len(about_to_start)
+        is_fork = self._starter.will_fork
+        processes += [memory.ProcessMemory(memory.Footprint(0), is_new=True, is_fork=is_fork)] * len(about_to_start)
         return memory.find_room(
             processes,
             free_bytes=memory.available_memory(),
-            max_memory_bytes=self._config.max_memory_bytes,
-            is_fork=self._starter.will_fork,
+            max_memory_bytes=self._config.max_memory_bytes or 0,
+            is_fork=is_fork,
+            is_added=is_added,
         )
 
     def _replace_for_suspect(self, child: ChildProcess) -> None:
@@ -292,8 +295,8 @@ class Supervisor:
             if child.is_retired:
                 retired.add(supervising)
                 supervising.add_done_callback(retired.discard)
-                if not (max_draining := self._config.max_overlapping):
-                    child.shut_down(ShutdownPhase.DRAINING)  # Its replacement has to wait for it.
+                if len(self._draining(number)) > (max_draining := self._config.max_overlapping):
+                    child.shut_down(ShutdownPhase.DRAINING)  # Its replacement has to wait, and it may exit soonest.
                 await self._wait_for_draining(number, max_draining)
                 continue
             await supervising
@@ -322,20 +325,31 @@ class Supervisor:
         """
         overdue_at, logged = SYSTEM_CLOCK.monotonic() + self._config.drain_timeout, ""
         while self._is_wanted(number):
-            old = [child for child in replaced if child.state is not ProcessState.EXITED]
+            if any(child.has_whole_command for child in self._children):  # Even an idle interpreter takes memory.
+                await asyncio.sleep(_POLL_INTERVAL_S)
+                continue
+            old = self._find_obstacles(replaced)
             if not old or (room := self._find_room()) is None or room.holds(1):
                 return True
             message = logged
             if old[0].replacement_has_failed:  # The last release that works must not exit.
-                message = "%s keeps serving, and the next start has to wait for memory: %s"
+                message = "%s keeps serving, and the next start has to wait for memory: %s. SIGUSR2 makes it exit first"
             elif self._is_next_to_drain(old[0], is_overdue=SYSTEM_CLOCK.monotonic() > overdue_at):
                 message = "%s finishes its jobs before it is replaced, for lack of memory: %s"
-                old[0].shut_down(ShutdownPhase.DRAINING)
+                for child in old:
+                    child.shut_down(ShutdownPhase.DRAINING)
             if message != logged:
                 LOG.warning(logged := message, old[0], room)
             exits = [child.wait_until(ProcessState.EXITED) for child in old]
             await wait_for_any(*exits, timeout_s=_ROOM_CHECK_INTERVAL_S)
         return False
+
+    def _find_obstacles(self, replaced: list[ChildProcess]) -> list[ChildProcess]:
+        """Return the processes that have to exit before the memory of the `replaced` ones is free."""
+        # With `--preload`, a new release needs the memory of the old import, which all of its forks keep in use.
+        servers = set() if self._starter.will_fork else {child.fork_server_pid for child in replaced} - {None}
+        sharing = [child for child in self._children if child.fork_server_pid in servers and child.is_retired]
+        return [child for child in (*replaced, *sharing) if child.state is not ProcessState.EXITED]
 
     def _is_next_to_drain(self, child: ChildProcess, *, is_overdue: bool) -> bool:
         """Return whether a process should make room for its replacement now.

@@ -16,7 +16,9 @@ from echomq import BatchItem, EchoMQ
 MIB = 2**20
 
 app = EchoMQ()
-_leaked: list[bytes] = []
+_leaked = [b"x" * int(os.environ.get("IMPORTED", "0")) * MIB]
+if "BROKEN" in os.environ and Path(os.environ["BROKEN"]).exists():
+    raise ImportError("This release is broken")
 
 
 def emit(event: str) -> None:

@@ -65,9 +65,9 @@ class Container:
         await worker.wait_for_output(f"began {size} ")
         return job
 
-    async def claim_suspect(self) -> tuple[JobHandle[int], Callable[[], Awaitable[object]]]:
-        """Return a job of 2 MiB that seems to run elsewhere, and a function that reports a crash of that worker."""
-        job, jobs = await self.tasks.use.aenqueue(2, gate=str(self.gate)), self.tasks.app.ajobs("default")
+    async def claim_suspect(self, job: Any = None) -> tuple[JobHandle[int], Callable[[], Awaitable[object]]]:
+        """Make a job, by default one of 2 MiB, seem to run elsewhere. The function reports a crash of that worker."""
+        job, jobs = job or await self.tasks.use.aenqueue(2, gate=str(self.gate)), self.tasks.app.ajobs("default")
         claimed = await jobs.consumer.claim(lease_ms=3_600_000)
         call = release(jobs.keys, job.job_id, claimed.token, crashed=True)
         return job, partial(state_of(self.tasks.app).session.aio.run, call)
@@ -164,9 +164,10 @@ class TestKills:
             waiting = await container.tasks.use.aenqueue()
             [idle] = set(children_of(worker.pid)) - {running}
             os.kill(idle, signal.SIGKILL)
-            await until(lambda: bool(set(children_of(worker.pid)) - {running, idle}))
+            await worker.wait_for_log("restarting", times=2)
             await asyncio.sleep(2)  # Time enough to do what must not happen.
             assert (count(worker.out, "loading"), count(worker.out, "began")) == (3, 2)
+            assert children_of(worker.pid) == [running]
             container.gate.touch()
             await complete([suspect, waiting])
             await worker.wait_for_log(") started", times=4)
@@ -182,6 +183,14 @@ class TestKills:
             assert count(worker.out, "began 2 ") == 0
             container.gate.touch()
             await complete([long_job, suspect])
+
+    async def test_suspect_that_gets_stuck_gives_the_command_back(self, container: Container) -> None:
+        task = container.tasks.block.options(max_attempts=2)
+        suspect, report_crash = await container.claim_suspect(await task.aenqueue())
+        await report_crash()
+        async with container.start("--max-crashes=1"):
+            assert "JobTimeoutError" in await failure_of(suspect)
+            await container.run_short_job()
 
     async def test_bad_item_of_a_batch_costs_few_model_loads(self, container: Container) -> None:
         jobs = await container.tasks.use_in_batch.aenqueue_many([(size,) for size in (1, 1, 1, 1, 500, 1, 1, 1)])
@@ -241,7 +250,7 @@ class TestRoom:
         assert count(worker.out, "began") == 10
 
     async def test_usr2_reserves_max_memory_for_the_old_process_while_it_serves(self, container: Container) -> None:
-        async with container.start("--max-memory=300M", reported=500) as worker:
+        async with container.start("--max-memory=450M", reported=500) as worker:
             job = await container.start_long_job(worker)
             worker.signal(signal.SIGUSR2)
             await worker.wait_for_log(NO_ROOM)
@@ -272,8 +281,41 @@ class TestRoom:
             assert total_memory(worker.pid) < 700 * MIB
         assert container.limit.killed == []
 
+    async def test_all_forks_make_room_for_the_import_of_a_new_release(self, container: Container) -> None:
+        async with container.start("--processes=2", "--preload", reported=550, enforced=550, IMPORTED="300") as worker:
+            await worker.wait_for_log(") started", times=2)
+            job = await container.start_long_job(worker)
+            worker.signal(signal.SIGUSR2)
+            await worker.wait_for_output("Worker stopped")
+            await asyncio.sleep(1.5)  # Time enough for another measurement.
+            container.gate.touch()
+            await worker.wait_for_log(") started", times=4)
+            await complete([job])
+        assert container.limit.killed == []
+
 
 class TestNewRelease:
+    async def test_idle_process_exits_at_max_draining_instead_of_a_long_job(self, container: Container) -> None:
+        async with container.start("--max-draining=1") as worker:
+            job = await container.start_long_job(worker)
+            for starts in (2, 3):
+                worker.signal(signal.SIGUSR2)
+                await worker.wait_for_log(") started", times=starts)
+            container.gate.touch()
+            await complete([job])
+
+    async def test_process_job_waits_while_the_files_of_the_new_release_are_broken(self, container: Container) -> None:
+        broken, task = container.root / "broken", container.tasks.use_in_process.options(max_attempts=1)
+        async with container.start("--queues=video", "--max-jobs-per-child=1", BROKEN=str(broken)) as worker:
+            await worker.wait_for_log(") started")
+            broken.touch()
+            worker.signal(signal.SIGUSR2)
+            await worker.wait_for_log("is still serving")
+            jobs = await task.aenqueue_many([()] * 2)
+            await worker.wait_for_log("cannot be imported")
+            broken.unlink()
+            await complete(jobs)
+
     async def test_old_process_serves_until_the_new_one_is_ready(self, container: Container) -> None:
         async with container.start() as worker:
             old = await container.run_short_job()

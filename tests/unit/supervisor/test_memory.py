@@ -40,11 +40,24 @@ def process(own: int, preloaded: int = 0, **flags: bool) -> ProcessMemory:
     ],
 )
 def test_room(processes: list[ProcessMemory], limit: int | None, *, is_fork: bool, expected: Room | None) -> None:
-    assert find_room(processes, free_bytes=1000, max_memory_bytes=limit, is_fork=is_fork) == expected
+    assert (
+        find_room(processes, free_bytes=1000, max_memory_bytes=limit or 0, is_fork=is_fork, is_added=True) == expected
+    )
 
 
 def test_room_is_unknown_without_the_free_memory() -> None:
-    assert find_room([process(100)], free_bytes=None, max_memory_bytes=None, is_fork=False) is None
+    assert find_room([process(100)], free_bytes=None, max_memory_bytes=0, is_fork=False, is_added=False) is None
+
+
+def test_replacement_only_needs_room_for_a_copy() -> None:
+    room = find_room([process(100)], free_bytes=1000, max_memory_bytes=250, is_fork=False, is_added=False)
+    assert room == Room(100, 100, 850)
+
+
+def test_preloaded_import_is_reserved_for_the_process_that_imports_it_and_not_for_its_forks() -> None:
+    processes = [process(100, 300, takes_jobs=False), process(20, is_new=True), process(0, is_new=True, is_fork=True)]
+    room = find_room(processes, free_bytes=1000, max_memory_bytes=0, is_fork=True, is_added=False)
+    assert room == Room(100, 100, 1000 - 380 - 100)
 
 
 @pytest.mark.slow

@@ -65,7 +65,9 @@ class TableField(IntEnum):
     """Set while a crash suspect has the process to itself, and other jobs wait. The supervisor clears it when read."""
     HAS_WHOLE_COMMAND = 7
     """Set while the other processes of the command stay idle for such a suspect."""
-    REPLACEMENT_HAS_FAILED = 8
+    IS_BEING_REPLACED = 8
+    """Set by the supervisor when it starts to load a new release beside the process."""
+    REPLACEMENT_HAS_FAILED = 9
     """Set by the supervisor while the process keeps serving only because its replacement cannot start."""
 
 

@@ -124,7 +124,8 @@ class ProcessPool:
     A process is replaced after `max_jobs` jobs, and if a job is interrupted or closes a standard stream. It is a
     fresh interpreter that imports `app_target`, a `module:attribute`, unless `fork_server` can fork it. `setup_s` is
     how long the import and the start hooks took in the worker. `on_directory_lost` is called when a process cannot
-    start because the working directory has been deleted, and no other has taken its place.
+    start because the working directory has been deleted, and no other has taken its place. While
+    `is_being_replaced` returns true, an import that fails defers its job instead of failing the attempt.
 
     Attributes:
         has_short_jobs: Whether the latest job was short enough for others to be prefetched.
@@ -139,6 +140,7 @@ class ProcessPool:
         setup_s: float = 0.0,
         max_jobs: int | None = None,
         on_directory_lost: Callable[[], None] | None = None,
+        is_being_replaced: Callable[[], bool] = lambda: False,
     ) -> None:
         self.size = size
         self.has_short_jobs = False
@@ -148,6 +150,7 @@ class ProcessPool:
         self._max_jobs = max_jobs
         self._directory = current_directory()
         self._on_directory_lost = on_directory_lost
+        self._is_being_replaced = is_being_replaced
         self._min_size = 0
         self._loads: Sequence[LoadRequest] = ()
         self._starting: set[asyncio.Task[Exception | None]] = set()  # Processes that no job has asked for.
@@ -400,6 +403,9 @@ class ProcessPool:
             return await self._load(request, None)  # An earlier job may have broken it.
         if result.error is not None:
             self._retire(process)  # A second import would find half of the modules loaded.
+            if self._is_being_replaced():  # A deployment has changed the files in place, and may have broken them.
+                waiting_for = DeferCause(DeferReason.NO_PROCESS, "the new release cannot be imported")
+                raise EndAttempt(DeferAction(_NO_PROCESS_DEFER_MS, cause=waiting_for))
             if isinstance(cause := rebuild_exception(result.error), InvalidTaskError):
                 raise cause
             raise EchoMQError(f"The import failed in a task process: {type(cause).__name__}: {cause!s:.500}") from cause

@@ -756,6 +756,7 @@ class Executor:
         if replace is not None:
             for member in job.members:
                 member.forced_replacement = True
+                self._resources.isolation.release(member)  # If the job is a suspect, it would block the replacement.
             replace()
 
     def _clean_up(self, job: ActiveJob) -> None:
