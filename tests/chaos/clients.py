@@ -98,7 +98,7 @@ def _run_worker_command(log: Path, arguments: Sequence[str], environment: dict[s
     os.environ.update(environment)
     sys.argv = ["echomq", "worker", *arguments]
     if source:
-        os.environ["PYTHONPATH"] = str(source.absolute())
+        os.environ["PYTHONPATH"] = ":".join(filter(None, [str(source.absolute()), environment.get("PYTHONPATH")]))
         os.execv(sys.executable, [sys.executable, "-m", *sys.argv])
     vars(worker_command)["exec_interpreter"] = lambda name, kwargs: os._exit(resolve_name(name)(**kwargs))
     run()

@@ -4,6 +4,7 @@
     make chaos ARGS="--times 20 --json"
     make chaos ARGS="black-hole --remove-fencing"
     make chaos ARGS="deploy --times 100 --seed 1"
+    make chaos ARGS="memory --times 5 --seed 3"
     make chaos ARGS="network --mode lua"
 
 The exit status is 1 if any run broke a guarantee. The logs and histories of those runs are kept.
@@ -26,6 +27,7 @@ from typing import Any
 
 from tests.chaos.checker import Report
 from tests.chaos.deploy.steps import STEPS, run_deploy
+from tests.chaos.memory.scenario import run_memory
 from tests.chaos.network.checker import NetworkReport
 from tests.chaos.network.hosts import missing_requirement
 from tests.chaos.network.scenarios import NETWORK_SCENARIOS, run_network
@@ -37,8 +39,10 @@ from tests.support.subprocesses import restore_default_signals
 
 _MODES = ("lua", "module")
 _DEPLOY = "deploy"
+_MEMORY = "memory"
+_SEEDED = (_DEPLOY, _MEMORY)
 _NETWORK = "network"
-_NAMES = [*SCENARIOS, _DEPLOY, *NETWORK_SCENARIOS]
+_NAMES = [*SCENARIOS, *_SEEDED, *NETWORK_SCENARIOS]
 _COUNTS = {
     "accepted": "accepted",
     "rejected": "errors",
@@ -68,7 +72,7 @@ def main() -> int:
     restore_default_signals()
     modes = [args.mode] if args.mode else _MODES
     reports: dict[tuple[str, str], list[Any]] = defaultdict(list)
-    failed_seeds: list[int] = []
+    failed_seeds: dict[str, list[int]] = {name: [] for name in args.scenarios if name in _SEEDED}
     args.output.mkdir(parents=True, exist_ok=True)
     with (
         tempfile.TemporaryDirectory() as scratch,
@@ -83,16 +87,16 @@ def main() -> int:
         runs = product(range(args.seed, args.seed + args.times), args.scenarios)
         # A network run starts many processes at once, which could make the short leases of other runs expire.
         for seed, name in sorted(runs, key=lambda run: run[1] in NETWORK_SCENARIOS):
-            for mode in [modes[seed % len(modes)]] if name == _DEPLOY else modes:
+            for mode in [modes[seed % len(modes)]] if name in _SEEDED else modes:
                 futures[pool.submit(_run, name, mode, seed, modules[mode], args)] = (name, mode, seed)
         try:
             for done, future in enumerate(as_completed(futures), start=1):
                 (report, directory), (name, mode, seed) = future.result(), futures[future]
                 reports[name, mode].append(report)
                 label = f"{name} {mode}"
-                if name == _DEPLOY:
+                if name in _SEEDED:
                     label += f" --seed {seed}"
-                    failed_seeds += [seed] if report.violations else []
+                    failed_seeds[name] += [seed] if report.violations else []
                 details = "".join(f"\n  {violation}: {example}" for violation, example in report.violations.items())
                 result = f"FAILED, see {directory}{details}" if report.violations else "ok"
                 print(f"[{done}/{len(futures)}] {label}: {result}", file=sys.stderr)
@@ -102,7 +106,9 @@ def main() -> int:
     return _print_results(args, reports, failed_seeds)
 
 
-def _print_results(args: argparse.Namespace, reports: dict[tuple[str, str], list[Any]], failed_seeds: list[int]) -> int:
+def _print_results(
+    args: argparse.Namespace, reports: dict[tuple[str, str], list[Any]], failed_seeds: dict[str, list[int]]
+) -> int:
     """Print the tables and return the exit status."""
     keys = [key for key in product(args.scenarios, _MODES) if key in reports]
     rows = [summarize(name, mode, reports[name, mode]) for name, mode in keys if name in SCENARIOS]
@@ -111,8 +117,8 @@ def _print_results(args: argparse.Namespace, reports: dict[tuple[str, str], list
     network = [summarize_gaps(name, mode, reports[name, mode]) for name, mode in keys if name in NETWORK_SCENARIOS]
     if network:
         print(f"\n{GAPS_CAPTION}\n\n{_format_table(tabulate_gaps(network))}")
-    if _DEPLOY in args.scenarios:
-        print(f"deploy: {args.times} runs from seed {args.seed}, failed seeds: {sorted(failed_seeds) or 'none'}")
+    for name, seeds in failed_seeds.items():
+        print(f"{name}: {args.times} runs from seed {args.seed}, failed seeds: {sorted(seeds) or 'none'}")
     failed = sum(bool(report.violations) for group in reports.values() for report in group)
     if args.json:
         totals = {"runs": sum(map(len, reports.values())), "failed": failed, "failed_seeds": failed_seeds}
@@ -140,7 +146,7 @@ def summarize(name: str, mode: str, reports: list[Report]) -> dict[str, object]:
 def _run(
     name: str, mode: str, seed: int, module: str | None, args: argparse.Namespace
 ) -> tuple[Report | NetworkReport, Path]:
-    prefix = f"{name}-{seed}-{mode}-" if name == _DEPLOY else f"{name}-{mode}-"
+    prefix = f"{name}-{seed}-{mode}-" if name in _SEEDED else f"{name}-{mode}-"
     directory = Path(tempfile.mkdtemp(prefix=prefix, dir=args.output.absolute()))
     report: Report | NetworkReport
     try:
@@ -148,6 +154,8 @@ def _run(
             report = run_network(name, directory, module=module, source=args.source)
         elif name == _DEPLOY:
             report = Report(violations=run_deploy(seed, directory, module=module, steps=args.step, source=args.source))
+        elif name == _MEMORY:
+            report = Report(violations=run_memory(seed, directory, module=module, source=args.source))
         else:
             report = run_scenario(name, directory, module=module, sabotage="fencing" if args.remove_fencing else None)
     except Exception as error:
@@ -159,7 +167,7 @@ def _run(
 
 
 def _parse_arguments() -> argparse.Namespace:
-    epilog = f"scenarios: {', '.join([*SCENARIOS, _DEPLOY])}\n{_NETWORK} stands for: {', '.join(NETWORK_SCENARIOS)}"
+    epilog = f"scenarios: {', '.join([*SCENARIOS, *_SEEDED])}\n{_NETWORK} stands for: {', '.join(NETWORK_SCENARIOS)}"
     formatter = argparse.RawDescriptionHelpFormatter
     parser = argparse.ArgumentParser("make chaos", description=__doc__, epilog=epilog, formatter_class=formatter)
     parser.add_argument("scenarios", nargs="*", metavar="SCENARIO", help="the scenarios to run (default: all)")
@@ -169,10 +177,14 @@ def _parse_arguments() -> argparse.Namespace:
     parser.add_argument("--json", action="store_true", help="end the output with the results as one line of JSON")
     parser.add_argument("--output", type=Path, default=Path("build/chaos"), help="where failed runs keep their logs")
     parser.add_argument("--remove-fencing", action="store_true", help="accept stale tokens; black-hole must then fail")
-    parser.add_argument("--source", type=Path, help="the src directory of another checkout, for deploy and network")
-    deploy = parser.add_argument_group(_DEPLOY, "Each run has the next seed, and the modes alternate.")
+    parser.add_argument(
+        "--source", type=Path, help="the src directory of another checkout, for deploy, memory and network"
+    )
+    deploy = parser.add_argument_group(" and ".join(_SEEDED), "Each run has the next seed, and the modes alternate.")
     deploy.add_argument("--seed", type=int, default=random.randrange(1_000_000), help="the first one (default: random)")
-    deploy.add_argument("--step", action="append", choices=STEPS, default=[], help="run these instead of random steps")
+    deploy.add_argument(
+        "--step", action="append", choices=STEPS, default=[], help="for deploy, instead of random steps"
+    )
     args = parser.parse_args()
     if args.source and not (args.source / "echomq").is_dir():
         parser.error(f"{args.source} has no echomq package; pass the src directory of a checkout")

@@ -1,0 +1,1 @@
+"""The memory scenario: one `echomq worker` command under a memory limit."""
