@@ -13,6 +13,7 @@ import contextlib
 import logging
 import os
 import signal
+import sys
 from collections import Counter
 from collections.abc import Callable
 from functools import partial
@@ -34,7 +35,7 @@ from echomq._utils.signals import (
     respect_nohup,
     unblock_signals,
 )
-from echomq.engine.worker.job_table import create_anonymous_file
+from echomq.engine.worker.job_table import WORK_LOCK_OFFSET, create_anonymous_file
 from echomq.engine.worker.shutdown import ShutdownPhase
 from echomq.engine.worker.siblings.table import HAS_FAILED_PROBATION, HAS_PREDECESSOR, SiblingTable
 from echomq.errors import ValidationError
@@ -55,6 +56,9 @@ from echomq.supervisor.metrics_report import MetricsAggregator, MetricsReport
 from echomq.supervisor.release import ModuleFiles
 from echomq.supervisor.starter import ProcessStarter
 from echomq.supervisor.watchdog import Watchdog
+
+if sys.platform != "win32":
+    import fcntl
 
 _INITIAL_RESTART_DELAY_MS: Final = 1_000
 _MAX_RESTART_DELAY_MS: Final = 30_000
@@ -97,6 +101,7 @@ class Supervisor:
         self._render_metrics = render_metrics
         self._metrics = MetricsAggregator()
         self._children: set[ChildProcess] = set()
+        self._lock_fd = create_anonymous_file("echomq-isolation")  # See `SupervisedCommand`.
         self._launching: set[int] = set()  # The numbers of the processes that wait for the fork server.
         self._without_room: ChildProcess | None = None  # The last one whose suspect was logged as having no room.
         self._siblings = SiblingTable.create(_MAX_SIBLING_ROWS)
@@ -155,12 +160,10 @@ class Supervisor:
 
     async def _run_processes(self) -> None:
         async with contextlib.AsyncExitStack() as stack:
-            lock_fd = create_anonymous_file("echomq-isolation")
-            stack.callback(os.close, lock_fd)
 
             async def add(number: int) -> asyncio.Task[None]:
                 self._given_up.discard(number)
-                return await stack.enter_async_context(in_background(self._keep_running(number, lock_fd)))
+                return await stack.enter_async_context(in_background(self._keep_running(number)))
 
             running = {await add(index + 1) for index in range(self._config.processes or 1)}
             while running:
@@ -172,6 +175,7 @@ class Supervisor:
                     if child.take_suspect_request():
                         self._replace_for_suspect(child)
                 self._give_up_failing_processes()
+                self._hold_back_suspects()
                 if self._config.processes is None and self._should_grow(len(running)):
                     running.add(await add(len(running) + 1))
         if self._is_quiet:  # Exiting would make the process manager start the command again.
@@ -236,6 +240,16 @@ class Supervisor:
                 "%s runs a job alone, and other jobs wait. There is no room for another process: %s", child, room
             )
 
+    def _hold_back_suspects(self) -> None:
+        """Keep crash suspects from getting the whole command while any process is draining.
+
+        A draining process holds its model until it has exited, even if it is idle. Beside its replacement, that is one
+        model more than the command usually has, which could get a healthy suspect killed and dead-lettered.
+        """
+        is_held = any(ProcessState.DRAINING <= child.state < ProcessState.EXITED for child in self._children)
+        with contextlib.suppress(BlockingIOError, PermissionError):  # A suspect already has the command.
+            fcntl.lockf(self._lock_fd, fcntl.LOCK_SH | fcntl.LOCK_NB if is_held else fcntl.LOCK_UN, 1, WORK_LOCK_OFFSET)
+
     def _is_being_added(self, number: int) -> bool:
         """Return whether this is the first start of a process that the command can do without."""
         return self._config.processes is None and number > 1 and number not in self._started
@@ -244,7 +258,7 @@ class Supervisor:
         is_given_up = number in self._given_up or (self._is_being_added(number) and self._growth.has_failed)
         return not (self._stopping.is_set() or self._is_out_of_service or is_given_up)
 
-    async def _start_child(self, number: int, lock_fd: int) -> ChildProcess | None:
+    async def _start_child(self, number: int) -> ChildProcess | None:
         """Return a new process, or None if it is no longer needed by the time that it could start."""
         self._launching.add(number)
         try:
@@ -257,7 +271,13 @@ class Supervisor:
         try:
             control = ReportedControl(self._control_id, self._desired)
             child = ChildProcess(
-                number, self._config, process, siblings=self._siblings, lock_fd=lock_fd, control=control, listener=self
+                number,
+                self._config,
+                process,
+                siblings=self._siblings,
+                lock_fd=self._lock_fd,
+                control=control,
+                listener=self,
             )
         except OSError:
             process.discard()
@@ -269,7 +289,7 @@ class Supervisor:
             each.has_had_siblings |= len(self._children) > 1
         return child
 
-    async def _keep_running(self, number: int, lock_fd: int) -> None:
+    async def _keep_running(self, number: int) -> None:
         """Keep one process serving until shutdown, while those that it has replaced drain."""
         backoff = ExponentialBackoff(SYSTEM_RANDOM, initial_ms=_INITIAL_RESTART_DELAY_MS, max_ms=_MAX_RESTART_DELAY_MS)
         retired: set[asyncio.Task[None]] = set()
@@ -277,7 +297,7 @@ class Supervisor:
         while await self._wait_for_room(number, replaced):
             wakeup = self._wakeup  # Captured first, so that a change during a failing startup is not missed.
             try:
-                if (child := await self._start_child(number, lock_fd)) is None:
+                if (child := await self._start_child(number)) is None:
                     break
             except OSError as error:
                 self._report_old_release(f"Worker process {number} could not start")
@@ -483,6 +503,7 @@ class Supervisor:
             if predecessor is not child:
                 predecessor.shut_down(ShutdownPhase.DRAINING, "replaced by a new process")
                 self._siblings.exclude(predecessor.position)
+        self._hold_back_suspects()  # Before the new process can give way to a suspect.
         # A new process waits for this, because the first job that it fetches may block it too.
         child.send(Handover(self._assign_timed_out(child)))
 

@@ -71,6 +71,9 @@ class TableField(IntEnum):
     """Set by the supervisor while the process keeps serving only because its replacement cannot start."""
 
 
+WORK_LOCK_OFFSET: Final = 0
+"""The byte of a command's lock file that the supervisor locks too. See `SupervisedCommand`."""
+
 _HEADER_BYTES: Final = len(TableField) * _WORD_BYTES
 
 

@@ -19,7 +19,7 @@ from typing import Final
 
 from echomq.engine.worker.attempt.state import Phase
 from echomq.engine.worker.job import ActiveJob, ActiveJobSet
-from echomq.engine.worker.job_table import JobTable, TableField
+from echomq.engine.worker.job_table import WORK_LOCK_OFFSET, JobTable, TableField
 from echomq.engine.worker.stats import trim_memory
 
 if sys.platform != "win32":
@@ -38,8 +38,8 @@ _REST_FACTOR: Final = 4
 """After a wait in vain, no suspect gets a turn for this many times as long, so that the other jobs are served."""
 _BACKLOG_CHECK_INTERVAL_S: Final = 1.0
 
-# The bytes of the command's lock file that serve as separate locks. `Command` explains them.
-_TURN, _REQUEST, _WORK = range(3)
+# The bytes of the command's lock file that serve as separate locks. `SupervisedCommand` explains them.
+_WORK, _TURN, _REQUEST = range(WORK_LOCK_OFFSET, WORK_LOCK_OFFSET + 3)
 _REST_END: Final = struct.Struct("d")  # The contents of that file.
 
 
@@ -74,6 +74,7 @@ class SupervisedCommand(Command):
     - The *request* is held by that process if its suspect needs the whole command.
     - The *work* lock is shared by every process that is loading the application or may run jobs. A process that sees a
       request finishes its jobs and lets go. The suspect starts when its process holds this lock exclusively.
+      The supervisor shares the lock too while any process is draining. See `Supervisor._hold_back_suspects`.
 
     Args:
         lock_fd: The command's lock file. This process must have passed it to `join_command`.
@@ -158,7 +159,8 @@ class Isolation:
     Attributes:
         suspect: The job that is running alone in this process, or is waiting for the running jobs to finish.
         is_blocking: Whether no other job may be fetched or started, because of a suspect in this process or another.
-        is_draining: Whether the worker starts no more jobs anyway. A suspect may have caused that, and still runs.
+        is_draining: Whether the worker starts no more jobs anyway. A suspect may have caused that, and still runs
+            unless it needs the whole command.
         is_closed: Whether the worker is shutting down, so that no more suspects may start.
     """
 
@@ -183,6 +185,10 @@ class Isolation:
         """Whether any suspect is running or waiting in this process."""
         return self.suspect is not None or bool(self._in_line)
 
+    def is_refused(self, *, needs_command: bool) -> bool:
+        """Return whether a suspect can no longer start in this process, and has to go to another."""
+        return self.is_closed or (needs_command and self.is_draining)
+
     def add_queue(self, running: Collection[ActiveJob], leased: ActiveJobSet) -> None:
         """Register live views of a queue's jobs that occupy a slot, and of all that have not been acknowledged."""
         self._running.append(running)
@@ -201,9 +207,9 @@ class Isolation:
             needs_command: Whether to wait for the other processes of the command too.
 
         Returns:
-            False if that takes too long, or the isolation has been closed.
+            False if that takes too long, or the suspect `is_refused`.
         """
-        if self.is_closed or not await self._wait_for_turn(job):
+        if self.is_refused(needs_command=needs_command) or not await self._wait_for_turn(job):
             return False
         self.suspect, self.is_blocking = job, True
         self._limit_line(_LINE_TIMEOUT_S)
@@ -211,12 +217,11 @@ class Isolation:
             self._asking = asyncio.create_task(self._command.ask_for_replacement())
         loop = asyncio.get_running_loop()
         started_at, wait_s = loop.time(), min(2 ** min(claims, 32), _MAX_WAIT_S)
-        while not self.is_closed:
+        while not self.is_refused(needs_command=needs_command):
             if (not needs_command or self._command.try_take_command()) and not self._is_busy():
                 trim_memory()  # The suspect must not be blamed for memory that earlier jobs have only just freed.
                 return True
-            keeps_jobs_out = needs_command or not self.is_draining
-            if loop.time() - started_at > (wait_s if keeps_jobs_out else _MAX_DRAINING_WAIT_S):
+            if loop.time() - started_at > (_MAX_DRAINING_WAIT_S if self.is_draining else wait_s):
                 self._command.rest_ends_at = loop.time() + _REST_FACTOR * wait_s
                 break
             await asyncio.sleep(_POLL_INTERVAL_S)  # An event for the end of each job would slow every job.

@@ -483,7 +483,7 @@ class JobPreparer:
         # A job is only still alive at its crash limit if other jobs may have caused the last crash.
         needs_command = info.crashes >= self._options.max_crashes
         if not await self._isolation.acquire(job, claims=claims, needs_command=needs_command):
-            if self._isolation.is_closed:
+            if self._isolation.is_refused(needs_command=needs_command):
                 raise EndAttempt(ReleaseAction())
             job.task_name = job.task_name or peek_task_name(job.payload) or ""
             delay_ms = max(_SUSPECT_BACKOFF.delay_ms(claims, self._rng), self._isolation.rest_ms)
