@@ -13,7 +13,14 @@ import psutil
 MIB = 2**20
 REPORTED_LIMIT = """
 import os, sys
-if "-c" in sys.orig_argv and "MEMORY_LIMIT" in os.environ and any(each.endswith(":app") for each in sys.orig_argv):
+is_supervisor = "-c" in sys.orig_argv and any(each.endswith(":app") for each in sys.orig_argv)
+if is_supervisor and sys.platform == "linux":
+    import ctypes
+
+    # Adopt orphans as PID 1 of a container does. Otherwise, a fork server escapes the limit when its parent exits.
+    PR_SET_CHILD_SUBREAPER = 36
+    ctypes.CDLL(None).prctl(PR_SET_CHILD_SUBREAPER, 1, 0, 0, 0)
+if is_supervisor and "MEMORY_LIMIT" in os.environ:
     from echomq.supervisor import memory
     from tests.support.memory import total_memory
 

@@ -96,7 +96,7 @@ class Supervisor:
         self._config = config
         self._launcher = launcher
         self._starter = ProcessStarter(launcher, preload=config.preload)
-        self._growth = Growth(partial(self._find_room, is_added=True))
+        self._growth = Growth(self._find_room)
         self._on_report = on_report
         self._render_metrics = render_metrics
         self._metrics = MetricsAggregator()
@@ -201,22 +201,24 @@ class Supervisor:
         rows = {child.pid: self._siblings.row(child.position) for child in serving if is_steady}
         return self._growth.should_add(rows, SYSTEM_CLOCK.monotonic())
 
-    def _find_room(self, *, is_added: bool = False) -> memory.Room | None:
-        """Measure whether another process would fit. Return None if the memory cannot be read.
+    def _find_room(self, replaced_number: int | None = None) -> memory.Room | None:
+        """Measure the room for a replacement, or else for an added process. Return None if the memory cannot be read.
 
         This does not yield to the event loop, so that two replacements cannot both count on the same room.
         """
         live = [child for child in self._children if child.state is not ProcessState.EXITED]
         footprints = memory.measure({child.pid: child.fork_server_pid for child in live})
-        processes = [
-            memory.ProcessMemory(
-                footprints[child.pid],
-                takes_jobs=child.state <= ProcessState.REPLACING,
-                is_new=not child.is_retired and (not child.has_started or bool(self._draining(child.number))),
-                is_fork=child.is_fork,
+        # A process that drains to make room frees its memory for its own replacement, and not for the others.
+        in_service = {child.number for child in live if child.state <= ProcessState.REPLACING}
+        making_room = self._started - in_service - {replaced_number}
+        processes = []
+        for child in live:
+            is_new = not child.is_retired and (not child.has_started or bool(self._draining(child.number)))
+            keeps_place = child.number in making_room
+            takes_jobs = child.state <= ProcessState.REPLACING or keeps_place
+            processes.append(
+                memory.ProcessMemory(footprints[child.pid], takes_jobs, is_new or keeps_place, child.is_fork)
             )
-            for child in live
-        ]
         about_to_start = self._launching | (self._started - {child.number for child in live})
         is_fork = self._starter.will_fork
         processes += [memory.ProcessMemory(memory.Footprint(0), is_new=True, is_fork=is_fork)] * len(about_to_start)
@@ -225,14 +227,14 @@ class Supervisor:
             free_bytes=memory.available_memory(),
             max_memory_bytes=self._config.max_memory_bytes or 0,
             is_fork=is_fork,
-            is_added=is_added,
+            is_added=replaced_number is None,
         )
 
     def _replace_for_suspect(self, child: ChildProcess) -> None:
         """Leave a process to the crash suspect that it runs alone, if another process can take the waiting jobs."""
         if len(self._draining(child.number)) >= self._config.max_overlapping:
             return
-        if (room := self._find_room()) is None or room.holds(1):
+        if (room := self._find_room(child.number)) is None or room.holds(1):
             child.shut_down(ShutdownPhase.DRAINING, "a job has to run alone")
         elif self._without_room is not child:
             self._without_room = child
@@ -349,7 +351,7 @@ class Supervisor:
                 await asyncio.sleep(_POLL_INTERVAL_S)
                 continue
             old = self._find_obstacles(replaced)
-            if not old or (room := self._find_room()) is None or room.holds(1):
+            if not old or (room := self._find_room(number)) is None or room.holds(1):
                 return True
             message = logged
             if old[0].replacement_has_failed:  # The last release that works must not exit.

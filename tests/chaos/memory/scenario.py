@@ -25,12 +25,8 @@ _PATIENCE_S = 120
 _POLL_S = 0.1
 _SITECUSTOMIZE = f"""{REPORTED_LIMIT}
 if "-c" in sys.orig_argv and any(each.endswith(":app") for each in sys.orig_argv):
-    import ctypes
     from echomq.supervisor import supervisor
 
-    # Adopt orphans as PID 1 of a container does. Otherwise, a fork server escapes the limit when its parent is killed.
-    PR_SET_CHILD_SUBREAPER = 36
-    ctypes.CDLL(None).prctl(PR_SET_CHILD_SUBREAPER, 1, 0, 0, 0)
     # After several crashes in a row, the supervisor would wait up to 30 seconds before each restart.
     supervisor._MAX_RESTART_DELAY_MS = supervisor._INITIAL_RESTART_DELAY_MS
 """

@@ -13,7 +13,7 @@ from typing import Any
 
 import pytest
 
-from echomq import JobFailedError, JobHandle, JobState
+from echomq import JobFailedError, JobHandle
 from echomq.app import state_of
 from echomq.protocol.ack.calls import release
 from tests.faults.runtime.helpers import ROOT, WAIT_TIMEOUT_S, WorkerCommand, children_of, pid_in, start_worker
@@ -192,6 +192,23 @@ class TestKills:
             assert "JobTimeoutError" in await failure_of(suspect)
             await container.run_short_job()
 
+    async def test_suspect_does_not_run_while_two_processes_hold_the_model(self, container: Container) -> None:
+        flags = "--queues=video", "--process-pool-size=1", "--max-crashes=1", "--preload"  # Forks are ready sooner.
+        async with container.start(*flags) as worker:
+            suspect = await container.tasks.use_in_process.aenqueue(1, 0, str(container.gate))
+            task_process = pid_in(await worker.wait_for_output("began"))
+            [old] = children_of(worker.pid)
+            container.hold.touch()
+            worker.signal(signal.SIGUSR2)
+            await worker.wait_for_output("loading", times=2)
+            os.kill(task_process, signal.SIGKILL)
+            await worker.wait_for_job_log("has to run alone", suspect.job_id)
+            container.hold.unlink()
+            await worker.wait_for_output("began", times=2)
+            assert old not in children_of(worker.pid)
+            container.gate.touch()
+            await complete([suspect])
+
     async def test_bad_item_of_a_batch_costs_few_model_loads(self, container: Container) -> None:
         jobs = await container.tasks.use_in_batch.aenqueue_many([(size,) for size in (1, 1, 1, 1, 500, 1, 1, 1)])
         too_large = jobs.pop(4)
@@ -228,12 +245,11 @@ class TestRoom:
             if cause == "USR2":
                 worker.signal(signal.SIGUSR2)
             assert "MiB" in await worker.wait_for_log(NO_ROOM)
-            waiting = await container.tasks.use.aenqueue()
             await asyncio.sleep(1.5)  # Time enough for the drain timeout, and for another measurement.
-            assert (await waiting.astatus()).state is JobState.PENDING
             assert (count(worker.log, NO_ROOM), count(worker.out, "loading")) == (1, 1)
             container.gate.touch()
-            await complete([job, waiting])
+            await complete([job])
+            await worker.wait_for_log(") started", times=2)
         assert (count(worker.out, "began 1 "), container.limit.killed) == (1, [])
 
     async def test_long_job_does_not_hold_up_the_other_processes_beyond_drain_timeout(
