@@ -15,7 +15,7 @@ from copy import copy
 from dataclasses import replace
 from functools import partial
 from pathlib import Path
-from typing import TYPE_CHECKING, Any, Literal, Self, TypeVar, Unpack, cast
+from typing import TYPE_CHECKING, Any, Literal, Self, TypeVar, Unpack, cast, overload
 
 from msgspec import Struct
 
@@ -46,7 +46,7 @@ from echomq.connector.options import (
     select_durability,
     select_version,
 )
-from echomq.engine.tasks.context import Lifespan
+from echomq.engine.tasks.context import DeclaredLifespan
 from echomq.engine.tasks.definition import TaskDefaults
 from echomq.engine.tasks.message import Message
 from echomq.engine.tasks.middleware import Middleware
@@ -220,7 +220,7 @@ class AppState:
         self._create_backend: Callable[[EnqueueBackend], ClientBackend] = _create_backend
         self._backend_lock = ForkSafeLock()
         self.records_history = history
-        self._lifespans: list[tuple[Lifespan, Declaration]] = []
+        self._lifespans: list[tuple[DeclaredLifespan, Declaration]] = []
 
     @property
     def publishes_events(self) -> bool:
@@ -256,11 +256,16 @@ class AppState:
         return self.backend.sessions.current
 
     @property
-    def lifespans(self) -> tuple[Lifespan, ...]:
+    def lifespans(self) -> tuple[DeclaredLifespan, ...]:
         """The registered lifespans, in the order they are entered."""
         return tuple(lifespan for lifespan, _ in self._lifespans)
 
-    def add_lifespan(self, lifespan: Lifespan, declaration: Declaration) -> None:
+    @property
+    def shared_caps(self) -> list[tuple[frozenset[str], int]]:
+        """The queues and the `concurrency` of each lifespan that has that option."""
+        return [(frozenset(each.queues), each.concurrency) for each in self.lifespans if each.concurrency is not None]
+
+    def add_lifespan(self, lifespan: DeclaredLifespan, declaration: Declaration) -> None:
         """Register a lifespan, or replace it if its notebook cell or module runs again."""
         self._lifespans = declaration.add_to(self._lifespans, lifespan)
 
@@ -689,12 +694,21 @@ class EchoMQ:
         """The tasks of this application, by name."""
         return self._registry
 
-    def lifespan(self, function: L) -> L:
+    @overload
+    def lifespan(self, function: L, *, queues: Sequence[str] | None = None, concurrency: int | None = None) -> L: ...
+
+    @overload
+    def lifespan(self, *, queues: Sequence[str] | None = None, concurrency: int | None = None) -> Callable[[L], L]: ...
+
+    def lifespan(
+        self, function: L | None = None, *, queues: Sequence[str] | None = None, concurrency: int | None = None
+    ) -> L | Callable[[L], L]:
         """Register setup and teardown code for workers.
 
         Lifespans are entered in registration order before a worker fetches jobs, and exited in reverse order after its
-        last job. Tasks look up the yielded value by type, with `ctx.get(Pool)` or `pool: Pool = Depends(Pool)`.
-        Tasks with `executor="process"` cannot use them, because task processes do not enter them.
+        last job. Tasks look up the yielded value by type, with `ctx.get(Pool)` or `pool: Pool = Depends(Pool)`. That
+        type is the class of the value, or the class in the return annotation. Tasks with `executor="process"` cannot
+        use lifespans, because task processes do not enter them.
 
         An `async def` runs on the worker's event loop. A `def` runs in a thread of its own, from its start to its end.
 
@@ -704,18 +718,40 @@ class EchoMQ:
             async def database() -> AsyncIterator[Pool]:
                 async with create_pool() as pool:
                     yield pool
+
+            @app.lifespan(queues=["search", "bulk"], concurrency=1)
+            def load_model() -> Iterator[Model]:
+                yield Model()
             ```
 
         Args:
             function: A generator function that yields once, or a callable that returns a context manager. Either may be
                 sync or async.
+            queues: Enter the lifespan only in workers that consume one of these queues. A task that depends on the
+                yielded value must declare one of them. The function needs a return annotation, such as
+                `Iterator[Model]` or `Iterator[None]`, which tells the other workers what it provides.
+            concurrency: The most jobs of `queues` that one worker process runs at a time. A batch counts as one job.
+                Requires `queues`.
 
         Returns:
-            The function, unchanged.
+            The function, unchanged. Without `function`, a decorator.
 
         Raises:
-            InvalidOptionError: `function` is neither of these.
+            InvalidNameError: A queue name is invalid.
+            InvalidOptionError: Another argument is invalid, or `queues` is given and the annotation is missing.
         """
+        if queues is not None and (isinstance(queues, str | bytes) or not isinstance(queues, Sequence) or not queues):
+            raise InvalidOptionError("queues", queues, 'a list of one or more queue names, such as ["search"]')
+        names = tuple(dict.fromkeys(map(check_queue, queues or ())))
+        if concurrency is not None:
+            concurrency = check_number("concurrency", concurrency, minimum=1)
+            if not names:
+                raise InvalidOptionError("concurrency", concurrency, "`queues` as well, whose jobs it limits")
+        if function is None:
+            return lambda function: self._add_lifespan(function, names, concurrency)
+        return self._add_lifespan(function, names, concurrency)
+
+    def _add_lifespan(self, function: L, queues: tuple[str, ...], concurrency: int | None) -> L:
         if inspect.iscoroutinefunction(function) or not callable(function):
             raise InvalidOptionError("lifespan", function, "a `def` or `async def` that yields once")
         lifespan: Any = function
@@ -723,7 +759,10 @@ class EchoMQ:
             lifespan = asynccontextmanager(lifespan)
         elif inspect.isgeneratorfunction(function):
             lifespan = contextmanager(lifespan)
-        self._state.add_lifespan(lifespan, Declaration.of(function))
+        declared = DeclaredLifespan(function, lifespan, queues, concurrency)
+        if queues:
+            declared.annotated_class(allow_undefined=True)
+        self._state.add_lifespan(declared, Declaration.of(function))
         return function
 
     def register_type(

@@ -1,13 +1,24 @@
 """The `Context` passed to a running task, and the `Depends` marker for dependency injection."""
 
 import inspect
-from collections.abc import AsyncIterator, Awaitable, Callable, Iterable, Iterator, Mapping, Sequence
+import typing
+from collections.abc import (
+    AsyncGenerator,
+    AsyncIterator,
+    Awaitable,
+    Callable,
+    Generator,
+    Iterable,
+    Iterator,
+    Mapping,
+    Sequence,
+)
 from contextlib import AbstractAsyncContextManager, AbstractContextManager, suppress
 from contextvars import ContextVar
 from dataclasses import dataclass
 from datetime import datetime
 from functools import partial
-from types import UnionType
+from types import NoneType, UnionType
 from typing import TYPE_CHECKING, Any, Final, Generic, ParamSpec, Protocol, TypeVar, cast, overload
 from uuid import UUID, uuid5
 
@@ -23,6 +34,7 @@ from echomq.protocol.ids import JobId
 from echomq.protocol.keys import is_lane_name
 from echomq.protocol.output.records import LOG, check_chunk_type
 from echomq.protocol.validation import MAX_TIMESTAMP_MS, check_signal_name, check_step_name
+from echomq.serialization.hints import UnresolvedHintError, UnsupportedHintError, is_undefined, resolve_hints
 
 P = ParamSpec("P")
 T = TypeVar("T")
@@ -37,6 +49,17 @@ else:
 _KEY_NAMESPACE: Final = UUID("6f1c3a52-0d7e-4b8a-9c35-e2a4b7d91f60")
 _NO_OPTIONS: Final[Mapping[str, Any]] = {}
 _MAX_AWAITED_SIGNALS: Final = 100
+_LIFESPAN_RETURN_TYPES: Final[Mapping[str, object]] = {
+    "Iterator": Iterator,
+    "Generator": Generator,
+    "AsyncIterator": AsyncIterator,
+    "AsyncGenerator": AsyncGenerator,
+    "AbstractContextManager": AbstractContextManager,
+    "AbstractAsyncContextManager": AbstractAsyncContextManager,
+    "ContextManager": AbstractContextManager,
+    "AsyncContextManager": AbstractAsyncContextManager,
+}
+"""By name, because a module may import them only under `if TYPE_CHECKING:`."""
 
 Lifespan = Callable[[], AbstractAsyncContextManager[object] | AbstractContextManager[object]]
 """A factory for a context manager that wraps a worker's lifetime. See `EchoMQ.lifespan`."""
@@ -724,6 +747,73 @@ def Depends(provider: Callable[..., object]) -> Any:  # noqa: N802 - the name th
     if not callable(provider):
         raise InvalidOptionError("provider", type(provider).__name__, "a function or class, not the result of a call")
     return Dependency(provider)
+
+
+@dataclass(frozen=True, slots=True)
+class DeclaredLifespan:
+    """A lifespan with the options of `EchoMQ.lifespan`. Internal.
+
+    Attributes:
+        function: What the application has declared, which has the name and the return annotation.
+        open: Returns the context manager.
+        queues: Only workers that consume one of these queues enter the lifespan. Empty if every worker does.
+        concurrency: The most jobs of those queues that one process runs at a time.
+    """
+
+    function: Callable[[], object]
+    open: Lifespan
+    queues: tuple[str, ...] = ()
+    concurrency: int | None = None
+
+    def __call__(self) -> AbstractAsyncContextManager[object] | AbstractContextManager[object]:
+        """Return the context manager."""
+        return self.open()
+
+    @property
+    def name(self) -> str:
+        """The name of the function."""
+        return getattr(self._unwrapped(), "__name__", type(self.function).__name__)
+
+    def annotated_class(self, *, allow_undefined: bool = False) -> type | None:
+        """Return `Model` for a return annotation such as `Iterator[Model]`, or None if the annotation names no class.
+
+        Args:
+            allow_undefined: Accept a name that the module, which is still being imported, has not defined yet.
+
+        Raises:
+            InvalidOptionError: The lifespan has `queues`, and its annotation names neither a class nor None.
+        """
+        hint: object = None
+        with suppress(UnresolvedHintError, UnsupportedHintError):
+            hint = resolve_hints(self._unwrapped(), ["return"], _LIFESPAN_RETURN_TYPES).get("return")
+        cls = _yielded_class(hint)
+        if cls is not None and (allow_undefined or not is_undefined(cls)):
+            return None if cls is NoneType else cls
+        if self.queues:
+            expected = (
+                "a function with a return annotation such as `Iterator[Model]` or `Iterator[None]`, because it has"
+                " `queues`. Its module must define or import that class, and not only under `if TYPE_CHECKING:`"
+            )
+            raise InvalidOptionError("lifespan", self.name, expected)
+        return None
+
+    def _unwrapped(self) -> Callable[..., object]:
+        return self.function.func if isinstance(self.function, partial) else self.function
+
+
+def _yielded_class(hint: object) -> type | None:
+    """Return the class in `Iterator[Model]`, `Iterator[Model[int]]`, `Iterator[Model | None]` and the like."""
+    if typing.get_origin(hint) not in _LIFESPAN_RETURN_TYPES.values() or not typing.get_args(hint):
+        return None
+    yielded = typing.get_args(hint)[0] or NoneType
+    if typing.get_origin(yielded) is typing.Annotated:
+        yielded = typing.get_args(yielded)[0]
+    if typing.get_origin(yielded) in (typing.Union, UnionType):
+        yielded, *others = (member for member in typing.get_args(yielded) if member is not NoneType)
+        if others:
+            return None
+    cls = typing.get_origin(yielded) or yielded
+    return cls if isinstance(cls, type) and cls not in (Any, object) else None
 
 
 def find_resource(resources: Mapping[type, object], resource_type: type) -> object:

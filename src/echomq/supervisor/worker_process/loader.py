@@ -9,6 +9,7 @@ import pkgutil
 import sys
 import traceback
 from collections.abc import Collection, Iterable, Iterator, Mapping, Sequence
+from dataclasses import replace
 from difflib import get_close_matches
 from pathlib import Path
 from types import ModuleType, TracebackType
@@ -17,7 +18,7 @@ from typing import Final
 from echomq._utils import event_loop
 from echomq._utils.errors import InvalidAppError
 from echomq.app import EchoMQ, state_of
-from echomq.engine.tasks.context import Lifespan
+from echomq.engine.tasks.context import DeclaredLifespan
 from echomq.engine.worker.execution import dependencies
 from echomq.errors import EchoMQError, ValidationError
 from echomq.features.task_processes.subprocesses import require_directory
@@ -210,21 +211,21 @@ def _user_location(error: BaseException) -> str:
     return ""
 
 
-def wrap_lifespan(lifespan: Lifespan) -> Lifespan:
+def wrap_lifespan(lifespan: DeclaredLifespan) -> DeclaredLifespan:
     """Make a lifespan log its own exceptions and raise them as `EchoMQError`.
 
     Exceptions from the worker that merely pass through the lifespan are left unchanged.
     """
-    return lambda: _LifespanWrapper(lifespan)
+    return replace(lifespan, open=lambda: _LifespanWrapper(lifespan))
 
 
 class _LifespanWrapper(contextlib.AbstractAsyncContextManager[object]):
-    def __init__(self, lifespan: Lifespan) -> None:
+    def __init__(self, lifespan: DeclaredLifespan) -> None:
         self._lifespan = lifespan
 
     async def __aenter__(self) -> object:
         try:
-            self._manager = dependencies.open_lifespan(self._lifespan, event_loop.check_monkey_patches)
+            self._manager = dependencies.open_lifespan(self._lifespan.open, event_loop.check_monkey_patches)
             return await self._manager.__aenter__()
         except Exception as error:
             event_loop.check_monkey_patches()  # Report them as an invalid application, and not as a passing failure.
@@ -241,7 +242,7 @@ class _LifespanWrapper(contextlib.AbstractAsyncContextManager[object]):
             raise self._log_and_wrap(error) from error
 
     def _log_and_wrap(self, error: Exception) -> EchoMQError:
-        name = getattr(self._lifespan, "__name__", type(self._lifespan).__name__)
+        name = self._lifespan.name
         tb = _user_traceback(error)
         LOG.error("Lifespan %s raised an exception", name, exc_info=(type(error), error, tb))
         (frame,) = traceback.extract_tb(tb, limit=1)
