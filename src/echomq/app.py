@@ -267,7 +267,15 @@ class AppState:
 
     def add_lifespan(self, lifespan: DeclaredLifespan, declaration: Declaration) -> None:
         """Register a lifespan, or replace it if its notebook cell or module runs again."""
-        self._lifespans = declaration.add_to(self._lifespans, lifespan)
+        lifespans = declaration.add_to(self._lifespans, lifespan)
+        queues = set(lifespan.queues)
+        for other in (set(each.queues) for each, _ in lifespans if each.concurrency and lifespan.concurrency):
+            # A job of the common queue would need a place under both caps at once, and might never get one.
+            if queues & other and not (queues <= other or other <= queues):
+                expected = f"a list that contains all of {sorted(other)}, none of them, or nothing else"
+                hint = "Another lifespan with `concurrency` has those queues."
+                raise InvalidOptionError("queues", list(lifespan.queues), expected, hint=hint)
+        self._lifespans = lifespans
 
     def policy_of(self, queue: str) -> RetentionPolicy | None:
         """Return the retention policy that the application declares for a queue, if any."""
@@ -731,7 +739,8 @@ class EchoMQ:
                 yielded value must declare one of them. The function needs a return annotation, such as
                 `Iterator[Model]` or `Iterator[None]`, which tells the other workers what it provides.
             concurrency: The most jobs of `queues` that one worker process runs at a time. A batch counts as one job.
-                Requires `queues`.
+                Requires `queues`. If two lifespans with this option have a queue in common, one of their lists must
+                contain the other.
 
         Returns:
             The function, unchanged. Without `function`, a decorator.

@@ -297,6 +297,9 @@ def _add_caps(plan: Plan, random: Random) -> None:
     if random.random() < (0.6 if OTHER in plan.queues else 0.1):
         queues = random.choice(([MAIN], [MAIN], [MAIN, OTHER]))
         plan.caps = {queue: random.choice((1, 1, 2, 3)) for queue in queues}
+    if random.random() < (0.4 if OTHER in plan.queues else 0.1):
+        plan.model_queues = random.choice(([MAIN, OTHER], [MAIN, OTHER], [MAIN]))
+        plan.model_concurrency = random.choice((1, 1, 2, 3))
 
 
 def _add_erasure(plan: Plan, random: Random) -> None:

@@ -202,6 +202,8 @@ class Plan(Struct, omit_defaults=True):
         seed: Determines latencies, jitter and ids.
         tasks: The options of each task. One with `max_size` is a batch task, and one with `SYNC` is not async.
         caps: The workers' `queue_concurrency`.
+        model_queues: The `queues` of a lifespan, if the application has one.
+        model_concurrency: Its `concurrency`, which those queues share.
         limits: The declared limits of the main queue.
         shards: The shard count of the main queue.
         hooks: Whether the application has middleware, which makes the server keep notices.
@@ -228,6 +230,8 @@ class Plan(Struct, omit_defaults=True):
     workers: int = 1
     concurrency: int = 4
     caps: dict[str, int] = {}
+    model_queues: list[str] = []
+    model_concurrency: int = 0
     limits: Options = {}
     shards: int = 1
     hooks: bool = False
@@ -254,6 +258,11 @@ class Plan(Struct, omit_defaults=True):
     def queues(self) -> list[str]:
         text = msgspec.json.encode(self).decode()
         return [MAIN, OTHER] if OTHER in text or "bulk.move" in text else [MAIN]
+
+    def caps_of(self, queue: str) -> list[tuple[list[str], int]]:
+        """Return each cap that applies to a queue, with the queues whose jobs count toward that cap."""
+        caps = [([queue], self.caps[queue])] if queue in self.caps else []
+        return [*caps, (self.model_queues, self.model_concurrency)] if queue in self.model_queues else caps
 
     def __str__(self) -> str:
         """Return JSON with one line for each task, event and call, which `--plan` reads."""

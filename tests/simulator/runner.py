@@ -81,7 +81,7 @@ from tests.simulator.plan import (
     Plan,
 )
 from tests.simulator.producer import ROUTES, Database, Producer
-from tests.simulator.siblings import SiblingSimulation
+from tests.simulator.siblings import SiblingSimulation, load_model
 from tests.simulator.world.kernel import Kernel, Process, current_thread
 from tests.simulator.world.network import REPLY_LOSS_RATE, Network
 from tests.simulator.world.replication import ReplicatedServer
@@ -259,6 +259,8 @@ class _Simulation:
 
     def _create_release(self, keys: str | None = None) -> Release:
         release = Release(self._behavior, self._declared, self._limits, keys)
+        if self._plan.model_queues:
+            release.app.lifespan(load_model, queues=self._plan.model_queues, concurrency=self._plan.model_concurrency)
         for event in self._schedules:
             release.declare_schedule(event)
         if self._database is not None:

@@ -8,7 +8,7 @@ import asyncio
 import logging
 import os
 from collections import Counter
-from collections.abc import Iterator
+from collections.abc import AsyncIterator, Iterator
 from contextlib import contextmanager
 from dataclasses import dataclass
 from random import Random
@@ -31,6 +31,11 @@ _FAULT_S = 8
 _POLL_INTERVAL_S = 1
 _NOTICE_S = 1.5
 """How long it may take to notice a sibling's fault and fill its slots, once the poll that it was in has ended."""
+
+
+async def load_model() -> AsyncIterator[None]:
+    """A lifespan that only serves to declare a shared cap."""
+    yield
 
 
 @dataclass
@@ -56,6 +61,9 @@ class SiblingSimulation:
             lease=12,
             max_crashes=99,
         )
+        self._model_concurrency = Random(f"model {history.plan.seed}").choice((0, 0, 1, 2))  # For each process.
+        self._model_queues = self._queues[: Random(f"model queues {history.plan.seed}").randint(1, 2)]
+        self._healthy: int | None = None
         self._table = SiblingTable.create(3 + _ROUNDS)
         self._members: dict[int, _Member] = {}
         self._running = Counter[tuple[Process, str]]()
@@ -77,6 +85,8 @@ class SiblingSimulation:
 
     def _create_app(self) -> EchoMQ:
         app = EchoMQ("unix:///simulated", shards={"a": self._shards})
+        if self._model_concurrency:
+            app.lifespan(load_model, queues=self._model_queues, concurrency=self._model_concurrency)
 
         @app.task(name="async", queue="a")
         async def run_async(queue: str, number: int, seconds: float) -> None:
@@ -99,12 +109,17 @@ class SiblingSimulation:
         total, caps = self._options.concurrency, self._options.queue_concurrency
         if sum(counts.values()) > total or counts[queue] > caps.get(queue, total):
             self._report(f"{counts} jobs run in {total} slots with the caps {caps}")
+        if 0 < self._model_concurrency < self._count_model_jobs(key[0]):
+            self._report(f"one process runs more than {self._model_concurrency} jobs of {self._model_queues}")
         self._note_full_queues()
         try:
             yield
         finally:
             self._running[key] -= 1
         self._unfinished.discard(number)
+
+    def _count_model_jobs(self, process: Process) -> int:
+        return sum(self._running[process, queue] for queue in self._model_queues)
 
     def _sum(self, field: int) -> int:
         return sum(self._table.row(member.position)[field] for member in self._members.values())
@@ -114,6 +129,10 @@ class SiblingSimulation:
         for queue in self._queues:
             if is_full or (queue in caps and self._sum(fields_by_queue(caps)[queue].running) == caps[queue]):
                 self._served_at[queue] = self._kernel.now
+        if self._healthy and 0 < self._model_concurrency <= self._count_model_jobs(
+            self._members[self._healthy].process
+        ):
+            self._served_at |= dict.fromkeys(self._model_queues, self._kernel.now)
 
     async def _watch(self, app: EchoMQ) -> None:
         """Report unused slots. A wake-up that goes to a faulty process delays jobs by a poll."""
@@ -165,6 +184,7 @@ class SiblingSimulation:
             self._start(number)
             await asyncio.sleep(random.uniform(0.1, 0.5))
         healthy, numbers = random.choice(list(self._members)), iter(range(10_000))
+        self._healthy = healthy
         watching = asyncio.create_task(self._watch(app))
         for _ in range(_ROUNDS):
             fault, number = random.choice(_FAULTS), random.choice(list(self._members))

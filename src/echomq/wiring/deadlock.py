@@ -9,7 +9,7 @@ except the newest, which reads the markers of the others and gives up if it find
 
 import asyncio
 import hashlib
-from collections.abc import Callable, Mapping
+from collections.abc import Callable, Mapping, Sequence
 from typing import Final
 
 from echomq._utils.clock import SYSTEM_CLOCK
@@ -18,6 +18,7 @@ from echomq.app import EchoMQ
 from echomq.engine.session.results import diagnostics
 from echomq.engine.session.results.diagnostics import ResultWait
 from echomq.engine.tasks.definition import TaskKind
+from echomq.engine.worker.fetch.slots import SharedCap
 from echomq.engine.worker.job import CURRENT_JOB, ActiveJob, ActiveJobSet
 from echomq.engine.worker.siblings.table import (
     ALL_QUEUES,
@@ -62,6 +63,7 @@ class DeadlockDetector:
         *,
         concurrency: int,
         caps: Mapping[str, int],
+        shared_caps: Sequence[SharedCap] = (),
         pool_size: int,
         siblings: Siblings | None = None,
     ) -> None:
@@ -71,6 +73,7 @@ class DeadlockDetector:
         self._lane_check = _LaneCheck(app, self._unresolved)
         self._registry = app.registry
         self._caps = caps
+        self._shared_caps = shared_caps
         self.concurrency = concurrency
         self.pool_size = pool_size
         self._loop = asyncio.get_running_loop()
@@ -118,7 +121,8 @@ class DeadlockDetector:
     def _exhausted_resource(self, wait: ResultWait, *, needs_process: bool) -> str | None:
         """Describe what the waiting jobs have used up that the awaited job needs, if anything."""
         queue, max_age_s = wait.queue, _max_report_age_s(wait)
-        counts = self._count([job for job in self._running() if _is_waiting(job, max_age_s)])
+        waiting = [job for job in self._running() if _is_waiting(job, max_age_s)]
+        counts = self._count(waiting)
         for row in self._siblings.others() if self._siblings else ():
             if SYSTEM_CLOCK.monotonic() < row[AWAITING_SINCE_MS] / 1000 + max_age_s:
                 counts = {field: count + row[field] for field, count in counts.items()}
@@ -126,6 +130,12 @@ class DeadlockDetector:
             return f"slot (concurrency={self.concurrency}) of this worker"
         if (cap := self._caps.get(queue)) and counts[self._fields[queue].awaiting] >= cap:
             return f"slot that this worker has for queue {queue} (queue_concurrency={cap})"
+        processes = self._siblings.kept if self._siblings else 1
+        for queues, cap in self._shared_caps:
+            # The cap applies to each process. The table only shows how many jobs wait in a sibling, of any queue.
+            is_full_here = queue in queues and sum(job.queue in queues for job in waiting) >= cap
+            if is_full_here and counts[ALL_QUEUES.awaiting] >= cap * processes:
+                return f"slot that the lifespan of queue {queue} allows (concurrency={cap})"
         if needs_process and counts[AWAITING_PROCESSES] >= self.pool_size:
             return f"task process (process_pool_size={self.pool_size}) of this worker"
         return None

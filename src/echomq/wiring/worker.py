@@ -47,7 +47,7 @@ from echomq.engine.worker.execution.isolation import Isolation
 from echomq.engine.worker.execution.programs import PROGRAMS
 from echomq.engine.worker.execution.thread_pool import ThreadPool
 from echomq.engine.worker.fetch.prefetch import PrefetchLimit
-from echomq.engine.worker.fetch.slots import JobLimit, queue_weights
+from echomq.engine.worker.fetch.slots import JobLimit, SharedCap, queue_weights
 from echomq.engine.worker.fetch.wakeups import SharedWakeups
 from echomq.engine.worker.job_table import JobTable, TableField
 from echomq.engine.worker.leases.heartbeat import Heartbeat
@@ -502,6 +502,10 @@ class Worker:
             on_interrupt=self._handle_interrupt if ctrl_c_raises and is_main_thread else None,
         )
 
+    @property
+    def _shared_caps(self) -> Sequence[SharedCap]:
+        return self._state.shared_caps if self._raw_invoker is None else ()
+
     def _is_being_replaced(self) -> bool:
         return self._supervision is not None and bool(self._supervision.table[TableField.IS_BEING_REPLACED])
 
@@ -560,6 +564,7 @@ class Worker:
             app,
             concurrency=options.concurrency,
             caps=options.queue_concurrency,
+            shared_caps=self._shared_caps,
             pool_size=pool_size,
             siblings=self._siblings,
         )
@@ -657,6 +662,7 @@ class Worker:
             heartbeat,
             concurrency=options.concurrency,
             caps=options.queue_concurrency,
+            shared_caps=self._shared_caps,
             strict=self._strict_priority,
             prefetch=prefetch,
             compares_priorities=self._compares_priorities,

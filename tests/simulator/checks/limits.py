@@ -43,13 +43,14 @@ def concurrency_limits_hold(facts: Facts) -> Iterator[str]:
 
 
 def queue_caps_hold(facts: Facts) -> Iterator[str]:
-    """No worker runs more jobs of a queue than its cap, even if it has lost their leases. A batch counts as one."""
-    runs = [run for run in facts.runs if run.queue in facts.plan.caps and run.serial not in run.batch[1:]]
+    """No worker runs more jobs than an own or shared cap allows, even if it has lost their leases. A batch is one."""
+    runs = [run for run in facts.runs if run.serial not in run.batch[1:]]
     for run in runs:
-        rivals = [other for other in runs if (other.worker, other.queue) == (run.worker, run.queue)]
-        running = [other.number for other in rivals if other.start <= run.start < other.end]
-        if len(running) > facts.plan.caps[run.queue]:
-            yield f"{run.worker} runs jobs {running} at {run.start:.3f}, which exceeds the cap of {run.queue}"
+        for queues, cap in facts.plan.caps_of(run.queue):
+            rivals = [other for other in runs if other.worker == run.worker and other.queue in queues]
+            running = [other.number for other in rivals if other.start <= run.start < other.end]
+            if len(running) > cap:
+                yield f"{run.worker} runs jobs {running} at {run.start:.3f}, which exceeds the cap of {queues}"
 
 
 def rate_limits_hold(facts: Facts) -> Iterator[str]:
@@ -541,7 +542,7 @@ def _may_close_batch(facts: Facts, runs: list[Run]) -> bool:
         if claim.state == "active" and claim.process == first.worker and overlaps(claim, opened_at, first.start)
     ]
     # With `per_lane`, a worker holds only one batch's worth of jobs for each slot.
-    slots = min(facts.plan.concurrency, facts.plan.caps.get(first.queue, inf))
+    slots = min([facts.plan.concurrency, *(cap for _, cap in facts.plan.caps_of(first.queue))])
     bounds = [slots * task.get("max_size", 1) for task in facts.plan.tasks.values() if "per_lane" in task]
     return len(claims) >= min([first.declared["max_size"], *bounds]) or any(
         claim.token > 1 or claim.start + batch_wait(first.declared) < first.start + TICK for claim in claims

@@ -248,8 +248,9 @@ def _busy_workers(facts: Facts, queue: str) -> Iterator[Period]:
 
 def _full_periods(facts: Facts, worker: str, queue: str, used: list[tuple[str, Period]]) -> list[Period]:
     """Return when a worker had no free slot for a queue, until a deploy gave it a successor."""
-    slots, cap = [period for _, period in used], facts.plan.caps.get(queue)
-    capped = crowded([period for name, period in used if name == queue], cap) if cap else ()
+    slots, capped = [period for _, period in used], list[Period]()
+    for queues, cap in facts.plan.caps_of(queue):
+        capped += crowded([period for name, period in used if name in queues], cap)
     stops = [fault.start for fault in facts.faults if (fault.process, fault.kind) == (worker, "shutdown")]
     changes = [
         each.end for each in facts.actions if (each.target, each.event.do) == (worker, "workers.set_concurrency")

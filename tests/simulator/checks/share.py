@@ -71,7 +71,8 @@ def _find_overtaker(facts: Facts, claim: Stay) -> Run | None:
     started = [run for run in facts.runs if run.worker == claim.process and claim.start < run.start < claim.end]
     rivals = [run for run in started if (facts.claim_of(run) or claim).shard == claim.shard]
     if not rivals:  # Other shards and queues compete for the same slots, unless the job waits for its queue's cap.
-        rivals = [run for run in started if run.queue == claim.queue or claim.queue not in facts.plan.caps]
+        caps = facts.plan.caps_of(claim.queue)
+        rivals = [run for run in started if all(run.queue in queues for queues, _ in caps)]
     if not rivals or claim.end - claim.start < _MIN_WAIT_FOR_SLOT:
         return None
     members = [facts.runs[serial - 1] for serial in rivals[-1].batch] or rivals[-1:]

@@ -480,7 +480,11 @@ def _worker_problems(status: JobStatus) -> Iterator[WaitReason]:
         yield WaitReason("workers_paused", message, f"resume them with `echomq workers resume --queue {status.queue}`")
     elif status.free_slots == 0 and status.capped_workers:
         message = f"queue {status.queue} is using all the slots that its workers allow it"
-        yield WaitReason("workers_busy", message, "wait, add workers or raise their `--queue-concurrency`")
+        yield WaitReason(
+            "workers_busy",
+            message,
+            "wait, add workers, or raise their `--queue-concurrency` or the lifespan's `concurrency`",
+        )
     elif status.free_slots == 0:
         message = f"all workers of queue {status.queue} are busy"
         yield WaitReason("workers_busy", message, "wait, add workers or raise their `--concurrency`")

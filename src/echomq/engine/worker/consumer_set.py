@@ -1,6 +1,7 @@
 """Runs the consumers of all queues as one worker."""
 
 import asyncio
+from collections import Counter
 from collections.abc import Callable, Mapping, Sequence
 from typing import Final
 
@@ -10,7 +11,7 @@ from echomq.engine.worker.attempt.state import Phase
 from echomq.engine.worker.consumer import QueueConsumer
 from echomq.engine.worker.execution.thread_pool import ThreadPool
 from echomq.engine.worker.fetch.prefetch import PrefetchLimit
-from echomq.engine.worker.fetch.slots import SlotPool
+from echomq.engine.worker.fetch.slots import SharedCap, SlotPool
 from echomq.engine.worker.job import ActiveJob
 from echomq.engine.worker.leases.heartbeat import Heartbeat
 from echomq.engine.worker.options import WorkerOptions
@@ -52,6 +53,7 @@ class ConsumerSet:
         heartbeat: Runs for as long as any consumer does.
         concurrency: The total number of slots.
         caps: The most slots that some of the queues may use.
+        shared_caps: The most slots that some groups of queues may use together.
         strict: Allocate slots by queue order instead of by weight.
         prefetch: How many jobs may be claimed beyond the slots. By default, none.
         compares_priorities: Apply the order or the weights only among the queues whose next job is most urgent.
@@ -65,15 +67,18 @@ class ConsumerSet:
         *,
         concurrency: int,
         caps: Mapping[str, int],
+        shared_caps: Sequence[SharedCap] = (),
         strict: bool,
         prefetch: PrefetchLimit | None = None,
         compares_priorities: bool = False,
     ) -> None:
         self._heartbeat = heartbeat
+        self._caps = caps
         self._pool = SlotPool(
             weights,
             concurrency=concurrency,
             caps=caps,
+            shared_caps=shared_caps,
             strict=strict,
             prefetch=prefetch,
             on_change=self._on_slots_changed,
@@ -102,6 +107,19 @@ class ConsumerSet:
     def running_jobs(self) -> list[ActiveJob]:
         """Return the jobs that occupy a slot. Thread-safe."""
         return [job for consumer in self.consumers for job in list(consumer.executor.running)]
+
+    def capped_queues(self) -> tuple[tuple[str, int, int], ...]:
+        """Return the name, this process's busy slots and the command's cap of each capped queue. Thread-safe.
+
+        Of several caps on one queue, this is the lowest. The busy slots of a shared cap are those of all its queues.
+        """
+        running = Counter(job.queue for job in self.running_jobs())
+        capped = {queue: (cap, running[queue]) for queue, cap in self._caps.items()}
+        processes = 1 if self._placement is None else self._placement.process_count
+        for queues, cap in self._pool.shared_caps:
+            shared = cap * processes, sum(running[queue] for queue in queues)
+            capped |= {queue: shared for queue in queues if queue not in capped or shared[0] <= capped[queue][0]}
+        return tuple((queue, busy, cap) for queue, (cap, busy) in capped.items())
 
     def collected_jobs(self) -> list[ActiveJob]:
         """Return the jobs whose batch has not started."""

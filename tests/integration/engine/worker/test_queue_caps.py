@@ -1,16 +1,18 @@
-"""A cap on the slots that one queue uses within a worker."""
+"""A cap on the slots that one queue, or the queues of a lifespan, use within a worker."""
 
 import asyncio
 import threading
+import time
+from collections.abc import Iterator
 
 import pytest
 
-from echomq import EchoMQ, Worker, WorkerOptions
+from echomq import BatchItem, Depends, EchoMQ, Worker, WorkerOptions
 from echomq._utils.errors import DeadlockError
 from echomq.engine.session.results import diagnostics
 from echomq.errors import InvalidOptionError
 from echomq.wiring.consumers import warn_about_caps
-from tests.support.workers import WAIT_TIMEOUT_S, eventually, fast_options, running_worker, wait_for_counts
+from tests.support.workers import WAIT_TIMEOUT_S, eventually, fast_options, running_worker, until, wait_for_counts
 
 
 def reply() -> str:
@@ -94,3 +96,112 @@ def test_cap_that_keeps_nothing_free_is_reported(
     app.task(executor="process")(reply)
     warn_about_caps(app, ["chat", "bulk"], WorkerOptions(concurrency=slots, queue_concurrency={"bulk": 2}), processes)
     assert len(caplog.records) == warnings
+
+
+class Tokenizer:
+    """Like a tokenizer of transformers, it stores the options of a call before it reads them."""
+
+    max_length: int | None = None
+
+    def __call__(self, text: str, max_length: int | None = None) -> int:
+        self.max_length = max_length
+        time.sleep(0.001)
+        return len(text[: self.max_length])
+
+
+def load_tokenizer() -> Iterator[Tokenizer]:
+    yield Tokenizer()
+
+
+class TestLifespanConcurrency:
+    async def test_jobs_and_batches_of_all_its_queues_run_one_at_a_time(self, app: EchoMQ, queue: str) -> None:
+        bulk = f"{queue}-bulk"
+        app.lifespan(load_tokenizer, queues=[queue, bulk], concurrency=1)
+
+        @app.task(name="truncate", queue=queue)
+        def truncate(text: str, tokenizer: Tokenizer = Depends(Tokenizer)) -> int:
+            return tokenizer(text, max_length=2)
+
+        @app.batch_task(name="measure", queue=bulk, max_size=4, max_wait=0.01)
+        def measure(items: list[BatchItem[str, int]], /, tokenizer: Tokenizer = Depends(Tokenizer)) -> None:
+            for item in items:
+                item.complete(tokenizer(item.value))
+
+        jobs = [*await truncate.aenqueue_many([("hello",)] * 100), *await measure.aenqueue_many([("hello",)] * 100)]
+        async with running_worker(Worker(app, [queue, bulk], options=fast_options(concurrency=10))):
+            assert [await job.aresult(timeout=WAIT_TIMEOUT_S) for job in jobs] == [2] * 100 + [5] * 100
+
+    async def test_waiting_jobs_stay_on_the_server_and_other_queues_go_on(self, app: EchoMQ, queue: str) -> None:
+        gate, search_queue, mail_queue = threading.Event(), f"{queue}-search", f"{queue}-mail"
+        app.lifespan(load_tokenizer, queues=[queue, search_queue], concurrency=1)
+        search = app.task(name="search", queue=search_queue, timeout=WAIT_TIMEOUT_S)(reply)
+        mail = app.task(name="mail", queue=mail_queue)(reply)
+
+        @app.task(name="bulk", queue=queue, timeout=0.01, hard_timeout=0.02, max_attempts=1)
+        def bulk() -> None:
+            gate.wait(2 * WAIT_TIMEOUT_S)  # It has timed out, but is still inside the model.
+
+        async def is_explained() -> bool:
+            details = await app.ainspector().job(waiting[0].job_id, queue=search_queue)
+            return details is not None and details.status.capped_workers == 1
+
+        await bulk.aenqueue()
+        worker = Worker(app, [queue, search_queue, mail_queue], options=fast_options(report_interval=0.02))
+        async with running_worker(worker):
+            try:
+                await until(lambda: worker.stats.stuck)
+                waiting = await search.aenqueue_many([()] * 30)
+                await eventually(is_explained)
+                assert await (await mail.aenqueue()).aresult(timeout=WAIT_TIMEOUT_S) == "hello"
+                assert worker.stats.claimed == 2
+            finally:
+                gate.set()
+            await wait_for_counts(app.ajobs(search_queue), completed=30)
+        assert worker.stats.claimed == 32
+
+    @pytest.mark.parametrize(("strict", "expected"), [(False, 15), (True, 20)])
+    async def test_its_queues_take_turns(self, app: EchoMQ, queue: str, strict: bool, expected: int) -> None:
+        started, bulk_queue = [], f"{queue}-bulk"
+        app.lifespan(load_tokenizer, queues=[queue, bulk_queue], concurrency=1)
+
+        @app.task(name="record", queue=queue)
+        def record(name: str) -> None:
+            started.append(name)
+
+        await record.aenqueue_many([("search",)] * 40)
+        await record.options(queue=bulk_queue).aenqueue_many([("bulk",)] * 40)
+        async with running_worker(Worker(app, {queue: 3, bulk_queue: 1}, strict_priority=strict)):
+            await until(lambda: len(started) == 80)
+        assert started[4:24].count("search") == pytest.approx(expected, abs=1)
+
+    async def test_waiting_for_a_job_of_its_other_queue_is_a_deadlock(
+        self, app: EchoMQ, queue: str, monkeypatch: pytest.MonkeyPatch
+    ) -> None:
+        monkeypatch.setattr(diagnostics, "DEADLOCK_CHECK_INTERVAL_S", 0.01)
+        queues = [queue, f"{queue}-inner"]
+        app.lifespan(load_tokenizer, queues=queues, concurrency=1)
+        inner = app.task(name="inner", queue=queues[1])(reply)
+
+        @app.task(name="outer", queue=queue)
+        async def outer() -> str:
+            with pytest.raises(DeadlockError):
+                await (await inner.aenqueue()).aresult()
+            return "deadlock"
+
+        async with running_worker(Worker(app, queues)):
+            assert await (await outer.aenqueue()).aresult(timeout=WAIT_TIMEOUT_S) == "deadlock"
+
+
+def test_queues_of_two_lifespans_with_concurrency_may_be_nested_but_not_overlap() -> None:
+    def declare(*queues: str) -> None:
+        def load() -> Iterator[None]:
+            yield
+
+        app.lifespan(load, queues=queues, concurrency=1)
+
+    app = EchoMQ()
+    declare("search", "bulk")
+    declare("search")
+    declare("audio")
+    with pytest.raises(InvalidOptionError, match="bulk"):
+        declare("search", "chat")

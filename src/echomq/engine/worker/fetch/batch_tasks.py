@@ -16,6 +16,7 @@ extra run that `ActionChooser.for_item` grants instead of dead-lettering it.
 
 import asyncio
 import contextvars
+import sys
 from collections.abc import Callable, Collection, Iterator, Sequence
 from typing import Final
 
@@ -54,6 +55,7 @@ class Batcher:
         executor: Prepares the jobs.
         on_ready: Called with each closed batch.
         capacity: Notified when `preparing` has become empty.
+        cap: The most slots that the queue may use.
         uses_timers: If False, a batch that is not full stays open until it is flushed.
 
     Attributes:
@@ -68,14 +70,15 @@ class Batcher:
         on_ready: Callable[[ActiveBatch], None],
         *,
         capacity: Capacity | None = None,
+        cap: int = sys.maxsize,
         uses_timers: bool = True,
     ) -> None:
         self.preparing: dict[ActiveJob, asyncio.Task[None]] = {}
         self.task_names = frozenset(resources.resolver.batch_invokers)
-        self._options = resources.options
         self._executor = executor
         self._on_ready = on_ready
         self._capacity = capacity
+        self._slots = min(resources.options.concurrency, cap)
         self._uses_timers = uses_timers
         # For each overdue batch, the most times that one of its jobs was released or deferred before it started.
         self._releases: dict[_Key, int] = {}
@@ -195,10 +198,7 @@ class Batcher:
                 self._timers[key] = self._loop.call_later(delay, self._close, key, context=contextvars.Context())
         if job.earlier.unstarted_claims > self._releases.get(key, 0):
             self._releases[key] = job.earlier.unstarted_claims
-        max_open_jobs = _MAX_OPEN_JOBS
-        if policy.per_lane:
-            slots = self._options.concurrency
-            max_open_jobs = min(slots, self._options.queue_concurrency.get(job.queue, slots)) * policy.max_size
+        max_open_jobs = self._slots * policy.max_size if policy.per_lane else _MAX_OPEN_JOBS
         if len(batch.jobs) >= key.max_size:
             self._close_full(key)
         elif self._open_jobs >= min(max_open_jobs, _MAX_OPEN_JOBS):

@@ -111,7 +111,7 @@ class RunQueue:
             max_batch=MAX_BATCH_SIZE if self._only_batches else None,
         )
         self._held = HeldSlots(acker, features, slots, self.capacity)
-        self.batcher = Batcher(resources, self.executor, self._start_or_wait, capacity=self.capacity)
+        self.batcher = Batcher(resources, self.executor, self._start_or_wait, capacity=self.capacity, cap=slots.cap)
         self._isolation.add_listener(self.wake_fetcher)
         if self._uses_processes:
             self.executor.watch_processes(self._on_process_limit_changed, slots.process_turns)

@@ -13,6 +13,10 @@ While jobs are short, the backlogged queues also divide the `PrefetchLimit` amon
 
 A queue may have a *cap* on its slots. It claims nothing beyond that, not even to prefetch, and the rest of its share
 goes to the others. Like an empty queue, it earns no credit while it is at its cap.
+
+Several queues may also have a *shared cap*, because their jobs use one model. The cap of each such queue is then what
+the others leave. For example, `search` and `bulk` share one slot, and the cap of `search` is 0 while a job of `bulk`
+runs. Such queues take turns by their weights. Together, they earn no credit against the other queues.
 """
 
 import asyncio
@@ -20,7 +24,7 @@ import sys
 from collections.abc import Callable, Collection, Mapping, Sequence
 from dataclasses import dataclass
 from heapq import heapify, heapreplace
-from typing import ClassVar, Final, Protocol
+from typing import ClassVar, Final, Protocol, TypeAlias
 
 from echomq._utils.event_loop import wait_event
 from echomq.engine.worker.execution.process_turns import ProcessTurns
@@ -31,6 +35,9 @@ from echomq.protocol.sizes import MAX_BATCH_SIZE
 
 # With fewer slots than this, fetching half of them at a time would make the batches too small.
 _MIN_SLOTS_TO_SPLIT: Final = 64
+
+SharedCap: TypeAlias = tuple[frozenset[str], int]
+"""Some queues, and how many of their jobs one process may run at a time."""
 
 
 def queue_weights(queues: str | Sequence[str] | Mapping[str, int]) -> dict[str, int]:
@@ -44,10 +51,12 @@ def queue_weights(queues: str | Sequence[str] | Mapping[str, int]) -> dict[str, 
     return check_weights(dict.fromkeys(queues, 1))
 
 
-@dataclass(slots=True)
+@dataclass(slots=True, eq=False)
 class _QueueState:
     weight: int
-    cap: int
+    own_cap: int
+    cap: int  # the lowest of `own_cap` and what the partners leave of each shared cap
+    partners: "Sequence[_QueueState]" = ()  # the queues with which it shares a cap
     virtual_time: float = 0.0
     is_backlogged: bool = False
     running: int = 0
@@ -95,6 +104,8 @@ class SlotPool:
         claimed_priorities: Their values at each queue's latest fetch, which decide between waiting jobs.
         ledger: Set in the worker processes of `echomq worker`.
         process_turns: Divides the task processes by the same weights.
+        shared_caps: The queues of each shared cap, by name, and that cap. Two sets of queues are either disjoint, or
+            one contains the other.
     """
 
     def __init__(
@@ -103,15 +114,25 @@ class SlotPool:
         *,
         concurrency: int,
         caps: Mapping[str, int] | None = None,
+        shared_caps: Sequence[SharedCap] = (),
         strict: bool = False,
         prefetch: PrefetchLimit | None = None,
         on_change: Callable[[], None] = lambda: None,
     ) -> None:
         self._caps = caps or {}
         self.queues = {
-            name: _QueueState(weight, self._caps.get(name, sys.maxsize))
+            name: _QueueState(weight, own_cap := self._caps.get(name, sys.maxsize), own_cap)
             for name, weight in check_weights(weights).items()
         }
+        self.shared_caps = [
+            ({name: queue for name, queue in self.queues.items() if name in names}, cap)
+            for names, cap in sorted(shared_caps, key=lambda shared: len(shared[0]))  # The widest decides `partners`.
+            if not names.isdisjoint(weights)
+        ]
+        for queues, _ in self.shared_caps:
+            for queue in queues.values():
+                queue.partners = [other for other in queues.values() if other is not queue]
+        self.update_caps()
         self._strict = strict
         self._on_change = on_change
         self.prefetch = prefetch or PrefetchLimit()
@@ -146,8 +167,24 @@ class SlotPool:
         """Change the number of slots, and some of the caps. `free` is negative while more slots are in use."""
         self.concurrency = concurrency
         for name, cap in (caps or {}).items():
-            self.queues[name].cap = cap
+            self.queues[name].own_cap = self.queues[name].cap = cap
+        if self.shared_caps:
+            self.update_caps()
         self.cached_shares = None
+
+    def update_caps(self) -> None:
+        """Recompute the cap of each queue that shares one. Call this after such a queue has taken or freed a slot."""
+        for queues, _ in self.shared_caps:
+            for queue in queues.values():
+                queue.cap = queue.own_cap
+        for queues, cap in self.shared_caps:
+            unused = cap - sum(queue.running + queue.reserved for queue in queues.values())
+            for queue in queues.values():
+                queue.cap = min(queue.cap, unused + queue.running + queue.reserved)
+
+    def is_at_shared_cap(self) -> bool:
+        """Return whether the running jobs fill any shared cap."""
+        return any(sum(queue.running for queue in queues.values()) >= cap for queues, cap in self.shared_caps)
 
     def set_priorities(self, priorities: dict[str, int]) -> None:
         """Replace `priorities`. A queue earns no credit while others are more urgent."""
@@ -187,6 +224,8 @@ class SlotPool:
         self.discard_waiting(name)
         self.running += 1
         self.queues[name].running += 1
+        if self.queues[name].partners:
+            self.update_caps()
         return name
 
     def discard_waiting(self, name: str) -> None:
@@ -198,9 +237,24 @@ class SlotPool:
     def rejoin_time(self, queue: _QueueState) -> float:
         """Return the virtual time at which an idle queue resumes, with neither credit nor debt for its past."""
         others = [each.virtual_time for each in self.queues.values() if each.is_backlogged and each.running < each.cap]
+        if queue.partners:  # The queue's next slot comes from its partners, even if their shared cap is full now.
+            rivals = [each for each in queue.partners if each.is_backlogged and each.running < each.own_cap]
+            others = [each.virtual_time for each in rivals] or others
         if not others:
             return queue.virtual_time
         return min(max(queue.virtual_time, min(others)), max(others) + 1 / queue.weight)
+
+    def drop_credit(self, queue: _QueueState) -> None:
+        """Take away the credit that a queue and its partners have earned at their cap, but keep their order."""
+        if not queue.partners or queue.running >= queue.own_cap:
+            queue.virtual_time = self.rejoin_time(queue)
+        if queue.partners:
+            group = [queue, *queue.partners]
+            others = [each for each in self.queues.values() if each.is_backlogged and each.running < each.cap]
+            reached = min((each.virtual_time for each in others if each not in group), default=0)
+            credit = reached - min(each.virtual_time for each in group if each.is_backlogged or each is queue)
+            for each in group:
+                each.virtual_time += max(0, credit)
 
     def share_if_backlogged(self, idle_name: str) -> int:
         """Return the share of the free slots that an idle queue would have."""
@@ -223,6 +277,12 @@ class SlotPool:
             shares = dict.fromkeys(times, 0) | {next(iter(times)): free}
         else:
             shares = _weighted_shares({name: self.queues[name].weight for name in times}, times, free)
+        for queues, cap in reversed(self.shared_caps):
+            room = max(0, cap - sum(queue.running + queue.reserved + queue.waiting for queue in queues.values()))
+            if sum(shares.get(name, 0) for name in queues) > room:
+                sharing = self._divide(room, {name: time for name, time in times.items() if name in queues})
+                others = {name: time for name, time in times.items() if name not in queues}
+                return self._divide(free - sum(sharing.values()), others) | sharing
         for capped in self._caps:
             if shares.get(capped, 0) > (room := self.queues[capped].room()):
                 others = {name: time for name, time in times.items() if name != capped}
@@ -284,7 +344,7 @@ class QueueSlots:
 
     @property
     def current_cap(self) -> int:
-        """What the other processes of the command leave of `cap`."""
+        """What the other processes of the command, and the queues that share a cap, leave of `cap`."""
         return self._state.cap
 
     def free(self) -> int:
@@ -359,6 +419,8 @@ class QueueSlots:
             self._set_reserved(state.reserved - 1)
         pool.running += 1
         state.running += 1
+        if state.partners:
+            pool.update_caps()
         return True
 
     def pass_on(self) -> bool:
@@ -372,9 +434,11 @@ class QueueSlots:
         """Return a slot to the pool."""
         state = self._state
         if state.running >= state.cap:
-            state.virtual_time = self._pool.rejoin_time(state)
+            self._pool.drop_credit(state)
         state.running -= 1
         self._pool.running -= 1
+        if state.partners:
+            self._pool.update_caps()
         if (ledger := self._pool.ledger) is not None:
             ledger.record_end(self._queue)
         if self.is_shared or state.is_backlogged or state.waiting:
@@ -397,6 +461,8 @@ class QueueSlots:
     def _set_reserved(self, slots: int) -> None:
         self._pool.reserved += slots - self._state.reserved
         self._state.reserved = slots
+        if self._state.partners:
+            self._pool.update_caps()
         self._pool.cached_shares = None
         if (ledger := self._pool.ledger) is not None:
             ledger.record_reservation(self._queue)

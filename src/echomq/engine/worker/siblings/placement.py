@@ -118,6 +118,11 @@ class Placement:
         self._forced_limit = 0  # The slots to fill regardless of the siblings, until a fetch has used the chance.
         self._grace_ends_at_ms = -inf  # Until then, siblings are expected to resume. Infinite during a pause.
 
+    @property
+    def process_count(self) -> int:
+        """The number of the command's processes."""
+        return self._siblings.kept
+
     def set_capacity(self, concurrency: int, *, is_paused: bool) -> None:
         """Follow a change of the command's concurrency, or the start or end of its pause."""
         self.concurrency = concurrency
@@ -205,7 +210,8 @@ class Placement:
 
     def _write_row(self, now_ms: int) -> None:
         own, pool = self._own, self._pool
-        own[IS_AVAILABLE] = all(consumer.fetcher.is_available(now_ms) for consumer in self._consumers)
+        is_available = all(consumer.fetcher.is_available(now_ms) for consumer in self._consumers)
+        own[IS_AVAILABLE] = is_available and not (pool.shared_caps and pool.is_at_shared_cap())
         own[LOAD] = max(pool.running, min(own[LOAD], self._allowed)) if self._server_has_more_jobs() else pool.running
         own[THREADS] = self._threads.thread_count
         own[SEEN_AT_MS] = now_ms
@@ -249,7 +255,7 @@ class Placement:
         if allowed < min(was_allowed, pool.concurrency):  # Taking turns is not worth interrupting a long poll.
             for consumer in self._consumers:
                 consumer.fetcher.end_long_poll()
-        has_changed = limit != pool.concurrency or any(pool.queues[queue].cap != cap for queue, cap in caps.items())
+        has_changed = limit != pool.concurrency or any(pool.queues[queue].own_cap != cap for queue, cap in caps.items())
         if has_changed or (pool.waiting and pool.free > 0):
             pool.resize(limit, caps)
             pool.offer_slots()

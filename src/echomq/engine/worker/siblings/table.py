@@ -160,6 +160,11 @@ class Siblings:
         self._others: Sequence[memoryview] = ()
         self._barrier = threading.Lock()
 
+    @property
+    def kept(self) -> int:
+        """How many processes the supervisor keeps running."""
+        return max(self._words[_KEPT], self.number)
+
     def others(self) -> Sequence[memoryview]:
         """Return the rows of the siblings, including those that are starting."""
         if (version := self._words[_VERSION]) != self._version:
@@ -178,7 +183,7 @@ class Siblings:
         Starting one is costly and takes memory, so the parts do not change when a sibling restarts or fails to be
         added. A process whose part is zero only borrows one, if no sibling could run those jobs.
         """
-        kept = range(1, max(self._words[_KEPT], self.number) + 1)
+        kept = range(1, self.kept + 1)
         part = split_evenly(total, self.number, kept) or min(1, self.part_of(total))
         return max(0, min(part, total - sum(row[TASK_PROCESSES] for row in self.others())))
 

@@ -132,6 +132,9 @@ class Consumers(Protocol):
     def running_jobs(self) -> Sequence[ActiveJob]:
         """Return the jobs that occupy a slot."""
 
+    def capped_queues(self) -> tuple[tuple[str, int, int], ...]:
+        """Return `WorkerInfo.capped_queues`."""
+
     def collected_jobs(self) -> Sequence[ActiveJob]:
         """Return the jobs whose batch has not started."""
 
@@ -300,10 +303,7 @@ class StatusReporter(Reporter):
             raw=self._is_raw,
             concurrency=concurrency,
             configured_concurrency=None if concurrency == configured else configured,
-            capped_queues=tuple(
-                (queue, sum(job.queue == queue for job in running), cap)
-                for queue, cap in self._options.queue_concurrency.items()
-            ),
+            capped_queues=self._consumers.capped_queues(),
             control=self.control,
             blocked=is_blocked,
             state="stopping" if self._consumers.is_stopping else "running",

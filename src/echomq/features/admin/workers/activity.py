@@ -69,7 +69,8 @@ class WorkerInfo(Struct, frozen=True, kw_only=True):
         concurrency: The maximum number of jobs that it runs at the same time. Processes with the same `control_id`
             share these slots and the caps, so count them once for each `control_id`.
         configured_concurrency: The number that it was started with, if an operator has set another.
-        capped_queues: The name, the busy slots and the cap of each queue in its `queue_concurrency`.
+        capped_queues: The name, the busy slots and the cap of each queue that `queue_concurrency` or the
+            `concurrency` of a lifespan limits. Queues that share a cap also share its busy slots.
         state: `running`, `paused`, `draining` at an operator's request, `stopping` for any other shutdown, or
             `unresponsive` while its event loop does not respond.
         started_at: When the worker started, on its own clock.

@@ -1,12 +1,13 @@
 """Tests for weighted slot allocation."""
 
 from collections import Counter
+from typing import Any
 
 import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from echomq.engine.worker.fetch.slots import QueueSlots, SlotPool
+from echomq.engine.worker.fetch.slots import QueueSlots, SharedCap, SlotPool
 from echomq.engine.worker.options import check_weights
 from echomq.errors import InvalidNameError, InvalidOptionError
 from echomq.features.sharding.worker import ShardRotation, ShardSlots
@@ -256,3 +257,61 @@ def test_queue_earns_no_credit_at_its_cap() -> None:
     QueueSlots(slots, "bulk").release()
     slots.resize(1)
     assert run_one_by_one(slots, ["bulk", "chat"], 10) == {"bulk": 5, "chat": 5}
+
+
+def shared(*queues: str, cap: int = 1) -> SharedCap:
+    return frozenset(queues), cap
+
+
+@pytest.mark.parametrize(
+    ("options", "expected"),
+    [
+        ({"shared_caps": [shared("critical", "default", cap=9)]}, [6, 3, 91]),
+        ({"shared_caps": [shared("critical", "default", cap=9)], "strict": True}, [9, 0, 91]),
+        ({"shared_caps": [shared("critical", "default", cap=9)], "caps": {"critical": 2}}, [2, 7, 91]),
+        ({"shared_caps": [shared("critical", "default", cap=9), shared("critical", cap=1)]}, [1, 8, 91]),
+        ({"shared_caps": [shared("critical", "absent", cap=4)]}, [4, 72, 24]),
+    ],
+)
+def test_shared_cap_is_divided_by_weight_and_the_rest_goes_to_other_queues(options: Any, expected: list[int]) -> None:
+    slots = SlotPool(WEIGHTS, concurrency=100, **options)
+    mark_backlogged(slots, *WEIGHTS)
+    assert [QueueSlots(slots, queue).free() for queue in WEIGHTS] == expected
+
+
+def test_job_or_fetch_of_one_queue_fills_the_shared_cap_for_the_other() -> None:
+    slots = SlotPool({"bulk": 1, "search": 1, "mail": 1}, concurrency=10, shared_caps=[shared("bulk", "search")])
+    bulk, search, mail = (QueueSlots(slots, queue) for queue in slots.queues)
+    bulk.reserve(5)
+    assert (search.is_full(), mail.is_full()) == (True, False)
+    assert [bulk.acquire(), search.acquire(), mail.acquire()] == [True, False, True]
+    assert slots.next_waiting() is None
+    bulk.release()
+    assert (slots.next_waiting(), bulk.acquire()) == ("search", False)
+
+
+def test_queues_of_a_shared_cap_keep_their_weights_beside_a_faster_queue() -> None:
+    slots = SlotPool({"search": 3, "bulk": 1, "mail": 1}, concurrency=2, shared_caps=[shared("bulk", "search")])
+    mark_backlogged(slots, *slots.queues)
+    started: Counter[str] = Counter()
+    for _ in range(40):
+        assert QueueSlots(slots, "mail").acquire()
+        [queue] = [queue for queue in ("bulk", "search") if QueueSlots(slots, queue).free()] or ["mail"]
+        QueueSlots(slots, "mail").release()
+        assert QueueSlots(slots, queue).acquire()
+        run_one_by_one(slots, ["mail"], 100)
+        QueueSlots(slots, queue).release()
+        started[queue] += 1
+    assert started == {"search": 30, "bulk": 10}
+    slots.resize(1)
+    assert run_one_by_one(slots, list(slots.queues), 50)["mail"] >= 9  # The other two have earned no credit.
+
+
+def test_idle_queue_earns_no_credit_while_its_partner_fills_the_shared_cap() -> None:
+    slots = SlotPool({"bulk": 1, "search": 1}, concurrency=10, shared_caps=[shared("bulk", "search")])
+    mark_backlogged(slots, "bulk")
+    run_one_by_one(slots, ["bulk"], 100)
+    assert QueueSlots(slots, "bulk").acquire()
+    mark_backlogged(slots, "search")
+    QueueSlots(slots, "bulk").release()
+    assert run_one_by_one(slots, ["bulk", "search"], 10) == {"bulk": 5, "search": 5}
