@@ -87,7 +87,7 @@ def reruns_copy_a_job_once(facts: Facts) -> Iterator[str]:
 
 def _makes_way(facts: Facts, old: Job, new: Job) -> bool:
     time = new.origin.end
-    if new.replaces and facts.replacements(old.id, time):
+    if facts.replacements(old.id, time):  # Its replacement is a copy too, and is judged in its place.
         return True
     if any(seen_at > time for seen_at, _ in old.sightings) and not facts.may_be_resent(old):
         return False
