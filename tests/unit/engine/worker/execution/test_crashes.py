@@ -319,9 +319,8 @@ class TestSupervisedCommand:
         self, harness: ExecutorHarness, claims: Claims, monkeypatch: pytest.MonkeyPatch
     ) -> None:
         fd = self.lock_fd
-        code = (
-            f"import fcntl; fcntl.lockf({fd}, fcntl.LOCK_EX | fcntl.LOCK_NB, 1); print('locked', flush=True); input()"
-        )
+        lock = f"fcntl.lockf({fd}, fcntl.LOCK_EX | fcntl.LOCK_NB, 1, {isolation._TURN})"
+        code = f"import fcntl; {lock}; print('locked', flush=True); input()"
         for _ in range(2):  # The second round shows that a finished suspect has given up the lock.
             other = await asyncio.create_subprocess_exec(
                 sys.executable, "-S", "-c", code, stdin=PIPE, stdout=PIPE, pass_fds=[fd]
