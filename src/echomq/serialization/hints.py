@@ -148,11 +148,6 @@ def returns_none(function: Callable[..., object]) -> bool:
         return False
 
 
-def is_undefined(hint: object) -> bool:
-    """Return whether this is what `resolve_hints` puts in place of a name that is not defined."""
-    return isinstance(hint, _Undefined)
-
-
 def adapt_hint(hint: Any, registry: TypeRegistry) -> Any:
     """Rewrite the parts of an annotation that msgspec does not support. The fields of classes are not rewritten."""
     origin, arguments = typing.get_origin(hint), typing.get_args(hint)
