@@ -74,7 +74,8 @@ class AppUnderTest:
         by other jobs. All tasks run in the calling thread, even sync and process tasks.
 
         Async tasks run on a temporary event loop. Sync lifespans stay open until the test ends, but an async one, and
-        any registered after it, are entered again for each drain.
+        any registered after it, are entered again for each drain. A lifespan with `queues` is only used by a drain
+        of one of those queues.
 
         Args:
             *queues: The queues to drain. Defaults to the queues that registered tasks declare or were routed to.

@@ -12,7 +12,7 @@ import msgspec
 from echomq._utils.clock import SYSTEM_CLOCK
 from echomq.app import EchoMQ
 from echomq.engine.session.waits import AsyncWaits
-from echomq.engine.tasks.context import Context, Signal, StepRunner
+from echomq.engine.tasks.context import Context, LifespanResources, Signal, StepRunner
 from echomq.engine.tasks.retry import Fail, Retry
 from echomq.errors import InvalidOptionError, StepFailedError
 from echomq.features.output.chunks import decode_chunk_value, encode_chunk_value
@@ -133,8 +133,8 @@ class _RecordingBackend:
         return self._job.stopping
 
     @property
-    def lifespan_resources(self) -> Mapping[type, object]:
-        return {type(resource): resource for resource in self._job.resources}
+    def lifespan_resources(self) -> LifespanResources:
+        return LifespanResources(values=self._job.resources)
 
     def steps(self, _job: FakeJob) -> StepRunner:
         return self._steps

@@ -20,7 +20,7 @@ from typing import Any, Final, TypeVar
 from echomq._utils.clock import Clock, RandomSource
 from echomq._utils.errors import DrainLimitError
 from echomq.app import EchoMQ, state_of
-from echomq.engine.tasks.context import Lifespan
+from echomq.engine.tasks.context import Lifespan, LifespanResources
 from echomq.engine.tasks.retry import ControlFlow
 from echomq.engine.worker.ack.acker import AckVerdict, PendingAck, send_ack
 from echomq.engine.worker.attempt.outcome import (
@@ -285,7 +285,8 @@ class Drain:
 
     async def _set_up(self, lifespans: Sequence[Lifespan], stack: contextlib.AsyncExitStack) -> WorkerResources:
         app = self._app
-        lifespan_resources = await enter_lifespans(lifespans, stack)
+        lifespan_resources = LifespanResources(lifespans)
+        await enter_lifespans(lifespan_resources, self._get_queue_names(), stack)
         return WorkerResources(
             resolver=TaskResolver(app.registry, lifespan_resources),
             threads=InlinePool(),
@@ -300,6 +301,7 @@ class Drain:
     async def _add_queues(self, resources: WorkerResources, stack: contextlib.AsyncExitStack) -> None:
         app, known = self._app, {queue.name for queue in self._queues}
         names = [name for name in self._get_queue_names() if name not in known]
+        await enter_lifespans(resources.lifespan_resources, names, stack)
         added = [
             _DrainedQueue(app, shard, resources, self._unacked, self._job_finished)
             for name in names

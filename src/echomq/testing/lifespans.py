@@ -5,9 +5,10 @@ from collections.abc import AsyncIterator, Sequence
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import AbstractAsyncContextManager, AbstractContextManager, ExitStack, asynccontextmanager, nullcontext
 from contextvars import copy_context
+from dataclasses import replace
 from functools import partial
 
-from echomq.engine.tasks.context import Lifespan
+from echomq.engine.tasks.context import DeclaredLifespan
 
 
 class KeptLifespans:
@@ -17,35 +18,36 @@ class KeptLifespans:
     """
 
     def __init__(self) -> None:
-        self._resources: list[object] = []
+        self._resources: dict[int, object] = {}  # By position. A drain skips the lifespans of other queues.
         self._stack = ExitStack()
 
-    def wrap(self, lifespans: Sequence[Lifespan]) -> list[Lifespan]:
-        """Return what a drain enters instead of the application's lifespans."""
-        return [partial(self._open, position, lifespan) for position, lifespan in enumerate(lifespans)]
+    def wrap(self, lifespans: Sequence[DeclaredLifespan]) -> list[DeclaredLifespan]:
+        """Return what one drain enters instead of the application's lifespans."""
+        has_entered_async = False
+
+        def open_lifespan(position: int) -> AbstractAsyncContextManager[object] | AbstractContextManager[object]:
+            nonlocal has_entered_async
+            if position in self._resources:
+                return nullcontext(self._resources[position])
+            manager = lifespans[position].open()
+            has_entered_async = has_entered_async or isinstance(manager, AbstractAsyncContextManager)
+            if not has_entered_async and isinstance(manager, AbstractContextManager):
+                return self._keep(position, manager)
+            return manager
+
+        return [replace(each, open=partial(open_lifespan, position)) for position, each in enumerate(lifespans)]
 
     def close(self) -> None:
         """Exit the lifespans in reverse order."""
         self._resources.clear()
         self._stack.close()
 
-    def _open(
-        self, position: int, lifespan: Lifespan
-    ) -> AbstractAsyncContextManager[object] | AbstractContextManager[object]:
-        if position < len(self._resources):
-            return nullcontext(self._resources[position])
-        manager = lifespan()
-        if position > len(self._resources) or isinstance(manager, AbstractAsyncContextManager):
-            return manager
-        return self._keep(manager) if isinstance(manager, AbstractContextManager) else manager
-
     @asynccontextmanager
-    async def _keep(self, manager: AbstractContextManager[object]) -> AsyncIterator[object]:
+    async def _keep(self, position: int, manager: AbstractContextManager[object]) -> AsyncIterator[object]:
         # As in a worker, one thread both enters and exits it.
         thread = self._stack.enter_context(ThreadPoolExecutor(1, "echomq-lifespan"))
-        context, entered, position = copy_context(), ExitStack(), len(self._resources)
+        context, entered = copy_context(), ExitStack()
         self._stack.callback(lambda: thread.submit(lambda: context.run(entered.close)).result())
         resource = await asyncio.wrap_future(thread.submit(lambda: context.run(entered.enter_context, manager)))
-        if position == len(self._resources):  # A concurrent drain may have been faster.
-            self._resources.append(resource)
+        self._resources.setdefault(position, resource)  # A concurrent drain may have been faster.
         yield resource

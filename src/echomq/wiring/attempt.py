@@ -3,10 +3,10 @@
 The engine cannot import those features, so a worker, or `drain()` in a test, passes them in as `AttemptFeatures`.
 """
 
-from collections.abc import Mapping
 from functools import lru_cache, partial
 
 from echomq.app import EchoMQ, state_of
+from echomq.engine.tasks.context import LifespanResources
 from echomq.engine.tasks.retry import Backoff
 from echomq.engine.worker.execution.features import AttemptFeatures, WorkerResources
 from echomq.engine.worker.execution.progress import ProgressSender
@@ -44,7 +44,7 @@ class LocalContextBackend(LocalStepBackend):
     """The `Context` backend for jobs in the worker process."""
 
     def __init__(
-        self, app: EchoMQ, output: OutputChannel, backoff: Backoff, lifespan_resources: Mapping[type, object]
+        self, app: EchoMQ, output: OutputChannel, backoff: Backoff, lifespan_resources: LifespanResources
     ) -> None:
         super().__init__(output.queue, output, state_of(app).backend.workflow_backend, backoff)
         self.lifespan_resources = lifespan_resources
@@ -77,7 +77,7 @@ class QueueFeatures:
         backend = LocalContextBackend(app, self.output, backoff, resources.lifespan_resources)
         self.attempts = AttemptFeatures(
             backend=backend,
-            process_backend=LocalContextBackend(app, self.output, backoff, {}),
+            process_backend=LocalContextBackend(app, self.output, backoff, LifespanResources()),
             processes=None if pool is None else PoolRunner(pool, resources, backend, progress),
             attach_workflow_node=attach_workflow_node,
             attach_limits=LimitChecker(queue, self.limiters, partial(accepts_by_name, shards=shard_count)).attach,

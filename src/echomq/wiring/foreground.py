@@ -6,7 +6,7 @@ claimed, and whatever the task writes to it through its `Context` stays in memor
 
 import asyncio
 import threading
-from collections.abc import Callable, Iterator, Mapping
+from collections.abc import Callable, Iterator
 from contextlib import AsyncExitStack, contextmanager
 from contextvars import Context as Variables
 from contextvars import copy_context
@@ -21,7 +21,7 @@ from echomq._utils.event_loop import new_event_loop
 from echomq._utils.redaction import NO_SECRETS, SecretValues
 from echomq.app import EchoMQ, state_of
 from echomq.engine.tasks.batch import ITEM_PARAMETER, BatchItem
-from echomq.engine.tasks.context import Context
+from echomq.engine.tasks.context import Context, LifespanResources
 from echomq.engine.tasks.definition import TaskKind
 from echomq.engine.tasks.retry import Fail, Retry
 from echomq.engine.worker.attempt.state import Event
@@ -76,13 +76,17 @@ def run_in_foreground(app: EchoMQ, record: JobRecord, on_output: OnOutput) -> It
         EchoMQError: The job cannot be decoded, or its steps cannot be replayed.
     """
     job, keys, journal = _load(app, record)
-    with asyncio.Runner(loop_factory=new_event_loop) as runner, _open_resources(app, runner) as (resources, variables):
+    with (
+        asyncio.Runner(loop_factory=new_event_loop) as runner,
+        _open_resources(app, record.queue, runner) as (resources, variables),
+    ):
         resolver = TaskResolver(app.registry, resources)
         job.set_request(variables.run(resolver.decode, job.payload))
         job.max_attempts = job.max_attempts or WorkerOptions().max_attempts
         job.timeout_ms = None  # A debugger can take any time.
         invoker = resolver.invokers[job.task_name]
-        backend = _MemoryBackend(app, keys, journal, {} if invoker.kind is TaskKind.PROCESS else resources, on_output)
+        visible = LifespanResources() if invoker.kind is TaskKind.PROCESS else resources
+        backend = _MemoryBackend(app, keys, journal, visible, on_output)
         call = _Call(job, invoker, MiddlewareChain(state_of(app).middleware), backend)
         if invoker.is_async:
             outcome = runner.run(call.arun(), context=variables)
@@ -122,15 +126,17 @@ def _load(app: EchoMQ, record: JobRecord) -> tuple[ActiveJob, QueueKeys, Journal
 
 
 @contextmanager
-def _open_resources(app: EchoMQ, runner: asyncio.Runner) -> Iterator[tuple[Mapping[type, object], Variables]]:
-    """Start up as a worker does, and yield the lifespans' resources and context variables."""
+def _open_resources(app: EchoMQ, queue: str, runner: asyncio.Runner) -> Iterator[tuple[LifespanResources, Variables]]:
+    """Start up as a worker for `queue` does, and yield the lifespans' resources and context variables."""
     state, loop = state_of(app), runner.get_loop()
     opened, finished = loop.create_future(), asyncio.Event()
 
     async def hold_open() -> None:  # A lifespan may have to exit in the asyncio task that has entered it.
         async with app, ProcessHooks(state.middleware), AsyncExitStack() as stack:
             stack.enter_context(state.backend.sessions.keep_open())
-            opened.set_result((await enter_lifespans(state.lifespans, stack), copy_context()))
+            resources = LifespanResources(state.lifespans)
+            await enter_lifespans(resources, [queue], stack)
+            opened.set_result((resources, copy_context()))
             await finished.wait()
 
     holder = loop.create_task(hold_open())
@@ -231,7 +237,7 @@ class _MemoryBackend(StepBackend):
         app: EchoMQ,
         keys: QueueKeys,
         journal: Journal,
-        lifespan_resources: Mapping[type, object],
+        lifespan_resources: LifespanResources,
         on_output: OnOutput,
     ) -> None:
         super().__init__(state_of(app).backend.workflow_backend, keys, WorkerOptions().backoff)

@@ -31,7 +31,7 @@ from echomq._utils.text import pluralize
 from echomq._utils.validation import check_flag, check_number, check_type
 from echomq.app import EchoMQ, state_of
 from echomq.engine.session.results.diagnostics import DEADLOCK_CHECK
-from echomq.engine.tasks.context import Lifespan
+from echomq.engine.tasks.context import Lifespan, LifespanResources
 from echomq.engine.tasks.definition import TaskKind
 from echomq.engine.tasks.middleware import MiddlewareStack
 from echomq.engine.worker.attempt.outcome import RetryDefaults
@@ -143,7 +143,8 @@ class Worker:
             `options.queue_concurrency`.
         max_jobs: Start this many jobs, and stop once they have finished. None means no limit.
         options: Concurrency, lease, retry and shutdown settings.
-        lifespans: The lifespans to enter while the worker runs. Defaults to those registered on `app`.
+        lifespans: The lifespans to enter while the worker runs. Defaults to those registered on `app`, except
+            for lifespans that are limited to other queues.
         use_subprocesses: If False, process tasks run in threads, where debuggers and coverage tools can see them.
         clock: The time source, replaceable in tests.
         rng: The source of jitter, replaceable in tests.
@@ -344,7 +345,7 @@ class Worker:
             check_capped_queues(weights, self._options)
             _warn_about_inherited_context()
             async with contextlib.AsyncExitStack() as stack:
-                resources = await self._open_resources(stack, ctrl_c_raises=ctrl_c_raises)
+                resources = await self._open_resources(stack, weights, ctrl_c_raises=ctrl_c_raises)
                 await self._start_task_processes(resources, weights)
                 context = ServiceContext(queue="*", stats=self._stats, rng=self._rng, outage=OutageLogger(self._clock))
                 await self._join_fleet(stack, weights, context)
@@ -438,7 +439,9 @@ class Worker:
             self.stop()
         await background.join(block_raised=exc_type is not None)
 
-    async def _open_resources(self, stack: contextlib.AsyncExitStack, *, ctrl_c_raises: bool) -> WorkerResources:
+    async def _open_resources(
+        self, stack: contextlib.AsyncExitStack, queues: Iterable[str], *, ctrl_c_raises: bool
+    ) -> WorkerResources:
         app, options = self._app, self._options
         # A task that uses `with app:` must not close it.
         stack.enter_context(self._state.backend.sessions.keep_open())
@@ -451,11 +454,11 @@ class Worker:
         process_hooks = ProcessHooks(middleware)
         await stack.enter_async_context(process_hooks)
         setup_s = SYSTEM_CLOCK.monotonic() - started_at + (self._supervision.import_s if self._supervision else 0)
-        lifespans = self._state.lifespans if self._lifespans is None else self._lifespans
+        lifespan_resources = LifespanResources(self._state.lifespans if self._lifespans is None else self._lifespans)
         # A hook or a lifespan may apply monkey patches, which would make the thread of the next lifespan hang.
         check_patches = partial(check_monkey_patches, only_threads=self._allows_partial_patches)
         check_patches()
-        lifespan_resources = await enter_lifespans(lifespans, stack, check=check_patches)
+        await enter_lifespans(lifespan_resources, set(queues), stack, check=check_patches)
         late_middleware = [  # If a lifespan has imported the module that adds it, a task process can do so too.
             name
             for name, module in middleware.origins(*TASK_PROCESS_HOOKS).items()

@@ -74,6 +74,13 @@ async def exporting(server: RealServer, monkeypatch: pytest.MonkeyPatch) -> Asyn
 
 
 @pytest.fixture
+async def hosted(server: RealServer, monkeypatch: pytest.MonkeyPatch) -> AsyncIterator[ModuleType]:
+    """The same for the `hosted` module."""
+    async with _open_module("hosted", server, monkeypatch) as module:
+        yield module
+
+
+@pytest.fixture
 def gate(tmp_path: Path) -> Path:
     """A file that lets waiting tasks finish once it is created."""
     return tmp_path / "gate"

@@ -1,6 +1,6 @@
 """Callers leave out injected parameters. pyright checks this file too."""
 
-from collections.abc import AsyncIterator
+from collections.abc import AsyncIterator, Iterator
 from typing import assert_type
 
 from echomq import Context, Depends, EchoMQ, JobHandle
@@ -16,6 +16,16 @@ async def get_session() -> AsyncIterator[Session]:
     yield Session()
 
 
+@app.lifespan
+async def count() -> AsyncIterator[int]:
+    yield 1
+
+
+@app.lifespan(queues=["mail"], concurrency=1)
+def open_session() -> Iterator[Session]:
+    yield Session()
+
+
 @app.task
 async def rename(user_id: int, db: Session = Depends(get_session)) -> str:
     return f"{db.name} {user_id}"
@@ -27,6 +37,9 @@ def notify(ctx: Context, user_id: int, *, db: Session = Depends(Session)) -> int
 
 
 async def main() -> None:
+    assert_type(count(), AsyncIterator[int])
+    assert_type(open_session(), Iterator[Session])
+    app.lifespan(queues=["mail"], concurrency="1")  # type: ignore[call-overload]  # pyright: ignore[reportArgumentType]
     assert_type(await rename.aenqueue(1), JobHandle[str])
     assert_type(notify.options(delay=1).enqueue(user_id=1), JobHandle[int])
     assert_type(await rename(1, db=Session()), str)

@@ -25,6 +25,10 @@ async def get_session() -> AsyncIterator[Session]:
     yield Session("real")
 
 
+def get_tenant() -> str:
+    return "tenant"
+
+
 @app.task
 async def by_default(number: int, db: Session = Depends(get_session)) -> str:
     return f"{db.name} {number}"
@@ -75,11 +79,11 @@ def test_caller_cannot_pass_a_dependency() -> None:
 
 def test_direct_call_must_pass_a_dependency() -> None:
     @app.task
-    def positional(number: int, tenant: str = Depends(str)) -> str:
+    def positional(number: int, tenant: str = Depends(get_tenant)) -> str:
         return f"{tenant} {number}"
 
     @app.task
-    def keyword_only(*numbers: int, tenant: str = Depends(str)) -> str:
+    def keyword_only(*numbers: int, tenant: str = Depends(get_tenant)) -> str:
         return f"{tenant} {sum(numbers)}"
 
     assert positional(1, "acme") == positional(1, tenant="acme") == keyword_only(0, 1, tenant="acme") == "acme 1"

@@ -237,7 +237,7 @@ class ContextBackend(Protocol):
         ...
 
     @property
-    def lifespan_resources(self) -> Mapping[type, object]:
+    def lifespan_resources(self) -> "LifespanResources":
         """The objects yielded by the app's lifespans, by type."""
         ...
 
@@ -413,18 +413,13 @@ class Context:
         """Return an object yielded by one of the app's lifespans.
 
         Args:
-            resource_type: The object's class, or one of its base classes.
+            resource_type: The object's class, the class in the lifespan's return annotation, or a base class of either.
 
         Raises:
-            InvalidOptionError: No lifespan yields this type, or the job runs in a task process.
+            InvalidOptionError: No lifespan provides this type, the worker consumes none of that lifespan's `queues`,
+                or the job runs in a task process.
         """
-        resources = self._backend.lifespan_resources
-        resource = find_resource(resources, resource_type)
-        if resource is None:
-            available = ", ".join(cls.__name__ for cls in resources) or "none"
-            expected = f"a type yielded by a lifespan in this process (available: {available})"
-            raise InvalidOptionError("resource_type", resource_type.__name__, expected)
-        return cast("T", resource)
+        return cast("T", self._backend.lifespan_resources.get(resource_type))
 
     @blocking
     def progress(self, fraction: float | None = None, message: str | None = None) -> None:
@@ -738,8 +733,9 @@ def Depends(provider: Callable[..., object]) -> Any:  # noqa: N802 - the name th
     `db: Annotated[Session, Depends(get_session)]` runs the same way, but type checkers then expect callers to pass it.
 
     Args:
-        provider: A class yielded by a lifespan, or a callable that takes no arguments or only the `Context`. It may
-            be async, and may be a generator that yields once and cleans up after the task.
+        provider: A class that a lifespan provides, or a function that takes no arguments or only the `Context`. The
+            function is called for each attempt. It may be async, and may be a generator that yields once and cleans
+            up after the task. A class is never called: a worker refuses to start if no lifespan provides it.
 
     Raises:
         InvalidOptionError: `provider` is not callable.
@@ -816,11 +812,106 @@ def _yielded_class(hint: object) -> type | None:
     return cls if isinstance(cls, type) and cls not in (Any, object) else None
 
 
-def find_resource(resources: Mapping[type, object], resource_type: type) -> object:
-    """Return the lifespan resource of the given type or a subclass, or None."""
-    if resource_type in resources:
-        return resources[resource_type]
-    return next((resource for cls, resource in resources.items() if issubclass(cls, resource_type)), None)
+@dataclass(frozen=True, slots=True)
+class LifespanResource:
+    """What one lifespan provides. Internal.
+
+    Attributes:
+        value: The yielded object. None if the worker has skipped the lifespan.
+        annotated: The class in the lifespan's return annotation, if there is one.
+        lifespan: None for the resources of a `FakeJob`.
+    """
+
+    value: object
+    annotated: type | None = None
+    lifespan: DeclaredLifespan | None = None
+
+    @property
+    def classes(self) -> list[type]:
+        """The annotated class and then the value's class. Tasks can ask for either, or for a base class."""
+        classes = [self.annotated, None if self.value is None else type(self.value)]
+        return [cls for cls in classes if cls is not None]
+
+    @property
+    def queues(self) -> tuple[str, ...]:
+        """The queues of the lifespan. Empty if every worker enters it."""
+        return () if self.lifespan is None else self.lifespan.queues
+
+
+class LifespanResources:
+    """What the lifespans provide in one process. Internal.
+
+    Args:
+        lifespans: The lifespans, none of which has been entered yet.
+        values: Resources that have no lifespan, for tests.
+
+    Attributes:
+        skipped: The lifespans that have not been entered, in the order of their registration.
+    """
+
+    def __init__(self, lifespans: Iterable[Lifespan] = (), *, values: Iterable[object] = ()) -> None:
+        self.skipped = [
+            each if isinstance(each, DeclaredLifespan) else DeclaredLifespan(each, each) for each in lifespans
+        ]
+        self._resources = [LifespanResource(value) for value in values]
+        self._values: dict[type, object] = {}  # A cache for `get`.
+        for lifespan in self.skipped:
+            # Only a lifespan with `queues` can stay skipped. Until it is entered, its annotation stands for its value.
+            resource = LifespanResource(None, lifespan.annotated_class() if lifespan.queues else None, lifespan)
+            self._resources.append(resource)
+            self._check_unique(resource)
+
+    def add(self, lifespan: DeclaredLifespan, value: object) -> None:
+        """Record that a lifespan has been entered, and what it has yielded."""
+        self.skipped.remove(lifespan)
+        resource = LifespanResource(value, None if value is None else lifespan.annotated_class(), lifespan)
+        self._resources = [resource if each.lifespan is lifespan else each for each in self._resources]
+        self._values.clear()
+        self._check_unique(resource)
+
+    def find(self, cls: type) -> LifespanResource | None:
+        """Return the resource of this class, or else the first one of a subclass. Its lifespan may be skipped."""
+        exact = [each for each in self._resources if cls in each.classes]
+        if exact:  # Several lifespans may be annotated with one base class, of which only one yields an instance.
+            return max(exact, key=lambda each: (type(each.value) is cls, each.annotated is cls))
+        return next((each for each in self._resources if any(_is_subclass(own, cls) for own in each.classes)), None)
+
+    def get(self, cls: type) -> object:
+        """Return the value for `Context.get`, or raise `InvalidOptionError`."""
+        if cls not in self._values:
+            resource = self.find(cls)
+            if resource is None or resource.value is None:
+                raise self._missing_error(cls, resource)
+            self._values[cls] = resource.value
+        return self._values[cls]
+
+    def _check_unique(self, resource: LifespanResource) -> None:
+        for other in self._resources:
+            if other is resource or not resource.classes or other.classes[:1] != resource.classes[:1]:
+                continue
+            # Without `queues`, every worker has both values, and tasks can ask for each by its own class.
+            if resource.queues or other.queues or type(resource.value) is type(other.value):
+                expected = "of a type that no other lifespan yields"
+                raise InvalidOptionError("lifespan resource", resource.classes[0].__name__, expected)
+
+    def _missing_error(self, cls: type, resource: LifespanResource | None) -> InvalidOptionError:
+        available = ", ".join(each.classes[0].__name__ for each in self._resources if each.value is not None)
+        expected = f"a type yielded by a lifespan in this process (available: {available or 'none'})"
+        # The annotation of a skipped lifespan may name only a base class of its value, so any of them could be meant.
+        skipped = [each for each in self.skipped if resource is None or each is resource.lifespan]
+        hint = " ".join(
+            f"This worker has skipped lifespan {each.name}, because it consumes none of that lifespan's queues"
+            f" ({', '.join(each.queues)})."
+            for each in skipped
+        )
+        return InvalidOptionError("resource_type", cls.__name__, expected, hint=hint)
+
+
+def _is_subclass(cls: type, base: type) -> bool:
+    try:
+        return issubclass(cls, base)
+    except TypeError:  # `base` is a `TypedDict`, or a protocol that cannot be checked at run time.
+        return base in cls.__mro__
 
 
 def encode_progress(fraction: float | None, message: str | None) -> bytes:

@@ -4,8 +4,9 @@
 """
 
 import mmap
-from collections.abc import Callable, Mapping
+from collections.abc import Callable
 
+from echomq.engine.tasks.context import LifespanResources
 from echomq.engine.tasks.retry import Backoff
 from echomq.engine.worker.job import ActiveJob
 from echomq.errors import EchoMQError
@@ -37,7 +38,7 @@ class IpcContextBackend(StepBackend):
         flags: mmap.mmap,
     ) -> None:
         super().__init__(workflow_backend, keys, backoff)
-        self.lifespan_resources: Mapping[type, object] = {}  # They exist only in the worker process.
+        self.lifespan_resources = LifespanResources()  # They exist only in the worker process.
         self._run_id = run_id
         self._send = send
         self._flags = flags

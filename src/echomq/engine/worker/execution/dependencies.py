@@ -2,7 +2,7 @@
 
 import inspect
 import typing
-from collections.abc import AsyncIterator, Callable, Iterator, Mapping, Sequence
+from collections.abc import AsyncIterator, Callable, Collection, Iterator, Mapping
 from contextlib import (
     AbstractAsyncContextManager,
     AbstractContextManager,
@@ -15,7 +15,7 @@ from typing import Any, Final
 
 from echomq._utils.event_loop import enter_in_thread
 from echomq._utils.introspection import get_signature
-from echomq.engine.tasks.context import Context, Dependency, DependencyOverrides, Lifespan, find_resource
+from echomq.engine.tasks.context import Context, Dependency, DependencyOverrides, Lifespan, LifespanResources
 from echomq.engine.tasks.definition import TaskDefinition, TaskKind
 from echomq.engine.worker import sentry
 from echomq.errors import InvalidOptionError, InvalidTaskError
@@ -56,20 +56,18 @@ async def _enter_sync_lifespan(
 
 
 async def enter_lifespans(
-    lifespans: Sequence[Lifespan], stack: AsyncExitStack, *, check: Callable[[], None] = lambda: None
-) -> dict[type, object]:
-    """Enter the lifespans in order and return the objects they yield, by type. Call `check` after each lifespan."""
-    resources: dict[type, object] = {}
-    for lifespan in lifespans:
-        resource = await stack.enter_async_context(open_lifespan(lifespan, check))
-        check()
-        if resource is None:
-            continue
-        if type(resource) in resources:
-            expected = "of a type that no other lifespan yields"
-            raise InvalidOptionError("lifespan resource", type(resource).__name__, expected)
-        resources[type(resource)] = resource
-    return resources
+    resources: LifespanResources,
+    queues: Collection[str],
+    stack: AsyncExitStack,
+    *,
+    check: Callable[[], None] = lambda: None,
+) -> None:
+    """Enter, in order, the lifespans that a worker for `queues` still lacks. Call `check` after each lifespan."""
+    for lifespan in list(resources.skipped):
+        if not lifespan.queues or any(queue in queues for queue in lifespan.queues):
+            value = await stack.enter_async_context(open_lifespan(lifespan.open, check))
+            check()
+            resources.add(lifespan, value)
 
 
 class Injector:
@@ -82,7 +80,7 @@ class Injector:
     __slots__ = ("_context_parameter", "_providers", "_resources")
 
     def __init__(
-        self, definition: TaskDefinition, lifespan_resources: Mapping[type, object], overrides: DependencyOverrides
+        self, definition: TaskDefinition, lifespan_resources: LifespanResources, overrides: DependencyOverrides
     ) -> None:
         self._context_parameter: str | None = None
         self._resources: dict[str, object] = {}
@@ -93,7 +91,13 @@ class Injector:
                 continue
             provider = parameter.dependency.provider
             try:
-                self._add(parameter.name, overrides.get(provider, provider), definition.kind, lifespan_resources)
+                function = overrides.get(provider, provider)
+                cls = typing.get_origin(function) or function  # Calling `Model[int]` would create a `Model` too.
+                # A test may replace a dependency with a fake class, which is called like any other provider.
+                if isinstance(cls, type) and (function is provider or lifespan_resources.find(cls) is not None):
+                    self._add_resource(parameter.name, cls, definition, lifespan_resources)
+                else:
+                    self._add_provider(parameter.name, function, definition.kind)
             except TypeError as error:
                 raise InvalidTaskError(definition.name, str(error), parameter=parameter.name) from None
 
@@ -132,17 +136,35 @@ class Injector:
                 values[name] = value
         return values
 
-    def _add(self, name: str, function: Callable[..., Any], kind: TaskKind, resources: Mapping[type, object]) -> None:
+    def _add_resource(self, name: str, cls: type, definition: TaskDefinition, resources: LifespanResources) -> None:
+        resource = resources.find(cls)
+        # A skipped lifespan may yield a subclass of its annotation. Only the workers of its queues can check that.
+        if resource is None and not any(definition.queue in lifespan.queues for lifespan in resources.skipped):
+            raise TypeError(
+                f"depends on the class {cls.__name__}, which no lifespan provides. To share one instance, yield it from"
+                f" a lifespan that is annotated `-> Iterator[{cls.__name__}]`. For a new instance in each attempt, pass"
+                f" a function, as in `Depends(lambda: {cls.__name__}())`."
+            )
+        if definition.kind is TaskKind.PROCESS:
+            raise TypeError(
+                "depends on a lifespan resource, which a process task cannot access from its subprocess."
+                " Use a provider function instead."
+            )
+        if resource is not None and resource.lifespan and resource.queues and definition.queue not in resource.queues:
+            raise TypeError(
+                f"depends on {cls.__name__}, which lifespan {resource.lifespan.name} provides only for its queues"
+                f" ({', '.join(resource.queues)}), but the task declares queue {definition.queue}."
+                " Move the task to one of those queues, or add its queue to the lifespan's `queues`."
+            )
+        if resource is None or resource.value is None:
+            # This worker does not consume the task's queue. If a job is routed here all the same, `get` fails it.
+            self._add_provider(name, lambda: resources.get(cls), definition.kind)
+        else:
+            self._resources[name] = resource.value
+
+    def _add_provider(self, name: str, function: Callable[..., Any], kind: TaskKind) -> None:
         if not callable(function):
             raise TypeError("has a dependency override that is not callable. Use `lambda: value` instead of the value.")
-        if isinstance(function, type) and (resource := find_resource(resources, function)) is not None:
-            if kind is TaskKind.PROCESS:
-                raise TypeError(
-                    "depends on a lifespan resource, which a process task cannot access from its subprocess."
-                    " Use a provider function instead."
-                )
-            self._resources[name] = resource
-            return
         provider = self._providers.setdefault(function, _Provider(function))
         if provider.is_async and kind in (TaskKind.THREAD, TaskKind.PROCESS):
             raise TypeError("depends on an async provider. Make the task async or the provider synchronous.")
@@ -178,10 +200,9 @@ def _takes_context(provider: Callable[..., Any]) -> bool:
     if not others and first.kind in _POSITIONAL and _accepts_context(_annotation(provider, first.name)):
         return True
     name = getattr(provider, "__qualname__", repr(provider)[:100])
-    hint = " To share one instance, yield it from a lifespan." if isinstance(provider, type) else ""
     raise TypeError(
         f"depends on {name}, which requires the argument `{(others or required)[0].name}`."
-        f" A provider must take no arguments or only the `Context`.{hint}"
+        " A provider must take no arguments or only the `Context`."
     )
 
 

@@ -11,7 +11,7 @@ from msgspec import Struct, field
 
 from echomq._utils.clock import RandomSource
 from echomq.engine.session.server_clock import ServerClock
-from echomq.engine.tasks.context import ContextBackend
+from echomq.engine.tasks.context import ContextBackend, LifespanResources
 from echomq.engine.tasks.middleware import MiddlewareStack
 from echomq.engine.worker.execution.invoke import Resolver
 from echomq.engine.worker.execution.isolation import Isolation
@@ -96,7 +96,7 @@ class WorkerResources(Struct, frozen=True, kw_only=True):
     server_clock: ServerClock
     stats: WorkerStats
     rng: RandomSource
-    lifespan_resources: Mapping[type, object]
+    lifespan_resources: LifespanResources
     middleware: MiddlewareStack = field(default_factory=MiddlewareStack)
     metrics: Mapping[str, QueueMetrics] = field(default_factory=dict)
     """Receives the attempts, by queue. Empty if metrics are off."""

@@ -15,7 +15,7 @@ from typing import Any, Final, Protocol, TypeVar
 from echomq._utils.event_loop import run_coroutine, run_in_thread
 from echomq._utils.interrupts import interruptible
 from echomq._utils.introspection import is_async_callable, wraps_async_callable
-from echomq.engine.tasks.context import Context, ContextBackend, Dependency, encode_progress
+from echomq.engine.tasks.context import Context, ContextBackend, Dependency, LifespanResources, encode_progress
 from echomq.engine.tasks.definition import TaskDefinition, TaskKind
 from echomq.engine.tasks.middleware import MiddlewareStack
 from echomq.engine.tasks.registry import TaskRegistry, TaskRequest
@@ -84,7 +84,7 @@ class TaskResolver:
     def __init__(
         self,
         registry: TaskRegistry,
-        lifespan_resources: Mapping[type, object],
+        lifespan_resources: LifespanResources,
         *,
         late_middleware: Sequence[str] = (),
     ) -> None:

@@ -11,6 +11,7 @@ import pytest
 
 from echomq import Backoff, Context, EchoMQ, JobId, Middleware, Task, WorkerOptions
 from echomq.app import state_of
+from echomq.engine.tasks.context import LifespanResources
 from echomq.engine.worker.attempt.lease import Lease
 from echomq.engine.worker.attempt.outcome import (
     AckAction,
@@ -41,7 +42,7 @@ class ExecutorHarness:
         self.app = EchoMQ("valkey://127.0.0.1:1")  # Never connects.
         self.cancel_timeout = 3600.0
         self.raw_handler: RawHandler | None = None
-        self.lifespan_resources: dict[type, object] = {}
+        self.lifespan_resources = LifespanResources()
         self.threads = ThreadPool(2, "harness")
         self.processes = ProcessPool(1)
         self.isolation = Isolation()

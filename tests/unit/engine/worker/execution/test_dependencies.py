@@ -11,7 +11,7 @@ import pytest
 
 from echomq import Context, Depends
 from echomq.app import state_of
-from echomq.engine.tasks.context import ContextBackend
+from echomq.engine.tasks.context import ContextBackend, LifespanResources
 from echomq.engine.tasks.definition import TaskKind
 from echomq.engine.worker.attempt.outcome import (
     RetryAction,
@@ -76,6 +76,12 @@ def keyword_only_provider(*, ctx: Context) -> str:
     return ctx.task
 
 
+async def enter(harness: ExecutorHarness, stack: contextlib.AsyncExitStack) -> LifespanResources:
+    resources = LifespanResources(state_of(harness.app).lifespans)
+    await enter_lifespans(resources, ["default"], stack)
+    return resources
+
+
 async def test_lifespans_yield_resources_by_type_and_exit_in_reverse(harness: ExecutorHarness) -> None:
     pool = Pool()
 
@@ -93,7 +99,7 @@ async def test_lifespans_yield_resources_by_type_and_exit_in_reverse(harness: Ex
         EVENTS.append("exit second")
 
     async with contextlib.AsyncExitStack() as stack:
-        assert await enter_lifespans(state_of(harness.app).lifespans, stack) == {Pool: pool}
+        assert (await enter(harness, stack)).get(Pool) is pool
     assert EVENTS == ["enter first", "enter second", "exit second", "exit first"]
 
 
@@ -122,7 +128,7 @@ async def test_sync_lifespan_runs_in_one_thread_beside_the_event_loop(
         harness.app.lifespan(create_pool)
     with pytest.raises(KeyError):  # noqa: PT012 - it passes through the lifespan
         async with contextlib.AsyncExitStack() as stack:
-            assert await enter_lifespans(state_of(harness.app).lifespans, stack) == {Pool: pool}
+            assert (await enter(harness, stack)).get(Pool) is pool
             raise KeyError
     first, last = threads
     assert first is last
@@ -140,7 +146,7 @@ async def test_sync_lifespan_is_exited_if_the_worker_is_cancelled_while_it_start
         finally:
             EVENTS.append("exit")
 
-    starting = asyncio.create_task(enter_lifespans(state_of(harness.app).lifespans, contextlib.AsyncExitStack()))
+    starting = asyncio.create_task(enter(harness, contextlib.AsyncExitStack()))
     await asyncio.wait([starting])
     assert (starting.cancelled(), EVENTS) == (True, ["exit"])
 
@@ -148,7 +154,7 @@ async def test_sync_lifespan_is_exited_if_the_worker_is_cancelled_while_it_start
 async def test_lifespan_that_does_not_yield_is_rejected_at_the_start(harness: ExecutorHarness) -> None:
     harness.app.lifespan(Pool)  # type: ignore[type-var]
     with pytest.raises(InvalidOptionError, match="yields once"):
-        await enter_lifespans(state_of(harness.app).lifespans, contextlib.AsyncExitStack())
+        await enter(harness, contextlib.AsyncExitStack())
 
 
 async def test_two_lifespans_cannot_yield_same_type(harness: ExecutorHarness) -> None:
@@ -159,7 +165,7 @@ async def test_two_lifespans_cannot_yield_same_type(harness: ExecutorHarness) ->
     harness.app.lifespan(create_pool)
     with pytest.raises(InvalidOptionError, match="no other lifespan yields"):
         async with contextlib.AsyncExitStack() as stack:
-            await enter_lifespans(state_of(harness.app).lifespans, stack)
+            await enter(harness, stack)
 
 
 @pytest.mark.parametrize("lifespan", [async_provider, Pool()])
@@ -169,7 +175,8 @@ async def test_lifespan_must_be_a_generator(harness: ExecutorHarness, lifespan: 
 
 
 async def test_lifespan_resource_is_available_through_context_and_depends(harness: ExecutorHarness) -> None:
-    pool = harness.lifespan_resources[Pool] = Pool()
+    pool = Pool()
+    harness.lifespan_resources = LifespanResources(values=[pool])
 
     @harness.app.task
     async def async_task(ctx: Context, injected: Annotated[Pool | None, Depends(Pool)] = None) -> bool:
@@ -184,7 +191,7 @@ async def test_lifespan_resource_is_available_through_context_and_depends(harnes
 
 
 async def test_missing_resource_error_lists_available_types(harness: ExecutorHarness) -> None:
-    harness.lifespan_resources[Pool] = Pool()
+    harness.lifespan_resources = LifespanResources(values=[Pool()])
     action = await harness.run(harness.task("coroutine", lambda ctx: ctx.get(Client)))
     assert isinstance(action, RetryAction)
     assert "(available: Pool), got 'Client'" in action.error
@@ -224,7 +231,9 @@ async def test_sync_task_supports_sync_providers(harness: ExecutorHarness) -> No
     ("provider", "message"),
     [
         (async_provider, "depends on an async provider"),
-        (Client, "Client, which requires the argument `host`.*yield it from a lifespan"),
+        (Client, "Client, which no lifespan provides.*yield it from a lifespan"),
+        (Pool, "Pool, which no lifespan provides.*pass a function"),
+        (list[int], "list, which no lifespan provides"),
         (extra_argument_provider, "requires the argument `host`.*only the `Context`.$"),
         (keyword_only_provider, "requires the argument `ctx`"),
     ],
@@ -234,13 +243,13 @@ async def test_unusable_provider_is_rejected_at_startup(harness: ExecutorHarness
     def use(a: Annotated[object, Depends(provider)] = None) -> None: ...
 
     with pytest.raises(InvalidTaskError, match=message):
-        TaskResolver(harness.app.registry, {})
+        TaskResolver(harness.app.registry, LifespanResources())
 
 
 async def test_cpu_task_cannot_depend_on_lifespan_resource(harness: ExecutorHarness) -> None:
     harness.register(cpu_tasks.depend_on_str)
     with pytest.raises(InvalidTaskError, match="cannot access from its subprocess"):
-        TaskResolver(harness.app.registry, {str: "resource"})
+        TaskResolver(harness.app.registry, LifespanResources(values=["resource"]))
 
 
 @pytest.mark.parametrize(
@@ -312,7 +321,7 @@ async def test_timeout_leaves_a_sync_task_in_a_thread_beside_a_lifespan_and_late
     harness.app.lifespan(set_up_globals)
     timed = harness.app.task(name="timed", timeout=60)(do_nothing)
     untimed = harness.app.task(name="untimed")(do_nothing)
-    resolver = TaskResolver(harness.app.registry, {}, late_middleware=["Late"])
+    resolver = TaskResolver(harness.app.registry, LifespanResources(), late_middleware=["Late"])
     for task in (timed, untimed.options(timeout=60)):
         assert resolver.invokers[task.name].kind is TaskKind.THREAD
 
@@ -320,4 +329,4 @@ async def test_timeout_leaves_a_sync_task_in_a_thread_beside_a_lifespan_and_late
 async def test_late_middleware_is_rejected_for_a_process_task(harness: ExecutorHarness) -> None:
     harness.register(cpu_tasks.pid)
     with pytest.raises(InvalidTaskError, match="Late"):
-        TaskResolver(harness.app.registry, {}, late_middleware=["Late"])
+        TaskResolver(harness.app.registry, LifespanResources(), late_middleware=["Late"])
