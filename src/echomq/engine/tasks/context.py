@@ -416,10 +416,10 @@ class Context:
             resource_type: The object's class, the class in the lifespan's return annotation, or a base class of either.
 
         Raises:
-            InvalidOptionError: No lifespan provides this type, the worker consumes none of that lifespan's `queues`,
+            InvalidOptionError: No lifespan provides this type, the job's queue is not one of that lifespan's `queues`,
                 or the job runs in a task process.
         """
-        return cast("T", self._backend.lifespan_resources.get(resource_type))
+        return cast("T", self._backend.lifespan_resources.get(resource_type, self.queue))
 
     @blocking
     def progress(self, fraction: float | None = None, message: str | None = None) -> None:
@@ -854,7 +854,7 @@ class LifespanResources:
             each if isinstance(each, DeclaredLifespan) else DeclaredLifespan(each, each) for each in lifespans
         ]
         self._resources = [LifespanResource(value) for value in values]
-        self._values: dict[type, object] = {}  # A cache for `get`.
+        self._values: dict[tuple[type, str], object] = {}  # A cache for `get`.
         for lifespan in self.skipped:
             # Only a lifespan with `queues` can stay skipped. Until it is entered, its annotation stands for its value.
             resource = LifespanResource(None, lifespan.annotated_class() if lifespan.queues else None, lifespan)
@@ -876,14 +876,19 @@ class LifespanResources:
             return max(exact, key=lambda each: (type(each.value) is cls, each.annotated is cls))
         return next((each for each in self._resources if any(_is_subclass(own, cls) for own in each.classes)), None)
 
-    def get(self, cls: type) -> object:
-        """Return the value for `Context.get`, or raise `InvalidOptionError`."""
-        if cls not in self._values:
+    def get(self, cls: type, queue: str) -> object:
+        """Return the value for a job of `queue`, or raise `InvalidOptionError`."""
+        if (cls, queue) not in self._values:
             resource = self.find(cls)
             if resource is None or resource.value is None:
                 raise self._missing_error(cls, resource)
-            self._values[cls] = resource.value
-        return self._values[cls]
+            if resource.lifespan is not None and resource.queues and queue not in resource.queues:
+                # The job would escape the lifespan's `concurrency`, and would fail in a worker for its queue alone.
+                expected = f"a type that is available in queue {queue}"
+                hint = f"Lifespan {resource.lifespan.name} only serves its queues ({', '.join(resource.queues)})."
+                raise InvalidOptionError("resource_type", cls.__name__, expected, hint=hint)
+            self._values[cls, queue] = resource.value
+        return self._values[cls, queue]
 
     def _check_unique(self, resource: LifespanResource) -> None:
         for other in self._resources:

@@ -7,7 +7,7 @@ from collections.abc import Iterator
 
 import pytest
 
-from echomq import BatchItem, Depends, EchoMQ, Worker, WorkerOptions
+from echomq import BatchItem, Context, Depends, EchoMQ, JobFailedError, Worker, WorkerOptions
 from echomq._utils.errors import DeadlockError
 from echomq.engine.session.results import diagnostics
 from echomq.errors import InvalidOptionError
@@ -173,6 +173,23 @@ class TestLifespanConcurrency:
         async with running_worker(Worker(app, {queue: 3, bulk_queue: 1}, strict_priority=strict)):
             await until(lambda: len(started) == 80)
         assert started[4:24].count("search") == pytest.approx(expected, abs=1)
+
+    async def test_job_of_another_queue_cannot_reach_the_model(self, app: EchoMQ, queue: str) -> None:
+        app.lifespan(load_tokenizer, queues=[queue], concurrency=1)
+
+        @app.task(name="injected", queue=queue, max_attempts=1)
+        def injected(tokenizer: Tokenizer = Depends(Tokenizer)) -> int:
+            return tokenizer("hello")
+
+        @app.task(name="looked_up", queue=queue, max_attempts=1)
+        def looked_up(ctx: Context) -> int:
+            return ctx.get(Tokenizer)("hello")
+
+        async with running_worker(Worker(app, [queue, f"{queue}-mail"])):
+            for task in (injected, looked_up):
+                assert await (await task.aenqueue()).aresult(timeout=WAIT_TIMEOUT_S) == 5
+                with pytest.raises(JobFailedError, match="load_tokenizer"):
+                    await (await task.options(queue=f"{queue}-mail").aenqueue()).aresult(timeout=WAIT_TIMEOUT_S)
 
     async def test_waiting_for_a_job_of_its_other_queue_is_a_deadlock(
         self, app: EchoMQ, queue: str, monkeypatch: pytest.MonkeyPatch

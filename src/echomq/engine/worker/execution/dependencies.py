@@ -156,9 +156,9 @@ class Injector:
                 f" ({', '.join(resource.queues)}), but the task declares queue {definition.queue}."
                 " Move the task to one of those queues, or add its queue to the lifespan's `queues`."
             )
-        if resource is None or resource.value is None:
-            # This worker does not consume the task's queue. If a job is routed here all the same, `get` fails it.
-            self._add_provider(name, lambda: resources.get(cls), definition.kind)
+        if resource is None or resource.queues:
+            # A caller can route a job to any queue, so `get` checks the queue of each job.
+            self._add_provider(name, lambda context: context.get(cls), definition.kind)
         else:
             self._resources[name] = resource.value
 
