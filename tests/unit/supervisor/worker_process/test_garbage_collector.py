@@ -14,7 +14,7 @@ def test_threshold_grows_and_objects_are_frozen_until_exit(before: int, after: i
     original = gc.get_threshold()
     gc.set_threshold(before)
     try:
-        with _tune_garbage_collector(10):
+        with _tune_garbage_collector(10, is_fork=False):
             assert gc.get_threshold() == (after, *original[1:])
             assert gc.get_freeze_count() > 0
         assert gc.get_freeze_count() == 0
