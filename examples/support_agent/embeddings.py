@@ -9,12 +9,10 @@ REPOSITORY = "Xenova/all-MiniLM-L6-v2"
 
 
 class Embedder:
-    """Turns texts into vectors of length 1. Threads can share it."""
+    """Turns texts into vectors of length 1. One call uses all cores."""
 
     def __init__(self) -> None:
-        options = onnxruntime.SessionOptions()
-        options.intra_op_num_threads = 1  # One call uses one core, so a cap on slots is also a cap on cores.
-        self._session = onnxruntime.InferenceSession(hf_hub_download(REPOSITORY, "onnx/model.onnx"), options)
+        self._session = onnxruntime.InferenceSession(hf_hub_download(REPOSITORY, "onnx/model.onnx"))
         self._tokenizer = Tokenizer.from_pretrained(REPOSITORY).compile()
 
     def embed(self, texts: list[str]) -> np.ndarray:

@@ -15,7 +15,7 @@ app = EchoMQ()
 register_types(app)
 
 
-@app.lifespan
+@app.lifespan(queues=["search", "bulk"], concurrency=1)
 def load_model() -> Iterator[Embedder]:
     yield Embedder()
 
@@ -32,7 +32,7 @@ def index(items: list[BatchItem[Article]], embedder: Embedder = Depends(Embedder
     store.save_articles([item.value.tenant for item in items], texts, embedder.embed(texts))
 
 
-@app.task(queue="chat", timeout=10)
+@app.task(queue="search", timeout=10)
 def search(tenant: str, query: str, embedder: Embedder = Depends(Embedder)) -> str | None:
     return store.find_article(tenant, embedder.embed([query])[0])
 
@@ -51,9 +51,10 @@ agent = Agent(
 
 
 @agent.tool
-def search_articles(run: RunContext[Conversation], query: str) -> str | None:
+async def search_articles(run: RunContext[Conversation], query: str) -> str | None:
     """Return the help article that is closest to the query."""
-    return search(run.deps.tenant, query, run.deps.job.get(Embedder))
+    job = await search.options(lane=run.deps.tenant).aenqueue(run.deps.tenant, query)
+    return await job.aresult(timeout=60)
 
 
 @agent.tool

@@ -125,7 +125,7 @@ def test_killed_worker_repeats_no_finished_call(project: Path) -> None:
         f"Allow refund with {{'order_id': 0}}? [y/n] {answer}",
     ]
     assert Counter(events.read_text().split()) == {
-        "load": 3,  # Once per worker, for both queues.
+        "load": 3,  # Once per worker, for both of the model's queues.
         "plan": 1,
         "find_article": 2,  # One is the client's own search.
         "get_order": 2,  # This call and the next were in progress at a kill.
@@ -139,5 +139,7 @@ def test_killed_worker_repeats_no_finished_call(project: Path) -> None:
 def test_guide_quotes_the_example() -> None:
     files = [path for path in (ROOT / "examples" / "support_agent").iterdir() if path.suffix in (".py", ".md")]
     lines = {line.strip() for path in files for line in path.read_text("utf-8").splitlines()}
-    blocks = page("docs/how-to/models.md").split("```")[1::2]
+    # `test_models_page.py` runs the code above this heading.
+    _, second_half = page("docs/how-to/models.md").split("## Keep agents on another queue")
+    blocks = second_half.split("```")[1::2]
     assert [line for block in blocks for line in block.splitlines()[1:] if line.strip() not in lines] == []
