@@ -16,6 +16,7 @@
 #   make test-celery   run Celery's own task, canvas and inspect tests on echomq and on stock Celery (ARGS=--deterministic)
 #   make test-old-celery run our Celery tests on an older Celery (CELERY=5.4)
 #   make test-django6  run the Django tests on Django 6 (needs PostgreSQL, and finds or installs Python 3.12+)
+#   make test-torch    run the code of the models guide with torch and transformers (downloads several GB)
 #   make test-lowest   run smoke tests on the lowest declared version of each dependency
 #   make test-oldest-python run test-fast and test-lowest on Python 3.11, which it finds or installs
 #   make test-windows  run tests/windows with Python for Windows under Wine (needs x86-64 Linux and micromamba)
@@ -70,7 +71,7 @@ CORES := $(shell getconf _NPROCESSORS_ONLN)
 # Many tests spend their time waiting, so run two pytest processes per core.
 export PYTEST_XDIST_AUTO_NUM_WORKERS ?= $(shell expr 2 \* $(CORES))
 
-.PHONY: demo test test-fast test-slow lint format types pytest test-servers test-browser test-postgres test-databases test-prometheus test-celery test-old-celery django6-env test-django6 test-lowest test-oldest-python test-windows test-upgrade test-all test-long simulate chaos soak soak-page fuzz coverage docs dist generate budgets bench bench-page clean help
+.PHONY: demo test test-fast test-slow lint format types pytest test-servers test-browser test-postgres test-databases test-prometheus test-celery test-old-celery django6-env test-django6 test-torch test-lowest test-oldest-python test-windows test-upgrade test-all test-long simulate chaos soak soak-page fuzz coverage docs dist generate budgets bench bench-page clean help
 .NOTPARALLEL:
 
 demo: $(VENV)/installed
@@ -145,6 +146,11 @@ test-django6: django6-env
 	build/django6/bin/python $(PYTEST) --postgres tests/integration/django tests/unit/utils/test_safe_points.py \
 		-k "not outages" $(ARGS)
 
+# torch has its own environment, so that no other target needs it. One test runs at a time, because a model uses every core.
+test-torch:
+	$(MAKE) build/torch/installed build/torch/group-torch VENV=build/torch
+	build/torch/bin/python -m pytest --extended tests/docs/test_models_page.py $(ARGS)
+
 # Only the package's own requirements are lowered. They use deprecated parts of their newer dependencies.
 test-lowest: $(BIN)/uv
 	$(BIN)/uv venv --quiet --clear --python $(BIN)/python build/lowest
@@ -173,7 +179,7 @@ test-upgrade: $(DEV)
 	$(BIN)/python -m tests.upgrade.two_builds $(or $(FROM),$(error Name the earlier commit, as in FROM=v0.1.0))
 
 test-all:
-	$(MAKE) test types test-slow test-servers fuzz ARGS="--extended --explore" FLUSH_HZ=50 PYTHONHASHSEED=random
+	$(MAKE) test types test-slow test-servers test-torch fuzz ARGS="--extended --explore" FLUSH_HZ=50 PYTHONHASHSEED=random
 	$(MAKE) simulate ARGS="--seeds 2000"
 
 simulate: $(DEV)
