@@ -399,7 +399,7 @@ class EchoMQ:
             raise InvalidOptionError("credentials", "both", "passed to either EchoMQ or ConnectionOptions")
         retry_timeout_s = to_ms("enqueue_retry_timeout", enqueue_retry_timeout) / 1000
         self._shards = _check_shards(shards, None)
-        check_number("max_payload_bytes", max_payload_bytes, minimum=1)
+        max_payload_bytes = check_number("max_payload_bytes", max_payload_bytes, minimum=1)
         check_type("history", history, bool, "True or False (its limits belong in `retention`)")
         check_type("events", events, bool | None, "True, False or None")
 
@@ -1066,7 +1066,9 @@ def _check_shards(
     if shards is None or shards == "stored":
         return shards
     check_type("shards", shards, Mapping, "a mapping of queue names to counts, such as {'emails': 12}")
+    counts = {}
     for queue, count in shards.items():
-        for shard in range(check_number(f"shards[{queue!r}]", count, minimum=1, maximum=MAX_SHARDS)):
+        counts[queue] = check_number(f"shards[{queue!r}]", count, minimum=1, maximum=MAX_SHARDS)
+        for shard in range(counts[queue]):
             QueueKeys(queue, namespace, shard)  # Validates the name and its length.
-    return dict(shards)
+    return counts

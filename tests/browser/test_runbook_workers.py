@@ -1,6 +1,8 @@
 """The runbook's drills for workers. Each starts on the overview and takes at most three clicks."""
 
-from collections.abc import Callable
+import threading
+from collections.abc import Callable, Iterator
+from contextlib import contextmanager
 
 import pytest
 from playwright.sync_api import Locator, Page, expect
@@ -98,3 +100,22 @@ def test_processes_of_one_command_share_their_slots(
         expect(main.locator("#details")).to_contain_text("0 of 37, with 0 in this process")
         assert (first.concurrency, second.concurrency) == (37, 37)
         check_page(page)
+
+
+def test_worker_that_is_loading_its_model_is_listed(page: Page, app: EchoMQ, dashboard: Callable[..., str]) -> None:
+    has_loaded = threading.Event()
+
+    @contextmanager
+    def load_model() -> Iterator[None]:
+        has_loaded.wait(WAIT_TIMEOUT_S)
+        yield
+
+    with running(Worker(app, "search", options=fast_options(), lifespans=[load_model])):
+        try:
+            wait_until(lambda: bool(app.inspector().workers()))
+            page.goto(f"{dashboard(app)}/workers")
+            expect(page.get_by_text("Starting", exact=True)).to_be_visible()
+            expect(page.get_by_role("main")).to_contain_text("0 of 0 slots busy")
+            check_page(page)
+        finally:
+            has_loaded.set()

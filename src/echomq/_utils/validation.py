@@ -5,7 +5,7 @@ import re
 from collections.abc import Iterable, Iterator, Mapping, Sequence
 from datetime import UTC, datetime, timedelta
 from types import UnionType
-from typing import Final
+from typing import Any, Final
 
 from echomq._utils.text import DURATION_UNITS_MS
 from echomq.errors import InvalidOptionError, UsageError
@@ -43,8 +43,26 @@ def check_parameter_names(option: str, used: Iterable[str], task: str, names: Se
             raise InvalidOptionError(option, name, f"a parameter of {task} ({', '.join(names) or 'it has none'})")
 
 
+def to_plain_number(value: Any) -> Any:
+    """Convert one of numpy's integers or floats to an `int` or a `float`, without importing numpy.
+
+    Any other value is returned unchanged, including numpy's booleans and durations. Code that runs for each job calls
+    this only after it has found that the value is not a plain number.
+    """
+    if type(value).__module__ != "numpy" or getattr(value, "shape", None) != ():
+        return value
+    if value.dtype.kind in "iu":
+        return int(value)
+    return float(value) if value.dtype.kind == "f" else value
+
+
 def check_number(name: str, value: int, *, minimum: int = 0, maximum: int = MAX_SAFE_INTEGER) -> int:
-    """Return `value` if it is an integer within the inclusive range, or raise `InvalidOptionError`."""
+    """Return `value` if it is an integer within the inclusive range, or raise `InvalidOptionError`.
+
+    Store the result instead of `value`, which may be one of numpy's integers.
+    """
+    if type(value) is not int:
+        value = to_plain_number(value)
     if not isinstance(value, int) or isinstance(value, bool) or not minimum <= value <= maximum:
         raise InvalidOptionError(name, value, f"an integer from {minimum} to {maximum}")
     return value
@@ -128,6 +146,8 @@ def to_unix_ms(name: str, value: datetime) -> int:
 def _exact_ms(value: object) -> float:
     if isinstance(value, timedelta):
         return value / _MILLISECOND
+    if type(value) is not float and type(value) is not int:
+        value = to_plain_number(value)
     if isinstance(value, int | float) and not isinstance(value, bool):
         try:
             return float(value) * 1000

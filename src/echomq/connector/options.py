@@ -120,7 +120,7 @@ class ConnectionOptions:
                 raise InvalidOptionError(name, getattr(self, name), "at most one week")
             object.__setattr__(self, f"{name}_s", seconds)
         check_callback(self.credentials)
-        check_number("max_in_flight", self.max_in_flight, minimum=1)
+        object.__setattr__(self, "max_in_flight", check_number("max_in_flight", self.max_in_flight, minimum=1))
         if self.resp not in (2, 3):
             raise InvalidOptionError("resp", self.resp, "2 or 3")
         if self.max_reconnect_delay_s < self.reconnect_delay_s:
@@ -178,7 +178,7 @@ class Durability:
         if self.level not in get_args(DurabilityLevel):
             raise InvalidOptionError("durability", self.level, "'memory', 'fsync', 'replicated' or a Durability")
         if self.replicas is not None:
-            check_number("replicas", self.replicas, minimum=1)
+            object.__setattr__(self, "replicas", check_number("replicas", self.replicas, minimum=1))
             if self.level != "replicated":
                 raise InvalidOptionError("replicas", self.replicas, "left out unless the level is 'replicated'")
         object.__setattr__(self, "timeout_ms", to_ms("timeout", self.timeout, minimum=1))

@@ -19,7 +19,7 @@ from typing import Final, Literal, Self
 from uuid import UUID
 
 from echomq._utils.errors import InvalidIdError
-from echomq._utils.validation import check_number
+from echomq._utils.validation import check_number, to_plain_number
 from echomq.errors import InvalidNameError
 from echomq.protocol.ids import JobId
 
@@ -154,6 +154,8 @@ def check_lane(value: LaneName) -> bytes:
 
 def lane_name(value: LaneName) -> str:
     """Return a valid lane name as a string, or raise `InvalidNameError`."""
+    if type(value) not in (str, int):
+        value = to_plain_number(value)
     if isinstance(value, UUID):
         value = str(value)
     elif isinstance(value, int) and not isinstance(value, bool):

@@ -5,7 +5,7 @@ from collections.abc import Sequence
 from typing import Final
 
 from echomq._utils.errors import not_bytes_error
-from echomq._utils.validation import MAX_SAFE_INTEGER, check_number
+from echomq._utils.validation import MAX_SAFE_INTEGER, check_number, to_plain_number
 from echomq.errors import InvalidNameError, InvalidOptionError, PayloadTooLargeError
 from echomq.protocol.call import Arg
 from echomq.protocol.records import Token
@@ -99,6 +99,8 @@ def check_max_attempts(max_attempts: int) -> int:
 
 def check_priority(priority: int) -> int:
     """Validate a job's priority."""
+    if type(priority) is not int:
+        priority = to_plain_number(priority)
     if not isinstance(priority, int) or isinstance(priority, bool) or abs(priority) > MAX_PRIORITY:
         expected = f"an integer from {-MAX_PRIORITY} to {MAX_PRIORITY} (higher runs first, and the default is 0)"
         raise InvalidOptionError("priority", priority, expected)
@@ -109,6 +111,7 @@ def check_concurrency_limit(scope: str, limit: int | None) -> bytes | int:
     """Validate and encode the concurrency limit of a lane or queue (the `scope`). None means no limit."""
     if limit is None:
         return b""
+    limit = to_plain_number(limit)
     if not isinstance(limit, int) or isinstance(limit, bool) or not 1 <= limit <= MAX_CONCURRENCY_LIMIT:
         expected = f"None or an integer from 1 to {MAX_CONCURRENCY_LIMIT} (to stop a {scope}, pause it)"
         raise InvalidOptionError(f"{scope} concurrency limit", limit, expected)

@@ -140,7 +140,9 @@ class ChildProcess:
             files.callback(os.close, assignment_fd)
             self.position = siblings.add(number)
             files.callback(siblings.remove, self.position)
-            assignment = Assignment(config, control, self.position, os.getpid(), process.expected_code or {})
+            assignment = Assignment(
+                config, control, number - 1, self.position, os.getpid(), process.expected_code or {}
+            )
             os.pwrite(assignment_fd, msgspec.json.encode(assignment), 0)
             process.send_files(self._table.fd, siblings.fd, lock_fd, self._crash_fd, assignment_fd)
             self._files = files.pop_all()

@@ -44,6 +44,7 @@ class Assignment(msgspec.Struct, frozen=True):
     Attributes:
         config: The settings of the command.
         control: The id under which operators address the command, and what they have asked of it so far.
+        index: Its `ECHOMQ_PROCESS_INDEX`, which is that of the process that it replaces, if any.
         position: The process's row in the `SiblingTable`.
         supervisor_pid: The supervisor, which is not the parent of a forked process.
         expected_code: For a process that is added, the code that its siblings run. Otherwise empty.
@@ -51,6 +52,7 @@ class Assignment(msgspec.Struct, frozen=True):
 
     config: RuntimeConfig
     control: ReportedControl
+    index: int
     position: int
     supervisor_pid: int
     expected_code: ModuleFiles

@@ -14,6 +14,7 @@ from echomq.engine.tasks.context import DependencyOverrides
 from echomq.engine.worker.options import WorkerOptions
 from echomq.errors import InvalidTaskError
 from echomq.features.schedules.sync import register_schedules
+from echomq.features.task_processes.subprocesses import export_process_index
 from echomq.protocol.ids import JobId
 from echomq.protocol.states import SetName
 from echomq.tasks import Task
@@ -423,6 +424,7 @@ def server_app(url: str, app: EchoMQ | None = None) -> Iterator[AppUnderTest]:
 @contextlib.contextmanager
 def _scope_test(test: AppUnderTest) -> Iterator[None]:
     app = test.app
+    export_process_index()
     outer = app.registry.dependency_overrides
     app.registry.dependency_overrides = dict(outer)
     try:

@@ -63,7 +63,7 @@ from echomq.engine.worker.siblings.table import Siblings
 from echomq.engine.worker.stats import ConsumerHealth, WorkerStats
 from echomq.errors import InvalidOptionError
 from echomq.features.admin.reporting.listener import RemoteControl
-from echomq.features.admin.reporting.reporter import MarkWriter, SeriesWriter, StatusReporter, run_reporters
+from echomq.features.admin.reporting.reporter import MarkWriter, SeriesWriter, StatusReporter, WorkerRun, run_reporters
 from echomq.features.admin.reporting.stacks import StackReader
 from echomq.features.admin.workers.control import DesiredState, ReportedControl
 from echomq.features.history.worker import RetentionKeeper, create_history_writer
@@ -71,7 +71,7 @@ from echomq.features.task_processes.fork_server import ForkClient
 from echomq.features.task_processes.ipc import TASK_PROCESS_HOOKS, LoadRequest
 from echomq.features.task_processes.process_main import is_task_process
 from echomq.features.task_processes.process_pool import ProcessPool, check_process_tasks, locate_app
-from echomq.features.task_processes.subprocesses import available_cpus, default_signals_in_forks
+from echomq.features.task_processes.subprocesses import available_cpus, default_signals_in_forks, export_process_index
 from echomq.features.transactions.worker import OutboxRelays
 from echomq.protocol.keys import check_queue
 from echomq.protocol.scripts import preload_sources
@@ -171,7 +171,7 @@ class Worker:
         check_type("queues", queues, Iterable | None, "a name, a list of names or a mapping of names to weights")
         check_type("options", options, WorkerOptions, "a WorkerOptions instance")
         if max_jobs is not None:
-            check_number("max_jobs", max_jobs, minimum=1)
+            max_jobs = check_number("max_jobs", max_jobs, minimum=1)
         Redactor()  # Reject an invalid ECHOMQ_REDACT now, instead of when a job fails.
         preload_sources()
         self._app = app
@@ -343,14 +343,17 @@ class Worker:
                 _check_tasks(self._app, checks_imports=self._use_subprocesses and self._supervision is None)
             weights = self._weights or queue_weights(sorted(self._state.registry.queues))
             check_capped_queues(weights, self._options)
+            export_process_index()
             _warn_about_inherited_context()
             async with contextlib.AsyncExitStack() as stack:
-                resources = await self._open_resources(stack, weights, ctrl_c_raises=ctrl_c_raises)
-                await self._start_task_processes(resources, weights)
+                run = WorkerRun()
                 context = ServiceContext(queue="*", stats=self._stats, rng=self._rng, outage=OutageLogger(self._clock))
-                await self._join_fleet(stack, weights, context)
+                async with self._create_status_reporter(run, weights).report_slow_start(lambda: self.is_stopping):
+                    resources = await self._open_resources(stack, weights, ctrl_c_raises=ctrl_c_raises)
+                    await self._start_task_processes(resources, weights)
+                    await self._join_fleet(stack, weights, context)
                 stack.callback(asyncio.create_task(warn_about_eviction(self._state.session)).cancel)
-                self._consumers = await self._start_services(stack, resources, weights, context)
+                self._consumers = await self._start_services(stack, run, resources, weights, context)
                 stack.callback(self._notify_shutdown, ShutdownPhase.CLEANUP)
                 self._forward_stop()
                 if self._supervision is not None:
@@ -553,6 +556,7 @@ class Worker:
     async def _start_services(
         self,
         stack: contextlib.AsyncExitStack,
+        run: WorkerRun,
         resources: WorkerResources,
         weights: Mapping[str, int],
         context: ServiceContext,
@@ -588,8 +592,9 @@ class Worker:
             consumers.set_capacity(concurrency, is_paused=is_paused or self._is_suspended)
 
         relays = await stack.enter_async_context(OutboxRelays(self._state.backend.create_relays(), self._rng))
-        status, series = self._create_reporters(consumers, weights, relays)
-        initial = ReportedControl(status.id, self._initial_state) if supervision is None else supervision.control
+        status = self._create_status_reporter(run, weights, consumers, relays)
+        series = self._create_series_writers(consumers, weights)
+        initial = status.control
         self._desired = initial.applied
         if initial.applied.paused or initial.applied.concurrency:
             set_capacity(self.concurrency, initial.applied.paused)
@@ -602,7 +607,8 @@ class Worker:
         marks = MarkWriter(session, options, app.namespace, app.ainspector)
         await stack.enter_async_context(run_reporters([status, marks, *series]))
         await stack.enter_async_context(control)
-        if supervision is not None:  # Its siblings may already have confirmed a pause.
+        # Its siblings may already have confirmed a pause, or an operator may have paused it while it was starting.
+        if supervision is not None or run.was_listed_as_starting:
             await control.catch_up()
         if (keyring := app.registry.keyring).key_ids:
             written = f"key {keyring.key_ids[0]}" if keyring.encrypts else "no key"
@@ -674,27 +680,38 @@ class Worker:
             consumers.share_slots(self._siblings, self._options, threads=resources.threads, processes=self._pool)
         return consumers
 
-    def _create_reporters(
-        self, consumers: ConsumerSet, weights: Mapping[str, int], relays: OutboxRelays
-    ) -> tuple[StatusReporter, list[SeriesWriter]]:
+    def _create_status_reporter(
+        self,
+        run: WorkerRun,
+        weights: Mapping[str, int],
+        consumers: ConsumerSet | None = None,
+        relays: OutboxRelays | None = None,
+    ) -> StatusReporter:
+        """Without `consumers`, the reporter describes a worker that is starting."""
         app, options, is_raw = self._app, self._options, self._raw_invoker is not None
-        queues = [app.ajobs(queue).keys for queue in weights]
         status = StatusReporter(
             self._state.session,
             options,
             self._stats,
-            queues=queues,
+            run=run,
+            queues=[app.ajobs(queue).keys for queue in weights],
             tasks=None if is_raw else [task.definition for task in app.registry],
             publishes_events=self._state.publishes_events,
             consumers=consumers,
             metrics=list(self._metrics.values()),
             keyring=app.registry.keyring,
-            readiness_error=lambda: self._readiness_error or consumers.write_error(),
+            readiness_error=lambda: self._readiness_error or (None if consumers is None else consumers.write_error()),
             job_table=None if self._supervision is None else self._supervision.table,
             outbox=relays,
         )
+        supervision = self._supervision
+        status.control = ReportedControl(run.id, self._initial_state) if supervision is None else supervision.control
+        return status
+
+    def _create_series_writers(self, consumers: ConsumerSet, weights: Mapping[str, int]) -> list[SeriesWriter]:
+        options, queues = self._options, [self._app.ajobs(queue).keys for queue in weights]
         recorded = queues if options.record_metrics else []
-        return status, [
+        return [
             SeriesWriter(
                 self._state.session,
                 options,

@@ -81,6 +81,13 @@ async def hosted(server: RealServer, monkeypatch: pytest.MonkeyPatch) -> AsyncIt
 
 
 @pytest.fixture
+async def loading(server: RealServer, monkeypatch: pytest.MonkeyPatch) -> AsyncIterator[ModuleType]:
+    """The same for the `loading` module."""
+    async with _open_module("loading", server, monkeypatch) as module:
+        yield module
+
+
+@pytest.fixture
 def gate(tmp_path: Path) -> Path:
     """A file that lets waiting tasks finish once it is created."""
     return tmp_path / "gate"

@@ -27,7 +27,8 @@ pytestmark = pytest.mark.slow
 async def wait_for_workers(app: EchoMQ, count: int = 1, *, other_than: int = 0) -> list[WorkerInfo]:
     async with asyncio.timeout(WAIT_TIMEOUT_S):
         while True:
-            if len(found := [w for w in await app.ainspector().workers() if w.pid != other_than]) == count:
+            found = [w for w in await app.ainspector().workers() if w.pid != other_than and w.state != "starting"]
+            if len(found) == count:
                 return found
             await asyncio.sleep(0.02)
 

@@ -37,7 +37,7 @@ class TestStart:
         async with start_worker(server.url, *flags, app=APP, AT_IMPORT="gate", FILE=str(gate)) as worker:
             await worker.wait_for_output("importing", times=2)
             assert not any(") started" in line for line in worker.log)
-            assert not await tasks.app.ainspector().workers()
+            assert {each.state for each in await tasks.app.ainspector().workers()} <= {"starting"}
             gate.touch()
             assert await job.aresult(timeout=WAIT_TIMEOUT_S) is False
             assert len(psutil.Process(worker.pid).children(recursive=True)) == 3
@@ -160,7 +160,8 @@ class TestMemory:
     ) -> None:
         async with start_worker(server.url, *flags, "--process-pool-size", "2", app=APP, AT_IMPORT="memory") as worker:
             await worker.wait_for_log(") started")
-            while not (reports := await tasks.app.ainspector().workers()):  # noqa: ASYNC110 - another process
+            workers = tasks.app.ainspector().workers
+            while not (reports := [each for each in await workers() if each.state == "running"]):  # noqa: ASYNC110
                 await asyncio.sleep(0.01)
             added = reports[0].rss_bytes - psutil.Process(reports[0].pid).memory_info().rss
         assert abs(added) // MIB in added_mib  # The model has 100 MiB.

@@ -27,7 +27,7 @@ from echomq.errors import EchoMQError, ValidationError
 from echomq.features.admin.inspection.health import HealthFinding, group_findings
 from echomq.features.admin.inspection.queues import count_by_state
 from echomq.features.admin.workers.activity import RunningJob, WorkerInfo
-from echomq.features.admin.workers.grouping import count_workers, merge_processes
+from echomq.features.admin.workers.grouping import count_slots, count_workers, merge_processes
 
 EXAMPLES: Final = ["echomq top", "echomq top mail reports --once"]
 
@@ -87,7 +87,7 @@ class _Snapshot:
     @property
     def title(self) -> str:
         merged = merge_processes(self.workers)
-        busy, slots = sum(worker.active for worker in merged), sum(worker.concurrency for worker in merged)
+        busy, slots = sum(worker.active for worker in merged), count_slots(merged)
         load = f"{count_workers(self.workers)}, {busy:,} of {pluralize(slots, 'slot')} busy"
         return f"{self.server}  {self.now:%H:%M:%S} UTC  {load}"
 
@@ -169,7 +169,9 @@ def _read_queue(app: EchoMQ, queue: str, found: Sequence[WorkerInfo]) -> tuple[R
         "oldest_wait": backlog.oldest_wait,
         "completed_per_minute": current.completed + round(previous.completed * share),
         "failed_per_minute": current.failed + round(previous.failed * share),
-        "workers": sum(queue in worker.queues and worker.state != "paused" for worker in merge_processes(found)),
+        "workers": sum(
+            queue in each.queues and each.state not in ("paused", "starting") for each in merge_processes(found)
+        ),
         "findings": msgspec.to_builtins(findings),
     }, findings
 

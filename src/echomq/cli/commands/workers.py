@@ -228,7 +228,8 @@ def _dump_fields(dump: StackDump | None) -> Record:
 
 
 def _describe_dump(worker: WorkerInfo, outcomes: Mapping[str, ControlOutcome], dump: StackDump | None) -> Iterator[str]:
-    yield f"worker {worker.label}: {pluralize(len(dump.jobs), 'running job') if dump else outcomes[worker.id]}"
+    without_dump = worker.state if worker.state == "starting" else outcomes[worker.id]
+    yield f"worker {worker.label}: {pluralize(len(dump.jobs), 'running job') if dump else without_dump}"
     if dump and dump.loop_stack:
         yield from ("", "the event loop is blocked", *dump.loop_stack.splitlines())
     for job in dump.jobs if dump else ():

@@ -75,6 +75,7 @@ def _list_requests(consumer: Any, state: str) -> Iterator[tuple[ListedJob, Any]]
     if (transport := consumer.conninfo.transport).driver_name != "echomq":
         return
     workers, build = transport.app.inspector().workers(), partial(internals.build_request, consumer)
+    workers = [other for other in workers if other.state != "starting"]  # Those cannot reply yet.
     taken = {queue for other in workers if other.name and other.name < consumer.hostname for queue in other.queues}
     for queue in sorted({safe_name(queue.name) for queue in consumer.task_consumer.queues} - taken):
         for job in list_jobs(transport.app, queue, state):

@@ -16,7 +16,7 @@ from echomq.dashboard.web import get_app, get_clients, paginate, read_backlog, r
 from echomq.engine.tasks.states import SUSPENDED_STATES
 from echomq.features.admin.inspection.health import HealthFinding, group_findings
 from echomq.features.admin.inspection.queues import Backlog, QueueInfo
-from echomq.features.admin.workers.grouping import merge_processes
+from echomq.features.admin.workers.grouping import count_slots, merge_processes
 
 _QUEUES_PER_PAGE: Final = 50
 
@@ -62,6 +62,7 @@ async def _overview(request: Request) -> Response:
         rows=rows,
         unreachable=unreachable,
         workers=merged,
+        slots=count_slots(merged),
         knows_workers=workers is not None,
         notices=sorted(notices, key=lambda pair: not pair[0].is_problem),
         workers_by_queue=Counter(queue for worker in merged for queue in worker.queues),

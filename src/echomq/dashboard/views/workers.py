@@ -18,6 +18,7 @@ from echomq.features.admin.inspection.outliers import find_outliers
 from echomq.features.admin.workers.activity import WorkerInfo
 from echomq.features.admin.workers.control import ControlOutcome, redact_stacks
 from echomq.features.admin.workers.grouping import (
+    count_slots,
     count_workers,
     describe_outcomes,
     find_shared,
@@ -43,7 +44,8 @@ async def _workers(request: Request) -> Response:
         now=from_unix_ms(await state_of(app).backend.sessions.anow_ms()),
         queue=queue,
         queues=await inspector.queues(),
-        merged=merge_processes(all_workers),
+        merged=(merged := merge_processes(all_workers)),
+        slots=count_slots(merged),
         subject=count_workers(all_workers),
         shared=find_shared(all_workers),
         failing=_find_failing(all_workers),

@@ -42,7 +42,7 @@ class SyncMinter:
 
     def mint_many(self, count: int) -> list[JobId]:
         """Return `count` ascending job ids. Faster than calling `mint` repeatedly."""
-        check_number("count", count)
+        count = check_number("count", count)
         ids: list[JobId] = []
         for start in range(0, count, MAX_BATCH_SIZE):
             ids += self._mint_with_lease(methodcaller("mint_many", min(count - start, MAX_BATCH_SIZE)))

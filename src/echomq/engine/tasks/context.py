@@ -27,7 +27,7 @@ import msgspec
 from echomq._utils.blocking import blocking, blocking_wait
 from echomq._utils.clock import SYSTEM_CLOCK
 from echomq._utils.interrupts import shielded_iterator
-from echomq._utils.validation import Duration, check_type, to_ms, to_unix_ms
+from echomq._utils.validation import Duration, check_type, to_ms, to_plain_number, to_unix_ms
 from echomq.engine.tasks.retry import Backoff, Fail, RetryPolicy
 from echomq.errors import InvalidOptionError
 from echomq.protocol.ids import JobId
@@ -923,6 +923,8 @@ def encode_progress(fraction: float | None, message: str | None) -> bytes:
     """Encode a progress report as a JSON object, omitting fields that are None."""
     fields: dict[str, object] = {}
     if fraction is not None:
+        if type(fraction) not in (float, int):
+            fraction = to_plain_number(fraction)
         if not isinstance(fraction, int | float) or not 0 <= fraction <= 1:
             raise InvalidOptionError("fraction", fraction, "a number from 0 to 1 (pass text as `message=`)")
         fields["fraction"] = fraction

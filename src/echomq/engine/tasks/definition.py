@@ -15,7 +15,15 @@ from echomq._utils.lazy import cached_attribute
 from echomq._utils.paths import parse_path
 from echomq._utils.redaction import ALL_ARGUMENTS
 from echomq._utils.text import did_you_mean
-from echomq._utils.validation import Duration, check_flag, check_number, check_parameter_names, check_type, to_ms
+from echomq._utils.validation import (
+    Duration,
+    check_flag,
+    check_number,
+    check_parameter_names,
+    check_type,
+    to_ms,
+    to_plain_number,
+)
 from echomq.engine.tasks.arguments import ArgumentCodec, Arguments
 from echomq.engine.tasks.batch import BATCH_OPTIONS, BatchPolicy
 from echomq.engine.tasks.options.job_tags import check_tag_templates, template_parameters
@@ -242,6 +250,7 @@ class Upgrades:
 
     def add(self, from_version: int, upgrade: Upgrade) -> None:
         """Register the migration from `from_version` to the next version."""
+        from_version = to_plain_number(from_version)
         if not isinstance(from_version, int) or isinstance(from_version, bool) or not 1 <= from_version < self.version:
             expected = f"a positive integer below the task's version ({self.version})"
             raise InvalidOptionError("from_version", from_version, expected)
@@ -340,6 +349,8 @@ class TaskDefinition:
         path = parse_path(limit.cost)
         check_parameter_names("cost", path[:1], self.name, codec.names)
         cost = codec.value_at(arguments, path, "cost")
+        if type(cost) is not int:
+            cost = to_plain_number(cost)
         if not isinstance(cost, int) or isinstance(cost, bool) or cost < 0:
             found = cost if isinstance(cost, int | float | None) else type(cost).__name__
             reason = f"`{limit.cost}` is the job's cost, so it must be an integer of at least 0, got {found}"

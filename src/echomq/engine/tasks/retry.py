@@ -8,13 +8,13 @@ from datetime import UTC
 from typing import TYPE_CHECKING, Any, Final, Self
 
 from msgspec import Struct
-from msgspec.structs import asdict
+from msgspec.structs import asdict, force_setattr
 
 from echomq._utils.clock import SYSTEM_CLOCK, RandomSource
 from echomq._utils.error_text import is_deadlock
 from echomq._utils.errors import DeadlockError, MissingKeyError
 from echomq._utils.lazy import LazyModule
-from echomq._utils.validation import Duration, check_number, check_type, to_ms
+from echomq._utils.validation import Duration, check_number, check_type, to_ms, to_plain_number
 from echomq.errors import (
     CANCELLED,
     DecodeError,
@@ -71,8 +71,8 @@ class Backoff:
         initial_ms, maximum_ms = to_ms("initial", self.initial), to_ms("maximum", self.maximum)
         if maximum_ms < initial_ms:
             raise InvalidOptionError("maximum", self.maximum, f"at least `initial` ({initial_ms / 1000:g}s)")
-        _check_range("factor", self.factor, 1, 100)
-        _check_range("jitter", self.jitter, 0, 1)
+        object.__setattr__(self, "factor", _check_range("factor", self.factor, 1, 100))
+        object.__setattr__(self, "jitter", _check_range("jitter", self.jitter, 0, 1))
         # Normalize to seconds so that equal durations compare equal.
         object.__setattr__(self, "initial", initial_ms / 1000)
         object.__setattr__(self, "maximum", maximum_ms / 1000)
@@ -277,7 +277,7 @@ class RetryPolicy(Struct, frozen=True, kw_only=True):
 
     def __post_init__(self) -> None:
         if self.max_attempts is not None:
-            check_max_attempts(self.max_attempts)
+            force_setattr(self, "max_attempts", check_max_attempts(self.max_attempts))
         check_type("backoff", self.backoff, Backoff | None, "a Backoff, a number of seconds or a timedelta")
         for name, types in (("retry_on", self.retry_on or ()), ("never_retry", self.never_retry)):
             if not isinstance(types, tuple) or not all(map(_is_exception_type, types)):
@@ -420,9 +420,12 @@ def _is_exception_type(value: object) -> bool:
     return isinstance(value, type) and issubclass(value, BaseException)
 
 
-def _check_range(name: str, value: object, minimum: int, maximum: int) -> None:
+def _check_range(name: str, value: float, minimum: int, maximum: int) -> float:
+    if type(value) not in (float, int):
+        value = to_plain_number(value)
     if not isinstance(value, int | float) or isinstance(value, bool) or not minimum <= value <= maximum:
         raise InvalidOptionError(name, value, f"a number from {minimum} to {maximum}")
+    return value
 
 
 def _check_reason(reason: str) -> str:

@@ -80,6 +80,7 @@ class JobStatus:
         workers_with_task: How many of the queue's workers know the job's task. Only the inspector sets this.
         free_slots: How many more jobs those workers can start. Only the inspector sets this.
         paused_workers: How many of those workers are paused. Only the inspector sets this.
+        starting_workers: How many of those workers are still starting. Only the inspector sets this.
         capped_workers: How many have free slots, but only for other queues. Only the inspector sets this.
         worker: The `host:pid` of the worker that has reported running the job. Only the inspector sets this.
         batch_size: The number of jobs in the batch of an active job. Only the inspector sets this.
@@ -134,6 +135,7 @@ class JobStatus:
     workers_with_task: int | None = None
     free_slots: int | None = None
     paused_workers: int = 0
+    starting_workers: int = 0
     capped_workers: int = 0
     worker: str | None = None
     batch_size: int | None = None
@@ -478,6 +480,9 @@ def _worker_problems(status: JobStatus) -> Iterator[WaitReason]:
     elif status.free_slots == 0 and status.paused_workers:
         message = f"no worker of queue {status.queue} has a free slot, with {status.paused_workers:,} of them paused"
         yield WaitReason("workers_paused", message, f"resume them with `echomq workers resume --queue {status.queue}`")
+    elif status.free_slots == 0 and status.starting_workers:
+        message = f"no worker of queue {status.queue} has a free slot, with {status.starting_workers:,} still starting"
+        yield WaitReason("workers_starting", message, "wait until their lifespans and task processes are ready")
     elif status.free_slots == 0 and status.capped_workers:
         message = f"queue {status.queue} is using all the slots that its workers allow it"
         yield WaitReason(

@@ -2,10 +2,18 @@
 
 import re
 from collections.abc import Mapping
-from dataclasses import dataclass, field
+from dataclasses import dataclass, field, fields
 from typing import Final
 
-from echomq._utils.validation import MAX_CONCURRENCY, Duration, check_flag, check_number, check_type, to_ms
+from echomq._utils.validation import (
+    MAX_CONCURRENCY,
+    Duration,
+    check_flag,
+    check_number,
+    check_type,
+    to_ms,
+    to_plain_number,
+)
 from echomq.engine.tasks.retry import Backoff
 from echomq.errors import InvalidOptionError
 from echomq.protocol.keys import check_queue
@@ -130,6 +138,9 @@ class WorkerOptions:
     report_interval_ms: int = field(init=False, repr=False)
 
     def __post_init__(self) -> None:
+        for each in fields(self):
+            if each.init:
+                object.__setattr__(self, each.name, to_plain_number(getattr(self, each.name)))
         check_number("concurrency", self.concurrency, minimum=1, maximum=MAX_CONCURRENCY)
         object.__setattr__(self, "queue_concurrency", _check_caps(self.queue_concurrency))
         check_number("max_prefetch", self.max_prefetch, minimum=0, maximum=MAX_BATCH_SIZE)

@@ -47,7 +47,7 @@ class AsyncQueueBase:
             InvalidOptionError: The application declares no such shard.
         """
         declared = None if self._router.directory is None else self._router.directory.declared_count(self.queue)
-        check_number("shard", index, maximum=(declared or MAX_SHARDS) - 1)
+        index = check_number("shard", index, maximum=(declared or MAX_SHARDS) - 1)
         return pin(self, [QueueKeys(self.queue, self.keys.namespace, index)])
 
     async def shards(self) -> list[Self]:

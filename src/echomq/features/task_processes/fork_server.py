@@ -4,8 +4,9 @@ It forks the other worker processes for the supervisor, and the task processes f
 fork themselves, because their threads may hold locks and their connections would be shared. The server has its own
 session, and exits when all of its clients and forks have.
 
-A request is one byte for the kind of process, with its file descriptors. The last is a socket for its status: the
-process reports there that it is running, and the server, as its parent, how it has ended.
+A request has the kind of process and the sender's process index, and comes with the new process's file descriptors. The
+last is a socket for its status: the process reports there that it is running, and the server, as its parent, how it has
+ended.
 """
 
 import asyncio
@@ -29,11 +30,17 @@ import psutil
 from echomq._utils.clock import SYSTEM_CLOCK
 from echomq._utils.signals import block_signals
 from echomq.features.task_processes.open_files import OpenFiles, print_errors
-from echomq.features.task_processes.subprocesses import kill_session, open_child_channels
+from echomq.features.task_processes.subprocesses import (
+    get_process_index,
+    kill_session,
+    open_child_channels,
+    set_process_index,
+)
 
 UNKNOWN_RETURNCODE: Final = 256
 """Stands for the return code of a process that is running, or that has outlived the server."""
 
+_REQUEST: Final = struct.Struct("cH")  # The kind of process, and the index of the worker process that asks for it.
 _STATUS: Final = struct.Struct("ii")  # The pid and the return code.
 _WORKER, _TASK_PROCESS = b"w", b"t"
 _MAX_FDS_PER_REQUEST: Final = 4
@@ -135,7 +142,8 @@ class ForkClient:
                 status, child_status = socket.socketpair()
                 with child_status:
                     on_failure.enter_context(status).settimeout(0)
-                    socket.send_fds(self.socket, [kind], [*fds.values(), *extra_fds, child_status.fileno()])
+                    request = _REQUEST.pack(kind, get_process_index())
+                    socket.send_fds(self.socket, [request], [*fds.values(), *extra_fds, child_status.fileno()])
                 async with asyncio.timeout(_FORK_TIMEOUT_S):
                     data = await asyncio.get_running_loop().sock_recv(status, _STATUS.size)
                 pid, returncode = _STATUS.unpack(data) if data else (0, 0)
@@ -206,17 +214,20 @@ class _Server:
                     os.read(key.fd, 4096)
                     self._reap()
                     continue
-                kind, fds, *_ = socket.recv_fds(self._requests, 1, _MAX_FDS_PER_REQUEST)
-                if kind:
-                    self._fork(kind, fds)
+                request, fds, *_ = socket.recv_fds(self._requests, _REQUEST.size, _MAX_FDS_PER_REQUEST)
+                if request:
+                    kind, index = _REQUEST.unpack(request)
+                    self._fork(kind, index, fds)
                 else:
                     selector.unregister(key.fd)
         weakref.finalize._exitfunc()  # type: ignore[attr-defined]  # noqa: SLF001 - see `_forget_finalizers`
 
-    def _fork(self, kind: bytes, fds: list[int]) -> None:
+    def _fork(self, kind: bytes, index: int, fds: list[int]) -> None:
         with contextlib.suppress(OSError):  # The client finds the status socket closed.
             if not (pid := os.fork()):
                 with _exit_afterwards():
+                    if kind == _TASK_PROCESS:  # A worker process gets its index from the supervisor.
+                        set_process_index(index)
                     self._run_fork(kind, fds)
             self._forks[pid] = kind, fds.pop()
         for fd in fds:

@@ -22,6 +22,7 @@ if sys.platform != "win32":
 SETUP_HOOK_VARIABLE: Final = "ECHOMQ_TASK_PROCESS_SETUP"
 """An environment variable naming a `module:function` that a task process calls at startup, to set up logging."""
 
+_INDEX_VARIABLE: Final = "ECHOMQ_PROCESS_INDEX"
 _MAX_KILL_PASSES: Final = 20
 _BOOTSTRAP_VARIABLE: Final = "ECHOMQ_BOOTSTRAP"
 _BOOTSTRAP: Final = (
@@ -166,6 +167,29 @@ def _bootstrap(entry_point: str, kwargs: Mapping[str, object], launch: Launch) -
     state = json.dumps([launch.path or list(map(str, sys.path)), sys.argv, kwargs])
     environ = {**(os.environ if launch.environ is None else launch.environ), _BOOTSTRAP_VARIABLE: state}
     return [launch.executable or sys.executable, *flags, "-P", "-c", code], environ
+
+
+_process_index = 0
+
+
+def set_process_index(index: int) -> None:
+    """Record the index that the supervisor has assigned to this worker process, or to this task process's worker."""
+    global _process_index  # noqa: PLW0603 - it describes the whole process
+    _process_index = index
+    export_process_index()
+
+
+def get_process_index() -> int:
+    """Return the index that was assigned to this process, or 0."""
+    return _process_index
+
+
+def export_process_index() -> None:
+    """Set `ECHOMQ_PROCESS_INDEX` for the application. It is 0 in a process that no supervisor has assigned an index to.
+
+    An inherited value is overwritten. For example, a task in worker process 3 may have started this program.
+    """
+    os.environ[_INDEX_VARIABLE] = str(_process_index)
 
 
 def exit_with_parent(liveness_fd: int) -> None:

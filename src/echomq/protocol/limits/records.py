@@ -4,6 +4,7 @@ from collections.abc import Mapping
 from typing import Final, Literal, TypeAlias
 
 from msgspec import Struct, field
+from msgspec.structs import force_setattr
 
 from echomq._utils.validation import check_number
 from echomq.protocol.ids import JobId
@@ -37,9 +38,11 @@ class RateLimit(Struct, frozen=True):
     burst: int = 1
 
     def __post_init__(self) -> None:
-        check_number("count", self.count, minimum=1, maximum=_MAX_COUNT)
-        check_number("period_ms", self.period_ms, minimum=1, maximum=_MAX_BUCKET_SIZE)
-        check_number("burst", self.burst, minimum=1, maximum=_MAX_BUCKET_SIZE // self.period_ms)
+        force_setattr(self, "count", check_number("count", self.count, minimum=1, maximum=_MAX_COUNT))
+        force_setattr(self, "period_ms", check_number("period_ms", self.period_ms, minimum=1, maximum=_MAX_BUCKET_SIZE))
+        force_setattr(
+            self, "burst", check_number("burst", self.burst, minimum=1, maximum=_MAX_BUCKET_SIZE // self.period_ms)
+        )
 
     def encode(self) -> bytes:
         """Return the stored form."""

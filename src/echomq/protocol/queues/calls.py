@@ -2,7 +2,7 @@
 
 from functools import partial
 
-from echomq._utils.validation import check_number
+from echomq._utils.validation import check_number, to_plain_number
 from echomq.protocol.call import Arg, Call, ErrorReply, Reply, Transition
 from echomq.protocol.decoding import MalformedReplyError, decode_bytes, decode_drain_reply, fixed_decoder
 from echomq.protocol.keys import MAX_SHARDS, QueueKeys
@@ -65,9 +65,8 @@ def set_concurrency(keys: QueueKeys, limit: int | None) -> Call[ConcurrencyUpdat
 
     `take` enforces it. Jobs that are already active keep running. Safe to retry.
     """
-    return SET_CONCURRENCY.for_queue(
-        keys, (check_concurrency_limit("queue", limit),), fixed_decoder((1, ConcurrencyUpdated(limit)))
-    )
+    args = (check_concurrency_limit("queue", limit),)
+    return SET_CONCURRENCY.for_queue(keys, args, fixed_decoder((1, ConcurrencyUpdated(to_plain_number(limit)))))
 
 
 DECLARED_LIMITS = Transition(name="declared_limits", keys=("meta",), args=("declaration",), idempotent=True)

@@ -49,8 +49,10 @@ class MisfirePolicy:
         if self.mode not in list(MisfireMode):
             raise InvalidOptionError("mode", self.mode, f"one of {', '.join(MisfireMode)}")
         object.__setattr__(self, "mode", MisfireMode(self.mode))
-        check_number("grace_ms", self.grace_ms, minimum=0, maximum=MAX_GRACE_MS)
-        check_number("max_catch_up", self.max_catch_up, minimum=1, maximum=MAX_CATCH_UP)
+        object.__setattr__(self, "grace_ms", check_number("grace_ms", self.grace_ms, minimum=0, maximum=MAX_GRACE_MS))
+        object.__setattr__(
+            self, "max_catch_up", check_number("max_catch_up", self.max_catch_up, minimum=1, maximum=MAX_CATCH_UP)
+        )
 
     @classmethod
     def skip(cls, *, grace: Duration = 60) -> Self:

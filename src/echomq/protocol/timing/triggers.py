@@ -73,9 +73,9 @@ class Every:
         return trigger
 
     def _set(self, period_ms: int, phase_ms: int | None) -> None:
-        check_number("period_ms", period_ms, minimum=1, maximum=MAX_PERIOD_MS)
+        period_ms = check_number("period_ms", period_ms, minimum=1, maximum=MAX_PERIOD_MS)
         if phase_ms is not None:
-            check_number("phase_ms", phase_ms, minimum=0, maximum=MAX_PHASE_MS)
+            phase_ms = check_number("phase_ms", phase_ms, minimum=0, maximum=MAX_PHASE_MS)
         object.__setattr__(self, "period_ms", period_ms)
         object.__setattr__(self, "phase_ms", phase_ms)
 

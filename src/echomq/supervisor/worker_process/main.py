@@ -46,7 +46,12 @@ from echomq.features.task_processes import process_main
 from echomq.features.task_processes.debugging import dump_stack_on_crash, explain_breakpoints
 from echomq.features.task_processes.fork_server import ForkClient, start_fork_server
 from echomq.features.task_processes.open_files import flush_all_files
-from echomq.features.task_processes.subprocesses import SETUP_HOOK_VARIABLE, exit_with_parent, kill_on_hangup
+from echomq.features.task_processes.subprocesses import (
+    SETUP_HOOK_VARIABLE,
+    exit_with_parent,
+    kill_on_hangup,
+    set_process_index,
+)
 from echomq.protocol.declarations.calls import declare
 from echomq.protocol.ids import JobId
 from echomq.protocol.records import Token
@@ -163,7 +168,9 @@ def _receive_start(socket_fd: int, liveness_fd: int) -> _Start | None:
         return None
     dump_stack_on_crash(files.crash)
     with os.fdopen(files.assignment, "rb") as file:
-        return _Start(socket_fd, liveness_fd, files, msgspec.json.decode(file.read(), type=Assignment))
+        assignment = msgspec.json.decode(file.read(), type=Assignment)
+    set_process_index(assignment.index)
+    return _Start(socket_fd, liveness_fd, files, assignment)
 
 
 def _run(start: _Start, imported: _Import | BaseException) -> int:

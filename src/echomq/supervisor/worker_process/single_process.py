@@ -17,6 +17,7 @@ from echomq._utils.signals import (
 from echomq.engine.worker.execution.programs import PROGRAMS
 from echomq.engine.worker.log_delivery import start_queueing
 from echomq.engine.worker.shutdown import ShutdownPhase
+from echomq.features.task_processes.subprocesses import export_process_index
 from echomq.supervisor.config import RuntimeConfig
 from echomq.supervisor.exit import WorkerExitCode
 from echomq.supervisor.log_config import configure_logging
@@ -39,6 +40,7 @@ def run_single_process(config: RuntimeConfig) -> int:
         sys.stdout.reconfigure(line_buffering=True)
     unblock_signals()
     shorten_switch_interval()
+    export_process_index()
     app = load_app(config.app)
     check_monkey_patches()
     start_queueing()

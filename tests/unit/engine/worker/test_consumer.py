@@ -77,6 +77,8 @@ class FakeApp:
     durability = Durability("memory")
     aio = ConsistentLanes()
 
+    is_simulated = True
+
     def __init__(self, clock: FakeClock) -> None:
         self.clock = clock
         self.declared_limits: dict[str, object] = {}

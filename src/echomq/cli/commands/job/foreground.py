@@ -16,6 +16,7 @@ from echomq.engine.tasks.retry import Snooze, Suspend, unwrap_step_error
 from echomq.engine.tasks.states import JobState
 from echomq.engine.worker.log import finish_logging_setup
 from echomq.engine.worker.tracebacks import user_traceback
+from echomq.features.task_processes.subprocesses import export_process_index
 from echomq.serialization.envelope import find_undecrypted, is_unauthenticated
 from echomq.supervisor.config import LogFormat
 from echomq.supervisor.log_config import configure_logging
@@ -28,6 +29,7 @@ def debug_job(target: list[str], app_target: str, *, post_mortem: bool, yes: boo
     """Load the application, run the job's task and print the outcome."""
     configure_logging(LogFormat.TEXT, "info", log_completed=False)
     faulthandler.enable(file=2)
+    export_process_index()
     if is_celery_app(loaded := import_target(app_target)):
         _report(*_run_celery_task(loaded, target, yes=yes), post_mortem=post_mortem)
         return

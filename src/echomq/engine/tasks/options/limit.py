@@ -72,9 +72,9 @@ class Rate:
     burst: int | None = None
 
     def __post_init__(self) -> None:
-        check_number("count", self.count, minimum=1, maximum=MAX_RATE_COUNT)
+        object.__setattr__(self, "count", check_number("count", self.count, minimum=1, maximum=MAX_RATE_COUNT))
         if self.burst is not None:
-            check_number("burst", self.burst, minimum=1, maximum=MAX_BURST)
+            object.__setattr__(self, "burst", check_number("burst", self.burst, minimum=1, maximum=MAX_BURST))
         period_ms = to_ms("per", self.per, minimum=1)
         if period_ms > MAX_RATE_PERIOD_MS:
             raise InvalidOptionError("per", self.per, "at most 31 days")
@@ -172,7 +172,11 @@ class Limit:
                 "concurrency", None, "set unless the limit has `rate`, a quota or `ordered`", hint=hint
             )
         if self.concurrency is not None:
-            check_number("concurrency", self.concurrency, minimum=1, maximum=MAX_LIMITER_CONCURRENCY)
+            object.__setattr__(
+                self,
+                "concurrency",
+                check_number("concurrency", self.concurrency, minimum=1, maximum=MAX_LIMITER_CONCURRENCY),
+            )
         if isinstance(cast("object", self.rate), list | tuple):
             raise InvalidOptionError("rate", self.rate, "one rate", hint="For several periods, use `quota`.")
         if self.rate is not None:

@@ -8,7 +8,7 @@ from uuid import UUID
 
 import msgspec
 
-from echomq._utils.validation import Duration, to_ms
+from echomq._utils.validation import Duration, to_ms, to_plain_number
 from echomq.errors import InvalidOptionError
 from echomq.protocol import UniqueKey, UniqueRule
 from echomq.protocol.enqueue.calls import MAX_HOLD_MS
@@ -92,6 +92,8 @@ def check_unique_key(value: object) -> str | None:
     """Validate the `unique_key` option, and return it as a string."""
     if value is None:
         return None
+    if type(value) not in (str, int):
+        value = to_plain_number(value)
     if isinstance(value, bool) or not isinstance(value, str | int | UUID) or value == "":
         raise InvalidOptionError("unique_key", value, "a non-empty string, an integer or a UUID")
     return str(value).encode(errors="backslashreplace").decode()

@@ -15,6 +15,7 @@ from typing import Any, Final, Protocol, TypeVar
 from echomq._utils.event_loop import run_coroutine, run_in_thread
 from echomq._utils.interrupts import interruptible
 from echomq._utils.introspection import is_async_callable, wraps_async_callable
+from echomq._utils.validation import to_plain_number
 from echomq.engine.tasks.context import Context, ContextBackend, Dependency, LifespanResources, encode_progress
 from echomq.engine.tasks.definition import TaskDefinition, TaskKind
 from echomq.engine.tasks.middleware import MiddlewareStack
@@ -354,6 +355,8 @@ async def _stream_progress(job: ActiveJob, values: AsyncIterator[object], backen
 
 def _encode_yielded(task_name: str, value: object) -> bytes:
     """Encode a yielded value as progress: a float from 0 to 1 is the fraction, and a string is the message."""
+    if type(value) not in (float, int, str):
+        value = to_plain_number(value)
     if isinstance(value, float) and 0 <= value <= 1:
         return encode_progress(value, None)
     if isinstance(value, str):

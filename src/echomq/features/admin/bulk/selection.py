@@ -243,7 +243,7 @@ class BulkRequest:
 
     def __post_init__(self) -> None:
         if self.limit is not None:
-            check_number("limit", self.limit, minimum=1)
+            object.__setattr__(self, "limit", check_number("limit", self.limit, minimum=1))
         if self.to is not None:
             check_queue(self.to)
         if self.from_step is not None:

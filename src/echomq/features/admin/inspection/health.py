@@ -292,7 +292,11 @@ def _check_workers(facts: QueueFacts) -> Iterator[HealthFinding]:
         message = f"Worker {worker.label} has read {pluralize(worker.unencrypted, 'unencrypted value')}."
         hint = "Its log has examples. Give their writer the encryption keys, then restart the worker to clear this."
         yield _problem("jobs_unencrypted", message, hint)
-    if workers and all(worker.state == "paused" for worker in workers):
+    states = {worker.state for worker in workers}
+    if states == {"starting"}:
+        hint = "They fetch jobs once their lifespans and task processes are ready."
+        yield HealthFinding("workers_starting", "All of its workers are still starting.", hint)
+    if states - {"starting"} == {"paused"}:
         yield HealthFinding(
             "workers_paused", "All of its workers are paused.", f"Run `echomq workers resume --queue {info.name}`."
         )

@@ -129,7 +129,7 @@ class AsyncInspector(AsyncActivityReader):
         Raises:
             InvalidOptionError: The limit or the cursor is invalid.
         """
-        check_number("limit", limit, minimum=1, maximum=_MAX_LANES_PER_PAGE)
+        limit = check_number("limit", limit, minimum=1, maximum=_MAX_LANES_PER_PAGE)
         return await self._get_queue(queue).lanes(prefix, cursor, limit, await self._now_ms())
 
     async def lane(self, queue: str, name: LaneName) -> LaneStats:
@@ -151,8 +151,8 @@ class AsyncInspector(AsyncActivityReader):
         Raises:
             InvalidOptionError: `minutes` or `limit` is out of range.
         """
-        check_number("minutes", minutes, minimum=1, maximum=MAX_MINUTES)
-        check_number("limit", limit, minimum=1, maximum=MAX_LANES)
+        minutes = check_number("minutes", minutes, minimum=1, maximum=MAX_MINUTES)
+        limit = check_number("limit", limit, minimum=1, maximum=MAX_LANES)
         return await self._get_queue(queue).lane_usage(minutes, limit, await self._now_ms())
 
     async def why_lane(self, queue: str, name: LaneName) -> list[WaitReason]:

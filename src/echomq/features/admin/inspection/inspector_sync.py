@@ -130,7 +130,7 @@ class Inspector(SyncActivityReader):
         Raises:
             InvalidOptionError: The limit or the cursor is invalid.
         """
-        check_number("limit", limit, minimum=1, maximum=_MAX_LANES_PER_PAGE)
+        limit = check_number("limit", limit, minimum=1, maximum=_MAX_LANES_PER_PAGE)
         return self._get_queue(queue).lanes(prefix, cursor, limit, self._now_ms())
 
     def lane(self, queue: str, name: LaneName) -> LaneStats:
@@ -152,8 +152,8 @@ class Inspector(SyncActivityReader):
         Raises:
             InvalidOptionError: `minutes` or `limit` is out of range.
         """
-        check_number("minutes", minutes, minimum=1, maximum=MAX_MINUTES)
-        check_number("limit", limit, minimum=1, maximum=MAX_LANES)
+        minutes = check_number("minutes", minutes, minimum=1, maximum=MAX_MINUTES)
+        limit = check_number("limit", limit, minimum=1, maximum=MAX_LANES)
         return self._get_queue(queue).lane_usage(minutes, limit, self._now_ms())
 
     def why_lane(self, queue: str, name: LaneName) -> list[WaitReason]:

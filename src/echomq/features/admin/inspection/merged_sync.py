@@ -116,7 +116,7 @@ class SyncMergedQueue:
             max_exact: The number of scheduled jobs to examine in each shard, soonest first. If more than 1,000 others
                 follow, their share is estimated from a sample. `count` is always exact.
         """
-        check_number("max_exact", max_exact)
+        max_exact = check_number("max_exact", max_exact)
         shards = self.list_keys()
         sizes = run_or_raise(self._runner, [estimate_jobs(keys) for keys in shards])
         calls = []

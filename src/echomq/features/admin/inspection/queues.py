@@ -231,6 +231,7 @@ def describe_job(record: JobRecord, status: JobStatus, workers: Sequence[WorkerI
             status = replace(
                 status, workers=count, free_slots=sum(free), paused_workers=paused, capped_workers=free.count(0)
             )
+            status = replace(status, starting_workers=sum(w.state == "starting" for w in able))
     attempt = (record.job_id, status.attempts) if status.state is JobState.ACTIVE else None
     reports = ((w, job) for w in workers for job in w.jobs if (job.job_id, job.attempt) == attempt)
     worker, running = next(reports, (None, None))

@@ -4,16 +4,20 @@ Nothing here may affect jobs, so errors are only logged. The registry and each q
 cluster nodes. Each has its own loop, so that a failed node does not hold up the others.
 """
 
+import asyncio
 import hashlib
 import heapq
 import logging
 import os
 import platform
 import socket
+import threading
 from abc import abstractmethod
 from collections import deque
 from collections.abc import AsyncIterator, Callable, Sequence
-from contextlib import asynccontextmanager, suppress
+from concurrent.futures import Future
+from contextlib import asynccontextmanager, closing, suppress
+from contextvars import copy_context
 from functools import partial
 from operator import sub
 from typing import Final, Protocol, TypeVar
@@ -26,6 +30,7 @@ from echomq._utils.introspection import get_signature
 from echomq._utils.log_throttle import LogThrottle
 from echomq._utils.version import __version__
 from echomq.connector.options import format_durability
+from echomq.connector.sync.connector import SyncConnector
 from echomq.engine.session.session import Session
 from echomq.engine.tasks.defer_reasons import ReportedDeferral
 from echomq.engine.tasks.definition import TaskDefinition
@@ -39,7 +44,7 @@ from echomq.engine.worker.stats import WorkerStats, rss_bytes
 from echomq.errors import EchoMQError, OutcomeUnknownError
 from echomq.features.admin.inspection.health import describe_loss
 from echomq.features.admin.inspection.inspector_aio import AsyncInspector
-from echomq.features.admin.workers.activity import ReportedJob, WorkerReport
+from echomq.features.admin.workers.activity import ReportedJob, ReportedState, WorkerReport
 from echomq.features.admin.workers.control import DesiredState, ReportedControl
 from echomq.features.transactions.table import OutboxStatus
 from echomq.protocol.call import Call
@@ -83,6 +88,7 @@ _MAX_REPORTED_JOBS: Final = 100
 _MAX_REPORTED_TASKS: Final = 50
 _RECENT_MINUTES: Final = 10
 _STOP_TIMEOUT_MS: Final = 1_000
+_SLOW_START_S: Final = 1.0
 
 
 class Reporter(Service):
@@ -174,6 +180,20 @@ class RecentOutcomes:
         return {key: counts for queue in self._metrics for key, counts in queue.count_outcomes().items()}
 
 
+class WorkerRun:
+    """Identifies one run of a worker in the registry, both while it is starting and afterwards.
+
+    Attributes:
+        was_listed_as_starting: Whether an operator may have sent the worker a request before it was ready.
+    """
+
+    def __init__(self) -> None:
+        self.host = socket.gethostname()
+        self.id = f"{self.host}:{os.getpid()}:{SYSTEM_RANDOM.token_hex(3)}"
+        self.started_at_ms = SYSTEM_CLOCK.unix_ms()
+        self.was_listed_as_starting = False
+
+
 class StatusReporter(Reporter):
     """Keeps a worker and its queues registered, and removes the worker when it stops.
 
@@ -183,10 +203,11 @@ class StatusReporter(Reporter):
         session: Provides the connection.
         options: The worker's options.
         stats: The worker's counters.
+        run: The worker's id and start time.
         queues: The queues that the worker consumes.
         tasks: The worker's tasks, or None for a raw worker.
         publishes_events: Whether the worker publishes life-cycle events.
-        consumers: Provides the jobs, and whether the worker is draining.
+        consumers: Provides the jobs, and whether the worker is draining. None for `report_slow_start`.
         metrics: Provide the outcomes of each task.
         keyring: Counts the plain data that was read.
         readiness_error: Provides `WorkerInfo.readiness_error`. It may be called from another thread.
@@ -204,10 +225,11 @@ class StatusReporter(Reporter):
         options: WorkerOptions,
         stats: WorkerStats,
         *,
+        run: WorkerRun,
         queues: Sequence[QueueKeys],
         tasks: Sequence[TaskDefinition] | None,
         publishes_events: bool,
-        consumers: Consumers,
+        consumers: Consumers | None,
         metrics: Sequence[QueueMetrics],
         keyring: Keyring,
         readiness_error: Callable[[], str | None],
@@ -226,11 +248,10 @@ class StatusReporter(Reporter):
         self._readiness_error = readiness_error
         self._job_table = job_table
         self._outbox = outbox
-        self._host = socket.gethostname()
-        self.id = f"{self._host}:{os.getpid()}:{SYSTEM_RANDOM.token_hex(3)}"
+        self._run = run
+        self.id = run.id
         self.control = ReportedControl(self.id, DesiredState())
         self._is_confirmed = True
-        self._started_at_ms = SYSTEM_CLOCK.unix_ms()
         self._ttl_ms = options.report_interval_ms * _MISSED_REPORTS
         self._intervals = self._next_registration = self._next_repeat = 0
         self._last_activity: object = None
@@ -248,12 +269,57 @@ class StatusReporter(Reporter):
             await self._store(self._build_report(is_blocked=is_blocked), runner)
             self._is_confirmed = not is_blocked
 
+    @asynccontextmanager
+    async def report_slow_start(self, is_stopping: Callable[[], bool]) -> AsyncIterator[None]:
+        """List the worker as starting if the block takes more than a second.
+
+        A thread sends the reports, because an async lifespan that loads a model blocks the event loop. If the block
+        fails, or `is_stopping` returns True, the worker is removed, so that `echomq doctor` does not think that it was
+        killed. Otherwise the last report stays until the reporter of the running worker replaces it.
+        """
+        has_ended, reporting = threading.Event(), Future[None]()
+        if not self._session.is_simulated:
+            work = partial(copy_context().run, self._report_until, has_ended, reporting, is_stopping)
+            threading.Thread(target=work, name="echomq-startup-report", daemon=True).start()
+        has_failed = True
+        try:
+            yield
+            has_failed = False
+        finally:
+            has_ended.set()
+            if not reporting.cancel():  # Wait for a report that is under way, so that it cannot arrive last.
+                self._run.was_listed_as_starting = True
+                await asyncio.wait([asyncio.wrap_future(reporting)], timeout=_STOP_TIMEOUT_MS / 1000)
+                if has_failed:
+                    with suppress(EchoMQError, TimeoutError):
+                        await self._session.aio.run_within(remove_worker(self._namespace, self.id), _STOP_TIMEOUT_MS)
+
+    def _report_until(
+        self, has_ended: threading.Event, reporting: Future[None], is_stopping: Callable[[], bool]
+    ) -> None:
+        if has_ended.wait(_SLOW_START_S) or not reporting.set_running_or_notify_cancel():
+            return
+        while not has_ended.is_set():
+            try:
+                # The application's own connection would stay open for as long as the worker runs.
+                with closing(self._session.sync.create_connector()) as connector:
+                    while not has_ended.is_set() and not is_stopping():
+                        self._store_sync(self._build_report(), connector)
+                        has_ended.wait(self._options.report_interval_ms / 1000)
+                    if is_stopping():  # If a lifespan outlasts the shutdown, the process exits without any cleanup.
+                        connector.run(remove_worker(self._namespace, self.id))
+                    break
+            except Exception as error:  # The worker reports a lasting error once it has started.
+                LOG.debug("Failed to write the %s: %s", self.name, error)
+                has_ended.wait(self._options.report_interval_ms / 1000)
+        reporting.set_result(None)
+
     async def _send(self) -> None:
         if self.is_stopping:
             await self._session.aio.run(remove_worker(self._namespace, self.id))
             return
         self._intervals += 1
-        if self._intervals >= self._next_registration and not self._consumers.is_stopping:
+        if self._intervals >= self._next_registration and self._state == "running":
             with suppress(OutOfMemoryError):  # The report still gets through.
                 await self._register_queues()
         self._recent.update(SYSTEM_CLOCK.monotonic_ms())
@@ -285,16 +351,29 @@ class StatusReporter(Reporter):
             await run(call(task_list=self._task_list))
             self._next_registration = 0  # The server may have lost its data.
 
+    def _store_sync(self, report: WorkerReport, connector: SyncConnector) -> None:
+        encoded = msgspec.json.encode(report)
+        call = partial(report_worker, self._namespace, self.id, encoded, ttl_ms=self._ttl_ms, digest=self._digest)
+        if not connector.run(call()):
+            connector.run(call(task_list=self._task_list))
+
+    @property
+    def _state(self) -> ReportedState:
+        if self._consumers is None:
+            return "starting"
+        return "stopping" if self._consumers.is_stopping else "running"
+
     def _build_report(self, *, is_blocked: bool = False) -> WorkerReport:
-        running, now = self._consumers.running_jobs(), SYSTEM_CLOCK.monotonic()
+        consumers, now = self._consumers, SYSTEM_CLOCK.monotonic()
+        running, collected = ((), ()) if consumers is None else (consumers.running_jobs(), consumers.collected_jobs())
         origin, configured = SYSTEM_CLOCK.time() - now, self._options.concurrency
         concurrency = self.control.applied.concurrency or configured
-        held = [*(member for job in running for member in job.members), *self._consumers.collected_jobs()]
+        held = [*(member for job in running for member in job.members), *collected]
         oldest = heapq.nsmallest(_MAX_REPORTED_JOBS, held, key=lambda job: job.started_at or now)
         return WorkerReport(
             name=self._options.name,
             release=self._options.release,
-            host=self._host,
+            host=self._run.host,
             pid=os.getpid(),
             version=__version__,
             python=platform.python_version(),
@@ -303,11 +382,11 @@ class StatusReporter(Reporter):
             raw=self._is_raw,
             concurrency=concurrency,
             configured_concurrency=None if concurrency == configured else configured,
-            capped_queues=self._consumers.capped_queues(),
+            capped_queues=() if consumers is None else consumers.capped_queues(),
             control=self.control,
             blocked=is_blocked,
-            state="stopping" if self._consumers.is_stopping else "running",
-            started_at=self._started_at_ms,
+            state=self._state,
+            started_at=self._run.started_at_ms,
             ttl_ms=self._ttl_ms,
             unencrypted=self._keyring.plain_reads,
             durability=format_durability(self._session.durability),
@@ -317,7 +396,7 @@ class StatusReporter(Reporter):
             completed=self._stats.completed,
             failed=self._stats.retried + self._stats.dead,
             recent=self._recent.rows,
-            deferrals=tuple(self._consumers.deferrals()),
+            deferrals=() if consumers is None else tuple(consumers.deferrals()),
             fingerprint=self._fingerprint,
             active=len(running),
             events=self._publishes_events,

@@ -130,7 +130,7 @@ class JobFilter:
             store(name, _check_time(name, getattr(self, name)))
         for name in _COUNTS:
             if (value := getattr(self, name)) is not None:
-                check_number(name, value)
+                store(name, check_number(name, value))
         for lower, upper in (_AGES, _TIMES, _COUNTS):
             _check_range(self, lower, upper)
 

@@ -24,7 +24,8 @@ from echomq.protocol.series import (
     merge_records,
 )
 
-WorkerState = Literal["running", "paused", "draining", "stopping", "unresponsive"]
+WorkerState = Literal["starting", "running", "paused", "draining", "stopping", "unresponsive"]
+ReportedState = Literal["starting", "running", "stopping"]
 
 
 class RunningJob(Struct, frozen=True, kw_only=True):
@@ -71,8 +72,9 @@ class WorkerInfo(Struct, frozen=True, kw_only=True):
         configured_concurrency: The number that it was started with, if an operator has set another.
         capped_queues: The name, the busy slots and the cap of each queue that `queue_concurrency` or the
             `concurrency` of a lifespan limits. Queues that share a cap also share its busy slots.
-        state: `running`, `paused`, `draining` at an operator's request, `stopping` for any other shutdown, or
-            `unresponsive` while its event loop does not respond.
+        state: `starting` until its lifespans and task processes are ready, `running`, `paused`, `draining` at an
+            operator's request, `stopping` for any other shutdown, or `unresponsive` while its event loop does not
+            respond.
         started_at: When the worker started, on its own clock.
         last_seen_at: When the server received this report.
         unencrypted: Plain jobs, results, steps and signals that it has read although it expects encryption.
@@ -225,7 +227,7 @@ class WorkerReport(msgspec.Struct, frozen=True, kw_only=True):
     tasks: str
     raw: bool
     concurrency: int
-    state: Literal["running", "stopping"]
+    state: ReportedState
     started_at: _Milliseconds
     ttl_ms: Annotated[int, msgspec.Meta(ge=1, le=3_600_000)]
     unencrypted: int = 0
@@ -328,6 +330,8 @@ def _worker_state(report: WorkerReport) -> WorkerState:
         return "draining"
     if applied.stop or report.state == "stopping":
         return "stopping"
+    if report.state == "starting":
+        return "starting"
     return "paused" if applied.paused else "running"
 
 

@@ -135,7 +135,7 @@ class SyncActivityReader:
 
     def _select(self, queue: str | None, minutes: int) -> tuple[list[QueueKeys], range]:
         """Return the queues to read, and the last minutes on the server clock."""
-        check_number("minutes", minutes, minimum=1, maximum=MAX_MINUTES)
+        minutes = check_number("minutes", minutes, minimum=1, maximum=MAX_MINUTES)
         queues = [QueueKeys(name, self._namespace) for name in (self.queues() if queue is None else [queue])]
         current = self._now_ms() // MINUTE_MS
         return queues, range(current - minutes + 1, current + 1)

@@ -7,7 +7,7 @@ import msgspec
 
 from echomq._utils.clock import SYSTEM_CLOCK, SYSTEM_RANDOM
 from echomq._utils.text import did_you_mean
-from echomq._utils.validation import MAX_CONCURRENCY, Duration, to_ms
+from echomq._utils.validation import MAX_CONCURRENCY, Duration, to_ms, to_plain_number
 from echomq.engine.session.runner_aio import AsyncCallRunner, run_or_raise
 from echomq.engine.session.waits import AsyncWaits
 from echomq.errors import InvalidOptionError
@@ -70,6 +70,7 @@ class AsyncWorkers:
 
         The number is the total for all processes of a command. Lowering it interrupts no job.
         """
+        concurrency = to_plain_number(concurrency)
         if concurrency is not None and not (type(concurrency) is int and 1 <= concurrency <= MAX_CONCURRENCY):
             expected = f"an integer from 1 to {MAX_CONCURRENCY:,}, such as 20"
             raise InvalidOptionError("concurrency", concurrency, expected, hint="To run no jobs, pause the worker.")
@@ -113,18 +114,26 @@ class AsyncWorkers:
     async def _update_outcomes(
         self, outcomes: dict[str, ControlOutcome], workers: Sequence[WorkerInfo], field: ControlField, value: int
     ) -> None:
-        """Mark the processes whose reports show the value, and those that have exited and need not confirm it."""
+        """Mark the processes whose reports show the value, and those that need not confirm it.
+
+        A process that has exited or is starting need not confirm what another process of its worker has confirmed.
+        The starting process reads the request before it fetches a job.
+        """
         ids = [worker_id for worker_id, outcome in outcomes.items() if outcome is ControlOutcome.PENDING]
         stored = await run_or_raise(self._runner, [read_reports([worker_key(worker_id)]) for worker_id in ids])
-        exited = set()
+        exited, starting = set(), set()
         for worker_id, (data,) in zip(ids, stored, strict=True):
             if (report := decode_report(data)) is None or report.control is None:
                 exited.add(worker_id)
             elif getattr(report.control.applied, field) == value:
                 outcomes[worker_id] = ControlOutcome.APPLIED
+            elif report.state == "starting":
+                starting.add(worker_id)
         for group in group_processes(workers):
             if field in ("drain", "stop") or any(outcomes[each.id] is ControlOutcome.APPLIED for each in group):
                 outcomes |= {each.id: ControlOutcome.APPLIED for each in group if each.id in exited}
+            if any(outcomes[each.id] is ControlOutcome.APPLIED for each in group):
+                outcomes |= {each.id: ControlOutcome.APPLIED for each in group if each.id in starting}
 
 
 async def find_workers(workers: Targets, list_workers: Callable[[], Awaitable[list[WorkerInfo]]]) -> list[WorkerInfo]:

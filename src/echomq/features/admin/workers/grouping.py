@@ -41,7 +41,7 @@ def merge_processes(processes: Iterable[WorkerInfo]) -> list[WorkerInfo]:
 
 def _merge(processes: Sequence[WorkerInfo]) -> WorkerInfo:
     serving = [each for each in processes if each.state != "stopping"] or processes  # A replaced one has no slots.
-    latest = max(serving, key=lambda each: (each.state != "unresponsive", each.last_seen_at))
+    latest = max(serving, key=lambda each: (each.state != "starting", each.state != "unresponsive", each.last_seen_at))
     by_queue = Counter[str]()
     for process in serving:
         by_queue.update({queue: busy for queue, busy, _ in process.capped_queues})
@@ -51,6 +51,11 @@ def _merge(processes: Sequence[WorkerInfo]) -> WorkerInfo:
         active=min(sum(each.active for each in serving), latest.concurrency),
         capped_queues=tuple((queue, min(by_queue[queue], cap), cap) for queue, _, cap in latest.capped_queues),
     )
+
+
+def count_slots(workers: Iterable[WorkerInfo]) -> int:
+    """Add up the slots of workers from `merge_processes`. A worker that is starting has none yet."""
+    return sum(worker.concurrency for worker in workers if worker.state != "starting")
 
 
 def count_workers(processes: Sequence[WorkerInfo]) -> str:
