@@ -44,15 +44,11 @@ class _Usage(NamedTuple):
 class Growth:
     """Watches the worker processes of a command that chooses their number itself.
 
-    Args:
-        find_room: Measures the memory for another process. It returns None if the memory cannot be read.
-
     Attributes:
         has_failed: Whether the process that was last asked for has failed to start.
     """
 
-    def __init__(self, find_room: Callable[[], Room | None]) -> None:
-        self._find_room = find_room
+    def __init__(self) -> None:
         self.has_failed = False
         self._retry_delay_s: int = _INITIAL_RETRY_DELAY_S
         self._contended_since = self._next_check_at = 0.0
@@ -60,12 +56,13 @@ class Growth:
         self._most_running = 0  # Since then.
         self._logged_obstacles: set[str] = set()
 
-    def should_add(self, rows: Mapping[int, memoryview], now: float) -> bool:
+    def should_add(self, rows: Mapping[int, memoryview], now: float, find_room: Callable[[], Room | None]) -> bool:
         """Return whether to start a process now. Call this several times a second.
 
         Args:
             rows: Each process's row in the `SiblingTable`, by pid. Empty while any is starting or stopping.
             now: The monotonic clock, in seconds.
+            find_room: Measures the memory, which is slow. It returns None if the memory cannot be read.
         """
         if now < self._next_check_at or not rows or not all(map(is_contended, rows.values())):
             self._initial_usage = {}
@@ -84,7 +81,7 @@ class Growth:
         slots = min(row[TOTAL_SLOTS] for row in rows.values())
         if self._most_running <= len(rows) and self._most_running < slots:  # Each job has a process to itself.
             return False
-        if self._decide(len(rows), slots=slots):
+        if self._decide(len(rows), find_room, slots=slots):
             self.has_failed = False
             return True
         self._next_check_at = now + _RECHECK_AFTER_S
@@ -112,13 +109,13 @@ class Growth:
         self.has_failed, self._next_check_at, self._retry_delay_s = False, 0.0, _INITIAL_RETRY_DELAY_S
         self._logged_obstacles.clear()
 
-    def _decide(self, count: int, *, slots: int) -> bool:
+    def _decide(self, count: int, find_room: Callable[[], Room | None], *, slots: int) -> bool:
         cpus = available_cpus()
         if count >= cpus:
             return self._decline("cpus", count, f"the command may use {pluralize(cpus, 'CPU')}", "--processes N")
         if count >= slots:
             return self._decline("slots", count, f"the command has {pluralize(slots, 'slot')}", "--concurrency N")
-        if (room := self._find_room()) is None:
+        if (room := find_room()) is None:
             return self._decline("unknown", count, "the memory use cannot be read", "--processes N")
         if (size := room.copy_bytes) > _MAX_PROCESS_BYTES:
             reason = f"another takes about {size / MIB:.0f} MiB, which is more than {_MAX_PROCESS_BYTES // MIB} MiB"

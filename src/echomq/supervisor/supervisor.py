@@ -96,7 +96,7 @@ class Supervisor:
         self._config = config
         self._launcher = launcher
         self._starter = ProcessStarter(launcher, preload=config.preload)
-        self._growth = Growth(self._find_room)
+        self._growth = Growth()
         self._on_report = on_report
         self._render_metrics = render_metrics
         self._metrics = MetricsAggregator()
@@ -199,7 +199,7 @@ class Supervisor:
         serving = [child for child in self._children if child.state is ProcessState.SERVING]
         is_steady = len(serving) == count == len(self._started) and not self._desired.paused
         rows = {child.pid: self._siblings.row(child.position) for child in serving if is_steady}
-        return self._growth.should_add(rows, SYSTEM_CLOCK.monotonic())
+        return self._growth.should_add(rows, SYSTEM_CLOCK.monotonic(), self._find_room)
 
     def _find_room(self, replaced_number: int | None = None) -> memory.Room | None:
         """Measure the room for a replacement, or else for an added process. Return None if the memory cannot be read.

@@ -49,7 +49,7 @@ from echomq.engine.worker.execution.thread_pool import ThreadPool
 from echomq.engine.worker.fetch.prefetch import PrefetchLimit
 from echomq.engine.worker.fetch.slots import JobLimit, SharedCap, queue_weights
 from echomq.engine.worker.fetch.wakeups import SharedWakeups
-from echomq.engine.worker.job_table import JobTable, TableField
+from echomq.engine.worker.job_table import JobTable
 from echomq.engine.worker.leases.heartbeat import Heartbeat
 from echomq.engine.worker.log import LOG, enable_loggers, finish_logging_setup
 from echomq.engine.worker.log_delivery import flush_records, queue_records
@@ -480,7 +480,7 @@ class Worker:
             app_target=locate_app(app) if self._supervision is None else self._supervision.app_target,
             fork_server=None if self._supervision is None else self._supervision.fork_server,
             on_directory_lost=None if self._supervision is None else self._supervision.on_directory_lost,
-            is_being_replaced=self._is_being_replaced,
+            job_table=None if self._supervision is None else self._supervision.table,
             setup_s=setup_s,
             max_jobs=options.max_jobs_per_child,
         )
@@ -511,9 +511,6 @@ class Worker:
     @property
     def _shared_caps(self) -> Sequence[SharedCap]:
         return self._state.shared_caps if self._raw_invoker is None else ()
-
-    def _is_being_replaced(self) -> bool:
-        return self._supervision is not None and bool(self._supervision.table[TableField.IS_BEING_REPLACED])
 
     async def _start_task_processes(self, resources: WorkerResources, weights: Mapping[str, int]) -> None:
         """Under `echomq worker`, have them import the application, so that a ready worker can run every job at once."""

@@ -20,7 +20,7 @@ class Command:
         self.rows = {pid: table.row(table.add(pid)) for pid in (1, 2)}
         for row in self.rows.values():
             row[IS_CONTENDED], row[ALL_QUEUES.running], row[TOTAL_SLOTS] = 1, 2, 10
-        self.growth, self.size, self.now = Growth(self.find_room), 100 * MIB, 0.0
+        self.growth, self.size, self.now = Growth(), 100 * MIB, 0.0
         self.cpu_s, self.spare, self.measurements = 1.0, 2**40, 0
         monkeypatch.setattr(growth, "available_cpus", lambda: 8)
         monkeypatch.setattr(growth, "_read_usage", lambda _: growth._Usage(self.cpu_s, self.size))
@@ -32,7 +32,7 @@ class Command:
     def grows_within(self, checks: int, *, gain: int = 0, cores: float = 1) -> bool:
         for _ in range(checks):
             self.now, self.size, self.cpu_s = self.now + 0.1, self.size + gain, self.cpu_s + 0.1 * cores
-            if self.growth.should_add(self.rows, self.now):
+            if self.growth.should_add(self.rows, self.now, self.find_room):
                 return True
         return False
 

@@ -36,7 +36,7 @@ from echomq.engine.worker.attempt.expiry import StartDeadline
 from echomq.engine.worker.attempt.outcome import DeferAction, EndAttempt, ReleaseAction
 from echomq.engine.worker.attempt.state import StopReason
 from echomq.engine.worker.execution.programs import PROGRAMS
-from echomq.engine.worker.job_table import create_anonymous_file
+from echomq.engine.worker.job_table import JobTable, TableField, create_anonymous_file
 from echomq.engine.worker.log import LOG
 from echomq.engine.worker.stats import TASK_PROCESS_BYTES, private_bytes
 from echomq.errors import EchoMQError, InvalidTaskError, TaskProcessExitedError, UsageError
@@ -125,7 +125,7 @@ class ProcessPool:
     fresh interpreter that imports `app_target`, a `module:attribute`, unless `fork_server` can fork it. `setup_s` is
     how long the import and the start hooks took in the worker. `on_directory_lost` is called when a process cannot
     start because the working directory has been deleted, and no other has taken its place. While
-    `is_being_replaced` returns true, an import that fails defers its job instead of failing the attempt.
+    `job_table` shows that the worker process is being replaced, an import that fails defers its job instead of failing the attempt.
 
     Attributes:
         has_short_jobs: Whether the latest job was short enough for others to be prefetched.
@@ -140,7 +140,7 @@ class ProcessPool:
         setup_s: float = 0.0,
         max_jobs: int | None = None,
         on_directory_lost: Callable[[], None] | None = None,
-        is_being_replaced: Callable[[], bool] = lambda: False,
+        job_table: JobTable | None = None,
     ) -> None:
         self.size = size
         self.has_short_jobs = False
@@ -150,7 +150,7 @@ class ProcessPool:
         self._max_jobs = max_jobs
         self._directory = current_directory()
         self._on_directory_lost = on_directory_lost
-        self._is_being_replaced = is_being_replaced
+        self._job_table = job_table
         self._min_size = 0
         self._loads: Sequence[LoadRequest] = ()
         self._starting: set[asyncio.Task[Exception | None]] = set()  # Processes that no job has asked for.
@@ -403,7 +403,8 @@ class ProcessPool:
             return await self._load(request, None)  # An earlier job may have broken it.
         if result.error is not None:
             self._retire(process)  # A second import would find half of the modules loaded.
-            if self._is_being_replaced():  # A deployment has changed the files in place, and may have broken them.
+            if self._job_table is not None and self._job_table[TableField.IS_BEING_REPLACED]:
+                # A deployment has changed the files in place, and may have broken them.
                 waiting_for = DeferCause(DeferReason.NO_PROCESS, "the new release cannot be imported")
                 raise EndAttempt(DeferAction(_NO_PROCESS_DEFER_MS, cause=waiting_for))
             if isinstance(cause := rebuild_exception(result.error), InvalidTaskError):

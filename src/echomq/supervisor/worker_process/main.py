@@ -98,6 +98,7 @@ _TASK_CANCEL_TIMEOUT_S: Final = 1.0
 _TICK_S: Final = 0.25
 _SCRIPT_CHECK_TIMEOUT_MS: Final = 2_000
 _METRICS_INTERVAL_S: Final = 1.0
+_BACKLOG_CHECK_INTERVAL_S: Final = 0.5
 _GC_OBJECTS_PER_SLOT: Final = 20
 
 
@@ -267,8 +268,7 @@ class _WorkerProcess:
         self._siblings = Siblings(SiblingTable(start.files.siblings), position, may_grow=config.processes is None)
         self._supervisor_pid = start.assignment.supervisor_pid
         self._queues = select_queues(self._app, config.queues)
-        has_backlog = self._has_backlog if config.max_overlapping and not config.burst else None
-        self._command = SupervisedCommand(start.files.lock, self._table, has_backlog)
+        self._command = SupervisedCommand(start.files.lock, self._table)
         self._isolation = Isolation(self._command)
         supervision = Supervision(
             self._table,
@@ -325,6 +325,8 @@ class _WorkerProcess:
             monitors.append(self._share_metrics())
         if self._config.burst:
             monitors.append(stop_when_idle(self._app, self._worker, self._reason))
+        elif self._config.max_overlapping:
+            monitors.append(self._report_waiting_jobs())
         if self._fork_server is not None:
             monitors.append(self._watch_fork_server(self._fork_server))
         return monitors
@@ -358,6 +360,14 @@ class _WorkerProcess:
                 raise
             except EchoMQError:
                 pass  # The worker's services report it.
+
+    async def _report_waiting_jobs(self) -> None:
+        """Ask for another process while crash suspects keep jobs waiting. The supervisor checks for room first."""
+        while True:
+            was_blocked = self._isolation.allows_replacement
+            await asyncio.sleep(_BACKLOG_CHECK_INTERVAL_S)
+            if was_blocked and self._isolation.allows_replacement and await self._has_backlog():
+                self._table[TableField.KEEPS_JOBS_WAITING] = self._isolation.allows_replacement  # It may have ended.
 
     async def _has_backlog(self) -> bool:
         """Return whether any of the worker's queues has a job that could start now."""

@@ -14,7 +14,7 @@ import contextlib
 import os
 import struct
 import sys
-from collections.abc import Awaitable, Callable, Collection
+from collections.abc import Callable, Collection
 from typing import Final
 
 from echomq.engine.worker.attempt.state import Phase
@@ -36,7 +36,6 @@ _MAX_DRAINING_WAIT_S: Final = 3600.0
 """The same in a draining process, which starts no new jobs anyway."""
 _REST_FACTOR: Final = 4
 """After a wait in vain, no suspect gets a turn for this many times as long, so that the other jobs are served."""
-_BACKLOG_CHECK_INTERVAL_S: Final = 1.0
 
 # The bytes of the command's lock file that serve as separate locks. `SupervisedCommand` explains them.
 _WORK, _TURN, _REQUEST = range(WORK_LOCK_OFFSET, WORK_LOCK_OFFSET + 3)
@@ -63,9 +62,6 @@ class Command:
     def end_turn(self) -> None:
         """Release the turn, and let the other processes run jobs again."""
 
-    async def ask_for_replacement(self) -> None:
-        """Have another process serve the jobs that a suspect keeps out. Runs until cancelled."""
-
 
 class SupervisedCommand(Command):
     """Coordinates the processes of `echomq worker` with three file locks, which end with a process however it exits.
@@ -79,13 +75,11 @@ class SupervisedCommand(Command):
     Args:
         lock_fd: The command's lock file. This process must have passed it to `join_command`.
         table: Shows the supervisor what the suspect is doing.
-        has_backlog: Returns whether jobs are waiting on the server. None if processes must not overlap.
     """
 
-    def __init__(self, lock_fd: int, table: JobTable, has_backlog: Callable[[], Awaitable[bool]] | None) -> None:
+    def __init__(self, lock_fd: int, table: JobTable) -> None:
         self._fd = lock_fd
         self._table = table
-        self._has_backlog = has_backlog
         self._may_work = True
 
     @property
@@ -114,12 +108,6 @@ class SupervisedCommand(Command):
         self.try_resume_work()  # This turns an exclusive lock into a shared one.
         for lock in (_REQUEST, _TURN):
             fcntl.lockf(self._fd, fcntl.LOCK_UN, 1, lock)
-
-    async def ask_for_replacement(self) -> None:
-        """See `Command`. The supervisor only follows the request if the memory has room for another process."""
-        while self._has_backlog is not None:
-            await asyncio.sleep(_BACKLOG_CHECK_INTERVAL_S)
-            self._table[TableField.KEEPS_JOBS_WAITING] = await self._has_backlog()
 
     def is_requested(self) -> bool:
         """Return whether another process needs the whole command. The caller must not have the turn."""
@@ -168,7 +156,7 @@ class Isolation:
         self.suspect: ActiveJob | None = None
         self.is_blocking = self.is_draining = self.is_closed = False
         self._command = command or Command()
-        self._asking: asyncio.Task[None] | None = None
+        self._needs_command = False  # Whether the current suspect does.
         self._lock = asyncio.Lock()
         self._in_line: dict[ActiveJob, asyncio.Timeout] = {}  # The suspects that wait for their turn.
         self._running: list[Collection[ActiveJob]] = []
@@ -179,6 +167,11 @@ class Isolation:
     def rest_ms(self) -> int:
         """How long it will be until suspects get a turn again."""
         return max(0, round(1000 * (self._command.rest_ends_at - asyncio.get_running_loop().time())))
+
+    @property
+    def allows_replacement(self) -> bool:
+        """Whether a suspect has this process to itself, and another process could run the other jobs meanwhile."""
+        return self.suspect is not None and not self._needs_command
 
     @property
     def has_suspects(self) -> bool:
@@ -211,10 +204,8 @@ class Isolation:
         """
         if self.is_refused(needs_command=needs_command) or not await self._wait_for_turn(job):
             return False
-        self.suspect, self.is_blocking = job, True
+        self.suspect, self.is_blocking, self._needs_command = job, True, needs_command
         self._limit_line(_LINE_TIMEOUT_S)
-        if not needs_command:
-            self._asking = asyncio.create_task(self._command.ask_for_replacement())
         loop = asyncio.get_running_loop()
         started_at, wait_s = loop.time(), min(2 ** min(claims, 32), _MAX_WAIT_S)
         while not self.is_refused(needs_command=needs_command):
@@ -231,8 +222,6 @@ class Isolation:
         """Let other jobs run again, if this job was keeping them out."""
         if self.suspect is job:
             self.suspect = None
-            if self._asking is not None:
-                self._asking.cancel()
             self._command.end_turn()
             self._limit_line(_TURN_TIMEOUT_S)
             self._lock.release()

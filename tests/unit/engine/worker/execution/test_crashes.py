@@ -6,7 +6,6 @@ import sys
 from collections.abc import Iterator, Sequence
 from subprocess import PIPE
 from typing import Any
-from unittest.mock import AsyncMock
 
 import pytest
 
@@ -267,34 +266,22 @@ class TestSupervisedCommand:
     @pytest.fixture
     def table(self, harness: ExecutorHarness) -> Iterator[JobTable]:
         table, self.lock_fd = JobTable.create(1), create_anonymous_file("test")
-        self.has_backlog = AsyncMock(return_value=True)
-        harness.isolation = isolation.Isolation(isolation.SupervisedCommand(self.lock_fd, table, self.has_backlog))
+        harness.isolation = isolation.Isolation(isolation.SupervisedCommand(self.lock_fd, table))
         yield table
         os.close(self.lock_fd)
         table.close()
 
-    @pytest.mark.parametrize(("crashes", "has_backlog", "expected"), [(2, True, 1), (2, False, 0), (3, True, 0)])
-    async def test_replacement_is_requested_for_waiting_jobs_unless_the_suspect_needs_the_command(
-        self,
-        harness: ExecutorHarness,
-        claims: Claims,
-        table: JobTable,
-        monkeypatch: pytest.MonkeyPatch,
-        crashes: int,
-        has_backlog: bool,
-        expected: int,
+    @pytest.mark.parametrize("crashes", [2, 3])
+    async def test_suspect_only_needs_the_whole_command_at_its_crash_limit(
+        self, harness: ExecutorHarness, claims: Claims, table: JobTable, monkeypatch: pytest.MonkeyPatch, crashes: int
     ) -> None:
         stub_attempt_info(monkeypatch, crashes=crashes)
-        self.has_backlog.return_value = has_backlog
-        clock = ManualLoopTime(monkeypatch)
         suspect = claims.start(9)
         await claims.wait_for_running(1)
-        await clock.advance(1_100)
-        assert (table[TableField.KEEPS_JOBS_WAITING], table[TableField.HAS_WHOLE_COMMAND]) == (expected, crashes == 3)
+        assert table[TableField.HAS_WHOLE_COMMAND] == (crashes == 3) != harness.isolation.allows_replacement
         claims.running.pop().set()
         assert isinstance(await harness.action_for(suspect), Completion)
-        await clock.advance(1_100)
-        assert (table[TableField.KEEPS_JOBS_WAITING], table[TableField.HAS_WHOLE_COMMAND]) == (0, 0)
+        assert not (table[TableField.HAS_WHOLE_COMMAND] or harness.isolation.allows_replacement)
 
     @pytest.mark.usefixtures("table")
     async def test_suspect_stays_in_a_draining_process_until_its_long_jobs_end(
