@@ -46,8 +46,8 @@ from echomq.connector.options import (
     select_durability,
     select_version,
 )
-from echomq.engine.tasks.context import DeclaredLifespan
 from echomq.engine.tasks.definition import TaskDefaults
+from echomq.engine.tasks.lifespans import DeclaredLifespan
 from echomq.engine.tasks.message import Message
 from echomq.engine.tasks.middleware import Middleware
 from echomq.engine.tasks.registry import TaskRegistry, check_import_path

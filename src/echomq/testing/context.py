@@ -12,7 +12,8 @@ import msgspec
 from echomq._utils.clock import SYSTEM_CLOCK
 from echomq.app import EchoMQ
 from echomq.engine.session.waits import AsyncWaits
-from echomq.engine.tasks.context import Context, LifespanResources, Signal, StepRunner
+from echomq.engine.tasks.context import Context, Signal, StepRunner
+from echomq.engine.tasks.lifespans import LifespanResources
 from echomq.engine.tasks.retry import Fail, Retry
 from echomq.errors import InvalidOptionError, StepFailedError
 from echomq.features.output.chunks import decode_chunk_value, encode_chunk_value

@@ -20,7 +20,7 @@ from typing import Any, Final, TypeVar
 from echomq._utils.clock import Clock, RandomSource
 from echomq._utils.errors import DrainLimitError
 from echomq.app import EchoMQ, state_of
-from echomq.engine.tasks.context import Lifespan, LifespanResources
+from echomq.engine.tasks.lifespans import Lifespan, LifespanResources
 from echomq.engine.tasks.retry import ControlFlow
 from echomq.engine.worker.ack.acker import AckVerdict, PendingAck, send_ack
 from echomq.engine.worker.attempt.outcome import (

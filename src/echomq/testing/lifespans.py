@@ -8,7 +8,7 @@ from contextvars import copy_context
 from dataclasses import replace
 from functools import partial
 
-from echomq.engine.tasks.context import DeclaredLifespan
+from echomq.engine.tasks.lifespans import DeclaredLifespan
 
 
 class KeptLifespans:

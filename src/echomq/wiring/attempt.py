@@ -6,7 +6,7 @@ The engine cannot import those features, so a worker, or `drain()` in a test, pa
 from functools import lru_cache, partial
 
 from echomq.app import EchoMQ, state_of
-from echomq.engine.tasks.context import LifespanResources
+from echomq.engine.tasks.lifespans import LifespanResources
 from echomq.engine.tasks.retry import Backoff
 from echomq.engine.worker.execution.features import AttemptFeatures, WorkerResources
 from echomq.engine.worker.execution.progress import ProgressSender

@@ -21,8 +21,9 @@ from echomq._utils.event_loop import new_event_loop
 from echomq._utils.redaction import NO_SECRETS, SecretValues
 from echomq.app import EchoMQ, state_of
 from echomq.engine.tasks.batch import ITEM_PARAMETER, BatchItem
-from echomq.engine.tasks.context import Context, LifespanResources
+from echomq.engine.tasks.context import Context
 from echomq.engine.tasks.definition import TaskKind
+from echomq.engine.tasks.lifespans import LifespanResources
 from echomq.engine.tasks.retry import Fail, Retry
 from echomq.engine.worker.attempt.state import Event
 from echomq.engine.worker.execution.dependencies import enter_lifespans

@@ -31,8 +31,8 @@ from echomq._utils.text import pluralize
 from echomq._utils.validation import check_flag, check_number, check_type
 from echomq.app import EchoMQ, state_of
 from echomq.engine.session.results.diagnostics import DEADLOCK_CHECK
-from echomq.engine.tasks.context import Lifespan, LifespanResources
 from echomq.engine.tasks.definition import TaskKind
+from echomq.engine.tasks.lifespans import Lifespan, LifespanResources
 from echomq.engine.tasks.middleware import MiddlewareStack
 from echomq.engine.worker.attempt.outcome import RetryDefaults
 from echomq.engine.worker.background import BackgroundRun, BackgroundThread

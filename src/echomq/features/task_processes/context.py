@@ -6,7 +6,7 @@
 import mmap
 from collections.abc import Callable
 
-from echomq.engine.tasks.context import LifespanResources
+from echomq.engine.tasks.lifespans import LifespanResources
 from echomq.engine.tasks.retry import Backoff
 from echomq.engine.worker.job import ActiveJob
 from echomq.errors import EchoMQError

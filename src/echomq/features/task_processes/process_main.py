@@ -30,7 +30,8 @@ from echomq._utils.remote_errors import ExceptionInfo, capture_exception
 from echomq._utils.signals import CONTROL_SIGNALS, STACK_SIGNALS, handle_signals, ignore_signal, unblock_signals
 from echomq.engine.session.results.diagnostics import DEADLOCK_CHECK, ResultWait
 from echomq.engine.session.session import keep_sessions_open
-from echomq.engine.tasks.context import Context, LifespanResources
+from echomq.engine.tasks.context import Context
+from echomq.engine.tasks.lifespans import LifespanResources
 from echomq.engine.tasks.middleware import MiddlewareStack
 from echomq.engine.tasks.retry import Backoff, unwrap_step_error
 from echomq.engine.worker.attempt.outcome import BuryAction, ReleaseAction, RetryDefaults, action_for_error

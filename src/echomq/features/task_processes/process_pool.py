@@ -124,8 +124,8 @@ class ProcessPool:
     A process is replaced after `max_jobs` jobs, and if a job is interrupted or closes a standard stream. It is a
     fresh interpreter that imports `app_target`, a `module:attribute`, unless `fork_server` can fork it. `setup_s` is
     how long the import and the start hooks took in the worker. `on_directory_lost` is called when a process cannot
-    start because the working directory has been deleted, and no other has taken its place. While
-    `job_table` shows that the worker process is being replaced, an import that fails defers its job instead of failing the attempt.
+    start because the working directory has been deleted, and no other has taken its place. While `job_table` shows
+    that the worker process is being replaced, an import that fails defers its job instead of failing the attempt.
 
     Attributes:
         has_short_jobs: Whether the latest job was short enough for others to be prefetched.

@@ -18,7 +18,7 @@ from typing import Final
 from echomq._utils import event_loop
 from echomq._utils.errors import InvalidAppError
 from echomq.app import EchoMQ, state_of
-from echomq.engine.tasks.context import DeclaredLifespan
+from echomq.engine.tasks.lifespans import DeclaredLifespan
 from echomq.engine.worker.execution import dependencies
 from echomq.errors import EchoMQError, ValidationError
 from echomq.features.task_processes.subprocesses import require_directory

@@ -15,8 +15,9 @@ from typing import Any, Final
 
 from echomq._utils.event_loop import enter_in_thread
 from echomq._utils.introspection import get_signature
-from echomq.engine.tasks.context import Context, Dependency, DependencyOverrides, Lifespan, LifespanResources
+from echomq.engine.tasks.context import Context, Dependency, DependencyOverrides
 from echomq.engine.tasks.definition import TaskDefinition, TaskKind
+from echomq.engine.tasks.lifespans import Lifespan, LifespanResources
 from echomq.engine.worker import sentry
 from echomq.errors import InvalidOptionError, InvalidTaskError
 

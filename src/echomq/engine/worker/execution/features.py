@@ -11,7 +11,8 @@ from msgspec import Struct, field
 
 from echomq._utils.clock import RandomSource
 from echomq.engine.session.server_clock import ServerClock
-from echomq.engine.tasks.context import ContextBackend, LifespanResources
+from echomq.engine.tasks.context import ContextBackend
+from echomq.engine.tasks.lifespans import LifespanResources
 from echomq.engine.tasks.middleware import MiddlewareStack
 from echomq.engine.worker.execution.invoke import Resolver
 from echomq.engine.worker.execution.isolation import Isolation

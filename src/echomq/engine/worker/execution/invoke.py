@@ -16,8 +16,9 @@ from echomq._utils.event_loop import run_coroutine, run_in_thread
 from echomq._utils.interrupts import interruptible
 from echomq._utils.introspection import is_async_callable, wraps_async_callable
 from echomq._utils.validation import to_plain_number
-from echomq.engine.tasks.context import Context, ContextBackend, Dependency, LifespanResources, encode_progress
+from echomq.engine.tasks.context import Context, ContextBackend, Dependency, encode_progress
 from echomq.engine.tasks.definition import TaskDefinition, TaskKind
+from echomq.engine.tasks.lifespans import LifespanResources
 from echomq.engine.tasks.middleware import MiddlewareStack
 from echomq.engine.tasks.registry import TaskRegistry, TaskRequest
 from echomq.engine.worker.execution.callbacks import TaskCallbacks

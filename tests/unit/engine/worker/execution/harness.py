@@ -11,7 +11,7 @@ import pytest
 
 from echomq import Backoff, Context, EchoMQ, JobId, Middleware, Task, WorkerOptions
 from echomq.app import state_of
-from echomq.engine.tasks.context import LifespanResources
+from echomq.engine.tasks.lifespans import LifespanResources
 from echomq.engine.worker.attempt.lease import Lease
 from echomq.engine.worker.attempt.outcome import (
     AckAction,

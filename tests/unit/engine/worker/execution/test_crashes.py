@@ -281,7 +281,8 @@ class TestSupervisedCommand:
         assert table[TableField.HAS_WHOLE_COMMAND] == (crashes == 3) != harness.isolation.allows_replacement
         claims.running.pop().set()
         assert isinstance(await harness.action_for(suspect), Completion)
-        assert not (table[TableField.HAS_WHOLE_COMMAND] or harness.isolation.allows_replacement)
+        assert not table[TableField.HAS_WHOLE_COMMAND]
+        assert not harness.isolation.allows_replacement
 
     @pytest.mark.usefixtures("table")
     async def test_suspect_stays_in_a_draining_process_until_its_long_jobs_end(

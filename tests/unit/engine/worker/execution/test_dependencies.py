@@ -11,8 +11,9 @@ import pytest
 
 from echomq import Context, Depends
 from echomq.app import state_of
-from echomq.engine.tasks.context import ContextBackend, LifespanResources
+from echomq.engine.tasks.context import ContextBackend
 from echomq.engine.tasks.definition import TaskKind
+from echomq.engine.tasks.lifespans import LifespanResources
 from echomq.engine.worker.attempt.outcome import (
     RetryAction,
 )
