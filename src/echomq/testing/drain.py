@@ -15,12 +15,13 @@ from contextvars import copy_context
 from dataclasses import dataclass
 from enum import StrEnum
 from types import TracebackType
-from typing import Any, Final, TypeVar
+from typing import Any, Final, NamedTuple, TypeVar
 
 from echomq._utils.clock import Clock, RandomSource
 from echomq._utils.errors import DrainLimitError
 from echomq.app import EchoMQ, state_of
-from echomq.engine.tasks.lifespans import Lifespan, LifespanResources
+from echomq.engine.session.results.diagnostics import DEADLOCK_CHECK, ResultWait
+from echomq.engine.tasks.lifespans import DeclaredLifespan, LifespanResources
 from echomq.engine.tasks.retry import ControlFlow
 from echomq.engine.worker.ack.acker import AckVerdict, PendingAck, send_ack
 from echomq.engine.worker.attempt.outcome import (
@@ -44,7 +45,7 @@ from echomq.engine.worker.job import ActiveJob, ActiveJobSet
 from echomq.engine.worker.maintenance.hook_requests import HookRequestReader
 from echomq.engine.worker.options import WorkerOptions
 from echomq.engine.worker.stats import WorkerStats
-from echomq.errors import EchoMQError
+from echomq.errors import EchoMQError, UsageError
 from echomq.features.events.worker import EventPublisher
 from echomq.features.history.worker import create_history_writer
 from echomq.features.limits.attempt import record_burial
@@ -254,7 +255,7 @@ class Drain:
         self._attempts: list[DrainedAttempt] = []
         self._error_ids: set[int] = set()
 
-    async def run(self, lifespans: Sequence[Lifespan], *, stop_on_error: bool) -> DrainReport:
+    async def run(self, lifespans: Sequence[DeclaredLifespan], *, stop_on_error: bool) -> DrainReport:
         """Run jobs until none is ready. Errors from tasks are returned in the report, not raised."""
         state_of(self._app).registry.check()
         state_of(self._app).periodic_registry.check()
@@ -283,9 +284,13 @@ class Drain:
                         await queue.events.close(timeout_ms=_PUBLISH_TIMEOUT_MS)
         return DrainReport(tuple(self._attempts))
 
-    async def _set_up(self, lifespans: Sequence[Lifespan], stack: contextlib.AsyncExitStack) -> WorkerResources:
+    async def _set_up(self, lifespans: Sequence[DeclaredLifespan], stack: contextlib.AsyncExitStack) -> WorkerResources:
         app = self._app
-        lifespan_resources = LifespanResources(lifespans)
+        stack.callback(DEADLOCK_CHECK.reset, DEADLOCK_CHECK.set(_WaitCheck(self._options.concurrency)))
+        overrides = app.registry.dependency_overrides  # A test that replaces a model does not want to load it.
+        lifespan_resources = LifespanResources(
+            each for each in lifespans if not (each.queues and each.annotated_class() in overrides)
+        )
         await enter_lifespans(lifespan_resources, self._get_queue_names(), stack)
         return WorkerResources(
             resolver=TaskResolver(app.registry, lifespan_resources),
@@ -428,6 +433,22 @@ class Drain:
         with contextlib.suppress(EchoMQError):  # Do not mask the exception that interrupted the drain.
             while self._unacked:
                 await self._ack(*self._unacked.pop(0))
+
+
+class _WaitCheck(NamedTuple):
+    """Fails a task that waits for another job, which the drain cannot run meanwhile. Implements `DeadlockCheck`."""
+
+    concurrency: int
+
+    def check(self, wait: ResultWait) -> None:
+        raise UsageError(
+            f"A task waits for job {wait.job_id}, but `drain` cannot run that job until the task has returned."
+            " Use the `echomq_eager` fixture, which runs each job when it is enqueued."
+        )
+
+    async def acheck(self, wait: ResultWait) -> None:
+        if self.concurrency == 1:
+            self.check(wait)
 
 
 class _DrainedQueue:

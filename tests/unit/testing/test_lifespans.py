@@ -7,9 +7,10 @@ from typing import Annotated, Any, Protocol
 
 import pytest
 
-from echomq import BatchItem, Context, Depends, EchoMQ, Task
+from echomq import BatchItem, Context, Depends, EchoMQ, Task, Worker
 from echomq.app import state_of
-from echomq.errors import InvalidNameError, InvalidOptionError, InvalidTaskError
+from echomq.engine.session.results import diagnostics
+from echomq.errors import InvalidNameError, InvalidOptionError, InvalidTaskError, UsageError
 from echomq.testing import MemoryApp, memory_app
 
 
@@ -85,11 +86,48 @@ def test_invalid_options_are_refused(options: dict[str, Any]) -> None:
         EchoMQ().lifespan(**options)
 
 
-def test_only_lifespans_with_concurrency_are_shared_caps() -> None:
+def test_lowest_concurrency_of_the_entered_lifespans_applies() -> None:
     app = EchoMQ()
     add_lifespan(app, Iterator[Model], Model(), queues=["search", "bulk"], concurrency=2)
+    add_lifespan(app, Iterator[None], None, queues=["bulk", "search"], concurrency=3)
     add_lifespan(app, Iterator[None], None, queues=["mail"])
-    assert state_of(app).shared_caps == [(frozenset({"search", "bulk"}), 2)]
+    assert Worker(app)._shared_caps == {frozenset({"search", "bulk"}): 2}
+    assert Worker(app, lifespans=[])._shared_caps == {}
+
+
+def test_drain_does_not_load_an_overridden_model() -> None:
+    app = EchoMQ()
+
+    @app.lifespan(queues=["search"])
+    def load_model() -> Iterator[Model]:
+        yield pytest.fail("The model was loaded")
+
+    @app.task(name="search", queue="search")
+    def search(model: Model = Depends(Model)) -> str:
+        return str(model)
+
+    with memory_app(app) as test:
+        test.dependency_overrides[Model] = lambda: "fake"
+        job = search.enqueue()
+        test.drain()
+        assert job.result(timeout=0) == "fake"
+
+
+def test_task_that_waits_for_another_job_fails_its_drain(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(diagnostics, "DEADLOCK_CHECK_INTERVAL_S", 0.01)
+    app = EchoMQ()
+
+    @app.task(name="search", queue="search")
+    def search() -> None: ...
+
+    @app.task(name="chat")
+    def chat() -> None:
+        search.enqueue().result(timeout=30)
+
+    with memory_app(app) as test:
+        chat.enqueue()
+        with pytest.raises(UsageError, match="echomq_eager"):
+            test.drain()
 
 
 @pytest.mark.parametrize(
