@@ -26,7 +26,7 @@ class Article:
     text: str
 
 
-@app.batch_task(queue="bulk", max_size=32, max_wait=0.2, per_lane=True, timeout=60)
+@app.batch_task(queue="bulk", max_size=32, max_wait=0.2, timeout=60)
 def index(items: list[BatchItem[Article]], embedder: Embedder = Depends(Embedder)) -> None:
     texts = [item.value.text for item in items]
     store.save_articles([item.value.tenant for item in items], texts, embedder.embed(texts))
