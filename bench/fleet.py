@@ -45,7 +45,7 @@ def real_workers(server: RealServer, count: int) -> Iterator[None]:
             (process := multiprocessing.get_context("spawn").Process(target=serve, args=(server.url,))).start()
             stack.callback(process.kill)
         with create_app(server.url, QUEUES)[0] as app:
-            while len(app.inspector().workers()) < count:
+            while sum(each.state != "starting" for each in app.inspector().workers()) < count:
                 time.sleep(0.5)
         time.sleep(SETTLE_S)
         server.execute("CONFIG", "RESETSTAT")

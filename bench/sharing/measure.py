@@ -93,7 +93,7 @@ def deploy(workers: int, policy: Policy = Policy.SHARE) -> Iterator[Deployment]:
             process = subprocess.Popen([sys.executable, worker.__file__, server.url, *flags], stdout=journal)
             stack.enter_context(process)
             stack.callback(process.kill)
-        wait_until(lambda: flags or len(app.inspector().workers()) == workers)
+        wait_until(lambda: flags or sum(each.state != "starting" for each in app.inspector().workers()) == workers)
         yield Deployment(app, Path(journal.name), policy)
 
 

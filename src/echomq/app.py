@@ -260,20 +260,15 @@ class AppState:
         """The registered lifespans, in the order they are entered."""
         return tuple(lifespan for lifespan, _ in self._lifespans)
 
-    @property
-    def shared_caps(self) -> list[tuple[frozenset[str], int]]:
-        """The queues and the `concurrency` of each lifespan that has that option."""
-        return [(frozenset(each.queues), each.concurrency) for each in self.lifespans if each.concurrency is not None]
-
     def add_lifespan(self, lifespan: DeclaredLifespan, declaration: Declaration) -> None:
         """Register a lifespan, or replace it if its notebook cell or module runs again."""
         lifespans = declaration.add_to(self._lifespans, lifespan)
         queues = set(lifespan.queues)
         for other in (set(each.queues) for each, _ in lifespans if each.concurrency and lifespan.concurrency):
-            # A job of the common queue would need a place under both caps at once, and might never get one.
-            if queues & other and not (queues <= other or other <= queues):
-                expected = f"a list that contains all of {sorted(other)}, none of them, or nothing else"
-                hint = "Another lifespan with `concurrency` has those queues."
+            # A job of a common queue would need a place under both caps at once, and might never get one.
+            if queues & other and queues != other:
+                expected = f"the same as {sorted(other)}, or a list without any of those queues"
+                hint = "Another lifespan with `concurrency` has those queues, and already limits their jobs."
                 raise InvalidOptionError("queues", list(lifespan.queues), expected, hint=hint)
         self._lifespans = lifespans
 
@@ -739,8 +734,8 @@ class EchoMQ:
                 yielded value must declare one of them. The function needs a return annotation, such as
                 `Iterator[Model]` or `Iterator[None]`, which tells the other workers what it provides.
             concurrency: The most jobs of `queues` that one worker process runs at a time. A batch counts as one job.
-                Requires `queues`. If two lifespans with this option have a queue in common, one of their lists must
-                contain the other.
+                Requires `queues`. If two lifespans with this option have a queue in common, they must have the same
+                queues, and the lower number applies.
 
         Returns:
             The function, unchanged. Without `function`, a decorator.

@@ -252,7 +252,8 @@ class DeadlockError(UsageError):
         alternative = (
             "or enqueue the awaited job with `lane=None`"
             if is_lane
-            else "give the awaited task its own worker or limit, or enqueue the next step from that task instead"
+            else "cap the waiting tasks' queue with `--queue-concurrency`, give the awaited task its own worker or"
+            " limit, or enqueue the next step from that task instead"
         )
         super().__init__(
             f"Deadlock: job {job_id} cannot start because every {resource} is held by a task that is waiting for a"

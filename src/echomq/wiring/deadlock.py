@@ -9,7 +9,7 @@ except the newest, which reads the markers of the others and gives up if it find
 
 import asyncio
 import hashlib
-from collections.abc import Callable, Mapping, Sequence
+from collections.abc import Callable, Mapping
 from typing import Final
 
 from echomq._utils.clock import SYSTEM_CLOCK
@@ -18,7 +18,7 @@ from echomq.app import EchoMQ
 from echomq.engine.session.results import diagnostics
 from echomq.engine.session.results.diagnostics import ResultWait
 from echomq.engine.tasks.definition import TaskKind
-from echomq.engine.worker.fetch.slots import SharedCap
+from echomq.engine.worker.fetch.slots import SharedCaps
 from echomq.engine.worker.job import CURRENT_JOB, ActiveJob, ActiveJobSet
 from echomq.engine.worker.siblings.table import (
     ALL_QUEUES,
@@ -63,7 +63,7 @@ class DeadlockDetector:
         *,
         concurrency: int,
         caps: Mapping[str, int],
-        shared_caps: Sequence[SharedCap] = (),
+        shared_caps: SharedCaps | None = None,
         pool_size: int,
         siblings: Siblings | None = None,
     ) -> None:
@@ -73,7 +73,7 @@ class DeadlockDetector:
         self._lane_check = _LaneCheck(app, self._unresolved)
         self._registry = app.registry
         self._caps = caps
-        self._shared_caps = shared_caps
+        self._shared_caps = shared_caps or {}
         self.concurrency = concurrency
         self.pool_size = pool_size
         self._loop = asyncio.get_running_loop()
@@ -131,7 +131,7 @@ class DeadlockDetector:
         if (cap := self._caps.get(queue)) and counts[self._fields[queue].awaiting] >= cap:
             return f"slot that this worker has for queue {queue} (queue_concurrency={cap})"
         processes = self._siblings.kept if self._siblings else 1
-        for queues, cap in self._shared_caps:
+        for queues, cap in self._shared_caps.items():
             # The cap applies to each process. The table only shows how many jobs wait in a sibling, of any queue.
             is_full_here = queue in queues and sum(job.queue in queues for job in waiting) >= cap
             if is_full_here and counts[ALL_QUEUES.awaiting] >= cap * processes:

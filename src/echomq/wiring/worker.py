@@ -32,7 +32,7 @@ from echomq._utils.validation import check_flag, check_number, check_type
 from echomq.app import EchoMQ, state_of
 from echomq.engine.session.results.diagnostics import DEADLOCK_CHECK
 from echomq.engine.tasks.definition import TaskKind
-from echomq.engine.tasks.lifespans import Lifespan, LifespanResources
+from echomq.engine.tasks.lifespans import DeclaredLifespan, Lifespan, LifespanResources
 from echomq.engine.tasks.middleware import MiddlewareStack
 from echomq.engine.worker.attempt.outcome import RetryDefaults
 from echomq.engine.worker.background import BackgroundRun, BackgroundThread
@@ -47,7 +47,7 @@ from echomq.engine.worker.execution.isolation import Isolation
 from echomq.engine.worker.execution.programs import PROGRAMS
 from echomq.engine.worker.execution.thread_pool import ThreadPool
 from echomq.engine.worker.fetch.prefetch import PrefetchLimit
-from echomq.engine.worker.fetch.slots import JobLimit, SharedCap, queue_weights
+from echomq.engine.worker.fetch.slots import JobLimit, SharedCaps, queue_weights
 from echomq.engine.worker.fetch.wakeups import SharedWakeups
 from echomq.engine.worker.job_table import JobTable
 from echomq.engine.worker.leases.heartbeat import Heartbeat
@@ -348,7 +348,10 @@ class Worker:
             async with contextlib.AsyncExitStack() as stack:
                 run = WorkerRun()
                 context = ServiceContext(queue="*", stats=self._stats, rng=self._rng, outage=OutageLogger(self._clock))
-                async with self._create_status_reporter(run, weights).report_slow_start(lambda: self.is_stopping):
+                async with contextlib.AsyncExitStack() as startup:
+                    if self._declared_lifespans:  # `echomq worker` always has one. Other workers start at once without.
+                        reporter = self._create_status_reporter(run, weights)
+                        await startup.enter_async_context(reporter.report_slow_start(lambda: self.is_stopping))
                     resources = await self._open_resources(stack, weights, ctrl_c_raises=ctrl_c_raises)
                     await self._start_task_processes(resources, weights)
                     await self._join_fleet(stack, weights, context)
@@ -457,7 +460,7 @@ class Worker:
         process_hooks = ProcessHooks(middleware)
         await stack.enter_async_context(process_hooks)
         setup_s = SYSTEM_CLOCK.monotonic() - started_at + (self._supervision.import_s if self._supervision else 0)
-        lifespan_resources = LifespanResources(self._state.lifespans if self._lifespans is None else self._lifespans)
+        lifespan_resources = LifespanResources(self._declared_lifespans)
         # A hook or a lifespan may apply monkey patches, which would make the thread of the next lifespan hang.
         check_patches = partial(check_monkey_patches, only_threads=self._allows_partial_patches)
         check_patches()
@@ -509,8 +512,17 @@ class Worker:
         )
 
     @property
-    def _shared_caps(self) -> Sequence[SharedCap]:
-        return self._state.shared_caps if self._raw_invoker is None else ()
+    def _declared_lifespans(self) -> Sequence[Lifespan]:
+        return self._state.lifespans if self._lifespans is None else self._lifespans
+
+    @property
+    def _shared_caps(self) -> SharedCaps:
+        caps: dict[frozenset[str], int] = {}
+        for lifespan in self._declared_lifespans:
+            if isinstance(lifespan, DeclaredLifespan) and (cap := lifespan.concurrency):
+                queues = frozenset(lifespan.queues)
+                caps[queues] = min(cap, caps.get(queues, cap))
+        return caps
 
     async def _start_task_processes(self, resources: WorkerResources, weights: Mapping[str, int]) -> None:
         """Under `echomq worker`, have them import the application, so that a ready worker can run every job at once."""

@@ -1,6 +1,9 @@
 """An application with two models and a mail task. Tasks return which models their process has loaded."""
 
+import asyncio
+import time
 from collections.abc import Iterator
+from pathlib import Path
 
 from echomq import Depends, EchoMQ
 
@@ -30,7 +33,7 @@ def load_embedder() -> Iterator[Embedder]:
     yield Compiled(Embedder())  # type: ignore[misc]
 
 
-@app.lifespan(queues=["rank"])
+@app.lifespan(queues=["rank", "rnak"], concurrency=1)
 def load_reranker() -> Iterator[Reranker]:
     yield Reranker()
 
@@ -42,6 +45,15 @@ def search(model: Embedder = Depends(Embedder)) -> str:
 
 @app.task(queue="rank")
 def rank(model: Reranker = Depends(Reranker)) -> None: ...
+
+
+@app.task(queue="rank", timeout=0.1)
+async def rank_in_thread(gate: str) -> None:
+    def call_model() -> None:
+        while not Path(gate).exists():
+            time.sleep(0.01)
+
+    await asyncio.to_thread(call_model)
 
 
 @app.task(queue="mail")

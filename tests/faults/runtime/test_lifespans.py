@@ -1,12 +1,14 @@
 """Which lifespans `echomq worker` and `echomq job debug` enter."""
 
+import asyncio
 import subprocess
 import sys
+from pathlib import Path
 from types import ModuleType
 
 import pytest
 
-from echomq import JobFailedError
+from echomq import JobFailedError, JobState
 from tests.faults.runtime.helpers import ROOT, WAIT_TIMEOUT_S, start_worker
 from tests.support.servers import RealServer
 
@@ -35,3 +37,17 @@ async def test_wrapped_model_is_loaded_once_for_all_jobs(server: RealServer, hos
     assert "loaded ['embedder']" in debug_job(jobs[0].job_id)
     async with start_worker(server.url, "--queues", "search,mail", app=HOSTED):
         assert {await job.aresult(timeout=WAIT_TIMEOUT_S) for job in jobs} == {"loaded ['embedder']"}
+
+
+async def test_thread_of_an_async_job_that_has_timed_out_still_counts(
+    server: RealServer, hosted: ModuleType, gate: Path
+) -> None:
+    timed_out, waiting = await hosted.rank_in_thread.aenqueue(str(gate)), await hosted.rank.aenqueue()
+    async with start_worker(server.url, "--queues", "rank,mail", app=HOSTED) as worker:
+        with pytest.raises(JobFailedError, match="JobTimeoutError"):
+            await timed_out.aresult(timeout=WAIT_TIMEOUT_S)
+        await (await hosted.mail.aenqueue()).aresult(timeout=WAIT_TIMEOUT_S)
+        assert (await waiting.astatus()).state is JobState.PENDING
+        await asyncio.to_thread(gate.touch)
+        await waiting.aresult(timeout=WAIT_TIMEOUT_S)
+    assert any("No task declares queue rnak" in line for line in worker.log)

@@ -46,7 +46,7 @@ class Container:
 
     @contextlib.asynccontextmanager
     async def start(
-        self, *flags: str, reported: int | None = None, enforced: int = 2**20, **environ: str
+        self, *flags: str, reported: int | None = None, enforced: int = 2**20, **environ: Any
     ) -> AsyncIterator[WorkerCommand]:
         environ["PYTHONPATH"] = os.pathsep.join(filter(None, [str(self.root), str(ROOT), os.environ.get("PYTHONPATH")]))
         if reported is not None:

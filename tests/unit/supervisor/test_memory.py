@@ -65,7 +65,8 @@ def test_preloaded_import_is_reserved_for_the_process_that_imports_it_and_not_fo
 def test_pages_that_processes_share_are_counted_once() -> None:
     with subprocess.Popen([sys.executable, "-S", "-c", FORKS], stdin=subprocess.PIPE, stdout=subprocess.PIPE) as root:
         assert root.stdout is not None
-        parents = dict(map(int, root.stdout.readline().split()) for _ in range(4))
+        lines = [root.stdout.readline().split() for _ in range(4)]
+        parents = {int(pid): int(parent) for pid, parent in lines}
         assert 100 * MIB < measure({root.pid: None})[root.pid].own_bytes < 150 * MIB
 
         leaf = next(pid for pid, parent in parents.items() if parent == root.pid and pid not in parents.values())

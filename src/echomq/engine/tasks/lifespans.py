@@ -187,7 +187,9 @@ class LifespanResources:
             # Without `queues`, every worker has both values, and tasks can ask for each by its own class.
             if resource.queues or other.queues or type(resource.value) is type(other.value):
                 expected = "of a type that no other lifespan yields"
-                raise InvalidOptionError("lifespan resource", resource.classes[0].__name__, expected)
+                names = " and ".join(each.lifespan.name for each in (other, resource) if each.lifespan)
+                hint = f"Tasks could not tell {names or 'them'} apart. Wrap one of the values in a class of your own."
+                raise InvalidOptionError("lifespan resource", resource.classes[0].__name__, expected, hint=hint)
 
     def _missing_error(self, cls: type, resource: LifespanResource | None) -> InvalidOptionError:
         available = ", ".join(each.classes[0].__name__ for each in self._resources if each.value is not None)

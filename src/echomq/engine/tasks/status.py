@@ -484,7 +484,7 @@ def _worker_problems(status: JobStatus) -> Iterator[WaitReason]:
         message = f"no worker of queue {status.queue} has a free slot, with {status.starting_workers:,} still starting"
         yield WaitReason("workers_starting", message, "wait until their lifespans and task processes are ready")
     elif status.free_slots == 0 and status.capped_workers:
-        message = f"queue {status.queue} is using all the slots that its workers allow it"
+        message = f"queue {status.queue} is using all the slots that its workers allow it, or that it shares"
         yield WaitReason(
             "workers_busy",
             message,

@@ -228,7 +228,7 @@ class QueueConsumer:
         stuck = sum(job.phase in (Phase.STUCK, Phase.ABANDONED) for job in running)
         is_acking = self._acker.pending_count > 0 or self.recovery.is_acking  # An ack may unblock other jobs.
         has_jobs = len(running) > stuck or not self.run_queue.is_empty or is_acking
-        is_capped = self.queue.keys.queue in self._options.queue_concurrency
+        is_capped = self.run_queue.slots.is_capped
         return ConsumerHealth(
             queue=self.queue.keys.queue,
             last_fetch_ms=fetch.last_fetch_ms,

@@ -11,7 +11,7 @@ from echomq.engine.worker.attempt.state import Phase
 from echomq.engine.worker.consumer import QueueConsumer
 from echomq.engine.worker.execution.thread_pool import ThreadPool
 from echomq.engine.worker.fetch.prefetch import PrefetchLimit
-from echomq.engine.worker.fetch.slots import SharedCap, SlotPool
+from echomq.engine.worker.fetch.slots import SharedCaps, SlotPool
 from echomq.engine.worker.job import ActiveJob
 from echomq.engine.worker.leases.heartbeat import Heartbeat
 from echomq.engine.worker.options import WorkerOptions
@@ -67,7 +67,7 @@ class ConsumerSet:
         *,
         concurrency: int,
         caps: Mapping[str, int],
-        shared_caps: Sequence[SharedCap] = (),
+        shared_caps: SharedCaps | None = None,
         strict: bool,
         prefetch: PrefetchLimit | None = None,
         compares_priorities: bool = False,

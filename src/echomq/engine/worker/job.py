@@ -6,6 +6,7 @@ import math
 import threading
 from collections import deque
 from collections.abc import Awaitable, Callable, Collection, Iterable, Mapping, Sequence
+from concurrent.futures import Future, ThreadPoolExecutor
 from contextvars import ContextVar
 from dataclasses import dataclass, field
 from datetime import UTC, datetime
@@ -219,6 +220,8 @@ class ActiveJob(AttemptState):
     start_deadline: "StartDeadline | None" = None
     attachments: list[Attachment] = field(default_factory=list)
     """The features that this attempt uses. It only grows, so any thread may append to it or iterate over it."""
+    thread_calls: "set[Future[Any]] | None" = None
+    """What an async handler has passed to `asyncio.to_thread` and has not returned yet. See `JobExecutor`."""
     is_suspect: bool = False
     """Whether the job runs alone, because it may have crashed a worker."""
     take_from_limit: Callable[[int], int] | None = None
@@ -766,3 +769,16 @@ def current_job() -> JobId | None:
     """
     job = CURRENT_JOB.get()
     return None if job is None else job.job_id
+
+
+class JobExecutor(ThreadPoolExecutor):
+    """The default executor of a worker process's event loop, which records the calls of each job in `thread_calls`."""
+
+    def submit(self, fn: Callable[P, T], /, *args: P.args, **kwargs: P.kwargs) -> Future[T]:
+        """Call a function in a thread."""
+        future = super().submit(fn, *args, **kwargs)
+        if (job := CURRENT_JOB.get()) is not None:
+            job.thread_calls = calls = job.thread_calls or set()
+            calls.add(future)
+            future.add_done_callback(calls.discard)
+        return future

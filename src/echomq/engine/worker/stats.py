@@ -118,7 +118,7 @@ class ConsumerHealth:
         write_error: Why its writes have been failing for more than 20 seconds and what to do, or None.
         stuck: Slots occupied by abandoned handlers that have not exited. These do not count as running.
         slots: The worker's number of slots. Under `echomq worker`, this process's equal part of them.
-        queue_slots: How many slots this queue may use in this process, if `queue_concurrency` caps it.
+        queue_slots: How many slots this queue may use in this process, if `queue_concurrency` or a lifespan caps it.
     """
 
     queue: str

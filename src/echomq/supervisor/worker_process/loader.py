@@ -136,7 +136,8 @@ def _check_app(target: str, app: object) -> EchoMQ:
 
 def select_queues(app: EchoMQ, requested: Mapping[str, int] | None) -> Mapping[str, int]:
     """Return the weight of each queue to consume. By default, those are the queues that tasks declare."""
-    check_queues(app, requested or ())
+    of_lifespans = (queue for lifespan in state_of(app).lifespans for queue in lifespan.queues)
+    check_queues(app, dict.fromkeys([*(requested or ()), *of_lifespans]))
     return requested or dict.fromkeys(sorted(state_of(app).registry.queues), 1)
 
 

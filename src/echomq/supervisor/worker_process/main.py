@@ -10,7 +10,6 @@ import socket
 import sys
 import threading
 from collections.abc import Coroutine, Iterator
-from concurrent.futures import ThreadPoolExecutor
 from dataclasses import replace
 from functools import partial
 from typing import Any, Final, NamedTuple
@@ -35,6 +34,7 @@ from echomq.connector.options import ConnectionOptions
 from echomq.engine.worker.execution.hooks import ProcessHooks
 from echomq.engine.worker.execution.isolation import Isolation, SupervisedCommand, join_command
 from echomq.engine.worker.execution.programs import PROGRAMS
+from echomq.engine.worker.job import JobExecutor
 from echomq.engine.worker.job_table import NO_POSITION, JobTable, TableField
 from echomq.engine.worker.log_delivery import start_queueing
 from echomq.engine.worker.shutdown import ShutdownPhase
@@ -517,7 +517,7 @@ def run_event_loop(main: Coroutine[Any, Any, None], reason: ExitReason) -> list[
     If other code ends the loop, as `sys.exit` in a background task does, the loop resumes and the worker drains.
     """
     loop = new_event_loop()
-    executor = ThreadPoolExecutor(thread_name_prefix="asyncio")
+    executor = JobExecutor(thread_name_prefix="asyncio")
     loop.set_default_executor(executor)
     main_task = loop.create_task(main)
     try:

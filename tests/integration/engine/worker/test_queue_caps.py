@@ -131,10 +131,12 @@ class TestLifespanConcurrency:
         async with running_worker(Worker(app, [queue, bulk], options=fast_options(concurrency=10))):
             assert [await job.aresult(timeout=WAIT_TIMEOUT_S) for job in jobs] == [2] * 100 + [5] * 100
 
-    async def test_waiting_jobs_stay_on_the_server_and_other_queues_go_on(self, app: EchoMQ, queue: str) -> None:
+    async def test_waiting_jobs_use_no_slot_timeout_or_attempt_while_a_stuck_job_is_in_the_model(
+        self, app: EchoMQ, queue: str
+    ) -> None:
         gate, search_queue, mail_queue = threading.Event(), f"{queue}-search", f"{queue}-mail"
         app.lifespan(load_tokenizer, queues=[queue, search_queue], concurrency=1)
-        search = app.task(name="search", queue=search_queue, timeout=WAIT_TIMEOUT_S)(reply)
+        search = app.task(name="search", queue=search_queue)(reply)
         mail = app.task(name="mail", queue=mail_queue)(reply)
 
         @app.task(name="bulk", queue=queue, timeout=0.01, hard_timeout=0.02, max_attempts=1)
@@ -153,7 +155,8 @@ class TestLifespanConcurrency:
                 waiting = await search.aenqueue_many([()] * 30)
                 await eventually(is_explained)
                 assert await (await mail.aenqueue()).aresult(timeout=WAIT_TIMEOUT_S) == "hello"
-                assert worker.stats.claimed == 2
+                assert worker.stats.claimed == 2  # A timeout only starts after the claim.
+                assert (worker.health()[0].stuck, worker.health()[0].queue_slots) == (1, 1)
             finally:
                 gate.set()
             await wait_for_counts(app.ajobs(search_queue), completed=30)
@@ -209,7 +212,7 @@ class TestLifespanConcurrency:
             assert await (await outer.aenqueue()).aresult(timeout=WAIT_TIMEOUT_S) == "deadlock"
 
 
-def test_queues_of_two_lifespans_with_concurrency_may_be_nested_but_not_overlap() -> None:
+def test_queues_of_two_lifespans_with_concurrency_are_the_same_or_distinct() -> None:
     def declare(*queues: str) -> None:
         def load() -> Iterator[None]:
             yield
@@ -218,7 +221,7 @@ def test_queues_of_two_lifespans_with_concurrency_may_be_nested_but_not_overlap(
 
     app = EchoMQ()
     declare("search", "bulk")
-    declare("search")
+    declare("bulk", "search")
     declare("audio")
     with pytest.raises(InvalidOptionError, match="bulk"):
-        declare("search", "chat")
+        declare("search")

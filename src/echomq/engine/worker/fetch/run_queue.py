@@ -14,8 +14,9 @@ While lanes compete, `start_order.py` can reorder the waiting jobs or release th
 import asyncio
 from collections import OrderedDict
 from collections.abc import Callable, Collection, Iterable, Sequence
+from concurrent.futures import Future
 from contextvars import copy_context
-from typing import Final
+from typing import Any, Final
 
 from echomq._utils.clock import Clock
 from echomq._utils.text import pluralize
@@ -38,6 +39,8 @@ from echomq.engine.worker.options import MAX_PENDING_ACKS
 from echomq.protocol import Completion
 from echomq.protocol.sizes import MAX_BATCH_SIZE
 
+_MAX_THREAD_WAIT_S: Final = 60.0
+"""If a stopped job's thread keeps the model for longer, the worker process is replaced."""
 _CHECK_INTERVAL_S: Final = 0.1
 _MAX_CHECKS: Final = 3
 
@@ -84,6 +87,7 @@ class RunQueue:
         self._queue = queue
         self._acker = acker
         self._isolation = resources.isolation
+        self._on_stuck = resources.on_stuck
         self._clock = clock
         self._job_limit = job_limit
         self._loop = asyncio.get_running_loop()
@@ -269,6 +273,9 @@ class RunQueue:
     def free_slot(self, job: ActiveJob) -> None:
         """Give a slot to the next waiting job, or else offer it to the fetchers once any successor is ready."""
         slots = self.slots
+        if job.thread_calls and job.stop_reason is not None and slots.has_shared_cap:
+            self._free_slot_later(job, job.thread_calls.copy())
+            return
         slots.prefetch.finished += 1
         if self.waiting and self.share.charged:
             order = self._start_order()
@@ -286,6 +293,18 @@ class RunQueue:
             slots.release()  # This starts a waiting job of any queue, or wakes the fetchers of the backlogged queues.
         if self.capacity.is_collecting and not slots.is_shared:  # A single queue also waits without a backlog.
             self._wake_fetcher_soon()
+
+    def _free_slot_later(self, job: ActiveJob, calls: "set[Future[Any]]") -> None:
+        """Keep the slot of a stopped async job until its threads have returned. They may be inside a shared model."""
+        LOG.warning("Queue %s: %r has stopped, but keeps its slot until its `to_thread` calls return", job.queue, job)
+        job.thread_calls = None
+        on_stuck = self._loop.call_later(_MAX_THREAD_WAIT_S, self._on_stuck or (lambda: None))
+
+        def free_slot(_: object) -> None:
+            on_stuck.cancel()
+            self.free_slot(job)
+
+        asyncio.gather(*map(asyncio.wrap_future, calls), return_exceptions=True).add_done_callback(free_slot)
 
     # Capacity
 

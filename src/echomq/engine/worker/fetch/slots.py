@@ -36,8 +36,8 @@ from echomq.protocol.sizes import MAX_BATCH_SIZE
 # With fewer slots than this, fetching half of them at a time would make the batches too small.
 _MIN_SLOTS_TO_SPLIT: Final = 64
 
-SharedCap: TypeAlias = tuple[frozenset[str], int]
-"""Some queues, and how many of their jobs one process may run at a time."""
+SharedCaps: TypeAlias = Mapping[frozenset[str], int]
+"""How many jobs of each group of queues one process may run at a time. No queue is in two groups."""
 
 
 def queue_weights(queues: str | Sequence[str] | Mapping[str, int]) -> dict[str, int]:
@@ -55,8 +55,8 @@ def queue_weights(queues: str | Sequence[str] | Mapping[str, int]) -> dict[str, 
 class _QueueState:
     weight: int
     own_cap: int
-    cap: int  # the lowest of `own_cap` and what the partners leave of each shared cap
-    partners: "Sequence[_QueueState]" = ()  # the queues with which it shares a cap
+    cap: int  # the lowest of `own_cap` and what the partners leave of the shared cap
+    partners: "Sequence[_QueueState]" = ()  # the other queues of its shared cap
     virtual_time: float = 0.0
     is_backlogged: bool = False
     running: int = 0
@@ -66,6 +66,10 @@ class _QueueState:
     def room(self) -> int:
         """Return how many more jobs the cap allows the queue to claim."""
         return max(0, self.cap - self.running - self.reserved - self.waiting)
+
+    def ready_partners(self) -> "list[_QueueState]":
+        """Return the partners that compete for the next slot under the shared cap."""
+        return [each for each in self.partners if each.is_backlogged and each.running < each.own_cap]
 
     def next_start_time(self) -> float:
         """Return the virtual time of the first waiting job."""
@@ -104,8 +108,7 @@ class SlotPool:
         claimed_priorities: Their values at each queue's latest fetch, which decide between waiting jobs.
         ledger: Set in the worker processes of `echomq worker`.
         process_turns: Divides the task processes by the same weights.
-        shared_caps: The queues of each shared cap, by name, and that cap. Two sets of queues are either disjoint, or
-            one contains the other.
+        shared_caps: The queues of each shared cap, by name, and that cap.
     """
 
     def __init__(
@@ -114,7 +117,7 @@ class SlotPool:
         *,
         concurrency: int,
         caps: Mapping[str, int] | None = None,
-        shared_caps: Sequence[SharedCap] = (),
+        shared_caps: SharedCaps | None = None,
         strict: bool = False,
         prefetch: PrefetchLimit | None = None,
         on_change: Callable[[], None] = lambda: None,
@@ -126,7 +129,7 @@ class SlotPool:
         }
         self.shared_caps = [
             ({name: queue for name, queue in self.queues.items() if name in names}, cap)
-            for names, cap in sorted(shared_caps, key=lambda shared: len(shared[0]))  # The widest decides `partners`.
+            for names, cap in (shared_caps or {}).items()
             if not names.isdisjoint(weights)
         ]
         for queues, _ in self.shared_caps:
@@ -174,13 +177,10 @@ class SlotPool:
 
     def update_caps(self) -> None:
         """Recompute the cap of each queue that shares one. Call this after such a queue has taken or freed a slot."""
-        for queues, _ in self.shared_caps:
-            for queue in queues.values():
-                queue.cap = queue.own_cap
         for queues, cap in self.shared_caps:
             unused = cap - sum(queue.running + queue.reserved for queue in queues.values())
             for queue in queues.values():
-                queue.cap = min(queue.cap, unused + queue.running + queue.reserved)
+                queue.cap = min(queue.own_cap, unused + queue.running + queue.reserved)
 
     def is_at_shared_cap(self) -> bool:
         """Return whether the running jobs fill any shared cap."""
@@ -238,21 +238,21 @@ class SlotPool:
         """Return the virtual time at which an idle queue resumes, with neither credit nor debt for its past."""
         others = [each.virtual_time for each in self.queues.values() if each.is_backlogged and each.running < each.cap]
         if queue.partners:  # The queue's next slot comes from its partners, even if their shared cap is full now.
-            rivals = [each for each in queue.partners if each.is_backlogged and each.running < each.own_cap]
-            others = [each.virtual_time for each in rivals] or others
+            others = [each.virtual_time for each in queue.ready_partners()] or others
         if not others:
             return queue.virtual_time
         return min(max(queue.virtual_time, min(others)), max(others) + 1 / queue.weight)
 
     def drop_credit(self, queue: _QueueState) -> None:
         """Take away the credit that a queue and its partners have earned at their cap, but keep their order."""
+        # A queue that only the shared cap has held back keeps its place among its partners.
         if not queue.partners or queue.running >= queue.own_cap:
             queue.virtual_time = self.rejoin_time(queue)
         if queue.partners:
             group = [queue, *queue.partners]
             others = [each for each in self.queues.values() if each.is_backlogged and each.running < each.cap]
             reached = min((each.virtual_time for each in others if each not in group), default=0)
-            credit = reached - min(each.virtual_time for each in group if each.is_backlogged or each is queue)
+            credit = reached - min(each.virtual_time for each in (queue, *queue.ready_partners()))
             for each in group:
                 each.virtual_time += max(0, credit)
 
@@ -277,7 +277,7 @@ class SlotPool:
             shares = dict.fromkeys(times, 0) | {next(iter(times)): free}
         else:
             shares = _weighted_shares({name: self.queues[name].weight for name in times}, times, free)
-        for queues, cap in reversed(self.shared_caps):
+        for queues, cap in self.shared_caps:
             room = max(0, cap - sum(queue.running + queue.reserved + queue.waiting for queue in queues.values()))
             if sum(shares.get(name, 0) for name in queues) > room:
                 sharing = self._divide(room, {name: time for name, time in times.items() if name in queues})
@@ -327,6 +327,7 @@ class QueueSlots:
         prefetch: The pool's prefetch limit.
         process_turns: The pool's turns at the task processes.
         cap: The most slots that the queue may ever use, which may exceed those of the pool.
+        has_shared_cap: Whether the `concurrency` of a lifespan applies to the queue.
         is_shared: Whether other consumers use the same slots.
     """
 
@@ -340,12 +341,18 @@ class QueueSlots:
         self.prefetch = pool.prefetch
         self.process_turns = pool.process_turns
         self.cap = self._state.cap
+        self.has_shared_cap = any(queue in queues for queues, _ in pool.shared_caps)
         self.is_shared = self.takes_turns or len(pool.queues) > 1
 
     @property
     def current_cap(self) -> int:
         """What the other processes of the command, and the queues that share a cap, leave of `cap`."""
         return self._state.cap
+
+    @property
+    def is_capped(self) -> bool:
+        """Whether the queue has a cap of its own, or shares one."""
+        return self.cap < sys.maxsize
 
     def free(self) -> int:
         """Return how many jobs the queue may fetch now, not counting a fetch in flight."""
@@ -445,7 +452,8 @@ class QueueSlots:
             self._pool.offer_slots()
 
     def discard_waiting(self) -> None:
-        """Record that a job is no longer waiting for a slot."""
+        """Record that a waiting job has been released. It has not started, so it must not cost the queue a turn."""
+        self._state.virtual_time -= 1 / self._state.weight
         self._pool.discard_waiting(self._queue)
 
     def _set_backlogged(self, *, is_backlogged: bool) -> None:

@@ -8,7 +8,8 @@ Jobs are not passed between processes. Each one claims its own, and `Placement` 
 2. A process whose interpreter lock is contended gives up its share while a sibling has a free lock and a free slot.
    That sibling may exceed its own share for jobs that arrive one at a time. A backlog needs every process.
 3. Within its share, a process claims little more than its least busy sibling runs. Ten jobs that arrive together are
-   thus claimed in turns.
+   thus claimed in turns. Rules 2 and 3 ignore a sibling whose jobs fill the `concurrency` of a lifespan, because that
+   sibling may be unable to claim the next job.
 4. A process that has left slots unused for a poll interval fetches anyway, in case it is wrong about a sibling.
 5. An added process that only fails a task claims nothing while `Probation` finds out whether its siblings fail it too.
 
@@ -33,6 +34,7 @@ from echomq.engine.worker.siblings.probation import Probation
 from echomq.engine.worker.siblings.table import (
     ALL_QUEUES,
     HAS_PREDECESSOR,
+    IS_AT_SHARED_CAP,
     IS_AVAILABLE,
     LOAD,
     NUMBER,
@@ -210,8 +212,9 @@ class Placement:
 
     def _write_row(self, now_ms: int) -> None:
         own, pool = self._own, self._pool
-        is_available = all(consumer.fetcher.is_available(now_ms) for consumer in self._consumers)
-        own[IS_AVAILABLE] = is_available and not (pool.shared_caps and pool.is_at_shared_cap())
+        own[IS_AVAILABLE] = all(consumer.fetcher.is_available(now_ms) for consumer in self._consumers)
+        if pool.shared_caps:
+            own[IS_AT_SHARED_CAP] = pool.is_at_shared_cap()
         own[LOAD] = max(pool.running, min(own[LOAD], self._allowed)) if self._server_has_more_jobs() else pool.running
         own[THREADS] = self._threads.thread_count
         own[SEEN_AT_MS] = now_ms
@@ -223,9 +226,10 @@ class Placement:
         """Return this process's share of the slots, and the siblings that are as good a place for the next job."""
         number = self._siblings.number
         share = split_evenly(total, number, (row[NUMBER] for row in available))
-        free = [row for row in available if not is_contended(row)]
+        peers = [row for row in available if not row[IS_AT_SHARED_CAP]]
+        free = [row for row in peers if not is_contended(row)]
         if is_contended(self._own):
-            return (0, []) if any(row[LOAD] < row[SHARE] for row in free) else (share, available)
+            return (0, []) if any(row[LOAD] < row[SHARE] for row in free) else (share, peers)
         if self._pool.running >= share and not self._server_has_more_jobs():
             share = min(self._pool.running + 1, split_evenly(total, number, (row[NUMBER] for row in free)))
         return share, free

@@ -52,6 +52,8 @@ HAS_FAILED_PROBATION: Final = 15
 """Whether it cannot run a task that a sibling can, so that the supervisor has to give it up."""
 HAS_PREDECESSOR: Final = 16
 """Whether the process that served while this one was loading is still alive."""
+IS_AT_SHARED_CAP: Final = 17
+"""Whether its jobs fill the `concurrency` of a lifespan, so that it cannot take the next job of those queues."""
 
 
 class SlotFields(NamedTuple):
@@ -69,7 +71,7 @@ class SlotFields(NamedTuple):
 
 
 def _slot_fields(index: int) -> SlotFields:
-    start = HAS_PREDECESSOR + 1 + 3 * index
+    start = IS_AT_SHARED_CAP + 1 + 3 * index
     return SlotFields(start, start + 1, start + 2)
 
 

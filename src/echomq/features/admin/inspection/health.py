@@ -295,7 +295,8 @@ def _check_workers(facts: QueueFacts) -> Iterator[HealthFinding]:
     states = {worker.state for worker in workers}
     if states == {"starting"}:
         hint = "They fetch jobs once their lifespans and task processes are ready."
-        yield HealthFinding("workers_starting", "All of its workers are still starting.", hint)
+        is_late = not facts.is_paused and (facts.backlog.oldest_wait or 0) > MAX_WAIT_S  # A lifespan may hang.
+        yield HealthFinding("workers_starting", "All of its workers are still starting.", hint, is_late)
     if states - {"starting"} == {"paused"}:
         yield HealthFinding(
             "workers_paused", "All of its workers are paused.", f"Run `echomq workers resume --queue {info.name}`."

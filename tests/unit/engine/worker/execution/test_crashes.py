@@ -278,7 +278,8 @@ class TestSupervisedCommand:
         stub_attempt_info(monkeypatch, crashes=crashes)
         suspect = claims.start(9)
         await claims.wait_for_running(1)
-        assert table[TableField.HAS_WHOLE_COMMAND] == (crashes == 3) != harness.isolation.allows_replacement
+        assert table[TableField.HAS_WHOLE_COMMAND] == (crashes == 3)
+        assert harness.isolation.allows_replacement == (crashes == 2)
         claims.running.pop().set()
         assert isinstance(await harness.action_for(suspect), Completion)
         assert not table[TableField.HAS_WHOLE_COMMAND]

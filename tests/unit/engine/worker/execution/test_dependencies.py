@@ -100,7 +100,7 @@ async def test_lifespans_yield_resources_by_type_and_exit_in_reverse(harness: Ex
         EVENTS.append("exit second")
 
     async with contextlib.AsyncExitStack() as stack:
-        assert (await enter(harness, stack)).get(Pool) is pool
+        assert (await enter(harness, stack)).get(Pool, "mail") is pool
     assert EVENTS == ["enter first", "enter second", "exit second", "exit first"]
 
 
@@ -129,7 +129,7 @@ async def test_sync_lifespan_runs_in_one_thread_beside_the_event_loop(
         harness.app.lifespan(create_pool)
     with pytest.raises(KeyError):  # noqa: PT012 - it passes through the lifespan
         async with contextlib.AsyncExitStack() as stack:
-            assert (await enter(harness, stack)).get(Pool) is pool
+            assert (await enter(harness, stack)).get(Pool, "mail") is pool
             raise KeyError
     first, last = threads
     assert first is last

@@ -7,7 +7,7 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from echomq.engine.worker.fetch.slots import QueueSlots, SharedCap, SlotPool
+from echomq.engine.worker.fetch.slots import QueueSlots, SharedCaps, SlotPool
 from echomq.engine.worker.options import check_weights
 from echomq.errors import InvalidNameError, InvalidOptionError
 from echomq.features.sharding.worker import ShardRotation, ShardSlots
@@ -259,18 +259,17 @@ def test_queue_earns_no_credit_at_its_cap() -> None:
     assert run_one_by_one(slots, ["bulk", "chat"], 10) == {"bulk": 5, "chat": 5}
 
 
-def shared(*queues: str, cap: int = 1) -> SharedCap:
-    return frozenset(queues), cap
+def shared(*queues: str, cap: int = 1) -> SharedCaps:
+    return {frozenset(queues): cap}
 
 
 @pytest.mark.parametrize(
     ("options", "expected"),
     [
-        ({"shared_caps": [shared("critical", "default", cap=9)]}, [6, 3, 91]),
-        ({"shared_caps": [shared("critical", "default", cap=9)], "strict": True}, [9, 0, 91]),
-        ({"shared_caps": [shared("critical", "default", cap=9)], "caps": {"critical": 2}}, [2, 7, 91]),
-        ({"shared_caps": [shared("critical", "default", cap=9), shared("critical", cap=1)]}, [1, 8, 91]),
-        ({"shared_caps": [shared("critical", "absent", cap=4)]}, [4, 72, 24]),
+        ({"shared_caps": shared("critical", "default", cap=9)}, [6, 3, 91]),
+        ({"shared_caps": shared("critical", "default", cap=9), "strict": True}, [9, 0, 91]),
+        ({"shared_caps": shared("critical", "default", cap=9), "caps": {"critical": 2}}, [2, 7, 91]),
+        ({"shared_caps": shared("critical", "absent", cap=4)}, [4, 72, 24]),
     ],
 )
 def test_shared_cap_is_divided_by_weight_and_the_rest_goes_to_other_queues(options: Any, expected: list[int]) -> None:
@@ -280,7 +279,7 @@ def test_shared_cap_is_divided_by_weight_and_the_rest_goes_to_other_queues(optio
 
 
 def test_job_or_fetch_of_one_queue_fills_the_shared_cap_for_the_other() -> None:
-    slots = SlotPool({"bulk": 1, "search": 1, "mail": 1}, concurrency=10, shared_caps=[shared("bulk", "search")])
+    slots = SlotPool({"bulk": 1, "search": 1, "mail": 1}, concurrency=10, shared_caps=shared("bulk", "search"))
     bulk, search, mail = (QueueSlots(slots, queue) for queue in slots.queues)
     bulk.reserve(5)
     assert (search.is_full(), mail.is_full()) == (True, False)
@@ -291,7 +290,7 @@ def test_job_or_fetch_of_one_queue_fills_the_shared_cap_for_the_other() -> None:
 
 
 def test_queues_of_a_shared_cap_keep_their_weights_beside_a_faster_queue() -> None:
-    slots = SlotPool({"search": 3, "bulk": 1, "mail": 1}, concurrency=2, shared_caps=[shared("bulk", "search")])
+    slots = SlotPool({"search": 3, "bulk": 1, "mail": 1}, concurrency=2, shared_caps=shared("bulk", "search"))
     mark_backlogged(slots, *slots.queues)
     started: Counter[str] = Counter()
     for _ in range(40):
@@ -308,10 +307,28 @@ def test_queues_of_a_shared_cap_keep_their_weights_beside_a_faster_queue() -> No
 
 
 def test_idle_queue_earns_no_credit_while_its_partner_fills_the_shared_cap() -> None:
-    slots = SlotPool({"bulk": 1, "search": 1}, concurrency=10, shared_caps=[shared("bulk", "search")])
+    slots = SlotPool({"bulk": 1, "search": 1}, concurrency=10, shared_caps=shared("bulk", "search"))
     mark_backlogged(slots, "bulk")
     run_one_by_one(slots, ["bulk"], 100)
     assert QueueSlots(slots, "bulk").acquire()
     mark_backlogged(slots, "search")
     QueueSlots(slots, "bulk").release()
     assert run_one_by_one(slots, ["bulk", "search"], 10) == {"bulk": 5, "search": 5}
+
+
+def test_partner_at_its_own_cap_costs_the_other_queue_no_slots() -> None:
+    slots = SlotPool({"a": 1, "b": 1, "c": 1}, concurrency=2, caps={"a": 1}, shared_caps=shared("a", "b", cap=2))
+    mark_backlogged(slots, *slots.queues)
+    assert QueueSlots(slots, "a").acquire()
+    assert run_one_by_one(slots, ["b", "c"], 100)["b"] in (49, 50, 51)
+
+
+def test_released_jobs_do_not_cost_their_queue_its_turns() -> None:
+    slots = SlotPool({"bulk": 1, "search": 1}, concurrency=10, shared_caps=shared("bulk", "search"))
+    mark_backlogged(slots, *slots.queues)
+    bulk = QueueSlots(slots, "bulk")
+    assert [bulk.acquire() for _ in range(20)] == [True] + [False] * 19
+    for _ in range(19):
+        bulk.discard_waiting()
+    bulk.release()
+    assert run_one_by_one(slots, ["bulk", "search"], 11) == {"bulk": 5, "search": 6}
