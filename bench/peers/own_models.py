@@ -15,7 +15,7 @@ def load_model() -> Iterator[Model]:
     yield Model()
 
 
-@app.batch_task(name="index", queue="bulk", max_size=BATCH_SIZE, max_wait=0.2, per_lane=True, timeout=60)
+@app.batch_task(name="index", queue="bulk", max_size=BATCH_SIZE, max_wait=0.2, timeout=60)
 def index(items: list[BatchItem[str]], model: Model = Depends(Model)) -> None:
     """Embed a batch of texts."""
     model.index([item.value for item in items])
