@@ -9,7 +9,8 @@ which are embedded in batches of 32. Meanwhile, another tenant enqueues a search
   loop, which has no searches. The last batch is left out, because a queue waits for it to fill. The target is
   at least 0.9.
 - wait: the time from the enqueue of a search to its start, at the 95th percentile of all rounds. The unit is the time
-  that one batch takes in the plain loop. The target is at most 2.
+  that one batch takes in the plain loop. The target is at most 2. The first search of a round is left out, because
+  its time includes the client's imports and its first connection.
 - memory: the proportional set size (PSS) of all of the worker's processes after the last batch.
 
 Celery runs as one worker, and as one worker for each queue, which loads the model twice.
@@ -159,7 +160,7 @@ def _measure(variant: Variant, python: str, texts: int) -> Sample:
             rate=sum(batch["texts"] for batch in batches) / (batches[-1]["ended"] - first["ended"]),
             batch_size=statistics.mean(batch["texts"] for batch in batches),
             batch_s=statistics.mean(batch["ended"] - batch["started"] for batch in batches),
-            waits_s=[call["wait"] for call in _calls(log, "wait")],
+            waits_s=[call["wait"] for call in _calls(log, "wait")[1:]],
             memory_mib=sum(process.memory_full_info().pss for process in processes) / 1024**2,
         )
 
