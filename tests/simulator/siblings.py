@@ -202,9 +202,12 @@ class SiblingSimulation:
         if self._unfinished:
             self._report(f"the jobs {self._unfinished} never finish")
         await asyncio.sleep(_FAULT_S + 2)
-        if self._sum(ALL_QUEUES.running) != sum(
-            self._running[each.process, name] for each in self._members.values() for name in self._queues
-        ):
+        for _ in range(3):  # A job whose lease has expired may be starting again, and has its slot before it runs.
+            running = sum(self._running[each.process, name] for each in self._members.values() for name in self._queues)
+            if self._sum(ALL_QUEUES.running) == running:
+                break
+            await asyncio.sleep(0.1)
+        else:
             self._report("slots stay taken after their jobs have ended")
         watching.cancel()
         await asyncio.wait([watching])
