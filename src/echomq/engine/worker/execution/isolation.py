@@ -35,7 +35,7 @@ _MAX_WAIT_S: Final = 300.0
 _MAX_DRAINING_WAIT_S: Final = 3600.0
 """The same in a draining process, which starts no new jobs anyway."""
 _REST_FACTOR: Final = 4
-"""After a wait in vain, no suspect gets a turn for this many times as long, so that the other jobs are served."""
+"""If a suspect's wait times out, the command serves other jobs for this many times as long before the next turn."""
 
 # The bytes of the command's lock file that serve as separate locks. `SupervisedCommand` explains them.
 _WORK, _TURN, _REQUEST = range(WORK_LOCK_OFFSET, WORK_LOCK_OFFSET + 3)
