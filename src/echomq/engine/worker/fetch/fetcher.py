@@ -452,7 +452,8 @@ class Fetcher(Service):
 
     def _finish_fetch(self, *, is_backlogged: bool) -> None:
         self._slots.fetch_finished(is_backlogged=is_backlogged)
-        if self._slots.is_shared and self._batcher.task_names and self._slots.is_giving_way():
+        # Unless this queue fetches next, another queue may take the slot that an overdue batch needs.
+        if self._slots.is_shared and self._batcher.task_names and (not is_backlogged or self._slots.is_giving_way()):
             self._batcher.close_overdue()
         if ledger := self._slots.sibling_ledger():
             ledger.record_fetch()
