@@ -412,9 +412,14 @@ def retries_continue_programs(facts: Facts) -> Iterator[str]:
             if not all(run.is_undoing for run in program.runs):
                 yield f"{job} has continued at {time:.3f}, although its undos were incomplete"
             continue
+        # A step that fails beside the step that ends the job is called again. Limit: manual retries.
+        beside_cause = set(before.model.optional)
+        last_calls = {each.name: each for each in before.calls("step") if each.branch}
+        if any(run.outcome == "step_failed" for run in before.runs):  # The model does not know of timeouts.
+            beside_cause.update(last_calls if any(map(before.has_timed_out, last_calls.values())) else ())
         for name in (name for name, value in before.finished.items() if value == "failed"):
             is_called = bool(program.calls("step", name))
-            if is_called and name in before.model.handled - before.model.optional:
+            if is_called and name in before.model.handled - beside_cause:
                 yield f"{name} of {job} ran again, although the task had handled its failure"
             is_raised = any(
                 step.name == name and not facts.runs[step.serial - 1].is_undoing for step in program.returns

@@ -136,6 +136,10 @@ def hooks_report_each_end(facts: Facts) -> Iterator[str]:
         healthy = Counter(facts.verdict(run) for run in job.runs if facts.is_undisturbed(run))
         stored = Counter(verdict for run in job.runs for verdict in facts.stored_verdicts(run))
         stored["dead"] += len(job.lost_claims(0, inf)) + facts.was_refused(job) * len(job.ends)
+        # If an attempt times out after its last undo, the next claim ends the job without calling the task.
+        used = [facts.claim_of(run) for run in job.runs]
+        unused = [stay for stay in job.stays if stay.state == "active" and stay.is_undoing and stay not in used]
+        stored["dead"] += sum(after.state == "dead" for stay in unused if (after := job.stay_after(stay)))
         for stay in job.stays:  # An expiry counts as a failure if an attempt has failed before.
             if stay.is_expired:
                 has_failed = "last_error" in job.origin.call.options or bool(job.lost_claims(0, stay.start))

@@ -65,8 +65,11 @@ def _find_overtaker(facts: Facts, claim: Stay) -> Run | None:
     """Return the run that took the last slot from a claim, if it was claimed later and had been released less often."""
 
     def count_releases(job_id: str) -> int:
-        stays = facts.jobs[job_id].stays
-        return sum(stay.ended_by == "release" and stay.start < claim.start for stay in stays)
+        # A job that was deferred before it started, for example for a missing key, has also waited for its turn.
+        job = facts.jobs[job_id]
+        earlier = [stay for stay in job.stays if stay.state == "active" and stay.start < claim.start]
+        used = [facts.claim_of(run) for run in job.runs]
+        return sum(stay.ended_by == "release" or (stay.ended_by == "delay" and stay not in used) for stay in earlier)
 
     started = [run for run in facts.runs if run.worker == claim.process and claim.start < run.start < claim.end]
     rivals = [run for run in started if (facts.claim_of(run) or claim).shard == claim.shard]
