@@ -26,7 +26,6 @@ from echomq.protocol.declarations.calls import declare
 from echomq.protocol.enqueue.calls import (
     enqueue,
     enqueue_at,
-    enqueue_flow,
     enqueue_in,
     enqueue_many,
     enqueue_unique,
@@ -35,7 +34,6 @@ from echomq.protocol.enqueue.calls import (
     mark_resent,
     sweep_unique,
 )
-from echomq.protocol.enqueue.records import FlowNode
 from echomq.protocol.erasure import calls as erasure
 from echomq.protocol.gates import calls as gates
 from echomq.protocol.gates.records import EndedAttempt, LimiterMode, LimiterRule
@@ -322,20 +320,6 @@ SAMPLES: Final = (
     Sample("enqueue", lambda c: (c.seed().pending(J2), enqueue(c.keys, J1, b"x", max_attempts=2))),
     Sample(
         "enqueue_many", lambda c: (c.seed().pending(J2), enqueue_many(c.keys, [NewJob(J1, b"x"), NewJob(J3, b"y")]))
-    ),
-    Sample(
-        "enqueue_flow",
-        lambda c: (
-            c.seed().pending(J2),
-            enqueue_flow(
-                c.keys,
-                [
-                    FlowNode(PARENT, b"p", children=2),
-                    FlowNode(J1, b"x", 2, RED, parent=PARENT),
-                    FlowNode(J3, b"y", parent=PARENT),
-                ],
-            ),
-        ),
     ),
     Sample("begin_move", lambda c: (_lanes(c), moves.begin_move(c.keys, J1, StoredState.PENDING, (_TARGET, J4)))),
     Sample("accept_move", lambda c: (c.seed(), moves.accept_move(_copy(c)))),

@@ -244,7 +244,7 @@ def test_runs_on_empty_database(case: Case, sample: Sample) -> None:
         raise AssertionError(f"{call.description} failed over an empty database") from error
     sets = ("gweight", "glimit", "gpause", "set_concurrency", "set_max_backlog", "shard_count", "register_schedule")
     limits = ("set_limits", "set_lane_limits", "pause_for", "declared_limits", "set_task_rule", "retention_policy")
-    creates_keys = ("enqueue", "enqueue_flow", "genqueue", "enqueue_many", "schedule", "pause", "lease_node", *sets)
+    creates_keys = ("enqueue", "genqueue", "enqueue_many", "schedule", "pause", "lease_node", *sets)
     if call.transition.name not in (
         *creates_keys,
         *limits,
@@ -428,7 +428,6 @@ NEEDS_MEMORY = frozenset(
     [
         "enqueue",
         "genqueue",
-        "enqueue_flow",
         "enqueue_many",
         "begin_move",
         "accept_move",

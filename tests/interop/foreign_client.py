@@ -106,13 +106,22 @@ class ForeignClient:
 
     def enqueue_flow(self, parent: str, children: list[str]) -> None:
         """Write the keys that the base protocol's script writes."""
+        self.hold_parent(parent, len(children))
+        for child in children:
+            self.enqueue_flow_child(child, parent)
+
+    def hold_parent(self, parent: str, child_count: int) -> None:
         execute = self.connection.execute
         execute("HSET", self.row(parent), "state", "awaiting_children", "attempts", 0, "payload", "parent")
-        execute("SET", self.row(parent) + b":dependencies", len(children))
-        for child in children:
-            execute("HSET", self.row(child), "state", "pending", "attempts", 0, "payload", "child", "parent", parent)
-            execute("ZADD", self.key("pending"), 0, child)
-            execute("HSET", self.row(child), "parent_policy", "fp")
+        execute("SET", self.row(parent) + b":dependencies", child_count)
+
+    def enqueue_flow_child(self, child: str, parent: str, *, parent_queue: str = "", policy: str = "fp") -> None:
+        execute = self.connection.execute
+        execute("HSET", self.row(child), "state", "pending", "attempts", 0, "payload", "child", "parent", parent)
+        if parent_queue:
+            execute("HSET", self.row(child), "parent_queue", parent_queue)
+        execute("ZADD", self.key("pending"), 0, child)
+        execute("HSET", self.row(child), "parent_policy", policy)
 
     def complete_child(self, job: str, token: int, result: bytes) -> None:
         """Complete a job whose parent is in the same queue."""

@@ -1,19 +1,17 @@
-"""Flows can be created by either side and processed by the other."""
+"""Another implementation creates a flow, and either side runs its jobs."""
 
 from echomq.protocol import Children, Claimed
 from echomq.protocol.ack.calls import complete
 from echomq.protocol.claim.calls import claim
-from echomq.protocol.enqueue.calls import enqueue_flow, get_children
-from echomq.protocol.enqueue.records import FlowNode
+from echomq.protocol.enqueue.calls import get_children
 from tests.interop.foreign_client import ForeignClient
 from tests.support.case import Case
 from tests.support.jobs import J1, J2, PARENT
 from tests.support.state import HOUR
 
 
-def test_foreign_worker_finishes_the_children_of_an_echomq_flow(echo: Case, foreign: ForeignClient) -> None:
-    children = [FlowNode(child, b"child", parent=PARENT) for child in (J1, J2)]
-    echo.body.run(enqueue_flow(echo.keys, [FlowNode(PARENT, b"parent", children=2), *children]))
+def test_echomq_runs_a_parent_whose_children_a_foreign_worker_has_finished(echo: Case, foreign: ForeignClient) -> None:
+    foreign.enqueue_flow(PARENT, [J1, J2])
     for child in (J1, J2):
         assert foreign.fields(PARENT)[b"state"] == b"awaiting_children"
         foreign.claim(HOUR)

@@ -20,7 +20,7 @@ from echomq.app import state_of
 from echomq.features.transactions import producer
 from echomq.protocol import StoredState
 from echomq.protocol.claim.calls import claim
-from echomq.protocol.enqueue.records import FlowJob
+from echomq.protocol.ids import JobId
 from echomq.protocol.keys import DATA_VERSION, QueueKeys
 from echomq.protocol.moves.calls import begin_move
 from echomq.testing import MemoryApp, memory_app
@@ -74,9 +74,11 @@ def record(path: Path, directory: Path) -> Snapshot:
         copy_id = app.jobs("default").mint()
         state_of(app).session.sync.run(begin_move(MOVE_SOURCE, moving.job_id, StoredState.PENDING, (queue, copy_id)))
         application.expected["move"] = "echo", str(copy_id), "moved"
-        parent, child = (echo.message(text).payload() for text in ("flow parent", "flow child"))
-        root, _ = app.jobs("default").enqueue_flow(FlowJob(parent, [FlowJob(child)]))
-        application.expected["flow"] = "echo", str(root.job_id), "flow parent"
+        parent, child = (
+            app.jobs("default").enqueue(echo.message(text).payload()).job_id for text in ("flow parent", "flow child")
+        )
+        _link_flow(_store(test), queue, parent, child)
+        application.expected["flow"] = "echo", str(parent), "flow parent"
         app.schedule("cron", application.tasks["tick"].message("cron"), cron="* * * * *", tz="Europe/Berlin")
         application.enqueue_waiting()
         keys = {
@@ -129,6 +131,15 @@ def _create_application(path: Path, directory: Path) -> Application:
     application = Application(directory, is_encrypted=path.stem.endswith("encrypted"))
     application.outbox.create(application.engine)
     return application
+
+
+def _link_flow(store: Store, queue: QueueKeys, parent: JobId, child: JobId) -> None:
+    """Turn two pending jobs into a flow, as another implementation would have stored it."""
+    values: dict[bytes, Any] = {key: entry.value for key, entry in store.entries()}
+    values[queue.job(parent)][b"state"] = b"awaiting_children"
+    values[queue.job(child)].update({b"parent": parent.encode(), b"parent_policy": b"fp"})
+    values[queue.pending].remove(parent.encode())
+    store.put(queue.job(parent) + b":dependencies", bytearray(b"1"), None)
 
 
 def _store(test: MemoryApp) -> Store:

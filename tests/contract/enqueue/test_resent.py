@@ -8,14 +8,12 @@ from echomq.protocol import NewJob, UniqueKey
 from echomq.protocol.call import Call
 from echomq.protocol.enqueue.calls import (
     enqueue,
-    enqueue_flow,
     enqueue_in,
     enqueue_many,
     enqueue_unique,
     mark_resent,
     verdict_for,
 )
-from echomq.protocol.enqueue.records import FlowNode
 from echomq.protocol.keys import QueueKeys
 from tests.support.case import Case
 from tests.support.jobs import J1, J2, RED
@@ -27,7 +25,6 @@ ENQUEUES: dict[str, Callable[[QueueKeys], Call[object]]] = {
     "schedule": lambda keys: enqueue_in(keys, J1, b"p", delay_ms=HOUR),
     "enqueue_unique": lambda keys: enqueue_unique(keys, J1, b"p", UniqueKey("k")),
     "enqueue_many": lambda keys: enqueue_many(keys, [NewJob(J1, b"p")]),
-    "enqueue_flow": lambda keys: enqueue_flow(keys, [FlowNode(job_id=J1, payload=b"p")]),
 }
 pytestmark = pytest.mark.parametrize("name", ENQUEUES)
 

@@ -16,7 +16,7 @@ from echomq import Context, EchoMQ, Unique, Worker
 from echomq._utils.clock import SYSTEM_CLOCK, SYSTEM_RANDOM
 from echomq.contrib.sqlalchemy import install
 from echomq.engine.session import node_id_lease, session
-from echomq.protocol import Claimed, Enqueued, FlowJob
+from echomq.protocol import Claimed
 from echomq.protocol.ids import MAX_NODE_ID
 from echomq.protocol.keys import NODES_KEY
 from echomq.workflows import chain
@@ -208,30 +208,6 @@ def test_job_whose_reply_was_lost_is_not_mistaken_for_a_finished_one(
 
     fresh.run_jobs("stale")
     assert handle.result(WAIT_TIMEOUT_S) == "stale"
-
-
-@pytest.mark.extended
-def test_flows_with_the_same_ids_stay_apart(pair: FailoverPair, colliding: tuple[Producer, Producer]) -> None:
-    stale, fresh = colliding
-    verdicts = fresh.app.jobs("default").enqueue_flow(FlowJob(b"root", [FlowJob(b"a")]))
-    pair.proxy.cut()
-
-    verdicts += stale.app.jobs("default").enqueue_flow(FlowJob(b"root", [FlowJob(b"a"), FlowJob(b"b")]))
-
-    assert [type(verdict) for verdict in verdicts] == [Enqueued] * 5
-
-
-@pytest.mark.extended
-def test_flow_whose_id_a_stale_producer_has_taken_is_added(
-    pair: FailoverPair, colliding: tuple[Producer, Producer]
-) -> None:
-    stale, fresh = colliding
-    pair.proxy.cut()
-    stale.work.enqueue("stale")
-
-    verdicts = fresh.app.jobs("default").enqueue_flow(FlowJob(b"root", [FlowJob(b"a")]))
-
-    assert [type(verdict) for verdict in verdicts] == [Enqueued] * 2
 
 
 @pytest.mark.extended

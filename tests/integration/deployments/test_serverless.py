@@ -19,7 +19,7 @@ from echomq.connector import dispatch
 from echomq.connector.resp import pack
 from echomq.dashboard import Dashboard
 from echomq.errors import DurabilityError, ServerError
-from echomq.protocol import Completion, FlowJob
+from echomq.protocol import Completion
 from echomq.protocol.declarations.calls import declare
 from echomq.protocol.declarations.records import Declared
 from echomq.protocol.keys import DATA_VERSION_KEY, VERSION_KEY
@@ -72,9 +72,9 @@ def test_atomic_calls_fit_in_one_request(serverless: ServerlessProxy) -> None:
     payloads = [b"", b"3:\0\xff\r\n", b"12"] * 200
     with EchoMQ(serverless.url) as app:
         jobs = app.jobs("default")
-        _, *children = jobs.enqueue_flow(FlowJob(b"root", children=[FlowJob(payload) for payload in payloads]))
+        added = jobs.enqueue_many(payloads)
         with serverless.node.connect() as connection:
-            assert connection.pipeline([("HGET", jobs.keys.job(job.job_id), "payload") for job in children]) == payloads
+            assert connection.pipeline([("HGET", jobs.keys.job(job.job_id), "payload") for job in added]) == payloads
         declared = [Declared(f"schedule {number}", str(number), "") for number in range(2000)]
         in_effect = state_of(app).session.sync.run(declare(None, declared, worker_id="w", ttl_ms=60_000))
         assert [item and item.version for item in in_effect] == [item.version for item in declared]

@@ -14,7 +14,7 @@ from echomq.app import state_of
 from echomq.errors import QueueFullError
 from echomq.features.queue_clients.advance_aio import AsyncFlowAdvancer
 from echomq.features.workflows.queue_aio import store_draft
-from echomq.protocol import Completion, FlowJob, NewSchedule, UniqueKey
+from echomq.protocol import Completion, NewSchedule, UniqueKey
 from echomq.protocol.ack.calls import complete, complete_recorded
 from echomq.protocol.ack.records import Retention
 from echomq.protocol.attempt.calls import get_attempt_info, mark_started
@@ -247,10 +247,8 @@ class Tour:
         assert sum(minute.completed for minute in await inspector.series()) == 0
         assert await inspector.task_stats() == []
         assert await self.history.get(soon) is not None
+        await jobs.get_children(soon)
         await jobs.remove(soon)
-        parent, _ = await jobs.enqueue_flow(FlowJob(b"parent", [FlowJob(b"child")]))
-        await jobs.get_children(parent.job_id)
-        await jobs.remove(parent.job_id)
         await jobs.purge()
 
     async def _lanes(self) -> None:

@@ -108,7 +108,6 @@ ENCRYPTED_ARGS: Final[Mapping[str, Mapping[str, _Encrypt]]] = {
     "complete_recorded": _RESULT,
     "draft_workflow": {"job": _encrypt_workflow_job},
     "enqueue": _PAYLOAD,
-    "enqueue_flow": _PAYLOAD,
     "enqueue_many": _PAYLOAD,
     "enqueue_unique": _PAYLOAD,
     "genqueue": _PAYLOAD,

@@ -1,38 +1,22 @@
 # Generated from enqueue_aio.py by tools/generate_sync.py. Do not edit.
 """The methods of the low-level client that enqueue jobs."""
 
-from collections.abc import Callable, Iterable, Sequence
+from collections.abc import Callable, Iterable
 from typing import Unpack, cast
 
-from msgspec import Struct
-
-from echomq._utils.validation import check_type
-from echomq.engine.producer.minter_sync import MAX_COLLISION_RETRIES, SyncMinter
+from echomq.engine.producer.minter_sync import SyncMinter
 from echomq.engine.producer.sync import SyncJobWriter, SyncPublisher
 from echomq.engine.session.node_id_lease import NodeIdLease
 from echomq.engine.session.runner_sync import SyncCallRunner
-from echomq.errors import InvalidOptionError
 from echomq.features.queue_clients.base_sync import SyncQueueBase
 from echomq.features.sharding.directory_sync import SyncShardDirectory
-from echomq.features.sharding.router_sync import SyncQueueRouter
-from echomq.protocol import Children, Duplicate, Enqueued, FlowJob, Gone, NewJob, Scheduled, UniqueKey
-from echomq.protocol.enqueue.calls import enqueue_flow, get_children, select_jobs
-from echomq.protocol.enqueue.records import FlowNode, JobOptions
+from echomq.protocol import Duplicate, Enqueued, NewJob, Scheduled, UniqueKey
+from echomq.protocol.enqueue.records import JobOptions
 from echomq.protocol.ids import JobId
-from echomq.protocol.keys import QueueKeys, check_queue
-from echomq.protocol.sizes import MAX_BATCH_SIZE, check_size, check_sizes
+from echomq.protocol.sizes import check_size, check_sizes
 from echomq.protocol.validation import check_due
 
 _Verdict = Enqueued | Scheduled | Duplicate
-
-
-class _Placement(Struct, frozen=True):
-    """A job and its queue. `hops` counts the changes of queue between the root and the job."""
-
-    node: FlowNode
-    keys: QueueKeys
-    hops: int
-    parent: "_Placement | None"
 
 
 class SyncEnqueuer(SyncQueueBase):
@@ -55,7 +39,6 @@ class SyncEnqueuer(SyncQueueBase):
         self._max_payload_bytes = max_payload_bytes
         self.declared_shards = 1 if directory is None else directory.declared_count(queue)
         """The application's shard count for this queue, or None if it adopts the stored one."""
-        self._publish_enqueued = publish_enqueued
         self.publishes_events = publish_enqueued is not None
         """Whether this client publishes an event for each job that it enqueues or cancels."""
 
@@ -157,112 +140,3 @@ class SyncEnqueuer(SyncQueueBase):
         """Validate the input before any I/O, and return the job's id unless minting it needs the server."""
         check_size("payload", payload, self._max_payload_bytes)
         return self._minter.try_mint() if job_id is None else JobId.parse(job_id)
-
-    # Flows: the parent and child jobs of the base protocol, for sharing queues with other implementations
-
-    def enqueue_flow(self, root: FlowJob) -> list[Enqueued | Duplicate]:
-        """Enqueue a tree of up to 1,000 jobs, in which each parent runs after its children.
-
-        A flow on one shard is added atomically. Otherwise parents are added first, and an error can leave them waiting.
-        Give every job a `job_id` to be able to call this method again, which then adds only what is missing.
-
-        For tasks, use a workflow instead.
-
-        Args:
-            root: The job that runs last. Its queue defaults to this one.
-
-        Returns:
-            One verdict per job: the root, then each level of the tree in order.
-
-        Raises:
-            InvalidOptionError: The flow has too many jobs, or an id appears twice.
-            PayloadTooLargeError: A payload exceeds `max_payload_bytes`.
-        """
-        verdicts = self._add_flow(root)
-        for _ in range(MAX_COLLISION_RETRIES if root.job_id is None else 0):
-            if not isinstance(verdicts[0], Duplicate):
-                break
-            self._minter.report_collision(verdicts[0].job_id)
-            verdicts = self._add_flow(root)
-        return verdicts
-
-    def _add_flow(self, root: FlowJob) -> list[Enqueued | Duplicate]:
-        placements = self._place_flow(root)
-        batches: dict[tuple[int, bytes], list[_Placement]] = {}
-        for placement in sorted(placements, key=lambda placement: placement.hops):
-            batches.setdefault((placement.hops, placement.keys.base), []).append(placement)
-        # Building the calls validates everything before the first write.
-        calls = [enqueue_flow(members[0].keys, [member.node for member in members]) for members in batches.values()]
-        verdicts: dict[JobId, Enqueued | Duplicate] = {}
-        for members, call in zip(batches.values(), calls, strict=True):
-            if any(expected := self._find_expected(members, verdicts)):
-                added = self._runner.run(select_jobs(call, expected))
-                verdicts.update((verdict.job_id, verdict) for verdict in added)
-        ordered = [verdicts.get(each.node.job_id) or Duplicate(each.node.job_id) for each in placements]
-        if self._publish_enqueued:
-            pairs = zip(placements, ordered, strict=True)
-            jobs = [(each.keys, verdict, each.node.payload, each.node.lane) for each, verdict in pairs]
-            self._publish_enqueued(jobs)
-        return ordered
-
-    def get_children(self, job_id: JobId | str) -> Children | Gone:
-        """Return the results and errors of a flow parent's children. They are deleted when the parent completes."""
-        return self._router.run_for_job(get_children, job_id)
-
-    def _place_flow(self, root: FlowJob) -> list[_Placement]:
-        """Give each job an id and a queue, level by level."""
-        placements: dict[JobId, _Placement] = {}
-        todo: list[tuple[FlowJob, _Placement | None]] = [(root, None)]
-        self._minter.require_renewal()  # Two flows with the same ids would be merged.
-        for job, parent in todo:
-            if len(todo) > MAX_BATCH_SIZE:
-                hint = "Use a workflow for larger graphs."
-                raise InvalidOptionError("root", len(todo), f"a flow of at most {MAX_BATCH_SIZE} jobs", hint=hint)
-            check_type("job", job, FlowJob, "a FlowJob")
-            check_size("payload", job.payload, self._max_payload_bytes)
-            job_id = self.mint() if job.job_id is None else JobId.parse(job.job_id)
-            if job_id in placements:
-                raise InvalidOptionError("job_id", str(job_id), "unique within the flow")
-            queue = job.queue or (self.queue if parent is None else parent.keys.queue)
-            keys = self._for_queue(queue).keys_for(job_id, job.lane)
-            is_remote = parent is not None and parent.keys.base != keys.base
-            node = FlowNode(
-                job_id,
-                job.payload,
-                job.max_attempts,
-                job.lane,
-                len(job.children),
-                None if parent is None else parent.node.job_id,
-                parent.keys.wire_name if parent is not None and is_remote else None,
-                job.ignore_failure,
-            )
-            hops = 0 if parent is None else parent.hops + is_remote
-            placements[job_id] = _Placement(node, keys, hops, parent)
-            todo += [(child, placements[job_id]) for child in job.children]
-        return list(placements.values())
-
-    def _for_queue(self, queue: str) -> SyncQueueRouter:
-        if check_queue(queue) == self.queue:
-            return self._router
-        return SyncQueueRouter(queue, self._runner, namespace=self.keys.namespace, directory=self._router.directory)
-
-    def _find_expected(self, members: Sequence[_Placement], verdicts: dict[JobId, Enqueued | Duplicate]) -> list[bool]:
-        """Return whether each job's parent still waits for it, which the script cannot check across queues."""
-        reports: dict[JobId, Children | Gone] = {}
-        expected = []
-        for member in members:
-            node, parent = member.node, member.parent
-            if parent is None or not node.parent_queue or isinstance(verdicts.get(parent.node.job_id), Enqueued):
-                expected.append(True)
-                continue
-            parent_id = parent.node.job_id
-            if parent_id not in reports:
-                reports[parent_id] = self._runner.run(get_children(parent.keys, parent_id))
-            report = reports[parent_id]
-            expected.append(
-                isinstance(report, Children)
-                and report.is_waiting
-                and node.job_id not in report.results
-                and node.job_id not in report.errors
-            )
-        return expected

@@ -24,6 +24,7 @@ from echomq.protocol import (
     AlreadyDead,
     Cancelled,
     CancelRequested,
+    Children,
     Compensated,
     Corrupt,
     Duplicate,
@@ -41,6 +42,7 @@ from echomq.protocol import (
     Waiting,
 )
 from echomq.protocol.call import Call
+from echomq.protocol.enqueue.calls import get_children
 from echomq.protocol.events import EventType, encode_event
 from echomq.protocol.ids import JobId
 from echomq.protocol.jobs.calls import cancel, promote_now, remove, reprocess, reschedule, update_data
@@ -325,6 +327,13 @@ class Jobs(SyncEnqueuer):
     def get_jobs(self, job_ids: Sequence[JobId | str]) -> list[StoredJob | Absent | Corrupt]:
         """Pipeline `get_job` for several jobs, and return the verdicts in order."""
         return self._search(job_ids, self._read_rows)
+
+    def get_children(self, job_id: JobId | str) -> Children | Gone:
+        """Return the results and errors of the children of a flow parent, which another implementation has created.
+
+        The results and errors are deleted when the parent completes.
+        """
+        return self._router.run_for_job(get_children, job_id)
 
     def get_state(self, job_id: JobId | str) -> StoredState:
         """Return a job's state."""

@@ -1,4 +1,4 @@
-"""Transitions that create jobs, including unique jobs and flows.
+"""Transitions that create jobs, including unique jobs.
 
 Enqueuing an existing id changes nothing and returns `Duplicate`. Once a job has completed, its id can be enqueued
 again. At a backlog limit, decoding the reply raises `QueueFullError`.
@@ -19,7 +19,6 @@ from echomq.protocol.enqueue.records import (
     Children,
     Duplicate,
     Enqueued,
-    FlowNode,
     JobOptions,
     NewJob,
     Scheduled,
@@ -109,13 +108,6 @@ ENQUEUE_MANY = _creating(
     keys=("pending", "base"),
     args=(),
     more_args=("id", "payload", "max_attempts", "group", "options"),
-)
-
-ENQUEUE_FLOW = _creating(
-    name="enqueue_flow",
-    keys=("pending", "base"),
-    args=(),
-    more_args=("id", "payload", "max_attempts", "group", "children", "parent", "parent_queue", "policy", "options"),
 )
 
 
@@ -270,10 +262,8 @@ def enqueue_many(keys: QueueKeys, jobs: Sequence[NewJob]) -> Call[tuple[Enqueued
     return Call(ENQUEUE_MANY, (keys.pending, keys.base), args, decode, keys.queue, needs_script)
 
 
-def decode_enqueue_many(
-    queue: str, job_ids: tuple[JobId, ...], reply: Reply, transition: Transition = ENQUEUE_MANY
-) -> tuple[Enqueued | Duplicate, ...]:
-    """Convert the reply of a batch transition to one verdict per job."""
+def decode_enqueue_many(queue: str, job_ids: tuple[JobId, ...], reply: Reply) -> tuple[Enqueued | Duplicate, ...]:
+    """Convert the reply of `enqueue_many` to one verdict per job."""
     if not isinstance(reply, list) or len(reply) != len(job_ids):
         raise MalformedReplyError
     verdicts = [
@@ -281,7 +271,7 @@ def decode_enqueue_many(
         for job_id, status in zip(job_ids, reply, strict=True)
     ]
     if None in verdicts:
-        error = queue_full_error(transition, queue, queue, reply[verdicts.index(None)])
+        error = queue_full_error(ENQUEUE_MANY, queue, queue, reply[verdicts.index(None)])
         error.verdicts = [*verdicts]
         raise error
     return tuple(filter(None, verdicts))
@@ -305,9 +295,7 @@ def select_jobs(call: Call[T], selected: Sequence[bool]) -> Call[T]:
         arg for start in compress(range(0, len(call.args), step), selected) for arg in call.args[start : start + step]
     ]
     job_ids = _job_ids(args[::step])
-    return replace(
-        call, args=args, decoder=partial(decode_enqueue_many, str(call.subject), job_ids, transition=call.transition)
-    )
+    return replace(call, args=args, decoder=partial(decode_enqueue_many, str(call.subject), job_ids))
 
 
 def _job_ids(args: Sequence[Arg]) -> tuple[JobId, ...]:
@@ -346,29 +334,6 @@ def sweep_unique(keys: QueueKeys, *, recheck_ms: int, limit: int = 100, checked_
     """
     args = (check_number("recheck_ms", recheck_ms, minimum=1, maximum=MAX_HOLD_MS), check_limit(limit))
     return SWEEP_UNIQUE.for_queue(keys, with_checked_time(args, checked_ms), decode_count_reply)
-
-
-def enqueue_flow(keys: QueueKeys, jobs: Sequence[FlowNode]) -> Call[tuple[Enqueued | Duplicate, ...]]:
-    """Add the jobs of a flow that belong to one queue, parents first, and return one verdict per job.
-
-    Safe to retry until the topmost job completes. A job that its parent no longer waits for is a `Duplicate`.
-    """
-    check_batch("jobs", jobs)
-    ids = tuple([JobId.parse(job.job_id) for job in jobs])
-    args: list[Arg] = []
-    for job_id, job in zip(ids, jobs, strict=True):
-        args += (
-            job_id,
-            check_bytes("payload", job.payload),
-            b"" if job.max_attempts is None else check_max_attempts(job.max_attempts),
-            b"" if job.lane is None else check_lane(job.lane),
-            check_number("children", job.children),
-            job.parent or b"",
-            (job.parent_queue or "").encode(),
-            b"id" if job.ignore_failure else b"fp",
-            encode_options(job.payload),
-        )
-    return ENQUEUE_FLOW.for_queue(keys, args, partial(decode_enqueue_many, keys.queue, ids, transition=ENQUEUE_FLOW))
 
 
 GET_CHILDREN = Transition(name="get_children", keys=("job",), args=(), idempotent=True, effect="read")

@@ -1,6 +1,5 @@
-"""Records for enqueuing jobs, unique jobs and flows."""
+"""Records for enqueuing jobs and unique jobs, and for reading the children of a flow."""
 
-from collections.abc import Sequence
 from enum import StrEnum
 from typing import TypedDict
 
@@ -118,42 +117,6 @@ class Duplicate(Struct, frozen=True, gc=False):
     """
 
     job_id: JobId
-
-
-class FlowJob(Struct, frozen=True):
-    """A job for `enqueue_flow`. It runs once its children have finished.
-
-    Attributes:
-        payload: The job's data.
-        children: The jobs to wait for, which may have children of their own.
-        queue: Defaults to the parent's queue.
-        lane: The lane to put the job in.
-        job_id: An id from `mint`. Defaults to a new id.
-        max_attempts: Overrides the worker's maximum number of attempts.
-        ignore_failure: Whether the parent still runs if this job is dead-lettered or deleted. By default the parent is
-            dead-lettered too.
-    """
-
-    payload: bytes
-    children: Sequence["FlowJob"] = ()
-    queue: str | None = None
-    lane: LaneName | None = None
-    job_id: JobId | str | None = None
-    max_attempts: int | None = None
-    ignore_failure: bool = False
-
-
-class FlowNode(Struct, frozen=True, gc=False):
-    """An item of the `enqueue_flow` transition. `parent_queue` is a wire name, or None for the job's own queue."""
-
-    job_id: JobId
-    payload: bytes
-    max_attempts: int | None = None
-    lane: LaneName | None = None
-    children: int = 0
-    parent: JobId | None = None
-    parent_queue: str | None = None
-    ignore_failure: bool = False
 
 
 class Children(Struct, frozen=True, kw_only=True):

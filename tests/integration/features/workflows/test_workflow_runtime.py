@@ -10,12 +10,14 @@ from echomq.app import state_of
 from echomq.errors import WorkflowFailedError
 from echomq.features.workflows.queue_sync import store_draft
 from echomq.features.workflows.submission_aio import AsyncGraphClient, Draft
-from echomq.protocol import Children, FlowJob, StoredState, Taken
+from echomq.protocol import Children, StoredState, Taken
 from echomq.protocol.claim.calls import take
 from echomq.protocol.workflows.records import WorkflowState
 from echomq.workflows import NodeFailure, chain, group
 from tests.integration.engine.worker.helpers import wait_for_result
-from tests.support.servers import valkey_server
+from tests.interop.foreign_client import ForeignClient
+from tests.support.connection import RawConnection
+from tests.support.servers import RealServer, valkey_server
 from tests.support.workers import WAIT_TIMEOUT_S, eventually, fast_options, running_worker, wait_for_counts
 from tests.support.workflows import WORKFLOW, advance_all, node
 
@@ -101,19 +103,22 @@ async def test_error_callback_learns_of_the_node_that_failed(app: EchoMQ, queue:
 
 
 @pytest.mark.slow
-async def test_flow_parent_runs_after_children_on_another_queue(app: EchoMQ, queue: str) -> None:
+async def test_flow_parent_runs_after_children_on_another_queue(app: EchoMQ, queue: str, server: RealServer) -> None:
     async def handle(ctx: Context) -> bytes:
         children = await app.ajobs(ctx.queue).get_children(ctx.job_id)
         assert isinstance(children, Children)
         return b"%b %d %d" % (ctx.payload or b"", len(children.results), len(children.errors))
 
     other = f"{queue}-other"
-    children = [FlowJob(b"child", queue=other), FlowJob(b"removed", queue=other, ignore_failure=True)]
-    parent, _, removed = await app.ajobs(queue).enqueue_flow(FlowJob(b"parent", children))
-    await app.ajobs(other).remove(removed.job_id)
+    parent, child, removed = [await app.ajobs(queue).mint() for _ in range(3)]
+    with RawConnection(server.unix_path) as connection:
+        ForeignClient(connection, queue).hold_parent(parent, 2)
+        ForeignClient(connection, other).enqueue_flow_child(child, parent, parent_queue=queue)
+        ForeignClient(connection, other).enqueue_flow_child(removed, parent, parent_queue=queue, policy="id")
+    await app.ajobs(other).remove(removed)
     first, second = (Worker.raw(app, name, handle, options=fast_options(result_ttl=60)) for name in (queue, other))
     async with running_worker(first), running_worker(second):
-        assert getattr(await wait_for_result(app, queue, parent.job_id), "result", None) == b"parent 1 1"
+        assert getattr(await wait_for_result(app, queue, parent), "result", None) == b"parent 1 1"
 
 
 @pytest.mark.slow

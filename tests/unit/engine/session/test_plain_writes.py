@@ -45,7 +45,6 @@ READABLE_ARGS = {
     "drop_failures": "failed_at set",
     "drop_records": "kind skip",
     "due_schedules": "after_name",
-    "enqueue_flow": "children parent parent_queue policy",
     "enqueue_unique": "value expires_at",
     "erase": "state tagged",
     "erase_node": "workflow",

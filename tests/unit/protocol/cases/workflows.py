@@ -1,8 +1,7 @@
 """Cases for flows and workflows."""
 
-from echomq.protocol import Children, Duplicate, Enqueued, Gone, Stale
+from echomq.protocol import Children, Gone, Stale
 from echomq.protocol.enqueue import calls as flows
-from echomq.protocol.enqueue.records import FlowNode
 from echomq.protocol.keys import QueueKeys
 from echomq.protocol.steps.records import Journal, Record, RecordKind
 from echomq.protocol.workflows import calls as workflows
@@ -42,12 +41,6 @@ _INFO = WorkflowInfo(
 )
 
 CASES: tuple[CallCase, ...] = (
-    call_case(
-        flows.enqueue_flow(KEYS, [FlowNode(JOB, b"p", children=1), FlowNode(OTHER_JOB, b"c", 2, "red", parent=JOB)]),
-        "pending .",
-        (JOB, b"p", b"", b"", 1, b"", b"", b"fp", b"", OTHER_JOB, b"c", 2, b"red", 0, JOB, b"", b"fp", b""),
-        ([0, 1], (Duplicate(JOB), Enqueued(OTHER_JOB))),
-    ),
     call_case(
         flows.get_children(KEYS, JOB),
         "$",
