@@ -1,4 +1,4 @@
-"""Type-check sample user code with `mypy --strict`.
+"""Type-check sample user code with `mypy --strict`, and some of it with pyright.
 
 Files in `accept/` must pass. Files in `reject/` must produce exactly the errors in their `# error: code` comments.
 """
@@ -18,6 +18,7 @@ pytestmark = pytest.mark.slow
 ROOT = Path(__file__).resolve().parents[2]
 SAMPLES = [path.relative_to(ROOT) for path in find_files(Path(__file__).resolve().parent, "*/*.py")]
 REPORTED = re.compile(r"^(.*?):(\d+): error: .*\[([\w-]+)\]$", re.MULTILINE)
+REPORTED_BY_PYRIGHT = re.compile(r"(\w+)[/\\](\w+)\.py:(\d+):\d+ - error")
 EXPECTED = re.compile(r"# error: ([\w-]+(?:, [\w-]+)*)$")
 
 
@@ -37,8 +38,11 @@ def test_mypy_reports_exactly_the_expected_errors() -> None:
     assert sorted(REPORTED.findall(result.stdout)) == sorted(expected), result.stdout + result.stderr
 
 
-def test_pyright_accepts_injected_parameters_and_chains() -> None:
+def test_pyright_reports_exactly_the_expected_lines() -> None:
+    """pyrightconfig.json lists the samples. pyright has other error codes than mypy, so only lines are compared."""
+    lines = (ROOT / "tests/typing/reject/task_calls.py").read_text(encoding="utf-8").splitlines()
+    expected = {("reject", "task_calls", str(number)) for number, line in enumerate(lines, 1) if EXPECTED.search(line)}
     command = [sys.executable, "-m", "pyright", "--pythonpath", sys.executable, "--project", str(Path(__file__).parent)]
     environ = {**os.environ, "PYRIGHT_PYTHON_IGNORE_WARNINGS": "1"}  # Skips the online check for a newer version.
     result = subprocess.run(command, env=environ, capture_output=True, text=True, timeout=300, check=False)
-    assert result.returncode == 0, result.stdout + result.stderr
+    assert set(REPORTED_BY_PYRIGHT.findall(result.stdout)) == expected, result.stdout + result.stderr

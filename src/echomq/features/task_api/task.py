@@ -3,7 +3,7 @@
 import functools
 from collections.abc import Awaitable, Callable, Iterable, Mapping, Sequence
 from inspect import Parameter
-from typing import TYPE_CHECKING, Any, Final, Generic, ParamSpec, Protocol, TypeVar, Unpack, cast
+from typing import TYPE_CHECKING, Any, Final, Generic, Never, ParamSpec, Protocol, TypeVar, Unpack, cast, overload
 
 from echomq._utils.blocking import BlockingCallGuard, blocking
 from echomq._utils.introspection import get_signature
@@ -25,9 +25,16 @@ from echomq.features.transactions.selection import TransactionalStack
 from echomq.protocol.ids import JobId
 
 if TYPE_CHECKING:
+    from echomq.features.task_api import call_shapes as shapes
+    from echomq.features.task_api.call_shapes import Input, More
     from echomq.features.workflows import builder
     from echomq.features.workflows.builder import Node
     from echomq.features.workflows.handle import WorkflowBackend
+
+    A = TypeVar("A")
+    B = TypeVar("B")
+    C = TypeVar("C")
+    D = TypeVar("D")
 else:
     builder = LazyModule("echomq.features.workflows.builder")
 
@@ -158,6 +165,45 @@ class Task(Generic[P, R]):
         enqueue = in_thread(self._backend.producer.enqueue) if in_thread else self._backend.aproducer.enqueue
         return await enqueue(self._build_message(args, kwargs))
 
+    if TYPE_CHECKING:  # See call_shapes.py. `tuple[Never, ...]` admits a `tuple[Any, ...]`, but no `tuple[str]`.
+
+        @overload
+        def enqueue_many(self, items: Iterable[tuple[Never, ...] | Message[R]]) -> list[JobHandle[R]]: ...
+        @overload
+        def enqueue_many(self: shapes.Takes1[A], items: Iterable[tuple[A] | Message[R]]) -> list[JobHandle[R]]: ...
+        @overload
+        def enqueue_many(
+            self: shapes.Takes2[A, B], items: Iterable[tuple[A, B] | Message[R]]
+        ) -> list[JobHandle[R]]: ...
+        @overload
+        def enqueue_many(
+            self: shapes.Takes3[A, B, C], items: Iterable[tuple[A, B, C] | Message[R]]
+        ) -> list[JobHandle[R]]: ...
+        @overload
+        def enqueue_many(
+            self: shapes.Takes4[A, B, C, D], items: Iterable[tuple[A, B, C, D] | Message[R]]
+        ) -> list[JobHandle[R]]: ...
+        @overload
+        def enqueue_many(
+            self: shapes.Optional1[A], items: Iterable[tuple[()] | tuple[A, *More] | Message[R]]
+        ) -> list[JobHandle[R]]: ...
+        @overload
+        def enqueue_many(
+            self: shapes.Optional2[A, B], items: Iterable[tuple[A] | tuple[A, B, *More] | Message[R]]
+        ) -> list[JobHandle[R]]: ...
+        @overload
+        def enqueue_many(
+            self: shapes.Optional3[A, B, C], items: Iterable[tuple[A, B] | tuple[A, B, C, *More] | Message[R]]
+        ) -> list[JobHandle[R]]: ...
+        @overload
+        def enqueue_many(
+            self: shapes.Optional4[A, B, C, D], items: Iterable[tuple[A, B, C] | tuple[A, B, C, D, *More] | Message[R]]
+        ) -> list[JobHandle[R]]: ...
+        @overload
+        def enqueue_many(
+            self: shapes.Starts5, items: Iterable[tuple[Any, Any, Any, Any, *More] | Message[R]]
+        ) -> list[JobHandle[R]]: ...
+
     @blocking
     def enqueue_many(self, items: Iterable[tuple[Any, ...] | Message[R]]) -> list[JobHandle[R]]:
         """Enqueue many jobs in batches. All items are validated before any is sent.
@@ -178,6 +224,47 @@ class Task(Generic[P, R]):
         self._backend.guard.check("enqueue_many", "aenqueue_many")
         return self._backend.producer.enqueue_many(self._to_messages(items))
 
+    if TYPE_CHECKING:  # The same overloads as those of `enqueue_many`.
+
+        @overload
+        async def aenqueue_many(self, items: Iterable[tuple[Never, ...] | Message[R]]) -> list[JobHandle[R]]: ...
+        @overload
+        async def aenqueue_many(
+            self: shapes.Takes1[A], items: Iterable[tuple[A] | Message[R]]
+        ) -> list[JobHandle[R]]: ...
+        @overload
+        async def aenqueue_many(
+            self: shapes.Takes2[A, B], items: Iterable[tuple[A, B] | Message[R]]
+        ) -> list[JobHandle[R]]: ...
+        @overload
+        async def aenqueue_many(
+            self: shapes.Takes3[A, B, C], items: Iterable[tuple[A, B, C] | Message[R]]
+        ) -> list[JobHandle[R]]: ...
+        @overload
+        async def aenqueue_many(
+            self: shapes.Takes4[A, B, C, D], items: Iterable[tuple[A, B, C, D] | Message[R]]
+        ) -> list[JobHandle[R]]: ...
+        @overload
+        async def aenqueue_many(
+            self: shapes.Optional1[A], items: Iterable[tuple[()] | tuple[A, *More] | Message[R]]
+        ) -> list[JobHandle[R]]: ...
+        @overload
+        async def aenqueue_many(
+            self: shapes.Optional2[A, B], items: Iterable[tuple[A] | tuple[A, B, *More] | Message[R]]
+        ) -> list[JobHandle[R]]: ...
+        @overload
+        async def aenqueue_many(
+            self: shapes.Optional3[A, B, C], items: Iterable[tuple[A, B] | tuple[A, B, C, *More] | Message[R]]
+        ) -> list[JobHandle[R]]: ...
+        @overload
+        async def aenqueue_many(
+            self: shapes.Optional4[A, B, C, D], items: Iterable[tuple[A, B, C] | tuple[A, B, C, D, *More] | Message[R]]
+        ) -> list[JobHandle[R]]: ...
+        @overload
+        async def aenqueue_many(
+            self: shapes.Starts5, items: Iterable[tuple[Any, Any, Any, Any, *More] | Message[R]]
+        ) -> list[JobHandle[R]]: ...
+
     async def aenqueue_many(self, items: Iterable[tuple[Any, ...] | Message[R]]) -> list[JobHandle[R]]:
         """Asynchronous version of `enqueue_many`."""
         in_thread = self._backend.middleware.in_thread
@@ -191,6 +278,33 @@ class Task(Generic[P, R]):
             InvalidArgumentsError: The arguments do not match the function's signature or cannot be serialized.
         """
         return self._build_message(args, kwargs)
+
+    # See call_shapes.py. Each number of arguments has two overloads, because a chain may supply the first parameter.
+    # Keywords stay unchecked: any of them may be a node, which no signature can express.
+    if TYPE_CHECKING:
+
+        @overload
+        def node(self, /, *args: P.args, **kwargs: P.kwargs) -> Node[R]: ...
+        @overload
+        def node(self, /, **kwargs: Any) -> Node[R]: ...
+        @overload
+        def node(self: shapes.Starts1[A], a: Input[A], /, **kwargs: Any) -> Node[R]: ...
+        @overload
+        def node(self: shapes.Starts2[Any, B], b: Input[B], /, **kwargs: Any) -> Node[R]: ...
+        @overload
+        def node(self: shapes.Starts2[A, B], a: Input[A], b: Input[B], /, **kwargs: Any) -> Node[R]: ...
+        @overload
+        def node(self: shapes.Starts3[Any, B, C], b: Input[B], c: Input[C], /, **kwargs: Any) -> Node[R]: ...
+        @overload
+        def node(self: shapes.Starts3[A, B, C], a: Input[A], b: Input[B], c: Input[C], /, **kwargs: Any) -> Node[R]: ...
+        @overload
+        def node(
+            self: shapes.Starts4[Any, B, C, D], b: Input[B], c: Input[C], d: Input[D], /, **kwargs: Any
+        ) -> Node[R]: ...
+        @overload
+        def node(
+            self: shapes.Starts4[Any, Any, Any, Any], a: Any, b: Any, c: Any, d: Any, /, *args: Any, **kwargs: Any
+        ) -> Node[R]: ...
 
     def node(self, /, *args: Any, **kwargs: Any) -> "Node[R]":
         """Describe a call as a node of a workflow, without sending it. See `echomq.workflows`.
