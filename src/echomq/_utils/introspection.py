@@ -6,8 +6,9 @@ Python 3.14 allows unquoted forward references, for which `inspect` raises `Name
 import builtins
 import inspect
 import sys
-from collections.abc import Callable
+from collections.abc import Callable, Mapping, Sequence
 from functools import partial
+from typing import Any
 
 if sys.version_info >= (3, 14):
     from annotationlib import Format
@@ -35,3 +36,9 @@ def is_async_callable(function: Callable[..., object]) -> bool:
 def wraps_async_callable(function: Callable[..., object]) -> bool:
     """Return whether this is a sync wrapper around an async callable, at any depth."""
     return not is_async_callable(function) and is_async_callable(inspect.unwrap(function, stop=is_async_callable))
+
+
+def name_arguments(names: Sequence[str], args: Sequence[Any], kwargs: Mapping[str, Any]) -> dict[str, Any]:
+    """Return a call's arguments by name. Positional arguments beyond `names` are in a list under `"*"`."""
+    unnamed = {"*": list(args[len(names) :])} if len(args) > len(names) else {}
+    return {**dict(zip(names, args, strict=False)), **unnamed, **kwargs}

@@ -473,7 +473,7 @@ class _DrainedQueue:
         self.executor = Executor(resources, queue, self.features.attempts, self, observers, keeps_locals=True)
         self.batcher = Batcher(resources, self.executor, self.executor.start, uses_timers=False)
         self._options = resources.options
-        self._hook_requests = HookRequestReader(queue, self.executor.hooks)
+        self._hook_requests = HookRequestReader(queue, self.executor.hooks, self.executor.resolver)
         declared = {periodic.name for periodic in state_of(app).periodic_registry.for_queue(name)}
         self._scheduler = Scheduler(
             state_of(app).backend.aio.create_firer(jobs.keys),

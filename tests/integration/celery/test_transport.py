@@ -4,13 +4,14 @@ import pickle
 import ssl
 from collections.abc import Iterator
 from typing import Any
+from uuid import UUID
 
 import pytest
 from celery import Celery
 from kombu import Exchange, Queue
 from kombu.exceptions import OperationalError
 
-from echomq import ConnectionOptions, EchoMQ, JobRecord, JobState, Task
+from echomq import ConnectionOptions, EchoMQ, EnqueueRequest, JobRecord, JobState, Middleware, Task
 from echomq.app import state_of
 from echomq.contrib.celery import Transport, internals
 from echomq.contrib.celery.broker import BrokerOptions, build_url
@@ -43,6 +44,29 @@ def test_job_shows_the_id_and_arguments_of_a_pickled_message(project: CeleryProj
     result = project.celery.send_task("shop.add", (1,), {"b": 2}, serializer="pickle")
     (job,) = claim_all(project.mq)
     assert (job["celery_id"], job["args"], job["kwargs"]) == (result.id, "(1,)", "{'b': 2}")
+
+
+@pytest.mark.parametrize("options", [{"serializer": "json"}, {"serializer": "pickle", "compression": "zlib"}])
+def test_enqueue_hook_sees_the_arguments_of_the_celery_task(
+    project: CeleryProject, server: RealServer, options: dict[str, str]
+) -> None:
+    seen: list[object] = []
+
+    class Record(Middleware):
+        def on_enqueue(self, request: EnqueueRequest) -> None:
+            seen.append(request.arguments)
+
+    with EchoMQ(server.url) as app:
+        app.add_middleware(Record())
+        celery = project.celery
+        celery.conf.broker_transport_options = {"app": app}
+
+        @celery.task(name="consume", bind=True, shared=False)  # type: ignore[untyped-decorator]
+        def consume(self: object, scan: UUID, pages: int) -> None: ...
+
+        consume.apply_async((UUID(int=1),), {"pages": 2}, **options)
+        celery.send_task("unknown", (1,), {"pages": 2}, **options)
+    assert seen == [{"scan": UUID(int=1), "pages": 2}, {"*": [1], "pages": 2}]
 
 
 @pytest.mark.parametrize(("higher_first", "order"), [(False, ["0", "3", "9"]), (True, ["9", "3", "0"])])

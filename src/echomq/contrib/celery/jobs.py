@@ -11,7 +11,8 @@ import base64
 import sys
 import traceback
 from bisect import bisect
-from collections.abc import Iterator, Mapping
+from collections.abc import Callable, Iterator, Mapping
+from dataclasses import replace
 from datetime import UTC, datetime
 from functools import lru_cache
 from typing import Any, Final
@@ -33,6 +34,8 @@ CHORD_POLLER: Final = "celery.chord_unlock"
 DEDUPLICATION_PROPERTY: Final = "echomq_deduplication"
 """The message property that `deduplicate` sets."""
 
+_Unwrap = Callable[[dict[str, Any]], dict[str, Any]]
+
 _ANY_JOB_ID: Final = JobId.parse("JOB00000000000")
 _MAX_PRIORITY: Final = 100
 _MAX_REDIS_PRIORITY: Final = 9
@@ -40,10 +43,13 @@ _LIFTED_HEADERS: Final = {"celery_id": "id", "args": "argsrepr", "kwargs": "kwar
 
 
 def prepare_job(
-    app: EchoMQ, queue: str, message: RawMessage, options: BrokerOptions
+    app: EchoMQ, queue: str, message: RawMessage, options: BrokerOptions, unwrap: _Unwrap | None = None
 ) -> tuple[Task[..., Any], dict[str, str]]:
-    """Return the task, with the job's options applied, and the arguments that enqueue a message on a Celery queue."""
-    task = _get_task(app, message["headers"]["task"], queue, _job_priority(message, options))
+    """Return the task, with the job's options applied, and the arguments that enqueue a message on a Celery queue.
+
+    `unwrap` converts those arguments to the Celery task's own, for the enqueue hooks.
+    """
+    task = _get_task(app, message["headers"]["task"], queue, _job_priority(message, options), unwrap)
     if job_options := _job_options(message, options):
         task = task.options(**job_options)
     if options.record_arguments:
@@ -60,10 +66,12 @@ def _job_priority(message: RawMessage, options: BrokerOptions) -> int:
 
 
 @lru_cache(maxsize=1024)
-def _get_task(app: EchoMQ, name: str, queue: str, priority: int) -> Task[..., Any]:
+def _get_task(app: EchoMQ, name: str, queue: str, priority: int, unwrap: _Unwrap | None) -> Task[..., Any]:
     task = app.task_by_name(safe_name(name), queue=safe_name(queue))
     # `delay` does not wait for a commit, and Celery reports expired tasks itself. Only the header sets the lane.
-    return task.options(priority=priority, on_commit=False, expires_in=None, lane=None)
+    task = task.options(priority=priority, on_commit=False, expires_in=None, lane=None)
+    task.definition = replace(task.definition, unwrap_arguments=unwrap, by_queue={})
+    return task
 
 
 def _job_options(message: RawMessage, options: BrokerOptions) -> EnqueueOptions:

@@ -36,6 +36,7 @@ from redis.exceptions import (
 )
 
 from echomq import ConnectionFailedError, EchoMQ, OutcomeUnknownError
+from echomq._utils.introspection import name_arguments
 from echomq.contrib.celery import internals
 from echomq.contrib.celery.broker import BrokerOptions, build_url, create_app, get_app, safe_name
 from echomq.contrib.celery.connections import (
@@ -49,7 +50,7 @@ from echomq.contrib.celery.connections import (
 )
 from echomq.contrib.celery.control import store_revocation
 from echomq.contrib.celery.encryption import EncryptingChannel
-from echomq.contrib.celery.jobs import RawMessage, prepare_job
+from echomq.contrib.celery.jobs import RawMessage, decode_message, prepare_job
 from echomq.contrib.celery.result_backend import extend_redis_backend
 from echomq.engine.tasks.context import FOREIGN_TASK_LANE, current_lane
 from echomq.errors import InvalidOptionError, InvalidTaskError, ServerError, ValidationError
@@ -187,7 +188,9 @@ class Channel(EncryptingChannel):
         self._choose_lane(message)
         message["parameters"] = _parameter_names(message["headers"]["task"])
         for queue in self._route(exchange, routing_key) if exchange else [routing_key]:
-            task, arguments = prepare_job(self.connection.app, queue, message, self.connection.options)
+            task, arguments = prepare_job(
+                self.connection.app, queue, message, self.connection.options, _unwrap_arguments
+            )
             try:
                 (task.options(on_commit="default") if _IS_DEFERRING.get() else task).enqueue(**arguments)
             except (ConnectionFailedError, OutcomeUnknownError, ServerError) as error:
@@ -441,6 +444,13 @@ def _read_own_body(message: RawMessage) -> Any:
     if method := message["headers"].get("compression"):
         body = compression.decompress(body, method)
     return serialization.loads(body, content_type, message["content-encoding"], accept={content_type})
+
+
+def _unwrap_arguments(arguments: dict[str, Any]) -> dict[str, Any]:
+    """Return the arguments of a Celery task that this process is sending, for `EnqueueRequest.arguments`."""
+    message = decode_message(arguments)
+    args, kwargs, _ = _read_own_body(message)
+    return name_arguments(_parameter_names(message["headers"]["task"]), args, kwargs)
 
 
 def _parameter_names(name: str) -> list[str]:

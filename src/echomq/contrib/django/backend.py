@@ -27,7 +27,7 @@ from django.core import checks
 from django.utils import timezone
 
 from echomq._utils.errors import InvalidIdError
-from echomq._utils.introspection import get_signature
+from echomq._utils.introspection import get_signature, name_arguments
 from echomq.app import state_of
 from echomq.contrib.django.conf import APP_NAME, get_app
 from echomq.contrib.django.task_options import MergedOptions
@@ -236,6 +236,7 @@ def _add_task(declared: "base.Task[..., Any]", backend: BaseTaskBackend, *, is_m
         raise
     except ValidationError as error:
         raise InvalidTaskError(path, f"{error} (in `@task`, or in TASKS[{backend.alias!r}]['OPTIONS'])") from error
+    task.definition = replace(task.definition, unwrap_arguments=partial(_unwrap_arguments, declared))
     if not is_main:
         state_of(get_app()).registry.possibly_unused.add(task.name)
     registration = _Registration(declared, backend.alias, options, task)
@@ -245,6 +246,13 @@ def _add_task(declared: "base.Task[..., Any]", backend: BaseTaskBackend, *, is_m
 
 def _name_on(backend: BaseTaskBackend, name: str) -> str:
     return f"{name}-{re.sub(r'[^A-Za-z0-9_-]', '_', backend.alias)}"
+
+
+def _unwrap_arguments(declared: "base.Task[..., Any]", call: dict[str, Any]) -> dict[str, Any]:
+    """Return the arguments of the Django task itself, for `EnqueueRequest.arguments`."""
+    parameters = get_signature(declared.func).parameters.values()
+    names = [each.name for each in parameters if each.kind <= each.POSITIONAL_OR_KEYWORD]
+    return name_arguments(names[1:] if declared.takes_context else names, call["args"], call["kwargs"])
 
 
 def _wrap(declared: "base.Task[..., Any]") -> Callable[..., Any]:
@@ -313,7 +321,7 @@ class _Signals(Middleware):
         yield
         for request in requests:
             if request.task in _REGISTRATIONS:
-                call = request.arguments
+                call = request._decode_arguments()  # noqa: SLF001 - `arguments` lacks the backend and the priority
                 task = _as_enqueued(_REGISTRATIONS[request.task].declared, request.queue, call)
                 signals.task_enqueued.send(EchoMQBackend, task_result=_enqueued_result(task, call, request.job_id))
 

@@ -20,6 +20,7 @@ from msgspec import UNSET, Raw, UnsetType
 from msgspec.structs import asdict
 
 from echomq._utils.errors import SignatureMismatchError
+from echomq._utils.introspection import name_arguments
 from echomq._utils.paths import get_path
 from echomq.engine.tasks.signature import SUPPLIED_HINT, InjectedParameter, PayloadParameter, TaskSignature
 from echomq.errors import DecodeError, InvalidArgumentsError
@@ -285,6 +286,21 @@ class ArgumentCodec:
             if name in names:
                 values[name] = self._decode_value(name, raw, self._codecs[name])
         return self._struct(**values)
+
+    def decode_known(self, encoded: bytes, open_names: Container[str]) -> Arguments:
+        """Like `decode`, but leave unset the arguments that a workflow fills in later. See `OpenArgument.name`."""
+        stored = {key: raw for key, raw in self._split(encoded).items() if key not in open_names}
+        values: dict[str, object] = dict.fromkeys(self._codecs, UNSET)
+        for name, raw in self._assign(stored).items():
+            if name not in open_names and f"*{name}" not in open_names:
+                values[name] = self._decode_value(name, raw, self._codecs[name])
+        return self._struct(**values)
+
+    def by_name(self, arguments: Arguments) -> dict[str, Any]:
+        """Return the arguments that are set. `**kwargs` are among them, and `*args` are in a list under `"*"`."""
+        values = {name: value for name, value in asdict(arguments).items() if value is not UNSET}
+        rest, extra = values.pop(self._var_positional or "", ()), values.pop(self._var_keyword or "", {})
+        return values | name_arguments((), rest, extra)
 
     def select(self, arguments: Arguments, paths: Sequence[tuple[str, ...]]) -> bytes:
         """Return the key of a task's `limit`: bytes that only depend on the values at paths such as `order.id`.

@@ -327,6 +327,8 @@ class TaskDefinition:
     tags: tuple[str, ...] = ()
     limit: Limit | None = None
     is_reference: bool = False
+    unwrap_arguments: Callable[[dict[str, Any]], dict[str, Any]] | None = field(default=None, compare=False)
+    """For a job that wraps a Celery or Django task: converts the job's arguments to those of the wrapped task."""
     get_keyring: Callable[[], Keyring] = field(default_factory=lambda: lambda: NO_KEYS, compare=False)
     by_queue: dict[str, "TaskDefinition"] = field(default_factory=dict, compare=False)
 

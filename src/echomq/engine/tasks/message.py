@@ -102,11 +102,13 @@ class Message(msgspec.Struct, Generic[R], frozen=True, gc=False):
         definition: The task to run.
         arguments: The serialized arguments.
         options: The options to enqueue the job with.
+        open_names: The arguments that a workflow fills in later, which are stored as null until then. Internal.
     """
 
     definition: TaskDefinition
     arguments: bytes
     options: ResolvedOptions
+    open_names: tuple[str, ...] = ()
 
     def expires_at(self, now_ms: int) -> int | None:
         """Return the job's expiry time in Unix milliseconds, given the server time, or None if it does not expire."""

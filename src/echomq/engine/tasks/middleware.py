@@ -86,6 +86,7 @@ class EnqueueRequest:
         "_deferral",
         "_ignores_on_commit",
         "_on_commit",
+        "_unwrap_arguments",
         "headers",
         "job_id",
         "lane",
@@ -104,6 +105,7 @@ class EnqueueRequest:
         headers: Mapping[str, str] | None,
         on_commit: OnCommit,
         decode_arguments: Callable[[], dict[str, Any]],
+        unwrap_arguments: Callable[[dict[str, Any]], dict[str, Any]] | None = None,
         schedule: str | None = None,
     ) -> None:
         self.job_id = job_id
@@ -115,6 +117,7 @@ class EnqueueRequest:
         self._ignores_on_commit = True
         self.schedule = schedule
         self._decode_arguments = decode_arguments
+        self._unwrap_arguments = unwrap_arguments
         self._deferral: Deferral | None = None
 
     @property
@@ -129,11 +132,14 @@ class EnqueueRequest:
 
     @property
     def arguments(self) -> dict[str, Any]:
-        """A copy of the arguments by parameter name. Those that have no known name are listed under `"*"`.
+        """The arguments by parameter name, with the types that the task will receive.
 
-        Annotations are not applied, so an annotated UUID is a string and a dataclass is a dict.
+        Each access decodes a new copy, so changing it does not affect the job. An argument is missing if the caller
+        has omitted it, or if it is the result of another workflow node. Positional arguments without a known name,
+        such as those for `*args`, are in a list under `"*"`.
         """
-        return self._decode_arguments()
+        arguments = self._decode_arguments()
+        return arguments if self._unwrap_arguments is None else self._unwrap_arguments(arguments)
 
     def defer(
         self,
@@ -503,8 +509,14 @@ def _request_for(message: Message[Any]) -> EnqueueRequest:
         lane=options.lane,
         headers=options.headers,
         on_commit=options.on_commit,
-        decode_arguments=lambda: definition.schema.codec.decode_untyped(message.arguments),
+        decode_arguments=lambda: _decode_arguments(message),
+        unwrap_arguments=definition.unwrap_arguments,
     )
+
+
+def _decode_arguments(message: Message[Any]) -> dict[str, Any]:
+    codec = message.definition.schema.codec
+    return codec.by_name(codec.decode_known(message.arguments, message.open_names))
 
 
 def _with_headers(message: Message[R], headers: dict[str, str]) -> Message[R]:

@@ -198,7 +198,7 @@ class QueueConsumer:
     def _create_maintenance(self, context: ServiceContext) -> Maintenance:
         queue, options, shared = self.queue, self._options, self._shared
         due_work = [work for feature in self._features for work in feature.due_work]
-        if (reader := HookRequestReader(queue, self.executor.hooks)).is_enabled:
+        if (reader := HookRequestReader(queue, self.executor.hooks, self.executor.resolver)).is_enabled:
             hook_requests = HookRequestService(
                 reader, queue.keys.notices, context, shared.leadership, options.poll_interval_ms
             )

@@ -275,7 +275,8 @@ class Node(Workflow[R_co]):
         if limit is not None and not any(argument.name in cost_parameters(limit) for argument in open_arguments):
             definition.check_cost(encoded)  # The worker checks a cost that is the result of another node.
         hint = NoneType if definition.kind is TaskKind.GENERATOR else definition.schema.signature.returns
-        self._message: Message[Any] = Message(definition, encoded, resolved_options)
+        open_names = tuple([argument.name for argument in open_arguments])
+        self._message: Message[Any] = Message(definition, encoded, resolved_options, open_names)
         self._backend = backend
         self._open_arguments = open_arguments
         self._parts = [argument.value for argument in open_arguments if argument.value is not _PREVIOUS]

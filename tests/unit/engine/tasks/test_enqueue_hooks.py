@@ -2,8 +2,10 @@
 
 import asyncio
 from collections.abc import Callable, Iterator, Sequence
-from contextlib import contextmanager
+from contextlib import contextmanager, suppress
+from dataclasses import dataclass
 from fractions import Fraction
+from pathlib import Path
 from typing import Any
 from uuid import UUID
 
@@ -11,11 +13,12 @@ import pytest
 
 from echomq import Context, EnqueueRequest, InvalidArgumentsError, JobHandle, Middleware, Task
 from echomq.client import Jobs
-from echomq.errors import InvalidOptionError, PayloadTooLargeError
+from echomq.errors import InvalidOptionError, PayloadTooLargeError, UnknownTaskError
 from echomq.protocol.call import Call
 from echomq.protocol.sizes import MAX_PAYLOAD_BYTES
 from echomq.testing import MemoryApp, memory_app
 from echomq.testing.server.memory import MemoryServer
+from echomq.workflows import chain
 
 Enqueue = Callable[[Task[..., Any]], list[JobHandle[Any]]]
 
@@ -78,6 +81,67 @@ def test_hook_sees_values_instead_of_type_tags(test: MemoryApp) -> None:
     test.app.add_middleware(Hook(lambda request: seen.append(request.arguments)))
     test.app.task_by_name("split").enqueue(Fraction(1, 3), tenant=UUID(int=1))
     assert seen == [{"*": [Fraction(1, 3)], "tenant": UUID(int=1)}]
+
+
+@dataclass
+class Scan:
+    id: UUID
+    path: Path
+
+
+SCAN = Scan(UUID(int=1), Path("a.pdf"))
+CALLS: dict[str, Callable[[Task[..., Any]], object]] = {
+    "enqueue": lambda task: task.enqueue(SCAN),
+    "aenqueue": lambda task: asyncio.run(task.aenqueue(scan=SCAN)),
+    "enqueue_many": lambda task: task.enqueue_many([(SCAN,)]),
+    "aenqueue_many": lambda task: asyncio.run(task.aenqueue_many([task.message(SCAN)])),
+    "node": lambda task: task.node(SCAN).enqueue(),
+    "async node": lambda task: asyncio.run(task.node(scan=SCAN).aenqueue()),
+}
+
+
+@pytest.mark.parametrize("call", [*CALLS, "schedule"])
+def test_hook_sees_the_arguments_that_the_task_will_receive(test: MemoryApp, call: str) -> None:
+    @test.app.task(name="consume")
+    def consume(ctx: Context, scan: Scan, pages: int = 1) -> None: ...
+
+    seen: list[object] = []
+    test.app.add_middleware(Hook(lambda request: request.arguments.clear()))
+    test.app.add_middleware(Hook(lambda request: seen.append(request.arguments)))
+    if call == "schedule":
+        test.app.schedule("scan", consume.message(SCAN), every=60)
+        test.run_for(61)
+    else:
+        CALLS[call](consume)
+    assert seen == [{"scan": SCAN}]
+
+
+def test_hook_sees_the_stored_arguments_of_a_schedule_whose_task_is_unknown(
+    test: MemoryApp, task: Task[..., Any]
+) -> None:
+    seen: list[object] = []
+    test.app.add_middleware(Hook(lambda request: seen.append(request.arguments)))
+    test.app.schedule("other", test.app.task_by_name("other", queue="mail").message(1, pages=2), every=60)
+    test.app.schedules("mail").run_now("other")
+    with suppress(UnknownTaskError):
+        test.drain()
+    assert seen == [{"*": [1], "pages": 2}]
+
+
+def test_hook_sees_no_argument_that_another_node_will_supply(test: MemoryApp) -> None:
+    @test.app.task(name="count")
+    def count() -> int:
+        return 1
+
+    @test.app.task(name="add")
+    def add(first: int, /, second: int | None, *rest: int, **named: int) -> None: ...
+
+    seen: list[object] = []
+    test.app.add_middleware(Hook(lambda request: request.task == "add" and seen.append(request.arguments)))  # type: ignore[func-returns-value]
+    chain(count.node(), add.node(None)).enqueue()
+    add.node(1, count.node(), 3, known=4, later=count.node()).enqueue()
+    add.node(1, 2, 3, count.node()).enqueue()
+    assert seen == [{"second": None}, {"first": 1, "*": [3], "known": 4}, {"first": 1, "second": 2}]
 
 
 def test_hooks_keep_the_callers_headers_and_run_in_order(test: MemoryApp, task: Task[..., Any]) -> None:

@@ -336,7 +336,7 @@ async def test_ticks_are_held_again_after_an_outage_ends_the_subscription(
 ) -> None:
     await test.app.aschedule("beat", echo.message("a"), every=100)
     shards, hooks = await test.app.ajobs("default").shards(), Mock(middleware=state_of(test.app).middleware)
-    readers = [HookRequestReader(make_resources(test.app, shard.keys), hooks) for shard in shards]
+    readers = [HookRequestReader(make_resources(test.app, shard.keys), hooks, Mock()) for shard in shards]
     for _ in range(2):
         test.clock.advance(100)
         for index, reader in enumerate(readers):

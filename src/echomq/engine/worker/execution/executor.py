@@ -141,6 +141,7 @@ class Executor:
             may_receive_ctrl_c=resources.on_interrupt is not None,
         )
         self._resources = resources
+        self.resolver = resources.resolver
         self._queue = queue
         self._metrics = resources.metrics.get(queue.keys.queue)
         self._owner = owner

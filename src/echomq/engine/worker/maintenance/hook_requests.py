@@ -7,17 +7,20 @@ job gets `on_discard`. The job of a schedule, a *tick*, is held back until its e
 
 import asyncio
 from collections.abc import Awaitable, Callable, Collection
+from contextlib import suppress
 from functools import partial
-from typing import Final
+from typing import Any, Final
 
 from echomq.engine.tasks.message import check_headers
 from echomq.engine.tasks.middleware import DiscardedJob, EnqueueRequest
 from echomq.engine.worker.execution.hooks import OutcomeHooks
+from echomq.engine.worker.execution.invoke import Resolver
 from echomq.engine.worker.feature import DueWork, Feature
 from echomq.engine.worker.job import QueueResources
 from echomq.engine.worker.log import LOG
 from echomq.engine.worker.maintenance.leadership import Leadership
 from echomq.engine.worker.service import BatchResult, PeriodicService, ServiceContext
+from echomq.errors import DecodeError, UnknownTaskError
 from echomq.protocol.ids import JobId
 from echomq.protocol.jobs.calls import promote_now, update_data
 from echomq.protocol.notices.calls import take_notices
@@ -39,8 +42,9 @@ class HookRequestReader:
         is_enabled: Whether the middleware has such a hook.
     """
 
-    def __init__(self, queue: QueueResources, hooks: OutcomeHooks) -> None:
+    def __init__(self, queue: QueueResources, hooks: OutcomeHooks, resolver: Resolver) -> None:
         self._queue = queue
+        self._resolver = resolver
         self._middleware = hooks.middleware
         self._hooks = hooks
         self._subscription = hooks.middleware.subscription
@@ -104,7 +108,7 @@ class HookRequestReader:
             headers=envelope.headers,
             on_commit=False,
             schedule=row.schedule,
-            decode_arguments=lambda: decode_stored_arguments(envelope.arguments(encoding), encoding),
+            decode_arguments=partial(self._decode_arguments, row.payload),
         )
         with self._middleware.run_tick_hooks(request):
             if request.headers != (envelope.headers or {}):
@@ -112,6 +116,16 @@ class HookRequestReader:
                 check_size("payload", payload, self._queue.max_payload_bytes)
                 self._queue.run_sync(update_data, row.job_id, payload)
             self._queue.run_sync(promote_now, row.job_id)
+
+    def _decode_arguments(self, payload: bytes) -> dict[str, Any]:
+        """Return a job's arguments for the hooks. They are as stored if this worker cannot run the job."""
+        with suppress(DecodeError, UnknownTaskError):
+            if (request := self._resolver.decode(payload)) is not None:
+                arguments = request.codec.by_name(request.arguments)
+                unwrap = request.definition.unwrap_arguments
+                return arguments if unwrap is None else unwrap(arguments)
+        envelope, encoding = decode_envelope(payload)
+        return decode_stored_arguments(envelope.arguments(encoding), encoding)
 
 
 class HookRequestService(Feature):

@@ -11,6 +11,7 @@ from demo import standard
 from demo.models import Note
 from demo.standard import TaskResultStatus, add, count_notes, default_task_backend, exceptions
 from demo.tasks import write
+from echomq.app import state_of
 from echomq.contrib.django import app
 from echomq.testing import AttemptOutcome, memory_app
 
@@ -42,6 +43,14 @@ class BackendTests(TestCase):
         result = add.enqueue({1: 2}, b={"$echomq": "uuid"})
         stored = add.get_result(result.id)
         assert (stored.args, stored.kwargs) == (result.args, result.kwargs)
+
+    def test_enqueue_hook_sees_the_arguments_of_the_django_task(self):
+        seen = []
+        hooks = [lambda request: seen.append(request.arguments)]  # Middleware cannot be removed after the test.
+        with mock.patch.object(state_of(app).middleware, "_enqueue_hooks", hooks):
+            add.using(queue_name="mail").enqueue(1, b=2)
+            standard.urgent.enqueue(3)
+        assert seen == [{"a": 1, "b": 2}, {"number": 3}]
 
     def test_unique_task_has_a_result_inside_a_transaction(self):
         registered = app.registry.get(add.module_path)
