@@ -107,6 +107,7 @@ def nodes(numbers: list[int], unknown: Any, keywords: dict[str, int], by_name: T
     join.node(text, number, 2, first=text)
     total.node([number, count.node()])
     total.node((count.node() for _ in numbers), [1, 2])
+    total.node(each for each in numbers)
     total.node([], group(number, count.node()))
     report.node(group(number, text))
     report.node((number, text))

@@ -22,14 +22,12 @@ D_contra = TypeVar("D_contra", contravariant=True)
 
 _Container: TypeAlias = list[Any] | tuple[Any, ...] | set[Any] | frozenset[Any] | dict[Any, Any]
 
-Input: TypeAlias = (
-    T | Workflow[T | _Container] | list[Any] | Sequence[Workflow[Any]] | Generator[Workflow[Any], Any, Any]
-)
+Input: TypeAlias = T | Workflow[T | _Container] | list[Any] | Sequence[Workflow[Any]] | Generator[Any, Any, Any]
 """What `node` accepts for a parameter of type `T`: a value, a workflow that returns one, or the members of a group.
 
 A result that is a container is left to the check at run time, because a worker converts it. For example, the list that
 a group returns may fill a parameter of type `tuple[int, str]`. Any list is accepted too, because mypy
-would otherwise reject a correct `[1, 2]` for a `list[float]`.
+would otherwise reject a correct `[1, 2]` for a `list[float]`. So is any generator, whose items `node` collects.
 """
 
 More: TypeAlias = tuple[Any, ...]

@@ -122,7 +122,7 @@ def test_generator_argument_is_read_once() -> None:
     assert evaluate(total.node(n for n in (5, 7))) == 12
     for invalid in ((text for text in "ab"), map(str, (1, 2))):
         with pytest.raises(InvalidArgumentsError):
-            total.node(invalid)
+            total.node(invalid)  # type: ignore[arg-type]
 
 
 def test_nested_groups_keep_their_structure() -> None:
