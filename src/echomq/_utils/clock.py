@@ -10,10 +10,22 @@ import random
 import time
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager
-from datetime import UTC, datetime, timedelta
+from datetime import UTC, date, datetime, timedelta
 from typing import Final, Protocol
 
-_EPOCH: Final = datetime(1970, 1, 1, tzinfo=UTC)
+
+class RealClasses:
+    """The standard library's date classes, even while a test has frozen time.
+
+    A library that freezes time may replace `date` and `datetime` with its own subclasses in the globals of every
+    module, but leaves the attributes of a class alone. Use these attributes wherever the exact class matters.
+    """
+
+    date: Final[type[date]] = next(cls for cls in date.__mro__ if cls.__module__ == "datetime")
+    datetime: Final[type[datetime]] = next(cls for cls in datetime.__mro__ if cls.__module__ == "datetime")
+
+
+_EPOCH: Final = RealClasses.datetime(1970, 1, 1, tzinfo=UTC)
 
 
 def from_unix_ms(unix_ms: int | None) -> datetime | None:

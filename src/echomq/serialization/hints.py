@@ -11,7 +11,7 @@ import types
 import typing
 from collections.abc import Callable, Iterable, Iterator, Mapping
 from contextlib import suppress
-from datetime import date, datetime, time, timedelta
+from datetime import time, timedelta
 from decimal import Decimal
 from functools import reduce
 from operator import or_
@@ -25,6 +25,8 @@ from msgspec.inspect import (
     CollectionType,
     CustomType,
     DataclassType,
+    DateTimeType,
+    DateType,
     DictType,
     FrozenSetType,
     LiteralType,
@@ -41,6 +43,7 @@ from msgspec.inspect import (
     type_info,
 )
 
+from echomq._utils.clock import RealClasses
 from echomq._utils.introspection import get_annotations
 from echomq._utils.text import ellipsize
 from echomq.protocol.ids import JobId
@@ -51,14 +54,18 @@ from echomq.serialization.tags import TypeRegistry
 _BUILT_IN_TYPES: Final[dict[type[Type], Any]] = {
     TupleType: tuple,
     LiteralType: typing.Literal,
+    DateTimeType: RealClasses.datetime,
+    DateType: RealClasses.date,
     **{type(type_info(cls)): cls for cls in (types.NoneType, bool, int, float, str, bytes, bytearray, Decimal, UUID)},
-    **{type(type_info(cls)): cls for cls in (datetime, date, time, timedelta, list, tuple, set, frozenset, dict)},
+    **{type(type_info(cls)): cls for cls in (time, timedelta, list, tuple, set, frozenset, dict)},
 }
 _MAX_TYPES: Final = 10_000
 _MAX_REASON_LENGTH: Final = 200
 _RECORD_TYPES: Final = (StructType, DataclassType, TypedDictType)
+# While a test has frozen time, `type_info` may describe these classes as custom types. msgspec still decodes them.
+_DATE_CLASSES: Final[tuple[Any, ...]] = (RealClasses.date, RealClasses.datetime)
 # Platform-specific classes such as WindowsPath might not be usable on the worker.
-_EXTRA_CLASSES: Final = (object, Path, PurePath, JobId)
+_EXTRA_CLASSES: Final = (object, Path, PurePath, JobId, *_DATE_CLASSES)
 # Linters move these imports under `if TYPE_CHECKING`.
 _STANDARD_NAMES: Final = {
     name: getattr(module, name) for module in (typing, collections.abc) for name in module.__all__
@@ -148,8 +155,24 @@ def returns_none(function: Callable[..., object]) -> bool:
         return False
 
 
+def alias_frozen_date_classes() -> None:
+    """Make msgspec treat the classes with which a test replaces `date` and `datetime` as the real classes.
+
+    An annotation that is evaluated while time is frozen names such a replacement, and keeps it after the test. That
+    annotation may belong to a field of a dataclass, which `adapt_hint` cannot rewrite. msgspec reads any object with a
+    `__supertype__` as a `NewType`, so the replacement is given that attribute.
+
+    A replacement differs from an ordinary subclass by claiming that real dates are its instances.
+    """
+    for real in _DATE_CLASSES:
+        for subclass in real.__subclasses__():
+            if isinstance(real.min, subclass):
+                subclass.__supertype__ = real
+
+
 def adapt_hint(hint: Any, registry: TypeRegistry) -> Any:
     """Rewrite the parts of an annotation that msgspec does not support. The fields of classes are not rewritten."""
+    alias_frozen_date_classes()
     origin, arguments = typing.get_origin(hint), typing.get_args(hint)
     if isinstance(hint, _Undefined):
         return Any

@@ -12,7 +12,7 @@ import re
 from collections import ChainMap
 from collections.abc import Callable, Iterable, Mapping, MutableMapping
 from dataclasses import is_dataclass
-from datetime import UTC, date, datetime, time, timedelta, timezone
+from datetime import UTC, datetime, time, timedelta, timezone
 from decimal import Decimal
 from enum import Enum
 from pathlib import Path, PurePath
@@ -23,6 +23,7 @@ from zoneinfo import ZoneInfo
 import msgspec
 from msgspec import Struct
 
+from echomq._utils.clock import RealClasses
 from echomq._utils.declaration import Declaration
 from echomq._utils.validation import is_zone_name
 from echomq.errors import InvalidOptionError
@@ -47,7 +48,7 @@ UNCHECKED_TAG: Final = "unchecked"
 find_tag: Final = re.compile(re.escape(TAG_KEY.encode())).search
 """Searches encoded data for a tag. A match inside a string is harmless, because it only selects the slower decoder."""
 
-_COMPARABLE_CLASSES: Final = frozenset({UUID, date, timedelta, Decimal, bytes})
+_COMPARABLE_CLASSES: Final = frozenset({UUID, RealClasses.date, timedelta, Decimal, bytes})
 _TYPE_NAME: Final = re.compile(r"[\w.-]{1,128}")
 
 
@@ -70,7 +71,7 @@ def _load_zone(key: str) -> ZoneInfo:
 
 def _parse_datetime(text: str) -> datetime:
     text, _, key = text.removesuffix("]").partition("[")
-    value = datetime.fromisoformat(text)
+    value = RealClasses.datetime.fromisoformat(text)
     if not key:
         return value
     # astimezone() would move a time that the clocks skip, so it is only for hosts whose zone rules differ.
@@ -108,8 +109,8 @@ def _format_timedelta(value: timedelta) -> object:
 # The class, the tag and the string form of each scalar. Subclasses come before their bases.
 _SCALAR_TAGS: Final[tuple[tuple[Any, str, Callable[[Any], object]], ...]] = (
     (UUID, "uuid", str),
-    (datetime, "datetime", _format_zoned),
-    (date, "date", date.isoformat),
+    (RealClasses.datetime, "datetime", _format_zoned),
+    (RealClasses.date, "date", RealClasses.date.isoformat),
     (time, "time", _format_zoned),
     (timedelta, "timedelta", _format_timedelta),
     (Decimal, "decimal", Decimal.__str__),
@@ -123,7 +124,7 @@ _COLLECTION_TAGS: Final = ((tuple, "tuple"), (frozenset, "frozenset"), (set, "se
 _READERS: Final[dict[str, tuple[type, Callable[[Any], object]]]] = {
     "uuid": (str, UUID),
     "datetime": (str, _parse_datetime),
-    "date": (str, date.fromisoformat),
+    "date": (str, RealClasses.date.fromisoformat),
     "time": (str, _parse_time),
     "timedelta": (str, lambda text: msgspec.convert(text, timedelta)),
     "decimal": (str, Decimal),
@@ -140,7 +141,7 @@ _READERS: Final[dict[str, tuple[type, Callable[[Any], object]]]] = {
 }
 BUILT_IN_CLASSES: Final = SCALAR_TYPES | {
     *(object, list, dict, tuple, set, frozenset, bytes),
-    *(UUID, datetime, date, time, timedelta, Decimal, Path, PurePath, JobId),
+    *(UUID, RealClasses.datetime, RealClasses.date, time, timedelta, Decimal, Path, PurePath, JobId),
 }
 
 
@@ -246,7 +247,7 @@ class Packer:
             items = value.values() if SCALAR_TYPES.issuperset(map(type, value)) else (*value, *value.values())
         elif cls in (list, tuple, set, frozenset):
             items = value
-        elif cls is datetime or cls is time:
+        elif cls is RealClasses.datetime or cls is time:
             zone = value.tzinfo  # msgpack converts datetimes to UTC.
             return not (zone is None or zone is UTC or (self._is_json and type(zone) is timezone))
         elif (

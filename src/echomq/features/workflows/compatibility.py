@@ -46,6 +46,8 @@ def _members(hint: Any) -> list[Any]:
 
 def _class_of(hint: Any) -> type | None:
     cls = typing.get_origin(hint) or hint
+    if isinstance(cls, type):
+        cls = getattr(cls, "__supertype__", cls)  # See `alias_frozen_date_classes`.
     return cls if isinstance(cls, type) and cls not in (Any, object) and not is_undefined(cls) else None
 
 

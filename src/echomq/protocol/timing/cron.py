@@ -17,6 +17,7 @@ from zoneinfo import ZoneInfo
 
 from msgspec import Struct
 
+from echomq._utils.clock import RealClasses
 from echomq._utils.lazy import LazyModule
 from echomq._utils.validation import is_zone_name
 from echomq.errors import InvalidOptionError
@@ -30,7 +31,7 @@ else:
 _FIELDS: Final = "five fields (minute, hour, day of month, month, day of week)"
 _FIELD_COUNT: Final = 5
 _MAX_LENGTH: Final = 256
-_EPOCH: Final = datetime(1970, 1, 1)  # noqa: DTZ001 - wall time has no zone
+_EPOCH: Final = RealClasses.datetime(1970, 1, 1)  # Wall time has no zone.
 _SECOND: Final = timedelta(seconds=1)
 _WEEKDAYS: Final = ("SUN", "MON", "TUE", "WED", "THU", "FRI", "SAT")
 _WEEKS: Final = {number: {day for day in range(1, 32) if (day + 6) // 7 == number} for number in range(1, 6)}
@@ -141,14 +142,14 @@ def load_timezone(name: str) -> ZoneInfo:
 
 def offset_at(zone: ZoneInfo, at_s: int) -> int:
     """Return the zone's UTC offset in seconds at a timestamp."""
-    offset = datetime.fromtimestamp(at_s, UTC).astimezone(zone).utcoffset()
+    offset = RealClasses.datetime.fromtimestamp(at_s, UTC).astimezone(zone).utcoffset()
     assert offset is not None
     return round(offset.total_seconds())
 
 
 def is_in_fold(zone: ZoneInfo, at_s: int) -> bool:
     """Return whether the timestamp is the second occurrence of its wall time."""
-    return datetime.fromtimestamp(at_s, UTC).astimezone(zone).fold == 1
+    return RealClasses.datetime.fromtimestamp(at_s, UTC).astimezone(zone).fold == 1
 
 
 def next_offset_change(zone: ZoneInfo, after_s: int, until_s: int) -> int | None:
