@@ -2,6 +2,7 @@
 
 import contextlib
 from collections.abc import Callable, Iterator, Mapping
+from functools import partial
 from typing import Any, Final, Self
 
 from echomq._utils.clock import SYSTEM_CLOCK, SYSTEM_RANDOM, Clock, RandomSource
@@ -10,16 +11,22 @@ from echomq._utils.event_loop import run_coroutine
 from echomq._utils.validation import Duration, check_flag, to_ms
 from echomq.app import EchoMQ, state_of
 from echomq.connector.isolation import allow_test_server
+from echomq.engine.session.session import Session
 from echomq.engine.tasks.context import DependencyOverrides
 from echomq.engine.worker.options import WorkerOptions
 from echomq.errors import InvalidTaskError
+from echomq.features.clock_jumps.worker import find_earlier_run
 from echomq.features.schedules.sync import register_schedules
 from echomq.features.task_processes.subprocesses import export_process_index
+from echomq.protocol.clock.calls import rewind_times
 from echomq.protocol.ids import JobId
+from echomq.protocol.keys import QueueKeys
+from echomq.protocol.schedules.calls import list_schedules, remove_schedule, rewind_schedule
 from echomq.protocol.states import SetName
+from echomq.serialization.hints import alias_frozen_date_classes
 from echomq.tasks import Task
 from echomq.testing.assertions import EnqueuedJob, JobMatcher, list_enqueued, read_started
-from echomq.testing.clock import NO_JITTER, ManualClock
+from echomq.testing.clock import NO_JITTER, FollowingClock, ManualClock, keep_event_loops_running
 from echomq.testing.drain import Drain, DrainReport, hide_event_loop
 from echomq.testing.eager import EagerRunner
 from echomq.testing.fakes import MemoryAsyncConnector, MemorySyncConnector
@@ -375,7 +382,8 @@ def memory_app(
 
     Args:
         app: The application. Defaults to a new one.
-        clock: The simulated clock. Defaults to one frozen at the current time.
+        clock: The simulated clock. The default one stands still at the current time, and follows a library that
+            freezes time, such as freezegun or time-machine. A clock that you pass does not follow such a library.
         eager: Whether to run jobs as they are enqueued. See `MemoryApp.eager`.
 
     Yields:
@@ -386,7 +394,7 @@ def memory_app(
     """
     app = EchoMQ() if app is None else app
     app.registry.load()
-    clock = ManualClock() if clock is None else clock
+    clock = FollowingClock() if clock is None else clock
     server = MemoryServer(clock)
     with state_of(app).backend.sessions.override(
         fakes=(MemoryAsyncConnector(server), MemorySyncConnector(server)), clock=clock
@@ -395,6 +403,8 @@ def memory_app(
         for queue in state_of(app).declared_limits:
             state_of(app).backend.sync.limits.store(queue)
         test = MemoryApp(app, server)
+        if isinstance(clock, FollowingClock):
+            clock.start_test(partial(_restart, app, state_of(app).session))
         with _scope_test(test):
             test.eager = eager
             try:
@@ -425,13 +435,15 @@ def server_app(url: str, app: EchoMQ | None = None) -> Iterator[AppUnderTest]:
 def _scope_test(test: AppUnderTest) -> Iterator[None]:
     app = test.app
     export_process_index()
+    alias_frozen_date_classes()  # echomq's own records name those classes too, if they are imported during a freeze.
     outer = app.registry.dependency_overrides
     app.registry.dependency_overrides = dict(outer)
-    try:
-        yield
-    finally:
-        app.registry.dependency_overrides = outer
-        test._lifespans.close()  # noqa: SLF001
+    with keep_event_loops_running():
+        try:
+            yield
+        finally:
+            app.registry.dependency_overrides = outer
+            test._lifespans.close()  # noqa: SLF001
 
 
 def _register_schedules(app: EchoMQ) -> None:
@@ -442,6 +454,34 @@ def _register_schedules(app: EchoMQ) -> None:
                 app.schedules(queue),
                 [periodic.to_schedule() for periodic in state_of(app).periodic_registry.for_queue(queue)],
             )
+
+
+def _restart(app: EchoMQ, session: Session) -> None:
+    """Let schedules and rate limits continue from the time to which the test has moved the clock."""
+    if state_of(app).session is not session:  # The block of `memory_app` has ended, or another one is nested in it.
+        return
+    with hide_event_loop():
+        for queue in state_of(app).registry.used_queues:
+            for shard in app.jobs(queue).shards():
+                _rewind_shard(session, shard.keys)
+        _register_schedules(app)
+
+
+def _rewind_shard(session: Session, keys: QueueKeys) -> None:
+    """Correct the stored times as a worker would, but remove the periodic tasks, to be registered again."""
+    run = session.sync.run
+    _, cursor = run(rewind_times(keys))
+    while cursor is not None:
+        _, cursor = run(rewind_times(keys, cursor=cursor))
+    pages = [run(list_schedules(keys))]
+    while pages[-1].after is not None:
+        pages.append(run(list_schedules(keys, after=pages[-1].after)))
+    for page in pages:
+        for schedule in page.schedules:
+            if schedule.source is not None and not schedule.paused:
+                run(remove_schedule(keys, schedule.name))
+            elif schedule.next_at_ms and (tick_ms := find_earlier_run(schedule, page.now_ms)):
+                run(rewind_schedule(keys, schedule.name, due_ms=schedule.next_at_ms, next_ms=tick_ms))
 
 
 def _interrupts(report: DrainReport) -> tuple[BaseException, ...]:

@@ -8,6 +8,7 @@ from typing import Any, Final
 from msgspec import UNSET
 from msgspec.structs import asdict
 
+from echomq._utils.clock import format_unix_ms
 from echomq.app import EchoMQ
 from echomq.engine.tasks.arguments import Arguments
 from echomq.engine.tasks.options.unique import build_unique_key
@@ -63,7 +64,9 @@ class EnqueuedJob:
             text += f" in lane {self.lane}"
         if self.priority:
             text += f" at priority {self.priority}"
-        if self.at_ms is not None:
+        if self.at_ms is not None and self.at_ms < self.job_id.minted_at_ms:  # The test has frozen time in the past.
+            text += f", due at {format_unix_ms(self.at_ms)}"
+        elif self.at_ms is not None:
             text += f", delayed by {(self.at_ms - self.job_id.minted_at_ms) / 1000:g}s"
         return text
 
@@ -160,8 +163,9 @@ class JobMatcher:
         expires_in_ms = self._options.expires_in_ms
         if expires_in_ms is None or expires_at is None:
             return expires_in_ms is None and expires_at is None
-        due_ms = job.job_id.minted_at_ms if job.at_ms is None else job.at_ms
-        return self._is_close(expires_at, due_ms + expires_in_ms)
+        # An id is ahead of a clock that the test has moved back, or has frozen before 2024.
+        due_times = (job.job_id.minted_at_ms, self._now_ms) if job.at_ms is None else (job.at_ms,)
+        return any(self._is_close(expires_at, due_ms + expires_in_ms) for due_ms in due_times)
 
     def _is_close(self, actual_ms: int, expected_ms: int) -> bool:
         return abs(actual_ms - expected_ms) <= self._tolerance_ms

@@ -1,19 +1,45 @@
-"""A manual clock and a fixed random source, for deterministic tests."""
+"""The clocks of an in-memory server and a fixed random source, for deterministic tests.
 
+A test may also freeze time with a library such as freezegun or time-machine. Nothing here depends on which library that
+is: `FollowingClock` only compares `datetime.now()` with the real monotonic clock.
+"""
+
+import asyncio
+import contextlib
+import importlib.util
+import time  # noqa: TID251 - finds the real clock
+from collections.abc import Callable, Iterator
 from datetime import UTC, datetime, timedelta
-from typing import Final
+from importlib.machinery import BuiltinImporter, ModuleSpec
+from typing import Final, NamedTuple
 
-from echomq._utils.clock import SYSTEM_CLOCK, RandomSource
+from echomq._utils.clock import SYSTEM_CLOCK, RandomSource, RealClasses
+from echomq._utils.locks import ForkSafeLock
 from echomq._utils.validation import Duration, to_ms, to_unix_ms
 from echomq.errors import InvalidOptionError
 
-_EPOCH: Final = datetime(1970, 1, 1, tzinfo=UTC)
+_EPOCH: Final = RealClasses.datetime(1970, 1, 1, tzinfo=UTC)
+
+# Time may be frozen while this module is imported. A second copy of the `time` module has none of the replacements.
+_real_monotonic: Final[Callable[[], float]] = importlib.util.module_from_spec(
+    ModuleSpec("time", BuiltinImporter)  # type: ignore[arg-type]
+).monotonic
+if SYSTEM_CLOCK.source is time:  # It has kept whatever `time.monotonic` was when echomq was imported.
+    SYSTEM_CLOCK.monotonic = _real_monotonic
+
+_MAX_DRIFT_MS: Final = 100
+"""If the wall clock gains or loses more than this between two readings, the test has moved it."""
+
+# A precise clock that returns the same time this often is frozen. On Windows, Python 3.12 has a step of 16 ms.
+_FROZEN_AFTER_READINGS: Final = 200
+_IS_WALL_CLOCK_PRECISE: Final = time.get_clock_info("time").resolution <= 1e-6
 
 
 class ManualClock:
     """The clock of an in-memory server. It only moves when the test advances it.
 
-    It does not affect `datetime.now()` or `time.time()`.
+    It does not affect `datetime.now()` or `time.time()`. Only the default clock of `memory_app` also follows a library
+    that freezes time.
 
     Args:
         at: The start time, as a timezone-aware datetime. Defaults to the current time.
@@ -30,30 +56,106 @@ class ManualClock:
     @property
     def now(self) -> datetime:
         """The simulated time, in UTC."""
-        return _EPOCH + timedelta(milliseconds=self._now_ms)
+        return _EPOCH + timedelta(milliseconds=self.unix_ms())
 
     def unix_ms(self) -> int:
         """Return the simulated time in Unix milliseconds."""
         return self._now_ms
 
     def monotonic_ms(self) -> int:
-        """Return the same value as `unix_ms`, which never decreases."""
-        return self._now_ms
+        """Return the same value as `unix_ms`."""
+        return self.unix_ms()
 
     def advance(self, duration: Duration) -> None:
         """Advance by seconds or a timedelta. Jobs that become due run at the next `drain`."""
-        self._now_ms += to_ms("duration", duration)
+        self._now_ms = self.unix_ms() + to_ms("duration", duration)
 
     def move_to(self, at: datetime) -> None:
         """Advance to a timezone-aware datetime. Raises `InvalidOptionError` if it is earlier than `now`."""
         at_ms = to_unix_ms("at", at)
-        if at_ms < self._now_ms:
+        if at_ms < self.unix_ms():
             raise InvalidOptionError("at", at, f"{self.now.isoformat()} or later")
         self._now_ms = at_ms
 
     def move_to_ms(self, at_ms: int) -> None:
         """Advance to a time in Unix milliseconds. An earlier time has no effect."""
-        self._now_ms = max(self._now_ms, at_ms)
+        self._now_ms = max(self.unix_ms(), at_ms)
+
+
+class _Reading(NamedTuple):
+    """The wall clock, as the test sees it, and the real monotonic clock just before and after the reading."""
+
+    wall_ms: int
+    is_frozen: bool
+    started_ms: float
+    ended_ms: float
+
+    def was_moved_since(self, earlier: "_Reading") -> bool:
+        """Return whether the test has changed the time, as opposed to time having passed."""
+        gain_ms = self.wall_ms - earlier.wall_ms
+        if self.is_frozen or earlier.is_frozen:
+            return gain_ms != 0
+        min_passed_ms, max_passed_ms = self.started_ms - earlier.ended_ms, self.ended_ms - earlier.started_ms
+        return not min_passed_ms - _MAX_DRIFT_MS <= gain_ms <= max_passed_ms + _MAX_DRIFT_MS
+
+
+def _read_wall_clock(earlier: _Reading | None) -> _Reading:
+    # freezegun exempts some callers of `time.time()`, such as new threads, but no caller of `datetime.now()`.
+    started_ms, now = _real_monotonic() * 1000, datetime.now(UTC)  # noqa: TID251
+    wall_ms = to_unix_ms("now", now)
+    if earlier is not None and earlier.is_frozen and earlier.wall_ms == wall_ms:
+        return earlier
+    is_frozen = _IS_WALL_CLOCK_PRECISE and all(datetime.now(UTC) == now for _ in range(_FROZEN_AFTER_READINGS))  # noqa: TID251
+    return _Reading(wall_ms, is_frozen, started_ms, _real_monotonic() * 1000)
+
+
+class FollowingClock(ManualClock):
+    """A manual clock that also moves when the test freezes, moves or unfreezes `datetime.now()`.
+
+    The clock is set to the new time. If `advance` has put the clock ahead, a move forward does not take it back.
+    """
+
+    __slots__ = ("_is_unused", "_lock", "_on_restart", "_reading")
+
+    def __init__(self) -> None:
+        self._lock = ForkSafeLock()
+        self._reading = _read_wall_clock(None)
+        self._now_ms = self._reading.wall_ms
+        self._is_unused = False
+        self._on_restart: Callable[[], None] = lambda: None
+
+    def start_test(self, on_restart: Callable[[], None]) -> None:
+        """Mark the end of the setup. From now on, call `on_restart` when the times stored so far no longer apply.
+
+        That is the case after time has gone back. It is also the case if the test's first reading finds a new freeze,
+        because a decorator only freezes time after the fixtures have been set up.
+        """
+        self._is_unused, self._on_restart = not self._reading.is_frozen, on_restart
+
+    def unix_ms(self) -> int:
+        """Return the simulated time in Unix milliseconds."""
+        with self._lock:
+            earlier, is_first_use = self._reading, self._is_unused
+            reading = _read_wall_clock(earlier)
+            self._reading, self._is_unused = reading, False
+            if not reading.was_moved_since(earlier):
+                return self._now_ms
+            went_back = reading.wall_ms < earlier.wall_ms
+            self._now_ms = reading.wall_ms if went_back else max(self._now_ms, reading.wall_ms)
+        if went_back or is_first_use:
+            self._on_restart()
+        return self._now_ms
+
+
+@contextlib.contextmanager
+def keep_event_loops_running() -> Iterator[None]:
+    """Give asyncio's event loops the real clock. With a frozen `time.monotonic()`, no timeout or sleep would end."""
+    previous = vars(asyncio.BaseEventLoop)["time"]
+    asyncio.BaseEventLoop.time = staticmethod(_real_monotonic)  # type: ignore[method-assign, assignment]
+    try:
+        yield
+    finally:
+        asyncio.BaseEventLoop.time = previous  # type: ignore[method-assign]
 
 
 class _NoJitter:

@@ -5,12 +5,14 @@ import gc
 import threading
 from contextlib import contextmanager, suppress
 from contextvars import ContextVar
+from datetime import date, timedelta
 from unittest import mock
 
 from asgiref.sync import async_to_sync, sync_to_async
 from django.db import IntegrityError, connection, transaction
 from django.test import SimpleTestCase, TestCase, TransactionTestCase
 from django.utils import timezone, translation
+from freezegun import freeze_time
 
 from demo.models import Note
 from demo.tasks import FRESH_CONTEXT, audit, chain, enqueue_swaps, write, write_async, write_in_process
@@ -376,6 +378,25 @@ class TestCaseTests(OnCommitCases, TestCase):
         await write_async.aenqueue("a")
         await self.jobs.adrain()
         assert await sync_to_async(lambda: connection.in_atomic_block and Note.objects.exists())()
+
+
+@app.task
+def next_day(day: date) -> date:
+    return day + timedelta(days=1)
+
+
+class FrozenTimeTests(TestCase):
+    def setUp(self):
+        self.jobs = self.enterContext(memory_app(app))
+
+    def test_job_for_tomorrow_waits_for_a_day(self):
+        with freeze_time("2020-03-01 12:00") as frozen:
+            with self.captureOnCommitCallbacks(execute=True):
+                handle = next_day.options(at=timezone.now() + timedelta(days=1)).enqueue(timezone.now().date())
+            assert not self.jobs.drain().for_task(next_day)
+            frozen.tick(timedelta(days=1))
+            self.jobs.drain()
+            assert handle.result(0) == date(2020, 3, 2)
 
 
 class IsolationTests(SimpleTestCase):
