@@ -45,7 +45,7 @@ def run_pytest(project: Path, tests: str) -> subprocess.CompletedProcess[str]:
 @pytest.mark.slow
 def test_sample_tests_pass(project: Path) -> None:
     result = run_pytest(project, ".")
-    assert re.search(r"^11 passed", result.stdout, re.MULTILINE), result.stdout + result.stderr
+    assert re.search(r"^12 passed", result.stdout, re.MULTILINE), result.stdout + result.stderr
 
 
 @pytest.mark.slow
