@@ -20,10 +20,18 @@ from echomq.errors import InvalidOptionError
 
 _EPOCH: Final = RealClasses.datetime(1970, 1, 1, tzinfo=UTC)
 
-# Time may be frozen while this module is imported. A second copy of the `time` module has none of the replacements.
-_real_monotonic: Final[Callable[[], float]] = importlib.util.module_from_spec(
-    ModuleSpec("time", BuiltinImporter)  # type: ignore[arg-type]
-).monotonic
+
+def _find_real_monotonic() -> Callable[[], float]:
+    """Return a function that reads the real `time.monotonic()`, even if time is frozen now or later."""
+    # A second copy of the `time` module has none of the functions that a library has put into the first.
+    copy = importlib.util.module_from_spec(ModuleSpec("time", BuiltinImporter))  # type: ignore[arg-type]
+    # Some versions of time-machine patch `monotonic` in every copy. `perf_counter` usually reads the same clock.
+    is_same = time.get_clock_info("perf_counter").implementation == time.get_clock_info("monotonic").implementation
+    function: Callable[[], float] = copy.perf_counter if is_same else copy.monotonic
+    return function
+
+
+_real_monotonic: Final = _find_real_monotonic()
 if SYSTEM_CLOCK.source is time:  # It has kept whatever `time.monotonic` was when echomq was imported.
     SYSTEM_CLOCK.monotonic = _real_monotonic
 

@@ -82,7 +82,8 @@ class MemorySyncPubSub(SyncPubSub):
         """Return the next message, or None on timeout. A timeout of None waits indefinitely."""
         del return_on_reconnect
         with self._not_empty:
-            self._not_empty.wait_for(lambda: self._messages, None if timeout_ms is None else timeout_ms / 1000)
+            if not self._messages:  # `wait_for` would read `time.monotonic()`, which the test may have frozen.
+                self._not_empty.wait(None if timeout_ms is None else timeout_ms / 1000)
             return self._messages.popleft() if self._messages else None
 
     def add(self, *channels: bytes) -> None:

@@ -18,6 +18,7 @@ import time_machine
 
 from echomq import Context, Cron, EchoMQ, Every, Limit, Worker
 from echomq.errors import JobFailedError, JobTimeoutError, ResultTimeoutError
+from echomq.protocol.timing.triggers import DstFoldPolicy
 from echomq.testing import AttemptOutcome, MemoryApp, memory_app, private_server, server_app
 from echomq.testing.clock import ManualClock
 
@@ -214,27 +215,29 @@ class TestSchedules:
             [schedule] = app.schedules("default").list_all()
             assert schedule.next_at_ms == int(PAST.timestamp() + 3600) * 1000
 
-    def test_cron_knows_the_repeated_hour(self) -> None:
-        cron, night_ms = Cron("30 * * * *", timezone="Europe/Berlin"), 1_603_580_400_000
-        expected = list(zip(range(5), cron.runs_after(night_ms), strict=False))
-        with freezegun.freeze_time(PAST):
-            assert list(zip(range(5), cron.runs_after(night_ms), strict=False)) == expected
+    def test_cron_can_fire_twice_in_the_repeated_hour(self) -> None:
+        cron = Cron("30 2 * * *", timezone="Europe/Berlin", dst_fold=DstFoldPolicy.BOTH)
+        night = datetime(2020, 10, 25, tzinfo=UTC)
+        with freezegun.freeze_time(night):
+            ticks = cron.runs_after(int(night.timestamp()) * 1000)
+            first_ms, second_ms = next(ticks), next(ticks)
+        assert timedelta(milliseconds=second_ms - first_ms) == HOUR
 
 
 class TestTimeouts:
-    """freezegun also freezes `time.monotonic()`, which is the clock of asyncio."""
+    """freezegun and time-machine 2.16 also freeze `time.monotonic()`, which is the clock of asyncio."""
 
     @pytest.mark.parametrize("task", [hang, spin], ids=["async", "sync"])
-    def test_task_and_result(self, test: MemoryApp, task: Any) -> None:
-        with freezegun.freeze_time(PAST):
+    def test_task_and_result(self, test: MemoryApp, freeze: Freeze, task: Any) -> None:
+        with freeze(PAST):
             handle = task.enqueue()
             with pytest.raises(ResultTimeoutError):
                 handle.result(0.01)
             with pytest.raises(JobTimeoutError):
                 test.drain()
 
-    async def test_in_async_test(self, test: MemoryApp) -> None:
-        with freezegun.freeze_time(PAST):
+    async def test_in_async_test(self, test: MemoryApp, freeze: Freeze) -> None:
+        with freeze(PAST):
             handle = await hang.aenqueue()
             with pytest.raises(ResultTimeoutError):
                 await handle.aresult(0.01)
@@ -390,8 +393,9 @@ with memory_app(app) as test:
 
 
 @pytest.mark.slow
-def test_real_server_keeps_its_own_time(freeze: Freeze, start: datetime) -> None:
-    with freeze(start), private_server() as server, server_app(server.url, app) as test:
+@pytest.mark.parametrize(("library", "start"), [("freezegun", PAST), ("time-machine", FUTURE)])
+def test_real_server_keeps_its_own_time(library: str, start: datetime) -> None:
+    with FREEZERS[library](start), private_server() as server, server_app(server.url, app) as test:
         remind.options(delay=HOUR).enqueue()
         assert not test.drain()
         with Worker(app):
