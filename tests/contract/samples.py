@@ -812,7 +812,10 @@ SAMPLES: Final = (
     Sample("pump", lambda c: (_reporting_workflow(c), workflows.pump(c.keys))),
     Sample("deliver", lambda c: (c.seed(), workflows.deliver(c.keys, QueueKeys("other"), _ENQUEUE_NODE))),
     Sample("get_workflow", lambda c: (_workflow(c), workflows.get_workflow(c.keys, WORKFLOW))),
-    Sample("get_workflow_nodes", lambda c: (_workflow(c), workflows.get_workflow_nodes(c.keys, WORKFLOW, [0, 2]))),
+    Sample(
+        "get_workflow_nodes",
+        lambda c: (_workflow(c), workflows.get_workflow_nodes(c.keys, WORKFLOW, [0, 2], max_payload_bytes=100)),
+    ),
     Sample("list_workflows", lambda c: (_workflow(c), workflows.list_workflows(c.keys, WorkflowState.RUNNING))),
     Sample("relay", lambda c: (c.seed(), _relay(c.keys))),
     Sample(

@@ -118,16 +118,20 @@ class Workflows(SyncQueueBase):
         parsed = JobId.parse(workflow_id)
         return self._read(get_workflow(self._locate_workflow(parsed), parsed))
 
-    def nodes(self, workflow_id: JobId | str, indexes: Iterable[int]) -> builtins.list[NodeInfo]:
+    def nodes(
+        self, workflow_id: JobId | str, indexes: Iterable[int], *, max_payload_bytes: int | None = None
+    ) -> builtins.list[NodeInfo]:
         """Return nodes with their results, in the order of `indexes`.
 
         Indexes that the workflow does not have are left out. The list is empty if the workflow does not exist.
+        With `max_payload_bytes`, each node also has its job's payload, unless the payload is larger than that.
         """
         parsed, wanted = JobId.parse(workflow_id), [*indexes]
         keys = self._locate_workflow(parsed)
         found: builtins.list[NodeInfo | None] = []
         while batch := wanted[len(found) : len(found) + MAX_BATCH_SIZE]:
-            if not (page := self._read(get_workflow_nodes(keys, parsed, batch))):
+            call = get_workflow_nodes(keys, parsed, batch, max_payload_bytes=max_payload_bytes)
+            if not (page := self._read(call)):
                 return []
             found += page
         return [node for node in found if node is not None]

@@ -375,21 +375,28 @@ def _decode_workflow(keys: QueueKeys, workflow_id: JobId, reply: Reply) -> Workf
 
 
 GET_WORKFLOW_NODES = Transition(
-    name="get_workflow_nodes", keys=("base",), args=("id",), more_args=("index",), idempotent=True, effect="read"
+    name="get_workflow_nodes",
+    keys=("base",),
+    args=("id", "max_bytes"),
+    more_args=("index",),
+    idempotent=True,
+    effect="read",
 )
 
 
 def get_workflow_nodes(
-    keys: QueueKeys, workflow_id: JobId, indexes: Sequence[int]
+    keys: QueueKeys, workflow_id: JobId, indexes: Sequence[int], *, max_payload_bytes: int | None = None
 ) -> Call[tuple[NodeInfo | None, ...]]:
     """Read up to 1000 nodes in input order, with None for an index that the workflow does not have. Read-only.
 
     The verdict stops after 4 MiB; request the remaining nodes again. It is only empty if the workflow does not exist.
+    The nodes only have their `payload` and `payload_size` if `max_payload_bytes` is given.
     """
     check_batch("nodes", indexes)
     checked = [check_number("index", index) for index in indexes]
     decode = partial(_decode_nodes, checked)
-    return GET_WORKFLOW_NODES.for_queue(keys, (workflow_id, *checked), decode, workflow_id)
+    max_bytes = b"" if max_payload_bytes is None else check_number("max_payload_bytes", max_payload_bytes)
+    return GET_WORKFLOW_NODES.for_queue(keys, (workflow_id, max_bytes, *checked), decode, workflow_id)
 
 
 def _decode_nodes(indexes: Sequence[int], reply: Reply) -> tuple[NodeInfo | None, ...]:
@@ -402,7 +409,7 @@ def _decode_nodes(indexes: Sequence[int], reply: Reply) -> tuple[NodeInfo | None
 def _decode_node(index: int, reply: Reply) -> NodeInfo | None:
     if not isinstance(reply, list):
         raise MalformedReplyError
-    definition, edges, status, value = reply
+    definition, edges, status, value, *extra = reply
     if definition is None:
         return None
     if not (isinstance(definition, bytes) and isinstance(edges, bytes)):
@@ -410,7 +417,8 @@ def _decode_node(index: int, reply: Reply) -> NodeInfo | None:
     trigger, _, job_id, rest = definition.split(b"\0", 3)
     state, cause = _decode_status(b"waiting 0 -1" if status is None else decode_bytes(status))
     rest, _, seal = rest.partition(SEAL_SEPARATOR)
-    queue, name = _decode_task(rest)
+    queue, shard, name = _decode_task(rest)
+    payload, payload_size = _decode_payload(extra[0]) if extra else (None, 0)
     value = None if value is None else decode_bytes(value)
     # A job without a result reports its own id.
     result = None if value is None or state is not NodeState.COMPLETED else b"" if value == job_id else value
@@ -426,7 +434,15 @@ def _decode_node(index: int, reply: Reply) -> NodeInfo | None:
         decode_text(value) if state is NodeState.FAILED or (value and state is NodeState.CANCELLED) else None,
         cause,
         seal.decode(errors="replace"),
+        shard,
+        payload,
+        payload_size,
     )
+
+
+def _decode_payload(reply: Reply) -> tuple[bytes | None, int]:
+    """Return a payload and its size. The server only sends the size of a payload that is too large."""
+    return (reply, len(reply)) if isinstance(reply, bytes) else (None, decode_int(reply))
 
 
 # These decoders are cached, because most nodes of a large workflow have the same values.
@@ -444,10 +460,13 @@ def _decode_status(status: bytes) -> tuple[NodeState, int | None]:
 
 
 @lru_cache(maxsize=1024)
-def _decode_task(fields: bytes) -> tuple[str | None, str]:
-    """Return the queue, which a join does not have, and the name."""
+def _decode_task(fields: bytes) -> tuple[str | None, int, str]:
+    """Return the queue, which a join does not have, the shard and the name."""
     target, name = fields.split(b"\0", 1)
-    return QueueKeys.from_key(b"emq:{%b}:" % target).queue if target else None, decode_text(name)
+    if not target:
+        return None, 0, decode_text(name)
+    keys = QueueKeys.from_key(b"emq:{%b}:" % target)
+    return keys.queue, keys.shard, decode_text(name)
 
 
 LIST_WORKFLOWS = Transition(

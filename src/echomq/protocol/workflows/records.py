@@ -93,6 +93,9 @@ class NodeInfo(Struct, frozen=True, gc=False):
         cause: The index of the node whose failure keeps this one from completing, which can be its own. A
             completed `ALWAYS` node keeps that of its dependencies.
         seal: With encryption, a ciphertext which proves that the job is this node of this workflow.
+        shard: The shard of `queue` on which the job runs.
+        payload: The job's payload, if it was requested, is small enough and has not been erased.
+        payload_size: The stored size of a requested payload in bytes, even if the payload is too large to return.
     """
 
     index: int
@@ -106,6 +109,9 @@ class NodeInfo(Struct, frozen=True, gc=False):
     error: str | None = None
     cause: int | None = None
     seal: str = ""
+    shard: int = 0
+    payload: bytes | None = None
+    payload_size: int = 0
 
 
 class WorkflowInfo(Struct, frozen=True, kw_only=True):

@@ -94,7 +94,7 @@ CASES: tuple[CallCase, ...] = (
     call_case(
         workflows.get_workflow_nodes(KEYS, JOB, [0, 1, 2]),
         ".",
-        (JOB, 0, 1, 2),
+        (JOB, b"", 0, 1, 2),
         ([], ()),
         (
             [[_DEFINITION, b"", b"completed 0 -1", OTHER_JOB.encode()], [_JOIN, b"000000", None, None], [None] * 4],
