@@ -1,118 +1,146 @@
-"""Lay out the stages of a workflow as a drawing that reads from top to bottom. Units are CSS pixels.
+"""Lay out the stages of a workflow as rows of boxes that read from top to bottom.
 
-A *stage* groups the nodes that run the same task after the same stages, and is drawn as one box. A *lane* here is a gap
-between boxes through which edges pass, and has nothing to do with the lanes of a queue.
+A *stage* groups the nodes that run the same task after the same stages. Stages that can run side by side share a row.
+A row never wraps, because its second line would look like a later step. Instead, stages share a box until the row fits.
+
+A *lane* here is a gap between boxes through which an edge passes, and has nothing to do with the lanes of a queue.
 """
 
-from collections import Counter, defaultdict
-from collections.abc import Sequence
-from itertools import count, pairwise
+from collections import defaultdict
+from collections.abc import Callable, Hashable, Mapping, Sequence
+from itertools import pairwise
 from statistics import fmean
 from typing import Final, NamedTuple
 
 from echomq.features.workflows.outline import Stage
 from echomq.protocol.workflows.records import Trigger
 
-_BOX_WIDTH: Final = 168
-_BOX_HEIGHT: Final = 48
-_LANE_WIDTH: Final = 0
-_COLUMN_GAP: Final = 12
-_ROW_GAP: Final = 36
-_MARGIN: Final = 4
+# The browser divides a row among its cells in these proportions. See `.graph-cell` and `.graph-lane` in app.css.
+_BOX_SHARE: Final = 20
+_LANE_SHARE: Final = 1
 _MAX_EDGES: Final = 500
 
 
 class Box(NamedTuple):
-    """A stage and its top left corner."""
+    """The positions of one or more stages, and their distinct tasks. `node` is the index of a box's only node."""
 
-    stage: Stage
-    x: float
-    y: float
+    stages: tuple[int, ...]
+    tasks: tuple[str, ...]
+    node: int | None
 
 
 class Edge(NamedTuple):
-    """A dependency as an SVG path."""
+    """A part of a dependency, as an SVG path in a square of 100 units that the browser stretches."""
 
     path: str
     trigger: Trigger
 
 
-class Drawing(NamedTuple):
-    """Everything that the template needs."""
+class Row(NamedTuple):
+    """The edges that lead down to a row, and its cells from left to right: boxes, and the edges in its lanes."""
 
-    boxes: list[Box]
     edges: list[Edge]
-    width: float
-    height: float
-    box_width: int = _BOX_WIDTH
-    box_height: int = _BOX_HEIGHT
+    cells: list[Box | Edge]
+
+    @property
+    def boxes(self) -> list[Box]:
+        """The cells that are not lanes."""
+        return [cell for cell in self.cells if isinstance(cell, Box)]
 
 
 class _Cell:
-    """A place in a row: a box, or a narrow lane through which an edge passes between the boxes."""
+    """A place in a row. `center` is a percentage of the row's width."""
 
-    def __init__(self, row: int, width: int) -> None:
-        self.row = row
-        self.width = width
-        self.above: set[_Cell] = set()
+    def __init__(self, depth: int, content: Box | Edge) -> None:
+        self.depth = depth
+        self.content = content
+        self.share = _BOX_SHARE if isinstance(content, Box) else _LANE_SHARE
+        self.above: dict[_Cell, Trigger] = {}
         self.center = 0.0
 
-    @property
-    def top(self) -> float:
-        return _MARGIN + self.row * (_BOX_HEIGHT + _ROW_GAP)
 
-
-def draw(stages: Sequence[Stage], *, columns: int) -> Drawing:
-    """Put each stage in the first row below its dependencies that has fewer than `columns` boxes.
-
-    Each row is ordered by the mean position of the cells above it.
-    """
-    rows: defaultdict[int, list[_Cell]] = defaultdict(list)
-    boxes_in_row: Counter[int] = Counter()
-    cells: list[_Cell] = []
-    lanes: dict[tuple[object, int], _Cell] = {}
-    routes: list[tuple[list[_Cell], Trigger]] = []
-    # Stages with the same dependents share their lanes, so a wide fan-in or fan-out needs only one.
-    dependents = [tuple(stage.after.get(position) for stage in stages) for position in range(len(stages))]
+def find_depths(stages: Sequence[Stage]) -> list[int]:
+    """Return the row of each stage, which is the first below all of its dependencies."""
+    depths: list[int] = []
     for stage in stages:
-        first_row = max((cells[other].row + 1 for other in stage.after), default=0)
-        cell = _Cell(next(row for row in count(first_row) if boxes_in_row[row] < columns), _BOX_WIDTH)
-        for other, trigger in stage.after.items():
-            route = [cells[other]]
-            for row in range(cells[other].row + 1, cell.row):
-                if (key := (dependents[other], row)) not in lanes:
-                    lanes[key] = _Cell(row, _LANE_WIDTH)
-                    rows[row].append(lanes[key])
-                route.append(lanes[key])
-            route.append(cell)
-            for above, below in pairwise(route):
-                below.above.add(above)
-            routes.append((route, trigger))
-        cells.append(cell)
-        rows[cell.row].append(cell)
-        boxes_in_row[cell.row] += 1
-    width = max(map(_row_width, rows.values()), default=0) + 2 * _MARGIN
-    for row in range(len(rows)):
-        left = (width - _row_width(rows[row])) / 2
-        for cell in sorted(rows[row], key=lambda cell: fmean([other.center for other in cell.above] or [0])):
-            cell.center = left + cell.width / 2
-            left += cell.width + _COLUMN_GAP
-    return Drawing(
-        [Box(stage, cell.center - _BOX_WIDTH / 2, cell.top) for stage, cell in zip(stages, cells, strict=True)],
-        [Edge(_path(route), trigger) for route, trigger in routes[:_MAX_EDGES]],
-        width,
-        max(len(rows) * (_BOX_HEIGHT + _ROW_GAP) - _ROW_GAP, 0) + 2 * _MARGIN,
-    )
+        depths.append(max((depths[other] + 1 for other in stage.after), default=0))
+    return depths
 
 
-def _row_width(row: Sequence[_Cell]) -> int:
-    return sum(cell.width + _COLUMN_GAP for cell in row) - _COLUMN_GAP
+def draw(stages: Sequence[Stage], *, columns: int) -> list[Row]:
+    """Return rows of at most `columns` boxes. Each row is ordered by the mean position of the cells above it."""
+    depths = find_depths(stages)
+    rows: list[list[_Cell]] = []
+    cell_of: dict[int, _Cell] = {}
+    dependents: defaultdict[_Cell, dict[_Cell, Trigger]] = defaultdict(dict)
+    for depth in range(max(depths, default=-1) + 1):
+        sources = {
+            position: {cell_of[other]: trigger for other, trigger in stage.after.items()}
+            for position, stage in enumerate(stages)
+            if depths[position] == depth
+        }
+        rows.append([_Cell(depth, box) for box in _fill_row(stages, sources, columns)])
+        for cell in rows[depth]:
+            assert isinstance(cell.content, Box)
+            for position in cell.content.stages:
+                cell_of[position] = cell
+                for other, trigger in stages[position].after.items():
+                    # Two boxes have one edge. It is only drawn as optional if no dependency between them is required.
+                    if dependents[cell_of[other]].get(cell) is not Trigger.SUCCESS:
+                        dependents[cell_of[other]][cell] = trigger
+    _connect(rows, dependents)
+    return [_place(row) for row in rows]
 
 
-def _path(route: Sequence[_Cell]) -> str:
-    parts = [f"M{route[0].center:g} {route[0].top + _BOX_HEIGHT:g}"]
-    for above, cell in pairwise(route):
-        middle = cell.top - _ROW_GAP / 2
-        parts.append(f"V{above.top + _BOX_HEIGHT:g}C{above.center:g} {middle:g} {cell.center:g} {middle:g}")
-        parts.append(f"{cell.center:g} {cell.top:g}")
-    return " ".join(parts)
+def _fill_row(stages: Sequence[Stage], sources: Mapping[int, Mapping[_Cell, Trigger]], columns: int) -> list[Box]:
+    """Divide the stages of a row among as many boxes as fit. `sources` has the boxes that each stage waits for."""
+    groupings: list[Callable[[int], Hashable]] = [
+        lambda position: position,
+        lambda position: (stages[position].task, frozenset(sources[position].items())),
+        lambda position: frozenset(sources[position].items()),
+        lambda _: None,
+    ]
+    groups: defaultdict[Hashable, list[int]] = defaultdict(list)
+    for key in groupings:
+        groups.clear()
+        for position in sources:
+            groups[key(position)].append(position)
+        if len(groups) <= columns:
+            break
+    boxes = []
+    for positions in groups.values():
+        members = [stages[position] for position in positions]
+        node = members[0].sample.index if sum(stage.total for stage in members) == 1 else None
+        boxes.append(Box(tuple(positions), tuple(dict.fromkeys(stage.task for stage in members)), node))
+    return boxes
+
+
+def _connect(rows: Sequence[list[_Cell]], dependents: Mapping[_Cell, Mapping[_Cell, Trigger]]) -> None:
+    """Link each cell to the cells above it. An edge that skips a row gets a lane in that row."""
+    lanes: dict[Hashable, _Cell] = {}
+    edges = [(source, *edge) for source, targets in dependents.items() for edge in targets.items()]
+    for source, target, trigger in edges[:_MAX_EDGES]:
+        route = [source]
+        for depth in range(source.depth + 1, target.depth):
+            # Boxes with the same dependents share their lanes, so a wide fan-in or fan-out needs only one.
+            if (key := (frozenset(dependents[source].items()), trigger, depth)) not in lanes:
+                lanes[key] = _Cell(depth, Edge("M50 0V100", trigger))
+                rows[depth].append(lanes[key])
+            route.append(lanes[key])
+        for above, below in pairwise([*route, target]):
+            below.above[above] = trigger
+
+
+def _place(row: Sequence[_Cell]) -> Row:
+    """Set the centers of a row's cells. The row above must have been placed."""
+    cells = sorted(row, key=lambda cell: fmean([other.center for other in cell.above] or [50]))
+    total, left = sum(cell.share for cell in cells), 0
+    for cell in cells:
+        cell.center = round(100 * (left + cell.share / 2) / total, 2)
+        left += cell.share
+    edges = [
+        Edge(f"M{above.center:g} 0C{above.center:g} 50 {cell.center:g} 50 {cell.center:g} 100", trigger)
+        for cell in cells
+        for above, trigger in cell.above.items()
+    ]
+    return Row(edges, [cell.content for cell in cells])

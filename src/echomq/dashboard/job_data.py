@@ -1,7 +1,7 @@
 """Turn a job's arguments, headers and result into redacted text of bounded length."""
 
 import json
-from collections.abc import Iterator, Mapping
+from collections.abc import Collection, Iterator, Mapping
 from functools import partial
 from typing import Final, NamedTuple
 
@@ -64,15 +64,21 @@ def output_data(job: JobRecord, output: StoredOutput, redact: Redactor) -> list[
     return parts
 
 
-def summarize_arguments(job: JobRecord, redact: Redactor) -> str:
-    """Return one line such as `user_id=7, plan="pro"`, or the size of a large or raw payload."""
+def summarize_arguments(job: JobRecord, redact: Redactor, *, omit: Collection[str] = ()) -> str:
+    """Return one line such as `user_id=7, plan="pro"`, or the size of a large or raw payload.
+
+    `omit` has the names of the arguments to leave out. For `*0`, which is the first unnamed argument, it shows "…".
+    """
     if not job.payload:
         return ""
     if find_undecrypted(job.payload):
         return ENCRYPTED
     if not _is_small(job.payload) or (arguments := job.display_arguments) is None:
         return f"{size(len(job.payload))} payload"
-    values = redact.arguments(job.task, arguments).items()
+    shown = redact.arguments(job.task, arguments)
+    if omit and isinstance(shown.get("*"), list):
+        shown["*"] = ["…" if f"*{position}" in omit else value for position, value in enumerate(shown["*"])]
+    values = [(name, value) for name, value in shown.items() if name not in omit]
     line = ", ".join(f"{name}={format_value(value, _MAX_SUMMARY_LENGTH, indent=False)}" for name, value in values)
     return clip(line, _MAX_SUMMARY_LENGTH)
 

@@ -11,8 +11,7 @@ from starlette.routing import Route
 
 from echomq._utils.clock import from_unix_ms
 from echomq.app import state_of
-from echomq.dashboard.formatting import split_error
-from echomq.dashboard.graph import draw
+from echomq.dashboard.graph import draw, find_depths
 from echomq.dashboard.web import (
     ActionResult,
     action,
@@ -24,13 +23,14 @@ from echomq.dashboard.web import (
     text_param,
     url,
 )
-from echomq.features.admin.inspection.inspector_aio import scan_workflow
+from echomq.dashboard.workflow_nodes import STATUSES, read_nodes, scan_nodes
 from echomq.features.workflows.handle import workflow_status
 from echomq.features.workflows.queue_aio import AsyncWorkflows
 from echomq.protocol.ids import JobId
 from echomq.protocol.workflows.records import WorkflowPage, WorkflowState
 
 _PAGE_SIZE: Final = 50
+_NODES_PER_PAGE: Final = 25
 _MAX_QUEUES: Final = 100
 _STATES: Final = ("all", *WorkflowState)
 _CANCEL_REASON: Final = "requested in the dashboard"
@@ -66,30 +66,46 @@ async def _workflows(request: Request) -> Response:
 
 
 async def _workflow(request: Request) -> Response:
-    """Show a workflow's progress, its graph and a page of its nodes."""
+    """Show a workflow's progress, its graph and a page of its nodes.
+
+    The parameter `open` expands a box of the graph. It lists the box's stages, such as `0-1`, and the page then lists
+    only their nodes. Because it is part of the URL, the box stays expanded when the page refreshes itself.
+    """
     app, params, workflow_id = get_app(request), request.query_params, JobId.parse(request.path_params["workflow_id"])
     inspector = app.ainspector()
     if (info := await inspector.workflow(workflow_id, queue=text_param(params, "queue"))) is None:
         message = f"There is no workflow {workflow_id}. It was deleted, or its retention has passed."
         raise HTTPException(HTTPStatus.NOT_FOUND, message)
-    client = app.aworkflows(info.queue)
-    outline = await request.state.scans.latest(
-        ("workflow", info.queue, workflow_id, info.state), lambda: scan_workflow(client, info)
+    scan = await request.state.scans.latest(
+        ("workflow", info.queue, workflow_id, info.state), lambda: scan_nodes(request, info)
     )
-    indexes, next_page = paginate(params, range(info.size), _PAGE_SIZE)
-    failed = await client.nodes(workflow_id, info.reported_failures)
+    stages = scan.outline.stages
+    requested = (text_param(params, "open") or "").split("-")
+    opened = [position for position in range(len(stages)) if str(position) in requested]
+    status = choice_param(params, "status", ("all", *STATUSES))
+    counts = scan.count(opened or None)
+    total = sum(counts.values()) if status == "all" else counts.get(status, 0)
+    ranks, next_page = paginate(params, range(total), _NODES_PER_PAGE)
+    listed = scan.select(opened or None, STATUSES if status == "all" else [status], ranks)
+    wide, narrow = draw(stages, columns=4), draw(stages, columns=2)
+    single = [box.node for rows in (wide, narrow) for row in rows for box in row.boxes if box.node is not None]
+    nodes = await read_nodes(request, info, {*listed, *single, *info.reported_failures})
     return render(
         request,
         "workflow.html",
         now=from_unix_ms(await state_of(app).backend.sessions.anow_ms()),
         workflow=workflow_status(info),
         cancel_reason=info.cancel_reason,
-        failed=failed[0] if failed else None,
-        outline=outline,
-        drawings={"wide": draw(outline.stages, columns=5), "narrow": draw(outline.stages, columns=2)},
-        nodes=[node for node in await client.nodes(workflow_id, indexes) if node.job_id is not None],
+        failed=next(map(nodes.get, info.reported_failures), None),
+        scan=scan,
+        layouts={"both": wide} if wide == narrow else {"wide": wide, "narrow": narrow},
+        depths=find_depths(stages),
+        opened=opened,
+        node_counts=counts,
+        node_status=status,
+        nodes=nodes,
+        listed=[nodes[index] for index in listed if index in nodes],
         next_page=next_page,
-        split_error=split_error,
     )
 
 

@@ -74,18 +74,18 @@ class OutlineBuilder:
         self._edges: dict[int, Mapping[int, Trigger] | None] = {}
         self._direct_edges = [{position: Trigger.SUCCESS} for position in range(_MAX_STAGES)]
 
-    def add(self, node: NodeInfo) -> None:
-        """Add the next node."""
+    def add(self, node: NodeInfo) -> int | None:
+        """Add the next node, and return the position of its stage. A join and an omitted node have no stage."""
         after = self._collect_edges(node)
         if node.job_id is None:
             self._edges[node.index] = after
-            return
+            return None
         key = (node.name, frozenset(after.items())) if self._is_grouped and after is not None else node.index
         position = self._positions.get(key, len(self._stages))
         if after is None or position == _MAX_STAGES:
             self._omitted += 1
             self._edges[node.index] = None
-            return
+            return None
         sample = NodeInfo(
             node.index, node.name, node.state, node.trigger, (), node.job_id, node.queue, None, node.error
         )
@@ -97,6 +97,7 @@ class OutlineBuilder:
             self._stages[position] = replace(self._stages[position], sample=sample)
         self._counts[position][node.state] += 1
         self._edges[node.index] = self._direct_edges[position]
+        return position
 
     def snapshot(self, *, is_complete: bool) -> WorkflowOutline:
         """Return the outline of the nodes so far."""

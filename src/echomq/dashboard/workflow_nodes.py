@@ -1,0 +1,255 @@
+"""Read what the page of a workflow shows of its nodes.
+
+A workflow stores each node's arguments and outcome. It does not store whether an enqueued node's job has started, or
+how long the job ran. This module reads those from the active jobs, the job's row and the history of its queue.
+"""
+
+import heapq
+from array import array
+from collections import defaultdict
+from collections.abc import AsyncIterator, Collection, Iterable, Mapping, Sequence
+from itertools import islice
+from typing import Final, NamedTuple, TypeVar
+
+from msgspec import Struct
+from starlette.requests import Request
+
+from echomq._utils.redaction import Redactor
+from echomq.dashboard.formatting import size, split_error
+from echomq.dashboard.job_data import summarize_arguments
+from echomq.dashboard.web import get_app, get_clients
+from echomq.engine.tasks.states import JobState
+from echomq.errors import DecodeError, EchoMQError
+from echomq.features.history.record import JobRecord, record_from_completion, record_from_row
+from echomq.features.workflows.outline import OutlineBuilder, WorkflowOutline
+from echomq.protocol.call import Call
+from echomq.protocol.ids import JobId
+from echomq.protocol.keys import QueueKeys
+from echomq.protocol.queries.calls import browse, get_job
+from echomq.protocol.queries.records import Page, StoredJob
+from echomq.protocol.results.calls import read_history
+from echomq.protocol.sizes import MAX_BATCH_SIZE
+from echomq.protocol.states import SetName
+from echomq.protocol.workflows.records import NodeInfo, NodeState, WorkflowInfo
+from echomq.serialization.envelope import decode_envelope
+from echomq.serialization.history import decode_completions
+from echomq.serialization.secrets import redactor_for
+
+K = TypeVar("K")
+T = TypeVar("T")
+_Shard = tuple[str, int]  # A queue, and the index of one of its shards.
+
+_UNKNOWN: Final = "queued or running"
+STATUSES: Final = ("failed", "running", _UNKNOWN, "queued", "waiting", "cancelled", "completed", "skipped")
+"""The states of nodes, with `enqueued` divided, in the order in which they deserve attention."""
+
+_NODES_PER_BATCH: Final = 500
+_MAX_PAYLOAD_BYTES: Final = 16 * 1024
+_MAX_ROW_BYTES: Final = 4 * 1024 * 1024  # For the payloads in all job rows that one page reads.
+_STATUS_OF_JOB: Final = {JobState.PENDING: "queued", JobState.ACTIVE: "running"}
+
+
+class NodeScan(Struct, frozen=True):
+    """A workflow's outline, and the indexes of its nodes by status and by stage. Omitted nodes have the stage None."""
+
+    outline: WorkflowOutline
+    indexes: Mapping[str, Mapping[int | None, Sequence[int]]]
+    is_complete: bool
+
+    def count(self, stages: Collection[int] | None) -> dict[str, int]:
+        """Return the number of nodes with each status that occurs in these stages, or else in the workflow."""
+        return {status: count for status in STATUSES if (count := sum(map(len, self._find(stages, status))))}
+
+    def select(self, stages: Collection[int] | None, statuses: Iterable[str], ranks: Sequence[int]) -> list[int]:
+        """Return the indexes of a page of nodes, ordered by status and then by index. `ranks` are consecutive."""
+        ordered = (index for status in statuses for index in heapq.merge(*self._find(stages, status)))
+        return [*islice(ordered, ranks[0], ranks[-1] + 1)] if ranks else []
+
+    def _find(self, stages: Collection[int] | None, status: str) -> list[Sequence[int]]:
+        return [indexes for stage, indexes in self.indexes[status].items() if stages is None or stage in stages]
+
+
+class ShownNode(Struct, frozen=True):
+    """What the page shows of a node. Its texts are redacted.
+
+    Attributes:
+        status: One of `STATUSES`, or why the job of an enqueued node waits, such as `retrying`.
+        note: A remark on the status, such as `3 attempts`.
+        run_time: The seconds that the last attempt of a finished node took, if its job is still stored.
+        has_job: Whether the node's job has been enqueued, and so may have a page.
+    """
+
+    index: int
+    task: str
+    queue: str | None
+    job_id: JobId | None
+    status: str
+    note: str
+    arguments: str
+    error: str
+    traceback: str
+    run_time: float | None
+    has_job: bool
+
+
+class _Completions(NamedTuple):
+    """The run time and the number of attempts of each job that has been found in the history."""
+
+    found: Mapping[JobId | None, tuple[float | None, int]]
+    is_complete: bool
+
+
+async def scan_nodes(request: Request, info: WorkflowInfo) -> AsyncIterator[NodeScan]:
+    """Read all nodes in batches, and yield a cumulative snapshot after each batch.
+
+    To tell running nodes from queued ones, a batch reads the active jobs of its shards, and not each node's job.
+    """
+    client, builder = get_app(request).aworkflows(info.queue), OutlineBuilder(info)
+    indexes: dict[str, dict[int | None, array[int]]] = {status: defaultdict(lambda: array("I")) for status in STATUSES}
+    for start in range(0, info.size, _NODES_PER_BATCH):
+        stop = min(start + _NODES_PER_BATCH, info.size)
+        nodes = await client.nodes(info.workflow_id, range(start, stop))
+        shards = {_shard_of(node) for node in nodes if node.state is NodeState.ENQUEUED}
+        calls = {shard: browse(_keys_of(request, shard), SetName.ACTIVE, limit=MAX_BATCH_SIZE) for shard in shards}
+        pages = await _read_available(request, calls)
+        active = {shard: _list_active(pages.get(shard)) for shard in calls}
+        for node in nodes:
+            stage, status = builder.add(node), node.state.value
+            if node.state is NodeState.ENQUEUED:
+                running, otherwise = active[_shard_of(node)]
+                status = "running" if node.job_id in running else otherwise
+            if node.job_id is not None:
+                indexes[status][stage].append(node.index)
+        copy = {status: {stage: part[:] for stage, part in parts.items()} for status, parts in indexes.items()}
+        yield NodeScan(builder.snapshot(is_complete=stop == info.size), copy, stop == info.size)
+
+
+def _list_active(page: Page | None) -> tuple[set[JobId], str]:
+    """Return the ids of a shard's active jobs, and the status of its other enqueued nodes.
+
+    That status is unknown if the shard cannot be read, or has more active jobs than fit in the page.
+    """
+    if page is None:
+        return set(), _UNKNOWN
+    return {job.job_id for job in page.jobs}, "queued" if page.after is None else _UNKNOWN
+
+
+async def read_nodes(request: Request, info: WorkflowInfo, indexes: Collection[int]) -> dict[int, ShownNode]:
+    """Return the few nodes that a page shows in detail, by index."""
+    client = get_app(request).aworkflows(info.queue)
+    nodes = await client.nodes(info.workflow_id, sorted(indexes), max_payload_bytes=_MAX_PAYLOAD_BYTES)
+    calls, bytes_left = {}, _MAX_ROW_BYTES
+    completed: defaultdict[_Shard, set[JobId]] = defaultdict(set)
+    for node in nodes:
+        if node.job_id is not None and node.state is NodeState.COMPLETED:
+            completed[_shard_of(node)].add(node.job_id)
+        elif node.job_id is not None and _has_job(node) and node.payload_size <= bytes_left:
+            calls[node.index] = get_job(_keys_of(request, _shard_of(node)), node.job_id)
+            bytes_left -= node.payload_size
+    rows = await _read_available(request, calls)
+    history = _Completions({}, is_complete=True)
+    if completed:
+        key = ("workflow history", frozenset().union(*completed.values()))
+        history = await request.state.scans.latest(key, lambda: _scan_history(request, completed))
+    shown = {}
+    for node in nodes:
+        row = rows.get(node.index)
+        job = record_from_row(node.queue or "", row) if isinstance(row, StoredJob) else None
+        shown[node.index] = _describe(node, job, history, request.state.redact)
+    return shown
+
+
+async def _scan_history(request: Request, wanted: Mapping[_Shard, set[JobId]]) -> AsyncIterator[_Completions]:
+    """Search the history of each shard from its newest job, and yield a cumulative snapshot after each round trip."""
+    found: dict[JobId | None, tuple[float | None, int]] = {}
+    cursors: dict[_Shard, int | None] = dict.fromkeys(wanted)
+    while cursors:
+        calls = {
+            shard: read_history(
+                _keys_of(request, shard),
+                limit=MAX_BATCH_SIZE,
+                before=before,
+                job_ids=[*wanted[shard].difference(found)],
+            )
+            for shard, before in cursors.items()
+        }
+        cursors = {}
+        for shard, page in (await _read_available(request, calls)).items():
+            queue, _ = shard
+            for batch in page.batches:
+                for job_id, completion in decode_completions(batch):
+                    if job_id in wanted[shard] and job_id not in found:
+                        job = record_from_completion(queue, job_id, completion)
+                        found[job_id] = _run_time(job), job.attempt_count
+            if page.before is not None and not wanted[shard].issubset(found):
+                cursors[shard] = page.before
+        yield _Completions(dict(found), is_complete=not cursors)
+
+
+def _describe(node: NodeInfo, job: JobRecord | None, history: _Completions, redactor: Redactor) -> ShownNode:
+    status, error, note = node.state.value, node.error, ""
+    run_time, attempts = history.found.get(node.job_id, (None, 0))
+    if node.state is NodeState.ENQUEUED:
+        status = _UNKNOWN
+    if job is not None:
+        attempts = job.attempt_count
+        job_status = _STATUS_OF_JOB.get(job.state, job.state.replace("_", " "))
+        if job.state.is_terminal:
+            run_time = _run_time(job)
+        elif node.state is NodeState.ENQUEUED:
+            status, error = job_status, job.error
+        else:  # An operator has retried the dead job. Its node keeps its state until the job completes.
+            note = f"{job_status} again"
+    redactor = redactor_for(node.payload, redactor)
+    summary, traceback = split_error(redactor.text(node.name, "error", error) or "")
+    return ShownNode(
+        index=node.index,
+        task=node.name,
+        queue=node.queue,
+        job_id=node.job_id,
+        status=status,
+        note=note or (f"{attempts:,} attempts" if attempts > 1 else ""),
+        arguments=_summarize(node, redactor),
+        error=summary,
+        traceback=traceback,
+        run_time=run_time,
+        has_job=_has_job(node),
+    )
+
+
+def _summarize(node: NodeInfo, redactor: Redactor) -> str:
+    """Describe the arguments that the workflow stores, except for the placeholders for the results of other nodes."""
+    if node.payload is None or node.job_id is None or node.queue is None:
+        return f"{size(node.payload_size)} payload" if node.payload_size else ""
+    job = JobRecord(job_id=node.job_id, queue=node.queue, state=JobState.UNKNOWN, task=node.name, payload=node.payload)
+    try:
+        link = decode_envelope(node.payload)[0].workflow
+    except DecodeError:
+        link = None
+    return summarize_arguments(job, redactor, omit=link.inputs if link and link.inputs else ())
+
+
+def _run_time(job: JobRecord) -> float | None:
+    return (job.attempts[-1].finished_at - job.attempts[-1].started_at).total_seconds() if job.attempts else None
+
+
+def _has_job(node: NodeInfo) -> bool:
+    return node.state in (NodeState.ENQUEUED, NodeState.COMPLETED, NodeState.FAILED) or bool(node.error)
+
+
+def _shard_of(node: NodeInfo) -> _Shard:
+    return node.queue or "", node.shard
+
+
+def _keys_of(request: Request, shard: _Shard) -> QueueKeys:
+    queue, index = shard
+    return QueueKeys(queue, get_app(request).namespace, index)
+
+
+async def _read_available(request: Request, calls: Mapping[K, Call[T]]) -> dict[K, T]:
+    """Return the verdicts of the calls that succeed, so that a node's unreachable queue does not hide the workflow."""
+    try:
+        verdicts = await get_clients(request).runner.run_all([*calls.values()]) if calls else []
+    except EchoMQError:
+        return {}
+    return {key: verdict for key, verdict in zip(calls, verdicts, strict=True) if not isinstance(verdict, EchoMQError)}

@@ -1,0 +1,151 @@
+"""What the page of a workflow shows of its nodes, and how much it reads."""
+
+import asyncio
+import html
+import re
+import secrets
+from collections.abc import AsyncIterator
+from typing import Any
+
+import pytest
+
+from echomq import EchoMQ, Secret, Worker
+from echomq.errors import WorkflowFailedError
+from echomq.protocol import Claimed
+from echomq.workflows import WorkflowHandle, group
+from tests.integration.dashboard.test_host_loop import KEYS
+from tests.integration.dashboard.test_job_pages import dashboard_client
+from tests.support.servers import RealServer
+from tests.support.workers import fast_options, running_worker
+
+
+@pytest.fixture
+async def app(server: RealServer) -> AsyncIterator[EchoMQ]:
+    async with EchoMQ(server.url, namespace=f"graph{secrets.token_hex(4)}", shards={"wide": 3}) as opened:
+        yield opened
+
+
+async def read_page(app: EchoMQ, handle: WorkflowHandle[Any], options: Any = None, **params: Any) -> str:
+    """Return the HTML of a workflow's page, once all of its nodes have been read."""
+    async with dashboard_client(app, **options or {}) as client, asyncio.timeout(60):
+        while True:
+            response = await client.get(f"/workflows/{handle.workflow_id}", params={"queue": handle.queue, **params})
+            assert response.status_code == 200, response.text
+            if "Still reading" not in response.text:
+                return response.text
+
+
+def text_of(markup: str) -> str:
+    return html.unescape(" ".join(re.sub(r"<[^>]*>", " ", markup).split()))
+
+
+def rows_of(page: str) -> list[str]:
+    return [text_of(row) for row in re.findall(r'<tr id="node-.*?</tr>', page, flags=re.DOTALL)]
+
+
+async def test_failed_nodes_come_first_with_their_arguments_attempts_and_run_time(app: EchoMQ) -> None:
+    seen: set[int] = set()
+
+    @app.task(name="resize", queue="wide", max_attempts=2, backoff=0)
+    async def resize(photo: int) -> None:
+        if photo == 37 or (photo == 0 and photo not in seen):
+            seen.add(photo)
+            raise ValueError(f"bad photo {photo}")
+
+    handle = await group(resize.node(photo) for photo in range(40)).aenqueue()
+    async with running_worker(Worker(app, "wide", options=fast_options())):
+        with pytest.raises(WorkflowFailedError):
+            await handle.aresult()
+    page = await read_page(app, handle, open="0")
+    assert "resize 1 failed 39 completed Hide 40 nodes" in text_of(page)
+    failed, retried, *others = rows_of(page)
+    assert re.match(r"resize photo=37 ValueError: bad photo 37 Failed 2 attempts \S+s wide JOB", failed)
+    assert re.match(r"resize photo=0 Completed 2 attempts \S+s wide JOB", retried)
+    assert all(re.match(r"resize photo=\d+ Completed \S+s wide JOB", row) for row in others)
+    rest = rows_of(await read_page(app, handle, open="0", page=2))
+    assert len({failed, retried, *others, *rest}) == 40
+    assert rows_of(await read_page(app, handle, status="failed")) == [failed]
+
+    await app.ajobs("wide").reprocess(failed.split()[-1])
+    assert "Failed queued again" in rows_of(await read_page(app, handle))[0]
+
+
+async def test_run_times_come_from_the_history_and_arguments_outlast_it(app: EchoMQ, server: RealServer) -> None:
+    @app.task(name="resize")
+    async def resize(photo: int) -> None: ...
+
+    handle = await group(resize.node(photo) for photo in range(7, 30)).aenqueue()
+    async with running_worker(Worker(app, options=fast_options())):
+        await handle.aresult()
+    server.execute("CONFIG", "RESETSTAT")
+    assert re.match(r"resize photo=7 Completed \S+s default", rows_of(await read_page(app, handle))[0])
+    assert "cmdstat_llen:calls=1," in str(server.execute("INFO", "commandstats"))  # One search finds all of the jobs.
+    server.execute("DEL", app.ajobs("default").keys.history.decode())
+    assert rows_of(await read_page(app, handle))[0].startswith("resize photo=7 Completed – default")
+
+
+async def test_running_nodes_are_found_without_reading_every_job(app: EchoMQ, server: RealServer) -> None:
+    handle = await group(app.task_by_name("resize", queue="wide").node(photo=n) for n in range(1200)).aenqueue()
+    for shard in await app.ajobs("wide").shards():
+        assert isinstance(await shard.consumer.claim(lease_ms=600_000), Claimed)
+    assert "resize 3 running 1,197 queued Show 1,200 nodes" in text_of(page := await read_page(app, handle))
+    assert [row.split()[2] for row in rows_of(page)] == ["Running"] * 3 + ["Queued"] * 22
+
+    small = await group(app.task_by_name("resize").node(photo=n) for n in range(400)).aenqueue()
+    server.execute("CONFIG", "RESETSTAT")
+    await read_page(app, small)
+    assert "cmdstat_hgetall:calls=25," in str(server.execute("INFO", "commandstats"))
+
+
+async def test_status_is_not_guessed_if_a_queue_has_too_many_active_jobs(app: EchoMQ) -> None:
+    handle = await group(app.task_by_name("resize").node() for _ in range(1010)).aenqueue()
+    consumer = app.ajobs("default").consumer
+    for size in (1000, 5):
+        await consumer.take(lease_ms=600_000, size=size)
+    assert "1,000 running 10 queued or running" in text_of(await read_page(app, handle))
+
+
+async def test_unreadable_queue_of_a_node_does_not_hide_the_workflow(app: EchoMQ, server: RealServer) -> None:
+    handle = await group(app.task_by_name("resize").node(photo=n) for n in range(7)).aenqueue()
+    server.execute("SET", app.ajobs("default").keys.active.decode(), "corrupt")
+    assert "7 queued or running" in text_of(await read_page(app, handle))
+
+
+async def test_arguments_are_redacted_escaped_and_bounded(app: EchoMQ) -> None:
+    @app.task(name="call")
+    async def call(text: str, pin: Secret[str], password: str = "hunter2", email: str = "ada@example.com") -> None: ...
+
+    def hide_email(_task: str | None, values: dict[str, Any]) -> dict[str, Any]:
+        return {**values, "email": "hidden"} if "email" in values else values
+
+    texts = ['"><b>TopSecret', "x" * 2000, "y" * 100_000]
+    handle = await group(call.node(text, "TopSecret", "hunter2", "ada@example.com") for text in texts).aenqueue()
+    page = await read_page(app, handle, {"redact": hide_email})
+    assert not re.search("TopSecret|hunter2|ada@|<b>|x{200}|yyy", page)
+    short, long, large = rows_of(page)
+    assert 'email="hidden"' in short
+    assert 'text="xxx' in long
+    assert re.match(r"call [\d.]+ \w+ payload", large)
+
+
+async def test_encrypted_arguments_need_the_key(app: EchoMQ, server: RealServer) -> None:
+    async with EchoMQ(server.url, namespace=app.namespace, encryption_keys=KEYS) as with_key:
+        handle = await group(with_key.task_by_name("greet").node(name="Lovelace")).aenqueue()
+        assert 'name="Lovelace"' in rows_of(await read_page(with_key, handle))[0]
+    page = await read_page(app, handle)
+    assert "Lovelace" not in page
+    assert "encrypted" in rows_of(page)[0]
+
+
+async def test_erased_arguments_are_gone(app: EchoMQ) -> None:
+    handle = await group(app.task_by_name("greet").node(name=name) for name in ("Lovelace", "Hopper")).aenqueue()
+    await app.abulk().erase("name=Lovelace")
+    page = await read_page(app, handle)
+    assert "Lovelace" not in page
+    assert "Hopper" in page
+
+
+async def test_results_of_other_nodes_are_not_shown_as_null(app: EchoMQ) -> None:
+    step = app.task_by_name("step")
+    handle = await step.node(step.node(), 5, source=step.node(), size=None).aenqueue()
+    assert rows_of(await read_page(app, handle))[-1].startswith('step *=["…", 5], size=null Waiting')
