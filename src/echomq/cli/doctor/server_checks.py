@@ -67,11 +67,13 @@ def check_server(snapshot: ServerSnapshot) -> Finding:
     name, version = _product(snapshot)
     message = f"{name} {version or '(unknown version)'}, RESP{snapshot.resp}."
     facts: Facts = {"product": name, "version": version, "resp": snapshot.resp}
+    if _is_unsupported(version):
+        message += " echomq does not support versions before 7.0, which may lack commands that it needs."
+        action = f"Upgrade the server. echomq is tested with {join_words(TESTED_SERVERS)}"
+        return problem("server", message, action, **facts)
     remarks: list[str] = []
     if not any(f"{name} {version}.".startswith(f"{tested}.") for tested in TESTED_SERVERS):
         remarks.append(f"echomq is only tested with {join_words(TESTED_SERVERS)}.")
-    if _is_unsupported(version):
-        remarks.append("Versions before 7.0 may lack required commands.")
     if snapshot.resp == 2:
         remarks.append("Pub/sub and the native module require RESP3.")
     if snapshot.permissions.for_command("hpttl") is Permission.ABSENT:

@@ -61,14 +61,20 @@ def test_tested_server_is_ok() -> None:
     assert finding.facts == {"product": "Valkey", "version": "9.1.2", "resp": 3}
 
 
-@pytest.mark.parametrize(
-    "text", ["Redis 6.2.1, RESP2", "only tested with", "before 7.0", "require RESP3", "field TTLs"]
-)
-def test_old_server_lists_limitations(text: str) -> None:
-    snapshot = without(replace(HEALTHY, resp=2, hello={"server": "redis", "version": "6.2.1"}), "valkey_version")
+@pytest.mark.parametrize("text", ["Redis 7.2.1, RESP2", "only tested with", "require RESP3", "field TTLs"])
+def test_untested_server_lists_limitations(text: str) -> None:
+    snapshot = without(replace(HEALTHY, resp=2, hello={"server": "redis", "version": "7.2.1"}), "valkey_version")
     assert_finding(
         check_server(with_permissions(snapshot, all_but=("hpttl",), instead=Permission.ABSENT)), Level.NOTE, text
     )
+
+
+@pytest.mark.parametrize(
+    ("version", "level"), [("6.2.6", Level.PROBLEM), ("5.0.14", Level.PROBLEM), ("7.0.0", Level.OK)]
+)
+def test_unsupported_server_is_a_problem(version: str, level: Level) -> None:
+    snapshot = without(replace(HEALTHY, hello={"server": "redis", "version": version}), "valkey_version")
+    assert check_server(snapshot).level is level
 
 
 def test_unknown_server_version() -> None:
