@@ -5,7 +5,7 @@ import contextlib
 import sys
 from collections import Counter
 from collections.abc import AsyncIterator, Sequence
-from typing import Any
+from typing import Any, cast
 
 import pytest
 
@@ -15,9 +15,11 @@ from echomq.engine.worker.fetch import prefetch, run_queue, start_order
 from echomq.engine.worker.fetch.run_queue import RunQueue
 from echomq.engine.worker.job import ActiveJob
 from tests.integration.engine.worker.helpers import poll_until
+from tests.interop.foreign_client import ForeignClient
+from tests.support.connection import RawConnection
 from tests.support.search import afind_jobs
 from tests.support.servers import RealServer
-from tests.support.workers import WAIT_TIMEOUT_S, eventually, fast_options, running_worker, wait_for_counts
+from tests.support.workers import WAIT_TIMEOUT_S, eventually, fast_options, running_worker, until, wait_for_counts
 
 SLOTS, PREFETCHED, SHORT, LONG = 2, 40, 20, 100
 LARGE = "x" * 400_000  # A claim ends with the 11th job of this size.
@@ -93,6 +95,29 @@ class Workload:
             return counts["completed"] == SHORT and counts["active"] > SLOTS
 
         await eventually(is_holding_jobs)
+
+
+@pytest.mark.usefixtures("never_stall")
+@pytest.mark.parametrize("max_prefetch", [PREFETCHED, 0])
+async def test_other_implementations_count_a_returned_job_unless_prefetching_is_off(
+    server: RealServer, app: EchoMQ, queue: str, max_prefetch: int
+) -> None:
+    workload = Workload(app, queue)
+    await workload.enqueue()
+    async with workload.worker(max_prefetch=max_prefetch, shutdown_timeout=WAIT_TIMEOUT_S) as worker:
+        await until(lambda: len(workload.attempts) == SLOTS)
+        if max_prefetch:
+            await workload.wait_until_prefetched()
+        worker.stop()
+        await wait_for_counts(workload.jobs, active=SLOTS)
+        workload.gate.set()
+    outcomes = set()
+    with contextlib.closing(RawConnection(server.unix_path)) as connection:
+        foreign = ForeignClient(connection, queue)
+        for _ in range(LONG - SLOTS):  # Each of these jobs now runs for the first time, and fails.
+            job_id, _payload, token = cast("tuple[bytes, bytes, int]", foreign.claim(60_000))
+            outcomes.add(foreign.retry(job_id.decode(), token, 3_600_000, 2, b"failed"))
+    assert outcomes == ({b"scheduled", b"dead"} if max_prefetch else {b"scheduled"})
 
 
 @pytest.mark.slow
