@@ -20,6 +20,7 @@ from echomq._utils.event_loop import in_background
 from echomq._utils.framing import RECV_BYTES, FrameBuffer, encode_frame
 from echomq.connector.credentials import Credentials
 from echomq.engine.worker.job_table import JobTable, TableField, create_anonymous_file
+from echomq.engine.worker.log_delivery import warn_about_shared_files
 from echomq.engine.worker.options import MAX_CONSUMERS, MAX_PENDING_ACKS
 from echomq.engine.worker.shutdown import ShutdownPhase
 from echomq.engine.worker.siblings.table import SiblingTable
@@ -32,6 +33,7 @@ from echomq.supervisor.control import (
     Assignment,
     CredentialsUpdate,
     HealthRequest,
+    SharedLogs,
     ShutdownRequest,
     SupervisorMessage,
     WorkerFailed,
@@ -101,6 +103,7 @@ class ChildProcess:
         watchdog: Present once the process has started.
         is_fork: Whether the process shares a preloaded application, instead of importing the application itself.
         fork_server_pid: Present once the process has started with `--preload`.
+        rotating_files: The log files that the process rotates, once it has started.
         has_had_siblings: Whether the command has had another worker process at any time in this one's life.
     """
 
@@ -125,6 +128,7 @@ class ChildProcess:
         self._ready_at = 0.0
         self.has_reported_error = self.has_had_siblings = False
         self.fork_server_pid: int | None = None
+        self.rotating_files: list[str] = []
         self._credentials: Credentials | None = None
         self._health_reply: asyncio.Future[HealthReport] | None = None
         self._writer: asyncio.StreamWriter | None = None
@@ -376,11 +380,14 @@ class ChildProcess:
                     self._table, ready, lease_ms=options.lease_ms, max_attempts=options.max_attempts
                 )
                 self._ready_at, self.fork_server_pid = SYSTEM_CLOCK.monotonic(), ready.fork_server_pid
+                self.rotating_files = ready.rotating_files
                 self._advance(ProcessState.SERVING)
                 self._listener.handle_ready(self, ready.code)
                 LOG.info("%s started", self)
             case CredentialsUpdate(credentials):
                 self._credentials = credentials
+            case SharedLogs(files):
+                warn_about_shared_files(files)
             case DesiredState() as state:
                 self._listener.handle_control(state)
             case MetricsReport() as metrics:

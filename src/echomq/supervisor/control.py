@@ -4,6 +4,7 @@
                 <-------------  WorkerReady
     Handover ---------------->                  once before the first fetch, and whenever a process was replaced
                 <-------------  CredentialsUpdate   regularly, if the application has a credentials callback
+                <-------------  SharedLogs      when a task process rotates the same log file as its worker process
                 <-------------  DesiredState    when an operator pauses, resizes, drains or stops the worker
     ShutdownRequest --------->                  once for each phase of a shutdown
     HealthRequest ----------->
@@ -99,6 +100,14 @@ class WorkerReady(msgspec.Struct, frozen=True, tag=True):
     """What the process has imported, unless the number of processes is fixed."""
     fork_server_pid: int | None = None
     """With `--preload`, the parent of the process's task processes."""
+    rotating_files: list[str] = []
+    """The log files that the process rotates."""
+
+
+class SharedLogs(msgspec.Struct, frozen=True, tag=True):
+    """Names the log files that a process and its task processes all rotate. The supervisor warns only once for each."""
+
+    files: list[str]
 
 
 class WorkerFailed(msgspec.Struct, frozen=True, tag=True):
@@ -113,7 +122,14 @@ class CredentialsUpdate(msgspec.Struct, frozen=True, tag=True):
 
 SupervisorMessage: TypeAlias = HealthRequest | Handover | ShutdownRequest
 WorkerMessage: TypeAlias = (
-    WorkerReady | CredentialsUpdate | DesiredState | HealthReport | MetricsReport | ExitReport | WorkerFailed
+    WorkerReady
+    | CredentialsUpdate
+    | SharedLogs
+    | DesiredState
+    | HealthReport
+    | MetricsReport
+    | ExitReport
+    | WorkerFailed
 )
 
 

@@ -436,3 +436,11 @@ async def test_processes_that_wait_for_a_preloaded_import_end_with_it(project: P
             await worker.wait_for_output("hanging")
             worker.signal(signal.SIGTERM)
         assert await worker.exit_code() == code
+
+
+async def test_added_process_causes_a_warning_about_a_rotating_log_file(project: Project) -> None:
+    project.write('import logging.handlers\nhandler = logging.handlers.TimedRotatingFileHandler("a.log")')
+    async with project.start(CPUS="2") as worker:
+        assert not [line for line in worker.log if "a.log" in line]
+        await project.occupy(worker, 1)
+        assert "WatchedFileHandler" in await worker.wait_for_log(str(project.folder.resolve() / "a.log"))

@@ -123,6 +123,8 @@ class RunResult(msgspec.Struct, tag=True, omit_defaults=True):
     """Whether a subprocess of the task ended during a failed attempt, which a shutdown signal may have caused."""
     cpu_time: float | None = None
     """The CPU seconds that the process, and the programs that it has waited for, used during the attempt."""
+    rotating_files: tuple[str, ...] = ()
+    """After a `LoadRequest`, the log files that the process rotates."""
 
 
 ProcessMessage = UpdateRequest | WaitReport | RunResult

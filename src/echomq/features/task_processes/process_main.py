@@ -41,6 +41,7 @@ from echomq.engine.worker.execution.invoke import MiddlewareChain, TaskResolver
 from echomq.engine.worker.execution.programs import has_zombie, reaped_usage
 from echomq.engine.worker.job import CURRENT_JOB, ActiveJob
 from echomq.engine.worker.log import finish_logging_setup, log_stack
+from echomq.engine.worker.log_delivery import find_rotating_files
 from echomq.engine.worker.sentry import enter_scope
 from echomq.engine.worker.stats import TRIM_THRESHOLD_BYTES, allocated_bytes, trim_memory
 from echomq.engine.worker.tracebacks import clear_locals, format_thread_stack, user_traceback
@@ -244,7 +245,7 @@ def _load(request: LoadRequest, tasks: _TaskCache) -> RunResult:
         tasks.load(request)
     except BaseException as error:
         return RunResult(request.run_id, error=_capture(error))
-    return RunResult(request.run_id)
+    return RunResult(request.run_id, rotating_files=tuple(find_rotating_files()))
 
 
 def _run(request: RunRequest, channel: "_WorkerChannel", tasks: _TaskCache) -> RunResult:

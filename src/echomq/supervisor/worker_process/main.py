@@ -36,7 +36,7 @@ from echomq.engine.worker.execution.isolation import Isolation, SupervisedComman
 from echomq.engine.worker.execution.programs import PROGRAMS
 from echomq.engine.worker.job import JobExecutor
 from echomq.engine.worker.job_table import NO_POSITION, JobTable, TableField
-from echomq.engine.worker.log_delivery import start_queueing
+from echomq.engine.worker.log_delivery import find_rotating_files, start_queueing
 from echomq.engine.worker.shutdown import ShutdownPhase
 from echomq.engine.worker.siblings.contention import watch_contention
 from echomq.engine.worker.siblings.table import SEEN_AT_MS, Siblings, SiblingTable
@@ -62,6 +62,7 @@ from echomq.supervisor.control import (
     CredentialsUpdate,
     Handover,
     HealthRequest,
+    SharedLogs,
     ShutdownRequest,
     SupervisorMessage,
     WorkerFailed,
@@ -278,6 +279,7 @@ class _WorkerProcess:
             on_started=self._report_ready,
             on_stuck=self._retire_when_replaced,
             on_directory_lost=partial(self._retire, "the working directory has been deleted"),
+            on_shared_logs=lambda files: channel.send(SharedLogs(files)),
             control=start.assignment.control,
             on_control=channel.send,
             isolation=self._isolation,
@@ -346,7 +348,10 @@ class _WorkerProcess:
         await self._send_credentials(options)  # Before the first job, which may never release the GIL.
         connection, has_callback = replace(options, credentials=None), options.credentials is not None
         prefixes = [keys.base for keys in consumed_keys(self._app, self._queues)]
-        self._channel.send(WorkerReady(connection, prefixes, has_callback, self._code, self._fork_server_pid))
+        log_files = find_rotating_files()
+        self._channel.send(
+            WorkerReady(connection, prefixes, has_callback, self._code, self._fork_server_pid, log_files)
+        )
         await self._handed_over.wait()
         threading.Thread(target=watch_contention, args=(self._siblings,), name="echomq-contention", daemon=True).start()
 
