@@ -116,3 +116,13 @@ async def test_reaps_orphans_as_pid_1(server: RealServer, shop: ModuleType) -> N
         os.kill(pid, signal.SIGTERM)  # PID 1 only receives signals that it has a handler for.
         assert str(job) in await worker.wait_for_output("released at shutdown: ")
         assert await worker.exit_code() == 0
+
+
+async def test_starts_with_the_variables_that_kubernetes_sets_for_services(server: RealServer) -> None:
+    links = {}
+    for service in ("ECHOMQ", "ECHOMQ_METRICS", "ECHOMQ_HEALTH", "ECHOMQ_DASHBOARD"):
+        links[f"{service}_PORT"] = links[f"{service}_PORT_9100_TCP"] = "tcp://10.0.0.7:9100"
+        links |= {f"{service}_SERVICE_HOST": "10.0.0.7", f"{service}_SERVICE_PORT": "9100"}
+    async with start_worker(server.url, wrapper=("env", *map("=".join, links.items()))) as worker:
+        await worker.wait_for_log(") started")
+    assert not [line for line in worker.log if "9100" in line]

@@ -1,5 +1,6 @@
 """Conventions that all commands follow, and the mapping from errors to exit codes."""
 
+import re
 import signal
 from collections.abc import Iterator
 from importlib import metadata
@@ -9,6 +10,7 @@ from unittest import mock
 
 import pytest
 
+import echomq
 from echomq.cli.base import run_command
 from echomq.cli.exit_codes import ExitCode
 from echomq.engine.worker.options import WorkerOptions
@@ -59,6 +61,30 @@ def test_only_settings_have_an_environment_variable(path: str) -> None:
 @pytest.mark.parametrize("path", sorted(COMMANDS.keys() - {"echomq server", "echomq worker", "echomq job debug"}))
 def test_supports_json_output(path: str) -> None:
     assert any("--json" in parameter.opts for parameter in COMMANDS[path].params)
+
+
+PORT_OPTIONS = [("worker", "health_port"), ("worker", "metrics_port"), ("server", "port")]
+
+
+def test_only_the_port_options_have_names_that_kubernetes_sets_for_a_service() -> None:
+    sources = "".join(path.read_text(encoding="utf-8") for path in Path(echomq.__file__).parent.rglob("*.py"))
+    names = {name for name in re.findall(r"ECHOMQ_\w+", sources) if re.search(r"_PORT(_|$)|_SERVICE_HOST$", name)}
+    assert names == {f"ECHOMQ_{option.upper()}" for _, option in PORT_OPTIONS}
+
+
+@pytest.mark.parametrize(("command", "option"), PORT_OPTIONS)
+@pytest.mark.parametrize("link", ["tcp://10.0.0.7:9100", "udp://10.0.0.7:53", "sctp://[fd00::7]:9100"])
+def test_port_options_ignore_service_links(command: str, option: str, link: str) -> None:
+    variable, flag = f"ECHOMQ_{option.upper()}", f"--{option.replace('_', '-')}"
+    arguments = ["tasks:app"] if command == "worker" else []
+
+    def parse(value: str, *flags: str) -> object:
+        with mock.patch.dict("os.environ", {variable: value}):
+            return COMMANDS[f"echomq {command}"].make_context(command, [*arguments, *flags]).params[option]
+
+    assert (parse(link), parse(link, flag, "80"), parse("81")) == (None, 80, 81)
+    cli(" ".join([command, *arguments, flag, link]), code=ExitCode.USAGE)
+    cli(" ".join([command, *arguments]), code=ExitCode.USAGE, reply=None, terminal=False, **{variable: "http"})
 
 
 def test_version_lists_dependencies_without_connecting() -> None:

@@ -8,6 +8,7 @@ from typing import Annotated, Final
 import typer
 
 from echomq._utils.clock import SYSTEM_CLOCK
+from echomq.cli.base import port_option
 from echomq.cli.output import discard_stdout, notice
 from echomq.embedded.binaries import find_server, require_platform
 from echomq.embedded.daemon import StopSignal, WakeReason
@@ -28,7 +29,7 @@ _LOCK_POLL_INTERVAL_MS: Final = 50
 
 def server(
     *,
-    port: Annotated[int | None, typer.Option(envvar="ECHOMQ_PORT", help="Also listen on this TCP port.")] = None,
+    port: Annotated[int | None, port_option("ECHOMQ_PORT", "Also listen on this TCP port.")] = None,
     bind: Annotated[
         str | None,
         typer.Option(

@@ -7,7 +7,7 @@ import msgspec
 import typer
 
 from echomq._utils.platforms import IS_WINDOWS
-from echomq.cli.base import require_extra, run_command
+from echomq.cli.base import port_option, require_extra, run_command
 from echomq.cli.exit_codes import ExitCode
 from echomq.cli.output import notice
 from echomq.engine.worker.options import WorkerOptions
@@ -166,7 +166,7 @@ def worker(
         ),
     ] = False,
     health_port: Annotated[
-        int | None, typer.Option(envvar="ECHOMQ_HEALTH_PORT", help="Serve GET /live and GET /ready on this port.")
+        int | None, port_option("ECHOMQ_HEALTH_PORT", "Serve GET /live and GET /ready on this port.")
     ] = None,
     health_host: Annotated[
         str, typer.Option(envvar="ECHOMQ_HEALTH_HOST", help="Address to bind the health endpoints to.")
@@ -181,9 +181,9 @@ def worker(
     ] = 30.0,
     metrics_port: Annotated[
         int | None,
-        typer.Option(
-            envvar="ECHOMQ_METRICS_PORT",
-            help="Serve the Prometheus metrics of all processes on this port. Requires the `prometheus` extra.",
+        port_option(
+            "ECHOMQ_METRICS_PORT",
+            "Serve the Prometheus metrics of all processes on this port. Requires the `prometheus` extra.",
         ),
     ] = None,
     metrics_host: Annotated[
