@@ -208,6 +208,15 @@ def test_list_includes_queues_without_jobs(app: FakeApp, jobs: Jobs) -> None:
     ]
 
 
+def test_list_shows_which_queues_are_paused(app: FakeApp, jobs: Jobs) -> None:
+    pending_job(jobs)
+    assert "PAUSED" not in cli("queue list").stdout
+    assert [row["paused"] for row in cli("queue list --json").data["queues"]] == [False]
+    app.jobs("news").pause()
+    assert [line[-1] for line in cli("queue list").words] == ["PAUSED", "False", "True"]
+    assert [row["paused"] for row in cli("queue list --json").data["queues"]] == [False, True]
+
+
 def test_list_on_empty_server() -> None:
     result = cli("queue list")
     assert (result.stdout, result.notices) == ("", [f"no queues found on {SERVER_NAME}"])

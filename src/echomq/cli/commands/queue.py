@@ -47,6 +47,7 @@ _LaneOption = Annotated[str | None, typer.Option(metavar="NAME", help="Only this
 _TaskOption = Annotated[str | None, typer.Option(metavar="NAME", help="Only this task, such as shop.send_invoice.")]
 
 _JOB_SETS: Final = (CountName.PENDING, CountName.ACTIVE, CountName.SCHEDULE, CountName.DEAD)
+_RARE_COLUMNS: Final = ("paused", *SUSPENDED_STATES)  # The table of queues has these only if a queue needs them.
 _MAX_COUNTED_LANES: Final = 100_000
 
 
@@ -60,7 +61,7 @@ def list_queues(
     namespace: NamespaceOption = None,
     json: JsonOption = False,
 ) -> None:
-    """List the registered queues with their job counts.
+    """List the registered queues with their job counts, and show which are paused.
 
     Jobs, schedules, settings and workers register a queue. The dashboard and the exporter show the same queues.
     """
@@ -70,8 +71,9 @@ def list_queues(
                 added = state_of(app).backend.sync.runner.run(register_queues([app.jobs(register).keys]))
                 set_outcome(action, bool(added))
         names = app.inspector().queues()
-        rows = [_queue_row(*_read_queue(app, name)) for name in names]
-        hidden = [state for state in SUSPENDED_STATES if not json and not any(row[state] for row in rows)]
+        queues = [_read_queue(app, name) for name in names]
+        rows = [_queue_row(info, backlog) | {"paused": info.paused} for info, backlog in queues]
+        hidden = [column for column in _RARE_COLUMNS if not json and not any(row[column] for row in rows)]
         print_table("queues", [{name: row[name] for name in row if name not in hidden} for row in rows], {}, json=json)
         if not names:
             namespaces = state_of(app).backend.sync.namespaces()
