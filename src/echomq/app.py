@@ -196,6 +196,7 @@ class AppState:
         declared_limits: The limits declared with `limits`, by queue.
         retention: The declared retention policies, by queue or `*`.
         settings: What the application takes from the environment.
+        get_timezone: Returns the time zone of a cron schedule that has no `tz`. The Django integration replaces it.
     """
 
     def __init__(
@@ -214,6 +215,7 @@ class AppState:
         self.declared_limits: dict[str, DeclaredLimits] = {}
         self.retention = retention
         self.settings = settings
+        self.get_timezone: Callable[[], str] = lambda: "UTC"
         self.existing_backend: ClientBackend | None = None
         self._enqueue_backend: EnqueueBackend | None = None
         self._create_enqueue_backend = create_enqueue_backend
@@ -575,7 +577,7 @@ class EchoMQ:
         self,
         expression: str,
         *,
-        tz: str = "UTC",
+        tz: str | None = None,
         dst_gap: DstGapPolicy = DstGapPolicy.CRON,
         dst_fold: DstFoldPolicy = DstFoldPolicy.CRON,
         **options: Unpack[ScheduleOptions],
@@ -591,7 +593,8 @@ class EchoMQ:
 
         Args:
             expression: A cron expression. See `Cron` for the syntax.
-            tz: The IANA time zone in which the expression is evaluated.
+            tz: The IANA time zone in which the expression is evaluated. Defaults to UTC, or to `TIME_ZONE` for the
+                application of `echomq.contrib.django`.
             dst_gap: What to do with times that are skipped when the clocks go forward.
             dst_fold: What to do with times that occur twice when the clocks go back.
             **options: See `ScheduleOptions`.
@@ -602,7 +605,7 @@ class EchoMQ:
         Raises:
             InvalidOptionError: The expression, time zone or an option is invalid.
         """
-        trigger = build_trigger(cron=expression, tz=tz, dst_gap=dst_gap, dst_fold=dst_fold)
+        trigger = build_trigger(self._state.get_timezone(), cron=expression, tz=tz, dst_gap=dst_gap, dst_fold=dst_fold)
         return ScheduleDecorator(self._state.periodic_registry, self._task, trigger, options)
 
     def every(
@@ -659,7 +662,8 @@ class EchoMQ:
             InvalidNameError: The name is invalid.
             InvalidOptionError: The trigger or an option is invalid.
         """
-        schedule = self._build_schedule(name, message, build_trigger(**trigger), misfire=misfire, overlaps=overlaps)
+        built = build_trigger(self._state.get_timezone(), **trigger)
+        schedule = self._build_schedule(name, message, built, misfire=misfire, overlaps=overlaps)
         return self._state.backend.sync.register_schedule(message, schedule)
 
     async def aschedule(
@@ -672,7 +676,8 @@ class EchoMQ:
         **trigger: Unpack[TriggerOptions],
     ) -> ScheduleRegistered | Deferred:
         """Asynchronous version of `schedule`."""
-        schedule = self._build_schedule(name, message, build_trigger(**trigger), misfire=misfire, overlaps=overlaps)
+        built = build_trigger(self._state.get_timezone(), **trigger)
+        schedule = self._build_schedule(name, message, built, misfire=misfire, overlaps=overlaps)
         return await self._state.backend.aio.register_schedule(message, schedule)
 
     def _build_schedule(self, name: str, message: Message[Any], trigger: Trigger, **options: Any) -> NewSchedule:

@@ -263,3 +263,30 @@ def test_new_project_completes_a_job_with_at_most_ten_lines(tmp_path: Path, valk
     (tmp_path / "mysite" / "tasks.py").write_text(tasks)
     with project.worker():
         assert project.shell(caller).splitlines()[-1] == "5"  # A slow start of the worker logs a hint first.
+
+
+def test_cron_schedules_default_to_the_time_zone_of_the_project(project: Project, valkey: RealServer) -> None:
+    project.configure(TIME_ZONE="Europe/Moscow")
+    source = """
+import asyncio
+from django.test import override_settings
+from demo.tasks import audit
+from echomq.contrib.django import app
+from echomq.app import state_of
+from echomq.testing import memory_app
+app.cron("30 9 * * *", name="declared")(audit)
+app.schedule("sync", audit.message(), cron="30 9 * * *")
+asyncio.run(app.aschedule("async", audit.message(), cron="30 9 * * *"))
+app.schedule("explicit", audit.message(), cron="30 9 * * *", tz="UTC")
+print(*(each.trigger.timezone for each in state_of(app).periodic_registry if each.name == "declared"))
+with memory_app(app), override_settings(TIME_ZONE="Asia/Tokyo"):
+    app.schedule("tested", audit.message(), cron="30 9 * * *")
+    print(app.schedules(audit.definition.queue).get("tested").trigger.timezone)
+"""
+    assert project.shell(source).split() == ["Europe/Moscow", "Asia/Tokyo"]
+    project.manage("echomq", "schedule", "add", "default", "command", "--cron", "30 9 * * *")
+    project.manage("echomq", "schedule", "add", "default", "flag", "--cron", "30 9 * * *", "--timezone=UTC")
+    with EchoMQ(valkey.url) as app:
+        triggers = {each.name: str(each.trigger) for each in app.schedules("default").list_all()}
+    local, utc = "30 9 * * * Europe/Moscow", "30 9 * * * UTC"
+    assert triggers == {"sync": local, "async": local, "command": local, "explicit": utc, "flag": utc}

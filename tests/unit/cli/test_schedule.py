@@ -241,3 +241,13 @@ def test_rejects_invalid_timestamp(text: str) -> None:
 def test_task_cannot_be_added_without_its_limit(app: FakeApp, command: str) -> None:
     app.run(declare(None, [declare_limited_task("ship")], worker_id="w", ttl_ms=HOUR_MS))
     assert "limit" in cli(command, code=ExitCode.USAGE).stderr
+
+
+def test_step_beyond_its_field_is_rejected_but_a_stored_one_keeps_working(schedules: Schedules) -> None:
+    assert "@app.every" in cli("schedule add mail old --cron '*/120 * * * *'", code=ExitCode.USAGE).stderr
+    with pytest.raises(InvalidOptionError, match=r"@app\.every"):
+        schedules.register("old", Cron("*/120 * * * *"), b"")
+    schedules._register_many([NewSchedule(name="old", trigger=Cron("*/120 * * * *"), payload=b"")])
+    assert "*/120 * * * * UTC" in cli("schedule list mail").stdout
+    cli("schedule pause mail old")
+    assert cli("schedule resume mail old --json").data["next_at"] == "2026-01-01T01:00:00.000Z"

@@ -44,7 +44,7 @@ from echomq.protocol import Deferred, Duplicate, NewSchedule, ScheduleGone
 from echomq.protocol.ids import JobId
 from echomq.protocol.schedules.records import StoredSchedule
 from echomq.protocol.sizes import MAX_BATCH_SIZE
-from echomq.protocol.timing.cron import describe_day_conflict
+from echomq.protocol.timing.cron import check_steps, describe_day_conflict
 from echomq.protocol.timing.misfire import MisfireMode, MisfirePolicy
 from echomq.protocol.timing.triggers import Cron, DstFoldPolicy, DstGapPolicy, Every, Trigger
 from echomq.serialization.envelope import decode_envelope, peek_task_name
@@ -161,7 +161,9 @@ def add(
     *,
     every: Annotated[str | None, typer.Option(help="Interval, such as 30s, 5m or 1h30m.")] = None,
     cron: Annotated[str | None, typer.Option(help="Five-field cron expression, or an alias such as @daily.")] = None,
-    timezone: Annotated[str, typer.Option(help="IANA time zone for --cron.")] = "UTC",
+    timezone: Annotated[
+        str, typer.Option(help="IANA time zone for --cron. Through manage.py, the default is TIME_ZONE.")
+    ] = "UTC",
     dst_gap: Annotated[
         DstGapPolicy, typer.Option(help="How to handle times skipped by a DST change.")
     ] = DstGapPolicy.CRON,
@@ -199,6 +201,7 @@ def add(
         trigger = Every.from_ms(parse_duration_ms("--every", every))
     elif cron is not None and every is None:
         trigger = Cron(cron, timezone, dst_gap, dst_fold)
+        check_steps(trigger.expression)
         if conflict := describe_day_conflict(trigger.expression):
             notice(conflict)
     else:

@@ -48,8 +48,9 @@ from echomq.protocol.schedules.records import (
     StoredSchedule,
 )
 from echomq.protocol.sizes import MAX_BATCH_SIZE, check_size
+from echomq.protocol.timing.cron import check_steps
 from echomq.protocol.timing.misfire import DEFAULT_MISFIRE_POLICY, MisfirePolicy
-from echomq.protocol.timing.triggers import Trigger
+from echomq.protocol.timing.triggers import Cron, Trigger
 
 # The first retry uses the server's time, so another is only needed if a tick passes during the round trip.
 _MAX_CLOCK_RETRIES = 8
@@ -108,7 +109,7 @@ class AsyncSchedules(AsyncQueueBase):
 
         Args:
             name: The schedule's name.
-            trigger: A `Cron` or `Every`.
+            trigger: A `Cron` or `Every`. A `Cron` has its own time zone, so Django's `TIME_ZONE` does not apply.
             payload: The payload of each job.
             lane: The lane of each job.
             max_attempts: The maximum number of attempts for each job.
@@ -116,6 +117,8 @@ class AsyncSchedules(AsyncQueueBase):
             misfire: What to do with ticks that were missed.
             overlaps: If False, skip a tick while the previous job is unfinished.
         """
+        if isinstance(trigger, Cron):
+            check_steps(trigger.expression)
         schedule = NewSchedule(
             name=name,
             trigger=trigger,

@@ -25,7 +25,7 @@ from echomq.features.task_api.task import Task
 from echomq.features.transactions.selection import check_beside_outbox
 from echomq.protocol import NewSchedule
 from echomq.protocol.keys import LaneName, check_schedule
-from echomq.protocol.timing.cron import describe_day_conflict
+from echomq.protocol.timing.cron import check_steps, describe_day_conflict
 from echomq.protocol.timing.misfire import DEFAULT_MISFIRE_POLICY, MisfirePolicy
 from echomq.protocol.timing.triggers import Cron, DstFoldPolicy, DstGapPolicy, Every, Trigger
 from echomq.serialization.encryption import NO_KEYS
@@ -46,7 +46,7 @@ class TriggerOptions(TypedDict, total=False):
         every: The interval. By default, the first tick is one interval after the schedule is first registered.
         offset: Align ticks to the Unix epoch plus this offset: `every=3600, offset=1800` fires at half past, in UTC.
         cron: A five-field cron expression.
-        tz: The IANA time zone of the cron expression. Defaults to UTC.
+        tz: The IANA time zone of the cron expression. Defaults to UTC, or to `TIME_ZONE` under Django.
         dst_gap: What to do when a daylight saving change skips the time.
         dst_fold: What to do when a daylight saving change repeats the time.
     """
@@ -54,7 +54,7 @@ class TriggerOptions(TypedDict, total=False):
     every: Duration | None
     offset: Duration | None
     cron: str | None
-    tz: str
+    tz: str | None
     dst_gap: DstGapPolicy
     dst_fold: DstFoldPolicy
 
@@ -244,7 +244,7 @@ class ScheduleDecorator:
         return cast("T", task)
 
 
-def build_trigger(**options: Unpack[TriggerOptions]) -> Trigger:
+def build_trigger(default_tz: str = "UTC", /, **options: Unpack[TriggerOptions]) -> Trigger:
     """Return the `Every` or `Cron` trigger that the options describe, or raise `InvalidOptionError`."""
     _check_trigger_options(options)
     every, cron, offset = options.get("every"), options.get("cron"), options.get("offset")
@@ -252,12 +252,14 @@ def build_trigger(**options: Unpack[TriggerOptions]) -> Trigger:
         return Every.from_ms(to_ms("every", every, minimum=1), None if offset is None else to_ms("offset", offset))
     assert cron is not None
     dst_gap, dst_fold = options.get("dst_gap", DstGapPolicy.CRON), options.get("dst_fold", DstFoldPolicy.CRON)
+    tz = options.get("tz")
     try:
-        trigger = Cron(cron, options.get("tz", "UTC"), dst_gap, dst_fold)
+        trigger = Cron(cron, default_tz if tz is None else tz, dst_gap, dst_fold)
     except InvalidOptionError as error:
         if error.name == "timezone":  # Report it under the name that the user wrote.
             raise InvalidOptionError("tz", error.value, error.expected) from None
         raise
+    check_steps(trigger.expression)
     if conflict := describe_day_conflict(trigger.expression):
         warnings.warn(conflict, stacklevel=3)
     return trigger

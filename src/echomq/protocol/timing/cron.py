@@ -30,6 +30,7 @@ else:
 
 _FIELDS: Final = "five fields (minute, hour, day of month, month, day of week)"
 _FIELD_COUNT: Final = 5
+_FIELD_SIZES: Final = {"minute": 60, "hour": 24, "day of month": 31, "month": 12, "day of week": 7}
 _MAX_LENGTH: Final = 256
 _EPOCH: Final = RealClasses.datetime(1970, 1, 1)  # Wall time has no zone.
 _SECOND: Final = timedelta(seconds=1)
@@ -81,6 +82,24 @@ def normalize_expression(expression: str) -> str:
     except cronsim.CronSimError as error:
         raise InvalidOptionError("cron", expression, f"a valid cron expression ({str(error).lower()})") from None
     return normalized
+
+
+def check_steps(expression: str) -> None:
+    """Raise `InvalidOptionError` if a normalized expression has a step that is larger than its field.
+
+    A step starts again in every hour, day, month or year, so `*/120` minutes would run every hour. Only new schedules
+    are checked, because a schedule that is already on the server has to keep running.
+    """
+    for field, (name, size) in zip(expression.split(), _FIELD_SIZES.items(), strict=True):
+        for term in field.split(","):
+            step = term.partition("/")[2]
+            if step.isdecimal() and int(step) > size:
+                hint = (
+                    f"A step only counts within its field, so {term} would match just the first value."
+                    " For a longer interval, use `@app.every(...)`, `app.schedule(..., every=...)` or `--every`."
+                )
+                expected = f"an expression with a step of at most {size} in the {name} field"
+                raise InvalidOptionError("cron", expression, expected, hint=hint)
 
 
 def describe_day_conflict(expression: str) -> str | None:

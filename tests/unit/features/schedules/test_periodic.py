@@ -216,6 +216,33 @@ def test_rejects_conflicting_trigger_options(options: dict[str, Any]) -> None:
         build_trigger(**options)
 
 
+@pytest.mark.parametrize(
+    "expression",
+    [
+        "*/120 * * * *",
+        "0-59/90 * * * *",
+        "5,10/61 * * * *",
+        "0 */48 * * *",
+        "0 0 */45 * *",
+        "0 0 1 */13 *",
+        "0 0 * * */14",
+    ],
+)
+async def test_rejects_step_that_is_larger_than_its_field(app: EchoMQ, expression: str) -> None:
+    @app.task
+    def tidy() -> None: ...
+
+    with pytest.raises(InvalidOptionError, match=r"@app\.every"):
+        app.cron(expression)
+    with pytest.raises(InvalidOptionError, match=r"@app\.every"):
+        await app.aschedule("tidy", tidy.message(), cron=expression)
+
+
+@pytest.mark.parametrize("expression", ["*/60 * * * *", "0 */24 * * *", "0 0 */31 */12 *", "0 0 * * */7"])
+def test_accepts_step_as_large_as_its_field(expression: str) -> None:
+    assert build_trigger(cron=expression) == Cron(expression)
+
+
 def test_rejects_task_in_place_of_message(app: EchoMQ) -> None:
     @app.task
     def send_mail(user_id: int) -> None: ...
