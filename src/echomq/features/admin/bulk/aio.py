@@ -354,9 +354,11 @@ class AsyncBulkRunner:
                 yield scan
             return
         jobs = []
+        follows_copies = request.action is BulkAction.CANCEL and not request.seen
         for job_id in request.jobs:
-            record = await self._history.get(job_id)
-            while request.action is BulkAction.CANCEL and record and copy_of(record) > str(record.job_id):
+            seen = request.seen.get(job_id)
+            record = await self._history.get(job_id, queues=[seen.queue] if seen else None)
+            while follows_copies and record and copy_of(record) > str(record.job_id):
                 record = await self._history.get(copy_of(record))  # As in `Jobs.cancel`. A copy has a newer id.
             if record is not None and record.state in LISTED_STATES:
                 client = await self._get_jobs(record.queue)

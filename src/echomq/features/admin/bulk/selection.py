@@ -5,7 +5,7 @@ from collections.abc import Callable, Iterable, Mapping, Sequence
 from dataclasses import dataclass, field, replace
 from datetime import datetime
 from enum import StrEnum
-from typing import Final, TypeAlias, TypedDict
+from typing import Final, NamedTuple, Self, TypeAlias, TypedDict
 
 from echomq._utils.redaction import Redactor
 from echomq._utils.text import pluralize
@@ -73,6 +73,7 @@ _PAST_TENSE: Final = dict(
 )
 _SKIP_REASONS: Final = {
     LEFT_STATE: "no longer in the state that matched",
+    "changed": "changed since being selected",
     "gone": "no longer in the queue",
     "locked": "locked, being moved, needed by the copy from a rerun, or running and must be cancelled first",
     "deleted": "cancelled while waiting, which deletes the arguments",
@@ -220,12 +221,32 @@ class BulkOptions(TypedDict, total=False):
     on_progress: Callable[[BulkProgress], None] | None
 
 
+class SeenJob(NamedTuple):
+    """What a list showed of a job when an operator selected it. Internal.
+
+    Attributes:
+        queue: The job's queue.
+        state: The job's state.
+        finished_at_ms: When the job ended, or 0. It differs if a dead job was retried and has died again.
+    """
+
+    queue: str
+    state: JobState
+    finished_at_ms: int
+
+    @classmethod
+    def from_record(cls, job: JobRecord) -> Self:
+        """Describe a job as it is now."""
+        return cls(job.queue, job.state, round(job.finished_at.timestamp() * 1000) if job.finished_at else 0)
+
+
 @dataclass(frozen=True, slots=True, kw_only=True)
 class BulkRequest:
     """A validated action with its arguments, which the methods of `Bulk` describe. Internal.
 
     Attributes:
         before: Leave alone the jobs that were enqueued or dead-lettered after this time.
+        seen: For jobs that are given by id, what the operator saw. A job that has changed since then is skipped.
         redactor: Hides values from the filter.
     """
 
@@ -233,6 +254,7 @@ class BulkRequest:
     jobs: JobFilter | tuple[JobId, ...]
     limit: int | None = None
     before: datetime | None = None
+    seen: Mapping[JobId, SeenJob] = field(default_factory=dict)
     to: str | None = None
     reason: str = ""
     reset_attempts: bool = False
@@ -273,6 +295,8 @@ class BulkRequest:
 
     def skip_reason(self, job: ListedJob) -> str | None:
         """Return why a matching job cannot be changed, as far as the client can tell."""
+        if self.seen and self.seen[job.record.job_id] != SeenJob.from_record(job.record):
+            return "changed"
         if job.record.state not in (self.action.states if self.from_step is None else _ENDED):
             return str(job.record.state)
         if self.action not in (BulkAction.REMOVE, BulkAction.ERASE) and is_tombstone(job.record):

@@ -350,9 +350,11 @@ class SyncBulkRunner:
             yield from self._inspector.scan(request.jobs, newest_first=newest_first, redactor=request.redactor)
             return
         jobs = []
+        follows_copies = request.action is BulkAction.CANCEL and not request.seen
         for job_id in request.jobs:
-            record = self._history.get(job_id)
-            while request.action is BulkAction.CANCEL and record and copy_of(record) > str(record.job_id):
+            seen = request.seen.get(job_id)
+            record = self._history.get(job_id, queues=[seen.queue] if seen else None)
+            while follows_copies and record and copy_of(record) > str(record.job_id):
                 record = self._history.get(copy_of(record))  # As in `Jobs.cancel`. A copy has a newer id.
             if record is not None and record.state in LISTED_STATES:
                 client = self._get_jobs(record.queue)
