@@ -61,6 +61,7 @@ QUERIES: Final = {
     "lanes": ("", "order=slowest", "order=name", "q=tenant-9", "q=missing"),
     "job": ("", "queue=" + QUEUE),
     "jobs": ("", "q={waiting_id}", "q=tag:order:7", "q=order_id%3D-1", "q=state:dead+group:{group}"),
+    "suggestions": ("", "q=lane:tenant-9", "q=lane:missing"),
     "bulk_preview": tuple(
         f"{query}&before={2**42}" for query in ("action=remove&q=state:dead", "action=retry&q=group:{group}")
     ),

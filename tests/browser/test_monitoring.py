@@ -300,4 +300,4 @@ def test_theme_and_search_work_from_the_keyboard(page: Page, app: EchoMQ, dashbo
     page.keyboard.press("Tab")
     expect(page.get_by_role("link", name="Skip to content")).to_be_focused()
     page.keyboard.press("/")
-    expect(page.get_by_role("searchbox", name="Find jobs")).to_be_focused()
+    expect(page.get_by_role("combobox", name="Find jobs")).to_be_focused()

@@ -42,7 +42,7 @@ def test_large_workflow_is_summarized_and_can_be_cancelled(
 ) -> None:
     handle = seed_workflows(app)["running"]
     page.goto(dashboard(app))
-    page.get_by_role("searchbox").fill(str(handle.workflow_id))
+    page.get_by_label("Find jobs").fill(str(handle.workflow_id))
     page.keyboard.press("Enter")
     expect(page.locator(".graph-box:visible")).to_contain_text(["encode 10 queued 590 completed", "publish Waiting"])
     check_page(page)

@@ -12,11 +12,14 @@ from echomq.client import ListedJob
 from echomq.dashboard.formatting import clip
 from echomq.dashboard.job_data import summarize_arguments
 from echomq.dashboard.scans import Scans
-from echomq.dashboard.web import get_app, get_clients, text_param
+from echomq.dashboard.web import SELECTABLE_STATES, get_app, get_clients, text_param
 from echomq.engine.tasks.states import JobState
+from echomq.errors import ValidationError
+from echomq.features.admin.bulk.selection import SeenJob
 from echomq.features.admin.inspection.queues import QueueInfo, add_scheduled
 from echomq.features.admin.search.filters import JobFilter
 from echomq.features.admin.search.results import ErrorSummary
+from echomq.features.history.record import JobRecord
 from echomq.protocol.ids import JobId
 from echomq.protocol.search.records import ScheduledCounts
 from echomq.protocol.sizes import MAX_BATCH_SIZE
@@ -44,6 +47,7 @@ class _Row(NamedTuple):
     attempts: int
     time: datetime | None
     run_time: float | None
+    seen: SeenJob | None  # None if the job cannot be ticked.
 
 
 class Listing(NamedTuple):
@@ -116,6 +120,14 @@ async def _latest(request: Request, key: tuple[object, ...], start: Callable[[],
     return snapshot
 
 
+def _is_selectable(job: JobRecord) -> bool:
+    try:
+        JobId.parse(str(job.job_id))
+    except ValidationError:  # Another client has stored a malformed id, which would fail the action for every job.
+        return False
+    return any(job.state in states for states in SELECTABLE_STATES.values())
+
+
 def _row(listed: ListedJob, redactor: Redactor) -> _Row:
     job = listed.record
     redactor = redactor_for(job.payload, redactor)
@@ -133,4 +145,5 @@ def _row(listed: ListedJob, redactor: Redactor) -> _Row:
         attempts=job.attempt_count,
         time=job.finished_at or listed.due_at or listed.lease_expires_at or job.enqueued_at,
         run_time=None if last is None else (last.finished_at - last.started_at).total_seconds(),
+        seen=SeenJob.from_record(job) if _is_selectable(job) else None,
     )

@@ -26,7 +26,7 @@ from echomq.app import EchoMQ, state_of
 from echomq.dashboard import audit
 from echomq.dashboard.formatting import FILTERS, clip
 from echomq.dashboard.scans import Scans
-from echomq.engine.tasks.states import SUSPENDED_STATES
+from echomq.engine.tasks.states import SUSPENDED_STATES, JobState
 from echomq.errors import ConnectionFailedError, DurabilityError, EchoMQError, OutcomeUnknownError, ValidationError
 from echomq.features.admin.bulk.selection import BulkAction, suitable_actions
 from echomq.features.admin.inspection.queues import Backlog
@@ -36,10 +36,18 @@ from echomq.wiring.clients_aio import AsyncClients
 
 T = TypeVar("T")
 
+SELECTABLE_STATES: Final = {
+    BulkAction.RETRY: BulkAction.RETRY.states,
+    BulkAction.CANCEL: BulkAction.CANCEL.states,
+    BulkAction.REMOVE: (JobState.DEAD, JobState.CANCELLED),  # An unfinished job is cancelled instead.
+}
+"""The actions on the jobs that an operator has ticked in a list, and the states for which each is offered."""
+
 _STATIC: Final = Path(__file__).with_name("static")
 _FLASH_COOKIE: Final = "echomq_flash"
 _MAX_FLASH_LENGTH: Final = 300
-_UNRECORDED_FIELDS: Final = ("csrf_token", "next", "signal_value")  # Job data does not belong in the audit log.
+# `signal_value` is job data, which does not belong in the audit log.
+_UNRECORDED_FIELDS: Final = ("csrf_token", "next", "seen", "signal_value")
 _MAX_PARAM_LENGTH: Final = 1000
 _MAX_PAGE: Final = 1_000_000
 
@@ -53,6 +61,7 @@ _templates: Final = jinja2.Environment(
 )
 _templates.filters.update(FILTERS)
 _templates.globals["suitable_actions"] = suitable_actions
+_templates.globals["selectable_states"] = SELECTABLE_STATES
 _templates.globals["suspended_states"] = SUSPENDED_STATES
 _templates.globals["has_libraries"] = (_STATIC / "vendor" / "htmx.min.js").exists()
 

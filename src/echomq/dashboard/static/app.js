@@ -1,4 +1,4 @@
-// Live updates, relative times and confirmations. Every page also works without this script.
+// Live updates, relative times, confirmations, ticked jobs and search suggestions. Every page also works without this script.
 (() => {
   const main = () => document.getElementById("main");
   const liveToggle = document.getElementById("live");
@@ -54,7 +54,7 @@
 
   for (const name of ["pointermove", "pointerdown"]) {
     document.addEventListener(name, ({ target }) => {
-      aimedAt = target.closest?.("table")?.querySelector("form") ? performance.now() : -Infinity;
+      aimedAt = target.closest?.("table")?.querySelector("form, .tick") ? performance.now() : -Infinity;
     });
   }
 
@@ -102,7 +102,7 @@
 
   if (window.Idiomorph) {
     Object.assign(Idiomorph.defaults.callbacks, {
-      beforeNodeMorphed: (node) => !node.matches?.("canvas, form.is-edited"),
+      beforeNodeMorphed: (node) => !node.matches?.("canvas, form.is-edited, #selection, [data-suggest]"),
       beforeAttributeUpdated: (name, node) => !(name === "open" && node.matches("details")),
     });
   }
@@ -133,4 +133,167 @@
     event.preventDefault();
     document.getElementById("job-search")?.focus();
   });
+
+  // Ticked jobs. The value of a checkbox is the job's id and what the row shows, such as "JOB… pending:0:mail".
+  // The ticks are kept here instead of in the rows, because a refresh moves and replaces rows. The server gets each job
+  // as it was when it was ticked, and skips the job if it has changed since.
+
+  const ticked = new Map(); // From the job's id to the rest of the value.
+  const tickBoxes = () => [...document.querySelectorAll(".tick")];
+  const countJobs = (count) => `${count} ${count === 1 ? "job" : "jobs"}`;
+
+  function setText(element, text) {
+    if (element.textContent !== text) element.textContent = text; // A screen reader would repeat an unchanged status.
+  }
+
+  function showTicks() {
+    const bar = document.getElementById("selection");
+    if (!bar) return;
+    const boxes = tickBoxes();
+    for (const box of boxes) {
+      const [id, seen] = box.value.split(" ");
+      box.checked = ticked.get(id) === seen;
+    }
+    const shown = boxes.filter((box) => box.checked).length;
+    const all = document.getElementById("tick-all");
+    if (all) Object.assign(all, { checked: shown === boxes.length, indeterminate: shown > 0 && shown < boxes.length });
+
+    bar.hidden = !ticked.size;
+    const missing = ticked.size > shown ? ` (${ticked.size - shown} changed or left this page)` : "";
+    setText(bar.querySelector("[role=status]"), `${ticked.size} selected${missing}`);
+    for (const action of bar.querySelectorAll("[data-verb]")) {
+      const { verb, states, consequence } = action.dataset;
+      const jobs = [...ticked].filter(([, seen]) => states.split(" ").includes(seen.split(":")[0]));
+      const form = action.querySelector("form");
+      action.hidden = !jobs.length;
+      form.elements.jobs.value = jobs.map(([id]) => id).join(" ");
+      form.elements.seen.value = jobs.map(([, seen]) => seen).join(" ");
+      setText(form.querySelector("button"), `${verb} ${countJobs(jobs.length)}`);
+      const amount = jobs.length < ticked.size ? `${jobs.length} of the ${ticked.size} selected jobs` : countJobs(jobs.length);
+      form.dataset.confirm = `${verb} ${amount}? ${consequence} A job that has changed since you selected it is skipped.`;
+    }
+  }
+
+  document.addEventListener("change", ({ target }) => {
+    if (!target.matches(".tick, #tick-all")) return;
+    if (target.id === "tick-all") ticked.clear();
+    for (const box of target.id === "tick-all" ? tickBoxes() : [target]) {
+      const [id, seen] = box.value.split(" ");
+      if (target.checked) ticked.set(id, seen);
+      else ticked.delete(id);
+    }
+    showTicks();
+  });
+
+  document.addEventListener("click", ({ target }) => {
+    if (target.id !== "selection-clear") return;
+    ticked.clear();
+    showTicks();
+    document.getElementById("tick-all")?.focus({ preventScroll: true });
+  });
+
+  // The buttons come after the last row, so Enter on a checkbox is a shortcut to them.
+  document.addEventListener("keydown", (event) => {
+    if (event.key !== "Enter" || !event.target.matches(".tick, #tick-all")) return;
+    event.preventDefault();
+    document.querySelector("#selection [data-verb]:not([hidden]) button")?.focus();
+  });
+
+  document.addEventListener("htmx:afterSwap", showTicks);
+  addEventListener("pageshow", showTicks); // After a reload, a browser may restore ticks by position, to other jobs.
+
+  // Search suggestions, for the word before the cursor. They are only requested while a search field has the focus.
+
+  const SUGGEST_DELAY_MS = 150;
+  const list = Object.assign(document.createElement("ul"), { id: "suggestions", role: "listbox", ariaLabel: "Suggestions", hidden: true });
+  document.body.append(list);
+
+  function addSuggestions(field) {
+    let timer;
+    let pending;
+    const chosen = () => list.querySelector("[aria-selected=true]");
+
+    function stop() {
+      clearTimeout(timer);
+      pending?.abort();
+    }
+
+    function highlight(option) {
+      chosen()?.removeAttribute("aria-selected");
+      option?.setAttribute("aria-selected", "true");
+      option?.scrollIntoView({ block: "nearest" });
+      field.setAttribute("aria-activedescendant", option?.id ?? "");
+    }
+
+    function show(suggestions) {
+      highlight(null);
+      list.replaceChildren(...suggestions.map(({ text, hint }, index) => {
+        const option = Object.assign(document.createElement("li"), { id: `suggestion-${index}`, role: "option", onclick: () => accept(text) });
+        option.append(
+          Object.assign(document.createElement("span"), { className: "mono", textContent: text }),
+          Object.assign(document.createElement("span"), { className: "detail", textContent: hint }),
+        );
+        return option;
+      }));
+      list.hidden = !suggestions.length;
+      field.ariaExpanded = String(!list.hidden);
+      place();
+    }
+
+    function place() {
+      const { left, bottom, width: fieldWidth } = field.getBoundingClientRect();
+      const available = document.documentElement.clientWidth - 12;
+      const width = Math.min(Math.max(fieldWidth, 366), 560, available - 12);
+      Object.assign(list.style, { top: `${bottom + scrollY}px`, left: `${Math.min(left, available - width) + scrollX}px`, width: `${width}px` });
+    }
+
+    function close() {
+      stop();
+      show([]);
+    }
+
+    function request() {
+      stop();
+      highlight(null);
+      timer = setTimeout(async () => {
+        pending = new AbortController();
+        const query = new URLSearchParams({ q: field.value.slice(0, field.selectionStart) });
+        try {
+          show(await (await fetch(`${field.dataset.suggest}?${query}`, { signal: pending.signal })).json());
+        } catch (error) {
+          if (error.name !== "AbortError") show([]); // The search works without suggestions, and reports an outage.
+        }
+      }, SUGGEST_DELAY_MS);
+    }
+
+    // A complete condition ends the suggestions. After the name of one, such as "task:", its values are suggested.
+    function accept(text) {
+      const isComplete = !text.endsWith(":");
+      const before = field.value.slice(0, field.selectionStart).replace(/\S*$/, "") + text + (isComplete ? " " : "");
+      field.value = before + field.value.slice(field.selectionStart).replace(/^\S*/, "").replace(isComplete ? /^ / : "", "");
+      field.setSelectionRange(before.length, before.length);
+      close();
+      if (!isComplete) request();
+    }
+
+    Object.assign(field, { role: "combobox", ariaAutoComplete: "list", ariaExpanded: "false" });
+    field.setAttribute("aria-controls", list.id);
+    for (const name of ["focus", "click", "input"]) field.addEventListener(name, request);
+    field.addEventListener("blur", close);
+    addEventListener("resize", () => field === document.activeElement && place());
+    field.addEventListener("keydown", (event) => {
+      if (event.isComposing) return;
+      if (["ArrowLeft", "ArrowRight", "Home", "End"].includes(event.key)) return close(); // The word may be another now.
+      if (event.key === "ArrowDown" && list.hidden) request();
+      else if (event.key === "ArrowDown") highlight(chosen()?.nextElementSibling ?? list.firstElementChild);
+      else if (event.key === "ArrowUp" && !list.hidden) highlight(chosen()?.previousElementSibling ?? list.lastElementChild);
+      else if (event.key === "Enter" && chosen()) chosen().click();
+      else if (event.key === "Escape" && !list.hidden) close();
+      else return;
+      event.preventDefault();
+    });
+  }
+
+  list.addEventListener("mousedown", (event) => event.preventDefault()); // Keeps the focus in the field.
+  document.querySelectorAll("[data-suggest]").forEach(addSuggestions);
 })();

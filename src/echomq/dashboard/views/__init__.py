@@ -10,6 +10,7 @@ from echomq.dashboard.views import (
     queues,
     schedules,
     search,
+    suggestions,
     tasks,
     workers,
     workflows,
@@ -30,4 +31,5 @@ routes = [
     *lanes.routes,
     *jobs.routes,
     *search.routes,
+    *suggestions.routes,
 ]

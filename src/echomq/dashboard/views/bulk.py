@@ -1,9 +1,10 @@
-"""The preview and the progress of bulk actions."""
+"""The preview and the progress of bulk actions, and the actions on the jobs that are ticked in a list."""
 
+import re
 from collections.abc import AsyncIterator, Mapping
 from functools import partial
 from http import HTTPStatus
-from typing import Any, NamedTuple
+from typing import Any, Final, NamedTuple
 
 from starlette.datastructures import FormData
 from starlette.exceptions import HTTPException
@@ -14,6 +15,7 @@ from starlette.routing import Route
 from echomq._utils.clock import from_unix_ms
 from echomq._utils.validation import MAX_SAFE_INTEGER
 from echomq.dashboard.web import (
+    SELECTABLE_STATES,
     ActionResult,
     action,
     choice_param,
@@ -23,11 +25,25 @@ from echomq.dashboard.web import (
     text_param,
     url,
 )
-from echomq.features.admin.bulk.selection import BulkAction, BulkPhase, BulkProgress, BulkRequest, parse_selection
+from echomq.engine.tasks.states import JobState
+from echomq.features.admin.bulk.selection import (
+    BulkAction,
+    BulkPhase,
+    BulkProgress,
+    BulkRequest,
+    SeenJob,
+    parse_selection,
+)
 from echomq.features.admin.search.filters import JobFilter, fix_window
 from echomq.features.history.record import summarize_error
+from echomq.protocol.ids import JobId
+from echomq.protocol.keys import check_queue
 from echomq.protocol.sizes import MAX_BATCH_SIZE
 from echomq.protocol.validation import MAX_TIMESTAMP_MS
+
+_MAX_SELECTED: Final = 100  # Two pages, because a tick stays when newer jobs push its job off the page.
+_SEEN: Final = re.compile(r"(?P<state>[a-z_]+):(?P<finished_at_ms>[0-9]{1,15}):(?P<queue>.+)")
+_CANCEL_REASON: Final = "requested in the dashboard"
 
 
 class _Preview(NamedTuple):
@@ -87,6 +103,36 @@ async def _stop(request: Request, form: FormData) -> ActionResult:
     return ActionResult("Nothing was changed: the bulk action has already ended.", url(request, "bulk"), ok=False)
 
 
+async def _change_selected(request: Request, form: FormData) -> ActionResult:
+    """Retry, cancel or delete the ticked jobs. They are few, so this does not run in the background."""
+    chosen = BulkAction(choice_param(form, "action", SELECTABLE_STATES))
+    seen = _parse_selected(form, chosen)
+    bulk = BulkRequest(action=chosen, jobs=tuple(seen), seen=seen, reason=_CANCEL_REASON)
+    try:
+        result = await get_clients(request).bulk_runner().apply(bulk)
+    finally:
+        request.state.scans.invalidate(("jobs",))
+    message = f"{result.summary}."
+    if result.skipped:
+        message += f" Skipped {sum(result.skipped.values())} of {len(seen)}: {'; '.join(result.describe_skipped())}."
+    return ActionResult(message, url(request, "jobs"), ok=result.changed > 0)
+
+
+def _parse_selected(form: FormData, chosen: BulkAction) -> dict[JobId, SeenJob]:
+    """Read the field `jobs`, which lists ids, and `seen`, which has a word such as `pending:0:mail` for each id."""
+    job_ids, words = str(form.get("jobs", "")).split(), str(form.get("seen", "")).split()
+    if not 1 <= len(job_ids) <= _MAX_SELECTED:
+        message = f"Select 1 to {_MAX_SELECTED} jobs. To change more, search for them and use a button above the list."
+        raise HTTPException(HTTPStatus.BAD_REQUEST, message)
+    matches = [match for match in map(_SEEN.fullmatch, words) if match and match["state"] in SELECTABLE_STATES[chosen]]
+    if not len(job_ids) == len(words) == len(matches):
+        raise HTTPException(HTTPStatus.BAD_REQUEST, "The action does not suit these jobs. Select them again.")
+    return {
+        JobId.parse(job_id): SeenJob(check_queue(seen["queue"]), JobState(seen["state"]), int(seen["finished_at_ms"]))
+        for job_id, seen in zip(job_ids, matches, strict=True)
+    }
+
+
 def _parse_request(request: Request, params: Mapping[str, Any]) -> BulkRequest:
     chosen = BulkAction(choice_param(params, "action", list(BulkAction)))
     from_step = text_param(params, "from_step") if chosen is BulkAction.RERUN else None
@@ -100,7 +146,7 @@ def _parse_request(request: Request, params: Mapping[str, Any]) -> BulkRequest:
         limit=int_param(params, "limit", minimum=1, maximum=MAX_SAFE_INTEGER),
         before=from_unix_ms(before_ms),
         to=text_param(params, "to") if chosen is BulkAction.MOVE else None,
-        reason="requested in the dashboard",
+        reason=_CANCEL_REASON,
         reset_attempts=text_param(params, "reset_attempts") is not None,
         from_step=from_step,
         allow_ambiguous=text_param(params, "allow_ambiguous") is not None,
@@ -113,4 +159,5 @@ routes = [
     Route("/bulk/preview", _preview_page, name="bulk_preview"),
     action("/bulk/start", _start, name="start_bulk"),
     action("/bulk/stop", _stop, name="stop_bulk"),
+    action("/bulk/selected", _change_selected, name="change_selected_jobs"),
 ]

@@ -325,6 +325,11 @@ class AsyncMergedQueue:
                 return LaneStatsPage(tuple(found), None)
         return LaneStatsPage(tuple(found), f"{shard}:{position}")
 
+    async def lane_names(self, prefix: str, limit: int) -> list[str]:
+        """Return the first names that start with `prefix`, of the lanes with jobs. Takes one call for each shard."""
+        found, _ = await self._live_lanes(prefix, limit)
+        return [lane.info.lane for lane in found if lane.info.lane.startswith(prefix)]
+
     async def _live_lanes(self, first: str, limit: int) -> tuple[list[WaitingLane], str | None]:
         """Return up to `limit` (at most 999) lanes with jobs from the name `first` on, and the name of the next."""
         after = _just_before(first.encode(errors="replace"))
