@@ -68,6 +68,7 @@ QUERIES: Final = {
 }
 
 MAX_PASS_S: Final = 20  # A search through the whole large backlog takes many minutes.
+RELOAD_INTERVAL_S: Final = 5
 
 NOOP_JOBS: Final = {"sync": 25_000, "async": 150_000}
 SCRAPE_INTERVAL_S: Final = 1.0
@@ -149,11 +150,15 @@ class Site:
         """
         start = time.perf_counter()
         await self.load(url)
-        passes = [task for task in self.dashboard._scans._tasks if not task.done()]  # noqa: SLF001
-        while passes and (await asyncio.wait(passes, timeout=5))[1]:
-            if time.perf_counter() - start > MAX_PASS_S:
+        passes = [task for task in self.dashboard._state["scans"]._tasks.copy() if not task.done()]  # noqa: SLF001
+        loaded_at = start
+        while not all(task.done() for task in passes):
+            await asyncio.sleep(0.01)  # The passes run on another thread's event loop, so they cannot be awaited.
+            if (now := time.perf_counter()) - start > MAX_PASS_S:
                 return math.inf
-            await self.load(url)  # Like an open page. The cache drops results that nothing asks for.
+            if now - loaded_at > RELOAD_INTERVAL_S:
+                loaded_at = now
+                await self.load(url)  # Like an open page. The cache drops results that nothing asks for.
         return time.perf_counter() - start if passes else None
 
 
