@@ -66,7 +66,7 @@ def parse(command: list[str]) -> dict[str, Any]:
 @pytest.mark.parametrize("name", SERVICES)
 def test_service_allows_enough_time_for_shutdown(name: str) -> None:
     command, stop_timeout = SERVICES[name]
-    options = WorkerOptions(shutdown_timeout=parse(command)["shutdown_timeout"])
+    options = WorkerOptions(shutdown_timeout=float(parse(command)["shutdown_timeout"]))
     config = RuntimeConfig(app="shop.tasks:app", options=options)
     assert int(stop_timeout) > config.total_timeout(ShutdownPhase.GRACEFUL)
 

@@ -99,8 +99,13 @@ class RuntimeConfig:
         return 0 if self.reload else self.max_draining
 
     def exit_timeout(self, phase: ShutdownPhase) -> float:
-        """Return the seconds from the start of a shutdown phase until a worker process forces its own exit."""
+        """Return the seconds from the start of a shutdown phase until a worker process forces its own exit.
+
+        With `--shutdown-timeout none`, the graceful phase has no deadline, and this is infinite.
+        """
         wait_ms = self.options.shutdown_timeout_ms if phase is ShutdownPhase.GRACEFUL else 0
+        if wait_ms is None:
+            return float("inf")
         return (wait_ms + self.options.cancel_timeout_ms) / 1000 + _CLEANUP_MARGIN_S
 
     def kill_timeout(self, phase: ShutdownPhase) -> float:
@@ -115,6 +120,21 @@ class RuntimeConfig:
         """Return the liveness threshold for a worker whose poll interval is multiplied by `poll_scale`."""
         poll_ms = poll_scale * self.options.poll_interval_ms
         return round(max(self.health_stall * 1000, poll_ms * _MIN_STALL_POLL_INTERVALS))
+
+
+def parse_shutdown_timeout(text: str) -> float | None:
+    """Parse the value of `--shutdown-timeout`. Return None for `none`.
+
+    Raises:
+        InvalidOptionError: The value is neither a finite number nor `none`.
+    """
+    if text == "none":
+        return None
+    try:
+        return to_ms("--shutdown-timeout", float(text)) / 1000
+    except (ValueError, InvalidOptionError):
+        expected = "a number of seconds, or `none` to wait until the jobs finish"
+        raise InvalidOptionError("--shutdown-timeout", text, expected) from None
 
 
 def parse_processes(text: str) -> int | None:

@@ -750,7 +750,8 @@ class Worker:
     def _limit_flush(self) -> None:
         """Give log handlers until the end of a shutdown period that starts now, unless an earlier one applies."""
         period_ms = 0 if self._phase is ShutdownPhase.IMMEDIATE else self._options.shutdown_timeout_ms
-        self._flush_deadline = min(self._flush_deadline, asyncio.get_running_loop().time() + period_ms / 1000)
+        if period_ms is not None:
+            self._flush_deadline = min(self._flush_deadline, asyncio.get_running_loop().time() + period_ms / 1000)
 
     def _forward_stop(self) -> None:
         if self._phase is not None and self._phase >= ShutdownPhase.GRACEFUL:
@@ -761,10 +762,11 @@ class Worker:
             return
         self._declarations.stop()
         self._leadership.stop()
-        if self._phase is ShutdownPhase.GRACEFUL and self._options.shutdown_timeout_ms and self.running:
+        period_ms = self._options.shutdown_timeout_ms
+        if self._phase is ShutdownPhase.GRACEFUL and period_ms != 0 and self.running:
             LOG.info(
-                "Shutting down: waiting up to %gs for %s to finish. A second Ctrl-C skips the wait.",
-                self._options.shutdown_timeout_ms / 1000,
+                "Shutting down: waiting %s for %s to finish. A second Ctrl-C skips the wait.",
+                "without a time limit" if period_ms is None else f"up to {period_ms / 1000:g}s",
                 pluralize(self.running, "job"),
             )
         self._consumers.stop(self._phase)

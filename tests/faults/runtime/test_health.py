@@ -10,6 +10,7 @@ from types import ModuleType
 
 import pytest
 
+from echomq.protocol import StoredState
 from tests.faults.runtime.helpers import (
     WAIT_TIMEOUT_S,
     children_of,
@@ -110,3 +111,27 @@ async def test_worker_starts_while_server_is_down_and_becomes_ready_later() -> N
             assert (await get(port, "/ready"))[0] == 503
             server.start()
             await wait_for_status(port, "/ready", 200)
+
+
+@pytest.mark.parametrize("processes", ["1", pytest.param("2", marks=pytest.mark.extended)])
+async def test_unlimited_shutdown_stays_alive_and_renews_leases_until_a_second_ctrl_c(
+    server: RealServer, shop: ModuleType, processes: str
+) -> None:
+    job, jobs = await shop.wait.aenqueue(), shop.app.ajobs("mail")
+    flags = ("--health-port", "0", "--health-stall", "5", "--lease", "6", "--processes", processes)
+    async with start_worker(server.url, *flags, "--shutdown-timeout", "none") as worker:
+        port = await health_port(worker)
+        await worker.wait_for_output("waiting")
+        worker.signal_tree(signal.SIGTERM)
+        await worker.wait_for_log("waiting without a time limit")
+        await wait_for_status(port, "/ready", 503)
+        lease_deadlines: set[bytes] = set()
+        async with asyncio.timeout(WAIT_TIMEOUT_S):
+            while len(lease_deadlines) < 5:  # Four renewals outlast the lease and the stall limit.
+                lease_deadlines.add(server.execute("ZSCORE", jobs.keys.active.decode(), str(job.job_id)))
+                assert (await get(port, "/live"))[0] == 200
+                await asyncio.sleep(0.2)
+        await worker.skip_graceful_wait()
+        assert await worker.exit_code() == 0
+    assert await jobs.get_state(job.job_id) is StoredState.PENDING
+    assert not any("Traceback" in line for line in worker.log)

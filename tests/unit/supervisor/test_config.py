@@ -12,7 +12,13 @@ from echomq import WorkerOptions
 from echomq.cli.commands.run.worker import worker
 from echomq.engine.worker.shutdown import ShutdownPhase
 from echomq.errors import InvalidNameError, InvalidOptionError, ValidationError
-from echomq.supervisor.config import RuntimeConfig, parse_queue_concurrency, parse_queues, parse_size
+from echomq.supervisor.config import (
+    RuntimeConfig,
+    parse_queue_concurrency,
+    parse_queues,
+    parse_shutdown_timeout,
+    parse_size,
+)
 from echomq.supervisor.launcher import Launcher
 from echomq.supervisor.supervisor import Supervisor
 
@@ -78,6 +84,19 @@ def test_reload_requires_watchfiles(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setitem(sys.modules, "watchfiles", None)
     with pytest.raises(ValidationError, match="pip install watchfiles"):
         Supervisor(RuntimeConfig(app="x:y", reload=True), Launcher(reload=True), print)
+
+
+def test_only_none_makes_the_shutdown_unlimited() -> None:
+    assert [parse_shutdown_timeout(text) for text in ("none", "0", "0.5")] == [None, 0, 0.5]
+    for text in ("inf", "nan", "-1", "", "5m"):
+        with pytest.raises(InvalidOptionError, match="`none`"):
+            parse_shutdown_timeout(text)
+
+
+def test_second_ctrl_c_has_a_deadline_in_an_unlimited_shutdown() -> None:
+    config = RuntimeConfig(app="shop:app", options=WorkerOptions(shutdown_timeout=None))
+    assert config.exit_timeout(ShutdownPhase.GRACEFUL) == float("inf")
+    assert config.total_timeout(ShutdownPhase.IMMEDIATE) < 10
 
 
 def test_default_shutdown_ends_before_the_usual_sigkill() -> None:

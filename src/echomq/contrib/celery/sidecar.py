@@ -91,7 +91,7 @@ _STALLED_MESSAGE: Final = (
 _MAX_RATE_WAIT_S: Final = 0.02
 _MAX_RATE_WAIT_AFTER_SNOOZE_S: Final = 0.6  # A busy worker promotes due jobs in batches, twice per second.
 _DEFAULT_OPTIONS: Final[dict[str, Any]] = {
-    "shutdown_timeout": 7 * 86_400,  # Celery waits for running tasks without a limit.
+    "shutdown_timeout": None,  # Celery waits for running tasks without a limit.
     "failover_grace": 900,  # Celery's tasks are not affected by an outage of the broker.
 }
 _MAX_SMALL_POOL: Final = 7  # Up to this concurrency, a worker fetches as soon as one slot is free.

@@ -346,13 +346,14 @@ class QueueConsumer:
         timeout_ms = max(options.cancel_timeout_ms, SERVICE_STOP_TIMEOUT_MS)
 
         # 1. Release the jobs that are waiting. A batch that is still filling runs if a slot is free.
-        await self._empty_run_queue(min(timeout_ms, options.shutdown_timeout_ms))
+        period_ms = options.shutdown_timeout_ms
+        await self._empty_run_queue(timeout_ms if period_ms is None else min(timeout_ms, period_ms))
 
         # 2. Let the running jobs finish. Draining has no deadline. Timeouts and cancellations apply as usual.
         if not self._graceful.is_set():
             await wait_for_any(executor.wait_idle(ignore_stuck=True), self._graceful.wait())
-        deadline_ms = self._clock.monotonic_ms() + options.shutdown_timeout_ms
-        await self._wait_for_running_jobs(options.shutdown_timeout_ms)
+        deadline_ms = None if period_ms is None else self._clock.monotonic_ms() + period_ms
+        await self._wait_for_running_jobs(period_ms)
 
         # 3. Interrupt the rest. When its handler obeys the stop, a job is released. It ends instead if a
         # client has cancelled it before or since, or if it must not start twice.
@@ -418,11 +419,12 @@ class QueueConsumer:
             keys, connector = self.queue.keys, self._shared.session.create_async_connector()
             LeaseKeeper(jobs, keys, connector, lease_ms=self._options.lease_ms, clock=self._clock).start()
 
-    async def _wait_for_running_jobs(self, timeout_ms: int) -> None:
+    async def _wait_for_running_jobs(self, timeout_ms: int | None) -> None:
         """Wait until all handlers have exited or are stuck, the timeout expires, or the shutdown becomes immediate."""
-        if timeout_ms and not self._immediate.is_set():
+        if timeout_ms != 0 and not self._immediate.is_set():
             idle = self.executor.wait_idle(ignore_stuck=True)
-            await wait_for_any(idle, self._immediate.wait(), timeout_s=timeout_ms / 1000)
+            timeout_s = None if timeout_ms is None else timeout_ms / 1000
+            await wait_for_any(idle, self._immediate.wait(), timeout_s=timeout_s)
 
     async def _wait_for_interrupted_jobs(self) -> None:
         """Give the handlers `cancel_timeout` to exit, and then kill those that run in a task process."""
@@ -440,10 +442,10 @@ class QueueConsumer:
             remaining_s = max(0.0, deadline_s - loop.time())
             await wait_for_any(executor.wait_idle(), timeout_s=min(remaining_s, _THREAD_EXIT_TIMEOUT_S))
 
-    async def _wait_for_hooks(self, deadline_ms: int) -> None:
+    async def _wait_for_hooks(self, deadline_ms: int | None) -> None:
         """Give the hooks the rest of `shutdown_timeout`, and then `cancel_timeout`."""
         if (hooks := self.executor.hooks).pending:
-            remaining_s = max(0, deadline_ms - self._clock.monotonic_ms()) / 1000
+            remaining_s = None if deadline_ms is None else max(0, deadline_ms - self._clock.monotonic_ms()) / 1000
             await wait_for_any(hooks.wait_idle(), self._immediate.wait(), timeout_s=remaining_s)
             await wait_for_any(hooks.wait_idle(), timeout_s=self._options.cancel_timeout_ms / 1000)
 

@@ -32,7 +32,6 @@ _MAX_REPORT_INTERVAL_MS: Final = 300_000
 _MIN_DURATIONS_MS: Final = {
     "lease": 300,
     "poll_interval": 1,
-    "shutdown_timeout": 0,
     "cancel_timeout": 0,
     "maintenance_interval": 1,
     "cleanup_interval": 1,
@@ -46,6 +45,7 @@ _MIN_OPTIONAL_NUMBERS: Final = {
 }
 _MIN_OPTIONAL_DURATIONS_MS: Final = {
     "failover_grace": 0,
+    "shutdown_timeout": 0,
     "result_ttl": 1,
     "loop_lag_threshold": 1,
 }
@@ -80,6 +80,7 @@ class WorkerOptions:
         backoff: Retry delay for tasks that do not set their own.
         result_ttl: How long the results of raw handlers are stored. None stores no results.
         shutdown_timeout: How long running jobs may continue after `Worker.stop` before they are cancelled and released.
+            None waits until they finish, or until `Worker.stop` is called again.
         cancel_timeout: How long a handler may take to exit after a cancellation or `shutdown_timeout`, or after a
             timeout if the task has no `hard_timeout`. A task process is then killed.
         maintenance_interval: How often a busy worker checks for expired leases, due jobs and changed schedules.
@@ -112,7 +113,7 @@ class WorkerOptions:
     max_crashes: int = 3
     backoff: Backoff = Backoff()  # noqa: RUF009 - immutable
     result_ttl: Duration | None = None
-    shutdown_timeout: Duration = 20
+    shutdown_timeout: Duration | None = 20
     cancel_timeout: Duration = 2
     maintenance_interval: Duration = 0.5
     cleanup_interval: Duration = 60
@@ -129,7 +130,7 @@ class WorkerOptions:
     failover_grace_ms: int | None = field(init=False, repr=False)
     poll_interval_ms: int = field(init=False, repr=False)
     result_ttl_ms: int | None = field(init=False, repr=False)
-    shutdown_timeout_ms: int = field(init=False, repr=False)
+    shutdown_timeout_ms: int | None = field(init=False, repr=False)
     cancel_timeout_ms: int = field(init=False, repr=False)
     maintenance_interval_ms: int = field(init=False, repr=False)
     cleanup_interval_ms: int = field(init=False, repr=False)

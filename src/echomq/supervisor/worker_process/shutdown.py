@@ -104,7 +104,8 @@ class ForceExitTimer:
 
     def exit_within(self, seconds: float) -> None:
         """Set a deadline. The earliest one wins. Safe to call from any thread or from a signal handler."""
-        self._deadlines.put(SYSTEM_CLOCK.monotonic() + seconds)
+        if seconds < threading.TIMEOUT_MAX:  # The timer's thread would crash on a longer wait, such as infinity.
+            self._deadlines.put(SYSTEM_CLOCK.monotonic() + seconds)
 
     def limit_worker_shutdown(self, worker: Worker, config: RuntimeConfig) -> None:
         """Set a deadline whenever the worker enters a shutdown phase that has one."""

@@ -230,8 +230,8 @@ async def test_second_stop_releases_jobs_immediately(app: EchoMQ, queue: str) ->
     assert stored.attempts == stored.uncounted > 0, "a long poll in flight may claim and release it once more"
 
 
-@pytest.mark.parametrize("shutdown_timeout", [3600, 0])
-async def test_second_stop_does_not_wait_for_threads(app: EchoMQ, queue: str, shutdown_timeout: int) -> None:
+@pytest.mark.parametrize("shutdown_timeout", [3600, 0, None])
+async def test_second_stop_does_not_wait_for_threads(app: EchoMQ, queue: str, shutdown_timeout: int | None) -> None:
     started, proceed = threading.Event(), threading.Event()
 
     def handler(ctx: Context) -> None:

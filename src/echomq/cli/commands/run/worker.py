@@ -19,6 +19,7 @@ from echomq.supervisor.config import (
     parse_processes,
     parse_queue_concurrency,
     parse_queues,
+    parse_shutdown_timeout,
     parse_size,
 )
 from echomq.supervisor.launcher import Launcher
@@ -190,11 +191,13 @@ def worker(
         str, typer.Option(envvar="ECHOMQ_METRICS_HOST", help="Address to bind the metrics endpoint to.")
     ] = "127.0.0.1",
     shutdown_timeout: Annotated[
-        float,
+        str,
         typer.Option(
-            envvar="ECHOMQ_SHUTDOWN_TIMEOUT", metavar="SECONDS", help="How long to wait for active jobs on shutdown."
+            envvar="ECHOMQ_SHUTDOWN_TIMEOUT",
+            metavar="SECONDS",
+            help="How long to wait for active jobs on shutdown. `none` waits until they finish.",
         ),
-    ] = _DEFAULTS.shutdown_timeout_ms / 1000,
+    ] = str(_DEFAULTS.shutdown_timeout),
     lease: Annotated[
         float,
         typer.Option(
@@ -306,7 +309,7 @@ def worker(
             concurrency=concurrency,
             queue_concurrency=parse_queue_concurrency(queue_concurrency or ()),
             max_prefetch=max_prefetch,
-            shutdown_timeout=shutdown_timeout,
+            shutdown_timeout=parse_shutdown_timeout(shutdown_timeout),
             lease=lease,
             failover_grace=failover_grace,
             batch_window=batch_window,
