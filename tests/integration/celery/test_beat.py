@@ -14,6 +14,7 @@ from pathlib import Path
 from types import SimpleNamespace
 from typing import Any
 
+import psutil
 import pytest
 from celery.beat import PersistentScheduler, Scheduler, Service
 from celery.schedules import crontab, solar
@@ -232,6 +233,27 @@ def celery_beat(project: CeleryProject, directory: Path, *flags: str) -> Iterato
             yield process
         finally:
             process.kill()
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize(
+    ("pool", "has_schedule", "added"),
+    [
+        ("prefork", True, 2),
+        pytest.param("prefork", False, 1, marks=pytest.mark.extended),
+        pytest.param("threads", True, 1, marks=pytest.mark.extended),
+    ],
+)
+def test_worker_adds_the_documented_number_of_processes(
+    project: CeleryProject, pool: str, has_schedule: bool, added: int
+) -> None:
+    schedule = {"daily": {"task": "elsewhere", "schedule": 86_400}} if has_schedule else {}
+    with project.worker("-Q", "celery", "--pool", pool, "-l", "info", beat_schedule=schedule) as worker:
+        worker.wait_for_log("ready.")
+        if has_schedule:
+            wait_until(lambda: project.mq.shared().get_election("celery-beat.shop").leader)
+        own = 2 if pool == "prefork" else 0
+        assert len(psutil.Process(worker.process.pid).children(recursive=True)) == own + added
 
 
 @pytest.mark.slow
