@@ -315,7 +315,7 @@ def test_every_recipe_finishes_a_job_that_outlasts_the_default_shutdown_timeout(
         system.start()
         system.worker.terminate()
         system.proceed()
-        system.worker.wait(WAIT_TIMEOUT_S)
+        assert system.worker.wait(WAIT_TIMEOUT_S) == 0
         return system.outcome()
 
     with ExitStack() as stack, ThreadPoolExecutor(len(COMMANDS)) as threads:

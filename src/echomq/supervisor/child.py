@@ -131,7 +131,7 @@ class ChildProcess:
         self.rotating_files: list[str] = []
         self._credentials: Credentials | None = None
         self._health_reply: asyncio.Future[HealthReport] | None = None
-        self._writer: asyncio.StreamWriter | None = None
+        self._unsent = asyncio.Queue[bytes]()
         # Each queue can hold running jobs, jobs that await acknowledgement, and as many inherited ones.
         concurrency = config.options.concurrency
         capacity = 2 * MAX_CONSUMERS * (MAX_PENDING_ACKS + 2 * concurrency)
@@ -277,9 +277,8 @@ class ChildProcess:
                 self._signal_group(signal.SIGCONT)
 
     def send(self, message: SupervisorMessage) -> None:
-        """Send a message, unless the channel is not open."""
-        if self._writer is not None and not self._writer.is_closing():
-            self._writer.write(encode_frame(message))
+        """Queue a message for the process. The message is dropped if the process exits first."""
+        self._unsent.put_nowait(encode_frame(message))
 
     def read_crash_dump(self) -> str:
         """Return what the exited process has written at a fatal signal, if anything."""
@@ -292,15 +291,15 @@ class ChildProcess:
 
     async def watch(self) -> None:
         """Follow the process until it has exited. Kill it if a job blocks it beyond a timeout."""
-        reader, self._writer = await asyncio.open_connection(sock=self._process.child.socket)
-        reading = asyncio.create_task(self._read_messages(reader))
-        async with in_background(self._watch_jobs()):
-            await self.wait_until(ProcessState.EXITED)
-
-        # Do not wait indefinitely for EOF: a process forked by a task may still hold the socket open.
-        await asyncio.wait({reading}, timeout=1)
-        reading.cancel()
-        self._writer.close()
+        # An asyncio stream would stop reading when a write fails. If the process had just exited, the supervisor would
+        # then miss its exit report, and take a clean exit for a crash.
+        with self._process.child.socket as channel:
+            channel.settimeout(0)
+            async with in_background(self._read_messages()) as reading:
+                async with in_background(self._write_messages()), in_background(self._watch_jobs()):
+                    await self.wait_until(ProcessState.EXITED)
+                # Do not wait indefinitely for EOF: a process forked by a task may still hold the socket open.
+                await asyncio.wait({reading}, timeout=1)
         if not self._has_exited_cleanly or (self.report and self.report.jobs.get("released")):
             self._signal_group(signal.SIGKILL)  # Programs that an unfinished job started must not run beside its retry.
 
@@ -355,10 +354,16 @@ class ChildProcess:
             raise LookupError("The worker process has not sent any credentials")
         return self._credentials.as_result()
 
-    async def _read_messages(self, reader: asyncio.StreamReader) -> None:
+    async def _write_messages(self) -> None:
+        while True:
+            frame = await self._unsent.get()
+            with contextlib.suppress(OSError):  # The process has exited.
+                await asyncio.get_running_loop().sock_sendall(self._process.child.socket, frame)
+
+    async def _read_messages(self) -> None:
         frames = FrameBuffer()
         try:
-            while data := await reader.read(RECV_BYTES):
+            while data := await asyncio.get_running_loop().sock_recv(self._process.child.socket, RECV_BYTES):
                 frames.feed(data)
                 while (body := frames.pop()) is not None:
                     self._handle_message(_DECODER.decode(body))
