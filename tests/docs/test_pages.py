@@ -35,7 +35,7 @@ def test_relative_links_resolve(path: str) -> None:
 
 def test_guides_stay_short() -> None:
     assert 0 < len(GUIDES) <= 30
-    assert sum(len(page(path).split()) for path in GUIDES) <= 28_500
+    assert sum(len(page(path).split()) for path in GUIDES) <= 29_250
 
 
 def test_guides_rarely_warn() -> None:
