@@ -19,7 +19,6 @@ from echomq.protocol.clock.calls import CLOCK_TOLERANCE_MS, ClockState, check_cl
 from echomq.protocol.monitoring.calls import describe_jump, mark_jump
 from echomq.protocol.schedules.calls import list_schedules, rewind_schedule
 from echomq.protocol.schedules.records import ScheduleCursor, StoredSchedule
-from echomq.protocol.timing.triggers import Cron
 
 CursorT = TypeVar("CursorT")
 
@@ -76,10 +75,7 @@ def find_earlier_run(schedule: StoredSchedule, now_ms: int) -> int | None:
     """Return the tick that should be a schedule's next run, if the stored one is later. Its last tick never repeats."""
     if schedule.error or schedule.trigger is None or schedule.next_at_ms is None:
         return None
-    last_ms = schedule.last_tick_ms
-    if isinstance(schedule.trigger, Cron) and last_ms is not None and last_ms <= now_ms:
-        last_ms = schedule.trigger.nearest_run(last_ms)  # The time zone may have changed since. See `carry_over_run`.
-    ticks = (tick for tick in schedule.trigger.runs_after(now_ms) if tick != last_ms)
+    ticks = (tick for tick in schedule.trigger.runs_after(now_ms) if tick != schedule.last_tick_ms)
     tick = next(ticks, None)
     return tick if tick is not None and tick + CLOCK_TOLERANCE_MS < schedule.next_at_ms else None
 

@@ -9,7 +9,6 @@ import asyncio
 import logging
 from collections.abc import Sequence
 from datetime import UTC, datetime
-from typing import Final
 
 from msgspec import Struct
 from msgspec.structs import replace
@@ -27,14 +26,11 @@ from echomq.protocol.declarations.calls import digest
 from echomq.protocol.declarations.records import Declared, InEffect
 from echomq.protocol.keys import QueueKeys
 from echomq.protocol.schedules.calls import confirm_schedules, hand_over_schedule, register_schedule
-from echomq.protocol.schedules.records import ScheduleChange, ScheduleVersion, StoredSchedule
+from echomq.protocol.schedules.records import ScheduleChange, ScheduleVersion
 from echomq.protocol.sizes import MAX_BATCH_SIZE
 from echomq.protocol.timing.cron import load_timezone
-from echomq.protocol.timing.misfire import plan_firing
 from echomq.protocol.timing.triggers import Cron, Trigger
 from echomq.serialization.encryption import Keyring
-
-_OVERDUE_RUN_DELAY_MS: Final = 5_000  # The server only accepts a next run that is still in the future when it arrives.
 
 
 class DeclaredSchedule(Struct):
@@ -104,10 +100,7 @@ class DeclaredSchedule(Struct):
             for found in sorted(self.in_effect, key=lambda found: found.epoch):
                 if found.previous_location not in ("", found.location):
                     state = await self._hand_over(session, found.previous_location, found.epoch) or state
-        next_run_ms = None
-        if isinstance(self.new.trigger, Cron) and isinstance(stored := await client.get(name), StoredSchedule):
-            next_run_ms = carry_over_run(stored, self.new.trigger, await session.server_clock.anow_ms())
-        new = replace(self.new, version=ScheduleVersion(self.version, epoch, state, next_run_ms))
+        new = replace(self.new, version=ScheduleVersion(self.version, epoch, state))
         (verdict,) = await register_schedules(client, [new])
         if verdict.change is ScheduleChange.SUPERSEDED:
             return True
@@ -136,31 +129,6 @@ class DeclaredSchedule(Struct):
         except (NoPermissionError, WrongTypeError) as error:  # Its workers stop firing it when they next renew.
             LOG.warning("Queue %s: cannot take over the next run and pause of schedule %s: %s", queue, name, error)
             return b""
-
-
-def carry_over_run(stored: StoredSchedule, trigger: Cron, now_ms: int) -> int | None:
-    """Return when a schedule's pending run is due in the time zone of `trigger`, or None to use the first tick.
-
-    If 09:30 UTC becomes 09:30 in another zone, the first tick after the deploy could repeat today's run or leave it
-    out. A run in the old zone therefore stands for the nearest tick in the new zone. Every worker registers the
-    schedule again when it starts, so the result must stay the same when it is already stored.
-    """
-    old, pending_ms = stored.trigger, stored.next_at_ms
-    if not isinstance(old, Cron) or old.expression != trigger.expression or pending_ms is None:
-        return None
-    if old.timezone == trigger.timezone and pending_ms <= now_ms + _OVERDUE_RUN_DELAY_MS:
-        return pending_ms  # It is due, or another new worker has just carried over an overdue run.
-    upcoming = trigger.runs_after(now_ms)
-    first_ms, last_ms = next(upcoming), stored.last_tick_ms
-    if pending_ms >= first_ms:
-        has_already_run = last_ms is not None and last_ms <= now_ms and trigger.nearest_run(last_ms) == first_ms
-        return next(upcoming) if has_already_run and pending_ms > first_ms else None
-    if trigger.nearest_run(pending_ms) == first_ms:
-        return None
-    if pending_ms > now_ms:
-        return pending_ms  # The time has already passed in the new zone, so this run stays at its old time.
-    is_wanted = plan_firing(old, stored.misfire, due_ms=pending_ms, now_ms=now_ms).ticks
-    return now_ms + _OVERDUE_RUN_DELAY_MS if is_wanted else None
 
 
 def _describe_next_run(trigger: Trigger, next_at_ms: int | None) -> str:

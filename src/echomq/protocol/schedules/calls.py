@@ -127,7 +127,7 @@ def register_schedule(
             b"allow" if schedule.overlaps else b"skip",
             _encode_source(schedule.source),
             _encode_unique(schedule.unique),
-            *_encode_next_tick(schedule.trigger, after_ms, None if declared is None else declared.next_run_ms),
+            *_encode_next_tick(schedule.trigger, after_ms),
             *(() if declared is None else (declared.version.encode(), declared.epoch, declared.state)),
         ),
         partial(_decode_register_schedule, schedule.name),
@@ -173,11 +173,11 @@ def _encode_trigger(trigger: Trigger) -> tuple[Arg, ...]:
             assert_never(trigger)
 
 
-def _encode_next_tick(trigger: Trigger | None, after_ms: int | None, next_ms: int | None = None) -> tuple[Arg, Arg]:
+def _encode_next_tick(trigger: Trigger | None, after_ms: int | None) -> tuple[Arg, Arg]:
     if not isinstance(trigger, Cron):
         return b"", b""
     after = check_number("after_ms", 0 if after_ms is None else after_ms, maximum=MAX_TIMESTAMP_MS)
-    return after, next_ms if next_ms is not None and next_ms > after else next(trigger.runs_after(after))
+    return after, next(trigger.runs_after(after))
 
 
 def _decode_register_schedule(name: str, reply: Reply) -> ScheduleRegistered | StaleReferenceTime:

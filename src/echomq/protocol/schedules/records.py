@@ -26,13 +26,11 @@ class ScheduleVersion(Struct, frozen=True):
         version: Identifies the declared settings.
         epoch: Rises whenever another version takes effect.
         state: The verdict of `hand_over_schedule`, if the schedule was stored elsewhere before.
-        next_run_ms: The next run of a cron schedule, instead of its first tick. Ignored once that time has passed.
     """
 
     version: str
     epoch: int
     state: bytes = b""
-    next_run_ms: int | None = None
 
 
 class NewSchedule(Struct, frozen=True, kw_only=True):

@@ -137,11 +137,6 @@ class Cron:
         """Return the last `limit` run times in the range (`after_ms`, `until_ms`], oldest first."""
         return [tick_s * 1000 for tick_s in self._rule.last(after_ms // 1000, until_ms // 1000, limit)]
 
-    def nearest_run(self, at_ms: int) -> int:
-        """Return the run time that is closest to `at_ms`. Internal."""
-        neighbors = [*self.last_runs(0, at_ms, 1), next(self.runs_after(at_ms))]
-        return min(neighbors, key=lambda run_ms: abs(run_ms - at_ms))
-
     @property
     def _rule(self) -> CronRule:
         is_fixed = has_fixed_times(self.expression)

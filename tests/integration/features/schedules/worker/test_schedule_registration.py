@@ -3,15 +3,12 @@
 import asyncio
 import logging
 import re
-from datetime import UTC, datetime, timedelta
 
 import pytest
-from msgspec.structs import replace
 
-from echomq import Context, Cron, EchoMQ, Every, MisfirePolicy, Worker, WorkerOptions
+from echomq import Context, Cron, EchoMQ, Every, Worker, WorkerOptions
 from echomq.app import state_of
 from echomq.errors import InvalidArgumentsError
-from echomq.features.schedules.declarations import carry_over_run
 from echomq.protocol import NewSchedule
 from echomq.protocol.keys import QueueKeys
 from echomq.protocol.schedules.records import StoredSchedule
@@ -179,42 +176,6 @@ async def test_new_schedule_is_logged_with_its_zone_and_next_run(
     with caplog.at_level(logging.INFO, "echomq.worker"):
         await run_until_registered(app, queue, "tidy")
     assert re.search(r"tidy created .*: 30 9 \* \* \* Europe/Moscow, next run at \S+ 09:30:00\+03:00", caplog.text)
-
-
-@pytest.mark.parametrize(
-    ("hours_to_tick", "zone", "hours_to_run"),
-    [(6, "Etc/GMT-3", 3), (2, "Etc/GMT-3", 2), (-2, "Etc/GMT+5", 27)],
-    ids=["moves to the new time", "new time has passed", "has already run today"],
-)
-async def test_change_of_zone_neither_repeats_nor_loses_a_daily_run(
-    server: RealServer, app: EchoMQ, queue: str, hours_to_tick: int, zone: str, hours_to_run: int
-) -> None:
-    start = datetime.now(UTC).replace(second=0, microsecond=0)
-    expression = f"{start.minute} {(start.hour + hours_to_tick) % 24} * * *"
-    register_tidy_task(app, queue)
-    app.cron(expression)(app.registry.get("tidy"))
-    pending_ms = (await run_until_registered(app, queue, "tidy"))["tidy"].next_at_ms
-    assert pending_ms is not None
-    server.execute("HSET", QueueKeys(queue).schedule_record("tidy").decode(), "last_tick", str(pending_ms - 86_400_000))
-    async with EchoMQ(server.url) as newer:
-        register_tidy_task(newer, queue)
-        newer.cron(expression, tz=zone)(newer.registry.get("tidy"))
-        for _ in range(2):  # The second worker of the deploy must agree with the first.
-            stored = (await run_until_registered(newer, queue, "tidy"))["tidy"]
-            assert (stored.trigger, stored.fires) == (Cron(expression, zone), 0)
-            assert stored.next_at_ms == (start + timedelta(hours=hours_to_run)).timestamp() * 1000
-
-
-async def test_change_of_zone_keeps_a_run_that_was_missed_during_the_deploy(app: EchoMQ, queue: str) -> None:
-    await app.aschedules(queue).register("tidy", Cron("30 9 * * *"), b"")
-    stored = (await load_schedules(app, queue))["tidy"]
-    assert stored.next_at_ms is not None
-    now_ms, moscow = stored.next_at_ms + 600_000, Cron("30 9 * * *", "Europe/Moscow")
-    assert carry_over_run(stored, moscow, now_ms) == now_ms + 5_000
-    assert carry_over_run(stored, Cron("30 9 * * *", "Etc/GMT+5"), now_ms) is None  # It is still to come there.
-    assert carry_over_run(replace(stored, misfire=MisfirePolicy.skip()), moscow, now_ms) is None
-    later_ms = now_ms + 15 * 3_600_000  # The next tick is nearer than the missed one, and a second worker starts.
-    assert carry_over_run(replace(stored, trigger=moscow, next_at_ms=later_ms), moscow, later_ms - 4_000) == later_ms
 
 
 async def test_stored_schedule_with_a_step_beyond_its_field_still_fires(
