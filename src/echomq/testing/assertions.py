@@ -164,8 +164,8 @@ class JobMatcher:
         if expires_in_ms is None or expires_at is None:
             return expires_in_ms is None and expires_at is None
         # An id is ahead of a clock that the test has moved back, or has frozen before 2024.
-        due_times = (job.job_id.minted_at_ms, self._now_ms) if job.at_ms is None else (job.at_ms,)
-        return any(self._is_close(expires_at, due_ms + expires_in_ms) for due_ms in due_times)
+        due_ms = min(job.job_id.minted_at_ms, self._now_ms) if job.at_ms is None else job.at_ms
+        return self._is_close(expires_at, due_ms + expires_in_ms)
 
     def _is_close(self, actual_ms: int, expected_ms: int) -> bool:
         return abs(actual_ms - expected_ms) <= self._tolerance_ms

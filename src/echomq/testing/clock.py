@@ -32,7 +32,7 @@ def _find_real_monotonic() -> Callable[[], float]:
 
 
 _real_monotonic: Final = _find_real_monotonic()
-if SYSTEM_CLOCK.source is time:  # It has kept whatever `time.monotonic` was when echomq was imported.
+if SYSTEM_CLOCK.source is time:  # If echomq was imported during a freeze, `SYSTEM_CLOCK` holds the frozen function.
     SYSTEM_CLOCK.monotonic = _real_monotonic
 
 _MAX_DRIFT_MS: Final = 100
@@ -123,13 +123,13 @@ class FollowingClock(ManualClock):
     The clock is set to the new time. If `advance` has put the clock ahead, a move forward does not take it back.
     """
 
-    __slots__ = ("_is_unused", "_lock", "_on_restart", "_reading")
+    __slots__ = ("_is_first_reading", "_lock", "_on_restart", "_reading")
 
     def __init__(self) -> None:
         self._lock = ForkSafeLock()
         self._reading = _read_wall_clock(None)
         self._now_ms = self._reading.wall_ms
-        self._is_unused = False
+        self._is_first_reading = False
         self._on_restart: Callable[[], None] = lambda: None
 
     def start_test(self, on_restart: Callable[[], None]) -> None:
@@ -138,14 +138,14 @@ class FollowingClock(ManualClock):
         That is the case after time has gone back. It is also the case if the test's first reading finds a new freeze,
         because a decorator only freezes time after the fixtures have been set up.
         """
-        self._is_unused, self._on_restart = not self._reading.is_frozen, on_restart
+        self._is_first_reading, self._on_restart = not self._reading.is_frozen, on_restart
 
     def unix_ms(self) -> int:
         """Return the simulated time in Unix milliseconds."""
         with self._lock:
-            earlier, is_first_use = self._reading, self._is_unused
+            earlier, is_first_use = self._reading, self._is_first_reading
             reading = _read_wall_clock(earlier)
-            self._reading, self._is_unused = reading, False
+            self._reading, self._is_first_reading = reading, False
             if not reading.was_moved_since(earlier):
                 return self._now_ms
             went_back = reading.wall_ms < earlier.wall_ms

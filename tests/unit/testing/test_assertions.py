@@ -94,6 +94,12 @@ class TestAssertEnqueued:
         for options in mismatches:
             test.assert_not_enqueued(welcome.options(**options), 1)
 
+    def test_expiry_is_measured_from_creation(self, test: MemoryApp) -> None:
+        welcome.options(expires_in=600).enqueue(1)
+        test.clock.advance(300)
+        test.assert_enqueued(welcome.options(expires_in=600), 1)
+        test.assert_not_enqueued(welcome.options(expires_in=300), 1)
+
     def test_delay_is_measured_from_creation_or_from_now(self, test: MemoryApp) -> None:
         welcome.options(delay=60).enqueue(1)
         test.clock.advance(20)

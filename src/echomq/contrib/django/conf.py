@@ -73,7 +73,7 @@ def get_app() -> EchoMQ:
         state_of(app).settings.validate()  # The project is configured by now, so a required URL must be there.
     except (ValidationError, TypeError) as error:
         raise ImproperlyConfigured(f"Invalid ECHOMQ setting: {error}") from error
-    state_of(app).get_timezone = lambda: settings.TIME_ZONE  # Read each time, because tests override settings.
+    state_of(app).get_timezone = lambda: settings.TIME_ZONE or "UTC"  # Read each time, because tests override it.
     state_of(app).middleware.set_thread_adapter(sync_to_async)  # The ORM refuses to run on an event loop.
     # Added first, so that the project's own middleware can use the database.
     app.add_middleware(DatabaseMiddleware(app, on_commit=config["ENQUEUE_ON_COMMIT"], outbox=_outbox_aliases(config)))

@@ -281,18 +281,18 @@ class ArgumentCodec:
 
     def decode_some(self, encoded: bytes, names: Container[str]) -> Arguments:
         """Like `decode`, but leave all other arguments unset. Those of a workflow node may have no value yet."""
-        values: dict[str, object] = dict.fromkeys(self._codecs, UNSET)
-        for name, raw in self._assign(self._split(encoded)).items():
-            if name in names:
-                values[name] = self._decode_value(name, raw, self._codecs[name])
-        return self._struct(**values)
+        return self._decode_only(self._assign(self._split(encoded)), names)
 
     def decode_known(self, encoded: bytes, open_names: Container[str]) -> Arguments:
         """Like `decode`, but leave unset the arguments that a workflow fills in later. See `OpenArgument.name`."""
         stored = {key: raw for key, raw in self._split(encoded).items() if key not in open_names}
+        known = [name for name in self._codecs if name not in open_names and f"*{name}" not in open_names]
+        return self._decode_only(self._assign(stored), known)
+
+    def _decode_only(self, stored: Mapping[str, Any], names: Container[str]) -> Arguments:
         values: dict[str, object] = dict.fromkeys(self._codecs, UNSET)
-        for name, raw in self._assign(stored).items():
-            if name not in open_names and f"*{name}" not in open_names:
+        for name, raw in stored.items():
+            if name in names:
                 values[name] = self._decode_value(name, raw, self._codecs[name])
         return self._struct(**values)
 

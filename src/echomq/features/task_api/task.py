@@ -25,8 +25,8 @@ from echomq.features.transactions.selection import TransactionalStack
 from echomq.protocol.ids import JobId
 
 if TYPE_CHECKING:
-    from echomq.features.task_api import call_shapes as shapes
-    from echomq.features.task_api.call_shapes import Input, More
+    from echomq.features.task_api import _call_shapes as shapes
+    from echomq.features.task_api._call_shapes import Input, More
     from echomq.features.workflows import builder
     from echomq.features.workflows.builder import Node
     from echomq.features.workflows.handle import WorkflowBackend
@@ -165,7 +165,7 @@ class Task(Generic[P, R]):
         enqueue = in_thread(self._backend.producer.enqueue) if in_thread else self._backend.aproducer.enqueue
         return await enqueue(self._build_message(args, kwargs))
 
-    if TYPE_CHECKING:  # See call_shapes.py. `tuple[Never, ...]` admits a `tuple[Any, ...]`, but no `tuple[str]`.
+    if TYPE_CHECKING:  # See _call_shapes.py. `tuple[Never, ...]` admits a `tuple[Any, ...]`, but no `tuple[str]`.
 
         @overload
         def enqueue_many(self, items: Iterable[tuple[Never, ...] | Message[R]]) -> list[JobHandle[R]]: ...
@@ -279,7 +279,7 @@ class Task(Generic[P, R]):
         """
         return self._build_message(args, kwargs)
 
-    # See call_shapes.py. Each number of arguments has two overloads, because a chain may supply the first parameter.
+    # See _call_shapes.py. Each number of arguments has two overloads, because a chain may supply the first parameter.
     # Keywords stay unchecked: any of them may be a node, which no signature can express.
     if TYPE_CHECKING:
 

@@ -415,8 +415,8 @@ class ProcessPool:
                 raise cause
             raise EchoMQError(f"The import failed in a task process: {type(cause).__name__}: {cause!s:.500}") from cause
         process.loaded_tasks.add(request.task_name)
-        if result.rotating_files:
-            self._on_shared_logs([file for file in find_rotating_files() if file in result.rotating_files])
+        if shared := [file for file in result.rotating_files if file in find_rotating_files()]:
+            self._on_shared_logs(shared)
         return process
 
     def _put_back(self, process: "TaskProcess", request: RunRequest, result: RunResult) -> None:

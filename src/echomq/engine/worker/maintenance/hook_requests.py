@@ -118,7 +118,10 @@ class HookRequestReader:
             self._queue.run_sync(promote_now, row.job_id)
 
     def _decode_arguments(self, payload: bytes) -> dict[str, Any]:
-        """Return a job's arguments for the hooks. They are as stored if this worker cannot run the job."""
+        """Return a job's arguments for the hooks.
+
+        If this worker does not know the task, or cannot decode the job, return the values as they are stored.
+        """
         with suppress(DecodeError, UnknownTaskError):
             if (request := self._resolver.decode(payload)) is not None:
                 arguments = request.codec.by_name(request.arguments)

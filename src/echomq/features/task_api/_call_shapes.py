@@ -7,8 +7,6 @@ the types of its positional parameters. For example, the task `add(x: int, y: st
 Only type checkers import this module.
 """
 
-# ruff: noqa: D101, D102 - a comment describes each family of protocols
-
 from collections.abc import Generator, Sequence
 from typing import Any, Protocol, TypeAlias, TypeVar
 
