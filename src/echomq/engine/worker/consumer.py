@@ -66,6 +66,7 @@ SERVICE_STOP_TIMEOUT_MS: Final = 2_000
 """The minimum time that a service gets to finish its last server call during shutdown."""
 
 # How long an immediate shutdown waits for threads that it cannot interrupt.
+_SILENT_HOOK_WAIT_S: Final = 1.0
 _THREAD_EXIT_TIMEOUT_S: Final = 0.1
 
 
@@ -373,6 +374,7 @@ class QueueConsumer:
         await self.recovery.close(timeout_ms=timeout_ms)
         await stop_services(self._acker, *self._maintenance.services, timeout_ms=timeout_ms)
         await self._acker.finish_without_confirmation()
+        await self._retry_last_acks(deadline_ms)
         await stop_services(self._write_probe, timeout_ms=0)
         closing = [feature.close(timeout_ms=SERVICE_STOP_TIMEOUT_MS) for feature in self._features]
         await asyncio.gather(*closing, self.run_queue.share.close(timeout_ms=SERVICE_STOP_TIMEOUT_MS))
@@ -442,9 +444,25 @@ class QueueConsumer:
             remaining_s = max(0.0, deadline_s - loop.time())
             await wait_for_any(executor.wait_idle(), timeout_s=min(remaining_s, _THREAD_EXIT_TIMEOUT_S))
 
+    async def _retry_last_acks(self, deadline_ms: int | None) -> None:
+        """Keep sending the last acks for the rest of `shutdown_timeout`, but at most for the length of a lease.
+
+        The server may be unreachable for a few seconds. Without its ack, a finished job would run again or be dead.
+        """
+        if self._acker.pending_count and not self._immediate.is_set():
+            wait_ms = self._options.lease_ms
+            if deadline_ms is not None:
+                wait_ms = min(wait_ms, max(0, deadline_ms - self._clock.monotonic_ms()))
+            await wait_for_any(self._acker.send_remaining(), self._immediate.wait(), timeout_s=wait_ms / 1000)
+
     async def _wait_for_hooks(self, deadline_ms: int | None) -> None:
         """Give the hooks the rest of `shutdown_timeout`, and then `cancel_timeout`."""
         if (hooks := self.executor.hooks).pending:
+            if deadline_ms is None:
+                await wait_for_any(hooks.wait_idle(), self._immediate.wait(), timeout_s=_SILENT_HOOK_WAIT_S)
+                if hooks.pending:
+                    name = self.queue.keys.label
+                    LOG.info("Queue %s: waiting without a time limit for the hooks of finished jobs", name)
             remaining_s = None if deadline_ms is None else max(0, deadline_ms - self._clock.monotonic_ms()) / 1000
             await wait_for_any(hooks.wait_idle(), self._immediate.wait(), timeout_s=remaining_s)
             await wait_for_any(hooks.wait_idle(), timeout_s=self._options.cancel_timeout_ms / 1000)

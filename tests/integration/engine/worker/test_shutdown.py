@@ -18,6 +18,7 @@ from echomq.errors import ClosedError, UsageError
 from echomq.protocol import Failed, StoredState
 from echomq.protocol.queries.records import StoredJob
 from echomq.worker import ShutdownReport, WorkerOptions
+from tests.support.proxy import fault_proxy
 from tests.support.servers import RealServer
 from tests.support.workers import (
     WAIT_TIMEOUT_S,
@@ -187,6 +188,34 @@ async def test_graceful_stop_finishes_running_jobs_and_claims_no_more(app: EchoM
         proceed.set()
         assert await task == ShutdownReport(completed=(first,))
     assert await jobs.get_state(second) is StoredState.PENDING
+
+
+@pytest.mark.slow
+async def test_job_that_finishes_during_an_outage_is_acknowledged_before_the_worker_exits(
+    server: RealServer, queue: str, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr("echomq.engine.worker.consumer.SERVICE_STOP_TIMEOUT_MS", 500)
+    started, proceed = asyncio.Event(), asyncio.Event()
+
+    async def handler(ctx: Context) -> None:
+        started.set()
+        await proceed.wait()
+
+    with fault_proxy(server.unix_path) as proxy:
+        async with EchoMQ(proxy.url) as app:
+            job_id = (await app.ajobs(queue).enqueue(b"")).job_id
+            options = fast_options(shutdown_timeout=None, lease=300, cancel_timeout=0.1)
+            worker = Worker.raw(app, queue, handler, options=options)
+            async with running_worker(worker) as task, asyncio.timeout(WAIT_TIMEOUT_S):
+                await started.wait()
+                worker.stop()
+                await asyncio.sleep(0.5)  # Let the last fetch end, or the shutdown would wait for that instead.
+                proxy.unix_path = "/nonexistent"
+                proxy.disconnect()
+                proceed.set()
+                await asyncio.wait({task}, timeout=2)  # Longer than the worker gives a service to stop.
+                proxy.unix_path = server.unix_path
+                assert await task == ShutdownReport(completed=(job_id,))
 
 
 async def test_job_failing_during_shutdown_is_reported_as_failed(app: EchoMQ, queue: str) -> None:

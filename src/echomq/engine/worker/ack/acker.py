@@ -260,12 +260,16 @@ class Acker(Service):
         if self._runner is None:
             return
         self._runner.waits = False
-        for ack in self._queued:
-            ack.maybe_delivered = True
         with suppress(TimeoutError):
             async with asyncio.timeout(_LAST_FLUSH_TIMEOUT_S):
-                while self._queued:
-                    await self._flush()
+                await self.send_remaining()
+
+    async def send_remaining(self) -> None:
+        """After the service has exited, keep sending the queued acks until the server has answered each of them."""
+        for ack in self._queued:
+            ack.maybe_delivered = True  # The service may have been cancelled while it waited for the reply.
+        while self._queued:
+            await self._flush()
 
     def _flush_within(self, window_s: float) -> None:
         """Shorten the window of the current batch."""
