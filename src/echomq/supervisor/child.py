@@ -50,6 +50,8 @@ from echomq.supervisor.watchdog import Watchdog, is_suspended
 
 _HEALTHY_UPTIME_S: Final = 60.0  # A crash after this much uptime resets the backoff.
 _HEALTH_TIMEOUT_S: Final = 2.0
+_MAX_STARTUP_AT_SHUTDOWN_S: Final = 10.0
+"""`--shutdown-timeout none` waits for jobs. A process that hangs while it starts has none, and only gets this long."""
 _DECODER: Final = msgspec.msgpack.Decoder(WorkerMessage)
 
 
@@ -248,8 +250,11 @@ class ChildProcess:
         self.send(ShutdownRequest(phase, reason))
         if not self.has_started:  # It reads no messages while it imports the application.
             self._popen.send_signal(signal.SIGTERM)
+        loop = asyncio.get_running_loop()
         if phase is not ShutdownPhase.DRAINING:
-            asyncio.get_running_loop().call_later(self._config.kill_timeout(phase), self._kill, "did not exit in time")
+            loop.call_later(self._config.kill_timeout(phase), self._kill, "did not exit in time")
+        if phase is ShutdownPhase.GRACEFUL and self._config.options.shutdown_timeout is None:
+            loop.call_later(_MAX_STARTUP_AT_SHUTDOWN_S, self._kill_unless_started)
 
     def end_draining(self) -> None:
         """Kill the process if it is draining. Its running jobs time out, so that they cannot do this without bound."""
@@ -334,6 +339,10 @@ class ChildProcess:
         if self._advance(ProcessState.KILLED):
             LOG.error("%s %s; killing it", self, problem)
             self._signal_group(signal.SIGKILL)
+
+    def _kill_unless_started(self) -> None:
+        if not self.has_started:
+            self._kill("is still in a lifespan or an import, and has no jobs to finish")
 
     async def _watch_jobs(self) -> None:
         await self.wait_until(ProcessState.SERVING)

@@ -128,7 +128,7 @@ def parse_shutdown_timeout(text: str) -> float | None:
     Raises:
         InvalidOptionError: The value is neither a finite number nor `none`.
     """
-    if text == "none":
+    if text.lower() == "none":
         return None
     try:
         return to_ms("--shutdown-timeout", float(text)) / 1000

@@ -24,6 +24,9 @@ def emit(text: str) -> None:
 
 @app.lifespan
 async def lifespan() -> AsyncIterator[None]:
+    if MODE == "startup":
+        emit("starts")
+        time.sleep(3600)  # noqa: ASYNC251
     yield
     if MODE == "lifespan":
         await asyncio.Event().wait()

@@ -61,6 +61,14 @@ async def test_task_that_blocks_event_loop(server: RealServer, app: EchoMQ, proc
     assert await app.ajobs("stuck").get_state(job_id) is StoredState.PENDING
 
 
+async def test_unlimited_shutdown_does_not_wait_for_a_process_that_never_starts(server: RealServer) -> None:
+    async with start_worker(server.url, "--shutdown-timeout", "none", app=APP, STUCK="startup") as worker:
+        await worker.wait_for_output("starts")
+        worker.signal(signal.SIGTERM)
+        await worker.wait_for_log("has no jobs to finish")
+        await worker.exit_code()
+
+
 @pytest.mark.extended
 async def test_lifespan_that_hangs_on_exit(server: RealServer, app: EchoMQ) -> None:
     job_id = await enqueue(app, "swallow")

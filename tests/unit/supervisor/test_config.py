@@ -87,7 +87,7 @@ def test_reload_requires_watchfiles(monkeypatch: pytest.MonkeyPatch) -> None:
 
 
 def test_only_none_makes_the_shutdown_unlimited() -> None:
-    assert [parse_shutdown_timeout(text) for text in ("none", "0", "0.5")] == [None, 0, 0.5]
+    assert [parse_shutdown_timeout(text) for text in ("none", "None", "0", "0.5")] == [None, None, 0, 0.5]
     for text in ("inf", "nan", "-1", "", "5m"):
         with pytest.raises(InvalidOptionError, match="`none`"):
             parse_shutdown_timeout(text)
