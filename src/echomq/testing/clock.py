@@ -7,7 +7,10 @@ is: `FollowingClock` only compares `datetime.now()` with the real monotonic cloc
 import asyncio
 import contextlib
 import importlib.util
+import os
+import tempfile
 import time  # noqa: TID251 - finds the real clock
+from collections import deque
 from collections.abc import Callable, Iterator
 from datetime import UTC, datetime, timedelta
 from importlib.machinery import BuiltinImporter, ModuleSpec
@@ -37,6 +40,9 @@ if SYSTEM_CLOCK.source is time:  # If echomq was imported during a freeze, `SYST
 
 _MAX_DRIFT_MS: Final = 100
 """If the wall clock gains or loses more than this between two readings, the test has moved it."""
+
+_MAX_SETUP_MS: Final = 60_000
+_MAX_BACKDATINGS: Final = 16
 
 # A precise clock that returns the same time this often is frozen. On Windows, Python 3.12 has a step of 16 ms.
 _FROZEN_AFTER_READINGS: Final = 200
@@ -117,42 +123,60 @@ def _read_wall_clock(earlier: _Reading | None) -> _Reading:
     return _Reading(wall_ms, is_frozen, started_ms, _real_monotonic() * 1000)
 
 
+def _is_real(reading: _Reading) -> bool:
+    """Return whether no library has changed the time. None of them changes the time that the system gives a file."""
+    with tempfile.TemporaryFile() as file:
+        real_ms = os.fstat(file.fileno()).st_mtime * 1000
+    return not reading.is_frozen and abs(reading.wall_ms - real_ms) < _MAX_SETUP_MS
+
+
 class FollowingClock(ManualClock):
     """A manual clock that also moves when the test freezes, moves or unfreezes `datetime.now()`.
 
     The clock is set to the new time. If `advance` has put the clock ahead, a move forward does not take it back.
     """
 
-    __slots__ = ("_is_first_reading", "_lock", "_on_restart", "_reading")
+    __slots__ = ("_backdated_from", "_lock", "_may_find_new_freeze", "_on_restart", "_reading")
 
     def __init__(self) -> None:
         self._lock = ForkSafeLock()
         self._reading = _read_wall_clock(None)
         self._now_ms = self._reading.wall_ms
-        self._is_first_reading = False
+        self._backdated_from: deque[_Reading] = deque(maxlen=_MAX_BACKDATINGS)
+        self._may_find_new_freeze = False
         self._on_restart: Callable[[], None] = lambda: None
 
     def start_test(self, on_restart: Callable[[], None]) -> None:
-        """Mark the end of the setup. From now on, call `on_restart` when the times stored so far no longer apply.
+        """Mark the end of the setup. From now on, call `on_restart` when the time changes without having passed.
 
-        That is the case after time has gone back. It is also the case if the test's first reading finds a new freeze,
-        because a decorator only freezes time after the fixtures have been set up.
+        There are three such cases:
+
+        - Time goes back.
+        - Time returns to where it was before it went back, as at the end of `with freeze_time(last_month):`.
+        - The test's first reading finds a new freeze. A decorator only freezes time after the fixtures are set up.
         """
-        self._is_first_reading, self._on_restart = not self._reading.is_frozen, on_restart
+        self._may_find_new_freeze, self._on_restart = _is_real(self._reading), on_restart
 
     def unix_ms(self) -> int:
         """Return the simulated time in Unix milliseconds."""
         with self._lock:
-            earlier, is_first_use = self._reading, self._is_first_reading
+            earlier, is_new_freeze = self._reading, self._may_find_new_freeze
             reading = _read_wall_clock(earlier)
-            self._reading, self._is_first_reading = reading, False
+            self._reading, self._may_find_new_freeze = reading, False
             if not reading.was_moved_since(earlier):
                 return self._now_ms
-            went_back = reading.wall_ms < earlier.wall_ms
+            has_returned = any(not reading.was_moved_since(each) for each in self._backdated_from)
+            if went_back := reading.wall_ms < earlier.wall_ms:
+                self._backdated_from.append(earlier)
             self._now_ms = reading.wall_ms if went_back else max(self._now_ms, reading.wall_ms)
-        if went_back or is_first_use:
+        if went_back or has_returned or is_new_freeze:
             self._on_restart()
         return self._now_ms
+
+    def catch_up(self, due_ms: int) -> None:
+        """Advance to a job's due time if `datetime.now()` has reached it, so that `at=datetime.now(UTC)` is due."""
+        if self.unix_ms() < due_ms <= self._reading.wall_ms:
+            self.move_to_ms(due_ms)
 
 
 @contextlib.contextmanager

@@ -104,6 +104,12 @@ def periodic_app() -> EchoMQ:
 
 
 class TestClock:
+    def test_job_for_now_is_due_although_the_clock_stands_still(self, test: MemoryApp) -> None:
+        time.sleep(0.005)
+        remind.options(at=datetime.now(UTC)).enqueue()
+        remind.options(at=datetime.now(UTC) + HOUR).enqueue()
+        assert len(test.drain().for_task(remind)) == 1
+
     def test_job_for_tomorrow_waits_for_a_day(self, test: MemoryApp, freeze: Freeze, start: datetime) -> None:
         with freeze(start) as frozen:
             remind.options(at=datetime.now(UTC) + DAY).enqueue()
@@ -191,6 +197,18 @@ class TestClock:
 
 
 class TestSchedules:
+    def test_do_not_fire_when_a_backdated_block_ends(self, freeze: Freeze) -> None:
+        with memory_app(periodic_app()) as test:
+            with freeze(datetime.now(UTC) - 30 * DAY):
+                assert not test.drain()
+            assert not test.drain()
+            assert "hourly" in [attempt.task for attempt in test.run_for(HOUR)]
+
+    def test_fire_at_the_first_move_of_a_freeze_that_precedes_the_fixture(self, freeze: Freeze) -> None:
+        with freeze(PAST) as frozen, memory_app(periodic_app()) as test:
+            shift(frozen, HOUR + timedelta(seconds=1))
+            assert [attempt.task for attempt in test.drain()] == ["hourly"]
+
     def test_start_with_a_freeze_that_begins_after_the_fixture(self, freeze: Freeze, start: datetime) -> None:
         with memory_app(periodic_app()) as test, freeze(start) as frozen:
             assert not test.drain()

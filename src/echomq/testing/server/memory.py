@@ -8,7 +8,7 @@ from typing import Final
 from echomq.connector.resp import PubSubMessage
 from echomq.protocol.call import Arg, Call, ErrorReply, Reply, encode_args
 from echomq.protocol.scripts import load_script
-from echomq.testing.clock import ManualClock
+from echomq.testing.clock import FollowingClock, ManualClock
 from echomq.testing.server.commands import execute
 from echomq.testing.server.lua import LOCK, get_interpreter
 from echomq.testing.server.store import SortedSet, Store
@@ -47,6 +47,10 @@ class MemoryServer:
         """Execute a transition and return its undecoded reply. Error replies are returned, not raised."""
         script = load_script(call.transition, standalone=True)
         with LOCK:
+            if call.transition.name == "schedule" and isinstance(self.clock, FollowingClock):
+                arguments = dict(zip(call.transition.args, encode_args(call.args), strict=False))
+                if arguments["mode"] == b"at":
+                    self.clock.catch_up(int(arguments["value"]))
             self._store.now_ms = self.clock.unix_ms()
             if call.transition.name == "sweep_output" and not self.expires_results:
                 return 0

@@ -217,7 +217,8 @@ def _split_term(word: str) -> tuple[str, str, str]:
         with suppress(ValueError):
             return name, operator, json.loads(value, strict=False) if value.startswith('"') else value
     expected = f"written as name:value or argument=value, as in `{_EXAMPLE}`"
-    raise InvalidOptionError("a condition", word, expected, hint="To search for any text, put `contains:` before it.")
+    hint = "Put `task:` before the name of a task, or `contains:` before any other text."
+    raise InvalidOptionError("a condition", word, expected, hint=hint)
 
 
 def _parse_value(name: str, value: str) -> object:
