@@ -32,7 +32,7 @@ _ADDED_COMMANDS: Final = {
         subscribe <channel>; unsubscribe <channel>; publish <channel> x; pubsub numsub <channel>
         llen <key>; lpush <key> x; lrange <key> 0 0; lrem <key> 0 x; ltrim <key> 0 0; rpush <key> x
         hdel <key> x; hexists <key> x; hget <key> x; hgetall <key>; hlen <key>; hmget <key> x; hpttl <key> fields 1 x
-        hscan <key> 0; hset <key> x x; hsetnx <key> x x
+        hscan <key> 0; hset <key> x x; hsetnx <key> x x; hstrlen <key> x
         scard <key>; sismember <key> x; smismember <key> x; srem <key> x; sscan <key> 0
         zadd <key> 0 x; zcard <key>; zcount <key> 0 0; zmscore <key> x; zrange <key> 0 0; zrem <key> x; zscore <key> x
         xadd <key> * x x; xlen <key>; xrange <key> - +; xrevrange <key> + -; xtrim <key> minid 0

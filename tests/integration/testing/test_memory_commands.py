@@ -37,7 +37,7 @@ TEMPLATES = {
     "string": "GET|SET text|SET text PX ttl|SET text PXAT at|SET text KEEPTTL|APPEND text|DECR",
     "hash": "HGET member|HMGET member member|HGETALL|HSCAN 0 COUNT 5|HEXISTS member|HLEN|HSET member text|HSET member"
     " text member text|HSET member text member|HSETNX member text|HINCRBY member int|HDEL member member|HDEL"
-    "|HPTTL FIELDS 1 member",
+    "|HPTTL FIELDS 1 member|HSTRLEN member",
     "list": "LLEN|LRANGE int int|LPUSH member member|RPUSH member member member|RPUSH|LPOP|LPOP int|LREM int member"
     "|LTRIM int int|LPOS member|LSET int member",
     "set": "SCARD|SISMEMBER member|SMISMEMBER member member|SSCAN 0 COUNT 5|SADD member member|SREM member member",

@@ -124,7 +124,8 @@ class Workflows(SyncQueueBase):
         """Return nodes with their results, in the order of `indexes`.
 
         Indexes that the workflow does not have are left out. The list is empty if the workflow does not exist.
-        With `max_payload_bytes`, each node also has its job's payload, unless the payload is larger than that.
+        With `max_payload_bytes`, each node also has its job's payload, unless the payload and the few bytes of the
+        job's settings are together larger than that.
         """
         parsed, wanted = JobId.parse(workflow_id), [*indexes]
         keys = self._locate_workflow(parsed)

@@ -4,14 +4,15 @@
 --   base       the queue's key prefix
 -- Args:
 --   id         workflow id
---   max_bytes  also return the payloads of up to this size, or empty
+--   max_bytes  also return the payloads whose field `p<i>` has up to this size, or empty
 --   {index}    index of a node
 -- Reply:
 --   `[[definition, dependencies, status, value], ...]`: the stored fields of each node; missing ones are nil
 --   `[]`: the workflow does not exist
 --
--- With `max_bytes`, the entry of a node that has a job ends with its payload, or with the size of a larger payload.
--- An erased node has neither. The reply stops after reading 4 MiB, with at least one entry; request the rest again.
+-- With `max_bytes`, the entry of a node that has a job ends with its payload, or with the size of a larger `p<i>`,
+-- which is not read. An erased node has neither. The reply stops after reading 4 MiB, with at least one entry; request
+-- the rest again.
 --@use parse_int
 --@use read_key
 
@@ -19,21 +20,24 @@ if #ARGV - more_args_at >= 1000 then
   return redis.error_reply('ERR get_workflow_nodes takes at most 1000 nodes')
 end
 local key, replies, bytes = base_key .. 'workflow:' .. id, {}, 0
-local max_payload_bytes = max_bytes ~= '' and parse_int('max_bytes', max_bytes, 0)
+local max_payload_bytes = max_bytes ~= '' and math.max(parse_int('max_bytes', max_bytes, 0), #'erased')
 local state = read_key('HGET', key, 'state')
 if not state or state == 'draft' or state == 'deleted' then
   return {}
 end
 for pos = more_args_at, #ARGV do
   local index = ARGV[pos]
+  local size = max_payload_bytes and redis.call('HSTRLEN', key, 'p' .. index)
+  local fits = size and size <= max_payload_bytes
   -- These fields are the node's definition, dependencies, status, and result or error. See docs/protocol/workflows.md.
-  local fields = { 'd' .. index, 'a' .. index, 's' .. index, 'r' .. index, max_payload_bytes and 'p' .. index or nil }
+  local fields = { 'd' .. index, 'a' .. index, 's' .. index, 'r' .. index, fits and 'p' .. index or nil }
   local definition, dependencies, status, value, job = unpack(redis.call('HMGET', key, unpack(fields)))
   local entry = { definition, dependencies, status, value }
   local payload_at = job and string.match(job, '^%Z*%z%Z*%z%Z*%z%Z*%z()') -- The payload follows four settings.
   if payload_at then
-    local size = #job - payload_at + 1
-    table.insert(entry, size <= max_payload_bytes and string.sub(job, payload_at) or size)
+    table.insert(entry, string.sub(job, payload_at))
+  elseif size and not fits then
+    table.insert(entry, size)
   end
   replies[#replies + 1], bytes = entry, bytes + #(dependencies or '') + #(value or '') + #(job or '')
   if bytes > 4194304 then

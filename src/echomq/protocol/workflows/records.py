@@ -95,7 +95,7 @@ class NodeInfo(Struct, frozen=True, gc=False):
         seal: With encryption, a ciphertext which proves that the job is this node of this workflow.
         shard: The shard of `queue` on which the job runs.
         payload: The job's payload, if it was requested, is small enough and has not been erased.
-        payload_size: The stored size of a requested payload in bytes, even if the payload is too large to return.
+        payload_size: The size of a requested payload in bytes. If it is too large to return, the job's settings count.
     """
 
     index: int

@@ -275,6 +275,11 @@ def _hlen(store: Store, key: bytes) -> Reply:
     return len(store.get(key, dict))
 
 
+@_command(3)
+def _hstrlen(store: Store, key: bytes, name: bytes) -> Reply:
+    return len(store.get(key, dict).get(name, b""))
+
+
 @_command(-4)
 def _hset(store: Store, key: bytes, *pairs: bytes) -> Reply:
     if len(pairs) % 2:
