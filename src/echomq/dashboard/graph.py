@@ -22,7 +22,7 @@ _MAX_EDGES: Final = 500
 
 
 class Box(NamedTuple):
-    """The positions of one or more stages, and their distinct tasks. `node` is the index of a box's only node."""
+    """One or more stages that are drawn together. If the box has exactly one node, `node` is that node's index."""
 
     stages: tuple[int, ...]
     tasks: tuple[str, ...]
@@ -94,6 +94,8 @@ def draw(stages: Sequence[Stage], *, columns: int) -> list[Row]:
 
 def _fill_row(stages: Sequence[Stage], sources: Mapping[int, Mapping[_Cell, Trigger]], columns: int) -> list[Box]:
     """Divide the stages of a row among as many boxes as fit. `sources` has the boxes that each stage waits for."""
+    # Try ever coarser groupings until the row fits: each stage, same task and dependencies, same dependencies,
+    # everything.
     groupings: list[Callable[[int], Hashable]] = [
         lambda position: position,
         lambda position: (stages[position].task, frozenset(sources[position].items())),

@@ -64,10 +64,16 @@ def output_data(job: JobRecord, output: StoredOutput, redact: Redactor) -> list[
     return parts
 
 
+def last_run_time(job: JobRecord) -> float | None:
+    """Return the seconds that the job's last finished attempt took."""
+    return (job.attempts[-1].finished_at - job.attempts[-1].started_at).total_seconds() if job.attempts else None
+
+
 def summarize_arguments(job: JobRecord, redact: Redactor, *, omit: Collection[str] = ()) -> str:
     """Return one line such as `user_id=7, plan="pro"`, or the size of a large or raw payload.
 
-    `omit` has the names of the arguments to leave out. For `*0`, which is the first unnamed argument, it shows "…".
+    `omit` names the arguments to leave out. An unnamed argument is given by position, such as `*0`, and is shown
+    as "…".
     """
     if not job.payload:
         return ""

@@ -10,7 +10,7 @@ from starlette.requests import Request
 from echomq._utils.redaction import Redactor
 from echomq.client import ListedJob
 from echomq.dashboard.formatting import clip
-from echomq.dashboard.job_data import summarize_arguments
+from echomq.dashboard.job_data import last_run_time, summarize_arguments
 from echomq.dashboard.scans import Scans
 from echomq.dashboard.web import SELECTABLE_STATES, get_app, get_clients, text_param
 from echomq.engine.tasks.states import JobState
@@ -131,7 +131,6 @@ def _is_selectable(job: JobRecord) -> bool:
 def _row(listed: ListedJob, redactor: Redactor) -> _Row:
     job = listed.record
     redactor = redactor_for(job.payload, redactor)
-    last = job.attempts[-1] if job.attempts else None
     return _Row(
         job_id=job.job_id,
         queue=job.queue,
@@ -144,6 +143,6 @@ def _row(listed: ListedJob, redactor: Redactor) -> _Row:
         error=clip(redactor.text(job.task, "error", (job.error or "").strip().partition("\n")[0]), 160),
         attempts=job.attempt_count,
         time=job.finished_at or listed.due_at or listed.lease_expires_at or job.enqueued_at,
-        run_time=None if last is None else (last.finished_at - last.started_at).total_seconds(),
+        run_time=last_run_time(job),
         seen=SeenJob.from_record(job) if _is_selectable(job) else None,
     )

@@ -36,6 +36,7 @@ from echomq.wiring.clients_aio import AsyncClients
 
 T = TypeVar("T")
 
+CANCEL_REASON: Final = "requested in the dashboard"
 SELECTABLE_STATES: Final = {
     BulkAction.RETRY: BulkAction.RETRY.states,
     BulkAction.CANCEL: BulkAction.CANCEL.states,

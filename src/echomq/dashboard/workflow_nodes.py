@@ -4,35 +4,37 @@ A workflow stores each node's arguments and outcome. It does not store whether a
 how long the job ran. This module reads those from the active jobs, the job's row and the history of its queue.
 """
 
+import asyncio
 import heapq
 from array import array
 from collections import defaultdict
 from collections.abc import AsyncIterator, Collection, Iterable, Mapping, Sequence
+from contextlib import suppress
 from itertools import islice
-from typing import Final, NamedTuple, TypeVar
+from typing import Final, TypeVar
 
 from msgspec import Struct
 from starlette.requests import Request
 
 from echomq._utils.redaction import Redactor
 from echomq.dashboard.formatting import size, split_error
-from echomq.dashboard.job_data import summarize_arguments
+from echomq.dashboard.job_data import last_run_time, summarize_arguments
 from echomq.dashboard.web import get_app, get_clients
 from echomq.engine.tasks.states import JobState
 from echomq.errors import DecodeError, EchoMQError
-from echomq.features.history.record import JobRecord, record_from_completion, record_from_row
-from echomq.features.workflows.outline import OutlineBuilder, WorkflowOutline
+from echomq.features.admin.inspection.inspector_aio import scan_workflow
+from echomq.features.history.lookup_aio import search_history
+from echomq.features.history.record import JobRecord, record_from_row
+from echomq.features.workflows.outline import WorkflowOutline
 from echomq.protocol.call import Call
 from echomq.protocol.ids import JobId
 from echomq.protocol.keys import QueueKeys
 from echomq.protocol.queries.calls import browse, get_job
 from echomq.protocol.queries.records import Page, StoredJob
-from echomq.protocol.results.calls import read_history
 from echomq.protocol.sizes import MAX_BATCH_SIZE
 from echomq.protocol.states import SetName
 from echomq.protocol.workflows.records import NodeInfo, NodeState, WorkflowInfo
 from echomq.serialization.envelope import decode_envelope
-from echomq.serialization.history import decode_completions
 from echomq.serialization.secrets import redactor_for
 
 K = TypeVar("K")
@@ -43,7 +45,7 @@ _UNKNOWN: Final = "queued or running"
 STATUSES: Final = ("failed", "running", _UNKNOWN, "queued", "waiting", "cancelled", "completed", "skipped")
 """The states of nodes, with `enqueued` divided, in the order in which they deserve attention."""
 
-_NODES_PER_BATCH: Final = 500
+_MAX_HISTORY_READS: Final = 10  # For one page. That covers the default history of one shard, which has 10,000 jobs.
 _MAX_PAYLOAD_BYTES: Final = 16 * 1024
 _MAX_ROW_BYTES: Final = 4 * 1024 * 1024  # For the payloads in all job rows that one page reads.
 _STATUS_OF_JOB: Final = {JobState.PENDING: "queued", JobState.ACTIVE: "running"}
@@ -92,36 +94,27 @@ class ShownNode(Struct, frozen=True):
     has_job: bool
 
 
-class _Completions(NamedTuple):
-    """The run time and the number of attempts of each job that has been found in the history."""
-
-    found: Mapping[JobId | None, tuple[float | None, int]]
-    is_complete: bool
-
-
 async def scan_nodes(request: Request, info: WorkflowInfo) -> AsyncIterator[NodeScan]:
     """Read all nodes in batches, and yield a cumulative snapshot after each batch.
 
-    To tell running nodes from queued ones, a batch reads the active jobs of its shards, and not each node's job.
+    To tell running nodes from queued ones, a pass reads the active jobs of each shard once, and not each node's job.
     """
-    client, builder = get_app(request).aworkflows(info.queue), OutlineBuilder(info)
     indexes: dict[str, dict[int | None, array[int]]] = {status: defaultdict(lambda: array("I")) for status in STATUSES}
-    for start in range(0, info.size, _NODES_PER_BATCH):
-        stop = min(start + _NODES_PER_BATCH, info.size)
-        nodes = await client.nodes(info.workflow_id, range(start, stop))
-        shards = {_shard_of(node) for node in nodes if node.state is NodeState.ENQUEUED}
+    active: dict[_Shard, tuple[set[JobId], str]] = {}
+    async for outline, batch in scan_workflow(get_app(request).aworkflows(info.queue), info):
+        shards = {_shard_of(node) for node, _ in batch if node.state is NodeState.ENQUEUED}.difference(active)
         calls = {shard: browse(_keys_of(request, shard), SetName.ACTIVE, limit=MAX_BATCH_SIZE) for shard in shards}
         pages = await _read_available(request, calls)
-        active = {shard: _list_active(pages.get(shard)) for shard in calls}
-        for node in nodes:
-            stage, status = builder.add(node), node.state.value
+        active |= {shard: _list_active(pages.get(shard)) for shard in calls}
+        for node, stage in batch:
+            status = node.state.value
             if node.state is NodeState.ENQUEUED:
                 running, otherwise = active[_shard_of(node)]
                 status = "running" if node.job_id in running else otherwise
             if node.job_id is not None:
                 indexes[status][stage].append(node.index)
         copy = {status: {stage: part[:] for stage, part in parts.items()} for status, parts in indexes.items()}
-        yield NodeScan(builder.snapshot(is_complete=stop == info.size), copy, stop == info.size)
+        yield NodeScan(outline, copy, outline.is_complete)
 
 
 def _list_active(page: Page | None) -> tuple[set[JobId], str]:
@@ -147,55 +140,30 @@ async def read_nodes(request: Request, info: WorkflowInfo, indexes: Collection[i
             calls[node.index] = get_job(_keys_of(request, _shard_of(node)), node.job_id)
             bytes_left -= node.payload_size
     rows = await _read_available(request, calls)
-    history = _Completions({}, is_complete=True)
-    if completed:
-        key = ("workflow history", frozenset().union(*completed.values()))
-        history = await request.state.scans.latest(key, lambda: _scan_history(request, completed))
-    shown = {}
+    jobs: dict[JobId | None, JobRecord] = {}
+
+    async def search(shard: _Shard) -> None:
+        runner, reads = get_clients(request).runner, max(_MAX_HISTORY_READS // len(completed), 1)
+        with suppress(EchoMQError):  # A node's unreachable queue must not hide the workflow.
+            found = await search_history(runner, _keys_of(request, shard), completed[shard], max_reads=reads)
+            jobs.update(found.items())
+
+    await asyncio.gather(*map(search, completed))
     for node in nodes:
-        row = rows.get(node.index)
-        job = record_from_row(node.queue or "", row) if isinstance(row, StoredJob) else None
-        shown[node.index] = _describe(node, job, history, request.state.redact)
-    return shown
+        if isinstance(row := rows.get(node.index), StoredJob):
+            jobs[node.job_id] = record_from_row(node.queue or "", row)
+    return {node.index: _describe(node, jobs.get(node.job_id), request.state.redact) for node in nodes}
 
 
-async def _scan_history(request: Request, wanted: Mapping[_Shard, set[JobId]]) -> AsyncIterator[_Completions]:
-    """Search the history of each shard from its newest job, and yield a cumulative snapshot after each round trip."""
-    found: dict[JobId | None, tuple[float | None, int]] = {}
-    cursors: dict[_Shard, int | None] = dict.fromkeys(wanted)
-    while cursors:
-        calls = {
-            shard: read_history(
-                _keys_of(request, shard),
-                limit=MAX_BATCH_SIZE,
-                before=before,
-                job_ids=[*wanted[shard].difference(found)],
-            )
-            for shard, before in cursors.items()
-        }
-        cursors = {}
-        for shard, page in (await _read_available(request, calls)).items():
-            queue, _ = shard
-            for batch in page.batches:
-                for job_id, completion in decode_completions(batch):
-                    if job_id in wanted[shard] and job_id not in found:
-                        job = record_from_completion(queue, job_id, completion)
-                        found[job_id] = _run_time(job), job.attempt_count
-            if page.before is not None and not wanted[shard].issubset(found):
-                cursors[shard] = page.before
-        yield _Completions(dict(found), is_complete=not cursors)
-
-
-def _describe(node: NodeInfo, job: JobRecord | None, history: _Completions, redactor: Redactor) -> ShownNode:
-    status, error, note = node.state.value, node.error, ""
-    run_time, attempts = history.found.get(node.job_id, (None, 0))
+def _describe(node: NodeInfo, job: JobRecord | None, redactor: Redactor) -> ShownNode:
+    status, error, note, run_time, attempts = node.state.value, node.error, "", None, 0
     if node.state is NodeState.ENQUEUED:
         status = _UNKNOWN
     if job is not None:
         attempts = job.attempt_count
         job_status = _STATUS_OF_JOB.get(job.state, job.state.replace("_", " "))
         if job.state.is_terminal:
-            run_time = _run_time(job)
+            run_time = last_run_time(job)
         elif node.state is NodeState.ENQUEUED:
             status, error = job_status, job.error
         else:  # An operator has retried the dead job. Its node keeps its state until the job completes.
@@ -227,10 +195,6 @@ def _summarize(node: NodeInfo, redactor: Redactor) -> str:
     except DecodeError:
         link = None
     return summarize_arguments(job, redactor, omit=link.inputs if link and link.inputs else ())
-
-
-def _run_time(job: JobRecord) -> float | None:
-    return (job.attempts[-1].finished_at - job.attempts[-1].started_at).total_seconds() if job.attempts else None
 
 
 def _has_job(node: NodeInfo) -> bool:

@@ -111,19 +111,6 @@ async def counts(app: EchoMQ) -> tuple[int, int]:
 
 
 @pytest.fixture
-async def app(server: RealServer) -> AsyncIterator[EchoMQ]:
-    server.execute("FLUSHALL")
-    async with EchoMQ(server.url) as opened:
-        yield opened
-
-
-@pytest.fixture
-async def client(app: EchoMQ) -> AsyncIterator[httpx.AsyncClient]:
-    async with dashboard_client(app) as opened:
-        yield opened
-
-
-@pytest.fixture
 def batches(monkeypatch: pytest.MonkeyPatch) -> threading.Semaphore:
     """Lets a bulk deletion process its first batch, and one more for each release."""
     allowed, change = threading.Semaphore(1), AsyncBulkRunner._change

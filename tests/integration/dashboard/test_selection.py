@@ -1,7 +1,6 @@
 """The actions on the jobs that are ticked in a list, and the suggestions of the search field, without a browser."""
 
 import re
-from collections.abc import AsyncIterator
 from typing import Any
 
 import httpx
@@ -16,19 +15,6 @@ from tests.support.servers import RealServer
 from tests.support.workers import eventually, fast_options, running_worker
 
 DEAD = "/jobs?q=state:dead"
-
-
-@pytest.fixture
-async def app(server: RealServer) -> AsyncIterator[EchoMQ]:
-    server.execute("FLUSHALL")
-    async with EchoMQ(server.url) as opened:
-        yield opened
-
-
-@pytest.fixture
-async def client(app: EchoMQ) -> AsyncIterator[httpx.AsyncClient]:
-    async with dashboard_client(app) as opened:
-        yield opened
 
 
 def ticks(page: Page) -> dict[str, str]:

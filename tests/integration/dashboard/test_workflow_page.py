@@ -6,12 +6,14 @@ import re
 import secrets
 from collections.abc import AsyncIterator
 from typing import Any
+from unittest.mock import Mock
 
 import pytest
 
 from echomq import EchoMQ, Secret, Worker
 from echomq.errors import WorkflowFailedError
 from echomq.protocol import Claimed
+from echomq.protocol.queries.calls import browse
 from echomq.workflows import WorkflowHandle, group
 from tests.integration.dashboard.test_host_loop import KEYS
 from tests.integration.dashboard.test_job_pages import dashboard_client
@@ -95,6 +97,46 @@ async def test_running_nodes_are_found_without_reading_every_job(app: EchoMQ, se
     server.execute("CONFIG", "RESETSTAT")
     await read_page(app, small)
     assert "cmdstat_hgetall:calls=25," in str(server.execute("INFO", "commandstats"))
+
+
+async def test_one_page_reads_a_bounded_part_of_the_history(app: EchoMQ, server: RealServer) -> None:
+    @app.task(name="resize")
+    async def resize() -> None: ...
+
+    handle = await group(resize.node()).aenqueue()
+    async with running_worker(Worker(app, options=fast_options())):
+        await handle.aresult()
+    # Bury the job under 9,500 newer entries, by repeating its entry with other numbers and another id.
+    bury = """
+        local number, rest = string.match(redis.call('LINDEX', KEYS[1], -1), '^(%d+)(.*)')
+        rest = string.gsub(rest, 'JOB%S+', 'JOB00000000000')
+        for i = 1, ARGV[1] do redis.call('RPUSH', KEYS[1], (number + i) .. rest) end
+    """
+    history = app.ajobs("default").keys.history.decode()
+    for entries, expected in (("9500", r"resize Completed \S+s default"), ("5000", "resize Completed – default")):
+        server.execute("EVAL", bury, "1", history, entries)
+        server.execute("CONFIG", "RESETSTAT")
+        assert re.match(expected, rows_of(await read_page(app, handle))[0])
+        assert "cmdstat_llen:calls=10," in str(server.execute("INFO", "commandstats"))
+
+
+async def test_active_jobs_are_read_once_for_all_batches_of_nodes(app: EchoMQ, monkeypatch: pytest.MonkeyPatch) -> None:
+    handle = await group(app.task_by_name("resize").node() for _ in range(1100)).aenqueue()
+    monkeypatch.setattr("echomq.dashboard.scans._MIN_REST_S", 600)  # No second pass starts.
+    monkeypatch.setattr("echomq.dashboard.workflow_nodes.browse", spy := Mock(wraps=browse))
+    assert "1,100 queued" in text_of(await read_page(app, handle))
+    assert spy.call_count == 1
+
+
+async def test_large_payloads_are_measured_without_being_read(app: EchoMQ, server: RealServer) -> None:
+    handle = await group(app.task_by_name("store").node(secrets.token_hex(450_000)) for _ in range(6)).aenqueue()
+    workflows = app.aworkflows("default")
+    await workflows.nodes(handle.workflow_id, [0])  # Loads the script.
+    server.execute("CONFIG", "RESETSTAT")
+    nodes = await workflows.nodes(handle.workflow_id, range(6), max_payload_bytes=1000)
+    assert [(node.payload, node.payload_size // 1000) for node in nodes] == [(None, 900)] * 6
+    # The script stops after reading 4 MiB, so reading these payloads would have taken a second call.
+    assert "cmdstat_evalsha:calls=1," in str(server.execute("INFO", "commandstats"))
 
 
 async def test_status_is_not_guessed_if_a_queue_has_too_many_active_jobs(app: EchoMQ) -> None:

@@ -76,7 +76,7 @@ def show(
     """
     with open_app(url, namespace, only_reads=True) as app:
         info = _find(app, workflow_id, queue)
-        *_, outline = scan_workflow(app.workflows(info.queue), info)
+        *_, outline = (so_far for so_far, _ in scan_workflow(app.workflows(info.queue), info))
         failed = app.workflows(info.queue).nodes(info.workflow_id, info.reported_failures)
     record: Record = {
         **_summary(info, json=json),

@@ -15,6 +15,7 @@ from starlette.routing import Route
 from echomq._utils.clock import from_unix_ms
 from echomq._utils.validation import MAX_SAFE_INTEGER
 from echomq.dashboard.web import (
+    CANCEL_REASON,
     SELECTABLE_STATES,
     ActionResult,
     action,
@@ -43,7 +44,6 @@ from echomq.protocol.validation import MAX_TIMESTAMP_MS
 
 _MAX_SELECTED: Final = 100  # Two pages, because a tick stays when newer jobs push its job off the page.
 _SEEN: Final = re.compile(r"(?P<state>[a-z_]+):(?P<finished_at_ms>[0-9]{1,15}):(?P<queue>.+)")
-_CANCEL_REASON: Final = "requested in the dashboard"
 
 
 class _Preview(NamedTuple):
@@ -107,7 +107,7 @@ async def _change_selected(request: Request, form: FormData) -> ActionResult:
     """Retry, cancel or delete the ticked jobs. They are few, so this does not run in the background."""
     chosen = BulkAction(choice_param(form, "action", SELECTABLE_STATES))
     seen = _parse_selected(form, chosen)
-    bulk = BulkRequest(action=chosen, jobs=tuple(seen), seen=seen, reason=_CANCEL_REASON)
+    bulk = BulkRequest(action=chosen, jobs=tuple(seen), seen=seen, reason=CANCEL_REASON)
     try:
         result = await get_clients(request).bulk_runner().apply(bulk)
     finally:
@@ -146,7 +146,7 @@ def _parse_request(request: Request, params: Mapping[str, Any]) -> BulkRequest:
         limit=int_param(params, "limit", minimum=1, maximum=MAX_SAFE_INTEGER),
         before=from_unix_ms(before_ms),
         to=text_param(params, "to") if chosen is BulkAction.MOVE else None,
-        reason=_CANCEL_REASON,
+        reason=CANCEL_REASON,
         reset_attempts=text_param(params, "reset_attempts") is not None,
         from_step=from_step,
         allow_ambiguous=text_param(params, "allow_ambiguous") is not None,

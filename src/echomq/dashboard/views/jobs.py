@@ -16,7 +16,7 @@ from echomq.app import state_of
 from echomq.client import AsyncJobs
 from echomq.dashboard.formatting import split_error
 from echomq.dashboard.job_data import format_value, job_data, output_data
-from echomq.dashboard.web import ActionResult, action, get_app, int_param, render, text_param, url
+from echomq.dashboard.web import CANCEL_REASON, ActionResult, action, get_app, int_param, render, text_param, url
 from echomq.engine.tasks.states import JobState
 from echomq.engine.tasks.status import parse_progress
 from echomq.errors import COMPENSATED, ServerError, ending_detail, is_expiry
@@ -56,7 +56,6 @@ from echomq.serialization.secrets import redactor_for
 
 _LOG_PAGE_SIZE: Final = 100
 _MAX_LOG_START: Final = 10**9
-_CANCEL_REASON: Final = "requested in the dashboard"
 
 _NO_EFFECT: Final[dict[type, str]] = {
     Gone: "has completed or was deleted",
@@ -178,7 +177,7 @@ async def _move_to_front(request: Request, jobs: AsyncJobs, job_id: JobId, task:
 async def _cancel_job(request: Request, form: FormData) -> ActionResult:
     """Delete a waiting job, or ask the worker to stop an active one."""
     jobs, job_id = _target(request, form)
-    verdict = await jobs.cancel(job_id, reason=_CANCEL_REASON)
+    verdict = await jobs.cancel(job_id, reason=CANCEL_REASON)
     if isinstance(verdict, Cancelled):
         return _changed(request, jobs, f"Cancelled job {job_id}. It will not run.", state="pending")
     if isinstance(verdict, CancelRequested):

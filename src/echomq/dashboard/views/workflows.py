@@ -13,6 +13,7 @@ from echomq._utils.clock import from_unix_ms
 from echomq.app import state_of
 from echomq.dashboard.graph import draw, find_depths
 from echomq.dashboard.web import (
+    CANCEL_REASON,
     ActionResult,
     action,
     choice_param,
@@ -33,7 +34,6 @@ _PAGE_SIZE: Final = 50
 _NODES_PER_PAGE: Final = 25
 _MAX_QUEUES: Final = 100
 _STATES: Final = ("all", *WorkflowState)
-_CANCEL_REASON: Final = "requested in the dashboard"
 
 
 async def _workflows(request: Request) -> Response:
@@ -112,7 +112,7 @@ async def _workflow(request: Request) -> Response:
 async def _cancel(request: Request, form: FormData) -> ActionResult:
     """Cancel the unfinished nodes."""
     client, workflow_id = _target(request, form)
-    is_done = await client.cancel(workflow_id, _CANCEL_REASON)
+    is_done = await client.cancel(workflow_id, CANCEL_REASON)
     return _result(request, client, "was cancelled" if is_done else "is no longer running", ok=is_done)
 
 

@@ -17,6 +17,7 @@ from echomq.protocol.keys import QueueKeys
 from echomq.protocol.queries.calls import get_tombstone
 from echomq.protocol.queries.records import StoredJob
 from echomq.protocol.results.calls import read_history
+from echomq.protocol.sizes import MAX_BATCH_SIZE
 from echomq.serialization.history import decode_completions
 
 
@@ -99,12 +100,19 @@ def find_completed(jobs: Jobs, job_id: JobId) -> JobRecord | None:
     return None
 
 
-def search_history(runner: SyncCallRunner, keys: QueueKeys, job_ids: set[JobId]) -> dict[JobId, JobRecord]:
-    """Return the most recent records of up to 1,000 jobs."""
+def search_history(
+    runner: SyncCallRunner, keys: QueueKeys, job_ids: set[JobId], *, max_reads: int | None = None
+) -> dict[JobId, JobRecord]:
+    """Return the most recent records of up to 1,000 jobs.
+
+    With `max_reads`, give up after that many requests. Each of those requests reads as much as the server allows.
+    """
     found: dict[JobId, JobRecord] = {}
-    before = None
-    while missing := sorted(job_ids - found.keys()):
-        page = runner.run(read_history(keys, limit=len(missing), before=before, job_ids=missing))
+    before, reads = None, 0
+    while reads != max_reads and (missing := sorted(job_ids - found.keys())):
+        limit = len(missing) if max_reads is None else MAX_BATCH_SIZE
+        page = runner.run(read_history(keys, limit=limit, before=before, job_ids=missing))
+        reads += 1
         for batch in page.batches:
             for job_id, completion in decode_completions(batch):
                 if job_id in job_ids and job_id not in found:

@@ -55,7 +55,7 @@ from echomq.protocol.queries.records import StoredJob
 from echomq.protocol.retention.records import QueueMemory
 from echomq.protocol.search.records import ScheduledCounts
 from echomq.protocol.series import MAX_MINUTES
-from echomq.protocol.workflows.records import WorkflowInfo
+from echomq.protocol.workflows.records import NodeInfo, WorkflowInfo
 from echomq.serialization.history import decode_journal
 
 _WORKFLOW_NODES_PER_BATCH: Final = 500
@@ -364,15 +364,17 @@ def _oldest_blocked(inspector: Inspector, info: QueueInfo) -> JobDetails | None:
     return inspector.job(found.jobs[0].record.job_id, queue=info.name) if found.jobs else None
 
 
-def scan_workflow(workflows: Workflows, info: WorkflowInfo) -> Iterator[WorkflowOutline]:
+def scan_workflow(
+    workflows: Workflows, info: WorkflowInfo
+) -> Iterator[tuple[WorkflowOutline, list[tuple[NodeInfo, int | None]]]]:
     """Summarize the graph of a workflow, reading 500 nodes at a time.
 
     Yields:
-        A cumulative snapshot after each batch. The last has `is_complete` set.
+        After each batch, the outline so far and the batch's nodes, each with the position of its stage. The last
+        outline has `is_complete` set.
     """
     builder = OutlineBuilder(info)
     for start in range(0, info.size, _WORKFLOW_NODES_PER_BATCH):
         stop = min(start + _WORKFLOW_NODES_PER_BATCH, info.size)
-        for node in workflows.nodes(info.workflow_id, range(start, stop)):
-            builder.add(node)
-        yield builder.snapshot(is_complete=stop == info.size)
+        batch = [(node, builder.add(node)) for node in workflows.nodes(info.workflow_id, range(start, stop))]
+        yield builder.snapshot(is_complete=stop == info.size), batch
