@@ -20,7 +20,6 @@ from echomq._utils.event_loop import in_background
 from echomq._utils.framing import RECV_BYTES, FrameBuffer, encode_frame
 from echomq.connector.credentials import Credentials
 from echomq.engine.worker.job_table import JobTable, TableField, create_anonymous_file
-from echomq.engine.worker.log_delivery import warn_about_shared_files
 from echomq.engine.worker.options import MAX_CONSUMERS, MAX_PENDING_ACKS
 from echomq.engine.worker.shutdown import ShutdownPhase
 from echomq.engine.worker.siblings.table import SiblingTable
@@ -33,7 +32,6 @@ from echomq.supervisor.control import (
     Assignment,
     CredentialsUpdate,
     HealthRequest,
-    SharedLogs,
     ShutdownRequest,
     SupervisorMessage,
     WorkerFailed,
@@ -400,8 +398,6 @@ class ChildProcess:
                 LOG.info("%s started", self)
             case CredentialsUpdate(credentials):
                 self._credentials = credentials
-            case SharedLogs(files):
-                warn_about_shared_files(files)
             case DesiredState() as state:
                 self._listener.handle_control(state)
             case MetricsReport() as metrics:

@@ -4,7 +4,6 @@
                 <-------------  WorkerReady
     Handover ---------------->                  once before the first fetch, and whenever a process was replaced
                 <-------------  CredentialsUpdate   regularly, if the application has a credentials callback
-                <-------------  SharedLogs      when a task process rotates the same log file as its worker process
                 <-------------  DesiredState    when an operator pauses, resizes, drains or stops the worker
     ShutdownRequest --------->                  once for each phase of a shutdown
     HealthRequest ----------->
@@ -104,12 +103,6 @@ class WorkerReady(msgspec.Struct, frozen=True, tag=True):
     """The log files that the process rotates."""
 
 
-class SharedLogs(msgspec.Struct, frozen=True, tag=True):
-    """Names the log files that a process and its task processes all rotate. The supervisor warns only once for each."""
-
-    files: list[str]
-
-
 class WorkerFailed(msgspec.Struct, frozen=True, tag=True):
     """Reports that the process is exiting because of an error of its own, such as a rejected password."""
 
@@ -122,14 +115,7 @@ class CredentialsUpdate(msgspec.Struct, frozen=True, tag=True):
 
 SupervisorMessage: TypeAlias = HealthRequest | Handover | ShutdownRequest
 WorkerMessage: TypeAlias = (
-    WorkerReady
-    | CredentialsUpdate
-    | SharedLogs
-    | DesiredState
-    | HealthReport
-    | MetricsReport
-    | ExitReport
-    | WorkerFailed
+    WorkerReady | CredentialsUpdate | DesiredState | HealthReport | MetricsReport | ExitReport | WorkerFailed
 )
 
 

@@ -102,7 +102,6 @@ class Supervision(Struct, frozen=True):
         on_started: Awaited when the lifespans and task processes are ready, before the first fetch.
         on_stuck: Called when a handler is still running in this process after its hard timeout.
         on_directory_lost: Called when no task process can start, because the working directory is gone.
-        on_shared_logs: Called with the log files that both this process and one of its task processes rotate.
         isolation: Runs crash suspects alone, in agreement with the other processes of the command.
         control: The control id that this process shares with the others of its command, and their desired state.
         on_control: Called with each new desired state, from any thread.
@@ -115,7 +114,6 @@ class Supervision(Struct, frozen=True):
     on_started: Callable[[], Awaitable[None]]
     on_stuck: Callable[[], None]
     on_directory_lost: Callable[[], None]
-    on_shared_logs: Callable[[list[str]], None]
     control: ReportedControl
     on_control: Callable[[DesiredState], None]
     isolation: Isolation
@@ -486,7 +484,6 @@ class Worker:
             fork_server=None if self._supervision is None else self._supervision.fork_server,
             on_directory_lost=None if self._supervision is None else self._supervision.on_directory_lost,
             job_table=None if self._supervision is None else self._supervision.table,
-            on_shared_logs=None if self._supervision is None else self._supervision.on_shared_logs,
             setup_s=setup_s,
             max_jobs=options.max_jobs_per_child,
         )

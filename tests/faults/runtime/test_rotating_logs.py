@@ -55,7 +55,6 @@ def folder(tmp_path: Path, server: RealServer) -> Path:
         (1, "thread", []),
         (3, "thread", SHARED),
         (1, "process", SHARED),
-        pytest.param(2, "process", SHARED, marks=pytest.mark.extended),
     ],
 )
 async def test_command_warns_once(

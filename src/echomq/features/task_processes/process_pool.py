@@ -127,7 +127,6 @@ class ProcessPool:
     how long the import and the start hooks took in the worker. `on_directory_lost` is called when a process cannot
     start because the working directory has been deleted, and no other has taken its place. While `job_table` shows
     that the worker process is being replaced, an import that fails defers its job instead of failing the attempt.
-    `on_shared_logs` is called with the log files that both a task process and this process rotate.
 
     Attributes:
         has_short_jobs: Whether the latest job was short enough for others to be prefetched.
@@ -143,7 +142,6 @@ class ProcessPool:
         max_jobs: int | None = None,
         on_directory_lost: Callable[[], None] | None = None,
         job_table: JobTable | None = None,
-        on_shared_logs: Callable[[list[str]], None] | None = None,
     ) -> None:
         self.size = size
         self.has_short_jobs = False
@@ -154,7 +152,6 @@ class ProcessPool:
         self._directory = current_directory()
         self._on_directory_lost = on_directory_lost
         self._job_table = job_table
-        self._on_shared_logs = on_shared_logs or warn_about_shared_files
         self._min_size = 0
         self._loads: Sequence[LoadRequest] = ()
         self._starting: set[asyncio.Task[Exception | None]] = set()  # Processes that no job has asked for.
@@ -415,8 +412,7 @@ class ProcessPool:
                 raise cause
             raise EchoMQError(f"The import failed in a task process: {type(cause).__name__}: {cause!s:.500}") from cause
         process.loaded_tasks.add(request.task_name)
-        if shared := [file for file in result.rotating_files if file in find_rotating_files()]:
-            self._on_shared_logs(shared)
+        warn_about_shared_files(file for file in result.rotating_files if file in find_rotating_files())
         return process
 
     def _put_back(self, process: "TaskProcess", request: RunRequest, result: RunResult) -> None:

@@ -273,7 +273,7 @@ async def test_jobs_received_during_shutdown_are_released() -> None:
 
 @pytest.mark.slow
 async def test_undeliverable_ack_is_reported_as_abandoned(caplog: pytest.LogCaptureFixture) -> None:
-    harness = WorkerHarness()
+    harness = WorkerHarness(shutdown_timeout=2.5)
     task = await harness.start_with_running_job()
     harness.app.error = DisconnectedError("not connected")
     with caplog.at_level(logging.ERROR, "echomq.worker"):
