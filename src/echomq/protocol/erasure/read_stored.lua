@@ -8,47 +8,71 @@
 -- Reply:
 --   `[next, [[value, ...], ...]]`: pass `next` as `start` until it is 0
 --
--- An item of the history is `[number, ids, records]`, and one of a workflow is `[definition, status, job, outcome]`.
--- A member of the tag index is followed by `exists` if its job has a row, a tombstone, a result or output.
--- Any other has one value. Lists and sets are read from their end, because they lose entries at their start: an item
--- can therefore appear twice. A page has up to 250 items, and ends early after 4 MiB.
+-- An erasure uses this to search for a job's data. What an item holds depends on the key:
+--
+-- - `history`: `[number, ids, records]` for each batch of completed jobs.
+-- - `workflow:<id>`: `[definition, status, job, outcome]` for each node.
+-- - `tags:due` and `tags:done`: `[member]`, or `[member, "exists"]` if the job has a row, a tombstone, a result or output.
+-- - Any other key: `[entry]`.
+--
+-- Lists and sorted sets lose entries at their start, which would make a reader skip items. They are therefore read
+-- from their end, and an item can appear twice. A page has up to 250 items, and ends early after 4 MiB.
 --@use parse_int
 --@use parse_batch
 --@use read_key
 
 local PAGE_SIZE = 250
-local call, key, first = redis.call, base_key .. name, parse_int('start', start, 0)
-local is_workflow, entries = string.sub(name, 1, 9) == 'workflow:', nil
-local is_tags = string.sub(name, 1, 5) == 'tags:'
-if is_tags then
-  entries = read_key('ZRANGE', key, -first - PAGE_SIZE, -first - 1)
-elseif not is_workflow then
-  entries = read_key('LRANGE', key, -first - PAGE_SIZE, -first - 1)
+local MAX_PAGE_BYTES = 4194304
+local key, first = base_key .. name, parse_int('start', start, 0)
+
+-- Return a function that gives the item at an offset within the page, or nil after the last item.
+local function read_from_end(command, to_item)
+  local entries = read_key(command, key, -first - PAGE_SIZE, -first - 1)
+  return function(offset)
+    local entry = entries[#entries - offset]
+    return entry and to_item(entry)
+  end
 end
 
-local function read_item(offset)
-  if is_workflow then
-    local i = first + offset
-    -- The fields of a node are a letter and its index: definition, status, payload with job settings, and result.
-    local definition, status, spec, outcome = unpack(read_key('HMGET', key, 'd' .. i, 's' .. i, 'p' .. i, 'r' .. i))
-    return definition and { definition, status or '', spec or '', outcome or '' }
-  end
-  local entry = entries[#entries - offset]
-  if entry and is_tags then
-    local id = string.match(entry, '^.* (.*)$') or entry
-    local job_key = base_key .. 'job:' .. id
-    local traces = call('EXISTS', job_key, job_key .. ':result', job_key .. ':output', base_key .. 'cancelled:' .. id)
-    return traces > 0 and { entry, 'exists' } or { entry }
-  elseif not entry or name ~= 'history' then
-    return entry and { entry }
-  end
+local function to_batch(entry)
   local number, _, _, _, _, ids_at = parse_batch(entry)
-  return number and { number, string.sub(entry, ids_at), read_key('GET', key .. ':' .. number) or '' }
-    or { '0', '', '' }
+  if not number then
+    return { '0', '', '' }
+  end
+  return { number, string.sub(entry, ids_at), read_key('GET', key .. ':' .. number) or '' }
+end
+
+local function to_tagged_job(member)
+  local id = string.match(member, '^.* (.*)$') or member
+  local job_key, tombstone_key = base_key .. 'job:' .. id, base_key .. 'cancelled:' .. id
+  local traces = redis.call('EXISTS', job_key, job_key .. ':result', job_key .. ':output', tombstone_key)
+  return traces > 0 and { member, 'exists' } or { member }
+end
+
+local function to_entry(entry)
+  return { entry }
+end
+
+-- The fields of a node are a letter and the node's index: definition, status, payload with job settings, and result.
+local function read_node(offset)
+  local i = first + offset
+  local definition, status, job, outcome = unpack(read_key('HMGET', key, 'd' .. i, 's' .. i, 'p' .. i, 'r' .. i))
+  return definition and { definition, status or '', job or '', outcome or '' }
+end
+
+local read_item
+if name == 'history' then
+  read_item = read_from_end('LRANGE', to_batch)
+elseif string.find(name, '^workflow:') then
+  read_item = read_node
+elseif string.find(name, '^tags:') then
+  read_item = read_from_end('ZRANGE', to_tagged_job)
+else
+  read_item = read_from_end('LRANGE', to_entry)
 end
 
 local items, bytes = {}, 0
-while #items < PAGE_SIZE and bytes < 4194304 do
+while #items < PAGE_SIZE and bytes < MAX_PAGE_BYTES do
   local item = read_item(#items)
   if not item then
     return { 0, items }
