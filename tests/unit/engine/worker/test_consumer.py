@@ -65,6 +65,7 @@ class FakeApp:
     """Stands in for the application, its session and all of its clients."""
 
     __class__: Any = EchoMQ  # For `isinstance`.
+    aprobe = AsyncMock()
     queue = "q"
     keys = QueueKeys("q")
 
@@ -216,7 +217,7 @@ class FakeApp:
 
 
 class WorkerHarness:
-    def __init__(self) -> None:
+    def __init__(self, *, shutdown_timeout: float = 20) -> None:
         self.clock = FakeClock()
         self.app = FakeApp(self.clock)
         self.runs: list[Context] = []
@@ -225,7 +226,9 @@ class WorkerHarness:
             cast("EchoMQ", self.app),
             "q",
             self._handle,
-            options=WorkerOptions(lease=LEASE_MS / 1000, cancel_timeout=0.2, poll_interval=0.002),
+            options=WorkerOptions(
+                lease=LEASE_MS / 1000, cancel_timeout=0.2, poll_interval=0.002, shutdown_timeout=shutdown_timeout
+            ),
             clock=self.clock,
             rng=FixedRandom(0.0),
         )
@@ -273,7 +276,7 @@ async def test_jobs_received_during_shutdown_are_released() -> None:
 
 @pytest.mark.slow
 async def test_undeliverable_ack_is_reported_as_abandoned(caplog: pytest.LogCaptureFixture) -> None:
-    harness = WorkerHarness(shutdown_timeout=2.5)
+    harness = WorkerHarness(shutdown_timeout=1)
     task = await harness.start_with_running_job()
     harness.app.error = DisconnectedError("not connected")
     with caplog.at_level(logging.ERROR, "echomq.worker"):
