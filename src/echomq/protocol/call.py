@@ -6,7 +6,7 @@ invocation, which a connector sends to the server.
 
 import re
 from collections.abc import Callable, Iterable, Sequence
-from typing import Final, Generic, Literal, TypeAlias, TypeVar
+from typing import Any, Final, Generic, Literal, TypeAlias, TypeVar
 
 from msgspec import Struct
 from msgspec.structs import replace
@@ -167,11 +167,12 @@ class Transition(Struct, frozen=True, kw_only=True):
         """Like `for_queue`, for a call about one job, whose row is the key named `job`."""
         return self.for_queue(keys, args, decoder, job_id, job=keys.job(job_id), **given)
 
-    def positions(self, name: str, count: int) -> range:
-        """Return where an argument occurs among `count` arguments."""
-        if name in self.args:
-            return range(self.args.index(name), count)[:1]
-        return range(len(self.args) + self.more_args.index(name), count, len(self.more_args))
+    def name_args(self, args: Sequence[Arg]) -> tuple[dict[str, Any], list[dict[str, Any]]]:
+        """Return a call's fixed arguments by name, and each group of its `more_args` by name. Both keep their order."""
+        width, rest = len(self.more_args), args[len(self.args) :]
+        groups = [rest[start : start + width] for start in range(0, len(rest), width)] if width else []
+        fixed = dict(zip(self.args, args, strict=False))  # Optional arguments may be missing.
+        return fixed, [dict(zip(self.more_args, group, strict=True)) for group in groups]
 
     def accepts(self, keys: int, args: int) -> bool:
         """Return whether these numbers of keys and arguments are valid."""

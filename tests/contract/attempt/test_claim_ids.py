@@ -91,20 +91,20 @@ def load_claimed(case: Case, sample: Sample) -> Call[object]:
 
 
 def with_claim_id(call: Call[object], claim_id: bytes) -> Call[object]:
-    args = encode_args(call.args)
-    for position in call.transition.positions("token", len(args)):
-        args[position] += b":" + claim_id
-    return with_args(call, *args)
+    fixed, groups = call.transition.name_args(encode_args(call.args))
+    named = [pair for each in (fixed, *groups) for pair in each.items()]
+    return with_args(call, *(value + b":" + claim_id if name == "token" else value for name, value in named))
+
+
+def has_token(call: Call[object]) -> bool:
+    fixed, groups = call.transition.name_args(call.args)
+    return any("token" in each for each in (fixed, *groups))
 
 
 @pytest.mark.parametrize("name", FENCED)
 def test_every_fenced_transition_checks_the_id(case: Case, name: str) -> None:
     calls = {sample: sample.build(case)[1] for sample in SAMPLES}
-    samples = [
-        sample
-        for sample, call in calls.items()
-        if call.transition.name == name and call.transition.positions("token", len(call.args))
-    ]
+    samples = [sample for sample, call in calls.items() if call.transition.name == name and has_token(call)]
     assert samples
     for sample in samples:
         call = load_claimed(case, sample)

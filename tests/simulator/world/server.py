@@ -300,9 +300,10 @@ def sent_tokens(command: list[bytes]) -> dict[bytes, bytes]:
     if transition is None or "token" not in (names := (*transition.args, *transition.more_args)):
         return {}
     keys, arguments = command[3 : 3 + int(command[2])], command[3 + int(command[2]) :]
-    tokens = [arguments[index] for index in transition.positions("token", len(arguments))]
+    fixed, groups = transition.name_args(arguments)
+    tokens = [each["token"] for each in (fixed, *groups) if "token" in each]
     if "id" in names:
-        job_ids = [arguments[index] for index in transition.positions("id", len(arguments))]
+        job_ids = [each["id"] for each in (fixed, *groups) if "id" in each]
     else:
         job_ids = [keys[transition.keys.index("job")].rpartition(b":")[2]]
     return {job_id: token for job_id, token in zip(job_ids, tokens, strict=False) if token}

@@ -17,13 +17,13 @@ from msgspec import Struct
 from msgspec.structs import asdict, replace
 
 from echomq.errors import CANCELLED, COMPENSATED, EXPIRED
-from echomq.protocol.call import Call, Transition
+from echomq.protocol.call import Call
 from echomq.protocol.enqueue.records import Children, UniqueRule
 from echomq.protocol.ids import JobId
 from echomq.protocol.moves.calls import JobCopy
 from echomq.protocol.results.records import HistoryBatch
 from echomq.protocol.steps.records import Record, RecordKind
-from echomq.protocol.workflows.calls import SEAL_SEPARATOR
+from echomq.protocol.workflows.calls import SEAL_SEPARATOR, split_definition
 from echomq.protocol.workflows.records import NodeInfo, WorkflowInfo, WorkflowState
 from echomq.serialization.encryption import (
     ALTERED,
@@ -176,30 +176,32 @@ def decrypt_batch_reads(keyring: Keyring, calls: Sequence[Call[Any]], verdicts: 
 
 def encrypt_call(keyring: Keyring, call: Call[T]) -> Call[T]:
     """Return a call with the application's data encrypted, if the keyring does that."""
-    transition = call.transition
-    args: list[Any] = [*call.args]
-    if transition.name == "send_signal":  # Its identity is a digest of the caller's key.
-        job_id, signal, identity, stored, *rest = args
-        stored = _encrypt_record(keyring, b"signal", signal, stored, job_id)
-        return replace(call, args=(job_id, signal, keyring.hash(identity.decode()).encode(), stored, *rest))
-    if transition.name == "save_step":
-        step = dict(zip(transition.args, args, strict=False))
-        step["data"] = _encrypt_record(keyring, step["kind"], step["name"], step["data"], step["id"])
-        return replace(call, args=[*step.values()])
-    if not keyring.encrypts or transition.name not in ENCRYPTED_ARGS:
+    name = call.transition.name
+    if name not in ("send_signal", "save_step") and not (keyring.encrypts and name in ENCRYPTED_ARGS):
         return call
-    if transition.name == "append_output":
-        args[transition.args.index("limit")] *= _MAX_CHUNK_GROWTH
-    if transition.name == "rerun_job":
-        records = zip(*(transition.positions(name, len(args)) for name in ("kind", "name", "data")), strict=True)
-        for kind_at, name_at, data_at in records:
-            args[data_at] = _encrypt_record(keyring, args[kind_at], args[name_at], args[data_at], args[0])
-    if transition.name == "draft_workflow":
-        _seal_graph(keyring, transition, args)
-    for name, encrypt in ENCRYPTED_ARGS[transition.name].items():
-        for position in transition.positions(name, len(args)):
-            args[position] = args[position] and encrypt(keyring, args[position], _find_owner(call, name, position))
-    return replace(call, args=args)
+    args, items = call.transition.name_args(call.args)
+    _apply_special_rules(keyring, name, args, items)
+    for argument, encrypt in ENCRYPTED_ARGS.get(name, {}).items():
+        for values in [args] if argument in call.transition.args else items:
+            if values.get(argument):
+                values[argument] = encrypt(keyring, values[argument], _find_owner(call, args | values))
+    return replace(call, args=[value for values in (args, *items) for value in values.values()])
+
+
+def _apply_special_rules(keyring: Keyring, name: str, args: dict[str, Any], items: list[dict[str, Any]]) -> None:
+    """Make the changes to a call's arguments that `ENCRYPTED_ARGS` cannot express. `name` is the transition."""
+    if name == "send_signal":
+        args["identity"] = keyring.hash(args["identity"].decode()).encode()  # It is derived from the caller's key.
+        args["value"] = _encrypt_record(keyring, b"signal", args["name"], args["value"], args["id"])
+    elif name == "save_step":
+        args["data"] = _encrypt_record(keyring, args["kind"], args["name"], args["data"], args["id"])
+    elif name == "rerun_job":
+        for step in items:
+            step["data"] = _encrypt_record(keyring, step["kind"], step["name"], step["data"], args["id"])
+    elif name == "append_output":
+        args["limit"] *= _MAX_CHUNK_GROWTH
+    elif name == "draft_workflow":
+        _seal_graph(keyring, args, items)
 
 
 def _encrypt_record(keyring: Keyring, kind: bytes, name: bytes, data: bytes, job_id: JobId) -> bytes:
@@ -210,35 +212,30 @@ def _encrypt_record(keyring: Keyring, kind: bytes, name: bytes, data: bytes, job
     return b"".join([keyring.encrypt(value, _record_field(kind, name), job_id.encode()), *sender])
 
 
-def _seal_graph(keyring: Keyring, transition: Transition, args: list[Any]) -> None:
+def _seal_graph(keyring: Keyring, workflow: dict[str, Any], nodes: Sequence[dict[str, Any]]) -> None:
     """Bind each node's job and the output to their workflow, since they decide whose results are decrypted."""
-    workflow_id, first = args[transition.args.index("id")].encode(), args[transition.args.index("first")]
-    output = transition.args.index("output")
-    if args[output]:
-        args[output] += SEAL_SEPARATOR + keyring.seal(b"", b"output " + args[output], workflow_id).encode()
-    for index, position in enumerate(transition.positions("definition", len(args)), first):
-        if job_id := args[position].split(b"\0")[2]:
-            args[position] += SEAL_SEPARATOR + keyring.seal(b"", _node_field(workflow_id, index), job_id).encode()
+    workflow_id = workflow["id"].encode()
+    if output := workflow["output"]:
+        workflow["output"] += SEAL_SEPARATOR + keyring.seal(b"", b"output " + output, workflow_id).encode()
+    for index, node in enumerate(nodes, workflow["first"]):
+        if job_id := split_definition(node["definition"]).job_id:
+            node["definition"] += SEAL_SEPARATOR + keyring.seal(b"", _node_field(workflow_id, index), job_id).encode()
 
 
 def _node_field(workflow_id: bytes, index: int) -> bytes:
     return b"node %b %d" % (workflow_id, index)
 
 
-def _find_owner(call: Call[object], name: str, position: int) -> bytes:
-    """Return the id of the job that an argument belongs to."""
-    transition = call.transition
-    args: Sequence[Any] = call.args
-    if transition.name in _WITHOUT_OWNER:
+def _find_owner(call: Call[object], args: Mapping[str, Any]) -> bytes:
+    """Return the id of the job that a value belongs to, given the arguments of the call and of the value's group."""
+    name = call.transition.name
+    if name in _WITHOUT_OWNER:
         return NO_OWNER
-    if transition.name == "enqueue_unique" and args[transition.args.index("rule")] == UniqueRule.DEBOUNCE.encode():
+    if name == "enqueue_unique" and args["rule"] == UniqueRule.DEBOUNCE.encode():
         return NO_OWNER  # The server gives the payload to whichever job holds the key.
-    if transition.name == "draft_workflow":
-        owner = args[position - 1].split(b"\0")[2]  # From the node's definition.
-    elif "id" in transition.more_args:
-        owner = args[position - transition.more_args.index(name) + transition.more_args.index("id")]
-    else:
-        owner = args[transition.args.index("id")] if "id" in transition.args else call.subject
+    if name == "draft_workflow":
+        return split_definition(args["definition"]).job_id
+    owner = args.get("id", call.subject)
     return owner if isinstance(owner, bytes) else cast("JobId", owner).encode()
 
 

@@ -9,7 +9,7 @@ which the client passes to `deliver`.
 from collections.abc import Callable, Sequence
 from contextlib import suppress
 from functools import lru_cache, partial
-from typing import Final
+from typing import Final, NamedTuple
 
 from echomq._utils.clock import SYSTEM_RANDOM
 from echomq._utils.validation import check_number
@@ -406,6 +406,20 @@ def _decode_nodes(indexes: Sequence[int], reply: Reply) -> tuple[NodeInfo | None
     raise MalformedReplyError
 
 
+class NodeDefinition(NamedTuple):
+    """The NUL-separated parts of a node's `definition`, as `_encode_node` writes them."""
+
+    trigger: bytes
+    dependency_count: bytes
+    job_id: bytes
+    rest: bytes
+
+
+def split_definition(definition: bytes) -> NodeDefinition:
+    """Split a node's `definition`. The `job_id` is empty for a join, which has no job."""
+    return NodeDefinition._make(definition.split(b"\0", 3))
+
+
 def _decode_node(index: int, reply: Reply) -> NodeInfo | None:
     if not isinstance(reply, list):
         raise MalformedReplyError
@@ -414,7 +428,7 @@ def _decode_node(index: int, reply: Reply) -> NodeInfo | None:
         return None
     if not (isinstance(definition, bytes) and isinstance(edges, bytes)):
         raise MalformedReplyError
-    trigger, _, job_id, rest = definition.split(b"\0", 3)
+    trigger, _, job_id, rest = split_definition(definition)
     state, cause = _decode_status(b"waiting 0 -1" if status is None else decode_bytes(status))
     rest, _, seal = rest.partition(SEAL_SEPARATOR)
     queue, shard, name = _decode_task(rest)
