@@ -168,8 +168,6 @@ class Task(Generic[P, R]):
     if TYPE_CHECKING:  # See _call_shapes.py. `tuple[Never, ...]` admits a `tuple[Any, ...]`, but no `tuple[str]`.
 
         @overload
-        def enqueue_many(self, items: Iterable[tuple[Never, ...] | Message[R]]) -> list[JobHandle[R]]: ...
-        @overload
         def enqueue_many(self: shapes.Takes1[A], items: Iterable[tuple[A] | Message[R]]) -> list[JobHandle[R]]: ...
         @overload
         def enqueue_many(
@@ -203,6 +201,8 @@ class Task(Generic[P, R]):
         def enqueue_many(
             self: shapes.Starts5, items: Iterable[tuple[Any, Any, Any, Any, *More] | Message[R]]
         ) -> list[JobHandle[R]]: ...
+        @overload
+        def enqueue_many(self, items: Iterable[tuple[Never, ...] | Message[R]]) -> list[JobHandle[R]]: ...
 
     @blocking
     def enqueue_many(self, items: Iterable[tuple[Any, ...] | Message[R]]) -> list[JobHandle[R]]:
@@ -226,8 +226,6 @@ class Task(Generic[P, R]):
 
     if TYPE_CHECKING:  # The same overloads as those of `enqueue_many`.
 
-        @overload
-        async def aenqueue_many(self, items: Iterable[tuple[Never, ...] | Message[R]]) -> list[JobHandle[R]]: ...
         @overload
         async def aenqueue_many(
             self: shapes.Takes1[A], items: Iterable[tuple[A] | Message[R]]
@@ -264,6 +262,8 @@ class Task(Generic[P, R]):
         async def aenqueue_many(
             self: shapes.Starts5, items: Iterable[tuple[Any, Any, Any, Any, *More] | Message[R]]
         ) -> list[JobHandle[R]]: ...
+        @overload
+        async def aenqueue_many(self, items: Iterable[tuple[Never, ...] | Message[R]]) -> list[JobHandle[R]]: ...
 
     async def aenqueue_many(self, items: Iterable[tuple[Any, ...] | Message[R]]) -> list[JobHandle[R]]:
         """Asynchronous version of `enqueue_many`."""
