@@ -29,8 +29,8 @@ async def many(ids: list[int], names: list[str]) -> None:
     show.enqueue_many([(1, 2)])  # error: list-item
     show.enqueue_many([count.message()])  # error: list-item
     tag.enqueue_many([(1,)])  # error: list-item
-    tag.options(lane="acme").enqueue_many(zip(names, ids, strict=True))  # error: arg-type
-    mail.enqueue_many([(1,), (2, 3)])  # error: list-item, list-item
+    tag.options(lane="acme").enqueue_many(zip(names, ids, strict=True))  # error: arg-type, arg-type
+    mail.enqueue_many([(1,), (2, 3)])  # error: list-item
     sweep.enqueue_many([("a",)])  # error: list-item
     resize.enqueue_many([("a",)])  # error: list-item
     crop.enqueue_many([(1,)])  # error: list-item
