@@ -216,6 +216,7 @@ coverage: $(SLOW)
 
 docs: $(VENV)/group-docs
 	PATH="$(abspath $(BIN)):$$PATH" zensical build --clean --strict
+	$(BIN)/python tools/search_index.py
 	$(BIN)/python tools/llms_txt.py
 
 # The wheel is built from the sdist, so both hold only tracked files.

@@ -1,9 +1,10 @@
-"""The documentation site is readable in both color schemes."""
+"""The documentation site is readable in both color schemes, and its search puts the guides first."""
 
+import re
 import shutil
 import subprocess
 import sys
-from collections.abc import Callable
+from collections.abc import Callable, Sequence
 from pathlib import Path
 
 from playwright.sync_api import Page, expect
@@ -12,13 +13,15 @@ from starlette.types import ASGIApp
 
 from tests.browser.checks import find_low_contrast
 from tests.docs.pages import ROOT
+from tools.search_index import rank_guides_first
 
 # The whole site takes long to build. These pages have code, tables, admonitions and signatures.
 PAGES = ("index", "reference/sharding", "reference/api/schedules")
+ASSETS = ("mkdocs.yml", "docs/extra.css", "docs/images/dashboard.png", "docs/images/logo.svg")
 
 
-def build_site(directory: Path) -> Path:
-    for name in ("mkdocs.yml", "docs/extra.css", "docs/images/dashboard.png", *(f"docs/{page}.md" for page in PAGES)):
+def build_site(directory: Path, pages: Sequence[str] = PAGES) -> Path:
+    for name in (*ASSETS, *(f"docs/{page}.md" for page in pages)):
         (directory / name).parent.mkdir(parents=True, exist_ok=True)
         shutil.copy(ROOT / name, directory / name)
     shutil.copytree(ROOT / "src", directory / "src", ignore=shutil.ignore_patterns("__pycache__"))
@@ -37,3 +40,18 @@ def test_text_has_enough_contrast(
             page.goto(f"{url}/{name.removesuffix('index')}")
             expect(page.locator("body")).to_have_attribute("data-md-color-scheme", palette)
             assert find_low_contrast(page) == [], (scheme, name)
+
+
+def test_search_puts_guides_first_and_still_finds_a_transition(
+    new_page: Callable[..., Page], serve: Callable[[ASGIApp], str], tmp_path: Path
+) -> None:
+    site = build_site(tmp_path, ("index", "how-to/results", "how-to/inspection", "protocol/transitions"))
+    rank_guides_first(site)
+    page = new_page()
+    page.goto(serve(StaticFiles(directory=site, html=True)))
+    page.locator(".md-search__button").click()
+    field, first_result = page.get_by_placeholder("Search"), page.locator("ol > li > a[href*='?h=']").first
+
+    for query, expected in (("retry", "how-to/"), ("cancel", "how-to/"), ("fire_repeats", "protocol/transitions/")):
+        field.fill(query)
+        expect(first_result).to_have_attribute("href", re.compile(rf"{expected}.*h={query[:4]}"))
