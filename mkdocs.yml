@@ -3,6 +3,8 @@ site_name: echomq
 site_description: A job queue for Python on Valkey and Redis
 
 theme:
+  logo: images/logo.svg
+  favicon: images/logo.svg
   font: false
   features: [content.code.copy, navigation.footer, navigation.tabs, navigation.sections, search.highlight]
   palette:
