@@ -41,8 +41,8 @@ class Part:
 
 PARTS = {
     "processes": Part("drain", {"processes": "rate"}, jobs=6_000),
-    # Without a prefetch limit, stock Celery never has to wait for the acknowledgements of its threads.
-    "threads": Part("drain", {"threads": "rate"}, "--pool threads --concurrency 50 --prefetch-multiplier 0", 6_000),
+    # With a prefetch limit above the backlog, stock Celery never has to wait for the acknowledgements of its threads.
+    "threads": Part("drain", {"threads": "rate"}, "--pool threads --concurrency 50 --prefetch-multiplier 1000", 6_000),
     "launch": Part("launch", {"memory": "worker_mib", "first_task": "first_job_ms"}, "--concurrency 4", 1_000, 200),
     "recycle": Part("drain", {"recycle": "worker_us"}, "--concurrency 4 --max-tasks-per-child 1", 60, 200),
     "steady": Part("steady", {"steady_worker": "worker_us", "steady_latency": "p50_ms", "steady_server": "server_us"}),

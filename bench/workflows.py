@@ -29,7 +29,8 @@ from tests.support.servers import RealServer, valkey_server
 BENCH = Path(__file__).resolve().parent
 WORKFLOWS = {"chord": 10_000, "chain": 100}
 FAN_IN_SIZES = (1_000, 100_000)
-CELERY_TUNING = ("--pool=solo", "--prefetch-multiplier=0", "--without-gossip", "--without-heartbeat")
+# Celery's command line reads a multiplier of 0 as the default of 4, so the limit is set above the backlog instead.
+CELERY_TUNING = ("--pool=solo", "--prefetch-multiplier=60000", "--without-gossip", "--without-heartbeat")
 OWN_TUNING = ("--concurrency=200", "--no-log-completed")
 OWN_CLIENT = (sys.executable, "-m", "peers.own_workflows")
 OWN_WORKER = (sys.executable, "-m", "echomq", "worker", "peers.own_workflows:app")

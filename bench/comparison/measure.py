@@ -183,10 +183,15 @@ class Bench(ExitStack):
         return {"rate": len(times) * 1e9 / (max(times) - started)}
 
     def _measure_neighbor(self, setup: Setup, server: _Server) -> Sample:
-        """Time short jobs beside a long one, on a new worker."""
+        """Time short jobs beside a long one, on a new worker or on one that has run the same jobs before."""
         server.client.flushall()
         times = self._reset_times(self._jobs or NEIGHBOR_JOBS)
-        with self._idle_workers(setup, server):
+        with self._idle_workers(setup, server) as [worker]:
+            if self._scenario.is_warm:
+                self._produce(setup, server, "neighbor", len(times))
+                self._wait_for_jobs(worker, setup, server, times)
+                self._wait_until_quiet([worker])
+                times.cast("B")[:] = bytes(times.nbytes)
             alone, beside = self._produce(setup, server, "neighbor", len(times))
         return {
             "p50_ms": statistics.median(beside),

@@ -72,7 +72,7 @@ _QUEUES = (
     Queue(
         "echomq",
         "echomq",
-        packages=("--editable", f"{ROOT}[django]", *WORK_PACKAGES),
+        packages=("--editable", f"{ROOT}[all,django]", *WORK_PACKAGES),  # The README installs `all`, with uvloop.
         command="echomq worker peers.own:app",
         defaults="Up to 1 process per core, 10 jobs at a time, a log line and a history record per job",
         unfinished=unfinished_jobs("default"),

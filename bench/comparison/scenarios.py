@@ -46,6 +46,7 @@ class Scenario:
         rate: The jobs per second that arrive in the steady state.
         is_production: Whether the server has an append-only file, a replica and a full job history.
         returns_value: Whether the task of the steady state returns a value, which echomq stores by default.
+        is_warm: Whether each worker first runs the same jobs untimed, so that echomq has added its processes.
     """
 
     title: str
@@ -57,6 +58,7 @@ class Scenario:
     rate: int = 200
     is_production: bool = False
     returns_value: bool = False
+    is_warm: bool = False
 
 
 def _real(task: str) -> tuple[Setup, ...]:
@@ -72,13 +74,23 @@ def _with_intervals(name: str, setup: Setup, *, jobs_per_core: int = 0) -> Scena
     return replace(_REAL[name], setups=setups, jobs_per_core=jobs_per_core)
 
 
+_FIFTY_AT_A_TIME = {
+    "echomq": "--concurrency 50",
+    "dramatiq": "--processes 2 --threads 25",
+    # At its prefetch limit, Celery's thread pool stops fetching for up to a second. This limit is above the backlog.
+    "celery": "--pool threads --concurrency 50 --prefetch-multiplier 1000",
+    "cauli": "--concurrency 50",
+}
 _STEADY = Setup("echomq", "steady", workers=4)
 _REAL = {
     "burst": Scenario("Pure Python, a burst", "burst", _real("highlight"), jobs_per_core=400),
     "highlight": Scenario("Pure Python, a backlog", "backlog", _real("highlight"), jobs_per_core=2_400),
     "thumbnail": Scenario("Thumbnails", "work", _real("thumbnail"), jobs_per_core=120),
     "django": Scenario("Django", "backlog", _real("receipt"), jobs_per_core=10_000, has_database=True),
-    "neighbor": Scenario("20 queries beside a long job", "neighbor", _real("neighbor"), has_database=True),
+    "neighbor": Scenario("20 queries beside a long job, new worker", "neighbor", _real("neighbor"), has_database=True),
+    "neighbor-grown": Scenario(
+        "20 queries beside a long job, grown worker", "neighbor", _real("neighbor"), has_database=True, is_warm=True
+    ),
     "startup": Scenario("Start-up", "startup", _real("sync")),
     "django-startup": Scenario("Start-up with Django", "startup", _real("receipt"), has_database=True),
 }
@@ -92,6 +104,11 @@ _OVERHEAD = {
 }
 _DETAILS = {
     "io": Scenario("Tasks that wait for 10 ms", "drain", _each("io")),
+    "io-equal": Scenario(
+        "Tasks that wait for 10 ms, 50 at a time",
+        "drain",
+        tuple(Setup(name, "io", flags) for name, flags in _FIFTY_AT_A_TIME.items()),
+    ),
     "enqueue": Scenario("Enqueueing", "enqueue", _each("sync")),
     "memory": Scenario("Server memory", "memory", (*_each("sync"), *_each("sync", server="recommended")), rounds=1),
     "steady-result": Scenario(
