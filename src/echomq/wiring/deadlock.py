@@ -249,7 +249,8 @@ class _LaneCheck:
                 await shared.add_markers(_LANE_WAITS, [f"{job_id} {digest}" for job_id in own], keep=_MAX_LANE_WAITS)
             return False
         others = [f"{job_id} {digest}" for job_id in holders if job_id not in own]
-        max_age_s = _max_report_age_s(wait)
+        # The server counts whole milliseconds, so a marker from just before this wait can appear to be newer.
+        max_age_s = _max_report_age_s(wait) - 0.001
         ages = await shared.get_markers(_LANE_WAITS, others)
         return sum(age < max_age_s for age in ages.values()) == len(others)
 

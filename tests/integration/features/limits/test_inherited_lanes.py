@@ -3,6 +3,7 @@
 import asyncio
 import math
 from typing import Any
+from unittest.mock import AsyncMock, Mock
 
 import pytest
 
@@ -11,6 +12,7 @@ from echomq._utils.clock import SYSTEM_CLOCK
 from echomq._utils.errors import DeadlockError
 from echomq.engine.session.results import diagnostics
 from echomq.errors import JobFailedError, ResultTimeoutError
+from echomq.protocol.ids import JobId
 from echomq.protocol.queries.records import StoredJob
 from echomq.testing import server_app
 from echomq.wiring import deadlock
@@ -211,6 +213,19 @@ async def test_batch_that_fills_its_lane_and_waits_is_a_deadlock(app: EchoMQ, qu
     jobs = [await parent.options(lane="acme").aenqueue(number) for number in range(2)]
     async with running_worker(Worker(app, queue)):
         await jobs[0].aresult(timeout=WAIT_TIMEOUT_S)
+
+
+@pytest.mark.parametrize(("age_s", "is_deadlock"), [(0.098, True), (0.1, False)])
+async def test_marker_that_only_rounding_puts_after_the_start_of_a_wait_is_no_deadlock(
+    monkeypatch: pytest.MonkeyPatch, *, age_s: float, is_deadlock: bool
+) -> None:
+    """The wait began 100.3 ms ago. The server reports an age of 100 ms for a marker that is up to 101 ms old."""
+    monkeypatch.setattr(deadlock, "_max_report_age_s", lambda _: 0.1003)
+    older, newer = JobId.parse("JOB0SVsEr2G3Qf"), JobId.parse("JOB0SVsEr2G3Qg")
+    job, shared = Mock(job_id=newer, batch=None), AsyncMock(**{"get_markers.return_value": {"older": age_s}})
+    check = deadlock._LaneCheck(Mock(ashared=lambda: shared), lambda: [job])
+
+    assert await check._exchange_markers(job, Mock(), {older: b"1", newer: b"1"}) is is_deadlock
 
 
 @pytest.mark.parametrize("lane", ["acme", None], ids=["lane", "worker"])
