@@ -1,8 +1,15 @@
-"""The supervisor's view of one worker process, and the only place where its state changes.
+"""The supervisor's view of one worker process, and the only place where the state of that process changes.
 
     STARTING -> SERVING -> REPLACING -> DRAINING -> STOPPING -> ABORTING -> KILLED -> EXITED
 
-A process may skip states, but never goes back.
+A process may skip states, but never goes back. `Supervisor` creates a `ChildProcess` for each process that it starts,
+runs `watch` until the process exits, and calls `poll` several times a second.
+
+The two sides communicate in two ways. The *control channel* is a socket for messages. The *job table* is shared memory
+with the process's jobs and some flags, which stays readable when the process is blocked or has crashed.
+
+The *command* is one `echomq worker` with all of its processes. A *crash suspect* is a job that may have crashed a
+process, and therefore runs alone. A *stuck* job is still running after its timeout or cancellation.
 """
 
 import asyncio
@@ -97,10 +104,11 @@ class ChildProcess:
     """A worker process, with its control channel and job table.
 
     Attributes:
-        position: Its row in the `SiblingTable`.
+        number: Counts the processes from 1. A replacement has the number of the process that it replaces.
+        position: Its row in the `SiblingTable`, the shared memory in which the processes see each other's load.
         report: What the process reported when it exited.
         has_reported_error: Whether the process ends because of an exception, such as one from a lifespan.
-        watchdog: Present once the process has started.
+        watchdog: Looks after the leases and timeouts of the process's jobs. Present once the process has started.
         is_fork: Whether the process shares a preloaded application, instead of importing the application itself.
         fork_server_pid: Present once the process has started with `--preload`.
         rotating_files: The log files that the process rotates, once it has started.
@@ -132,7 +140,8 @@ class ChildProcess:
         self._credentials: Credentials | None = None
         self._health_reply: asyncio.Future[HealthReport] | None = None
         self._unsent = asyncio.Queue[bytes]()
-        # Each queue can hold running jobs, jobs that await acknowledgement, and as many inherited ones.
+        # Size the job table for the worst case. Each queue can have running jobs and jobs that await acknowledgement,
+        # and as many again that it has inherited from an exited process.
         concurrency = config.options.concurrency
         capacity = 2 * MAX_CONSUMERS * (MAX_PENDING_ACKS + 2 * concurrency)
         self._table = JobTable.create(capacity + concurrency * MAX_BATCH_SIZE)  # A slot can hold a batch.
@@ -194,14 +203,17 @@ class ChildProcess:
 
     @property
     def has_finished_burst(self) -> bool:
-        """Whether the exited process must not be replaced. A burst ends at an error, which could repeat forever."""
+        """Whether the exited process has ended its `--burst` run, and so must not be replaced.
+
+        An error also ends a burst, because each replacement could run into the same error forever.
+        """
         has_ended_itself = self.report is not None and self.exit_code != WorkerExitCode.LIMIT_REACHED
         has_finished = self.has_reported_error or has_ended_itself
         return self._config.burst and has_finished and self._last_live_state is ProcessState.SERVING
 
     @property
     def _has_exited_cleanly(self) -> bool:
-        """Whether the process shut down without a problem. The code alone is no proof: a task can exit with any."""
+        """Whether the process shut down without a problem. This needs a report, as a task can exit with any code."""
         return self.report is not None and self.exit_code in (WorkerExitCode.OK, WorkerExitCode.LIMIT_REACHED)
 
     @property
@@ -255,7 +267,10 @@ class ChildProcess:
             loop.call_later(_MAX_STARTUP_AT_SHUTDOWN_S, self._kill_unless_started)
 
     def end_draining(self) -> None:
-        """Kill the process if it is draining. Its running jobs time out, so that they cannot do this without bound."""
+        """Kill the process if it is draining, because it has exceeded `--drain-timeout`.
+
+        Its running jobs count as timed out and lose an attempt. Otherwise they could hold up one process after another.
+        """
         if self._state is ProcessState.DRAINING:
             if self.watchdog is not None:
                 self.watchdog.time_out_running_jobs()
@@ -266,7 +281,10 @@ class ChildProcess:
         self._popen.send_signal(signal.SIGUSR1)
 
     def poll(self) -> None:
-        """Notice if the process has retired itself or exited, and resume it if it was suspended with the supervisor."""
+        """Update the state if the process has asked for a replacement, has started to drain or has exited.
+
+        A process suspends itself when the supervisor is suspended, as by Ctrl-Z. This also resumes such a process.
+        """
         if self._state is not ProcessState.EXITED:
             has_exited = self._popen.poll() is not None
             if self._table[TableField.WANTS_REPLACEMENT] and self.has_started:
@@ -304,7 +322,8 @@ class ChildProcess:
                 # Do not wait indefinitely for EOF: a process forked by a task may still hold the socket open.
                 await asyncio.wait({reading}, timeout=1)
         if not self._has_exited_cleanly or (self.report and self.report.jobs.get("released")):
-            self._signal_group(signal.SIGKILL)  # Programs that an unfinished job started must not run beside its retry.
+            # An unfinished job may have started other programs, which must not run beside the retry of that job.
+            self._signal_group(signal.SIGKILL)
 
     async def get_health(self) -> HealthReport:
         """Request a health report. A serving process that does not reply in time fails the liveness check."""
@@ -325,6 +344,7 @@ class ChildProcess:
         if state <= self._state:
             return False
         self._state = state
+        # The process has received its file descriptors by now, or no longer needs them.
         self._process.close_fork_sockets()
         if state is not ProcessState.EXITED:
             self._last_live_state = state
@@ -384,6 +404,7 @@ class ChildProcess:
     def _handle_message(self, message: WorkerMessage) -> None:
         match message:
             case WorkerReady() as ready:
+                # The callback cannot be sent, so the watchdog uses the latest credentials that the process has sent.
                 if ready.has_credentials_callback:
                     connection = dataclasses.replace(ready.connection, credentials=self._get_credentials)
                     ready = msgspec.structs.replace(ready, connection=connection)

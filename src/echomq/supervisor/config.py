@@ -1,4 +1,7 @@
-"""The settings of `echomq worker`, and parsers for their command-line syntax."""
+"""The settings of `echomq worker`, and parsers for their command-line syntax.
+
+The command builds a `RuntimeConfig` from its flags, and passes it as JSON to the supervisor and each worker process.
+"""
 
 import re
 from collections.abc import Mapping, Sequence
@@ -17,9 +20,11 @@ LEVELS: Final = ("debug", "info", "warning", "error", "critical")
 
 _MAX_PROCESSES: Final = 256
 _MIN_STALL_MS: Final = 5_000
-_MIN_STALL_POLL_INTERVALS: Final = 2.5  # An idle worker fetches only once per interval.
+# An idle worker fetches only once per poll interval, so the liveness check must tolerate a longer gap than that.
+_MIN_STALL_POLL_INTERVALS: Final = 2.5
 _CLEANUP_MARGIN_S: Final = 5.0  # For the final acknowledgements, lifespans and exit hooks.
-_KILL_MARGIN_S: Final = 1.0  # Lets a process that forces its own exit report first.
+# Gives a process that forces its own exit the time to send its report before the supervisor kills it.
+_KILL_MARGIN_S: Final = 1.0
 _RELEASE_MARGIN_S: Final = 1.5  # For the supervisor to release the jobs of a killed process.
 _SIZE: Final = re.compile(r"(\d{1,12})\s*([KMGT]?)(?:i?B)?", re.IGNORECASE)
 
@@ -38,6 +43,7 @@ class RuntimeConfig:
 
     `processes` is None for `auto`.
     `variables` has the environment variable of each flag that was not passed, with the value that the command saw.
+    The worker uses it to detect an application that sets such a variable too late, as with `load_dotenv()`.
 
     Raises:
         InvalidOptionError: A value is out of range.
@@ -95,7 +101,7 @@ class RuntimeConfig:
 
     @property
     def max_overlapping(self) -> int:
-        """How many old processes may drain beside a new one. With `--reload`, the old process exits first."""
+        """How many old processes may finish their jobs beside their replacement. With `--reload`, none may."""
         return 0 if self.reload else self.max_draining
 
     def exit_timeout(self, phase: ShutdownPhase) -> float:
@@ -117,7 +123,10 @@ class RuntimeConfig:
         return self.kill_timeout(phase) + _RELEASE_MARGIN_S
 
     def stall_ms(self, poll_scale: int) -> int:
-        """Return the liveness threshold for a worker whose poll interval is multiplied by `poll_scale`."""
+        """Return how long a worker with free slots may go without fetching before it fails the liveness check.
+
+        `poll_scale` is the factor by which a worker with several queues or shards lengthens its poll interval.
+        """
         poll_ms = poll_scale * self.options.poll_interval_ms
         return round(max(self.health_stall * 1000, poll_ms * _MIN_STALL_POLL_INTERVALS))
 

@@ -12,7 +12,7 @@
                 <-------------  ExitReport      or WorkerFailed; after a crash, neither
 
 The channel is a socket pair with the framing of `echomq.features.task_processes.ipc`. Anything that the supervisor
-must know about a process that can no longer send messages is in the `JobTable` instead.
+must know about a blocked or crashed process is not sent here, but kept in shared memory (the `JobTable`).
 """
 
 import contextlib
@@ -39,15 +39,16 @@ _SEND_TIMEOUT_S: Final = 10
 
 
 class Assignment(msgspec.Struct, frozen=True):
-    """What a new process has to know before it loads the application. It is in `ProcessFiles`, not on the channel.
+    """What a new process has to know before it loads the application. It arrives as a file, not as a message.
 
     Attributes:
         config: The settings of the command.
         control: The id under which operators address the command, and what they have asked of it so far.
-        index: Its `ECHOMQ_PROCESS_INDEX`, which is that of the process that it replaces, if any.
-        position: The process's row in the `SiblingTable`.
-        supervisor_pid: The supervisor, which is not the parent of a forked process.
-        expected_code: For a process that is added, the code that its siblings run. Otherwise empty.
+        index: The process's `ECHOMQ_PROCESS_INDEX`. A replacement gets the index of the process that it replaces.
+        position: The process's row in the `SiblingTable`, the shared memory in which the processes see each other.
+        supervisor_pid: The supervisor's pid. With `--preload`, the parent process may be the fork server instead.
+        expected_code: For a process that `--processes auto` adds, the module files that the other processes have
+            imported. The new process refuses to start if its own differ. Empty for any other process.
     """
 
     config: RuntimeConfig
@@ -73,7 +74,11 @@ class ShutdownRequest(msgspec.Struct, frozen=True, tag=True):
 
 
 class TimedOutJob(msgspec.Struct, frozen=True):
-    """An attempt whose process was replaced. `reason` is None if the job exceeded its own timeout."""
+    """An attempt that timed out in a process that has since exited.
+
+    `reason` is None if the job exceeded its own timeout. Otherwise it is the error to record, for example that the job
+    blocked the event loop beyond the timeout of another job.
+    """
 
     key_prefix: bytes
     job_id: str
@@ -83,7 +88,11 @@ class TimedOutJob(msgspec.Struct, frozen=True):
 
 
 class Handover(msgspec.Struct, frozen=True, tag=True):
-    """Asks a process to fail another process's attempts, because the supervisor has no retry policies or hooks."""
+    """Asks a process to fail the timed-out attempts of an exited process.
+
+    The supervisor cannot do that itself, because it has no retry policies or hooks. This is also the reply to
+    `WorkerReady`, usually with no jobs.
+    """
 
     jobs: list[TimedOutJob]
 
@@ -127,7 +136,7 @@ class ControlChannel:
         self._socket.set_inheritable(False)
         self._socket.settimeout(None)  # The application may have set a default.
         self._send_lock = threading.Lock()  # The force-exit timer sends from its own thread.
-        # Unlike `settimeout`, this does not affect reads.
+        # Limit how long a send can block. `settimeout` would limit the reads too.
         self._socket.setsockopt(socket.SOL_SOCKET, socket.SO_SNDTIMEO, struct.pack("ll", _SEND_TIMEOUT_S, 0))
 
     def send(self, message: WorkerMessage) -> None:

@@ -1,4 +1,9 @@
-"""What a worker process tells the supervisor when it exits: a code, a reason and a final report."""
+"""What a worker process tells the supervisor when it exits: a code, a reason and a final report.
+
+The supervisor adds up the reports and prints the result, such as `Worker stopped (signal received): 12 completed, 1
+retried, 0 dead`. With `--burst`, a worker exits as soon as no job can start, and its report also counts the jobs that
+it leaves in the queues.
+"""
 
 import sys
 from collections import Counter
@@ -30,7 +35,7 @@ class WorkerExitCode(IntEnum):
 
 
 class LeftReason(Enum):
-    """Why `--burst` leaves a job. The exit line has the value, and its JSON form has the name in lower case."""
+    """Why `--burst` leaves a job unprocessed. The text report shows the value, and JSON the name in lower case."""
 
     PAUSED = "paused"
     LIMITED = "with a long wait for a limit"
@@ -55,7 +60,7 @@ class ExitReport(msgspec.Struct, frozen=True, kw_only=True, tag=True):
         counts: The `WorkerStats` counters.
         killed: The pids of processes that exited without a report.
         left: The numbers of jobs that a finished burst leaves, by `LeftReason`. None after any other stop.
-        counted_at: When they were counted, on the monotonic clock. Not printed.
+        counted_at: When the jobs in `left` were counted, on the monotonic clock. Not printed.
     """
 
     reason: str = ""
@@ -72,7 +77,8 @@ class ExitReport(msgspec.Struct, frozen=True, kw_only=True, tag=True):
         return cls(reason=reason, jobs=jobs, counts=asdict(stats))
 
     def __add__(self, other: "ExitReport") -> "ExitReport":
-        latest = other if other.counted_at > self.counted_at else self  # All processes count the same queues.
+        # All processes count the jobs that are left in the same queues, so use the latest count instead of a sum.
+        latest = other if other.counted_at > self.counted_at else self
         return ExitReport(
             reason=latest.reason or other.reason,
             left=latest.left,
@@ -111,7 +117,8 @@ def format_exit_report(report: ExitReport, *, json: bool) -> list[str]:
     if report.killed:
         pids = " ".join(map(str, report.killed))
         lines.append(f"  processes that exited without a report: {pids}")
-    return [*map(escape_controls, lines)]  # The server accepts any id from other clients.
+    # A job id from another client may contain control characters, because the server accepts any id.
+    return [*map(escape_controls, lines)]
 
 
 def report_fatal_error(error: Exception) -> WorkerExitCode:

@@ -1,8 +1,14 @@
 """Decides when `--processes auto` adds a worker process, and logs each decision.
 
-Another process only helps if each of the present ones uses a whole core, and has threads that wait for its interpreter
-lock, and if some jobs have to share a process. It costs a copy of their memory, which is measured at that moment,
-because the first job often loads a model.
+The supervisor calls `Growth.should_add` several times a second. Another process only helps if the GIL is what limits
+the jobs, so all of these must hold:
+
+- Every worker process is *contended*, which means that its threads have to wait for the GIL.
+- Every worker process uses most of a CPU core.
+- Some jobs have to share a process.
+
+There must also be a spare CPU, more job slots than processes, and enough free memory. The memory is measured at the
+time of the decision and not at startup, because the first job often loads a model.
 """
 
 import math
@@ -18,20 +24,20 @@ from echomq.supervisor.log_config import LOG
 from echomq.supervisor.memory import MIB, Room
 
 _MIN_CONTENDED_S: Final = 0.25
-"""One job that computes for a moment is not worth a process that stays for good."""
+"""How long the contention must last. An added process stays for good, so a moment of computing is not enough."""
 _MIN_USED_CORES: Final = 0.75
 """Below this, the jobs mostly wait, or other programs leave no core for another process."""
 _MAX_BYTES_GAINED_PER_S: Final = 20 * MIB
 """A process that has grown faster since the contention began may be loading a model, so its size is not known yet."""
 _RECHECK_AFTER_S: Final = 5.0
-"""A busy worker may meet the same obstacle for days, and reading the memory of large processes is slow."""
+"""The pause after a refusal. The same obstacle may last for days, and reading the memory of large processes is slow."""
 _INITIAL_RETRY_DELAY_S: Final = 60
-"""It doubles with each failed start, because the cause may be a port that the first process listens on."""
+"""The pause after an added process fails. It doubles each time, as the cause may last, such as a port in use."""
 _FIXED_NUMBER_ADVICE: Final = "--processes N sets a fixed number."
 _MAX_PROCESS_BYTES: Final = 512 * MIB
-"""A larger process probably holds a model, possibly on a GPU, whose free memory is unknown."""
+"""A larger process is not copied. It probably holds a model, possibly on a GPU, whose free memory is unknown."""
 _ROOM_FACTOR: Final = 3
-"""The free memory must hold the copy, a replacement beside a draining process, and as much again for the jobs."""
+"""The free memory must hold this many processes: the added one, a later replacement, and as much again for the jobs."""
 
 
 class _Usage(NamedTuple):
@@ -52,15 +58,17 @@ class Growth:
         self.has_failed = False
         self._retry_delay_s: int = _INITIAL_RETRY_DELAY_S
         self._contended_since = self._next_check_at = 0.0
-        self._initial_usage: dict[int, _Usage] = {}  # At that time, by pid. Empty unless all processes are contended.
-        self._most_running = 0  # Since then.
+        # The usage of each pid at `_contended_since`. Empty unless all processes are contended.
+        self._initial_usage: dict[int, _Usage] = {}
+        self._most_running = 0  # The most jobs that have run at once since `_contended_since`.
         self._logged_obstacles: set[str] = set()
 
     def should_add(self, rows: Mapping[int, memoryview], now: float, find_room: Callable[[], Room | None]) -> bool:
         """Return whether to start a process now. Call this several times a second.
 
         Args:
-            rows: Each process's row in the `SiblingTable`, by pid. Empty while any is starting or stopping.
+            rows: The load that each process publishes in shared memory (its row in the `SiblingTable`), by pid.
+                Empty while any process is starting or stopping.
             now: The monotonic clock, in seconds.
             find_room: Measures the memory, which is slow. It returns None if the memory cannot be read.
         """
@@ -68,6 +76,7 @@ class Growth:
             self._initial_usage = {}
             return False
         usage = {pid: _read_usage(pid) for pid in rows}
+        # Start a new period of observation if none is in progress, or if the set of processes has changed.
         if usage.keys() != self._initial_usage.keys():
             self._contended_since, self._initial_usage, self._most_running = now, usage, 0
         self._most_running = max(self._most_running, sum(row[ALL_QUEUES.running] for row in rows.values()))
@@ -76,6 +85,7 @@ class Growth:
         if elapsed_s < _MIN_CONTENDED_S or gained_bytes > elapsed_s * _MAX_BYTES_GAINED_PER_S:
             return False
         self._initial_usage = {}
+        # A CPU time of 0 could not be read, and does not prevent growth.
         if any(0 < usage[pid].cpu_s < initial[pid].cpu_s + elapsed_s * _MIN_USED_CORES for pid in rows):
             return False
         slots = min(row[TOTAL_SLOTS] for row in rows.values())
@@ -96,7 +106,7 @@ class Growth:
         LOG.warning("%s, so no more are added %s. %s", failure, until, advice)
 
     def record_failed_probation(self, process: str, now: float) -> None:
-        """Add no process for a while, because an added process is being given up. See `Probation`."""
+        """Add no process for a while, because an added one fails a task that others complete. See `Probation`."""
         failure = f"{process} is given up because it fails a task that another process completes"
         advice = (
             "If the task needs something that only one process can have, such as a file lock,"

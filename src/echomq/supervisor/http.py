@@ -31,7 +31,8 @@ async def serve_http(
 
     async def handle(reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
         if len(connections) >= _MAX_CONNECTIONS:
-            # Rejecting the new client instead would let a few idle ones fail the liveness probe.
+            # Drop the oldest connection, preferably one that has not sent its request yet. Rejecting the new client
+            # instead would let a few idle clients fail the liveness probe.
             evicted = next((other for other in connections if other not in answering), next(iter(connections)))
             del connections[evicted]
             evicted.transport.abort()

@@ -1,7 +1,14 @@
-"""Starts the interpreters of worker processes, the first one before the command line is parsed.
+"""Starts the Python interpreters that become worker processes.
 
-Its imports then run beside those of the command and the supervisor, so this module must import little. A worker process
-does not load the application until the supervisor has sent it its files, so starting one early has no other effect.
+To save startup time, `echomq worker` starts the first interpreter early, so that its imports run in parallel with those
+of the command and the supervisor. This module must therefore import little. The steps are:
+
+1. The command calls `start_early` before it parses the command line.
+2. The command replaces itself (`exec`) with a fresh interpreter, which runs `main` below and becomes the supervisor.
+3. `main` adopts the waiting interpreter, and the first call of `Launcher.start` returns it.
+
+A new interpreter does not load the application until the supervisor has sent it its `ProcessFiles`. Starting one early
+therefore has no other effect.
 """
 
 import contextlib
@@ -21,11 +28,11 @@ class ProcessFiles(NamedTuple):
     """The file descriptors that a worker process gets from the supervisor.
 
     Attributes:
-        table: Holds the `JobTable`.
-        siblings: Holds the `SiblingTable`.
-        lock: The file for `SupervisedCommand`.
-        crash: The file for `dump_stack_on_crash`.
-        assignment: Holds the `Assignment`, as JSON.
+        table: The shared memory in which the process shows its jobs to the supervisor (`JobTable`).
+        siblings: The shared memory in which the worker processes see each other's load (`SiblingTable`).
+        lock: The file that the processes lock to let a job run alone after a crash (`SupervisedCommand`).
+        crash: The file to which the process writes its stack at a fatal signal (`dump_stack_on_crash`).
+        assignment: The settings of the process (`Assignment`), as JSON.
         fork_client: With `--preload`, the socket on which to ask for task processes.
         fork_server: Its other end, for the one process that imports the application and starts the fork server.
     """
@@ -42,7 +49,8 @@ class ProcessFiles(NamedTuple):
 def receive_files(socket_fd: int) -> ProcessFiles | None:
     """In a worker process, wait for its files. Return None if the supervisor no longer needs the process."""
     with socket.socket(fileno=os.dup(socket_fd)) as channel:
-        channel.settimeout(None)  # In a fork, the application may have set a default.
+        # With `--preload`, the application is already imported, and may have set a default socket timeout.
+        channel.settimeout(None)
         _, fds, *_ = socket.recv_fds(channel, 1, len(ProcessFiles._fields))
     for fd in (socket_fd, *fds):
         os.set_inheritable(fd, False)  # noqa: FBT003 - positional-only
@@ -50,7 +58,7 @@ def receive_files(socket_fd: int) -> ProcessFiles | None:
 
 
 class Launcher:
-    """Starts worker processes in the current release.
+    """Starts worker processes in the current release, which is the version of the application that is deployed now.
 
     Attributes:
         release: Finds the current release.
@@ -62,7 +70,7 @@ class Launcher:
         self._waiting: ChildInterpreter | None = None
 
     def keep_after_exec(self) -> list[int] | None:
-        """Return the arguments with which the next program of this process can `adopt` the waiting interpreter."""
+        """Keep the waiting interpreter usable across `exec`, and return the argument for `adopt`."""
         return None if self._waiting is None else self._waiting.keep_after_exec()
 
     def adopt(self, inherited: list[int]) -> None:
@@ -70,7 +78,7 @@ class Launcher:
         self._waiting = ChildInterpreter.adopt(*inherited)
 
     def start_early(self) -> None:
-        """Start the interpreter for the first `start`, which tries again and reports the error if this fails."""
+        """Start the interpreter for the first `start`. If this fails, `start` tries again and reports the error."""
         with contextlib.suppress(OSError):
             self._waiting = self.start(self.release.locate())
 
@@ -95,7 +103,8 @@ def main(supervisor: str, config_json: str, *, reload: bool, inherited: list[int
             launcher.start_early()
         else:
             launcher.adopt(inherited)
-        gc.disable()  # Collecting the imported modules would only delay the start and the exit.
+        # Garbage collections that scan the imported modules would only delay the start and the exit.
+        gc.disable()
         supervise = pkgutil.resolve_name(supervisor)
         gc.freeze()
         gc.enable()

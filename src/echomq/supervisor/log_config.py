@@ -84,6 +84,7 @@ class JsonLogFormatter(MsgspecFormatter):
 
     def process_log_record(self, log_data: dict[str, Any]) -> dict[str, Any]:
         """Drop empty and duplicated job fields, and convert the values passed in `extra`."""
+        # echomq's own job events end in ` [job fields]` for the text format. JSON has those as separate fields.
         if is_event := is_job_event(log_data):
             log_data["message"] = log_data["message"].rsplit(" [", 1)[0]
         for name, value in list(log_data.items()):
@@ -91,6 +92,7 @@ class JsonLogFormatter(MsgspecFormatter):
                 del log_data[name]
             elif name not in _UNTRUNCATED_FIELDS:
                 log_data[name] = _to_json_value(value)
+                # Any other field may come from the application, so hide the secrets in it.
                 if not is_event and name not in _OWN_FIELDS:
                     log_data[name] = redact({name: current_secrets().hide(log_data[name])}).popitem()[1]
         return log_data

@@ -1,7 +1,10 @@
-"""Runs the supervisor, once `launcher` has started the first interpreter.
+"""The entry point of the supervisor, the parent process of `echomq worker`.
 
-It imports everything at the start, because a deployment may replace or delete the files while it runs. That must not
-include `EchoMQ` or `Worker`, which would delay the first worker process and take up memory.
+`launcher.main` calls `main` here, once the interpreter of the first worker process is starting.
+
+The supervisor imports everything that it needs at the start, because a deployment may replace or delete the files while
+it runs. These imports must not include `EchoMQ` or `Worker`, which would delay the first worker process and take up
+memory.
 """
 
 import asyncio
@@ -42,7 +45,10 @@ def main(launcher: Launcher, config_json: str, render_metrics: MetricsRenderer |
 
 
 def survive_stray_signals() -> None:
-    """Log the signals that mean nothing to a worker, instead of dying with all jobs. Report the fatal ones."""
+    """Log and ignore the signals that mean nothing to a worker, but would by default kill it with all of its jobs.
+
+    A signal that indicates a crash, such as SIGSEGV, still ends the process, and prints the stacks to stderr first.
+    """
     realtime = [signum for signum in signal.valid_signals() if signum >= getattr(signal, "SIGRTMIN", signal.NSIG)]
     unhandled = select_unhandled([*_STRAY_SIGNALS, *realtime])
     handle_signals(unhandled, lambda signum: LOG.warning("Ignoring signal %d (%s)", signum, signal.strsignal(signum)))

@@ -1,7 +1,12 @@
-"""Decides whether the memory has room for another worker process. The supervisor asks before it starts any.
+"""Decides whether there is enough free memory for another worker process.
 
-`measure` reads what the command uses, and `find_room` decides. See "Room for another process" in
-docs/reference/workers.md.
+The supervisor asks before it starts a process beside the existing ones, whether as a replacement or as an addition.
+`measure` reads what the processes use, `available_memory` reads what is free, and `find_room` decides.
+
+With `--preload`, one process imports the application and leaves a *fork server* behind. The later processes are *forks*
+of that server. They share the memory of the import, so a new fork needs less than a fresh interpreter.
+
+See "Room for another process" in docs/reference/workers.md.
 """
 
 import contextlib
@@ -28,7 +33,7 @@ class Footprint(NamedTuple):
     """The memory of one worker process, with its task processes and all programs that they have started.
 
     Attributes:
-        own_bytes: Their memory, with each shared page divided among its users. 0 if the memory cannot be read.
+        own_bytes: The memory of those processes, with each shared page divided among its users. 0 if it cannot be read.
         preloaded_bytes: With `--preload`, the imported application, which they share with the other forks.
     """
 
@@ -86,19 +91,22 @@ def find_room(
     Args:
         processes: All worker processes of the command, including those that are starting or draining.
         free_bytes: The result of `available_memory`.
-        max_memory_bytes: `--max-memory`, or 0. It counts a preloaded application in every process.
+        max_memory_bytes: `--max-memory`, or 0. A preloaded application counts toward this limit in every process.
         is_fork: Whether the new process shares the preloaded application, instead of importing it again.
-        is_added: Whether the new process comes on top for good, instead of replacing another.
+        is_added: Whether the new process is a permanent addition, instead of replacing another.
     """
     footprints = [process.footprint for process in processes]
     if free_bytes is None or not any(each.own_bytes for each in footprints):
         return None
+    # The size of the largest process, without and with the preloaded application.
     fork_bytes, whole_bytes = max(each.own_bytes for each in footprints), max(map(sum, footprints))
     preloaded_bytes = whole_bytes - fork_bytes
     reserved = 0
     for process in processes:
         size = process.footprint.own_bytes + preloaded_bytes if process.is_fork else sum(process.footprint)
         if process.takes_jobs:
+            # Set aside what the process may still take: up to `--max-memory`, or if it is new, up to the size of the
+            # largest process.
             reserved += max(0, max_memory_bytes - size, whole_bytes - size if process.is_new else 0)
     needed_bytes = max(whole_bytes, max_memory_bytes if is_added else 0) - (preloaded_bytes if is_fork else 0)
     return Room(fork_bytes if is_fork else whole_bytes, needed_bytes, max(0, free_bytes - reserved))
@@ -113,7 +121,8 @@ def measure(fork_servers: Mapping[int, int | None]) -> dict[int, Footprint]:
     children = _list_children()
     workers_per_server = Counter(filter(None, fork_servers.values()))
     roots = {*fork_servers, *workers_per_server}
-    # Task processes are children of the fork server, which does not know whose they are. They are divided equally.
+    # With `--preload`, task processes are children of the fork server, so the process tree does not show which worker
+    # process uses them. Their memory is divided equally among the server's worker processes.
     task_bytes = {
         server: sum(_read_tree(pid, children, roots, is_fork=True) for pid in children[server] if pid not in roots)
         for server in workers_per_server
@@ -133,6 +142,7 @@ def measure(fork_servers: Mapping[int, int | None]) -> dict[int, Footprint]:
 def _read_tree(pid: int, children: Mapping[int, list[int]], excluded: Collection[int], *, is_fork: bool) -> int:
     """Return the bytes of a process and its descendants, with the pages that they share counted once."""
     memory = read_memory(pid)
+    # Of a fork, count only the private pages. The caller reports its shared pages as `preloaded_bytes`.
     total, pending = memory.private if is_fork else memory.proportional, list(children[pid])
     seen = {pid, *excluded}
     while pending:

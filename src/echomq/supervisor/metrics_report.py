@@ -1,4 +1,8 @@
-"""A worker's metrics as one record, and their sum over processes that come and go."""
+"""A worker's metrics as one record, and their sum over processes that come and go.
+
+With `--metrics-port`, each worker process sends the supervisor a `MetricsReport` every second. The supervisor adds the
+reports up in a `MetricsAggregator`, and serves the total at `/metrics`.
+"""
 
 from collections import Counter, defaultdict
 from collections.abc import Hashable, Iterable
@@ -75,9 +79,10 @@ class MetricsReport(msgspec.Struct, frozen=True, kw_only=True, tag=True):
 
 
 class MetricsAggregator:
-    """Adds up the reports of processes.
+    """Adds up the reports of worker processes.
 
-    Only the increase since a process's previous report is added, so no total decreases when it exits.
+    The counters in a report are cumulative. Only the increase since the same process's previous report is added, so no
+    total decreases when a process exits.
     """
 
     def __init__(self) -> None:
@@ -108,14 +113,16 @@ class MetricsAggregator:
             tasks=[task for tasks in self._tasks.values() for task in tasks.values()],
             counts=dict(self._counts),
             running=sum(report.running for report in live),
-            slots=max((report.slots for report in live), default=0),  # Each reports the slots that they all share.
+            # The processes share one set of slots, and each reports the size of the whole set.
+            slots=max((report.slots for report in live), default=0),
             processes=len(live),
             rss_bytes=sum(report.rss_bytes for report in live),
             exits=dict(self._exits),
         )
 
     def _add(self, increase: TaskMetrics) -> None:
-        # Each process limits its own names, but each may see different ones.
+        # Each process limits its number of task names, but the processes may see different names. Apply the limit to
+        # the sum too, and count any further tasks under `OTHER_TASKS`.
         tasks = self._tasks[increase.queue]
         name = increase.task if increase.task in tasks or len(tasks) < MAX_TASKS else OTHER_TASKS
         tasks[name] = _combine(tasks.get(name) or _zero(increase.queue, name), increase)

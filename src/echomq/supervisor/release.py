@@ -1,7 +1,12 @@
-"""Supports deployments that switch a symlink, such as `current -> releases/1`: new processes use its new target.
+"""Finds the current release of the application, for deployments that switch a symlink.
 
-The system resolves the working directory once, so only `$PWD` still names the link. A worker process is given resolved
-paths, which keeps its later imports and its task processes in one release when the link is switched again.
+For example, `echomq worker` starts in `/app/current`, which links to `/app/releases/1`. A deployment points the link to
+`/app/releases/2`. The next worker process has to start there, so the supervisor calls `ReleaseLocator.locate` for its
+working directory, interpreter and import path.
+
+The operating system resolves the working directory once, so only `$PWD` still names the link. A worker process is given
+resolved paths. Its later imports and its task processes therefore stay in one release, even if the link is switched
+again.
 """
 
 import contextlib
@@ -27,19 +32,22 @@ class ReleaseLocator:
     def __init__(self, environ: Mapping[str, str]) -> None:
         self._environ = environ
         self._directory = require_directory()
-        self._links: dict[Path, Path] = {}  # Innermost first.
+        # Each symlink in `$PWD`, innermost first, with its target at the time that the command started.
+        self._links: dict[Path, Path] = {}
         directory = Path(environ.get("PWD", ""))
         with contextlib.suppress(OSError):
-            # A parent that changes the directory does not always update the variable.
+            # Only trust `$PWD` if it names the working directory. A parent process may have left it out of date.
             if directory.is_absolute() and directory.samefile("."):
                 self._links = {path: path.resolve() for path in (directory, *directory.parents) if path.is_symlink()}
-        # Only the release's own virtualenv knows where its libraries are, since it may be for another Python version.
+        # If a release has its own virtualenv, `locate` replaces these entries of the import path with None, which means
+        # the new interpreter's default path. That virtualenv may be for another Python version.
         self._libraries = (sysconfig.get_path("stdlib"), *site.getsitepackages())
 
     def locate(self) -> Launch:
         """Return how to start a process in the current release."""
         if not self._links:
-            # A directory that was deleted or moved away is entered by its path. Inheriting needs no permission.
+            # Normally the process inherits the working directory, which needs no permission. If the directory was
+            # deleted or moved away, the process enters whatever now has the original path.
             return Launch(self._environ, None if current_directory() == self._directory else self._directory)
         targets = {link: Path(os.path.realpath(link)) for link in self._links}
 

@@ -1,7 +1,11 @@
 """Gets the supervisor a new worker process: a fresh interpreter or, with `--preload`, a fork.
 
+A *release* is one deployed version of the application. A replacement process loads the release that is current when it
+starts. A process that `--processes auto` adds *joins* the running processes instead, and has to load the same release
+as they did.
+
 With `--preload`, the first process of a release is still a fresh interpreter. It imports the application and leaves a
-fork server behind, from which all later processes of that release come.
+*fork server* behind, which is an idle copy of itself. All later processes of that release are forks of that server.
 """
 
 import contextlib
@@ -17,12 +21,12 @@ from echomq.supervisor.release import ModuleFiles
 
 
 class NewProcess(NamedTuple):
-    """A worker process that waits for its files.
+    """A worker process that has started, and waits for its file descriptors before it loads the application.
 
     Attributes:
         child: The process and its channels.
         fork_sockets: `ProcessFiles.fork_client` and `ProcessFiles.fork_server`, as far as the process needs them.
-        expected_code: See `Assignment`.
+        expected_code: For a joining process, the module files that the running processes have imported.
     """
 
     child: ChildInterpreter | ForkedChild
@@ -30,17 +34,23 @@ class NewProcess(NamedTuple):
     expected_code: ModuleFiles | None = None
 
     def send_files(self, *fds: int) -> None:
-        """Have the process load the application, given the first `ProcessFiles` in order. Raises `OSError`."""
+        """Send the process its file descriptors, after which it loads the application. Raises `OSError`.
+
+        `fds` are the fields of `ProcessFiles` in order, without the fork sockets, which this method appends.
+        """
         socket.send_fds(self.child.socket, [b"\0"], [*fds, *(sock.fileno() for sock in self.fork_sockets)])
 
     def discard(self) -> None:
-        """End the process instead."""
+        """Kill a process that is no longer needed, and close its channels."""
         self.close_fork_sockets()
         with self.child.socket, self.child.liveness_pipe:
             self.child.popen.kill()
 
     def close_fork_sockets(self) -> None:
-        """Call this once the process has its files. macOS may shut down a socket that only exists in transit."""
+        """Close the supervisor's copies of the fork sockets.
+
+        Call this only once the process has received them. macOS may shut down a socket that only exists in transit.
+        """
         for sock in self.fork_sockets:
             sock.close()
 
@@ -69,7 +79,7 @@ class ProcessStarter:
         return self._forks is not None
 
     async def start(self, *, is_added: bool) -> NewProcess:
-        """Start a process in the current release, or in that of its siblings if it `is_added`. Raises `OSError`.
+        """Start a process in the current release, or if `is_added`, in that of the running processes. Raises `OSError`.
 
         A fork has to wait until the first process has imported the application, or has exited.
         """
@@ -82,7 +92,7 @@ class ProcessStarter:
                 return NewProcess(forked, (forks.socket.dup(),))
 
     def record_ready(self, code: ModuleFiles) -> None:
-        """Note that a process has started with this code, so the fork server has no more reason to be slow."""
+        """Note that a process has loaded this code. The import is over, so a slow fork server now counts as hung."""
         self._code, self._is_importing = code, False
 
     def reset(self) -> None:
@@ -103,7 +113,8 @@ class ProcessStarter:
         try:
             forked = await forks.fork_worker()
         except TimeoutError:
-            if was_importing:  # Loading a model can take any time.
+            # The server cannot reply before the import ends, and loading a model can take any time.
+            if was_importing:
                 return None
             LOG.error("The fork server does not respond; importing the application again")
         if self._forks is not forks:  # The server has been replaced during the wait.

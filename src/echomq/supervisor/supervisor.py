@@ -1,11 +1,24 @@
-"""Start worker processes, act on signals, and replace processes that exit, reach a limit or run outdated code.
+"""The supervisor: the parent process of `echomq worker`, which starts, watches and replaces the worker processes.
 
-The supervisor never imports the application, so no task can block it.
+The supervisor acts on signals, and replaces a process that exits, reaches a limit or runs outdated code. It never
+imports the application, so no task can block it. A credentials callback is user code too, so worker processes call the
+callback and send the result to the supervisor.
 
-A credentials callback is user code too, so worker processes call it and send the result over the control channel.
+The *command* is the supervisor together with all of its processes. Each worker process has a *number*, from 1, which
+its replacement inherits. `_keep_running` runs once for each number, and is the place to start reading. For example,
+after SIGUSR2 it starts a new process 1 while the old process 1 still serves. When the new process is ready, the old
+process *drains*: it takes no more jobs, finishes its running jobs and exits.
 
-An operator can pause, resize, drain or stop the command remotely. Its processes receive those requests under one
-control id. The supervisor remembers the `DesiredState`, so that every later process starts in it.
+- A *retired* process was taken out of service on purpose, as opposed to exiting unexpectedly.
+- An *added* process is an extra process that `--processes auto` starts under load. It is on *probation*: if it keeps
+  failing a task that another process completes, the supervisor gives it up.
+- A *suspect* is a job that may have crashed a process. It runs alone in one process, so that the next crash identifies
+  it. If memory may be the cause, the suspect gets the *whole command*, and all other processes stay idle.
+- *Room* is enough free memory for another process.
+- A *release* is one deployed version of the application.
+
+An operator can pause, resize, drain or stop the command remotely. All of its processes receive those requests under one
+control id. The supervisor remembers the resulting `DesiredState`, so that every later process starts in that state.
 """
 
 import asyncio
@@ -67,7 +80,9 @@ _MAX_FAILED_STARTS: Final = 6  # In a row. The delays between them add up to abo
 _MAX_REAPED_PER_SIGNAL: Final = 1_000
 _MAX_SIBLING_ROWS: Final = 4_096  # A process needs several file descriptors, so those run out before the rows do.
 _POLL_INTERVAL_S: Final = 0.1
-_HANDOVER_TIMEOUT_S: Final = 60.0  # If no process fails them in this time, timed-out jobs are left to the reaper.
+# How long `_hand_over` waits for a process to fail timed-out jobs. After that, they are left to whichever worker next
+# recovers expired leases.
+_HANDOVER_TIMEOUT_S: Final = 60.0
 _ROOM_CHECK_INTERVAL_S: Final = 1.0
 _SLOW_START_S: Final = 300  # A replacement that takes longer may be waiting for a lock that the old process holds.
 
@@ -102,12 +117,16 @@ class Supervisor:
         self._render_metrics = render_metrics
         self._metrics = MetricsAggregator()
         self._children: set[ChildProcess] = set()
-        self._lock_fd = create_anonymous_file("echomq-isolation")  # See `SupervisedCommand`.
+        # The processes lock bytes of this file to let a suspect run alone. See `SupervisedCommand`.
+        self._lock_fd = create_anonymous_file("echomq-isolation")
         self._launching: set[int] = set()  # The numbers of the processes that wait for the fork server.
-        self._without_room: ChildProcess | None = None  # The last one whose suspect was logged as having no room.
+        # The last process that `_replace_for_suspect` had no room to replace. Keeps that warning from repeating.
+        self._without_room: ChildProcess | None = None
+        # Shared memory with one row for each worker process, through which the processes share the job slots.
         self._siblings = SiblingTable.create(_MAX_SIBLING_ROWS)
         self._siblings.record_kept(config.processes or 1)
-        self._timed_out: dict[TimedOutJob, ChildProcess | None] = {}  # With the process that was asked to fail each.
+        # The timed-out jobs of exited processes, each with the live process that was asked to fail it, if any.
+        self._timed_out: dict[TimedOutJob, ChildProcess | None] = {}
         self._control_id = SYSTEM_RANDOM.token_hex(8)
         self._desired = DesiredState()
         self._failed_starts: Counter[int] = Counter()
@@ -160,6 +179,7 @@ class Supervisor:
         return msgspec.structs.replace(self._total, reason=self._reason or "a worker process failed", left=None)
 
     async def _run_processes(self) -> None:
+        """Run `_keep_running` for each process number, and make the periodic checks until all of those calls end."""
         async with contextlib.AsyncExitStack() as stack:
 
             async def add(number: int) -> asyncio.Task[None]:
@@ -179,11 +199,15 @@ class Supervisor:
                 self._hold_back_suspects()
                 if self._config.processes is None and self._should_grow(len(running)):
                     running.add(await add(len(running) + 1))
-        if self._is_quiet:  # Exiting would make the process manager start the command again.
+        # After SIGTSTP, wait for a stop signal. If the supervisor exited now, the process manager would restart it.
+        if self._is_quiet:
             await self._stopping.wait()
 
     def _give_up_failing_processes(self) -> None:
-        """Drain a process that has failed its probation. Those added after it go too, so the numbers have no gap."""
+        """Drain an added process that has failed its probation, and do not replace it.
+
+        The processes with higher numbers are drained too, so that the numbers have no gap.
+        """
         for child in self._children:
             if child.state is ProcessState.SERVING and self._siblings.row(child.position)[HAS_FAILED_PROBATION]:
                 self._growth.record_failed_probation(str(child), SYSTEM_CLOCK.monotonic())
@@ -203,9 +227,10 @@ class Supervisor:
         return self._growth.should_add(rows, SYSTEM_CLOCK.monotonic(), self._find_room)
 
     def _find_room(self, replaced_number: int | None = None) -> memory.Room | None:
-        """Measure the room for a replacement, or else for an added process. Return None if the memory cannot be read.
+        """Measure the room for the replacement of process `replaced_number`, or for an added process if that is None.
 
-        This does not yield to the event loop, so that two replacements cannot both count on the same room.
+        Returns None if the memory cannot be read. This does not yield to the event loop, so that two replacements
+        cannot both count on the same room.
         """
         live = [child for child in self._children if child.state is not ProcessState.EXITED]
         footprints = memory.measure({child.pid: child.fork_server_pid for child in live})
@@ -214,12 +239,14 @@ class Supervisor:
         making_room = self._started - in_service - {replaced_number}
         processes = []
         for child in live:
+            # A process that is starting, or that runs beside its predecessor, may not have loaded its models yet.
             is_new = not child.is_retired and (not child.has_started or bool(self._draining(child.number)))
             keeps_place = child.number in making_room
             takes_jobs = child.state <= ProcessState.REPLACING or keeps_place
             processes.append(
                 memory.ProcessMemory(footprints[child.pid], takes_jobs, is_new or keeps_place, child.is_fork)
             )
+        # Also reserve memory for the processes that do not exist yet, but are about to be started or restarted.
         about_to_start = self._launching | (self._started - {child.number for child in live})
         is_fork = self._starter.will_fork
         processes += [memory.ProcessMemory(memory.Footprint(0), is_new=True, is_fork=is_fork)] * len(about_to_start)
@@ -232,7 +259,10 @@ class Supervisor:
         )
 
     def _replace_for_suspect(self, child: ChildProcess) -> None:
-        """Leave a process to the crash suspect that it runs alone, if another process can take the waiting jobs."""
+        """Replace a process whose suspect keeps other jobs waiting, if `--max-draining` and the memory allow it.
+
+        The old process drains, and so goes on running the suspect. Its replacement takes the waiting jobs.
+        """
         if len(self._draining(child.number)) >= self._config.max_overlapping:
             return
         if (room := self._find_room(child.number)) is None or room.holds(1):
@@ -246,15 +276,16 @@ class Supervisor:
     def _hold_back_suspects(self) -> None:
         """Keep crash suspects from getting the whole command while any process is draining.
 
-        A draining process holds its model until it has exited, even if it is idle. Beside its replacement, that is one
-        model more than the command usually has, which could get a healthy suspect killed and dead-lettered.
+        A draining process keeps its memory, such as a loaded model, until it has exited. Together with its replacement,
+        the command then uses more memory than usual, which could get a harmless suspect killed and dead-lettered.
+        A suspect needs an exclusive lock on the byte at `WORK_LOCK_OFFSET`, so a shared lock here makes it wait.
         """
         is_held = any(ProcessState.DRAINING <= child.state < ProcessState.EXITED for child in self._children)
         with contextlib.suppress(BlockingIOError, PermissionError):  # A suspect already has the command.
             fcntl.lockf(self._lock_fd, fcntl.LOCK_SH | fcntl.LOCK_NB if is_held else fcntl.LOCK_UN, 1, WORK_LOCK_OFFSET)
 
     def _is_being_added(self, number: int) -> bool:
-        """Return whether this is the first start of a process that the command can do without."""
+        """Return whether `--processes auto` is adding this process, and the process has not been ready yet."""
         return self._config.processes is None and number > 1 and number not in self._started
 
     def _is_wanted(self, number: int) -> bool:
@@ -293,12 +324,15 @@ class Supervisor:
         return child
 
     async def _keep_running(self, number: int) -> None:
-        """Keep one process serving until shutdown, while those that it has replaced drain."""
+        """Keep a process with this number serving until shutdown. Each iteration of the loop starts one process."""
         backoff = ExponentialBackoff(SYSTEM_RANDOM, initial_ms=_INITIAL_RESTART_DELAY_MS, max_ms=_MAX_RESTART_DELAY_MS)
+        # The `_supervise` tasks of this number's retired processes, which drain while the loop goes on.
         retired: set[asyncio.Task[None]] = set()
-        replaced: list[ChildProcess] = []  # The latest process that has served, and any that were stopped since.
+        # What the next process replaces: the latest process that has served, and later ones that were never ready.
+        replaced: list[ChildProcess] = []
         while await self._wait_for_room(number, replaced):
-            wakeup = self._wakeup  # Captured first, so that a change during a failing startup is not missed.
+            # Take the event before the start, so that a signal or code change during a failing start is not missed.
+            wakeup = self._wakeup
             try:
                 if (child := await self._start_child(number)) is None:
                     break
@@ -309,6 +343,7 @@ class Supervisor:
             supervising = asyncio.create_task(self._supervise(child))
             await self._wait_for_startup(child)
             has_predecessors = bool(retired)
+            # This is where the loop waits while the process serves. Any later state, such as EXITED, ends the wait.
             await child.wait_until(ProcessState.REPLACING)
             replaced = [child] if child.has_started else [*filter(self._children.__contains__, replaced), child]
             if child.is_retired and self._is_being_added(number):
@@ -319,13 +354,16 @@ class Supervisor:
                 retired.add(supervising)
                 supervising.add_done_callback(retired.discard)
                 if len(self._draining(number)) > (max_draining := self._config.max_overlapping):
-                    child.shut_down(ShutdownPhase.DRAINING)  # Its replacement has to wait, and it may exit soonest.
+                    # The replacement has to wait until an old process exits. Drain this one now: it may be the first.
+                    child.shut_down(ShutdownPhase.DRAINING)
                 await self._wait_for_draining(number, max_draining)
                 continue
             await supervising
             if not (child.has_finished_burst or self._stopping.is_set()):
                 await self._handle_exit(child, backoff, wakeup)
-            elif has_predecessors:  # They may leave jobs behind, which need another process.
+            # The burst (`--burst`: exit when idle) is over, or the command is stopping. An earlier process may still
+            # return jobs to the queue, so wait for it, and start another process if one is still wanted.
+            elif has_predecessors:
                 for predecessor in self._draining(number):
                     await predecessor.wait_until(ProcessState.EXITED)
             else:
@@ -341,14 +379,15 @@ class Supervisor:
     async def _wait_for_room(self, number: int, replaced: list[ChildProcess]) -> bool:
         """Wait until a new process fits beside those that it replaces, or until they have exited.
 
-        Without room, the old process has to finish its jobs first. Unlike `_wait_for_draining`, this never kills it.
+        Without room, the old process has to drain first. Unlike `_wait_for_draining`, this never kills the old process.
 
         Returns:
             False if no new process is needed any more.
         """
         overdue_at, logged = SYSTEM_CLOCK.monotonic() + self._config.drain_timeout, ""
         while self._is_wanted(number):
-            if any(child.has_whole_command for child in self._children):  # Even an idle interpreter takes memory.
+            # Start nothing while a suspect has the whole command, because even an idle interpreter takes memory.
+            if any(child.has_whole_command for child in self._children):
                 await asyncio.sleep(_POLL_INTERVAL_S)
                 continue
             old = self._find_obstacles(replaced)
@@ -369,16 +408,18 @@ class Supervisor:
 
     def _find_obstacles(self, replaced: list[ChildProcess]) -> list[ChildProcess]:
         """Return the processes that have to exit before the memory of the `replaced` ones is free."""
-        # With `--preload`, a new release needs the memory of the old import, which all of its forks keep in use.
+        # With `--preload`, the processes are forks that share one import of the application. That memory is only free
+        # for the import of a new release when all of the old forks have exited.
         servers = set() if self._starter.will_fork else {child.fork_server_pid for child in replaced} - {None}
         sharing = [child for child in self._children if child.fork_server_pid in servers and child.is_retired]
         return [child for child in (*replaced, *sharing) if child.state is not ProcessState.EXITED]
 
     def _is_next_to_drain(self, child: ChildProcess, *, is_overdue: bool) -> bool:
-        """Return whether a process should make room for its replacement now.
+        """Return whether a process should drain now, to make room for its replacement.
 
         Processes that still serve take turns, so that the command keeps working. A turn ends when the replacement is
-        ready. If a long job delays that, the next process is `is_overdue`, and goes ahead.
+        ready. `is_overdue` means that this process has waited `drain_timeout` for its turn, for example because of
+        another process's long job. It then drains out of turn.
         """
         if child.state is not ProcessState.REPLACING:
             return True
@@ -389,9 +430,9 @@ class Supervisor:
         return is_its_turn or is_overdue
 
     def _report_old_release(self, failure: str) -> None:
-        """Say so if old processes go on serving because a new one cannot start."""
+        """Log an error if old processes go on serving because a new process cannot start."""
         for child in self._children:
-            child.replacement_has_failed = True
+            child.replacement_has_failed = True  # The setter ignores this unless the process is REPLACING.
         if any(child.replacement_has_failed for child in self._children):
             LOG.error(
                 "%s, so the old process is still serving, with the release that it has loaded. %s",
@@ -419,13 +460,15 @@ class Supervisor:
         self._shut_down_processes(ShutdownPhase.GRACEFUL if state.stop else ShutdownPhase.DRAINING)
 
     def _draining(self, number: int) -> list[ChildProcess]:
+        """Return the retired processes with this number that are still alive, including any that still serve."""
         children = [child for child in self._children if child.number == number]
         return [child for child in children if child.is_retired and child.state is not ProcessState.EXITED]
 
     async def _wait_for_draining(self, number: int, limit: int) -> None:
         """Wait until at most `limit` earlier processes are still draining, which bounds the memory used.
 
-        After `drain_timeout`, all of them are ended. Their jobs are then retried in one process, instead of one each.
+        If none exits within `drain_timeout`, all of the draining processes are killed together. Their jobs are then
+        retried in a single new process, instead of tying up one new process each.
         """
         timeout_s = self._config.drain_timeout
         while len(draining := self._draining(number)) > limit and number not in self._given_up:
@@ -442,7 +485,8 @@ class Supervisor:
         with contextlib.closing(child):
             await child.watch()
             self._children.remove(child)
-            self._siblings.exclude(child.position)  # Free its slots now. `close` frees the row, after the recovery.
+            # Give the process's job slots to the other processes now. `close` frees its row after the recovery.
+            self._siblings.exclude(child.position)
             for other in self._children:
                 if not self._draining(other.number):
                     self._siblings.row(other.position)[HAS_PREDECESSOR] = False
@@ -471,7 +515,10 @@ class Supervisor:
         return await watchdog.recover_jobs()
 
     async def _hand_over(self, watchdog: Watchdog, timed_out: list[TimedOutJob]) -> None:
-        """Ask a live process to fail the timed-out jobs of an exited one, and renew their leases until it has."""
+        """Ask a live process to fail the timed-out jobs of an exited process, and renew their leases until it has.
+
+        The supervisor cannot fail the jobs itself, because the retry policies and hooks are in the application.
+        """
         self._timed_out.update(dict.fromkeys(timed_out))
 
         async def repeat_until_failed() -> None:
@@ -493,7 +540,8 @@ class Supervisor:
 
     def handle_ready(self, child: ChildProcess, code: ModuleFiles) -> None:
         """Implement `ChildListener`."""
-        if child.is_retired and self._started:  # It was stopped while it started, so it takes nobody's place.
+        # A process that was retired while it started replaces nobody. It only needs the reply that it is waiting for.
+        if child.is_retired and self._started:
             child.send(Handover([]))
             return
         self._started.add(child.number)
@@ -508,11 +556,14 @@ class Supervisor:
             if predecessor is not child:
                 predecessor.shut_down(ShutdownPhase.DRAINING, "replaced by a new process")
                 self._siblings.exclude(predecessor.position)
-        self._hold_back_suspects()  # Before the new process can give way to a suspect.
-        # A new process waits for this, because the first job that it fetches may block it too.
+        # Lock before the reply below. After the reply, the new process may go idle and so let a suspect start.
+        self._hold_back_suspects()
+        # A new process fetches no job until it has this message. Otherwise its first job could block it before it has
+        # failed the timed-out jobs.
         child.send(Handover(self._assign_timed_out(child)))
 
     def _assign_timed_out(self, child: ChildProcess) -> list[TimedOutJob]:
+        """Assign to `child` the timed-out jobs that no live process has been asked to fail, and return them."""
         jobs = [job for job, assignee in self._timed_out.items() if assignee not in self._children]
         for job in jobs:
             LOG.debug("Handing over timed-out job %s to process %d", job.job_id, child.pid)
@@ -523,12 +574,15 @@ class Supervisor:
         """Decide whether and when to replace a process that exited by itself."""
         code = child.exit_code
         is_replacement = child.number in self._started
+        # USAGE means invalid arguments or an invalid application. That is not fatal for a replacement while another
+        # process still works.
         is_invalid = code == WorkerExitCode.USAGE and not (is_replacement and self._has_working_process())
         has_failed_to_start = not child.has_started and code != -signal.SIGTERM
         if has_failed_to_start and is_replacement:
             self._report_old_release(f"{child} could not start")
         if self._is_being_added(child.number):
             failure = f"{child} {describe_exit(code)} during startup"
+            # An exception, such as a lifespan that cannot reach its database, may be temporary.
             is_outage = child.has_reported_error and code != WorkerExitCode.USAGE
             self._growth.record_failure(failure, SYSTEM_CLOCK.monotonic(), is_final=not is_outage)
         elif has_failed_to_start and not self._config.reload and (is_invalid or not self._started):
@@ -537,7 +591,9 @@ class Supervisor:
                 LOG.error("%s %s during startup", child, describe_exit(code))
             self._exit_code = WorkerExitCode.USAGE if code == WorkerExitCode.USAGE else WorkerExitCode.FAILED
             self._stop("startup failed")
-        elif has_failed_to_start and not child.has_reported_error:  # An error may be an outage, which can last long.
+        # A process that dies without reporting an error counts toward `_MAX_FAILED_STARTS`. A reported error may be
+        # a long outage, so the last branch retries it without a limit.
+        elif has_failed_to_start and not child.has_reported_error:
             await self._retry_start(child.number, f"{child} {describe_exit(code)}", backoff, wakeup)
         elif child.was_healthy:
             backoff.reset()
@@ -574,6 +630,7 @@ class Supervisor:
             await wait_event(wakeup, delay_s)
 
     def _collect_report(self, child: ChildProcess) -> None:
+        """Add an exited process's report to the total. If the command goes on, also publish the report now."""
         is_stopped = self._stopping.is_set() or self._desired.is_ending
         is_final = child.has_finished_burst or is_stopped
         if is_final and child.exit_code == WorkerExitCode.FAILED:
@@ -606,7 +663,8 @@ class Supervisor:
                 ignore_permission_denied=True,
                 yield_on_timeout=True,
             ):
-                if current_directory() != str(directory):  # The watch does not extend to a new one at the same path.
+                # If the directory is deleted or moved, the watch does not see a new directory at the same path.
+                if current_directory() != str(directory):
                     LOG.error("Shutting down: the watched directory %s has been deleted or moved", directory)
                     self._exit_code = WorkerExitCode.FAILED
                     self._stop("file watcher failed")
@@ -633,6 +691,7 @@ class Supervisor:
             action = "logging the stacks of running jobs"
             for child in self._children:
                 child.log_stacks()
+        # A second Ctrl-C cancels the running jobs.
         elif self._interrupts.record(signum) > 1:
             action = "cancelling running jobs"
             self._stop(REASON_SIGNAL, ShutdownPhase.IMMEDIATE)
@@ -642,6 +701,7 @@ class Supervisor:
             action = "stopping gracefully"
             self._stop(REASON_SIGNAL)
         else:
+            # The remaining signals are SIGUSR2, which replaces the processes, and SIGTSTP, which only drains them.
             self._is_quiet |= signum is signal.SIGTSTP
             action = "starting no more jobs" if self._is_quiet else "replacing the worker processes"
             keeps_serving = self._config.max_overlapping > 0 and not self._is_out_of_service
@@ -683,6 +743,7 @@ class Supervisor:
         child_pids = {child.pid for child in self._children}
         for _ in range(_MAX_REAPED_PER_SIGNAL):
             try:
+                # WNOWAIT only looks. A worker process is left for its own `poll`, which needs the exit code.
                 exited = os.waitid(os.P_ALL, 0, os.WEXITED | os.WNOHANG | os.WNOWAIT)
             except ChildProcessError:
                 return

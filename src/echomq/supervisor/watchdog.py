@@ -1,7 +1,15 @@
-"""The supervisor's view of one worker process's jobs: their leases and their hard timeouts.
+"""Looks after the leases and hard timeouts of one worker process's jobs when that process cannot.
 
-A responsive process handles both itself. The watchdog steps in when a task holds the GIL or blocks the event loop, and
-recovers the jobs that a replaced or crashed process leaves behind.
+This runs in the supervisor, with one `Watchdog` for each worker process. It reads the process's `JobTable`, which is
+shared memory with a record for each claimed job. A responsive process needs no help. The watchdog acts in three cases:
+
+- A task holds the GIL or blocks the event loop. `keep_leases` renews the leases, so that no other worker takes the
+  jobs.
+- The event loop stays blocked while a job is *overdue*, that is, past its hard timeout. `wait_until_hung` returns, and
+  the caller kills the process.
+- The process has exited and left jobs behind. `recover_jobs` or `recover_after_crash` *releases* them, which returns
+  them to the queue without using an attempt. A job that has timed out, or that must have caused the crash, loses an
+  attempt instead.
 """
 
 import asyncio
@@ -72,9 +80,11 @@ class Watchdog:
     async def keep_leases(self, is_alive: Callable[[], bool]) -> None:
         """Renew leases that are half over for as long as `is_alive` returns true. Runs until cancelled.
 
-        The process's own heartbeat renews them after a third, so this has nothing to do unless that is stalled.
+        The process's own heartbeat renews a lease after a third of its duration. A lease is therefore only half over if
+        that heartbeat is stalled.
         """
-        for transition in _TRANSITIONS:  # A deployment may replace or delete the files before they are needed.
+        # Read the Lua scripts now, because a deployment may replace or delete their files before they are needed.
+        for transition in _TRANSITIONS:
             load_script(transition)
         renewals: dict[int, asyncio.Task[None]] = {}  # One per queue, so that a failed cluster node delays no other.
         async with asyncio.TaskGroup() as group:
@@ -106,7 +116,11 @@ class Watchdog:
         self._blame = _BLOCKED_REPLACEMENT
 
     async def recover_jobs(self) -> list[TimedOutJob]:
-        """After any exit but a crash, release the jobs that are left. Return the timed-out ones instead."""
+        """After any exit but a crash, release the jobs that are left, except for the timed-out jobs.
+
+        The timed-out jobs are returned, so that the supervisor can have a live worker process fail them. Their records
+        stay in the table for `renew_remaining`.
+        """
         now_ms = SYSTEM_CLOCK.monotonic_ms()
         timed_out = self._find_timed_out() if self._timed_out is None else self._timed_out
         positions = {record.position for record in timed_out}
@@ -127,8 +141,12 @@ class Watchdog:
     async def recover_after_crash(self, exit_code: int, dump: str, *, has_had_siblings: bool) -> None:
         """Requeue the jobs of a crashed process. If only one job can have caused the crash, that job loses an attempt.
 
-        SIGKILL usually means that the memory has run out. The jobs in task processes can have caused that too, and so
-        can the other worker processes of the command, unless they were idle for a suspect.
+        If the cause is in doubt, the running jobs are released and marked as involved in a crash. A job with such marks
+        can become a *suspect*, which runs alone so that the next crash identifies it.
+
+        SIGKILL usually means that the memory has run out. In that case, jobs in task processes count as possible causes
+        too. So do the supervisor's other worker processes (`has_had_siblings`), unless they were all kept idle for a
+        suspect (`HAS_WHOLE_COMMAND`).
         """
         is_killed = exit_code == -signal.SIGKILL
         states = (RecordState.RUNNING, RecordState.IN_TASK_PROCESS) if is_killed else (RecordState.RUNNING,)
@@ -161,7 +179,7 @@ class Watchdog:
         return {(str(record.job_id), record.token.encode()) for record in records if record.lease_deadline_ms}
 
     async def abandon_remaining(self) -> None:
-        """Leave the timed-out attempts that no process has failed to the next worker that reaps their queue."""
+        """Give up on the timed-out attempts that no process has failed. The next worker to reap them records that."""
         await self._release([record for record in self._table.records() if record.lease_deadline_ms], "timeout")
 
     def _find_timed_out(self) -> list[TableRecord]:
@@ -179,13 +197,18 @@ class Watchdog:
         except EchoMQError as error:
             LOG.log(log_throttle.level(error), "Supervisor failed to renew leases: %s", error)
             return
+        # The reply lists the jobs whose lease was not renewed. A deadline of 0 stops further renewals of such a job.
         rejected, current = set(verdict.job_ids), set(self._table.records())
-        for record in current.intersection(records):  # The others were acknowledged or renewed meanwhile.
+        # Skip the records that changed during the call, because the process has acknowledged or renewed those jobs.
+        for record in current.intersection(records):
             self._table.set_lease_deadline(record.position, 0 if record.job_id in rejected else deadline_ms)
         log_throttle.reset()
 
     async def _charge(self, record: TableRecord, report: str) -> None:
-        """Let a job's lease expire now. The worker that reaps it applies the limits and runs the failure hooks."""
+        """Make the job that caused a crash lose an attempt, by letting its lease expire now.
+
+        The worker that recovers the expired lease applies the attempt limits and runs the failure hooks.
+        """
         LOG.error("Job %s was the only one running when the process crashed", record.job_id)
         keys, attempt = self._keys[record.queue_number], [(record.job_id, record.token)]
         try:
@@ -195,7 +218,7 @@ class Watchdog:
             LOG.error("Failed to record the crash of job %s; it runs after its lease expires: %s", record.job_id, error)
 
     def _release_call(self, record: TableRecord, cause: CutOff, report: str, *, crashed: bool) -> Call[object]:
-        """Return the call that ends a lease. A failure that the worker had already seen stands."""
+        """Return the call that ends a lease. A job that had already failed is still retried or dead-lettered."""
         keys, job_id, token, state = self._keys[record.queue_number], record.job_id, record.token, record.state
         if state is RecordState.DEAD:
             return bury(keys, job_id, token, error=_ERROR_LOST)
@@ -231,7 +254,10 @@ class Watchdog:
 def find_timed_out(records: Sequence[TableRecord], blocking_position: int, *, now_ms: int) -> list[TableRecord]:
     """Return the jobs whose attempt fails when their process is replaced, or none if no job is overdue.
 
-    If one job is blocking the event loop, it is to blame for the overdue jobs that need the loop to finish.
+    `blocking_position` identifies the record of the job that is blocking the event loop, if there is one. That job
+    fails in place of the overdue jobs that need the loop to finish. For example, async job A blocks the loop, and async
+    job B passes its timeout meanwhile. Only A is returned. An overdue job in a thread does not need the loop, so it
+    would be returned too.
     """
     overdue = [record for record in records if record.is_overdue(now_ms)]
     blocking = [record for record in records if record.position == blocking_position]

@@ -1,4 +1,19 @@
-"""`--burst`: decide which jobs an idle worker waits for, and count those that it leaves."""
+"""Implements `--burst`, with which a worker exits when it has run out of jobs.
+
+An empty fetch does not prove that the work is done, because a limit may only be holding jobs back for a moment.
+`stop_when_idle` runs in the background of the worker. Whenever the worker is idle, it reads the queues and finds a
+cause for each remaining job:
+
+- A `_Limit` will let the job start within 15 minutes, or when a running job ends. The worker keeps running.
+- A `LeftReason`, such as a paused queue or a retry that is due later, is not worth waiting for. The worker exits, and
+  reports how many jobs it leaves for each reason.
+- `LeftReason.STALLED` means that nothing seems to hold the job back. The worker checks again for a while before it
+  gives up on the job.
+
+A *shard* is one part of a queue that is split across servers, or the whole of any other queue. A *lane* is a named
+subqueue, such as one for each tenant. A *limiter* enforces a task's concurrency limit, rate limit, quota or ordering,
+and the jobs that wait at a limiter are *blocked*.
+"""
 
 import asyncio
 from collections import Counter
@@ -32,18 +47,20 @@ from echomq.supervisor.worker_process.shutdown import ExitReason
 from echomq.wiring.consumers import consumed_keys
 from echomq.wiring.worker import Worker
 
-_MAX_WAIT_MS: Final = 15 * 60_000  # For the next start. A daily quota must not keep a cron job running until tomorrow.
+# The longest wait for a limit to let a job start. A daily quota must not keep a cron job running until tomorrow.
+_MAX_WAIT_MS: Final = 15 * 60_000
 _IDLE_CHECK_INTERVAL_S: Final = 0.02
 _MIN_CHECK_INTERVAL_S: Final = 0.25
 _CHECK_INTERVAL_FACTOR: Final = 4  # Times the duration of a check, so that a large backlog is read less often.
 _MAX_STALLED_CHECKS: Final = 60  # About 30 seconds, which covers several sweeps of the limiters.
 _LOG_INTERVAL_S: Final = 60.0
 _BATCH_SIZE: Final = 200
-_MAX_LATER_JOBS: Final = 10_000  # More scheduled jobs of a shard are only read if they are due within `_MAX_WAIT_MS`.
+# After this many scheduled jobs of a shard, those due beyond `_MAX_WAIT_MS` are counted without being read.
+_MAX_LATER_JOBS: Final = 10_000
 
 
 class _Limit(Struct, frozen=True):
-    """A limit that is worth waiting for. Without a time, it lets a job start when a running job ends."""
+    """A limit that is worth waiting for. If `until_ms` is None, it lets a job start when a running job ends."""
 
     name: str
     until_ms: int | None = None
@@ -57,7 +74,7 @@ _Cause: TypeAlias = _Limit | LeftReason
 
 
 class _Remaining(Struct):
-    """The jobs that a check has found. It ends at the first limit to wait for, so `left` is then incomplete."""
+    """The result of one check. The check ends at the first limit worth waiting for, leaving `left` incomplete."""
 
     left: Counter[LeftReason] = field(default_factory=Counter)
     waits_for: str | None = None
@@ -79,7 +96,7 @@ async def stop_when_idle(app: EchoMQ, worker: Worker, reason: ExitReason) -> Non
                 LOG.info("Burst is waiting for %s", remaining.waits_for)
                 next_log_at = started_at + _LOG_INTERVAL_S
         elif worker.stats.claimed != claimed or not all(consumer.is_idle for consumer in worker.health()):
-            continue
+            continue  # The worker has found work during the check, so the counts are out of date.
         elif (remaining.error or remaining.left[LeftReason.STALLED]) and stalled_checks < _MAX_STALLED_CHECKS:
             # A job that nothing holds back is normally about to be claimed, but with corrupt data it never is.
             stalled_checks += 1
@@ -129,7 +146,11 @@ async def _check_queues(app: EchoMQ, worker: Worker) -> _Remaining:
 
 
 class _Shard(Struct, frozen=True):
-    """Finds out why the jobs of a shard are not running. `has_running` leaves out stuck jobs, which may never end."""
+    """Finds out why the jobs of a shard are not running.
+
+    `has_running` says whether any worker runs a job of the shard. It leaves out this worker's stuck jobs, which have
+    ignored a timeout or a cancellation and may never end.
+    """
 
     runner: AsyncCallRunner
     keys: QueueKeys
@@ -138,13 +159,17 @@ class _Shard(Struct, frozen=True):
     has_running: bool
 
     async def explain(self) -> AsyncIterator[tuple[_Cause, int]]:
-        """Yield numbers of jobs with their causes. Jobs move in the order of the reads, so none slips through."""
+        """Yield pairs of a cause and a number of jobs.
+
+        Jobs move from blocked to scheduled to ready. The reads have the same order, so a job that moves during the
+        check is not missed.
+        """
         for part in (self._explain_blocked, self._explain_scheduled, self._explain_ready):
             async for cause, count in part():
                 yield self._apply_queue_pause(cause), count
 
     def _apply_queue_pause(self, cause: _Cause) -> _Cause:
-        """Waiting is pointless while the whole queue stays closed."""
+        """Replace a job's own cause with a pause or rate limit of the whole queue, which holds the job back anyway."""
         if isinstance(cause, _Limit) or cause is LeftReason.STALLED:
             if self.sizes.paused:
                 return LeftReason.PAUSED
@@ -154,6 +179,7 @@ class _Shard(Struct, frozen=True):
     async def _explain_blocked(self) -> AsyncIterator[tuple[_Cause, int]]:
         rules = await self.runner.run(get_task_rules(self.keys))
         paused_tasks = {each.name for each in rules if each.rule.mode is LimiterMode.PAUSED}
+        # `wait.detail` names the limiter of a blocked job. Each limiter is queried once, for its first job.
         by_limiter: dict[str, _Cause] = {}
         async for job, wait in self._scan(ScanSource.BLOCKED):
             if (task := peek_task_name(job.fields.get(b"payload"))) in paused_tasks or wait.detail in paused_tasks:
@@ -179,13 +205,17 @@ class _Shard(Struct, frozen=True):
         return self._until_job_ends(name) if blocker.concurrency else LeftReason.STALLED
 
     async def _explain_head(self, head: JobId, limiter: str, name: str) -> _Cause:
-        """Explain the jobs behind the first one of an ordered key. If that job waits too, its own cause decides."""
+        """Explain the jobs that wait behind `head`, the first unfinished job of a key whose jobs run in order.
+
+        If the head is itself waiting, it is counted separately, and its own cause decides whether the worker waits.
+        """
         match await self.runner.run(get_state(self.keys, head)):
             case StoredState.ACTIVE:
                 return self._until_job_ends(name)
             case StoredState.ABSENT | StoredState.DEAD:  # It has just ended.
                 return LeftReason.STALLED
-            case StoredState.BLOCKED:  # If its own limiter blocks it, that is about to be advanced.
+            # If the head is blocked by this same limiter, the limiter is about to let it through.
+            case StoredState.BLOCKED:
                 blocker = await self.runner.run(get_blocker(self.keys, head))
                 return LeftReason.STALLED if blocker is None or blocker.limiter == limiter else LeftReason.BEHIND_JOB
             case _:
@@ -201,7 +231,8 @@ class _Shard(Struct, frozen=True):
             examined += 1
             if due_ms <= self.sizes.now_ms:
                 yield LeftReason.STALLED, 1
-            elif wait.kind is WaitKind.UNBLOCKED:  # The next job of a rate limit or quota is scheduled for its turn.
+            # A rate limit or quota has scheduled its next job for the time at which that job may start.
+            elif wait.kind is WaitKind.UNBLOCKED:
                 cause = self._until(f"the limit of task {peek_task_name(job.fields.get(b'payload'))}", due_ms)
                 blocker = await self.runner.run(get_blocker(self.keys, job.job_id))
                 yield LeftReason.LIMITED if blocker and self._has_long_pace(blocker) else cause, 1
@@ -223,7 +254,8 @@ class _Shard(Struct, frozen=True):
             lanes = [each.info for each in batch.top if each.info.depth and not each.info.paused]
             depths = {info.lane: info.depth for info in lanes if is_lane_name(info.lane)}
             yield LeftReason.PAUSED, batch.paused
-            yield default, batch.count - batch.paused - sum(depths.values())  # Other implementations allow more names.
+            # The remaining jobs, such as those in lanes whose names only other client implementations accept.
+            yield default, batch.count - batch.paused - sum(depths.values())
             for lane in (await self.runner.run(get_limits(self.keys, [*depths]))).lanes:
                 cause = self._timed_limit(f"lane {lane.lane}", lane)
                 if cause is None and self.limits.concurrency_of(lane):
@@ -249,7 +281,10 @@ class _Shard(Struct, frozen=True):
         return self._until(f"the rate limit of {subject}", limited_ms) if limited_ms else None
 
     def _has_long_pace(self, blocker: Blocker) -> bool:
-        """Return whether a quota is released too slowly to wait for. A daily one may start a job every few minutes."""
+        """Return whether a quota is spread over a period that ends too late to wait for.
+
+        A daily quota may start a job every few minutes. Each wait would be short, but the burst would last all day.
+        """
         return (blocker.paced_until_ms or 0) > self.limits.now_ms + _MAX_WAIT_MS
 
     def _until(self, name: str, until_ms: int) -> _Cause:

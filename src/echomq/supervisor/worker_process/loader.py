@@ -1,4 +1,11 @@
-"""Load the application named on the command line, and attribute startup errors to the user's code."""
+"""Loads the application named on the command line, and attributes startup errors to the user's code.
+
+A worker process calls `load_app("shop.tasks:app")` when it starts. A mistake becomes a short message, often with a "did
+you mean" hint, and tracebacks start at the user's code.
+
+This module also sets the *switch interval*, which is how long a thread waits for the GIL before Python makes the
+running thread give it up.
+"""
 
 import contextlib
 import importlib
@@ -38,16 +45,16 @@ _MAX_LISTED_NAMES: Final = 10
 _PYTHON_SWITCH_INTERVAL_S: Final = 0.005
 # Our values are slightly above 1 and 5 ms, so that they differ from any that an application would set.
 SWITCH_INTERVAL_S: Final = 0.00101
-"""For a process that has to run short jobs beside long ones. It costs pure Python a fifth of its throughput."""
+"""For a lone worker process, whose short jobs run beside long ones. It costs pure Python a fifth of its throughput."""
 SIBLING_SWITCH_INTERVAL_S: Final = 0.00501
-"""For a process that can leave the short jobs to another."""
+"""For a worker process that has siblings, which are other worker processes that can take the short jobs."""
 
 
 def shorten_switch_interval() -> None:
-    """Keep a busy thread from stalling the others, which wait this long for the GIL after each blocking call.
+    """Keep a busy thread from stalling the other threads, which wait one interval after each blocking call.
 
-    Call it before `load_app`, so that the application can set its own value. A value that is already set stays,
-    because `manage.py echomq worker --single-process` has imported the project by now.
+    Call this before `load_app`, so that the application can set its own value. A value other than Python's default is
+    left alone, because `manage.py echomq worker --single-process` has already imported the project by now.
     """
     if math.isclose(sys.getswitchinterval(), _PYTHON_SWITCH_INTERVAL_S):
         sys.setswitchinterval(SWITCH_INTERVAL_S)
@@ -76,7 +83,11 @@ def load_app(target: str) -> EchoMQ:
 
 
 def identify_code(expected: ModuleFiles) -> ModuleFiles:
-    """Return the files of the imported modules. Raise `ValidationError` if one differs from what is `expected`."""
+    """Return the files of the imported modules. Raise `ValidationError` if one differs from what is `expected`.
+
+    When `--processes auto` adds a process, `expected` has the files of the running processes. The check keeps the new
+    process from running other code after a deployment has changed the files in place.
+    """
     code = {}
     for name, module in list(sys.modules.items()):
         try:
@@ -229,7 +240,9 @@ class _LifespanWrapper(contextlib.AbstractAsyncContextManager[object]):
             self._manager = dependencies.open_lifespan(self._lifespan.open, event_loop.check_monkey_patches)
             return await self._manager.__aenter__()
         except Exception as error:
-            event_loop.check_monkey_patches()  # Report them as an invalid application, and not as a passing failure.
+            # If the lifespan has applied monkey patches, such as those of gevent, report an invalid application. The
+            # error below would look like a temporary failure.
+            event_loop.check_monkey_patches()
             raise self._log_and_wrap(error) from error
 
     async def __aexit__(

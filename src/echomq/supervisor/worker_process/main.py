@@ -1,4 +1,18 @@
-"""The entry point of a worker process, which loads the application and runs a `Worker` under the supervisor."""
+"""The entry point of a worker process, which loads the application and runs a `Worker` under the supervisor.
+
+The supervisor starts a new interpreter that calls `main`. The process then goes through these steps:
+
+1. It waits for its file descriptors and settings from the supervisor, and imports the application.
+2. It starts the worker, sends `WorkerReady`, and waits for the supervisor's `Handover` before it fetches jobs.
+3. It runs jobs beside some background coroutines, the *monitors*, and finally sends an exit report.
+
+Messages go over a socket, the *control channel*. What the supervisor must see even if this process is blocked goes into
+shared memory, the `JobTable`. To *drain* is to fetch no more jobs, finish the running jobs and exit. A *suspect* is a
+job that may have crashed a process, and therefore runs alone. *Siblings* are the supervisor's other worker processes.
+
+With `--preload`, the first process forks a *fork server* after the import. Later worker processes and all task
+processes are forks of that server, and start in `_Preloaded` instead of `main`.
+"""
 
 import asyncio
 import atexit
@@ -135,18 +149,21 @@ def main(socket_fd: int, liveness_fd: int) -> int:
     handle_signals(CONTROL_SIGNALS, ignore_signal)
     signal.signal(signal.SIGTERM, signal.SIG_DFL)  # There is nothing to finish while the application is loading.
     unblock_signals()
+    # If a suspect needs all worker processes to be idle, wait for it, because the import takes memory.
     join_command(start.files.lock)
     configure_logging(config.log_format, config.log_level, log_completed=config.log_completed, with_pid=True)
     shorten_switch_interval()
     atexit.register(flush_all_files, os.getpid())  # Registered before the application's hooks, so it runs after them.
     started_at = SYSTEM_CLOCK.monotonic()
-    imported: _Import | BaseException  # An error waits for the control channel, which a fork must not inherit.
+    # An import error is kept for `_run` to report, because the control channel is only set up after the fork.
+    imported: _Import | BaseException
     try:
         app = load_app(config.app)
         code = identify_code(start.assignment.expected_code) if config.processes is None else {}
         imported = _Import(app, SYSTEM_CLOCK.monotonic() - started_at, code)
         if config.preload:
-            _exit_if_patched(start)  # The fork server could not run either.
+            # Check before the fork too, because the fork server could not run with monkey patches either.
+            _exit_if_patched(start)
             imported = imported._replace(fork_server_pid=_start_fork_server(start, imported))
     except BaseException as error:
         imported = error
@@ -155,12 +172,16 @@ def main(socket_fd: int, liveness_fd: int) -> int:
 
 
 def _exit_if_patched(start: _Start) -> None:
-    """Report monkey patches before `_run` starts its threads. As green threads, they would block the whole process."""
+    """Exit with an error if the application has applied monkey patches, such as those of gevent.
+
+    This has to happen before `_run` starts its threads. As green threads, they would block the whole process.
+    """
     try:
         check_monkey_patches()
     except ValidationError as error:
         ControlChannel(start.socket_fd).send(WorkerFailed())
-        os._exit(report_fatal_error(error))  # No thread could limit the time that the exit hooks take.
+        # Skip the exit hooks, because there is no timer thread to end a hook that hangs.
+        os._exit(report_fatal_error(error))
 
 
 def _receive_start(socket_fd: int, liveness_fd: int) -> _Start | None:
@@ -179,7 +200,8 @@ def _run(start: _Start, imported: _Import | BaseException) -> int:
     fork_fd = start.files.fork_client
     forks = None if fork_fd is None else ForkClient(socket.socket(fileno=fork_fd))
     timer, channel = ForceExitTimer(), ControlChannel(start.socket_fd)
-    exit_with_parent(start.liveness_fd)  # This and the timer start threads, so they have to follow the fork.
+    # This call and the timer start threads, so they must not run before the fork server has been forked.
+    exit_with_parent(start.liveness_fd)
     timer.start()
     start_queueing()
     code: int = WorkerExitCode.FAILED
@@ -197,7 +219,9 @@ def _run(start: _Start, imported: _Import | BaseException) -> int:
             signal.signal(signum, signal.SIG_IGN)  # A late signal must not change the exit code.
         timer.limit_interpreter_shutdown(code)
         if forks is not None:
-            forks.socket.detach()  # The fork server has to outlast the exit hooks of this process.
+            # The fork server exits when its last client is gone. Leave the socket open, so that the server outlasts the
+            # exit hooks of this process.
+            forks.socket.detach()
     return code
 
 
@@ -219,7 +243,8 @@ class _Preloaded(NamedTuple):
             return WorkerExitCode.FAILED
 
     def run_task_process(self, socket_fd: int, liveness_fd: int, flags_fd: int) -> int:
-        os.environ.pop(SETUP_HOOK_VARIABLE, None)  # It would undo the application's logging setup.
+        # The hook would configure logging again, and so undo the application's setup, which the fork has inherited.
+        os.environ.pop(SETUP_HOOK_VARIABLE, None)
         process_main.main(socket_fd, liveness_fd, flags_fd=flags_fd, app_target=self.target)
         return WorkerExitCode.OK
 
@@ -231,7 +256,8 @@ def _start_fork_server(start: _Start, imported: _Import) -> int:
     private_fds = [start.socket_fd, start.liveness_fd, files.table, files.siblings, files.lock, files.crash]
     ProcessHooks(state_of(imported.app).middleware).close_connections()
     pid = start_fork_server(files.fork_server, [*private_fds, files.fork_client], preloaded)
-    # Counted afterwards, because libraries that are prepared for a fork, such as OpenBLAS, stop their threads for it.
+    # Warn about threads, which a fork does not inherit. Count them after the fork, because libraries that are prepared
+    # for a fork, such as OpenBLAS, stop their threads for it.
     count = threading.active_count() - 1
     with contextlib.suppress(Exception):  # /proc may be restricted.
         count = psutil.Process().num_threads() - 1
@@ -259,6 +285,7 @@ class _WorkerProcess:
     ) -> None:
         self._app, self._code, self._fork_server_pid = imported.app, imported.code, imported.fork_server_pid
         self._fork_server = fork_server
+        # Only the process that did the import was given the server's end of the socket.
         self._is_fork = fork_server is not None and start.files.fork_server is None
         self._config = config = start.assignment.config
         self._timer = timer
@@ -332,7 +359,7 @@ class _WorkerProcess:
         return monitors
 
     async def _watch_fork_server(self, server: ForkClient) -> None:
-        """Have this process replaced if the fork server dies. It has threads by now, so it cannot fork another."""
+        """Have this process replaced if the fork server dies. With threads running, it cannot fork a new server."""
         await server.wait_exited()
         LOG.error("The fork server has died; replacing this worker process")
         self._retire("the fork server has died")
@@ -343,7 +370,8 @@ class _WorkerProcess:
             raise InvalidOptionError("--max-memory", limit, expected)
         await self._check_scripts()
         options = state_of(self._app).session.sync.resolve_options()
-        await self._send_credentials(options)  # Before the first job, which may never release the GIL.
+        # The supervisor needs credentials to renew leases. Send them now: the first job may never release the GIL.
+        await self._send_credentials(options)
         connection, has_callback = replace(options, credentials=None), options.credentials is not None
         prefixes = [keys.base for keys in consumed_keys(self._app, self._queues)]
         log_files = find_rotating_files()
@@ -354,9 +382,13 @@ class _WorkerProcess:
         threading.Thread(target=watch_contention, args=(self._siblings,), name="echomq-contention", daemon=True).start()
 
     async def _check_scripts(self) -> None:
-        """Fail the startup on a server that can run no job. Once this process is ready, it would be restarted."""
+        """Fail the startup if the server forbids Lua scripts, and so can run no job.
+
+        After this process has reported that it is ready, the supervisor would answer the same error with restarts.
+        """
         if (session := state_of(self._app).session).is_connected:
-            call = declare(self._app.namespace, [])  # It only reads, including the clock.
+            # With nothing to declare, this script only reads, which includes the server's clock.
+            call = declare(self._app.namespace, [])
             try:
                 await session.aio.run_within(call, _SCRIPT_CHECK_TIMEOUT_MS)
             except ScriptsRestrictedError:
@@ -370,7 +402,8 @@ class _WorkerProcess:
             was_blocked = self._isolation.allows_replacement
             await asyncio.sleep(_BACKLOG_CHECK_INTERVAL_S)
             if was_blocked and self._isolation.allows_replacement and await self._has_backlog():
-                self._table[TableField.KEEPS_JOBS_WAITING] = self._isolation.allows_replacement  # It may have ended.
+                # Read the property again, because the suspect may have ended during `_has_backlog`.
+                self._table[TableField.KEEPS_JOBS_WAITING] = self._isolation.allows_replacement
 
     async def _has_backlog(self) -> bool:
         """Return whether any of the worker's queues has a job that could start now."""
@@ -433,7 +466,11 @@ class _WorkerProcess:
             self._handed_over.set()
 
     def _handle_signal(self, signum: int) -> None:
-        """Drain. Only the supervisor sets a deadline: a job that signals its own process would restart forever."""
+        """Drain, without a deadline, when this process itself gets a stop signal.
+
+        Only the supervisor sets deadlines. Otherwise a job that signals its own process would be cut off, requeued and
+        started again forever.
+        """
         if signum in STOP_SIGNALS:
             PROGRAMS.record_signal()
         self._worker.shut_down(ShutdownPhase.DRAINING)
@@ -447,7 +484,7 @@ class _WorkerProcess:
         self._reason.request_stop(reason, WorkerExitCode.LIMIT_REACHED)
 
     def _retire_when_replaced(self) -> None:
-        """Go on fetching until another process is ready, because the application may take long to load."""
+        """Ask for a replacement because a job is stuck. Keep fetching meanwhile, as the application may load slowly."""
         self._reason.record(REASON_STUCK, WorkerExitCode.LIMIT_REACHED)
         self._table[TableField.WANTS_REPLACEMENT] = True
 
@@ -457,7 +494,9 @@ class _WorkerProcess:
             self._table[TableField.LOOP_TICKS] += 1
             self._table[TableField.BLOCKING_POSITION] = NO_POSITION
             adjust_switch_interval(has_siblings=any(row[SEEN_AT_MS] for row in self._siblings.others()))
-            if self._handed_over.is_set():  # A suspect also has to wait for a process that is still loading.
+            # Go idle if a suspect in a sibling asks for that. A process that is still starting does not give way, so
+            # the suspect has to wait for it.
+            if self._handed_over.is_set():
                 self._isolation.give_way_if_requested(self._command)
             await asyncio.sleep(_TICK_S)
 
@@ -467,14 +506,18 @@ class _WorkerProcess:
 
         class Sentinel(asyncio.Future[None]):
             def cancel(self, msg: object = None) -> bool:
-                if worker.running:  # A shutdown would release the job that did this, again and again.
+                # An orderly shutdown would requeue the job without using an attempt, so it would do this forever.
+                if worker.running:
                     timer.exit_now(["a job that has cancelled the worker's asyncio tasks"])
                 return super().cancel(msg)
 
         await Sentinel()
 
     def _watch(self, loop: asyncio.AbstractEventLoop) -> None:
-        """Record which job is blocking the event loop, and suspend the process along with the supervisor."""
+        """In a thread, record which job is blocking the event loop, and suspend the process along with the supervisor.
+
+        The loop counts as blocked if `_tick` has not run since the previous check.
+        """
         table, ticks = self._table, -1
         while True:
             SYSTEM_CLOCK.sleep(2 * _TICK_S)
@@ -482,7 +525,8 @@ class _WorkerProcess:
             if ticks == previous:
                 job = self._worker.find_job(asyncio.current_task(loop))
                 table[TableField.BLOCKING_POSITION] = NO_POSITION if job is None else job.lease.position
-            if is_suspended(self._supervisor_pid):  # Ctrl-Z and SIGSTOP do not reach this process group.
+            # Ctrl-Z and SIGSTOP for the supervisor do not reach this process group. The supervisor resumes it later.
+            if is_suspended(self._supervisor_pid):
                 table[TableField.IS_SUSPENDED] = True
                 os.killpg(0, signal.SIGSTOP)
 

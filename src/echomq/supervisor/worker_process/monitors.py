@@ -1,4 +1,9 @@
-"""Run the background tasks that can stop a worker, such as the health checks and `--max-memory`."""
+"""The monitors of a worker process: coroutines that run beside the worker, and some of which can stop it.
+
+`enforce_memory_limit` implements `--max-memory`, `return_freed_memory` shrinks the process after large jobs, and
+`HealthMonitor` supplies the answers for `/live` and `/ready`. A *slot* is the capacity to run one job. A slot is
+*stuck* if its job keeps running after a timeout or a cancellation.
+"""
 
 import asyncio
 import contextlib
@@ -48,8 +53,9 @@ async def run_monitors(reason: ExitReason, monitors: Sequence[Monitor]) -> Async
 
 
 async def enforce_memory_limit(max_bytes: int, reason: ExitReason, started: asyncio.Event) -> None:
-    """Drain the worker once it exceeds the limit together with its task processes."""
-    await started.wait()  # An excess at startup is an error, because the replacement would have it too.
+    """Have the worker finish its jobs and be replaced once it and its task processes exceed `max_bytes`."""
+    # An excess at startup is reported as an error elsewhere, because every replacement would exceed the limit too.
+    await started.wait()
     while True:
         if (used := rss_bytes()) > max_bytes:
             await run_in_thread(trim_memory)  # Memory that is already free is no reason to replace the process.
@@ -64,11 +70,12 @@ async def enforce_memory_limit(max_bytes: int, reason: ExitReason, started: asyn
 async def return_freed_memory(worker: CommandLineWorker) -> None:
     """Return freed memory to the system whenever the process has grown considerably since it was last idle.
 
-    What is left after a trim of an idle process is in lasting use, such as a model, and becomes the new normal size.
-    What is left in a busy process may belong to a job that will free it, so the trim is repeated.
+    The allocator keeps freed memory until a *trim* asks it to give that memory back. If the worker was idle during the
+    trim, what remains is in lasting use, such as a model, and becomes the new normal size. If the worker was busy, what
+    remains may belong to a job that will free it, so the trim is repeated later.
     """
     normal_bytes, next_busy_trim = allocated_bytes(), 0.0
-    while normal_bytes:
+    while normal_bytes:  # 0 on a system where the memory cannot be trimmed.
         await asyncio.sleep(_MEMORY_CHECK_INTERVAL_S)
         size = allocated_bytes() or normal_bytes
         normal_bytes = min(normal_bytes, size)
@@ -81,7 +88,7 @@ async def return_freed_memory(worker: CommandLineWorker) -> None:
         remaining = allocated_bytes() or size
         if was_idle and worker.stats.claimed == claimed:
             normal_bytes = remaining
-        elif size - remaining < TRIM_THRESHOLD_BYTES:  # It has gained little.
+        elif size - remaining < TRIM_THRESHOLD_BYTES:  # The trim freed little, so wait longer before the next.
             next_busy_trim = SYSTEM_CLOCK.monotonic() + _BUSY_TRIM_INTERVAL_S
 
 
@@ -139,6 +146,7 @@ class HealthMonitor:
         """Return whether tasks that ignore cancellation have held every slot that a queue may use for too long."""
         now_ms, consumers = self._clock.monotonic_ms(), self._worker.health()
         stuck = sum(consumer.stuck for consumer in consumers)
+        # Either all slots of the worker are stuck, or all slots of one queue that has a lower limit of its own.
         if not any(stuck >= each.slots or 0 < each.stuck == each.queue_slots for each in consumers):
             self._stuck_since_ms = None
         elif self._stuck_since_ms is None:

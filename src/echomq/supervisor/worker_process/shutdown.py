@@ -1,4 +1,9 @@
-"""Records why a worker process stops, and forces it to exit if its shutdown hangs."""
+"""Records why a worker process stops, and forces it to exit if its shutdown hangs.
+
+Signal handlers, operators and limits such as `--max-memory` can all stop a worker. `ExitReason` keeps the message and
+exit code for the report. `ForceExitTimer` enforces the deadlines of the shutdown phases. The DRAINING phase has no
+deadline: the worker fetches no more jobs, and lets the running jobs finish.
+"""
 
 import contextlib
 import logging
@@ -29,8 +34,11 @@ _INTERPRETER_TIMEOUT_S: Final = 10.0
 _IMMEDIATE_INTERPRETER_TIMEOUT_S: Final = 2.0
 _CLEANUP_TIMEOUT_S: Final = 12.0  # For closing lifespans and pools, unless an earlier deadline applies.
 _FLUSH_TIMEOUT_S: Final = 2.0  # Writing blocks if nothing reads the other end of the pipe.
-_COMMIT_TIMEOUT_S: Final = 1.0  # The supervisor kills a process that has a stuck job after two seconds of silence.
-_OVERDUE_COMMIT_TIMEOUT_S: Final = 0.5  # The supervisor kills an overdue process after one more second.
+# How long a forced exit waits for the application's database commits, whose jobs might otherwise be lost. It must be
+# short, because the supervisor kills a process that has a stuck job after two seconds of silence.
+_COMMIT_TIMEOUT_S: Final = 1.0
+# The same wait after the shutdown deadline has passed. The supervisor kills the process one second after that.
+_OVERDUE_COMMIT_TIMEOUT_S: Final = 0.5
 _MAX_LISTED_NAMES: Final = 10
 _MAX_STACK_FRAMES: Final = 12
 
@@ -52,14 +60,14 @@ class ExitReason:
             self.message, self.code = message, code
 
     def request_stop(self, message: str, code: WorkerExitCode = WorkerExitCode.OK) -> None:
-        """Start a shutdown, unless one is already in progress. At a limit, the running jobs get no deadline."""
+        """Start a shutdown, unless one is in progress. With `LIMIT_REACHED`, the running jobs get no deadline."""
         if not self._worker.is_stopping:
             self.message, self.code = message, code
             is_recycled = code is WorkerExitCode.LIMIT_REACHED
             self._worker.shut_down(ShutdownPhase.DRAINING if is_recycled else ShutdownPhase.GRACEFUL)
 
     def finish_burst(self, left: Mapping[LeftReason, int], *, counted_at: float) -> None:
-        """Start a shutdown whose reason lists the jobs that are left, unless one is already in progress."""
+        """End a `--burst` run with a reason that lists the remaining jobs, unless the worker is already stopping."""
         if self._worker.is_stopping:
             return
         counts = {why: left[why] for why in LeftReason if left.get(why)}
@@ -140,6 +148,7 @@ class ForceExitTimer:
 
     def _run(self) -> None:
         deadline = self._deadlines.get()
+        # Keep the earliest deadline. `get` raises `Empty` when that deadline has passed.
         with contextlib.suppress(Empty):
             while True:
                 deadline = min(deadline, self._deadlines.get(timeout=max(0.0, deadline - SYSTEM_CLOCK.monotonic())))

@@ -30,7 +30,7 @@ from echomq.supervisor.worker_process.shutdown import ExitReason
 from echomq.supervisor.worker_process.worker import CommandLineWorker
 from echomq.wiring.worker import Worker
 
-_PRESSES_TO_CANCEL: Final = 2  # Of Ctrl-C. One more ends the process.
+_PRESSES_TO_CANCEL: Final = 2  # The second Ctrl-C cancels the running jobs, and the third ends the process.
 
 
 def run_single_process(config: RuntimeConfig) -> int:

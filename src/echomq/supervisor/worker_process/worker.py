@@ -1,4 +1,4 @@
-"""The worker that `echomq worker` runs."""
+"""The worker that `echomq worker` runs in each worker process, or in its own process with `--single-process`."""
 
 import asyncio
 import os
@@ -27,7 +27,10 @@ _BURST_POLL_INTERVAL_S: Final = 0.2  # Short, because `--burst` only exits after
 
 @asynccontextmanager
 async def _check_variables(app: EchoMQ, config: RuntimeConfig) -> AsyncIterator[None]:
-    """As the last lifespan, fail the startup if the import or another lifespan has set a variable too late."""
+    """Fail the startup if the application has changed one of echomq's environment variables after it was read.
+
+    This runs as the last lifespan, so it sees the changes of the import and of all other lifespans.
+    """
     state_of(app).settings.check_unchanged()  # Task processes inherit the new values, and could use another server.
     hint = (
         "The command reads its options before it imports the application, so `load_dotenv()` is too late for them."
@@ -38,7 +41,7 @@ async def _check_variables(app: EchoMQ, config: RuntimeConfig) -> AsyncIterator[
 
 
 class CommandLineWorker(ManagedWorker):
-    """A `Worker` that is configured from the command's flags, with the extra methods that `process.py` needs."""
+    """A `Worker` that is configured from the command's flags, with extra methods for the process that hosts it."""
 
     def __init__(
         self,
@@ -66,7 +69,10 @@ class CommandLineWorker(ManagedWorker):
         self._siblings = siblings
 
     async def arun(self, *, ctrl_c_raises: bool = True) -> ShutdownReport:
-        """Run the worker. If it leaves threads behind, keep the application open for the jobs of their commits."""
+        """Run the worker, and keep the application's connections open if any handler is still running afterwards.
+
+        Such a handler may yet commit a database transaction, whose jobs are enqueued after the commit.
+        """
         report = await super().arun(ctrl_c_raises=ctrl_c_raises)
         if report.still_running:
             keep_sessions_open()
@@ -88,7 +94,7 @@ class CommandLineWorker(ManagedWorker):
         consumers = self._consumers
         jobs = () if consumers is None else consumers.running_jobs()
         found = next((job for job in jobs if job.is_decoding or (task is not None and job.asyncio_task is task)), None)
-        # Of a batch, prefer a job that still has a record in the supervisor's table.
+        # A batch handler runs several jobs at once. Prefer a job that still has a record in the supervisor's table.
         return None if found is None else min(found.members, key=lambda job: job.lease.table is None, default=None)
 
     def fail_timed_out(self, key_prefix: bytes, job_id: JobId, token: Token, *, reason: str | None) -> None:
