@@ -26,7 +26,9 @@ class IpcContextBackend(StepBackend):
     Only child workflows use this process's own connection.
     """
 
-    _always_loads_journal = True  # The request tells the worker that the job has steps, which delay a cancellation.
+    # Ask for the journal even on a first attempt, when it is empty. The request is how the worker learns that the job
+    # has steps, which delay a cancellation.
+    _always_loads_journal = True
 
     def __init__(
         self,

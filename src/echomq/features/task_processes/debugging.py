@@ -1,4 +1,8 @@
-"""Explains crashes and breakpoints in worker and task processes, which have no terminal."""
+"""Explains crashes and breakpoints in worker and task processes, which have no terminal.
+
+At a fatal signal such as SIGSEGV, a process writes its stack to a file, which its parent turns into an error message. A
+`breakpoint()` cannot read any input in these processes, so it raises an error that says how to debug instead.
+"""
 
 import faulthandler
 import os
@@ -25,7 +29,8 @@ def dump_stack_on_crash(fd: int) -> None:
     """Have a fatal signal write the stack of its thread to a file that the parent process can read."""
     os.set_inheritable(fd, False)  # noqa: FBT003 - positional-only
     faulthandler.enable(fd, all_threads=False)  # The other threads run other jobs.
-    register_at_fork(after_in_child=faulthandler.disable)  # The crash of a fork does not end this process.
+    # A fork must not write to the file, because its crash is not a crash of this process.
+    register_at_fork(after_in_child=faulthandler.disable)
 
 
 def describe_crash(returncode: int, dump: str, *, circumstance: str = "") -> str:

@@ -1,12 +1,16 @@
-"""The fork server of `--preload`: a copy of the first worker process, made when it has just imported the application.
+"""The fork server of `--preload`, which creates processes that already have the application imported.
 
-It forks the other worker processes for the supervisor, and the task processes for all worker processes. Those cannot
-fork themselves, because their threads may hold locks and their connections would be shared. The server has its own
-session, and exits when all of its clients and forks have.
+The server is a copy of the first worker process, made just after the import. It forks the other worker processes for
+the supervisor, and the task processes for all worker processes. A running worker process cannot safely fork by itself,
+because its threads may hold locks and its connections would be shared. The server has its own session, and exits when
+all of its clients and forks have exited.
 
-A request has the kind of process and the sender's process index, and comes with the new process's file descriptors. The
-last is a socket for its status: the process reports there that it is running, and the server, as its parent, how it has
-ended.
+A `ForkClient` sends a request with the kind of process and the sender's process index, together with the new process's
+file descriptors. The last descriptor is a *status socket*, on which the client receives two messages:
+
+1. The new process sends its pid with `UNKNOWN_RETURNCODE`, which means that it is running.
+2. The server sends the return code when the process has ended. The client is not the parent, so it cannot use
+`waitpid`.
 """
 
 import asyncio
@@ -61,7 +65,8 @@ class _ForkedProcess:
             with contextlib.suppress(BlockingIOError):
                 if data := self._status.recv(_STATUS.size):
                     self.returncode = _STATUS.unpack(data)[1]
-                elif _is_running(self.pid):  # The server has died.
+                # The socket has closed without a return code, so the server has died. Check the process directly.
+                elif _is_running(self.pid):
                     return None
                 else:
                     kill_session(self.pid)
@@ -105,10 +110,10 @@ class ForkClient:
     def __init__(self, sock: socket.socket) -> None:
         self.socket = sock
         sock.settimeout(0)
-        self._lock = asyncio.Lock()  # The system limits the descriptors in transit.
+        self._lock = asyncio.Lock()  # One request at a time, because the system limits the descriptors in transit.
 
     async def fork_worker(self) -> ForkedChild | None:
-        """Start a worker process like a task process."""
+        """Start a worker process. The result and the errors are as for `fork_task_process`."""
         return await self._fork(_WORKER, [])
 
     async def fork_task_process(self, flags_fd: int) -> ForkedChild | None:
@@ -120,7 +125,7 @@ class ForkClient:
         return await self._fork(_TASK_PROCESS, [flags_fd])
 
     async def wait_exited(self) -> None:
-        """Wait until the server has died."""
+        """Wait until the server has died. It never writes to this socket, so the read only ends when it is gone."""
         with contextlib.suppress(ConnectionError):
             await asyncio.get_running_loop().sock_recv(self.socket, 1)
 
@@ -199,6 +204,8 @@ class _Server:
         self._wakeup_fds = os.pipe()
         os.set_blocking(self._wakeup_fds[1], False)
         signal.set_wakeup_fd(self._wakeup_fds[1])
+        # With a handler, SIGCHLD writes to the wakeup pipe, and SIGPIPE cannot kill the server. Each fork restores the
+        # application's handlers, which are saved here.
         self._app_handlers = {
             signum: signal.signal(signum, lambda *_: None) for signum in (signal.SIGCHLD, signal.SIGPIPE)
         }
@@ -218,12 +225,13 @@ class _Server:
                 if request:
                     kind, index = _REQUEST.unpack(request)
                     self._fork(kind, index, fds)
-                else:
+                else:  # All clients have closed the socket.
                     selector.unregister(key.fd)
         weakref.finalize._exitfunc()  # type: ignore[attr-defined]  # noqa: SLF001 - see `_forget_finalizers`
 
     def _fork(self, kind: bytes, index: int, fds: list[int]) -> None:
-        with contextlib.suppress(OSError):  # The client finds the status socket closed.
+        # If the fork fails, the status socket is closed below, which tells the client.
+        with contextlib.suppress(OSError):
             if not (pid := os.fork()):
                 with _exit_afterwards():
                     if kind == _TASK_PROCESS:  # A worker process gets its index from the supervisor.
@@ -239,7 +247,9 @@ class _Server:
             if reaped:
                 kind, status_fd = self._forks.pop(pid)
                 if kind == _TASK_PROCESS:
-                    kill_session(pid)  # By the time the worker notices, the id may belong to another process.
+                    # Kill the programs that the task has left behind. The worker cannot do that safely, because the pid
+                    # may belong to another process by the time that it notices the exit.
+                    kill_session(pid)
                 _report(status_fd, pid, os.waitstatus_to_exitcode(status))
 
     def _run_fork(self, kind: bytes, fds: list[int]) -> NoReturn:
@@ -252,7 +262,8 @@ class _Server:
             os.close(fd)
         _forget_finalizers()
         if (numpy_random := sys.modules.get("numpy.random")) is not None:
-            numpy_random.seed()  # Unlike `random`, it would repeat its numbers in every process.
+            # Python reseeds `random` after a fork, but NumPy would produce the same numbers in every process.
+            numpy_random.seed()
         run = self._entry_points.run_worker if kind == _WORKER else self._entry_points.run_task_process
         code = run(*fds)
         # Exit as the interpreter does, but without destroying the modules and their objects. With scikit-learn
@@ -265,7 +276,11 @@ class _Server:
 
 
 def _forget_finalizers() -> None:
-    """Leave what the import has created, such as a temporary directory, to the server, which exits last."""
+    """Keep this process from running the `weakref.finalize` callbacks that the import has registered.
+
+    Such a callback may delete a temporary directory that the other processes still use. The server exits last, so only
+    the server runs the callbacks.
+    """
     weakref.finalize._registry.clear()  # type: ignore[attr-defined]  # noqa: SLF001 - there is no public way
 
 

@@ -1,4 +1,4 @@
-"""Messages between a worker and its task processes.
+"""Messages between a worker and its task processes, the subprocesses that run tasks with `executor="process"`.
 
     worker                      task process
     LoadRequest ------------->                  before the process's first job of each task
@@ -12,6 +12,9 @@
 
 Each message is one frame of `_utils/framing.py`. Nothing is pickled. Every message from a task process carries the
 `run_id` of its request, so a late message cannot be attributed to the next job.
+
+A task process does not read the socket while its task computes. The two sides therefore also share a small block of
+memory, whose layout is at the end of this file.
 """
 
 import mmap
@@ -31,6 +34,7 @@ from echomq.features.task_processes.debugging import MAX_DUMP_BYTES
 from echomq.protocol.keys import QueueKeys
 from echomq.protocol.steps.records import NewRecord
 
+# The middleware hooks that run inside a task process. All other hooks run in the worker.
 TASK_PROCESS_HOOKS: Final = ("on_enqueue", "around_send", "around", "on_process_start", "on_process_stop")
 
 
@@ -113,12 +117,13 @@ class RunResult(msgspec.Struct, tag=True, omit_defaults=True):
     value: bytes | None = None
     """The encoded return value, if the task stores results or the request needs it."""
     failure: RetryAction | DeferAction | BuryAction | ReleaseAction | None = None
-    """The action for the task's exception, or None if the task returned. A release means that it obeyed a stop."""
+    """The action for the task's exception, or None if the task returned. A release means that the worker stopped it."""
     error: ExceptionInfo | None = None
     """The task's exception."""
     recorded_retry: tuple[ExceptionInfo, int] | None = None
     """The error and the delay in milliseconds that the task passed to `Context.record_retry` before it returned."""
     has_standard_streams: bool = True
+    """False if the task has closed stdin, stdout or stderr. The worker then replaces the process."""
     has_ended_program: bool = False
     """Whether a subprocess of the task ended during a failed attempt, which a shutdown signal may have caused."""
     cpu_time: float | None = None
@@ -136,7 +141,7 @@ class SharedFlag(IntEnum):
     HAS_READ_REQUEST = 0
     """Cleared by the worker and set by the process. After a crash, it shows whether the job can be the cause."""
     IS_INTERRUPTED = 1
-    """Set by the worker after `SHARED_STOP_REASON`, because its signal may arrive before the process can handle it."""
+    """Set by the worker after it writes `SHARED_STOP_REASON`. A signal alone could arrive before there is a handler."""
     WANTS_STACK = 2
     """Set by the worker before SIGUSR1, and cleared by the process when it has written to `SHARED_STACK`."""
     IS_STOPPING = 3
@@ -144,7 +149,7 @@ class SharedFlag(IntEnum):
 
 
 SHARED_STOP_REASON: Final = slice(len(SharedFlag), 2048)
-"""The next part of that memory: the event that stops the job, a space and its message."""
+"""The part of the shared memory after the flags: the event that stops the job, a space and its message."""
 
 SHARED_STACK: Final = slice(SHARED_STOP_REASON.stop, 10_240)
 """The next part: the running job's id, a newline and its stack."""

@@ -1,4 +1,12 @@
-"""Finds and flushes the files of a process that exits without destroying the application's objects."""
+"""Finds and flushes the files of a process that exits without destroying the application's objects.
+
+An application may open a file at import time, write to it in its tasks and never close it. Python normally flushes such
+a file at exit, when it destroys the file object. That does not happen in two cases, which would lose data:
+
+- With `--preload`, processes are forks of a *fork server* that has imported the application, and they end with
+  `os._exit`. They use `OpenFiles`.
+- In any other worker process, daemon threads keep the application's objects alive. It uses `flush_all_files`.
+"""
 
 import contextlib
 import gc
@@ -10,7 +18,8 @@ import weakref
 from collections.abc import Callable, Iterable, Iterator
 from typing import Any, Final
 
-_FILE_BASE: Final[Any] = io.IOBase.__mro__[1]  # The built-in files really inherit from it, which is fast to check.
+# `_io._IOBase`, the real base class of the built-in files. Checking for it is faster than for the abstract `IOBase`.
+_FILE_BASE: Final[Any] = io.IOBase.__mro__[1]
 _BUFFERED_FILES: Final = (io.TextIOWrapper, io.BufferedWriter, io.BufferedRandom, io.BufferedRWPair)
 _UNBUFFERED_FILES: Final = (io.RawIOBase, io.BytesIO, io.StringIO)
 _COMPRESSION_MODULES: Final = ("gzip", "bz2", "lzma", "compression.zstd._zstdfile")
@@ -22,7 +31,8 @@ class OpenFiles:
     """Writes out the buffers of a fork's files, which `os._exit` would lose.
 
     Python has no list of its open files, so they have to be found among all objects. The application's objects are
-    searched once, before the server starts, and are then frozen. A fork only searches the objects that it has created.
+    searched once, before the fork server starts. `gc.freeze` then hides them from `gc.get_objects`, so that a fork only
+    searches the objects that it has created.
     """
 
     def __init__(self) -> None:
@@ -30,20 +40,23 @@ class OpenFiles:
         # The references are weak, so that a file is still closed when the application drops it.
         self._inherited = weakref.WeakValueDictionary({id(file): file for file in _find_files(gc.get_objects())})
         self._flush_c_streams = _load_fflush()
-        gc.freeze()  # A collection writes to every object, which would copy the shared memory.
+        # A garbage collection writes to every object that is not frozen, which would copy the memory that forks share.
+        gc.freeze()
+        # Created after the freeze. If `gc.get_objects` later lacks this list, other code has frozen objects too.
         self._unfrozen_marker: list[None] = []
 
     def flush_before_fork(self) -> None:
         """Write what the import has buffered, because every process would otherwise write it again.
 
-        A compressed file keeps its buffer, which holds its header. Every process then appends a complete stream.
+        A compressed file is not flushed, because its buffer holds the header of the stream. Each process inherits that
+        header, and so appends a complete stream of its own.
         """
         files = list(filter(_is_writable, self._inherited.values()))
         compressed = _compressed_fds(files)
         self._flush(file for file in files if isinstance(file, _BUFFERED_FILES) and _fileno(file) not in compressed)
 
     def flush_at_exit(self) -> None:
-        """Flush the inherited files and this fork's own. Close those that are incomplete until then, such as gzip's."""
+        """Flush the inherited files and this fork's own. Close files that are incomplete until closed, like gzip."""
         objects = gc.get_objects()
         if not any(each is self._unfrozen_marker for each in objects):  # The application has called `gc.freeze`.
             gc.unfreeze()
@@ -79,10 +92,9 @@ class OpenFiles:
 
 
 def flush_all_files(pid: int) -> None:
-    """Flush every file, as an exit hook of the process `pid`. Its forks inherit the hook, but have `OpenFiles`.
+    """Flush every file, as an exit hook of the process `pid`.
 
-    Python only flushes a file when it destroys the file object. The daemon threads of a worker process keep the
-    application's objects alive, including a file that a module has opened.
+    Forks inherit the hook, but it does nothing in them. A fork of the fork server flushes through its own `OpenFiles`.
     """
     if os.getpid() == pid:
         OpenFiles().flush_at_exit()

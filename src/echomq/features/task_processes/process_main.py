@@ -1,9 +1,14 @@
-"""The entry point of a task process, which runs process tasks one at a time for its worker.
+"""The entry point of a task process, which runs the jobs of `executor="process"` tasks one at a time for its worker.
 
-It is a fresh interpreter that imports the application, or with `--preload` comes from the fork server. It encodes
-results and applies the retry policy, so arbitrary objects never cross the process boundary.
+The worker's `ProcessPool` starts the process. It is a fresh interpreter, or with `--preload` a fork that already has
+the application. `main` answers two requests on a socket: a `LoadRequest` imports a task, and a `RunRequest` runs one
+attempt. The worker keeps the lease and acknowledges the job. This process encodes the result and applies the retry
+policy, so that arbitrary objects never cross the process boundary.
 
-When the worker dies, the process kills its own process group, so programs started by a task do not outlive it.
+The two processes also share a little memory, called `flags`. To stop a job, the worker writes the reason there and
+sends `INTERRUPT_SIGNAL`.
+
+When the worker dies, the process kills its own process group, so programs started by a task do not outlive the worker.
 """
 
 import asyncio
@@ -125,6 +130,7 @@ def main(
     # Shutdown signals may reach this process too, but the worker decides how long a job gets to finish.
     handle_signals([*CONTROL_SIGNALS, INTERRUPT_SIGNAL], ignore_signal)
     flags = mmap.mmap(flags_fd, 0)
+    # A crash dump is written at the file's current offset, so point that at the dump's part of the shared memory.
     os.lseek(flags_fd, SHARED_CRASH_DUMP.start, os.SEEK_SET)
     dump_stack_on_crash(flags_fd)
     explain_breakpoints()
@@ -135,8 +141,10 @@ def main(
     with socket.socket(fileno=socket_fd) as sock, default_signals_in_forks():
         sock.settimeout(None)  # The application may have set a default.
         channel = _WorkerChannel(sock, flags)
+        # When a task waits for another job's result, ask the worker whether that wait is a deadlock.
         DEADLOCK_CHECK.set(channel)
         tasks = _TaskCache(ModuleLoader(main_file, main_package, app_target))
+        # The usual size of the process, against which `_trim_if_grown` measures growth.
         normal_bytes = 0
         while (request := channel.receive_request()) is not None:
             cpu_before = _read_cpu_time()
@@ -154,7 +162,8 @@ def main(
                 too_large = InvalidResultError(request.task_name, f"returned a result that is too large: {error}")
                 failure, info = BuryAction(str(too_large)), _capture(too_large)
                 channel.send_result(RunResult(request.run_id, failure=failure, error=info, cpu_time=cpu_time))
-            del request, result  # The wait for the next job may be long.
+            # Free the payload and the result now, because the wait for the next job may be long.
+            del request, result
         for started in tasks.hooks.values():
             started.stop()
 
@@ -249,6 +258,7 @@ def _load(request: LoadRequest, tasks: _TaskCache) -> RunResult:
 
 
 def _run(request: RunRequest, channel: "_WorkerChannel", tasks: _TaskCache) -> RunResult:
+    """Run one attempt. If the task raises, choose what the worker should do with the job, such as a retry."""
     # Later jobs see the context variables that the imports have set, but not those of this job.
     variables, usage, loaded = copy_context(), reaped_usage(), tasks.loaded[request.task_name]
     policy = loaded.task.definition.policy
@@ -258,9 +268,11 @@ def _run(request: RunRequest, channel: "_WorkerChannel", tasks: _TaskCache) -> R
     except BaseException as error:
         errors.append(error)
         job = variables.get(CURRENT_JOB)
+        # The task ended because the worker stopped it, and not for a timeout, so this is not a failure of the task.
         if job is not None and job.stopped_by not in (None, Event.TIME_OUT) and job.has_obeyed_stop(error):
             return RunResult(request.run_id, failure=ReleaseAction())
-        earlier = (job or request).earlier  # Steps can reset its counts.
+        # The counts of the earlier attempts. Prefer the job's copy, because the task's steps can reset the counts.
+        earlier = (job or request).earlier
         action = variables.run(
             action_for_error,
             error,
@@ -270,12 +282,15 @@ def _run(request: RunRequest, channel: "_WorkerChannel", tasks: _TaskCache) -> R
             rng=SYSTEM_RANDOM,
             rate_limits=earlier.rate_limits,
         )
+        # Tell the worker if a subprocess of the task has ended. A shutdown signal may have killed that subprocess, and
+        # so caused the failure.
         has_ended_program = reaped_usage() != usage or has_zombie()
         cause = unwrap_step_error(error)
         info = None if cause is None else _capture(cause)
-        del cause  # Its traceback refers to this frame.
+        del cause  # Avoids a reference cycle, because its traceback refers to this frame.
         return RunResult(request.run_id, failure=action, error=info, has_ended_program=has_ended_program)
-    finally:  # The hooks for the outcome run in the worker process, so nothing here needs the variables any more.
+    finally:
+        # Free the local variables that the tracebacks hold. The hooks that see the error run in the worker process.
         if (job := variables.get(CURRENT_JOB)) is not None and (job.raised is not None or job.attachments):
             errors += job.take_errors()
         if errors:
@@ -335,13 +350,15 @@ def _call_task(loaded: _LoadedTask, request: RunRequest, channel: "_WorkerChanne
         job.result = value
         encoded = invoker.encode_result(job, value)
         if encoded is None and value is not None and request.needs_result:
-            with contextlib.suppress(InvalidResultError):  # Adding a hook must not fail the job.
+            # The result is not stored, and only an `on_success` hook wants it. If it cannot be encoded, the job still
+            # succeeds, because adding a hook must not fail a job.
+            with contextlib.suppress(InvalidResultError):
                 return task.definition.schema.results.encode(value)
         return encoded
 
     with job.allow_interrupt(), _SignalStateGuard():
         signal.signal(INTERRUPT_SIGNAL, lambda *_: _receive_interrupt(job, flags))
-        _receive_interrupt(job, flags)
+        _receive_interrupt(job, flags)  # The signal may have arrived before the handler was installed.
         try:
             result.value = middleware.call_sync(invoker, job, Context(job, backend), encode_result)
         except BaseException as error:
@@ -492,6 +509,8 @@ class _SignalStateGuard:
     def __exit__(self, *_exc_info: object) -> None:
         signal.setitimer(signal.ITIMER_REAL, 0)  # This also cancels `signal.alarm`.
         handlers = list(map(_get_signal_handler, _RESTORED_SIGNALS))
+        # The signals of the CPU timers come first in `_RESTORED_SIGNALS`. Stop a timer if the task has changed its
+        # handler, or if it has no handler and so would kill the process.
         for timer, current, saved in zip(_CPU_TIMERS.values(), handlers, self._saved, strict=False):
             if current is not saved or current == signal.SIG_DFL:
                 signal.setitimer(timer, 0)

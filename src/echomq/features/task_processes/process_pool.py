@@ -1,8 +1,15 @@
-"""The pool of subprocesses that run process tasks. The subprocess side is in `process_main`.
+"""The worker's pool of subprocesses for tasks with `executor="process"`. The subprocess side is in `process_main`.
 
-The standard library's pools cannot kill a single task, and break entirely when one process dies. Here each process
-has its own socket and its own session. A crash fails one attempt, and an interrupted job takes its session with it,
-including any programs that the task started.
+The worker calls `ProcessPool.run` for each such job. The job waits in line if all processes are busy, and then takes an
+idle process or starts a new one. The process imports the task if necessary, runs the attempt and returns to the pool.
+`TaskProcess` is the worker's end of one process.
+
+The standard library's pools cannot kill a single task, and break entirely when one process dies. Here each process has
+its own socket and its own Unix session. A crash fails only one attempt. When a job is interrupted, the pool kills the
+whole session, including any programs that the task started.
+
+A job that cannot get a process does not lose an attempt. It is *released*, which returns it to the queue now, or
+*deferred*, which returns it after a delay.
 """
 
 import asyncio
@@ -75,7 +82,7 @@ _UpdateHandler = Callable[[UpdateRequest], Awaitable[UpdateReply]]
 _STARTUP_TIMEOUT_S: Final = 60.0
 """Time allowed for starting a process and importing the task. It does not count toward the task's timeout."""
 _SETUP_FACTOR: Final = 4
-"""A process also gets this multiple of the worker's own set-up time, and more if it has to share a CPU."""
+"""The startup timeout grows by this multiple of the worker's own setup time, and by more if processes share a CPU."""
 _EXIT_TIMEOUT_S: Final = 2.0
 _GRACEFUL_EXIT_TIMEOUT_S: Final = 5.0
 """Time that an idle process gets for `on_process_stop`, its non-daemon threads and its atexit hooks."""
@@ -91,7 +98,7 @@ _MAX_MEMORY_PAUSE_S: Final = 10.0
 _MEMORY_PAUSE_FACTOR: Final = 20
 """Measuring takes time in proportion to the memory, so the pause after it is this many times as long."""
 _FETCH_PAUSE_S: Final = 1.0
-"""How long a worker with a full pool leaves a mixed queue to other workers after releasing a process job."""
+"""After a job gives up waiting for a process, how long a full pool stops the claims that look for other tasks' jobs."""
 _SHORT_JOB_S: Final = 0.02
 """Process jobs are only prefetched while the latest one took less than this."""
 
@@ -122,11 +129,19 @@ def check_process_tasks(registry: TaskRegistry) -> None:
 class ProcessPool:
     """Runs jobs in up to `size` subprocesses, which are reused. Without `start`, they are started on demand.
 
-    A process is replaced after `max_jobs` jobs, and if a job is interrupted or closes a standard stream. It is a
-    fresh interpreter that imports `app_target`, a `module:attribute`, unless `fork_server` can fork it. `setup_s` is
-    how long the import and the start hooks took in the worker. `on_directory_lost` is called when a process cannot
-    start because the working directory has been deleted, and no other has taken its place. While `job_table` shows
-    that the worker process is being replaced, an import that fails defers its job instead of failing the attempt.
+    A process is replaced after `max_jobs` jobs, and if a job is interrupted or closes a standard stream.
+
+    Args:
+        size: The maximum number of processes.
+        app_target: The application that a fresh interpreter imports, as `module:attribute`.
+        fork_server: With `--preload`, forks processes that already have the application. If the server cannot fork,
+            the pool starts a fresh interpreter.
+        setup_s: How long the import and the start hooks took in the worker. It extends the startup timeout.
+        max_jobs: The number of jobs after which a process is replaced.
+        on_directory_lost: Called when a process cannot start because the working directory has been deleted, and no
+            new directory has taken its place.
+        job_table: Shows whether the supervisor is replacing this worker process. During a replacement, an import that
+            fails defers its job instead of failing the attempt.
 
     Attributes:
         has_short_jobs: Whether the latest job was short enough for others to be prefetched.
@@ -152,17 +167,19 @@ class ProcessPool:
         self._directory = current_directory()
         self._on_directory_lost = on_directory_lost
         self._job_table = job_table
-        self._min_size = 0
-        self._loads: Sequence[LoadRequest] = ()
-        self._starting: set[asyncio.Task[Exception | None]] = set()  # Processes that no job has asked for.
-        self._waiting = 0  # The jobs that are waiting for one of those.
+        self._min_size = 0  # How many processes are kept ready, even without jobs.
+        self._loads: Sequence[LoadRequest] = ()  # The tasks that those processes import in advance.
+        # The processes that are being started to reach `_min_size`, and not for a particular job.
+        self._starting: set[asyncio.Task[Exception | None]] = set()
+        self._waiting = 0  # The jobs that are waiting for one of the `_starting` processes.
         self._changed = asyncio.Event()
         self._measuring: asyncio.Task[None] | None = None
         self._demand = 0  # The jobs that are running or waiting for a process.
         self._loop = asyncio.get_running_loop()
         self._fetch_pause: asyncio.TimerHandle | None = None
         self._listeners: list[Callable[[], None]] = []
-        self._line: OrderedDict[asyncio.Future[None], None] = OrderedDict()  # Each resolves when it is a job's turn.
+        # One future for each job that waits because the pool is full, oldest first. It resolves at that job's turn.
+        self._line: OrderedDict[asyncio.Future[None], None] = OrderedDict()
         self._processes: set[TaskProcess] = set()
         self._idle: list[TaskProcess] = []
         self._exiting: dict[asyncio.Task[None], TaskProcess] = {}
@@ -220,9 +237,12 @@ class ProcessPool:
     def fetch_limit(self, unidentified: int, *, only_processes: bool) -> int:
         """Return how many jobs to claim from a queue that has process tasks.
 
+        The task of a job is only known after the claim. If the pool is full and the queue also has other tasks, the
+        worker still claims one job at a time, so that the jobs of those tasks do not starve.
+
         Args:
-            unidentified: The number of claimed jobs that may turn out to need a process.
-            only_processes: Whether the queue has no other tasks. If it has, they must not starve behind a full pool.
+            unidentified: The number of claimed jobs whose task is not known yet, and which may need a process.
+            only_processes: Whether all tasks of the queue are process tasks.
         """
         free = self.size - self._demand - unidentified
         if free > 0:
@@ -271,7 +291,9 @@ class ProcessPool:
             process.flags[SharedFlag.IS_STOPPING] = self._is_stopping
             try:
                 await on_started(process)
-            except EndAttempt:  # Keep the unused process, or each job might expire while a new one starts.
+            # The attempt has ended before it used the process, for example because the job has expired. Keep the
+            # process, or every job might expire while a new process starts.
+            except EndAttempt:
                 process = None
                 self._idle.append(idle)
                 self._changed.set()
@@ -296,7 +318,8 @@ class ProcessPool:
     def _leave(self, turn: asyncio.Future[None] | None) -> None:
         """Take a job out of the line, or pass its turn to the next one."""
         self._demand -= 1
-        if turn is not None and turn in self._line:  # Usually it has waited too long, and is being released.
+        # The job never got its turn. Usually it has waited too long and is being released, so claim fewer jobs.
+        if turn is not None and turn in self._line:
             del self._line[turn]
             self.has_short_jobs = False
             self._fetch_pause = self._fetch_pause or self._loop.call_later(_FETCH_PAUSE_S, self._resume_fetching)
@@ -304,8 +327,9 @@ class ProcessPool:
 
     def _pass_turns(self) -> None:
         while self._line and self.busy < self.size:
+            # A job whose wait was cancelled is about to call `_leave`, which passes the turn on.
             if not (following := self._line.popitem(last=False)[0]).cancelled():
-                following.set_result(None)  # If it was cancelled, it is about to pass the turn on itself.
+                following.set_result(None)
         self._notify_listeners()
 
     def _resume_fetching(self) -> None:
@@ -351,7 +375,7 @@ class ProcessPool:
         self._idle.clear()
 
     def _replenish(self) -> None:
-        """Start the processes that are missing. After a failure, the next attempt follows the next job."""
+        """Start processes until there are `_min_size`. A failed start is not retried until the next job ends."""
         if not self._is_stopping:
             busy = self._demand - self._waiting
             for _ in range(self._min_size - busy - len(self._idle) - len(self._starting)):
@@ -372,7 +396,8 @@ class ProcessPool:
             LOG.error("Failed to start a task process: %s", error, exc_info=error.__cause__)
             return error
         assert process is not None
-        self._idle.insert(0, process)  # Those that have run jobs have warmer caches.
+        # Jobs take from the end of the list, and should prefer a process that has run jobs and has warmer caches.
+        self._idle.insert(0, process)
         return None
 
     async def _wait_for_idle(self) -> "TaskProcess | None":
@@ -391,7 +416,7 @@ class ProcessPool:
         await self._changed.wait()
 
     async def _load(self, request: LoadRequest, idle: "TaskProcess | None") -> "TaskProcess":
-        """Have an idle process import the task, or else a new one, and return it."""
+        """Have the `idle` process import the task, or a new process if that is None, and return the process."""
         process = idle or await self._spawn() or self._pop_idle()
         if process is None:  # Another worker may have the resources to run the job.
             raise EndAttempt(DeferAction(_NO_PROCESS_DEFER_MS, cause=DeferCause(DeferReason.NO_PROCESS)))
@@ -401,9 +426,11 @@ class ProcessPool:
             self._discard(process)
             if not (process.has_been_idle and isinstance(error, TaskProcessExitedError)):
                 raise
-            return await self._load(request, None)  # An earlier job may have broken it.
+            # A reused process has died. An earlier job may have broken it, so try again with a new process.
+            return await self._load(request, None)
         if result.error is not None:
-            self._retire(process)  # A second import would find half of the modules loaded.
+            # Do not reuse the process, because a second import would find half of the modules loaded.
+            self._retire(process)
             if self._job_table is not None and self._job_table[TableField.IS_BEING_REPLACED]:
                 # A deployment has changed the files in place, and may have broken them.
                 waiting_for = DeferCause(DeferReason.NO_PROCESS, "the new release cannot be imported")
@@ -417,7 +444,8 @@ class ProcessPool:
 
     def _put_back(self, process: "TaskProcess", request: RunRequest, result: RunResult) -> None:
         """Keep a process for the next job, or replace it. Then raise `EndAttempt` if the result is a failure."""
-        if process.flags[SharedFlag.IS_INTERRUPTED]:  # The exception may have left anything half done.
+        # An interrupt raises an exception at any point of the task, which may have left the process's state corrupt.
+        if process.flags[SharedFlag.IS_INTERRUPTED]:
             self._discard(process)
         elif process.job_count == self._max_jobs:
             self._retire(process)
@@ -430,6 +458,7 @@ class ProcessPool:
             )
             self._retire(process)
         if result.failure is not None:
+            # A subprocess of the task has ended. `PROGRAMS` checks whether a shutdown signal explains the failure.
             if result.has_ended_program:
                 PROGRAMS.record_end()
             raise EndAttempt(result.failure, result.error)
@@ -449,7 +478,9 @@ class ProcessPool:
             await asyncio.wait(self._exiting, return_when=asyncio.FIRST_COMPLETED)
         if self._is_closed:
             raise asyncio.CancelledError("the worker has stopped")
-        cwd = None if current_directory() else self._directory  # A deployment may have deleted and recreated it.
+        # Normally the process inherits the working directory. If a deployment has deleted that directory, use its path,
+        # where a new directory may be by now.
+        cwd = None if current_directory() else self._directory
         try:
             process = await TaskProcess.start(
                 self._app_target, fork_server=self._fork_server, setup_s=self._setup_s, cwd=cwd
@@ -510,7 +541,8 @@ class TaskProcess(asyncio.Protocol):
         flags: The memory that holds each `SharedFlag`.
         loaded_tasks: The names of the tasks that it has imported.
         job_count: The number of jobs that it has been given.
-        has_been_idle: Whether it is older than its current job, which then need not be the cause of its death.
+        has_been_idle: Whether it was taken from the idle list. If such a process dies, its current job need not be
+            the cause.
     """
 
     def __init__(self, child: ChildInterpreter | ForkedChild, flags: mmap.mmap, setup_s: float) -> None:
@@ -656,7 +688,7 @@ class TaskProcess(asyncio.Protocol):
             await asyncio.sleep(_EXIT_POLL_INTERVAL_S)
 
     def interrupt(self, reason: StopReason) -> None:
-        """Implement `JobProcess`."""
+        """Ask the process to stop its running job, as for a timeout or a cancellation. Implements `JobProcess`."""
         if not self.flags[SharedFlag.IS_INTERRUPTED]:
             write_shared(self.flags, SHARED_STOP_REASON, f"{reason.event} {reason.message}")
             self.flags[SharedFlag.IS_INTERRUPTED] = True
@@ -711,7 +743,9 @@ class TaskProcess(asyncio.Protocol):
         """Make sure that reads end if the process hangs on startup, or exits while a fork keeps the socket open."""
         is_starting = self._is_importing or not self.flags[SharedFlag.HAS_READ_REQUEST]
         if not self.is_alive:
-            self._kill()  # Killing the forks closes the socket without losing buffered messages.
+            # A fork that the task has made may hold the socket open. Killing the session closes the socket without
+            # losing buffered messages.
+            self._kill()
             # A fork that has left the session survives that, so also close this end.
             self._monitor = self._loop.call_later(_LIVENESS_INTERVAL_S, self._transport.abort)
         elif is_starting and SYSTEM_CLOCK.monotonic() > self._startup_deadline:
@@ -728,7 +762,9 @@ class TaskProcess(asyncio.Protocol):
         if not await self._exits_within(_EXIT_TIMEOUT_S):
             return "it closed the worker's IPC socket"
         self._kill()
-        PROGRAMS.record_end()  # The monitor only sees this process's own children.
+        # A shutdown signal may have killed the process, which the worker does not count as the job's fault. `PROGRAMS`
+        # only sees this process's own children by itself, and a fork is a child of the fork server.
+        PROGRAMS.record_end()
         if (returncode := self._popen.wait()) == UNKNOWN_RETURNCODE:
             return "it exited"
         return f"it {describe_crash(returncode, read_shared(self.flags, SHARED_CRASH_DUMP))}"

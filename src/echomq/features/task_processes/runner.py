@@ -1,4 +1,8 @@
-"""Passes jobs to the task processes, and the requests of their `Context` to the server."""
+"""The worker's side of running a job in a task process, a subprocess for tasks with `executor="process"`.
+
+`PoolRunner` turns a claimed job into a `RunRequest` for the pool. While the task runs, its calls of `ctx.progress`,
+`ctx.emit` and `ctx.step` come back as `UpdateRequest` messages, which the worker carries out on the server.
+"""
 
 from collections.abc import Awaitable, Callable
 from functools import partial
@@ -45,7 +49,8 @@ class PoolRunner:
             queue=job.queue,
             job_id=str(job.job_id),
             lane=job.lane,
-            token=int(job.token),  # The worker sends the writes of a task process, and adds the claim id.
+            # Only the number of the fencing token is sent. The worker makes the job's writes, with the full token.
+            token=int(job.token),
             payload=job.payload,
             checkpoint=job.checkpoint_data,
             earlier=job.earlier,
@@ -70,7 +75,10 @@ class PoolRunner:
         return result.value
 
     async def _forward_update(self, job: ActiveJob, request: UpdateRequest) -> UpdateReply:
-        """Carry out a task's request for its steps (the journal), output or progress, and tell it whether to stop."""
+        """Carry out a task's request, and tell the task in the reply whether it should stop.
+
+        The request concerns the job's stored steps (its journal), its output or its progress.
+        """
         journal: JournalReply = "lost"
         try:
             if request.kind == "journal":

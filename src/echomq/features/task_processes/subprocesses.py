@@ -1,4 +1,9 @@
-"""Starting worker and task processes, counting their CPUs, and tying their lifetime and signals to their parent's."""
+"""Helpers for starting child processes, tying their lifetime and signals to their parent's, and counting CPUs.
+
+The supervisor uses `ChildInterpreter` to start worker processes, and a worker uses it to start task processes. Each
+child gets a socket for messages and the read end of a *liveness pipe*. The parent holds the write end and never writes
+to it. When the parent dies, even by SIGKILL, the pipe closes, and the child kills its own process group.
+"""
 
 import contextlib
 import json
@@ -25,11 +30,14 @@ SETUP_HOOK_VARIABLE: Final = "ECHOMQ_TASK_PROCESS_SETUP"
 _INDEX_VARIABLE: Final = "ECHOMQ_PROCESS_INDEX"
 _MAX_KILL_PASSES: Final = 20
 _BOOTSTRAP_VARIABLE: Final = "ECHOMQ_BOOTSTRAP"
+# The program that a new interpreter runs with `-c`. It takes the import path, `sys.argv` and the keyword arguments from
+# the variable above, and then imports and calls the entry point.
 _BOOTSTRAP: Final = (
     f"import gc, json, os, sys; path, sys.argv[:], kwargs = json.loads(os.environ.pop('{_BOOTSTRAP_VARIABLE}'));"
     " sys.path[:] = dict.fromkeys(each for entry in path for each in (sys.path if entry is None else [entry]));"
     " sys.stdout and sys.stdout.reconfigure(line_buffering=True);"  # As in a terminal, also for a file or a pipe.
-    # Collections would take a tenth of the import's time. Unfreezing puts its objects in the oldest generation.
+    # Garbage collections would take a tenth of the import's time, so they are paused. Freezing and unfreezing moves the
+    # imported objects to the oldest generation, which is rarely scanned.
     " collects = gc.isenabled(); gc.disable(); from {module} import {function};"
     " gc.freeze(); gc.unfreeze(); collects and gc.enable(); sys.exit({function}(**kwargs))"
 )
@@ -80,7 +88,7 @@ class ChildInterpreter:
         title: A command-line argument that identifies the process, for example in `ps`.
         kwargs: JSON-serializable arguments.
         pass_fds: Further file descriptors to inherit.
-        launch: What it does not inherit from this process.
+        launch: The environment, directory, interpreter and import path, where they differ from this process's.
 
     Attributes:
         popen: The process.
@@ -103,6 +111,7 @@ class ChildInterpreter:
         with contextlib.ExitStack() as on_failure, contextlib.ExitStack() as child_ends:
             self.socket, self.liveness_pipe, fds = open_child_channels(on_failure, child_ends)
             command, environ = _bootstrap(entry_point, {**kwargs, **fds}, launch)
+            # The child inherits the blocked signals, so an early signal waits until the child has its handlers.
             child_ends.enter_context(block_signals())
             self.popen = subprocess.Popen(  # noqa: S603 - the command contains no untrusted input
                 [*command, title],
@@ -208,6 +217,7 @@ def kill_on_hangup(liveness_fd: int) -> None:
     """The part of `exit_with_parent` that needs no thread, and so works while C code holds the GIL. Linux only."""
     os.set_inheritable(liveness_fd, False)  # noqa: FBT003 - positional-only
     if sys.platform == "linux":
+        # Have the kernel send SIGKILL, in place of SIGIO, to this process group when the pipe closes.
         fcntl.fcntl(liveness_fd, fcntl.F_SETSIG, signal.SIGKILL)
         fcntl.fcntl(liveness_fd, fcntl.F_SETOWN, -os.getpgrp())
         fcntl.fcntl(liveness_fd, fcntl.F_SETFL, fcntl.fcntl(liveness_fd, fcntl.F_GETFL) | os.O_ASYNC)
@@ -260,6 +270,7 @@ def describe_exit(returncode: int) -> str:
         return f"was killed by signal {-returncode}"
 
 
+# One entry for each open `default_signals_in_forks` block. The fork hooks below only act while there is one.
 _fork_scopes: list[None] = []
 _forking_thread = threading.local()
 
@@ -292,7 +303,8 @@ def _restore_signal_mask() -> None:
 def _after_fork_in_child() -> None:
     if _fork_scopes:
         _fork_scopes.clear()
-        signal.set_wakeup_fd(-1)  # Shared with the parent, whose event loop would handle this process's signals.
+        # The wakeup descriptor is shared with the parent, whose event loop would handle this process's signals.
+        signal.set_wakeup_fd(-1)
         for signum in CONTROL_SIGNALS:
             if callable(signal.getsignal(signum)):
                 signal.signal(signum, signal.SIG_DFL)
@@ -324,9 +336,13 @@ def available_cpus(root: Path = Path("/")) -> int:
 
 
 def list_cgroups(controller: str, root: Path) -> Iterator[Path]:
-    """Yield this process's control groups and their ancestors. A container may have its own group at the top."""
+    """Yield the possible directories of this process's control groups and their ancestors. Some may not exist.
+
+    A limit on any ancestor applies too. In a container, the process's own group may be mounted at the top.
+    """
     with contextlib.suppress(OSError, ValueError):
         for line in (root / "proc/self/cgroup").read_text().splitlines():
+            # A line is `0::/path` in version 2, and for example `4:cpu,cpuacct:/path` in version 1.
             _, controllers, path = line.split(":", 2)
             if not controllers or controller in controllers.split(","):
                 group = PurePosixPath(path.lstrip("/"))
