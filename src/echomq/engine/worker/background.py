@@ -28,7 +28,11 @@ class BackgroundThread(threading.Thread):
 
 
 class BackgroundRun:
-    """The task behind `async with worker`. A crash cancels the block, which might otherwise wait forever."""
+    """The task behind `async with worker`.
+
+    If the worker crashes, the body of the `async with` block is cancelled. It might otherwise wait forever, for example
+    for a job's result.
+    """
 
     def __init__(self, run: Coroutine[Any, Any, ShutdownReport]) -> None:
         parent = asyncio.current_task()
@@ -39,10 +43,11 @@ class BackgroundRun:
         self.task.add_done_callback(self._cancel_parent_on_crash)
 
     async def join(self, *, block_raised: bool) -> None:
-        """Wait for the worker, and raise its exception unless the block has one of its own."""
+        """Wait for the worker, and raise its exception unless the block has raised an exception of its own."""
         self.task.remove_done_callback(self._cancel_parent_on_crash)
         if self._cancelled_parent and self._parent.uncancel() > 0:
             return  # The block was also cancelled from outside, and that cancellation must propagate.
+        # If the crash has cancelled the block, the block's exception is only that cancellation, so raise the crash.
         if self._cancelled_parent or not block_raised:
             await self.task
         else:

@@ -1,8 +1,13 @@
 """Delivers cancellation requests from clients to the jobs that this worker holds.
 
-One pub/sub connection per primary serves the queues that it owns, so a failed cluster node affects no others.
-The listener polls once after each reconnect for requests that it missed. If pub/sub is unavailable (RESP2, or no ACL
-permission for the channel), it polls periodically. Notifications for a `ChannelListener` take the same path.
+When a client cancels a claimed job, the server stores the request with the job, and also publishes it on the queue's
+channel. `CancellationListener` receives the message, and the queue's `CancellationTracker` stops the job.
+
+The listener has one pub/sub connection for each primary that holds any of the worker's queues, so a failed cluster node
+only affects its own queues. After each reconnect, the listener polls the stored requests once, to find any that it has
+missed. If pub/sub is unavailable (RESP2, or no ACL permission for the channel), it polls periodically.
+
+Other features can receive their messages through the same connection, by adding a `ChannelListener`.
 """
 
 import asyncio
@@ -60,10 +65,11 @@ class CancellationTracker:
 
     It handles two races. A request can arrive before the fetch reply that delivers its job, so unmatched requests
     are checked again a few times. A request can also arrive just after its job was retried or deferred. Such a job
-    is found in `recently_scheduled` and promoted, so that its next claim dead-letters it without the delay.
+    is found in `recently_scheduled` and *promoted* (made due now), so that its next claim ends it without the delay.
 
-    A request names the claim that it was made for. A later attempt reads the request from the server, where an
-    operator's retry removes it.
+    A published request names the claim that it was made for, and is not applied to a later claim of the same job. An
+    operator may have retried the job in between, which removes the stored request. A later attempt therefore relies
+    on the stored request instead.
 
     Attributes:
         listeners: The listeners of the queue's other channels. Add them before the `CancellationListener` starts.
@@ -150,6 +156,7 @@ class CancellationTracker:
         return [job for job in self._queue.active.snapshot() if not job.is_resolved]
 
     def _cancel(self, job: ActiveJob, reason: str) -> None:
+        # A job with an `ending` has already failed or been cancelled, and this attempt only undoes its durable steps.
         if not job.is_resolved and job.stopped_by is not Event.CANCEL and job.earlier.ending is None:
             LOG.debug("Queue %s: cancelling %r: %s", self._queue.keys.queue, job, reason)
             self._executor.stop(job, Event.CANCEL, action_for_cancellation(reason).error)
@@ -176,7 +183,11 @@ class CancellationListener(Service):
             await stop_services(*self._subscribers.values(), timeout_ms=_STOP_TIMEOUT_MS)
 
     async def _follow_owners(self) -> None:
-        """Keep one subscriber per primary. It follows a failover by itself, but a migration can split its group."""
+        """Group the trackers by the primary that owns their queue, and keep one subscriber for each group.
+
+        A subscriber follows a failover by itself. But a slot migration can move some of a group's queues to another
+        primary, so the groups are computed again periodically.
+        """
         while True:
             await asyncio.gather(*map(self._update_owner, self._owners))
             by_owner: dict[Address | None, list[CancellationTracker]] = {}
@@ -251,6 +262,7 @@ class _Subscriber(Service):
         polled_generation = 0
         while True:
             disconnected.clear()
+            # The generation changes with each new connection.
             generation = await pubsub.subscribe()
             if generation != polled_generation and await self._poll():
                 polled_generation = generation

@@ -5,17 +5,22 @@
        +------free capacity------+                                                   |
        +------due times of retries---------------------------------------------------+
 
-`Heartbeat` renews each job's lease from the claim until the acknowledgement, and `Maintenance` and each
-`Feature` run alongside. What happens to a single job is decided by its state machine, in `attempt/state.py`.
+A worker has one `QueueConsumer` for each queue. The fetcher claims jobs, which wait in the run queue for a *slot* (one
+unit of the worker's concurrency). The executor calls each job's *handler*, the task's function. The acker then sends
+the resulting *action*, such as a completion or a retry, to the server. That call is the *ack*.
 
-A shutdown (`QueueConsumer._shut_down`) stops fetching, releases the waiting jobs, lets the running ones finish for
-`shutdown_timeout`, interrupts the rest, and abandons those that still run `cancel_timeout` later. `ShutdownPhase`
-modifies this: `DRAINING` waits without a deadline, and `IMMEDIATE` goes straight to the interruption.
+`Heartbeat` renews each job's lease from the claim until the ack. `Maintenance` and each `Feature` run alongside. What
+happens to a single job is decided by its state machine, in `attempt/state.py`.
 
-A client's cancellation reaches `Executor.stop` through the `CancellationTracker`, also during a shutdown: its listener
-and the heartbeat belong to the worker, and run until every consumer has shut down. The server also stores the
-cancellation with the job. If this worker releases or abandons the job, the next claim therefore ends it
-without running it.
+A shutdown (`QueueConsumer._shut_down`) stops fetching, and *releases* the waiting jobs: it returns them to the queue
+without counting the attempt. Running jobs get `shutdown_timeout` to finish, and are then interrupted. A job that still
+runs `cancel_timeout` later is *abandoned*: it stays leased until its code has stopped. `ShutdownPhase` modifies these
+steps: `DRAINING` waits without a deadline, and `IMMEDIATE` goes straight to the interruption.
+
+A client's cancellation reaches `Executor.stop` through the `CancellationTracker`. This also works during a shutdown,
+because the cancellation listener and the heartbeat belong to the worker, and run until every consumer has shut down.
+The server also stores the cancellation with the job. If this worker releases or abandons a cancelled job, the next
+claim therefore ends the job without running it.
 """
 
 import asyncio
@@ -65,8 +70,9 @@ from echomq.protocol.ids import JobId
 SERVICE_STOP_TIMEOUT_MS: Final = 2_000
 """The minimum time that a service gets to finish its last server call during shutdown."""
 
-# How long an immediate shutdown waits for threads that it cannot interrupt.
+# How long a shutdown without a deadline waits for hooks before it logs that it is waiting.
 _SILENT_HOOK_WAIT_S: Final = 1.0
+# How long an immediate shutdown waits for threads that it cannot interrupt.
 _THREAD_EXIT_TIMEOUT_S: Final = 0.1
 
 
@@ -80,7 +86,7 @@ class SharedServices(Struct, frozen=True, kw_only=True):
         leadership: Shows whether this worker was elected to do the queues' periodic cleanup.
         history_of: Returns what encodes the records of a queue's finished attempts.
         storage: Counts what finished jobs leave on the server.
-        wakeups: The blocking connection, if the worker has several consumers.
+        wakeups: The shared connection on which idle consumers wait for new jobs, if the worker has several.
         job_limit: The worker's `max_jobs` limit, if any.
     """
 
@@ -101,19 +107,19 @@ class QueueConsumer:
         queue: The keys, connections and state of the queue.
         resources: What the worker's queues share to run jobs.
         shared: The worker's connections and background services.
-        context: What its services have in common.
+        context: What the queue's background services have in common.
         features: The background work of features such as schedules and workflows.
         slots: This queue's share of the worker's slots.
         attempts: The entry points of the features that a running job can use.
         tasks: The tasks that are expected in the queue.
 
     Attributes:
-        queue: As above.
+        queue: The `queue` argument.
         fetcher: Claims the jobs.
         run_queue: Holds the jobs that have not started.
-        executor: Runs the others.
+        executor: Runs the jobs that have a slot.
         cancellations: Matches the cancellation requests of clients to the jobs.
-        recovery: Ends the attempts of other processes.
+        recovery: Ends the attempts that another worker process could not finish.
         final_report: Set when the shutdown is complete.
     """
 
@@ -210,7 +216,8 @@ class QueueConsumer:
             options.lease_ms,
             shared.clock,
             is_enabled=lambda: failover_grace_ms(options, shared.session) > 0,
-            opens_at_start=shared.job_limit is None,  # Workers that never outlive the window would never reap.
+            # With `max_jobs`, every worker might exit before its first window closes, and none would ever reap.
+            opens_at_start=shared.job_limit is None,
         )
         reaper = Reaper(queue, options, context, window, self.recovery, features=self._features)
         return Maintenance(
@@ -356,8 +363,8 @@ class QueueConsumer:
         deadline_ms = None if period_ms is None else self._clock.monotonic_ms() + period_ms
         await self._wait_for_running_jobs(period_ms)
 
-        # 3. Interrupt the rest. When its handler obeys the stop, a job is released. It ends instead if a
-        # client has cancelled it before or since, or if it must not start twice.
+        # 3. Interrupt the rest. When its handler obeys the stop, a job is released. The job ends instead if a
+        # client has cancelled it, before or after the interruption, or if it must not start twice (`max_attempts=1`).
         for job in list(executor.running):
             executor.stop(job, Event.RELEASE, "the worker is shutting down")
         # A fetch in flight may still deliver jobs, so the acker has to outlive the fetcher to release them.
@@ -390,10 +397,13 @@ class QueueConsumer:
     async def _empty_run_queue(self, timeout_ms: int) -> None:
         run_queue, batcher = self.run_queue, self.run_queue.batcher
         run_queue.release(run_queue.waiting)
-        # A job may also have a slot, and wait for an earlier run that never returns.
+        # A job that has a slot may still be waiting for the handler of its earlier attempt, which has lost its lease
+        # but is still running. That handler may never return, so release such jobs too.
         lost = self.queue.lost_handlers
         run_queue.release(job for job in self.executor.running if job.job_id in lost and not job.has_started)
-        if batcher.preparing and self._isolation.has_suspects:  # This process may be draining for their sake.
+        # A suspect is a job that may be crashing its workers, and has to run alone. This process may be draining for
+        # the sake of a suspect, so wait for the jobs that are being prepared for a batch.
+        if batcher.preparing and self._isolation.has_suspects:
             await wait_for_any(batcher.wait_prepared(), self._graceful.wait())
         if timeout_ms and not batcher.is_empty:
             await wait_for_any(batcher.wait_prepared(), self._immediate.wait(), timeout_s=timeout_ms / 1000)
@@ -404,15 +414,16 @@ class QueueConsumer:
     def _abandon(self, jobs: Sequence[ActiveJob]) -> None:
         """Leave the jobs leased until their code has stopped, and have them released then.
 
-        A supervisor does that once this process has exited. Without one, a `LeaseKeeper` thread does.
+        The supervisor (the parent process of `echomq worker`) releases the jobs once this process has exited. Without a
+        supervisor, a `LeaseKeeper` thread releases each job when its handler has exited.
         """
         for job in jobs:
             self.executor.stop(job, Event.ABANDON)
         members = [member for job in jobs for member in job.members if member.phase is Phase.ABANDONED]
         active = self.queue.active
         for job in members:
-            # The report calls a job abandoned if this process will not release it. A `LeaseKeeper` releases all jobs
-            # but those whose attempt has to count.
+            # The report lists a job as abandoned if this process will not release it. That is true of every job under a
+            # supervisor. A `LeaseKeeper` releases all jobs except those whose attempt has to count.
             must_count = job.stopped_by is Event.TIME_OUT or (job.starts_once and job.stopped_by is Event.RELEASE)
             if job.lease.lost_reason is None and (active.is_supervised or must_count):
                 self._report.record("abandoned", job.job_id)
@@ -433,7 +444,8 @@ class QueueConsumer:
         executor, loop = self.executor, asyncio.get_running_loop()
         deadline_s = loop.time() + self._options.cancel_timeout_ms / 1000
         await self._wait_for_running_jobs(self._options.cancel_timeout_ms)
-        # An immediate shutdown has skipped that wait. Only the handlers that were interrupted get their time.
+        # In an immediate shutdown, the call above returns at once. Handlers that could be interrupted, which are async
+        # or `interruptible`, still get `cancel_timeout` to exit. Other threads do not.
         running = executor.running.keys() - executor.stuck
         if tasks := {job.asyncio_task for job in running if job.asyncio_task is not None}:
             await asyncio.wait(tasks, timeout=max(0.0, deadline_s - loop.time()))

@@ -1,4 +1,12 @@
-"""Runs the consumers of all queues as one worker."""
+"""Runs the consumers of all queues as one worker.
+
+A *consumer* fetches, runs and acknowledges the jobs of one queue, or of one shard of a sharded queue. `Worker.run`
+creates one `ConsumerSet`, which starts and stops the consumers together and combines their reports.
+
+A *slot* is one unit of the worker's concurrency. The `SlotPool` divides the slots among the queues, and a *cap* limits
+the slots of a queue or of a group of queues. One `echomq worker` *command* can run several worker processes, called
+*siblings*, under a parent process, the *supervisor*. `Placement` then divides the slots among the siblings.
+"""
 
 import asyncio
 from collections import Counter
@@ -26,7 +34,7 @@ _HEARTBEAT_STOP_TIMEOUT_MS: Final = 2_000
 
 
 class ConsumedQueue:
-    """One of the worker's queues as the `SlotPool` sees it. It has one consumer, but a subclass may have several."""
+    """One of the worker's queues as the `SlotPool` sees it. It has one consumer, unless it is a `ShardedQueue`."""
 
     def __init__(self, consumer: QueueConsumer) -> None:
         self.consumers = [consumer]
@@ -49,10 +57,10 @@ class ConsumerSet:
 
     Args:
         weights: The weight of each queue, in priority order.
-        consume: Creates what consumes a queue.
+        consume: Creates the consumers of the queue with the given name.
         heartbeat: Runs for as long as any consumer does.
         concurrency: The total number of slots.
-        caps: The most slots that some of the queues may use.
+        caps: The maximum number of slots, for each queue that has a cap.
         shared_caps: The most slots that some groups of queues may use together.
         strict: Allocate slots by queue order instead of by weight.
         prefetch: How many jobs may be claimed beyond the slots. By default, none.
@@ -111,7 +119,7 @@ class ConsumerSet:
     def capped_queues(self) -> tuple[tuple[str, int, int], ...]:
         """Return the name, this process's busy slots and the command's cap of each capped queue. Thread-safe.
 
-        Of several caps on one queue, this is the lowest. The busy slots of a shared cap are those of all its queues.
+        If a queue has several caps, the lowest is returned. For a shared cap, the busy slots of all its queues count.
         """
         running = Counter(job.queue for job in self.running_jobs())
         capped = {queue: (cap, running[queue]) for queue, cap in self._caps.items()}
@@ -203,7 +211,8 @@ class ConsumerSet:
         while (queue := self._pool.next_waiting()) is not None:
             self._queues[queue].start_next()
         if not self._pool.running:
-            # The last job also flushes the acks. Without a delay here, the next fetch is sent in the same write.
+            # The last running job has ended, which also sends the pending acknowledgements. Wake the fetchers at once,
+            # so that the next fetch goes out in the same write.
             self._wake_fetchers()
         elif not self._is_wake_scheduled:
             # Recomputing the shares is costly, so do it once per event loop iteration rather than once per job.

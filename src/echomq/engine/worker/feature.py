@@ -1,4 +1,11 @@
-"""The interface through which a feature attaches to the consumer of one queue. `wiring/consumers.py` lists them."""
+"""The interface through which a feature, such as schedules or workflows, adds background work to a worker.
+
+The engine imports no feature. Instead, `wiring/consumers.py` creates the `Feature` objects of each queue, and passes
+them to the *consumer* that fetches and runs the queue's jobs. The consumer calls their methods as things happen.
+
+An *acknowledgement* reports the outcome of an attempt to the server, and its *verdict* is the server's reply. To *reap*
+is to requeue or dead-letter the jobs whose leases have expired, usually because their worker has died.
+"""
 
 from collections.abc import Awaitable, Callable, Collection, Sequence
 from typing import NamedTuple, Protocol
@@ -16,7 +23,7 @@ class DueWork(NamedTuple):
         kind: The server's name for it, such as "schedules".
         name: Its name in the log.
         step: Processes one batch.
-        is_late: Returns whether to run it although the server has reported nothing.
+        is_late: Returns whether the work is overdue, and should run although the server has not reported it as due.
     """
 
     kind: str
@@ -30,13 +37,13 @@ class FetchCondition(Protocol):
 
     @property
     def is_met(self) -> bool:
-        """Whether the server is known to have it."""
+        """Whether the server is known to have this state."""
 
     async def establish(self) -> None:
-        """Write it."""
+        """Write the state to the server."""
 
     def invalidate(self) -> None:
-        """Assume that it has been lost."""
+        """Assume that the server has lost the state."""
 
 
 class Feature:
@@ -47,7 +54,7 @@ class Feature:
     Attributes:
         services: Run beside the fetcher.
         due_work: Runs when the server reports that it is due.
-        fetch_conditions: No job starts from a fetch during which one of them was not met.
+        fetch_conditions: If any of these was not met during a fetch, none of the jobs from that fetch is started.
         observes_jobs: Whether to call `job_started` and `job_acknowledged`, which adds work to every job.
     """
 
@@ -68,7 +75,7 @@ class Feature:
         """React to the server's report that a kind of work, such as "workflows", is due after this delay."""
 
     async def before_reap(self) -> bool:
-        """Act before expired leases are recovered, and return whether that got a reply from the queue's server."""
+        """Act before expired leases are recovered. Return True if the feature got a reply from the queue's server."""
         return False
 
     def job_started(self, job: ActiveJob) -> None:
@@ -78,10 +85,13 @@ class Feature:
         """React to an acknowledgement that the server has applied."""
 
     def ack_sent(self, job: ActiveJob, action: AckAction) -> None:
-        """React to an acknowledgement, whatever its verdict, unless it completes a job that has used no feature."""
+        """React to a sent acknowledgement, whatever its verdict. Not called if a job completed and used no feature."""
 
     async def wait_for_successors(self) -> None:
-        """Wait for one try to make ready the jobs that follow those acknowledged so far. Slots are held meanwhile."""
+        """Wait until the feature has tried once to unblock the jobs that were waiting for the acknowledged jobs.
+
+        An example is the next job under a concurrency limit. The worker keeps slots free for such jobs meanwhile.
+        """
 
     def jobs_requeued(self, job_ids: Sequence[JobId]) -> None:
         """React to jobs that are pending again because their worker had died."""

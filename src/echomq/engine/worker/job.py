@@ -1,4 +1,18 @@
-"""The worker's state for each claimed job."""
+"""The worker's state for each claimed job.
+
+The fetcher creates an `ActiveJob` for each job that it claims. The executor runs the job's *handler* (the task's
+function) and records the outcome on that object, and the acker reports the outcome to the server. `ActiveBatch` stands
+for several jobs that run in one call, and `QueueResources` holds what all jobs of a queue share.
+
+- A *lease* reserves a job for this worker until a deadline. Each claim gets a *fencing token*, which counts the job's
+  claims. The server rejects a write that carries an older token.
+- A *slot* is one unit of the worker's concurrency. A *lane* is a named part of a queue, such as one tenant's jobs.
+- A *stop* tells the handler to end early, because of a timeout, a shutdown, a cancellation or a lost lease.
+- To *release* a job is to return it to the queue without counting the attempt.
+- A *durable step* is a part of a task whose result is stored, so that a later attempt skips it. A step can have an
+  *undo*. If the job fails for good or is cancelled, a further attempt runs the undos. That is the job's *cleanup*.
+- The *supervisor* is the parent process of `echomq worker`. It sees this process's jobs in a shared `JobTable`.
+"""
 
 import asyncio
 import contextlib
@@ -72,22 +86,23 @@ class JobProcess(Protocol):
 
 
 class Attachment:
-    """What a feature keeps for one attempt, and the points at which it takes part in it. All are optional.
+    """Base class through which a feature, such as rate limits, takes part in one attempt. Every method is optional.
 
-    A feature adds one to `ActiveJob.attachments` once the job uses it, so other jobs never call it. The engine asks the
-    attachments in the order in which they were added.
+    When a job uses a feature, the feature adds an attachment to `ActiveJob.attachments`. Other jobs never call the
+    feature. The worker calls a job's attachments in the order in which they were added.
 
     Attributes:
-        delays_start: Whether it has work to do before the start. If no attachment has, those methods may be skipped.
-        delays_ack: The same for `before_ack`.
-        has_dependents: Whether other jobs may be waiting for the acknowledgement, which `AckDelay` then leaves alone.
+        delays_start: Whether `before_decode`, `after_decode` or `before_start` has work to do. If no attachment of a
+            job sets this, the worker may skip those three methods.
+        delays_ack: Whether `before_ack` has work to do. If no attachment sets this, the worker may skip that method.
+        has_dependents: Whether other jobs may be waiting for the acknowledgement. If so, `AckDelay` does not delay it.
     """
 
     delays_start = False
     delays_ack = False
     has_dependents = False
 
-    # Before the start. They raise `EndAttempt` if the handler must not run.
+    # Before the start. These methods raise `EndAttempt` if the handler must not run.
 
     async def before_decode(self, job: "ActiveJob") -> None:
         """Complete the payload, or raise `DecodeError`."""
@@ -98,7 +113,7 @@ class Attachment:
     async def before_start(self, job: "ActiveJob", *, may_have_run: bool) -> None:
         """Admit a decoded job that has not expired. `may_have_run` tells whether an earlier attempt may have begun."""
 
-    # Interruptions. Any thread may ask.
+    # Interruptions. Any thread may call these methods.
 
     def resists_cancellation(self) -> bool:
         """Return whether a cancellation has to wait. A timeout or a shutdown still interrupts the handler."""
@@ -119,14 +134,14 @@ class Attachment:
         """After the handler has exited, return and forget the exceptions that the feature has kept."""
         return []
 
-    # The acknowledgement. Both are repeated if it has to be sent again.
+    # The acknowledgement. Both methods are called again if the acknowledgement has to be sent again.
 
     async def before_ack(self) -> bool:
-        """Store what has to come first, and return whether the acknowledgement may follow."""
+        """Store what must reach the server before the acknowledgement, and return whether that may now be sent."""
         return True
 
     def after_ack(self, job: "ActiveJob", action: AckAction) -> None:
-        """React to an acknowledgement that was sent, whatever its verdict."""
+        """React to an acknowledgement that was sent, whether or not the server has accepted it."""
 
 
 class EarlierAttempts(NamedTuple):
@@ -137,11 +152,12 @@ class EarlierAttempts(NamedTuple):
         uncounted: The claims that do not count toward `max_attempts`, including `unstarted_claims`.
         crashes: The attempts that count toward `max_crashes`.
         failures: The encoded failures, for the history. None on the first attempt and until they have been loaded.
-        is_unbatched: Whether the job must run in a batch of its own, because one that it shared has failed.
+        is_unbatched: Whether the job must run in a batch of its own, because a batch with other jobs has failed.
         has_steps: Whether the job has begun any durable step.
-        ending: The error to end with, if the job has failed for good or was cancelled. This attempt only runs undos.
+        ending: The error to end with, if the job has already failed for good or was cancelled. If this is set, the
+            current attempt only runs undos.
         output_parts: The parts of the job's output that may still be superseded, if it has emitted any.
-        rate_limits: How often it has raised `RateLimited` since its last durable step or manual retry.
+        rate_limits: How often the job has raised `RateLimited` since its last durable step or manual retry.
         is_cancelled: Whether `ending` is a cancellation.
     """
 
@@ -168,8 +184,9 @@ class FailedCall(msgspec.Struct, eq=False, weakref=True):
 
     Attributes:
         errors: The exceptions. Empty once their variables have been cleared.
-        holders: What may still pass an exception to the application: the job or batch until it has left its slot,
-            each acknowledgement until it has been logged, and the asyncio task that runs each job's hooks.
+        holders: The objects that may still pass an exception to the application. The job or batch is a holder until it
+            has left its slot, and each acknowledgement until it has been logged. The asyncio task that runs a job's
+            hooks is a holder too.
     """
 
     errors: list[BaseException]
@@ -187,8 +204,9 @@ class FailedCall(msgspec.Struct, eq=False, weakref=True):
 class ActiveJob(AttemptState):
     """One attempt of a job, from its claim to its acknowledgement.
 
-    Compared by identity, because a worker can claim the next attempt of a job while the handler of one that has lost
-    its lease is still running. The next attempt then waits for that handler.
+    Instances are compared by identity, because one job can have two attempts in the same worker. If an attempt loses
+    its lease while its handler is still running, the worker may claim the job again. The new attempt then waits for the
+    old handler to exit.
     """
 
     job_id: JobId
@@ -198,18 +216,18 @@ class ActiveJob(AttemptState):
     queue: str = ""
     lease: Lease = field(default_factory=Lease)
     is_prefetched: bool = False
-    """Whether the job was claimed ahead of a slot."""
+    """Whether the job was claimed before a slot was free for it."""
 
     # Set while the job is prepared.
     task_name: str = ""
     ciphertext: tuple[bytes, bytes] | None = None
-    """The payload as it was decrypted, and as it had arrived. They are one object if nothing has changed."""
+    """The payload after and before decryption. Both are the same object if decryption has changed nothing."""
     request: "TaskRequest | None" = None
-    """The decoded payload. None for raw handlers."""
+    """The decoded payload. None for a raw handler, which is not a registered task and decodes its own payload."""
     has_callbacks: bool = False
     """Whether decoding the payload runs the application's code, and so needs a thread."""
     tick: str | None = None
-    """Identifies the schedule and the time that it was due, if one has fired the job."""
+    """If a schedule has created the job, identifies that schedule and the time at which it was due."""
     earlier: EarlierAttempts = _FIRST_ATTEMPT
     max_attempts: int | None = None
     timeout_ms: int | None = None
@@ -221,30 +239,33 @@ class ActiveJob(AttemptState):
     attachments: list[Attachment] = field(default_factory=list)
     """The features that this attempt uses. It only grows, so any thread may append to it or iterate over it."""
     thread_calls: "set[Future[Any]] | None" = None
-    """What an async handler has passed to `asyncio.to_thread` and has not returned yet. See `JobExecutor`."""
+    """The unfinished calls that an async handler has passed to `asyncio.to_thread`. See `JobExecutor`."""
     is_suspect: bool = False
     """Whether the job runs alone, because it may have crashed a worker."""
     take_from_limit: Callable[[int], int] | None = None
-    """Counts jobs toward the worker's `max_jobs`. Set if this one only counts once its attachments have admitted it."""
+    """Counts jobs toward the worker's `max_jobs`. Set if this job only counts after its attachments admit it."""
     batch: "ActiveBatch | None" = None
     """Set from when the job joins a batch until it has finished. The batch takes a slot and runs in its place."""
 
     # Where the job's code is running.
     asyncio_task: asyncio.Task[None] | None = None
     thread_id: int = 0
-    """The thread that is running a sync handler, that of the event loop while it decodes the payload, or 0."""
+    """The thread that is running a sync handler, or the event loop's thread while it decodes the payload, or 0."""
     interrupt: Interrupt | None = None
     """Raises an exception in that thread. Set if a sync handler has a timeout or is interruptible."""
     process: JobProcess | None = None
     """Set once the handler is running in a subprocess."""
     is_spared: bool = False
-    """Whether a stop has let the handler run on, because it resists cancellation or outlives its lease."""
+    """Whether the handler may keep running after a stop, because it resists cancellation or may outlive its lease."""
     is_disarmed: bool = False
-    """Whether the handler has exited and a callback thread works out the action, which no timer may overrule."""
+    """Whether the handler has exited and a thread is still choosing the `action`. Timeouts no longer apply."""
     open_commits: int = 0
-    """The commits in progress whose jobs have not been sent yet. An async handler is only cancelled after them."""
+    """The number of the handler's database commits that are in progress and will enqueue jobs afterwards.
 
-    # What its code has done.
+    An async handler is only cancelled after these commits, so that their jobs are sent.
+    """
+
+    # What the job's code has done.
     started_at: float | None = None
     finished_at: float | None = None
     cpu_time: float | None = None
@@ -275,7 +296,7 @@ class ActiveJob(AttemptState):
     The error of a process task is an `ExceptionInfo`.
     """
     action: AckAction | None = None
-    """What the result or the exception calls for. None until the handler has exited."""
+    """The acknowledgement to send, such as a completion or a retry. None until the handler has exited."""
     sentry_scopes: Any = None
     """Belongs to `sentry.py`. None unless the application uses Sentry."""
     _state: dict[str, Any] | None = None
@@ -292,7 +313,7 @@ class ActiveJob(AttemptState):
         return f"{self.job_id} attempt {self.attempt}{lane}"
 
     def set_request(self, request: "TaskRequest | None") -> None:
-        """Take over the decoded payload. An attempt limit that the server has stored takes precedence."""
+        """Store the decoded payload. If the server has stored a `max_attempts` for the job, that value is kept."""
         if request is not None:
             self.request, self.task_name, self.timeout_ms = request, request.definition.name, request.timeout_ms
             self.max_attempts = self.max_attempts or request.max_attempts
@@ -325,12 +346,15 @@ class ActiveJob(AttemptState):
 
     @property
     def starts_once(self) -> bool:
-        """Whether the job's task must not be called again if this attempt is cut off. A run of its undos may repeat."""
+        """Whether the job's task must not be called again if this attempt is interrupted.
+
+        That is the meaning of `max_attempts=1`. An attempt that only runs undos is exempt, and may be repeated.
+        """
         return self.max_attempts == 1 and self.request is not None and self.earlier.ending is None
 
     @property
     def enqueued_at(self) -> datetime:
-        """When the job's id was minted."""
+        """When the job's id was generated. The id contains that time."""
         return datetime.fromtimestamp(self.job_id.minted_at_ms / 1000, UTC)
 
     @property
@@ -342,7 +366,7 @@ class ActiveJob(AttemptState):
 
     @property
     def secrets(self) -> SecretValues:
-        """The arguments that are declared secret. The errors of a job in a batch can also quote those of the others."""
+        """The secret arguments. In a batch, those of all its jobs, because one job's error can quote another's."""
         if self._secrets is not None:
             return self._secrets
         if self.batch is not None:
@@ -356,7 +380,8 @@ class ActiveJob(AttemptState):
     def cache_secret_strings(self) -> None:
         """Convert the decoded secrets to text now, so that the event loop never has to call their `__str__`."""
         assert self.request is not None
-        # The job may time out meanwhile, and the event loop then uses the parts that are there.
+        # Publish the list before it is complete. If the job times out during the loop below, the event loop uses the
+        # parts that have been converted so far.
         self._secret_parts = parts = read_secrets(self.payload, self.request.definition.secret_paths)[1]
         for part in self._list_secrets(use_cache=False):
             with contextlib.suppress(Exception):
@@ -377,7 +402,8 @@ class ActiveJob(AttemptState):
     @property
     def is_process_task(self) -> bool:
         """Whether the task has `executor="process"`."""
-        # The supervisor imports this module, and `TaskKind` would add all the code that defines tasks.
+        # Compare with a string. Importing `TaskKind` would make the supervisor, which imports this module, load all the
+        # code that defines tasks.
         return self.request is not None and self.request.definition.kind == "process"
 
     @property
@@ -436,7 +462,7 @@ class ActiveJob(AttemptState):
 
     @property
     def may_need_cleanup(self) -> bool:
-        """Whether this attempt or an earlier one may have left work to undo, or the earlier ones were not loaded."""
+        """Whether any attempt may have left work to undo. Also True if the earlier attempts were never loaded."""
         is_unknown = self.token > 1 and self.earlier is _FIRST_ATTEMPT
         return is_unknown or self.earlier.has_steps or any(each.needs_cleanup() for each in self.attachments)
 
@@ -446,7 +472,7 @@ class ActiveJob(AttemptState):
         return any(each.resists_cancellation() for each in self.attachments)
 
     async def before_ack(self) -> bool:
-        """Let the attachments store what has to come first, and return whether the acknowledgement may follow."""
+        """Call `before_ack` on every attachment, and return whether the acknowledgement may now be sent."""
         return all([await attachment.before_ack() for attachment in self.attachments])
 
     def take_errors(self) -> list[BaseException]:
@@ -459,8 +485,8 @@ class ActiveJob(AttemptState):
     def return_completes(self) -> bool:
         """Return whether the job is complete, now that its handler has returned.
 
-        It is not after a timeout, or if the handler has noticed a stop and may have returned early. Raises if an
-        attachment has ended the attempt, or if it was only meant to clean up.
+        The job is not complete after a timeout, or if the handler has noticed a stop and may have returned early. This
+        method raises if an attachment has ended the attempt, or if the attempt was only meant to run undos.
         """
         for attachment in self.attachments:
             attachment.check_return(self)
@@ -488,9 +514,10 @@ class ActiveJob(AttemptState):
         self.lease.record_state(state)
 
     def record_exit(self, action: AckAction) -> None:
-        """Record that the handler has exited, so that a failure stands if the process ends now. Thread-safe.
+        """Record the handler's outcome in the supervisor's table. Thread-safe.
 
-        A cancelled job is not recorded as failed. It is released, and the next claim finds the stored cancellation.
+        If this process dies before the acknowledgement, the table shows that the attempt has failed. A cancelled job is
+        not recorded as failed. It is released, and the next claim finds the stored cancellation.
         """
         if type(action) is BuryAction and self.stopped_by is not Event.CANCEL:
             self.lease.record_state(RecordState.DEAD)
@@ -505,7 +532,7 @@ class ActiveJob(AttemptState):
             table.set_hard_deadline(self.lease.position, deadline_ms, needs_loop=needs_loop)
 
     def allow_interrupt(self) -> Interrupt:
-        """Return the block in which the calling thread runs a sync handler that can be interrupted."""
+        """Return the context manager inside which the calling thread runs a sync handler that can be interrupted."""
         assert self.started_at is not None
         module = "" if self.request is None else getattr(self.request.definition.function, "__module__", None) or ""
         deadline = self.started_at + (self.timeout or math.inf)
@@ -513,7 +540,7 @@ class ActiveJob(AttemptState):
         return self.interrupt
 
     def interrupt_thread(self, reason: StopReason, grace_s: float | None = None) -> None:
-        """Raise the exception for a reason to stop in a sync handler, unless it has had one. See `allow_interrupt`."""
+        """Raise a stop's exception in a sync handler, unless one was raised before. See `allow_interrupt`."""
         assert self.interrupt is not None
         error_class = JobTimeoutError if reason.event is Event.TIME_OUT else asyncio.CancelledError
         self.interrupt.request(error_class(reason.message), grace_s)
@@ -544,11 +571,12 @@ class ActiveJob(AttemptState):
         if isinstance(ending := find_control_flow(error), DeadLetter) and ending.is_cancelled:
             return Event.CANCEL
         if isinstance(error, asyncio.CancelledError):
-            return event or (Event.CANCEL if self.earlier.is_cancelled else None)  # It may only run for its undos.
+            # The job may have been cancelled earlier, and run now only for its undos. This attempt then has no stop.
+            return event or (Event.CANCEL if self.earlier.is_cancelled else None)
         return event if event is Event.CANCEL else None
 
     def has_obeyed_stop(self, error: BaseException) -> bool:
-        """Return whether a reason to stop explains an exception of the handler, which then is not its own failure."""
+        """Return whether the handler's exception is a reaction to a stop, rather than a failure of the task."""
         is_aware = self.has_seen_stop or issubclass(type(error), asyncio.CancelledError)
         return is_aware and not dictates_action(error)
 
@@ -650,7 +678,8 @@ class ActiveBatch(ActiveJob):
     def set_hard_deadline(self, deadline_ms: int, *, needs_loop: bool = False) -> None:
         """Set the deadline of every job."""
         for job in self.members:
-            # The table names only one job as blocking the event loop, and `needs_loop` would excuse the others.
+            # If a batch blocks the event loop, the table names only one of its jobs as the cause. The supervisor does
+            # not fail other overdue jobs that have `needs_loop` set, so the rest of the batch would escape its timeout.
             job.set_hard_deadline(deadline_ms, needs_loop=False)
 
 
@@ -731,10 +760,10 @@ class QueueResources(msgspec.Struct):
     keyring: Keyring = NO_KEYS
     max_payload_bytes: int = MAX_PAYLOAD_BYTES
     also_paused: Sequence[QueueKeys] = ()
-    """The other queues to pause when a job without a lane raises `RateLimited`."""
+    """The other shards of a sharded queue. They are paused too when a job without a lane raises `RateLimited`."""
     is_stopping: bool = False
     lost_handlers: dict[JobId, asyncio.Event] = msgspec.field(default_factory=dict)
-    """The jobs whose handler is still running without a lease, each with an event that is set when it has exited."""
+    """The jobs whose handler still runs without a lease, each with an event that is set when the handler exits."""
     recently_scheduled: deque[JobId] = msgspec.field(default_factory=lambda: deque(maxlen=_MAX_RECENTLY_SCHEDULED))
     """Jobs that this worker just retried or deferred, kept for cancellations that race with the acknowledgement."""
 

@@ -1,11 +1,17 @@
 """A table in shared memory through which a supervisor sees the jobs of a worker process.
 
-A task can hold the GIL or block the event loop at any moment, after which the process cannot send messages. It
-therefore records each job before running it, and the supervisor polls the table. A record costs no system call.
-The table also outlives a crash, and then shows which jobs can have caused it.
+The *supervisor* is the parent of the worker processes of one `echomq worker` *command*. It has to know a process's jobs
+in order to enforce their timeouts, renew their leases and recover them after a crash.
 
-Neither side takes a lock, because the worker process may be killed or frozen at any point. Acting on an outdated
-record is safe: the server checks the fencing token.
+A task can hold the GIL or block the event loop at any moment, after which the worker process cannot send messages. The
+process therefore records each job before running it, and the supervisor polls the table. A record costs no system call.
+The table also outlives a crash, and then shows which jobs can have caused it. A job that may be crashing its workers is
+a *suspect*, and runs alone so that the next crash identifies it.
+
+The table is a header with one 64-bit word for each `TableField`, followed by one fixed-size record for each job.
+
+Neither side takes a lock, because the worker process may be killed or frozen at any point. Acting on an outdated record
+is safe, because the server rejects a fencing token that is not that of the job's latest claim.
 """
 
 import mmap
@@ -25,8 +31,8 @@ NO_POSITION: Final = -1
 _RECORD: Final = struct.Struct("14sB?qqqq16s")
 _WORD_BYTES: Final = 8
 _RECORD_WORDS: Final = _RECORD.size // _WORD_BYTES
-_TOKEN, _LEASE_DEADLINE, _HARD_DEADLINE = 3, 4, 5
-_STATE_OFFSET, _NEEDS_LOOP_OFFSET = 14, 15
+_TOKEN, _LEASE_DEADLINE, _HARD_DEADLINE = 3, 4, 5  # Offsets in words.
+_STATE_OFFSET, _NEEDS_LOOP_OFFSET = 14, 15  # Offsets in bytes.
 
 
 class RecordState(IntEnum):
@@ -60,13 +66,13 @@ class TableField(IntEnum):
     WANTS_REPLACEMENT = 4
     """Set when the process has a stuck job. It goes on fetching until the supervisor drains it."""
     IS_SUSPENDED = 5
-    """Set when the process suspends itself along with the supervisor, which clears it and resumes the process."""
+    """Set when the process suspends itself with the supervisor. The supervisor later clears this and resumes it."""
     KEEPS_JOBS_WAITING = 6
     """Set while a crash suspect has the process to itself, and other jobs wait. The supervisor clears it when read."""
     HAS_WHOLE_COMMAND = 7
-    """Set while the other processes of the command stay idle for such a suspect."""
+    """Set while the other processes of the command stay idle, so that a suspect in this process runs alone."""
     IS_BEING_REPLACED = 8
-    """Set by the supervisor when it starts to load a new release beside the process."""
+    """Set by the supervisor when it starts to load a new version of the application beside the process."""
     REPLACEMENT_HAS_FAILED = 9
     """Set by the supervisor while the process keeps serving only because its replacement cannot start."""
 
@@ -84,7 +90,7 @@ class TableRecord(NamedTuple):
     job_id: JobId
     queue_number: int
     needs_loop: bool
-    """Whether the job depends on the event loop to finish or be stopped, which all but threads do."""
+    """Whether the job depends on the event loop to finish or be stopped. False for a job in a thread."""
     token: Token
     lease_deadline_ms: int
     hard_deadline_ms: int
@@ -115,6 +121,7 @@ class JobTable:
         self.fd = fd
         self._memory = mmap.mmap(fd, 0)
         self._words = memoryview(self._memory).cast("q")
+        # Each of these views steps through one field of all records, so that `view[position]` is that job's field.
         self.states = memoryview(self._memory)[_HEADER_BYTES + _STATE_OFFSET :: _RECORD.size]
         self._needs_loop = memoryview(self._memory)[_HEADER_BYTES + _NEEDS_LOOP_OFFSET :: _RECORD.size]
         self._tokens, self._lease_deadlines, self._hard_deadlines = (
@@ -162,7 +169,7 @@ class JobTable:
         self._unused.append(position)
 
     def lease_deadline_ms(self, position: int) -> int:
-        """Return when a job's lease expires, taking the renewals of both processes into account."""
+        """Return when a job's lease expires, whether the worker process or the supervisor has last renewed it."""
         return self._lease_deadlines[position]
 
     def set_lease_deadline(self, position: int, deadline_ms: int) -> None:

@@ -1,4 +1,11 @@
-"""The worker's loggers, its per-job log lines, and a filter that adds job fields to log records.
+"""The worker's loggers, its per-job log lines, its default handler, and a filter that adds job fields to log records.
+
+A *job event* is a line about one job, such as `Job failed, retrying in 2s: ... [task=send job_id=...]`. Most are logged
+by `log_ack`, once the server has accepted the *action* that ends an attempt. The *verdict* is the server's reply.
+
+`echomq worker` sets up logging in two steps, because the application may configure logging while it is imported.
+`start_logging_setup` installs the `DefaultHandler` before the import, and `finish_logging_setup` adapts to the
+application's configuration afterwards.
 
 Exception messages, task names and cancellation reasons can contain anything. The worker escapes control characters, so
 that such text cannot forge a log line or control a terminal, and hides what looks like a secret.
@@ -161,20 +168,25 @@ class DefaultHandler(logging.StreamHandler):  # type: ignore[type-arg]
         return is_accepted
 
     def copy_to_console(self, record: logging.LogRecord) -> bool:
-        """Write a record that is meant for another handler. As its filter, this stands in for `logging.lastResort`."""
+        """Write a library's or the application's record to the console. This is a filter on another handler.
+
+        See `start_logging_setup`. echomq's own records are skipped, because they reach this handler directly.
+        """
         if record.name.partition(".")[0] != "echomq":
             self.handle(record)
         return True
 
     def emit(self, record: logging.LogRecord) -> None:
-        """Write a record. Unlike that of the base class, this may be called from a signal handler."""
+        """Write a record. Unlike `StreamHandler.emit`, this may be called from a signal handler."""
         try:
             self._write([self.format(record)])
         except Exception:
             self.handleError(record)
 
     def write_completed(self, jobs: Sequence[ActiveJob]) -> bool:
-        """Write the `completed` lines of jobs without creating records, unless anything else would see those.
+        """Write the `completed` lines of jobs directly, which is faster than creating a log record for each.
+
+        This is only done if no other handler, filter, formatter or record factory would have seen the records.
 
         Returns:
             Whether the lines were written.
@@ -213,7 +225,11 @@ class DefaultHandler(logging.StreamHandler):  # type: ignore[type-arg]
         self._write(chunk)
 
     def _write(self, lines: list[str]) -> None:
-        """A stream is not reentrant, so the lines of a signal handler that interrupts a write follow that write."""
+        """Write lines to the stream, which is not reentrant.
+
+        A signal handler may log while its thread is in the middle of a write. Its lines then stay in `_unwritten`, and
+        the interrupted call writes them next.
+        """
         assert self.lock is not None
         with self.lock:
             self._unwritten.append("\n".join(lines) + "\n")
@@ -234,8 +250,9 @@ class DefaultHandler(logging.StreamHandler):  # type: ignore[type-arg]
 def start_logging_setup(default: DefaultHandler) -> None:
     """Install the default handler before the application is loaded, or in a supervisor, which runs no worker.
 
-    Python ignores `lastResort` once an agent has a handler on the root logger. The default handler therefore takes
-    echomq's records from echomq's logger, and all other records from the agent.
+    A monitoring agent may already have added a handler to the root logger, and Python then ignores `lastResort`. To
+    still reach the console, the default handler is also added to the `echomq` logger. It gets all other records through
+    a filter on the agent's handler.
     """
     _detach_default_handler()
     logging.lastResort = default
@@ -303,7 +320,7 @@ def log_job_event(
         with contextlib.suppress(BaseException):  # If the exception is too broken to format, spare the handlers too.
             trace = user_traceback(error.__traceback__)
             record.exc_text = _escape_block(_redact_error(job, format_exception(error, trace)))
-            if not job.secrets:  # A handler could read the message and the local variables.
+            if not job.secrets:  # With `exc_info`, a handler could read secrets in the message or the variables.
                 record.exc_info = (type(error), error, trace)
     if details and record.exc_text is None:
         record.exc_text = _escape_block(_redact_text(details, job)) or None
@@ -391,12 +408,16 @@ def _log_release(job: ActiveJob, action: AckAction) -> None:
 
 
 def log_failure(job: ActiveJob, action: AckAction, verdict: Scheduled | Dead, *, has_callbacks: bool) -> None:
-    """Like `log_ack`, but in a log thread if the job's error has callbacks, or if there is a redaction hook."""
+    """Like `log_ack`, but in a log thread if formatting the error may run the application's code.
+
+    That is the case if the error `has_callbacks`, such as a custom `__str__`, or if there is a redaction hook.
+    """
     if not (has_callbacks or redaction.has_default_hook()):
         log_ack(job, action, verdict)
         return
     snapshot = copy.copy(job)
-    snapshot.error = None  # The queue decides how many exceptions stay alive.
+    # The log queue limits how many exceptions it keeps alive, so only the queue may hold this one.
+    snapshot.error = None
 
     def log(error: BaseException | None) -> None:
         snapshot.error = error
@@ -533,6 +554,7 @@ def _find_job_argument(record: logging.LogRecord) -> ActiveJob | None:
 
 
 for _name in WORKER_LOGGERS:
-    # The other two only receive job events, which are escaped when they are created.
+    # `COMPLETED_LOG` and `DEAD_LOG` only receive job events, which are escaped when they are created.
     if _name.partition(".")[0] == "echomq" and _name not in (COMPLETED_LOG.name, DEAD_LOG.name):
-        logging.getLogger(_name).filters.insert(0, _escape_record)  # Another filter may format the record.
+        # Escape first, because another filter may format the record.
+        logging.getLogger(_name).filters.insert(0, _escape_record)

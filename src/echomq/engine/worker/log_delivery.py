@@ -1,10 +1,12 @@
 """Keeps the application's logging code away from the worker's event loop and its own threads.
 
-A record of the worker passes through two stages, each with a queue and a thread that starts on first use:
+The application's log handlers, filters and record factory can be slow, or raise. If the worker called them directly, a
+handler that waits for a network would stall every job. A record that the worker logs therefore goes to `deliver`, and
+passes through two stages, each with a queue and a thread that starts on first use:
 
-1. The record factory, the logger's filters, and the handlers that write to the console or a file. If none of these
-   belongs to the application, the stage runs at once in the thread that logs.
-2. All other handlers. They may wait for a network, which must not delay the console.
+1. `_console` runs the record factory, the logger's filters, and the handlers that write to the console or a file. If
+   none of these belongs to the application, the stage runs at once in the thread that logs.
+2. `_others` runs all other handlers. They may wait for a network, which must not delay the console.
 
 A `QueueHandler` would miss factories, the filters of loggers, and Sentry's replacement for `Logger.callHandlers`. So
 the worker replaces `handle` and `makeRecord` on its own loggers. While no worker runs, they behave like the originals.
@@ -143,7 +145,7 @@ def guard_handlers() -> None:
     """Keep the existing handlers from raising in a task that logs."""
     for logger in (logging.root, *logging.root.manager.loggerDict.values()):
         for handler in logger.handlers if isinstance(logger, logging.Logger) else ():
-            # loguru catches its own errors, and would name the guard as the origin of every line.
+            # loguru catches its own errors, and would name `_handle_guarded` as the origin of every line.
             is_exempt = type(handler).__name__ == _LOGURU_CLASS or handler.__module__ in _CAPTURE_MODULES
             if not (is_exempt or _is_own(handler) or "handle" in vars(handler)):
                 vars(handler)["handle"] = partial(_handle_guarded, handler)
@@ -159,7 +161,7 @@ def _call_guarded(source: str, function: Callable[..., Any], *args: object, defa
         return function(*args)
     except BaseException as error:
         if not isinstance(error, Exception) and threading.current_thread() not in (_console.thread, _others.thread):
-            raise  # This may be a task's timeout.
+            raise  # Outside a log thread, this may be the exception that interrupts a task at its timeout.
         if (key := (source, type(error).__name__)) not in _reported:
             _reported.add(key)
             _warn(f"The {source} fails, so log records may be missing. This is only reported once.", error)
@@ -199,7 +201,7 @@ class _Stage:
         self.pending: deque[tuple[int, Callable[[], object]]] = deque()
         self.handler: logging.Handler | None = None
         self.thread: threading.Thread | None = None
-        self._has_thread = threading.Lock()
+        self._has_thread = threading.Lock()  # Held for as long as the stage has a thread.
         self._wakeups: SimpleQueue[None] = SimpleQueue()
         self.exception_ids: dict[int, int] = {}
         self._dropped = 0
@@ -211,6 +213,7 @@ class _Stage:
             if self._throttle.should_log(now=int(SYSTEM_CLOCK.monotonic())):
                 self.report_dropped()
             return
+        # Beyond `MAX_EXCEPTIONS`, a record that has its traceback as text gives up the exception itself.
         if record.exc_info and len(self.exception_ids) < MAX_EXCEPTIONS:
             self.exception_ids[id(record)] = id(record.exc_info[1])
         elif record.exc_text:
@@ -218,7 +221,8 @@ class _Stage:
         self.pending.append((id(record), partial(copy_context().run, receive, record)))
         self.wake()
         if len(self.pending) > _YIELD_ABOVE_RECORDS:
-            # Every write gives up the GIL. Beside a busy event loop, even a fast handler would fall behind for good.
+            # Let the log thread catch up. It gives up the GIL for every write, and has to wait to get it back from a
+            # busy event loop. Without this pause, even a fast handler would fall further and further behind.
             SYSTEM_CLOCK.sleep(_YIELD_S)
 
     def call_handlers(self, handlers: Sequence[logging.Handler], record: logging.LogRecord) -> None:
@@ -269,11 +273,13 @@ class _Stage:
 
 _console: Final = _Stage("echomq-log-console")
 _others: Final = _Stage("echomq-log")
-_cleanups_by_worker: Final[list[_Cleanups]] = []  # A process of `echomq worker` has an extra entry for itself.
+# One entry for each running worker, so records are only queued while this list is not empty. An entry holds the
+# functions that close database connections. A process of `echomq worker` has an extra entry for itself.
+_cleanups_by_worker: Final[list[_Cleanups]] = []
 
 
 def _close_connections() -> None:
-    """A handler may have used an ORM, whose connection would go stale while the thread is idle."""
+    """Run the workers' cleanups. A handler may have used an ORM, whose connection would go stale in an idle thread."""
     for cleanups in _cleanups_by_worker.copy():
         for cleanup in cleanups:
             _call_guarded("after_hooks hook", cleanup)
@@ -287,17 +293,23 @@ class _PlainRecord(logging.LogRecord):
 
 
 def _should_queue(logger: logging.Logger) -> bool:
-    """Return whether a worker is running and the record is its own, unlike a warning of a sync task or hook."""
+    """Return whether a record that is logged now has to go through the stages.
+
+    Nothing is queued unless a worker is running. A sync task or hook has its own thread, so what it logs through a
+    logger such as `py.warnings` is handled directly. Records of echomq's loggers are queued even there.
+    """
     return bool(_cleanups_by_worker) and (
         logger.name.startswith("echomq") or CURRENT_JOB.get() is None or asyncio._get_running_loop() is not None  # noqa: SLF001 - does not raise
     )
 
 
 def _make_record(logger: logging.Logger, *args: Any, **kwargs: Any) -> logging.LogRecord:
+    """Replace `Logger.makeRecord`. If the application has a record factory, leave calling it to the first stage."""
     if logging.getLogRecordFactory() is logging.LogRecord or kwargs or not _should_queue(logger):
         return type(logger).makeRecord(logger, *args, **kwargs)
     count = len(_FACTORY_ARGUMENTS)
     record = _PlainRecord(*args[:count])
+    # The last two parameters of `makeRecord` are `extra` and `sinfo`, and both are optional.
     extra, record.stack_info, *_ = *args[count:], None, None
     vars(record).update(extra or {})
     return record
@@ -327,6 +339,8 @@ def deliver(logger: logging.Logger, record: logging.LogRecord) -> None:
     if logger.disabled:
         return
     handlers = find_handlers(logger) or [*filter(None, [logging.lastResort])]
+    # A record is ready for the handlers if it needs neither the application's factory nor its filters, and would not
+    # overtake a queued record.
     is_ready = type(record) is not _PlainRecord and all(map(_is_own, logger.filters)) and not _console.pending
     has_observers = is_logging_patched()
     if (is_ready and not has_observers and all(map(_is_own, handlers))) or not _should_queue(logger):
@@ -359,7 +373,10 @@ def deliver(logger: logging.Logger, record: logging.LogRecord) -> None:
 def log_in_thread(
     logger: logging.Logger, log: Callable[[BaseException | None], None], error: BaseException | None
 ) -> None:
-    """Call `log(error)` in the first stage, in order with other records. Above `MAX_EXCEPTIONS`, it gets None."""
+    """Call `log(error)` in the first stage, in order with other records.
+
+    If that stage already holds `MAX_EXCEPTIONS` exceptions, `log` gets None instead of the error.
+    """
     if not _should_queue(logger) or any(each.__module__ in _CAPTURE_MODULES for each in find_handlers(logger)):
         log(error)
         return
@@ -387,6 +404,8 @@ def is_console_behind() -> bool:
 def _send(handlers: Sequence[logging.Handler], record: logging.LogRecord) -> None:
     _others.call_handlers(handlers, record)
     if is_logging_patched():
+        # A library such as Sentry sees records by patching `callHandlers`. Call that method on a logger without real
+        # handlers, so that the library gets the record and no handler gets it twice.
         detached = logging.Logger(record.name)
         detached.handlers = [_NULL_HANDLER]
         _call_guarded("library that patches logging", detached.callHandlers, record)

@@ -1,4 +1,10 @@
-"""Per-task counters and histograms, recorded once per job for both the stored series and the exporters."""
+"""Per-task counters and histograms of the attempts that a worker has finished.
+
+Each attempt is recorded once, when the server has accepted its outcome. The same totals serve `Worker.metrics`, the
+exporters such as Prometheus, and the per-minute series that are stored on the server.
+
+This module also counts the usage of each *lane*, which is a named part of a queue, such as one tenant's jobs.
+"""
 
 import threading
 from bisect import bisect_right
@@ -115,6 +121,7 @@ class QueueMetrics:
     def record(self, jobs: Sequence[ActiveJob], *, completed: bool) -> None:
         """Record the times of attempts, and whether the server has accepted them as completed."""
         now = SYSTEM_CLOCK.monotonic()
+        # Adding this to a monotonic time gives a Unix time.
         origin = SYSTEM_CLOCK.time() - now
         for job in jobs:
             counters = self._tasks.get(job.task_name) or self._counters(job.task_name)
@@ -124,24 +131,26 @@ class QueueMetrics:
             if (started_at := job.started_at) is None:
                 continue
             duration = (job.finished_at or now) - started_at
-            if job.batch_size > 1:  # The health check compares the age of a running batch with the peak.
+            if job.batch_size > 1:
+                # The health check compares the age of a running batch with the peak, so the peak is not divided.
                 counters.run.peak = max(counters.run.peak, duration)
                 duration /= job.batch_size
             counters.run.samples.append(duration)
             counters.cpu_time += (job.cpu_time or 0.0) / job.batch_size
             counters.cpu_attempts += job.cpu_time is not None
 
-            # The server does not keep the due time of a retry, and a raw payload does not tell whether it was delayed.
+            # The rest measures the wait, from the due time to the start. That time is unknown for a retry, because the
+            # server does not keep it, and for a raw job, whose payload does not tell whether it was delayed.
             if job.attempt != 1 or (request := job.request) is None:
                 continue
-            if (due_at := approximate_mint_time(job.job_id)) is None:
+            if (due_at := approximate_mint_time(job.job_id)) is None:  # An id contains the time of its creation.
                 continue
             envelope = request.envelope
             if envelope.delay_ms:
                 due_at += envelope.delay_ms / 1000
             elif envelope.due_at:
                 due_at = max(due_at, envelope.due_at / 1000)
-            wait = origin + started_at - due_at  # Negative if promoted early, or if the producer's clock is ahead.
+            wait = origin + started_at - due_at  # Negative if run early, or if the producer's clock is ahead.
             counters.wait.samples.append(wait if wait > 0 else 0.0)
         self._sample_count += len(jobs)
         if self._sample_count >= _MAX_SAMPLES:

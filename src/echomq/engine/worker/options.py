@@ -23,7 +23,7 @@ from echomq.protocol.validation import MAX_LEASE_MS
 MAX_QUEUES: Final = 64
 MAX_QUEUE_WEIGHT: Final = 1_000
 MAX_CONSUMERS: Final = 512
-"""In a cluster, an idle worker has a connection for each consumer."""
+"""A worker has one consumer for each queue or shard. In a cluster, each idle consumer needs its own connection."""
 MAX_PENDING_ACKS: Final = 2_000
 """Fetching pauses when the number of pending acknowledgements and hooks exceeds the concurrency by this much."""
 

@@ -72,7 +72,7 @@ class _EventProcessor:
 
 @dataclass
 class _JobScopes:
-    """The scopes of one attempt. `task_name` is the name by which they describe the job so far."""
+    """The scopes of one attempt. `task_name` is the name that was last written to their tags."""
 
     scopes: Scopes
     processor: _EventProcessor
@@ -166,14 +166,19 @@ def enter_silent_scope() -> None:
     with _guard:
         if (original := get_scopes()) is not None:
             scopes = _copy_scopes(original)
-            # Error processors run first. An exception that got past them would count as a duplicate from then on.
+            # Error processors run before event processors. If an exception got past them, Sentry would drop any later
+            # report of that exception as a duplicate.
             scopes.isolation.add_error_processor(lambda _event, _exc_info: None)
             scopes.isolation.add_event_processor(lambda _event, _hint: None)
             set_scopes(scopes)
 
 
 def record_failure(job: ActiveJob) -> None:
-    """Note that a job has failed with `job.error`. Jobs that await the same future all get the same exception."""
+    """Mark `job.error` with the id of the job that has failed with it.
+
+    Jobs that await the same future all get the same exception. Its local variables may then hold another job's data,
+    and the mark lets `_may_send_local_variables` detect that.
+    """
     job_id = str(job.job_id)
     with _guard:  # Reading the attributes of an exception can run the application's code.
         # A job that suspends itself, as in `ctx.sleep`, has no error.
@@ -184,7 +189,8 @@ def record_failure(job: ActiveJob) -> None:
 def report_dead_job(_context: object, error: BaseException) -> None:
     """Send the event of a dead job, unless its exception has been reported. Runs as the last `on_failure` hook."""
     sdk = sys.modules[SDK_MODULE]
-    # One exception can end several jobs of a batch. The lock lets each of those jobs remove the marks of its report.
+    # One exception can end several jobs of a batch, and each job needs its own event. Sending an event marks the
+    # exception as reported, and this function removes that mark again. The lock hides the mark from the other jobs.
     with _report_lock, _guard:
         if REPORTED_ATTRIBUTE in vars(error):  # For example, the task has called `capture_exception`.
             return
@@ -227,7 +233,7 @@ def _copy_scopes(original: Scopes) -> Scopes:
         scope.span = None  # A `Worker` inside another program may have been started in a span.
     if hasattr(copied.isolation, "set_new_propagation_context"):  # Added in version 1.26.
         copied.isolation.set_new_propagation_context()
-    if getattr(copied.current, "_propagation_context", None) is not None:  # It would take precedence.
+    if getattr(copied.current, "_propagation_context", None) is not None:  # It would override the new context.
         copied.current.set_new_propagation_context()
     return copied
 

@@ -1,4 +1,9 @@
-"""Base classes and shared error handling for the worker's background loops."""
+"""Base classes and shared error handling for the worker's background loops.
+
+A *service* is one such loop, for example the one that fetches jobs. A `PeriodicService` calls a *step* function, which
+processes one batch of work, such as up to 100 expired leases. It repeats the step until no work is left, and then
+sleeps until its next interval or until `trigger` is called.
+"""
 
 import asyncio
 import logging
@@ -33,7 +38,7 @@ class Service(ABC):
 
     Attributes:
         is_stopping: Whether `stop` has been called.
-        exit_timeout_ms: If it runs for an `async with` block, how long the end of the block waits for it.
+        exit_timeout_ms: If the service is used in `async with`, how long the end of the block waits for it to exit.
     """
 
     exit_timeout_ms = 0
@@ -210,7 +215,7 @@ class BatchCounter:
         self._changed.set()
 
     async def wait(self, *, includes_next: bool, unless: Callable[[], bool]) -> None:
-        """Wait for any batch in progress, and optionally for the next. `unless` is checked before each."""
+        """Wait for any batch in progress, and optionally for the next batch. Stop waiting if `unless()` is true."""
         target = self.started + includes_next
         while self._ended < target and not unless():
             self._changed.clear()
@@ -231,7 +236,7 @@ class PeriodicService(Service):
         interval_ms: Time between runs, unless a step reports an earlier `next_ms`. By default, it only runs when it is
             triggered.
         is_suspended: Periodic runs are skipped while this returns true. `trigger` still works.
-        min_gap_ms: Periodic runs are also skipped until the last run is as old as this returns.
+        min_gap_ms: Returns the minimum time since the last run. A periodic run that would come sooner is skipped.
     """
 
     def __init__(
@@ -335,6 +340,7 @@ class PeriodicService(Service):
             self._batches.record_end()
             if result is None:
                 max_ms = MAX_OUTAGE_BACKOFF_MS if self._is_outage else _MAX_RETRY_DELAY_MS
+                # A service with a long interval may back off for as long as that interval.
                 max_ms = max(max_ms, int(self._interval_ms)) if self._interval_ms < inf else max_ms
                 await self._sleep(
                     backoff_delay_ms(self._failures - 1, self._context.rng, initial_ms=100, max_ms=max_ms)

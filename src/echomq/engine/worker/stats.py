@@ -72,7 +72,10 @@ class WorkerStats:
 
 @dataclass(slots=True)
 class FetchStatus:
-    """What the fetcher and the acker of a queue know. Others only reset `is_queue_empty`, when they unblock jobs.
+    """What the latest fetches and acknowledgements of a queue have shown.
+
+    The fetcher, which claims jobs, and the acker, which reports their outcomes, keep these fields up to date. Other
+    components read them, and only reset `is_queue_empty` when they unblock jobs.
 
     Attributes:
         is_idle: Whether the last fetch left no claimable jobs and reported the next due time.
@@ -82,7 +85,8 @@ class FetchStatus:
         last_fetch_ms: When the latest fetch was sent, on the monotonic clock.
         last_successful_fetch_ms: When the latest fetch that received a reply was sent.
         ruled_tasks: The tasks that an operator had paused or limited when jobs were last claimed.
-        lanes_compete: Whether the server was sharing worker time among lanes when jobs were last claimed.
+        lanes_compete: Whether the server was sharing worker time among lanes (named parts of the queue, such as
+            tenants) when jobs were last claimed.
         fetches: The number of successful fetches.
         ack_batches: The number of batches of acknowledgements that have been sent.
     """
@@ -107,6 +111,8 @@ class FetchStatus:
 @dataclass(frozen=True, slots=True, kw_only=True)
 class ConsumerHealth:
     """The state of one queue's consumer, used by health checks and burst mode.
+
+    A consumer fetches and runs the jobs of one queue. A slot is one unit of the worker's concurrency.
 
     Attributes:
         queue: The queue name.

@@ -1,5 +1,8 @@
 """Formats exceptions as a job's error, hides the worker's own frames in tracebacks, and clears their local variables.
 
+When an attempt fails, `format_error` produces the text that is stored with the job, and `format_exception` the text for
+the log. The `format_*_stack` functions show where a job is stuck or has crashed.
+
 A task can raise anything, including exceptions with a broken `__str__`, huge messages or invalid Unicode.
 `format_error` never raises and always produces valid UTF-8 of bounded size.
 """
@@ -40,7 +43,7 @@ _MAX_CACHED_STACKS: Final = 128
 _MAX_NESTED_FRAMES: Final = 3
 _MAX_TRACEBACK_LENGTH: Final = 8_000
 _MAX_STACK_LENGTH: Final = 4_000
-_MAX_CRASH_STACK_LENGTH: Final = 1_700  # It is part of a message.
+_MAX_CRASH_STACK_LENGTH: Final = 1_700  # The stack has to fit into an exception's message.
 _DUMPED_FRAME: Final = re.compile(r'^  File "(.*)", line (\d+) in (.*)$', re.MULTILINE)
 
 _UNQUALIFIED_MODULES: Final = ("builtins", "__main__", "__mp_main__")
@@ -62,7 +65,7 @@ _get_members: Final = vars(BaseExceptionGroup)["exceptions"].__get__
 
 
 class _FormattedStack(traceback.StackSummary):
-    """A stack that is formatted only once. Python reads and parses the source of each frame to do that."""
+    """A stack that is formatted only once, because formatting reads and parses the source of each frame."""
 
     def __init__(self, frames: traceback.StackSummary) -> None:
         super().__init__(frames)
@@ -72,8 +75,9 @@ class _FormattedStack(traceback.StackSummary):
         return [self.text]
 
 
-# A failure is formatted for the server and for the log, and many jobs tend to fail in the same place. This holds only
-# source code and positions in it, never a message or the value of a variable.
+# A cache of formatted stacks. Each failure is formatted twice, for the server and for the log, and many jobs tend to
+# fail in the same place. The cache holds only source code and positions in it, never a message or the value of a
+# variable.
 _stacks: Final[dict[tuple[object, ...], _FormattedStack]] = {}
 
 
@@ -81,7 +85,8 @@ def format_error(error: BaseException) -> str:
     """Format an exception with its notes, group members, traceback and cause.
 
     The first line is a self-contained summary. For `Retry` and `Fail`, it is just the reason. A `Retry`
-    without a reason names the exception that was being handled. It never starts with a cause such as `expired:`.
+    without a reason names the exception that was being handled. The text never starts with a prefix such as `expired:`,
+    which other code reads as the reason why echomq has ended a job.
     """
     try:
         text = _format_error(error)
@@ -143,8 +148,8 @@ def user_traceback(trace: TracebackType | None) -> TracebackType | None:
 def clear_locals(errors: list[BaseException]) -> None:
     """Clear the local variables that exceptions keep alive, including those of their causes and group members.
 
-    The tracebacks can still be formatted. Code that is running or suspended keeps its variables. Empties the
-    list at the end, which shows other threads that the memory is free.
+    The tracebacks can still be formatted. Code that is running or suspended keeps its variables. `errors` is emptied
+    at the end, which shows other threads that the memory is free.
     """
     unvisited: list[BaseException | None] = list(errors)
     seen: dict[int, object] = {}  # The exceptions and the frames, by id.
@@ -160,8 +165,9 @@ def clear_locals(errors: list[BaseException]) -> None:
         trace = _get_traceback(error)
         while trace is not None:
             frame, trace = trace.tb_frame, trace.tb_next
-            # A frame also keeps its callers alive. The garbage collector only tracks a frame once its call has ended.
-            # `traceback.clear_frames` lacks this check, and before Python 3.13 it closes a suspended coroutine.
+            # A frame also keeps its callers alive, so clear those too. Only clear frames whose call has ended, which
+            # are the only frames that the garbage collector tracks. `traceback.clear_frames` lacks this check, and
+            # before Python 3.13 it closes a suspended coroutine.
             while frame is not None and id(frame) not in seen and gc.is_tracked(frame):
                 seen[id(frame)], caller = frame, frame.f_back
                 frame.clear()
@@ -181,7 +187,11 @@ def _user_frames(frames: list[traceback.FrameSummary]) -> list[traceback.FrameSu
 
 
 def _is_executor(filename: str) -> bool:
-    """With `--preload`, the stack of each process begins in the fork server, which does not call the task itself."""
+    """Return whether a file is part of the code that calls tasks.
+
+    The fork server is excluded. With `--preload`, the stack of each process begins in the fork server, which does not
+    call the task itself.
+    """
     return filename.startswith(_EXECUTION_DIRS) and not filename.endswith("fork_server.py")
 
 
@@ -190,7 +200,7 @@ def _is_internal(filename: str) -> bool:
 
 
 def _list_members(error: BaseException) -> tuple[BaseException, ...]:
-    """Return the first members of a group. Those of nested groups, as nested `TaskGroup`s raise, take their place."""
+    """Return the first members of an exception group. A nested group is replaced by its own members."""
     if not isinstance(error, BaseExceptionGroup):
         return ()
     members: tuple[BaseException, ...] = (error,)

@@ -1,8 +1,15 @@
 """Decides when a queue's writes have been failing for so long that the worker is not ready. No I/O.
 
-Each kind of write is followed separately, because one can succeed while another fails: renewals need no replicas, and
-have their own connection. Reads and claims that find no job prove nothing. A failed write may never be repeated, as
-when another worker empties the queue, so a `WriteProbe` keeps testing the server until no failure is left.
+A server can answer reads and still reject writes, for example if it has become a replica or its disk is full. The
+worker records the results of its writes here, and its health check calls `describe`. Once writes have been failing for
+more than 20 seconds, the worker reports that it is not ready.
+
+Each kind of write is tracked separately, because one kind can succeed while another fails. For example, lease renewals
+do not wait for replicas, and have their own connection. A read, or a claim that finds no job, does not count as a
+success.
+
+The worker may never repeat a failed write, as when another worker empties the queue. To notice the recovery anyway, a
+`WriteProbe` keeps sending test writes until no failure is left.
 """
 
 import asyncio
@@ -15,7 +22,7 @@ from echomq.errors import DurabilityError, EchoMQError, ServerError
 WriteKind: TypeAlias = Literal["claims", "job starts", "lease renewals", "acknowledgements", "test writes"]
 
 _MAX_FAILING_MS: Final = 20_000
-"""The time within which every process follows a failover. Failures that last longer have another cause."""
+"""Every process follows a failover within this time, so failures that last longer have another cause."""
 
 _MAX_RETRY_GAP_MS: Final = 10_000  # Longer than the backoff and the default reply timeout of any kind of write.
 
@@ -63,7 +70,8 @@ class WriteFailures:
             self.record_failure("test writes", error)
         elif "test writes" in self.failing:
             self.failing.clear()  # The server has recovered.
-        # A test write misses some causes, such as one denied command. Such a failure is over when it stops recurring.
+        # A test write can succeed while a real write fails, for example if an ACL denies only one command. Such a
+        # failure only counts as over once it has not recurred for `_MAX_RETRY_GAP_MS`.
         cutoff_ms = self._clock.monotonic_ms() - _MAX_RETRY_GAP_MS
         self.failing = {kind: failure for kind, failure in self.failing.items() if failure.last_ms >= cutoff_ms}
         if not self.failing:

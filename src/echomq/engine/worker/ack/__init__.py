@@ -1,4 +1,4 @@
-"""Acknowledges finished attempts.
+"""Acknowledges finished attempts, that is, tells the server to complete, retry, release or dead-letter their jobs.
 
-`history` encodes the record of an attempt, and `acker` sends it with the action that was chosen for it.
+`acker.py` sends these acknowledgements, along with the records that `history.py` encodes.
 """

@@ -1,19 +1,29 @@
 """Acknowledges finished attempts in batches.
 
+When an attempt ends, the executor gives its queue's `Acker` an *action*, such as completing or retrying the job. The
+*ack* is the call that applies the action on the server, and the *verdict* is the decoded reply. `AckRecorder` then
+stops renewing the job's lease, and counts and logs the verdict. Each ack carries the *fencing token* of its claim. The
+verdict is `Stale` if that claim no longer holds the job, and `Gone` if the job no longer exists.
+
 Completions that arrive within `batch_window` share one `complete_recorded` call, which also adds them to the history.
-Other acks are pipelined with it. The next batch accumulates while one is in flight. `AckDelay` lengthens the window for
-completions that nothing waits for.
+Other acks are pipelined with that call. The next batch accumulates while one is in flight. `AckDelay` lengthens the
+window for completions that nothing waits for.
 
-After a connection or server-wide error, a batch is retried with backoff for as long as its leases are valid. Fencing
-tokens make this safe. If a reply was lost and the retry is then rejected, the first try probably succeeded, and the ack
-is counted as unconfirmed.
+An ack can go wrong in three ways:
 
-Any other error may be caused by one corrupt job. The batch is bisected to isolate that job's ack, which is then retried
-separately. If the error is about a corrupt key of the queue, the worker claims no more jobs until that ack is through.
+- After a connection or server-wide error, the batch is retried with backoff for as long as its leases are valid. The
+  fencing tokens make this safe. If a reply was lost and the retry is then rejected, the first try probably succeeded,
+  and the ack is counted as unconfirmed.
+- Any other error may be caused by one corrupt job. The batch is bisected to isolate that job's ack, which is then
+  retried separately. If the error is about a corrupt key of the queue, the worker claims no more jobs from the queue
+  until that ack is applied or abandoned.
+- At a durability level above "memory", the server may apply an ack but fail to *confirm* that the disk or the replicas
+  have it. The ack is then sent again, so that after a failover it reaches the new primary before the job runs again
+  there. The verdict is recorded once the ack is confirmed. If the lease ends or the worker stops first, the verdict is
+  recorded with a warning.
 
-Above the durability level "memory", an ack that was applied but not confirmed is also sent again, so that it reaches a
-promoted replica before the job is repeated there. Its verdict is recorded once it is confirmed, or with a warning when
-the lease ends or the worker stops.
+A *lane* is a named part of a queue, such as one tenant's jobs. If a job with durable steps fails for good or is
+cancelled, the server gives it a further attempt to run its *undos*, the functions that reverse those steps.
 """
 
 import asyncio
@@ -119,7 +129,7 @@ class PendingAck(Struct, eq=False):
 
     @property
     def is_final(self) -> bool:
-        """Whether it reports a failure that is not retried."""
+        """Whether the ack reports a failure after which the job is not retried."""
         if isinstance(self.action, RetryAction):
             return self.job.is_last_attempt and self.action.wait is None
         return isinstance(self.action, BuryAction)
@@ -192,7 +202,7 @@ class Acker(Service):
         self._flush_started_at = -inf
         self._flushes = BatchCounter()
         self._flush_timer: asyncio.TimerHandle | None = None
-        self._window_s = inf
+        self._window_s = inf  # The window of the batch that is accumulating. Infinite until an ack sets it.
         self._backoff = ExponentialBackoff(rng, initial_ms=_INITIAL_BACKOFF_MS, max_ms=MAX_OUTAGE_BACKOFF_MS)
 
     @property
@@ -229,13 +239,16 @@ class Acker(Service):
         if len(self._queued) >= _MAX_BATCH_SIZE or self.unsent_pauses:
             self._flush_within(0)
         elif is_last or self._window_s > self._batch_window_s:
+            # A completion that nothing waits for gets the long window, even if it is the last. Any other ack is sent at
+            # once if it is the last, and otherwise within `batch_window`.
             may_wait = self._delay is not None and not ack.rejections and self._delay.admit(ack.job, ack.action)
             self._flush_within(MAX_ACK_DELAY_S if may_wait else 0 if is_last else self._batch_window_s)
 
     async def end_batch_window(self, max_flush_s: float) -> None:
-        """Send the acks that are waiting for `batch_window` now. Wait until they are sent.
+        """Send the acks that are waiting for `batch_window` now, and wait until their sending has begun.
 
-        The wait ends early once `batch_window` has passed and the batch in progress has taken `max_flush_s`.
+        This is called before a fetch, so that the server sees the acks first. The acks may have to wait for a batch
+        that is in flight. The wait ends early once `batch_window` has passed and that batch has taken `max_flush_s`.
         """
         if self._queued and self._window_s <= self._batch_window_s:
             self._flush_within(0)
@@ -245,7 +258,10 @@ class Acker(Service):
             await wait_event(self._send_started, max(self._batch_window_s, remaining_s))
 
     async def flush(self) -> None:
-        """Send the next batch now, and wait for the replies to it and to any in flight, unless sending is failing."""
+        """Send the next batch now, and wait for the replies to that batch and to any batch in flight.
+
+        Does not wait while sending is failing.
+        """
         if self._queued:
             self._flush_within(0)
         await self._flushes.wait(includes_next=bool(self._queued), unless=lambda: self._backoff.failures > 0)
@@ -256,7 +272,7 @@ class Acker(Service):
         self._flush_due.set()
 
     async def finish_without_confirmation(self) -> None:
-        """After the service has exited, apply the acks that were still waiting for the disk or replicas."""
+        """After the service has exited, send the remaining acks without waiting for the disk or the replicas."""
         if self._runner is None:
             return
         self._runner.waits = False
@@ -317,6 +333,8 @@ class Acker(Service):
         finally:
             self._in_flight = 0
         if self.unsent_pauses:
+            # Forget the pauses of this batch before its failed acks are queued again, because only the first try
+            # counts.
             self.unsent_pauses.intersection_update(self._queued)
         self._queued.extendleft(reversed(failed))
         if failed:
@@ -380,7 +398,8 @@ class Acker(Service):
             self._send_started.set()
             return await calls[0] or []
         replies = asyncio.gather(*calls)
-        self._send_started.set()  # This comes second, so that the calls run before a fetch that waits for them.
+        # Set the event only after `gather` has scheduled the calls, so that they run before a fetch that waits for it.
+        self._send_started.set()
         return [ack for failed in await replies for ack in failed or ()]
 
     async def _complete(self, batch: list[PendingAck], records: bytes) -> list[PendingAck]:
@@ -431,7 +450,7 @@ class Acker(Service):
 
     async def _handle_error(self, batch: list[PendingAck], error: EchoMQError) -> list[PendingAck]:
         self._queue.writes.record_failure("acknowledgements", error)
-        if not isinstance(error, ConnectionFailedError | ServerError):  # only these guarantee that nothing was written
+        if not isinstance(error, ConnectionFailedError | ServerError):  # Only these prove that nothing was written.
             for ack in batch:
                 ack.maybe_delivered = True
         if not _may_be_caused_by_job(error):
@@ -524,7 +543,7 @@ async def _send_action(queue: QueueResources, ack: PendingAck, history: HistoryW
 
 
 async def _pause(queue: QueueResources, job: ActiveJob, duration_ms: int) -> None:
-    """Pause a job's lane, or else the whole queue and as many of `also_paused` as can be reached."""
+    """Pause a job's lane. Without a lane, pause the queue, and its other shards as far as they can be reached."""
     lane = job.lane if job.lane is not None and is_lane_name(job.lane) else None
     targets = [queue.keys, *queue.also_paused] if lane is None else [queue.keys]
     own, *_ = await queue.runner.run_all(
@@ -535,17 +554,23 @@ async def _pause(queue: QueueResources, job: ActiveJob, duration_ms: int) -> Non
 
 
 async def _recover_verdict(queue: QueueResources, ack: PendingAck) -> Scheduled | Released | None:
-    """After a lost reply to a failure that seemed final, return the verdict if the job runs again, or else None."""
+    """Find out whether a job runs again although its failure seemed final, after the reply to its ack was lost.
+
+    The repeated ack was rejected as `Stale`, so the first try's verdict has to be inferred from the job's stored
+    counters. Returns that verdict if the job runs again, or else None.
+    """
     job = ack.job
     if not (ack.is_final and (job.may_need_cleanup or job.retries)):
         return None
     (info,) = await queue.run(get_attempt_info, [job.job_id])
     if not isinstance(info, AttemptInfo):
         return None
-    # Starting the undos makes this attempt uncounted, unlike ending them.
+    # When the server schedules the undos, it stops counting all attempts so far, including this one. If this attempt
+    # had instead run the undos and ended the job, it would still count.
     if info.ending is not None and info.uncounted >= job.token:
         return _verdict_before_undos(ack)
-    # Progress gives back the earlier attempts. The worker does not know of it if that reply never arrived either.
+    # When an attempt makes progress, such as finishing a durable step, the server stops counting the earlier attempts.
+    # This attempt was then not the last. The worker does not know that if the reply to the progress was lost too.
     if isinstance(ack.action, RetryAction) and job.retries and info.uncounted >= job.token - 1:
         return Scheduled(job.job_id)
     return None
@@ -560,7 +585,12 @@ def _verdict_before_undos(ack: PendingAck) -> Scheduled | Released:
 
 
 async def _release_only_attempt(queue: QueueResources, job: ActiveJob) -> AckVerdict:
-    """Release a cancelled job for its cleanup. If a failover has undone the cancellation, it must not run again."""
+    """Release a started job with `max_attempts=1`, which was cancelled and needs another attempt for its undos.
+
+    A failover may have lost the cancellation, and a plain `release` would then run the task a second time.
+    `release_cut_off` only releases such a job if it is still cancelled. Otherwise it makes the lease expire and replies
+    `Abandoned`.
+    """
     verdict = await queue.run(release_cut_off, job.job_id, job.token, "crash")
     return Stale(job.job_id) if isinstance(verdict, Abandoned) else verdict
 
@@ -581,11 +611,17 @@ async def _send_retry(queue: QueueResources, job: ActiveJob, action: RetryAction
             error=action.error,
             crashed=action.crashed,
         )
+    # A superseded job is completed on the server, and a job with a failed step is suspended. Both count as retries.
     return Scheduled(job.job_id) if isinstance(verdict, Completed | Delayed) else verdict
 
 
 def _merge_verdicts(first: AckVerdict, second: AckVerdict) -> AckVerdict:
-    """Return the verdict of an ack that was sent twice. The server rejects a repeat unless it has lost the first."""
+    """Return the verdict of an ack that was applied once and then sent again to be confirmed.
+
+    If the server still has the first ack, it rejects the repeat, and the first verdict stands. If a failover has lost
+    the first ack, the second verdict counts.
+    """
+    # A completion deletes the job, so its repeat gets `Gone`. `Stale` means that the completion was lost.
     is_repeat = isinstance(second, Gone) or (isinstance(second, Stale) and not isinstance(first, Completed))
     return first if is_repeat else second
 
@@ -615,7 +651,8 @@ class AckRecorder:
         metrics: Receives the finished attempts, unless metrics are off.
 
     Attributes:
-        awaiting_cure: The acks that a corrupt key of the queue has failed, until they are applied or abandoned.
+        awaiting_cure: The acks that have failed because a key of the queue is corrupt, until they are applied or
+            abandoned. The worker claims no jobs from the queue while there are any.
     """
 
     def __init__(
@@ -694,7 +731,7 @@ class AckRecorder:
         self._shutdown_report.record("lost", job.job_id)
 
     def record_reaped(self, job: ActiveJob, action: BuryAction) -> None:
-        """Record that the reaper has dead-lettered a job."""
+        """Record that a job was dead-lettered because its lease had expired."""
         log_failure(job, action, Dead(job.job_id), has_callbacks=False)
         self._record_failed(job, action, is_dead=True)
 
@@ -727,7 +764,7 @@ class AckRecorder:
         log_job_event(level, "ack_failed", ack.job, "Acknowledgement failed, retrying in %d ms: %s", retry_in_ms, error)
 
     def record_corrupt_key(self, ack: PendingAck, error: CorruptKeyError) -> None:
-        """Record that a corrupt key of the queue has failed an ack. One message stands for all such acks."""
+        """Record that an ack has failed because a key of the queue is corrupt. All such acks share one log throttle."""
         self._stats.errors += 1
         if not self.awaiting_cure:
             self._corruption_throttle.reset()
@@ -802,7 +839,7 @@ class AckRecorder:
         ack.is_recorded = True
         if ack.rejections:  # Such an ack is sent on its own, so it never reaches `record_completed`.
             self.awaiting_cure.discard(ack)
-        ack.job.error = None  # Its traceback refers to the job.
+        ack.job.error = None  # Break the reference cycle: the exception's traceback refers to the job.
         if ack.job.failed_call is not None:
             ack.job.failed_call.release(ack)
         self._active.discard([ack.job])

@@ -1,7 +1,10 @@
 """Lets acknowledgements take effect even if the durability level cannot confirm them.
 
-Other writes are refused while replicas are missing. Holding back an acknowledgement would protect nothing, and its job
-would run again if the worker had to stop.
+At a durability level above "memory", a write is *confirmed* once the server's disk or its replicas have it. While
+replicas are missing, echomq normally rejects a write without applying it. An acknowledgement is the exception, because
+its job has already run. Holding it back would protect nothing, and the job would run again if the worker had to stop.
+
+The acker therefore sends its calls through `AckRunner`, and reads `failure` afterwards to decide whether to resend.
 """
 
 import asyncio
@@ -18,7 +21,7 @@ T = TypeVar("T")
 
 
 class AckRunner:
-    """An `AsyncCallRunner` that returns the verdict of a call whether or not it is confirmed.
+    """An `AsyncCallRunner` that returns the verdict (the decoded reply) of a call, even if it is not confirmed.
 
     Attributes:
         failure: The error of the latest call that was not confirmed. The caller resets it to None before each batch.
@@ -40,10 +43,10 @@ class AckRunner:
         if self.waits:
             try:
                 return await self._runner.run(call)
-            except UnconfirmedError as error:
+            except UnconfirmedError as error:  # The call was applied, and the error carries its reply.
                 self.failure = error
                 return call.decode(error.reply)
-            except DurabilityError as error:
+            except DurabilityError as error:  # Nothing was written, so run the call without confirmation.
                 self.failure = error
         return await self._runner.run(call.exempt())
 

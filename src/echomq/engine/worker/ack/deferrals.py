@@ -1,4 +1,9 @@
-"""Remembers which jobs a worker could not run, for its report and for one log line per cause and minute."""
+"""Remembers which jobs a worker could not run, for its status report and for its log.
+
+A worker may claim a job whose task it does not know, or whose encryption key it lacks. The worker then *defers* the
+job, so that another worker can claim it later, and records the cause here. There can be thousands of such jobs, so each
+combination of task and reason is logged at most once a minute.
+"""
 
 import logging
 from typing import Final
@@ -53,7 +58,7 @@ class DeferralTracker:
             entry.unlogged, entry.next_log_ms = 0, now_ms + _LOG_INTERVAL_MS
 
     def report(self) -> list[ReportedDeferral]:
-        """Return the latest causes. The rows of their jobs show whether they still apply. Thread-safe."""
+        """Return the latest causes, with example jobs from which a reader can tell if they still apply. Thread-safe."""
         now_ms = self._clock.monotonic_ms()
         return [
             ReportedDeferral(self._queue, task, entry.cause.encode(), entry.job_ids, now_ms - entry.last_ms)

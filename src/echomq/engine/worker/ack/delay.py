@@ -1,10 +1,15 @@
 """Decides which completions may wait for others, so that jobs that arrive one at a time still share a server call.
 
-Most of the cost of a completion is per call, not per job. A completion is only delayed if nothing is likely to wait for
-it, and if a crash in the meantime would merely run the job again, without counting against it.
+A *completion* is the acknowledgement of a successful job, and most of its cost is per call, not per job. If a job
+arrives every 10 ms, waiting for 0.1 seconds lets about ten completions share a call. A completion is only delayed if
+both of these hold:
 
-A worker cannot see limits, unique keys, flow parents or waiting clients, so it asks the server about one batch per
-second, in the same write as that batch. A queue with few jobs is neither checked nor delayed.
+- A crash during the delay would merely run the job again, without using up one of its attempts. See `admit`.
+- Nothing is likely to wait for the completion: no concurrency limit, unique key, parent job or client.
+
+The worker cannot see what is waiting. About once a second, the acker therefore has `check` ask the server about one
+batch, in the same write as that batch. The answer decides whether the following completions may be delayed. A queue
+with fewer than five such completions per second is neither checked nor delayed.
 """
 
 from collections.abc import Sequence
@@ -45,8 +50,8 @@ class AckDelay:
     def admit(self, job: ActiveJob, action: AckAction) -> bool:
         """Return whether an acknowledgement may be delayed, and count it if it is a candidate.
 
-        A candidate is a success without a result in an idle queue. Its lease must be provisional, which means that the
-        server has not recorded the start, and would not count a crash against the job.
+        A *candidate* is a success without a result, in a queue with no other job to claim. Its lease must be
+        provisional, which means that the server has not recorded the start, and would not count a crash against it.
         """
         if not (self._fetch.is_idle and type(action) is Completion and job.lease.is_provisional):
             return False
@@ -54,7 +59,8 @@ class AckDelay:
             return False
         if job.attachments and any(attachment.has_dependents for attachment in job.attachments):
             return False
-        # The check is too late for an occasional unique job, which would absorb duplicates after it has finished.
+        # Until its completion is sent, a finished unique job still makes the server drop new jobs as duplicates. The
+        # periodic check would notice an occasional unique job too late, so never delay one.
         if job.request is not None and job.request.definition.unique is not None:
             return False
         self._candidates += 1
@@ -76,7 +82,8 @@ class AckDelay:
         was_allowed, is_awaited = now_ms < self._allowed_until_ms, True
         with suppress(EchoMQError):
             is_awaited = await self._session.aio.run(has_dependents(self._keys, job_ids))
-        # A client may not have had time to wait for a job that was not delayed, so the next batch is checked too.
+        # If delays were off, these jobs were acknowledged so quickly that a client may not have begun to wait yet.
+        # Allow delays on trial, and check the next batch too.
         self._is_on_trial = not (is_awaited or was_allowed)
         if is_awaited:
             self._allowed_until_ms, self._suspended_until_ms = 0, now_ms + _SUSPENSION_MS

@@ -1,8 +1,14 @@
 """Builds the history records that accompany acknowledgements, and counts what they store. No I/O.
 
-A completed job leaves a record in the history, and either its result or a *receipt*, which only says that it completed.
-Receipts share one key per id prefix. The server also has an *index* of each task's results and receipts, which lets
-`features/history/budget.py` measure them and drop them when memory is short.
+The *history* is a queue's bounded list of recently completed jobs, which operators can inspect. The acker has
+`HistoryWriter` encode the records, and sends them in the same call as the completions.
+
+Besides its record, a completed job leaves either its result or a *receipt*, which only says that the job completed. The
+receipts of all jobs whose ids have the same prefix share one key.
+
+`StorageMeter` estimates the memory of all this data. It also lists the results and receipts for an *index* that the
+server keeps for each task. With that index, `features/history/budget.py` can measure them, and drop them when memory is
+short.
 """
 
 import os
@@ -32,9 +38,10 @@ from echomq.serialization.history import StoredAttempt, StoredCompletion, add_fa
 
 _MAX_VALUE_BYTES: Final = 64 * 1024
 _MAX_BATCH_BYTES: Final = 1024 * 1024
-# The server drops whole batches, so each may only be a small part of the history.
+# The server trims the history by dropping whole batches, so each batch may only be a small part of the history.
 _MIN_BATCHES: Final = 8
 
+# A worker updates the index once it has stored this much in results and receipts.
 INDEX_AFTER_BYTES: Final = 128 * 1024
 _MAX_NAMES: Final = 100
 _MAX_UNSENT_CALLS: Final = 1_000
@@ -57,7 +64,7 @@ A = TypeVar("A", bound=_Ack)
 
 
 class RecordedSteps(Attachment):
-    """The steps and signals that a handler has read or written, even in a task process. They are kept in its record."""
+    """The durable steps and signals that a handler has read or written, even in a task process, for the history."""
 
     records: dict[tuple[bool, str], Record] | None = None
 
@@ -69,7 +76,7 @@ class HistoryWriter:
         retention: The limits to send with each batch.
         clock: Source of wall-clock time.
         keyring: Encrypts the data of completed jobs.
-        release: The worker's release label.
+        release: The label of the deployed code, such as a commit.
         name: The worker's name.
         limits: The limits that the application declares for the queue, which decide the size of a batch.
         is_enabled: If False, only receipts are written.
@@ -106,6 +113,7 @@ class HistoryWriter:
         for ack in acks:
             job = ack.job
             definition = None if job.request is None else job.request.definition
+            # The mode is True (record everything), False (nothing) or "metadata" (no arguments, headers or result).
             mode = definition is None or definition.history
             if not mode:
                 unrecorded.append(ack)
@@ -123,7 +131,8 @@ class HistoryWriter:
                 result = None
             steps = None
             if job.attachments and (journal := job.find(RecordedSteps)) and journal.records:
-                # The result is often that of a step, so their values are left out along with it.
+                # A job often returns the value of one of its steps. If the result may not be recorded, `has_values`
+                # therefore leaves out the values of the steps too.
                 records, has_checkpoint = list(journal.records.values()), job.checkpoint_data is not None
                 steps = encode_journal(
                     records, max_bytes=max_bytes, has_values=has_values, has_checkpoint=has_checkpoint
@@ -131,6 +140,7 @@ class HistoryWriter:
             failures, job_id = job.earlier.failures, job.job_id.encode()
             if (keyring := self._keyring).encrypts:
                 plain, stored = job.ciphertext or (None, None)
+                # If the payload arrived encrypted and is unchanged, reuse that ciphertext instead of encrypting again.
                 is_reusable = payload is plain and plain is not stored and keyring.has_one_key
                 payload = payload and (stored if is_reusable else encrypt_payload(keyring, payload, job_id))
                 result = result and keyring.encrypt(result, b"result", job_id)
@@ -157,6 +167,8 @@ class HistoryWriter:
 
     def failures(self, job: ActiveJob, error: str) -> bytes | None:
         """Return the job's failed attempts including this one, or None if they are not to be recorded."""
+        # The new list replaces the stored one. After the first claim (token 1), the earlier failures must therefore
+        # have been loaded, or they would be lost.
         is_loaded = job.token == 1 or job.earlier.failures is not None
         if not (self._is_enabled and is_loaded and (job.request is None or job.request.definition.history)):
             return None
@@ -165,6 +177,7 @@ class HistoryWriter:
         return add_failure(job.earlier.failures, StoredAttempt(job.attempt, self._worker, started_s, finished_s, error))
 
     def _encode(self, acks: list[A], rows: Sequence[StoredCompletion], origin_s: float) -> list[tuple[list[A], bytes]]:
+        """Encode the records as one batch, or halve them until each part is within the limits of a batch."""
         if len(rows) <= self._max_batch_jobs:
             records = encode_batch((self._worker, origin_s, rows))
             if len(records) <= self._max_batch_bytes or len(rows) == 1:
@@ -178,7 +191,7 @@ class HistoryWriter:
 
 
 class _Results(Struct):
-    """Results and receipts of one task that have yet to be indexed."""
+    """Results and receipts of one task that have yet to be indexed. `names` holds job ids and id prefixes."""
 
     names: dict[str, None] = field(default_factory=dict)
     size: int = 0
@@ -234,7 +247,7 @@ class StorageMeter:
         self.count_written(len(job.payload or b"") + _DEAD_BYTES)
 
     def take_index_calls(self) -> list[Call[int]]:
-        """Return the calls that index the results since the previous time."""
+        """Return the calls that add to the index what has been counted since this method was last called."""
         for (keys, task), results in self._results.items():
             self._seal(keys, task, results)
         calls, self._results, self.unindexed_bytes = list(self._unsent), {}, 0

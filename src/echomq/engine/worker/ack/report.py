@@ -1,4 +1,9 @@
-"""Builds and logs a `ShutdownReport` from the acknowledgements that a worker sends while it shuts down."""
+"""Builds and logs a `ShutdownReport` from the acknowledgements that a worker sends while it shuts down.
+
+The report says what has happened to each job that the worker still held. A job's category follows from the *verdict*,
+which is the server's reply to its acknowledgement. `Stale` and `Gone` are rejections: this attempt no longer holds the
+job, or the job no longer exists.
+"""
 
 from collections.abc import Sequence
 from dataclasses import fields
@@ -33,7 +38,7 @@ class ShutdownReportBuilder:
         self.is_started = True
 
     def record(self, category: _Category, job_id: JobId) -> None:
-        """Put a job in a category. A fetch in flight can claim a released job again, so the last call counts."""
+        """Put a job in a category. The last call counts, because a fetch in flight can claim a released job again."""
         if self.is_started:
             self._categories[job_id] = category
 
@@ -42,7 +47,8 @@ class ShutdownReportBuilder:
     ) -> None:
         """Categorize a job by the server's verdict. None means that the acknowledgement was abandoned.
 
-        `maybe_applied` is the action of an earlier try whose reply was lost, which may be why this one was rejected.
+        `maybe_applied` is the action of an earlier try whose reply was lost. That try may have succeeded, which would
+        explain why the server has rejected the repeat. The job is then categorized as if it had.
         """
         match verdict:
             case Completed():

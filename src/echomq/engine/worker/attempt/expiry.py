@@ -1,4 +1,8 @@
-"""The deadline after which no attempt of a job may start, from its `expires_in`."""
+"""The deadline after which no attempt of a job may start, from its `expires_in`.
+
+The worker checks the deadline after it has claimed the job, just before it calls the handler. A job that is too late is
+dead-lettered with an error that starts with `expired:`.
+"""
 
 from typing import Final, NamedTuple
 
@@ -42,9 +46,11 @@ class StartDeadline(NamedTuple):
             raise EndAttempt(self.action(f"missed {deadline} by {abs(self.remaining_s()):.3f}s"))
 
     def limit_delay(self, action: AckAction) -> AckAction:
-        """End a backoff or a snooze just after the deadline, where the next claim reports the expiry.
+        """Shorten a backoff or a snooze that would outlast the deadline, so that it ends just after the deadline.
 
-        Until that claim, the job would keep its caller waiting, and hold up its schedule or its ordered key.
+        An expiry is only noticed when a worker claims the job. Until that claim, the job would keep its caller waiting,
+        and hold up its schedule or the later jobs with the same ordering key. For example, if the deadline is 10
+        seconds away, a backoff of 60 seconds becomes 10.1 seconds.
         """
         if type(action) is RetryAction or (type(action) is DeferAction and not action.pauses_lane):
             longest_ms = max(0, self.at_ms - self.clock.monotonic_ms()) + _CLOCK_MARGIN_MS
@@ -52,6 +58,6 @@ class StartDeadline(NamedTuple):
         return action
 
     def action(self, reason: str) -> BuryAction:
-        """Return the action that ends the job as expired. Its error replaces the stored one, so it quotes that."""
+        """Return the action that ends the job as expired. Its error quotes `last_error`, which it will overwrite."""
         suffix = "" if self.last_error is None else f"; last error: {self.last_error}"
         return BuryAction(f"{EXPIRED}: {reason}{suffix}")

@@ -1,4 +1,11 @@
-"""The worker's view of a job's lease."""
+"""The worker's view of a job's lease.
+
+A *lease* reserves a claimed job for one worker until a deadline, and the worker's heartbeat thread keeps renewing it.
+After the deadline, another worker may *reap* the job, that is, take it back for another attempt.
+
+Under `echomq worker`, the lease is also recorded in a table that the *supervisor* (the parent process) shares. The
+supervisor can therefore renew the lease while this process is stalled.
+"""
 
 import math
 
@@ -12,12 +19,14 @@ class Lease(msgspec.Struct, eq=False, gc=False):
     """The part of an attempt that is shared with the heartbeat thread and with a supervisor.
 
     Attributes:
-        deadline_ms: The expiry on the local monotonic clock. It is measured from before the request, so it is never
-            later than the server's.
+        deadline_ms: The expiry on the local monotonic clock. It is measured from just before the claim or renewal was
+            sent, so it is never later than the server's deadline.
         grace_ms: How long the job may continue after `deadline_ms`, in case the server is failing over.
-        is_provisional: Whether the server has yet to record the start. Until then, an expiry costs the job nothing.
+        is_provisional: Whether the server has yet to record that the handler has started. Until it has, an expired
+            lease does not count as one of the job's attempts.
         received_at: When the claim's reply arrived, in `time.monotonic` seconds. None if another process claimed it.
-        migrating_until_ms: Extends `deadline_ms` while a slot migration prevents both renewing and reaping.
+        migrating_until_ms: Extends `deadline_ms` while a cluster migrates the queue's hash slot. During a migration,
+            the lease can be neither renewed nor reaped.
         lost_reason: Why this worker no longer holds the lease. Any thread may set it, and the heartbeat then stops
             the job.
         table: A supervisor's table, while the job has a record in it.
@@ -65,6 +74,6 @@ class Lease(msgspec.Struct, eq=False, gc=False):
             table.states[self.position] = state
 
     def record_migration(self, until_ms: int) -> None:
-        """Record that a renewal was rejected by a slot migration, whose duration does not count against the grace."""
+        """Record that a slot migration has rejected a renewal, so that the migration does not use up `grace_ms`."""
         if self.grace_ms:
             self.migrating_until_ms = until_ms

@@ -1,4 +1,13 @@
-"""Decides how a finished attempt is acknowledged. Nothing here performs I/O."""
+"""Decides how a finished attempt is acknowledged. Nothing here performs I/O.
+
+When an attempt ends, the worker chooses an *action*, and the acker sends that action to the server. This module defines
+the actions, and chooses one for an exception, a crash, a cancellation or an unknown task. For example, a `ValueError`
+becomes a `RetryAction` with a backoff, `Snooze` a `DeferAction`, and `Fail` a `BuryAction`.
+
+A *counted* attempt is one that counts toward `max_attempts`. A *lane* is a named part of a queue, such as one tenant's
+jobs. A *durable step* is a part of a task whose result is stored, so that the job can be *suspended* and continue in a
+later attempt.
+"""
 
 from typing import TYPE_CHECKING, Final
 
@@ -61,7 +70,7 @@ class RetryAction(Struct, frozen=True, tag=True):
     superseded: bool = False
     """Whether the task has enqueued another job as its retry, so that this one ends instead."""
     wait: Suspension | None = None
-    """Set if a durable step has failed. That has attempts of its own, so the job is only suspended."""
+    """Set if a durable step has failed. A step counts its own attempts, so the job is only suspended."""
 
 
 class DeferAction(Struct, frozen=True, tag=True):
@@ -71,7 +80,7 @@ class DeferAction(Struct, frozen=True, tag=True):
     unknown_task_count: int | None = None
     """How many consecutive claims did not recognize the task, if that is the reason for deferring."""
     wait: Suspension | None = None
-    """What a durable step waits for, if that is the reason. The job may then run earlier or later."""
+    """What a durable step waits for, if that is the reason. The job may then run before or after `delay_ms`."""
     pauses_lane: bool = False
     """Whether the job keeps its place, and its lane (or else its queue) is paused for the delay instead."""
     unbatched: bool = False
@@ -79,11 +88,11 @@ class DeferAction(Struct, frozen=True, tag=True):
     is_rate_limited: bool = False
     """Whether the task has raised `RateLimited`, which the server counts."""
     cause: DeferCause | None = None
-    """Why the worker cannot run the job. Every delay that the task has not asked for needs one."""
+    """Why the worker cannot run the job. It must be set unless the task itself has asked for the delay."""
 
 
 class BlockAction(Struct, frozen=True):
-    """Make the job wait until the limiter that refused it has room, without counting the attempt."""
+    """Make the job wait until the rate or concurrency limit that rejected it has room. The attempt does not count."""
 
     limiter: str
 
@@ -178,7 +187,9 @@ def _action_for_snooze(snooze: Snooze, rate_limits: int) -> DeferAction:
         return DeferAction(snooze.delay_ms)
     if (excess := rate_limits - snooze.max_pauses) < 0:
         return DeferAction(snooze.delay_ms, pauses_lane=True, is_rate_limited=True)
-    # In a long outage, one job after another gets here. Without a backoff, they would all call after every pause.
+    # The job has used up its `max_pauses`, so it waits without pausing the others, and twice as long each time. In a
+    # long outage of the service that the task calls, one job after another gets here. Without the backoff, all of those
+    # jobs would call the service again after every pause.
     backoff_ms = min(snooze.delay_ms << min(excess, 32), _MAX_RATE_LIMIT_BACKOFF_MS)
     return DeferAction(max(snooze.delay_ms, backoff_ms), is_rate_limited=True)
 
@@ -234,6 +245,7 @@ def _find_cause(error: UnknownTaskError | DecodeError) -> DeferCause:
         return DeferCause(DeferReason.NEWER_VERSION, f"version {error.version}")
     if isinstance(error, MissingKeyError):
         return DeferCause(DeferReason.MISSING_KEY, f"key {error.key_id}")
+    # The payload is compressed in a format that this worker cannot read.
     if error.parameter == "$compressed":
         return DeferCause(DeferReason.NEWER_FORMAT)
     is_unknown_type = isinstance(error.__context__, UnknownNameError)

@@ -4,13 +4,16 @@
        |           |          |          |          |          |
        +-----------+----------+----------+----------+----------+---> FINISHED
 
+An *attempt* is one claim of a job by this worker, and its *handler* is the task's function. A *slot* is one unit of the
+worker's concurrency. To *release* a job is to return it to the queue without counting the attempt.
+
 `TRANSITIONS` maps a phase and an event to the next phase and to effects, which the executor carries out. An event that
 is not listed for a phase is ignored, and so is a reason to stop that does not outrank an earlier one. Two rules shape
 the table:
 
 - A job that is stopped before its handler has been called finishes at once, and the handler is never called.
-- Once the handler has been called, the job is acknowledged only after it has exited. No other attempt can therefore
-  run beside it. The exception is a lost lease, when there is nothing left to acknowledge.
+- Once the handler has been called, the job is acknowledged only after the handler has exited. No other attempt can
+  therefore run beside it. The exception is a lost lease, when there is nothing left to acknowledge.
 
 Of several reasons to stop, the one with the highest precedence counts, whichever came first: a cancellation outranks a
 release, which outranks a timeout. `execution/actions.py` has the table of the resulting acknowledgements.
@@ -78,7 +81,11 @@ class Effect(StrEnum):
     START_CANCEL_TIMER = auto()
     """Schedule `CANCEL_TIMEOUT`."""
     FORCE_CANCEL = auto()
-    """Interrupt a handler that was spared to finish its step. Otherwise kill its process, or report it as stuck."""
+    """Enforce a cancellation that the handler has not obeyed in time.
+
+    A handler that was allowed to finish its durable step is interrupted now. For any other handler, the executor kills
+    its task process or reports the handler as stuck.
+    """
     FORCE_TIMEOUT = auto()
     """Kill a task process, or report a handler in this process as stuck and have a supervisor replace the process."""
     CLEAN_UP = auto()
@@ -156,7 +163,7 @@ class AttemptState:
     """The phase of one attempt, and why it should stop. Only the methods of this class write these fields.
 
     Events are applied on the event loop, except that a thread applies the `START` of a sync job. The executor
-    serializes that with the stops.
+    makes sure that this `START` and a reason to stop are never applied at the same time.
 
     Attributes:
         phase: The current phase.
@@ -190,7 +197,10 @@ class AttemptState:
         return effects
 
     def record_stop(self, event: Event, message: str) -> bool:
-        """Record a reason to stop, or return False if it outranks no earlier one. A task process tracks only this."""
+        """Record a reason to stop and return True, unless an earlier reason has the same or a higher precedence.
+
+        A task process calls this directly, because it tracks the stop reason but not the phases.
+        """
         if self.stop_reason is not None and _PRECEDENCE[event] <= _PRECEDENCE[self.stop_reason.event]:
             return False
         self.stop_reason = StopReason(event, message)

@@ -1,12 +1,16 @@
-"""Lease renewal and event loop monitoring.
+"""Renews the leases of a worker's jobs, and warns when its event loop is blocked.
+
+A *lease* reserves a claimed job for this worker until a deadline on the server. After the deadline, another worker may
+*reap* the job, that is, take it back for another attempt.
 
 Each worker has one heartbeat thread with its own event loop and connections, so jobs keep their leases even if a
-handler blocks the worker's event loop. A lease is renewed before a third of it has elapsed, and at the first tick after
-a connection was lost, because a failover may have undone its claim.
+handler blocks the worker's event loop. The thread wakes at least twice a second, which is called a *tick*. It renews a
+lease before a third of the lease has elapsed. After a connection was lost, it renews all leases at the next tick,
+because a failover may have undone their claims.
 
 The local deadline of a lease is measured from just before the claim or renewal was sent, so it is never later than the
-server's deadline. If it passes by more than the failover grace, or the server rejects a renewal, the lease is lost: the
-handler is cancelled and its result is discarded.
+server's deadline. The lease is lost if that deadline passes by more than `failover_grace`, or if the server rejects a
+renewal. The job's handler is then cancelled, and its result is discarded.
 """
 
 import asyncio
@@ -67,7 +71,8 @@ class Heartbeat(Service):
     own queues. The connection coalesces the renewals of one tick into a single write.
 
     Attributes:
-        while_blocked: Awaited in the heartbeat thread, once per `report_interval`, while the event loop is blocked.
+        while_blocked: Awaited in the heartbeat thread, once per `report_interval`, while the worker's event loop is
+            blocked. This lets the worker report its state meanwhile.
     """
 
     def __init__(self, options: WorkerOptions, stats: WorkerStats, *, clock: Clock, session: Session) -> None:
@@ -82,7 +87,7 @@ class Heartbeat(Service):
         self._queues: list[_QueueLeases] = []
         self._is_thread_stopping = False
         self._disconnects = 0
-        self._disconnected_at_ms = -options.lease_ms
+        self._disconnected_at_ms = -options.lease_ms  # So long ago that it makes no lease due.
         self._wake_thread: Callable[[], object] = lambda: None
         lag_threshold_ms = options.loop_lag_threshold_ms or min(1_000, options.lease_ms // 3)
         self._lag_monitor = LoopLagMonitor(threshold_ms=lag_threshold_ms, clock=clock)
@@ -172,7 +177,7 @@ class Heartbeat(Service):
             await connector.close()
 
     async def _connect(self, connector: AsyncConnector) -> None:
-        """Connect before the first renewal is due. If this fails, that renewal tries again."""
+        """Open the connection with a cheap read before the first renewal. If this fails, that renewal tries again."""
         with suppress(EchoMQError):
             await connector.run(is_paused(self._queues[0].keys), reply_timeout_ms=self._reply_timeout_ms)
 
@@ -183,7 +188,7 @@ class Heartbeat(Service):
                 await self.while_blocked(connector)
 
     def _check_connections(self, connector: AsyncConnector) -> None:
-        """Record the time of a disconnect. The worker's connections count too, since they may fail over later."""
+        """Record the time of a disconnect, also of the worker's other connections, which may see a failover later."""
         if (disconnects := connector.disconnects + self._session.disconnects) != self._disconnects:
             self._disconnects, self._disconnected_at_ms = disconnects, self._clock.monotonic_ms()
 
@@ -245,7 +250,8 @@ class Heartbeat(Service):
 
     def _mark_lost(self, queue: _QueueLeases, job: ActiveJob, reason: str) -> None:
         job.lease.lost_reason = reason
-        # In this order, the event loop knows of the loss before it starts another claim of the job.
+        # Notify the event loop before removing the job from the set. The event loop then learns of the loss before it
+        # starts another claim of the same job.
         self._loop.call_soon_threadsafe(queue.on_lost, job)
         queue.active.discard([job])
 
@@ -253,7 +259,8 @@ class Heartbeat(Service):
 class LoopLagMonitor:
     """Detects a blocked event loop and logs the responsible job with its stack trace.
 
-    Create the monitor on the event loop, then call `check` periodically from another thread.
+    Create the monitor on the event loop, then call `check` periodically from another thread. Each check schedules a
+    callback on the event loop (the *ping*), and the lag is the time until that callback runs (the *pong*).
 
     Args:
         threshold_ms: The lag at which the first warning is logged. Another follows each time the lag doubles.

@@ -1,8 +1,11 @@
-"""Keeps the leases of handlers that outlive a worker which has no supervisor.
+"""Keeps the leases of handlers that are still running after their worker has shut down, if it has no supervisor.
 
-A thread cannot be killed, and releasing its job would let another worker run it at the same time. A supervisor
-releases such jobs once it has seen the process exit. Without one, a thread of this process renews their leases, and
-ends each attempt when its handler has exited.
+A handler in a thread cannot be killed, so it may outlast the shutdown. Its job must stay leased (reserved for this
+worker), or another worker would run the job at the same time.
+
+Under `echomq worker`, the supervisor (the parent process) returns such jobs to the queue once the worker process has
+exited. A `Worker` inside another program has no supervisor, so its shutdown starts a `LeaseKeeper` thread. That thread
+renews the leases, and ends each attempt when its handler has exited.
 """
 
 import asyncio
@@ -25,10 +28,11 @@ _TICK_S: Final = 0.05
 
 
 class LeaseKeeper(threading.Thread):
-    """Runs until all handlers have exited or lost their leases. Like their threads, it keeps the process alive.
+    """Runs until all handlers have exited or lost their leases. Like their threads, this one keeps the process alive.
 
     Args:
-        jobs: The abandoned jobs and batches. The attempt counts if it timed out, or if the job must not start twice.
+        jobs: The jobs and batches whose handlers are still running. An attempt only counts toward `max_attempts` if it
+            has timed out, or if its job must not start twice.
         keys: The keys of their queue.
         connector: An unused connector, which this thread closes.
         lease_ms: The lease duration.
@@ -68,7 +72,7 @@ class LeaseKeeper(threading.Thread):
                 if now_ms >= renew_at_ms:
                     call = extend_many(self._keys, [(job.job_id, job.token)], lease_ms=self._lease_ms)
                     if (await run(call, reply_timeout_ms=timeout_ms)).job_ids:
-                        return
+                        return  # The server has rejected the renewal, so the lease is lost.
                     job.lease.record_renewal(now_ms + self._lease_ms)
                     renew_at_ms = now_ms + self._lease_ms // 3
             await asyncio.sleep(_TICK_S)
@@ -78,4 +82,5 @@ def _is_running(job: ActiveJob) -> bool:
     if (task := job.asyncio_task) is None:
         return bool(job.thread_id)
     loop = task.get_loop()
+    # A stopped event loop may be run again, so its task counts as running for as long as the main thread is alive.
     return not (task.done() or loop.is_closed()) and (loop.is_running() or threading.main_thread().is_alive())

@@ -1,8 +1,16 @@
 """Runs middleware hooks for the jobs that the server creates or discards, where no application code is running.
 
-While a worker is subscribed, the server leaves a *hook request* for each such job, and one worker takes it. A discarded
-job gets `on_discard`. The job of a schedule, a *tick*, is held back until its enqueue hooks have run. Each
-`take_notices` call renews the subscription, and with `limit=0` does nothing else. See docs/protocol/notices.md.
+Enqueue hooks normally run in the process that enqueues a job. But the job of a schedule, called a *tick*, is created by
+a script on the server. A script can also discard a job. A worker whose middleware has hooks for these events therefore
+subscribes to them. While any worker is subscribed, the server leaves a *hook request* (in the protocol, a *notice*) for
+each such job, and one worker takes the request:
+
+- For a discarded job, the worker calls `on_discard`.
+- A tick is held back by the server. The worker runs the enqueue hooks, and then *promotes* the job (makes it due).
+
+A subscription expires unless it is renewed. Each `take_notices` call renews it, and with `limit=0` does nothing else.
+One elected worker, the *leader*, also *sweeps* each queue: it asks periodically which features have data there. See
+docs/protocol/notices.md.
 """
 
 import asyncio
@@ -49,7 +57,8 @@ class HookRequestReader:
         self._hooks = hooks
         self._subscription = hooks.middleware.subscription
         self.is_enabled = self._subscription.ticks or self._subscription.discards
-        self._steps_owed = int(self.is_enabled)  # Reads to make: one now, and one after each `fire` that held jobs.
+        # The number of reads that are still needed: one at the start, and one after each `fire` that has held jobs.
+        self._steps_owed = int(self.is_enabled)
 
     @property
     def is_busy(self) -> bool:
@@ -57,7 +66,7 @@ class HookRequestReader:
         return self._steps_owed > 0
 
     async def fire(self, fire: Callable[[], Awaitable[BatchResult]], on_held: Callable[[], None]) -> BatchResult:
-        """Subscribe, let `fire` create the jobs of due schedules, and call `on_held` if those now wait for hooks."""
+        """Subscribe, let `fire` create the jobs of due schedules, and call `on_held` if the jobs now wait for hooks."""
         if self._subscription.ticks:  # Every time, because an outage may have ended the subscription.
             await self._queue.run(take_notices, self._subscription, limit=0)
         result = await fire()
@@ -70,6 +79,7 @@ class HookRequestReader:
         """Take one batch of requests and wait for their hooks."""
         if not self.is_enabled:
             return BatchResult(moved=False, more=False)
+        # This read covers only the reads that were owed before it began, and none of them if it leaves requests behind.
         settled = self._steps_owed
         try:
             requests = await self._queue.run(take_notices, self._subscription, limit=_BATCH_SIZE)
@@ -94,7 +104,7 @@ class HookRequestReader:
             except BaseException:  # There is no caller to tell, and a broken hook must not stop the schedule.
                 LOG.exception("Ignoring an exception from the enqueue hooks of %s (schedule %s)", job_id, row.schedule)
             else:
-                return
+                return  # `_send_through_hooks` has promoted the job.
         self._queue.run_sync(promote_now, job_id)
 
     def _send_through_hooks(self, row: StoredJob) -> None:
@@ -134,9 +144,9 @@ class HookRequestReader:
 class HookRequestService(Feature):
     """Takes hook requests in the background. It only exists if the middleware has a hook for them.
 
-    It is a `ChannelListener`, and only reads after the server has announced requests on `channel`. Every worker
-    receives the announcement, so each waits for its next interval instead of reading at once. The leader's sweep finds
-    unannounced requests.
+    The service is a `ChannelListener`, and only reads after the server has announced requests on the pub/sub `channel`.
+    Every worker receives the announcement. So that they do not all read at once, each worker waits for its next
+    interval. If an announcement is lost, the leader's sweep finds the requests.
     """
 
     def __init__(

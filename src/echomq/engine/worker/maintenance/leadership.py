@@ -1,8 +1,12 @@
 """Elects a leader among interchangeable workers, so that not all of them do their queues' periodic cleanup (sweeps).
 
-Workers are interchangeable if they have the same queues and the same code. The election only saves work: every step is
-atomic on the server, so a worker that is in doubt acts as the leader. A term is shorter than a lease, so if the leader
-dies, another has taken over before its jobs can be recovered.
+Workers are interchangeable if they have the same queues and the same code. The leader holds a key on the server that
+expires after a *term* of up to 12 seconds, and keeps renewing it. The other workers, the *followers*, try to take the
+key just as often.
+
+The election only saves work. Every cleanup step is atomic on the server, so two leaders do no harm, and a worker that
+is in doubt acts as the leader. A term is shorter than a job's lease. If the leader dies, another worker has therefore
+taken over by the time that the dead leader's jobs can be recovered.
 """
 
 from collections.abc import Callable
@@ -25,7 +29,8 @@ class Leadership(Service):
     Attributes:
         is_leader: False only while another worker is known to lead.
         consumer_count: The number of the worker's `QueueConsumer` objects, normally one per queue.
-        on_contact: Called after each reply if one server holds all queues, to tell their reapers that it is up.
+        on_contact: Called after each reply from the server, if one server holds all queues. This tells the code that
+            recovers expired leases that the server is up.
     """
 
     exit_timeout_ms = 500
@@ -42,7 +47,11 @@ class Leadership(Service):
         self._term_ms = min(lease_ms // 2, _MAX_TERM_MS)
 
     def gap_ms(self, interval_ms: float) -> float:
-        """Return the minimum pause of a queue's periodic service. A follower serves about one queue per interval."""
+        """Return the minimum time between two runs of a periodic service that each queue has.
+
+        The leader serves every queue in every interval. A follower serves about one queue per interval, so a follower
+        with five queues waits for at least four intervals between two runs for the same queue.
+        """
         return 0 if self.is_leader else interval_ms * (self.consumer_count - 1)
 
     async def _serve(self) -> None:
@@ -50,14 +59,15 @@ class Leadership(Service):
             await self._campaign()
             await self._sleep(self._term_ms / _RENEWALS_PER_TERM)
         if self.is_leader:
-            with suppress(EchoMQError):  # The term then runs out.
+            with suppress(EchoMQError):  # Resign. If that fails, the term runs out by itself.
                 await self._connections.run(lead_sweeps(*self._candidacy, ttl_ms=0))
 
     async def _campaign(self) -> None:
         try:
             self.is_leader = bool(await self._connections.run(lead_sweeps(*self._candidacy, ttl_ms=self._term_ms)))
-        except EchoMQError as error:  # The other services report it.
-            # When in doubt, lead. An outage of the only server is exempt, or all workers would sweep when it ends.
+        except EchoMQError as error:  # The other services log the error.
+            # When in doubt, act as the leader. But if the only server is down, keep the current role. Otherwise all
+            # workers would be leaders when the outage ends, and sweep at once.
             self.is_leader |= not (error.is_transient and self.has_one_server())
             return
         for callback in self.on_contact if self.has_one_server() else ():

@@ -1,12 +1,14 @@
 """Runs the work that becomes due in a queue: expired leases, delayed jobs, and the features' `DueWork`.
 
-The server does nothing at a due time, so a worker has to. Each kind of work has a service that sleeps until it is
+The server does nothing by itself when a due time arrives. A worker has to *reap* expired leases (take their jobs back),
+*promote* delayed jobs (make them claimable) and fire schedules. Each kind of work has a service that sleeps until it is
 triggered, and this module decides when to trigger it:
 
 - An **idle** worker learns the next due time from its fetches. The fetcher calls `catch_up` or `trigger`.
-- A **busy** worker does not, so it *checks*: it asks the server for the due times, and sets timers for the near ones.
-- The **leader** (see `leadership.py`) also *sweeps*: it asks which features the queue uses, and lets them find what has
-  no due time or is long overdue.
+- A **busy** worker's fetches do not report due times, so it *checks*: it asks the server for the due times, and sets
+  timers for the near ones.
+- The **leader**, one elected worker (see `leadership.py`), also *sweeps*: it asks the server which features the queue
+  uses. Those features then look for work that has no due time or is long overdue.
 """
 
 import asyncio
@@ -28,7 +30,8 @@ from echomq.errors import DisconnectedError, EchoMQError, OutcomeUnknownError
 from echomq.protocol.maintenance.calls import find_due, list_features, promote
 
 _SWEEP_INTERVAL_MS: Final = 15_000
-_OVERDUE_LEASE_SHARE: Final = 0.6  # A lease is renewed when two thirds of it are left.
+# A lease is renewed when two thirds of it are left. If less than this share is left, its worker may have died.
+_OVERDUE_LEASE_SHARE: Final = 0.6
 _TIMER_SLACK_MS: Final = 2  # A timer that fired early would leave the work to the next check.
 _NEVER: Final = inf
 
@@ -129,16 +132,18 @@ class Maintenance:
             return self._max_check_gap_ms() if options.poll_interval_ms > _SWEEP_INTERVAL_MS else _NEVER
         if fetch.fetches != self._fetches_at_last_check:  # The worker is busy with this queue.
             return 0
-        # The worker has had no slot for this queue. All such queues together get one check per interval.
+        # The worker has not fetched from this queue since the last check, because its slots were busy. Space out the
+        # checks, so that all such queues together get about one check per interval.
         return min(options.maintenance_interval_ms * (self._leadership.consumer_count - 1), self._max_check_gap_ms())
 
     def _max_check_gap_ms(self) -> float:
-        """Return the longest pause between checks. Only the leader has one, to notice the leases of dead workers."""
+        """Return the longest pause between checks. It is finite only for the leader, which must notice dead workers."""
         if not self._leadership.is_leader:
             return _NEVER
         if self._leadership.has_one_server():
             return _SWEEP_INTERVAL_MS
-        # In a cluster, nothing else shows the recovery window that this queue's node is up.
+        # The recovery window takes a long silence of the server for an outage, and postpones reaping. With one server,
+        # the replies to the election prevent that. In a cluster, only these checks reach this queue's node.
         return min(_SWEEP_INTERVAL_MS, self.recovery_window.contact_interval_ms)
 
     # The leader
@@ -175,9 +180,10 @@ class Maintenance:
 
 
 async def warn_about_eviction(session: Session) -> None:
-    """Warn if the server may evict jobs, waiting for it if it is down. Reads INFO, since managed servers block CONFIG.
+    """Warn if the server's `maxmemory-policy` may evict jobs. If the server is down, wait for it.
 
-    The `volatile-*` policies only evict records of the past. In a cluster, only one primary is checked.
+    The policy is read from INFO, because managed servers block CONFIG. The `volatile-*` policies get no warning,
+    because they only evict records of the past, such as results. In a cluster, only one primary is checked.
     """
     info = None
     while info is None:

@@ -1,4 +1,13 @@
-"""Recovers the jobs whose leases have expired, unless an outage may be the reason."""
+"""Recovers the jobs whose leases have expired, unless an outage may be the reason.
+
+A *lease* reserves a claimed job for one worker, which keeps renewing it. If that worker dies, the lease expires, and
+another worker *reaps* the job: it requeues the job, or dead-letters it if it has no attempts left. `Maintenance`
+triggers the `Reaper` when a lease is due.
+
+Leases also expire while the server is down, although their jobs are still running. Reaping right after an outage would
+run those jobs twice. `RecoveryWindow` therefore postpones reaping: with the default lease of 30 seconds, a gap of more
+than 10 seconds between two replies *opens* the window, and nothing is reaped for the next 7 seconds.
+"""
 
 import asyncio
 from collections.abc import Callable, Iterable, Sequence
@@ -18,7 +27,8 @@ from echomq.protocol.queues.calls import is_paused
 
 _MIN_WINDOW_MS: Final = 1_000
 _MAX_START_WINDOW_MS: Final = 2_000
-# If an endpoint was silent, another worker only reconnects after its current attempt has timed out.
+# The window has to cover the reconnects of other workers. If the old server has stopped answering, a worker only
+# reconnects after its current attempt has timed out.
 _MAX_WINDOW_MS: Final = 7_000
 _MAX_WINDOW_RESTARTS: Final = 3
 
@@ -54,9 +64,10 @@ class RecoveryWindow:
         self._restarts = 0
 
     def record_contact(self) -> None:
-        """Record that the queue's server has just executed a transition."""
+        """Record that the queue's server has just run one of echomq's calls, and so is up."""
         now_ms = self._clock.monotonic_ms()
-        # The limit lets a worker reap even if its event loop is blocked so often that it sees nothing but gaps.
+        # A worker whose event loop is often blocked sees nothing but gaps, and would reopen the window forever.
+        # `_MAX_WINDOW_RESTARTS` limits how often a waiting reap is postponed again.
         if now_ms - self._last_contact_ms > self._max_gap_ms and self._restarts < _MAX_WINDOW_RESTARTS:
             self._closes_ms = now_ms + self._duration_ms
             self._restarts += self._is_reap_postponed
@@ -77,7 +88,7 @@ class Reaper:
     """Requeues or dead-letters the jobs of one queue whose leases have expired.
 
     Attributes:
-        window: Decides when that may happen.
+        window: Postpones reaping after a possible outage.
         service: Reaps whenever it is triggered.
     """
 
@@ -103,7 +114,8 @@ class Reaper:
         replies = [await feature.before_reap() for feature in self._features]
         window = self.window
         if window.is_enabled():
-            # Send any read first. A reap sent during an outage would run as soon as that ends, before any renewal.
+            # Make sure that the server is up, with an arbitrary read unless a feature has just had a reply. A reap sent
+            # during an outage would run as soon as the outage ends, before any worker could renew its leases.
             if not any(replies):
                 await self._queue.run(is_paused)
             window.record_contact()

@@ -1,7 +1,12 @@
 """Ends the attempts that another worker process started and could not finish.
 
-When the supervisor replaces a process because of a timeout, this worker *inherits* the attempt and applies the retry
-policy. When the reaper finds the expired leases of a dead worker, this worker runs the hooks and tells the features.
+There are two such cases:
+
+- A job ignores its timeout, and the supervisor (the parent process of `echomq worker`) replaces the job's worker
+  process. The supervisor runs no application code, so it cannot apply the task's retry policy. It calls on this worker,
+  which *inherits* the attempt, chooses the outcome, and passes it to the *acker* to be sent to the server.
+- A worker has died, and this worker's *reaper* has requeued or dead-lettered the jobs whose leases expired. This worker
+  then tells the features, and runs the failure hooks of the dead jobs.
 """
 
 import asyncio
@@ -64,7 +69,7 @@ class JobRecovery:
     def fail_timed_out(self, job_id: JobId, token: Token, *, reason: str | None) -> None:
         """Fail an attempt whose process was replaced, according to its task's retry policy.
 
-        The supervisor keeps renewing its lease, and asks another process if this one exits first.
+        The supervisor keeps renewing the job's lease, and asks another process if this process exits first.
         """
         if not self._queue.is_stopping:
             job = ActiveJob(job_id, token, None, None, self._queue.keys.queue)
@@ -76,7 +81,7 @@ class JobRecovery:
         """Before fetching, wait a bounded time until the inherited attempts have failed and their hooks have run."""
         deadline_ms = self._clock.monotonic_ms() + _INHERITED_TIMEOUT_MS
         while self.is_acking and not self._queue.is_stopping and self._clock.monotonic_ms() < deadline_ms:
-            self._acker.start()
+            self._acker.start()  # The consumer has not started its services yet.
             await asyncio.sleep(_INHERITED_POLL_INTERVAL_S)
 
     async def close(self, *, timeout_ms: int) -> None:
@@ -99,6 +104,7 @@ class JobRecovery:
             if isinstance(row := await self._queue.run(get_job, job_id), StoredJob):
                 job = ActiveJob(job_id, Token(row.attempts), row.payload, row.lane, name)
                 job.earlier, reason = EarlierAttempts(row.unstarted_claims), row.last_error or reason
+        # With `max_attempts` set to 0, the job reports this attempt as its last.
         job.task_name, job.max_attempts = peek_task_name(job.payload) or "", 0
         job.error = JobFailedError(str(job_id), job.task_name, reason, job.attempt)
         for feature in self._features:
@@ -119,5 +125,6 @@ class JobRecovery:
             job.forced_replacement = reason is None
             choose = partial(self._executor.actions.for_stop, job)
             action = await self._executor.callbacks.run(job, choose) if failure_has_callbacks(job) else choose()
+        # The acker drops the acknowledgement of an expired lease. The supervisor renews this lease, so treat it as new.
         job.lease.deadline_ms = self._clock.monotonic_ms() + self._options.lease_ms
         self._acker.add(PendingAck(job, action), is_last=True)

@@ -1,4 +1,8 @@
-"""Finds out whether a queue's server accepts writes, for `write_failures.py`."""
+"""Finds out whether a queue's server accepts writes, after an error has put that in doubt.
+
+A worker whose writes keep failing reports that it is not ready (see `write_failures.py`). An idle worker may have
+nothing more to write, so without these test writes it would not notice whether the server has recovered.
+"""
 
 import asyncio
 from typing import Final
