@@ -1,8 +1,14 @@
 """Chooses the `AckAction` for what a handler returned or raised, taking into account why it was told to stop.
 
-Normally, a result completes the job and an exception goes to its retry policy. If the worker has told the handler to
-stop, because of a timeout, a shutdown or a cancellation, `_OUTCOMES` says whether that reason overrules the handler.
-A job with `max_attempts=1` fails instead of being released, once it has started.
+The *handler* is the task's function, and the action is what the worker tells the server: complete the job, retry it,
+defer it, *bury* (dead-letter) it, or *release* it (requeue it without using an attempt). The executor asks
+`ActionChooser` at the end of every attempt.
+
+Normally, a result completes the job and an exception goes to the job's retry policy. The worker may also have told the
+handler to *stop*, because of a timeout, a shutdown or a cancellation. `_OUTCOMES` says whether that reason overrules
+the handler. For example, a handler that raises `CancelledError` at a shutdown has its job released instead of failed.
+
+A job with `max_attempts=1` must not start twice. Once it has started, it fails instead of being released.
 """
 
 import asyncio
@@ -60,7 +66,8 @@ class _Ending(Enum):
 class _Outcome(Enum):
     OWN = auto()  # Complete the job or apply its retry policy, as without a stop.
     RELEASE = auto()  # Requeue it without using an attempt.
-    CANCEL = auto()  # End it as cancelled. One that may have steps to undo is released, and its next claim ends it.
+    # End the job as cancelled. A job that may have durable steps to undo is released, and its next claim ends it.
+    CANCEL = auto()
 
 
 _OUTCOMES: Final[Mapping[_Ending, Mapping[Event, _Outcome]]] = {
@@ -82,6 +89,7 @@ def _overrule(job: ActiveJob, ending: _Ending) -> AckAction | None:
 
 
 def _ending_of(action: AckAction) -> _Ending:
+    """Infer how a handler has ended from the action that was chosen for it."""
     if type(action) is Completion:
         return _Ending.RETURNED
     return _Ending.FAILED if type(action) is RetryAction and action.wait is None else _Ending.DECIDED
@@ -134,7 +142,11 @@ class ActionChooser:
         return self.for_error(job, JobTimeoutError(f"{reason.message}{_REPLACED if job.forced_replacement else ''}"))
 
     def for_stuck(self, job: ActiveJob, action: AckAction) -> AckAction:
-        """Discard the action of a handler that has exited too late, unless it leaves its work to a later attempt."""
+        """Return the action for a handler that has exited too long after it was told to stop.
+
+        Its own `action` is discarded. The exception is a job that has postponed itself, and has saved its progress so
+        that a later attempt can continue.
+        """
         is_postponed = type(action) is DeferAction or (type(action) is RetryAction and action.wait is not None)
         is_resumable = job.has_saved_checkpoint or any(each.is_resumable() for each in job.attachments)
         return action if is_postponed and is_resumable else self.for_stop(job)
@@ -166,7 +178,8 @@ class ActionChooser:
         job.raised = error
         if type(error) is EndAttempt:
             job.error = rebuild_exception(error.error) if isinstance(error.error, ExceptionInfo) else error.error
-            return _hide_secrets(job, error.action) if job.has_started else error.action  # From a task process.
+            # If the job has started, the action comes from a task process, and its error may quote a secret argument.
+            return _hide_secrets(job, error.action) if job.has_started else error.action
         if not issubclass(type(error), asyncio.CancelledError):
             return self.for_error(job, error)
         action = self.for_error(job, error) if job.stop_reason is None else self.for_stop(job)
@@ -208,7 +221,11 @@ class ActionChooser:
             action = replace(action, error=f"interrupted: {action.error}")
         action = action_for_crash(action, crashes=job.earlier.crashes + 1, max_crashes=self._max_crashes)
         is_fatal = type(action) is BuryAction or (type(action) is RetryAction and job.is_last_attempt)
-        had_whole_command = job.earlier.crashes >= self._max_crashes  # `JobPreparer._isolate` has seen to that.
+        # At the crash limit, `JobPreparer._isolate` has run the job while all other jobs of the `echomq worker` command
+        # were kept out.
+        had_whole_command = job.earlier.crashes >= self._max_crashes
+        # SIGKILL usually means that memory ran out, which other jobs may have caused. Do not dead-letter the job for
+        # that. Count the crash, and let the job run again.
         if was_killed and is_fatal and not had_whole_command and not job.starts_once:
             return ReleaseAction(crashed=True)
         return action
@@ -218,7 +235,8 @@ class ActionChooser:
     ) -> AckAction:
         """Return the action for one job of a batch, given the action for the call as a whole.
 
-        A failure of the call may be the fault of another job, so it dead-letters only a job that was alone in it, or
+        A failure of the whole call may be the fault of another job. A job that this failure would dead-letter gets an
+        extra run in a batch of its own instead. That does not apply to a job that was alone in the call, or to a job
         that must not start twice.
         """
         action = self._for_item(job, item, batch, invoker, action)
@@ -234,7 +252,8 @@ class ActionChooser:
         job.has_seen_stop |= batch.has_seen_stop
         if item.error is not None:
             return self.for_error(job, item.error)
-        # A failure after the function has returned may be that of a commit, which undoes what it has reported.
+        # The function may have marked this item as completed. That does not count if the call failed after the function
+        # had returned, because a failed commit in a dependency or middleware undoes the item's work.
         is_completed = item.is_completed and (isinstance(action, Completion) or not batch.has_returned)
         if not is_completed:
             if batch.error is not None:

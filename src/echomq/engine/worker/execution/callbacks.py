@@ -1,8 +1,12 @@
 """Keeps the application's code off the event loop while a job is decoded, and while its outcome is worked out.
 
-A *callback* is code that runs as a side effect of that work: a validator, a `decode` function, a retry strategy or an
-exception's `__str__`. The functions here tell from the classes involved, without calling them, whether there may be
-one. Only then does the work move to a thread, which costs more than a short job does.
+The worker's event loop claims and acknowledges jobs, so slow code must not run on it. A *callback* is application code
+that runs as a side effect of decoding arguments, encoding a result or handling an error: a validator, a `decode`
+function, a retry strategy or an exception's `__str__`.
+
+The functions here inspect the classes involved, without calling them, and tell whether there may be a callback. Only
+then does the worker move the step to a thread, which costs more than a short job does. For example, a dataclass
+argument is decoded on the event loop, unless the class has a `__post_init__`. When in doubt, the answer is yes.
 
 See "Where the application's code runs" in docs/architecture.md.
 """
@@ -63,6 +67,7 @@ class TaskCallbacks:
             return True
         if not (self._types.by_name and find_tag(encoded)):
             return False
+        # A value of a registered type is stored with a tag that has the type's name, so search for the names.
         data = bytes(encoded)
         return any(name.encode() in data for name in self._types.by_name)
 
@@ -85,8 +90,9 @@ def error_has_callbacks(error: BaseException | ExceptionInfo | None) -> bool:
 
 
 def _split_error(error: Any) -> Iterable[object] | None:
+    """Return the values that formatting an exception also formats, or None if the exception has a callback itself."""
     cls: type = type(error)
-    if cls is ExceptionInfo:
+    if cls is ExceptionInfo:  # This describes an exception that was raised in a task process.
         original = find_loaded_class(*error.classes[0])
         return None if original and _defines(original, _TEXT_METHODS) else (error.cause, *error.members)
     if _defines(cls, _TEXT_METHODS) or not issubclass(cls, BaseException):
@@ -121,6 +127,7 @@ def _hint_has_callbacks(hint: object, types: TypeRegistry, names: tuple[str, ...
 
 
 def _check_hint(hint: object, types: TypeRegistry, names: tuple[str, ...]) -> Iterator[bool]:
+    """Yield True for each class within a type annotation that may have a callback. `names` are the methods to check."""
     for part in walk_types(type_info(hint)):
         cls: Any = getattr(part, "cls", object)
         if isinstance(cls, OneOf):
@@ -160,6 +167,7 @@ def _defines(cls: type, names: tuple[str, ...]) -> bool:
         function = getattr(attribute, "__func__", attribute)
         if isinstance(attribute, property | cached_property) or (
             isinstance(function, FunctionType)
+            # Generated methods, such as a dataclass's `__eq__`, have this file name.
             and function.__code__.co_filename != "<string>"
             and (function.__module__ or "").partition(".")[0] not in ("echomq", "pydantic", Enum.__module__)
         ):

@@ -1,4 +1,15 @@
-"""Dependency injection: lifespan resources, the `Context` parameter and `Depends` providers."""
+"""Dependency injection: supplies the parameters of a task that do not come from the job's arguments.
+
+There are three kinds:
+
+- The `Context` parameter describes the running job.
+- `Depends(SomeClass)` gets a *lifespan resource*. A lifespan is a context manager that the worker enters once at its
+  start, and the resource is what it yields, such as a connection pool. A lifespan can be limited to some queues.
+- `Depends(function)` gets the value of a *provider*, which is called for each attempt. A provider that is a generator
+  resumes after the task, to clean up.
+
+The worker calls `enter_lifespans` when it starts, and then builds one `Injector` for each task.
+"""
 
 import inspect
 import typing
@@ -26,10 +37,10 @@ _VARIADIC: Final = (inspect.Parameter.VAR_POSITIONAL, inspect.Parameter.VAR_KEYW
 
 
 def open_lifespan(lifespan: Lifespan, check: Callable[[], None]) -> AbstractAsyncContextManager[object]:
-    """Return the context manager of a lifespan. A sync one gets a thread, so that it cannot block the event loop.
+    """Return the context manager of a lifespan. A sync lifespan gets a thread, so that it cannot block the event loop.
 
-    That thread calls `check` once the lifespan has started. If the lifespan has applied monkey patches, for example,
-    the thread has to fail before it waits for the end of the block, which would hang.
+    That thread calls `check` once the lifespan has started, and then waits for the end of the block. If the lifespan
+    has applied monkey patches, for example, that wait would hang, so `check` has to raise before it.
     """
     manager = lifespan()
     if isinstance(manager, AbstractAsyncContextManager):
@@ -43,7 +54,10 @@ def open_lifespan(lifespan: Lifespan, check: Callable[[], None]) -> AbstractAsyn
 async def _enter_sync_lifespan(
     manager: AbstractContextManager[object], check: Callable[[], None]
 ) -> AsyncIterator[object]:
-    """A lifespan may initialize Sentry and set tags for all jobs, so take over the Sentry scopes of its thread."""
+    """Enter a sync lifespan in a thread.
+
+    The lifespan may initialize Sentry and set tags for all jobs, so the caller takes over that thread's Sentry scopes.
+    """
 
     @contextmanager
     def enter() -> Iterator[tuple[object, sentry.Scopes | None]]:
@@ -94,7 +108,8 @@ class Injector:
             try:
                 function = overrides.get(provider, provider)
                 cls = typing.get_origin(function) or function  # Calling `Model[int]` would create a `Model` too.
-                # A test may replace a dependency with a fake class, which is called like any other provider.
+                # A class normally names a lifespan resource. The exception is a fake class with which a test has
+                # overridden the dependency: unless a lifespan provides that class, it is called like a provider.
                 if isinstance(cls, type) and (function is provider or lifespan_resources.find(cls) is not None):
                     self._add_resource(parameter.name, cls, definition, lifespan_resources)
                 else:
@@ -139,7 +154,8 @@ class Injector:
 
     def _add_resource(self, name: str, cls: type, definition: TaskDefinition, resources: LifespanResources) -> None:
         resource = resources.find(cls)
-        # A skipped lifespan may yield a subclass of its annotation. Only the workers of its queues can check that.
+        # This worker skips the lifespans of queues that it does not serve. If one of those covers the task's queue, it
+        # may provide the class, even as a subclass of its annotation. Only the workers of that queue can check this.
         if resource is None and not any(definition.queue in lifespan.queues for lifespan in resources.skipped):
             raise TypeError(
                 f"depends on the class {cls.__name__}, which no lifespan provides. To share one instance, yield it from"
@@ -158,7 +174,8 @@ class Injector:
                 " Move the task to one of those queues, or add its queue to the lifespan's `queues`."
             )
         if resource is None or resource.queues:
-            # A caller can route a job to any queue, so `get` checks the queue of each job.
+            # The resource only exists for some queues, and a caller can route a job to any queue. Look the resource up
+            # for each job, so that `Context.get` checks the job's queue.
             self._add_provider(name, lambda context: context.get(cls), definition.kind)
         else:
             self._resources[name] = resource.value

@@ -1,19 +1,30 @@
-"""Runs jobs, and carries out the effects of their state machine (`attempt/state.py`).
+"""Runs the claimed jobs of one queue, and carries out the effects of their state machine (`attempt/state.py`).
+
+The run queue calls `Executor.start` once a job has a *slot*, which is one unit of the worker's concurrency. The job is
+then *prepared* (decoded and checked), and its *handler*, the task's function, is called. The outcome becomes an
+*action*: what to tell the server, such as "complete", "retry" or "release". A *release* returns the job to the queue
+without using an attempt.
 
     start -> prepare -> middleware -> handler (event loop, thread or subprocess) -> _exit -> acknowledge
 
-Each job has its own context variables. An async or process job also has its own asyncio task. A sync job needs one
-only if its preparation has to wait, and the thread pool reports its end with a callback.
+Each job has its own context variables. An async or process job also has its own asyncio task. A sync job only needs an
+asyncio task if its preparation has to wait, because the thread pool reports the job's end with a callback.
 
-A timeout, a cancellation, a lost lease, a shutdown and recycling all go through `Executor.stop`. It records the reason
-and interrupts the handler with `CancelledError`, or for the timeout of a sync handler with `JobTimeoutError`
-(`_utils/interrupts.py`). A thread only gets the former if its task is `interruptible`. A task process that does not
-exit in time is killed. When the handler exits, `ActionChooser` decides from how it ended and from the stop reason
-with the highest precedence, by the table in `actions.py`. A handler obeys a stop by raising `CancelledError`, or by
-returning after it has seen the stop. An `Attachment` can make a cancellation wait, as for a running step.
+A timeout, a cancellation, a lost lease, a shutdown and recycling are all *stops*, and go through `Executor.stop`. That
+method records the reason and interrupts the handler with `CancelledError`. The timeout of a sync handler raises
+`JobTimeoutError` instead (`_utils/interrupts.py`). A thread only gets `CancelledError` if its task is `interruptible`.
+A handler obeys a stop by raising `CancelledError`, or by returning after it has seen the stop. A task process that does
+not exit in time is killed. A thread or coroutine cannot be killed, and becomes *stuck*.
 
-An `ActiveBatch` is started and timed like a job. Its jobs are stopped individually, and the batch is interrupted once
-all of them have been.
+When the handler exits, `ActionChooser` chooses the action from how the handler ended and from the stop reason with the
+highest precedence, by the table in `actions.py`. If that involves the application's *callbacks*, such as a retry
+strategy, it happens in a callback thread so that it cannot block the event loop.
+
+An *attachment* is the state that a feature, such as durable steps, adds to a job. It can make a cancellation wait, as
+for a running step. A handler that a stop has not interrupted for such a reason is *spared*.
+
+An `ActiveBatch` is one call of a batch task, and is started and timed like a job. `members` are the jobs of a batch, or
+just the job itself. The jobs of a batch are stopped individually, and the batch is interrupted once all have been.
 """
 
 import asyncio
@@ -61,8 +72,8 @@ _ASSIGN_SLOT, _EXIT = Event.ASSIGN_SLOT, Event.EXIT  # Looking up an enum member
 _THREAD = TaskKind.THREAD
 _UNINTERRUPTED: Final = nullcontext()
 _TASK_NAME: Final = "echomq-job"  # Cheaper than the numbered default.
-_TIME_SLICE_S: Final = 0.05
-_JOBS_PER_EXTRA_CLAIM: Final = 10
+_TIME_SLICE_S: Final = 0.05  # How long starting jobs may keep the event loop from its other work.
+_JOBS_PER_EXTRA_CLAIM: Final = 10  # See `process_fetch_limit`.
 _LATE_REPORT_INTERVAL_S: Final = 2.0
 _CANCEL_RECHECK_MS: Final = 1_000
 _COMMIT_RECHECK_S: Final = 0.002
@@ -106,12 +117,12 @@ class Executor:
 
     Attributes:
         running: The jobs and batches that occupy a slot, as an ordered set.
-        stuck: Those among them whose handler did not stop in time.
-        awaiting_process: Those that are waiting because all task processes are in use.
+        stuck: The running jobs whose handler did not stop in time.
+        awaiting_process: The running jobs that are waiting because all task processes are in use.
         features: The entry points of the features that a running job can use.
         preparer: Decodes the jobs.
-        actions: Chooses their actions.
-        callbacks: Runs the parts of both that involve the application's code.
+        actions: Chooses the action for each outcome.
+        callbacks: Runs decoding and the choice of an action in a thread, if they involve the application's code.
         hooks: The hooks for outcomes, which are dispatched after a job has been acknowledged.
     """
 
@@ -153,7 +164,9 @@ class Executor:
         self._may_be_idle = asyncio.Event()
         self._start_lock = Lock()  # A thread may start a job while the event loop stops it. One must come first.
         self._preparing: set[ActiveJob] = set()
-        self._awaiting_strategy: set[ActiveJob] = set()  # They have finished without starting, and have no slot.
+        # Jobs that were stopped before they started, and whose retry strategy is running in a thread. They have no
+        # slot.
+        self._awaiting_strategy: set[ActiveJob] = set()
         self._jobs_since_process_job = 0
         self._on_prepared: Callable[[], None] | None = None
         self._process_turns: ProcessTurns | None = None
@@ -162,6 +175,8 @@ class Executor:
         self._late_report_timer: asyncio.TimerHandle | None = None
         self._middleware = MiddlewareChain(resources.middleware)
         self._thread_kinds = {TaskKind.THREAD} if features.processes else {TaskKind.THREAD, TaskKind.PROCESS}
+        # Four deadlines: the job's `timeout`, the time to obey a cancellation, the time to exit after the timeout, and
+        # the time after which an interrupted task process is killed.
         self._timeouts = TimeoutTracker(self._handle_timeout)
         self._cancel_timeouts = TimeoutTracker(self._handle_cancel_timeout)
         self._hard_timeouts = TimeoutTracker(lambda job, _: self._apply(job, Event.HARD_TIMEOUT))
@@ -195,7 +210,8 @@ class Executor:
             self._apply(member, event, message)
         if (reason := job.stop_reason) is None or reason.event is not Event.CANCEL or event is Event.CANCEL:
             return
-        # A cancellation waits for a running step, but a timeout or a shutdown does not.
+        # The job was already cancelled, and now has a second reason to stop. A cancellation waits for a running step,
+        # but a timeout or a shutdown does not.
         if event is Event.RELEASE and job.is_spared:
             # A shutdown does not wait for a stuck handler, so the time to clean up has to start now.
             self._cancel_timeouts.discard(job, self._cancel_timeout_ms(job))
@@ -224,13 +240,20 @@ class Executor:
         self._processes.pool.add_listener(callback)
 
     def process_fetch_limit(self, *, only_processes: bool, has_backlog: bool, is_prefetching: bool) -> int:
-        """Return how many jobs may be claimed without hoarding process jobs that other workers could start."""
+        """Return how many jobs may be claimed without hoarding process jobs that other workers could start.
+
+        Args:
+            only_processes: Whether the queue has only process tasks.
+            has_backlog: Whether the last fetch may have left jobs behind.
+            is_prefetching: Whether the worker is claiming jobs ahead of its free slots.
+        """
         assert self._processes is not None
         if is_prefetching and self._processes.pool.has_short_jobs:
             return sys.maxsize  # The prefetch limit applies, and jobs that have to wait after all are released.
         # The task of a job is not known until it has been prepared, so assume that it needs a process.
         limit = self._processes.pool.fetch_limit(len(self._preparing), only_processes=only_processes)
-        # A long run of other jobs makes that unlikely, and small batches would slow them down.
+        # After a long run of other jobs, a process job is unlikely, and small fetches would slow those jobs down. Allow
+        # one more job for every ten that have been prepared since the last process job.
         return limit + self._jobs_since_process_job // _JOBS_PER_EXTRA_CLAIM if has_backlog else limit
 
     async def wait_idle(self, *, ignore_stuck: bool = False) -> None:
@@ -272,20 +295,23 @@ class Executor:
         time_slice_end = SYSTEM_CLOCK.monotonic() + _TIME_SLICE_S  # Decoding can be slow.
         isolation = self._resources.isolation
         for job in jobs:
+            # A suspect is a job that may have crashed a worker, and has to run alone. While there is one, only the
+            # suspect's own batch may start.
             if isolation.is_blocking and (isolation.suspect is None or isolation.suspect.batch is not job):
                 self.stop(job, Event.RELEASE, "another job has to run alone")
             elif job in self.running:
                 self._context_vars.copy().run(self._start_job, job, SYSTEM_CLOCK.monotonic() < time_slice_end)
         if with_tasks := [job for job in jobs if job.asyncio_task is not None]:
             self._loop.call_soon(self._watch_unstarted, with_tasks)
-        elif len(jobs) == 1 and self._queue.fetch.is_idle:  # Without a backlog, the job is more urgent than a fetch.
+        # Without a backlog, starting this sync job is more urgent than the next fetch. Let its thread run first.
+        elif len(jobs) == 1 and self._queue.fetch.is_idle:
             self._resources.threads.hand_over()
 
     def _start_job(self, job: ActiveJob, may_decode: bool) -> None:  # noqa: FBT001 - a callback
         """Pass a sync job to a thread if it can be prepared without waiting. Create a task for any other job.
 
         `may_decode` is False once the time slice is used up. The job is then prepared in its task, which can yield.
-        So is a batch, whose jobs have already been decoded.
+        A batch, whose jobs have already been decoded, is always prepared in its task.
         """
         CURRENT_JOB.set(job)
         try:
@@ -350,13 +376,14 @@ class Executor:
             self._exit(job, action)
 
     async def _encode_result(self, job: ActiveJob, invoker: Invoker, value: object) -> AckAction:
+        """Return the action for an async handler's result, which is encoded in a thread if it has callbacks."""
         if value is None or not self._result_has_callbacks(job, invoker, value):
             return self.actions.for_result(job, invoker, value)
         task = job.asyncio_task
         self._disarm(job)
         try:
             return await self.callbacks.run(job, partial(self.actions.for_result, job, invoker, value))
-        finally:  # The `around` hooks have yet to exit, and could hang.
+        finally:  # Time the job again, because the middleware's `around` hooks have yet to exit, and could hang.
             job.asyncio_task, job.is_disarmed = task, False
             if job.timeout_ms is not None and job in self.running:
                 self._start_timeout(job, job.timeout_ms, SYSTEM_CLOCK.monotonic(), needs_loop=True)
@@ -388,7 +415,11 @@ class Executor:
         self._time_slice_end = None
 
     def _report_late_starts(self, previous: set[ActiveJob]) -> None:
-        """Tell the server of jobs that have run since the previous check, so that a crash now counts against them."""
+        """Tell the server of jobs that have run since the previous check, so that a crash now counts against them.
+
+        A claim is provisional until its start is reported, and a provisional claim uses no attempt if its lease
+        expires. Short jobs end before the second check, and so never pay for the report.
+        """
         started = {job for unit in self.running for job in unit.members if job.has_started and job.lease.is_provisional}
         self.preparer.report_late_starts(started & previous)
         self._late_report_timer = None
@@ -417,7 +448,11 @@ class Executor:
         return self._resources.resolver.batch_invokers[batch.task_name]
 
     async def _wait_for_locals(self, batch: ActiveBatch) -> None:
-        """Let a retry wait briefly for the hooks of the failed call, whose variables may fill the memory it needs."""
+        """Let the retry of a failed batch wait briefly until the failed call's local variables have been cleared.
+
+        The exception keeps those variables alive until its hooks have run, and they may fill the memory that the retry
+        needs.
+        """
         calls = {call for job in batch.members if (call := self._failed_batches.get(job.job_id)) is not None}
         deadline = self._loop.time() + _MAX_LOCALS_WAIT_S
         while any(call.errors for call in calls) and self._loop.time() < deadline:  # noqa: ASYNC110 - a log thread may end it
@@ -430,9 +465,12 @@ class Executor:
             self._on_prepared()
 
     def _start_timer(self, job: ActiveJob, *, needs_loop: bool = True) -> None:
+        """Record that a job starts now, start its timeout, and notify the features that observe jobs."""
         job.started_at = SYSTEM_CLOCK.monotonic()
         if job.timeout_ms is not None:
             self._start_timeout(job, job.timeout_ms, job.started_at, needs_loop=needs_loop)
+        # The token counts the job's claims. A single job on its first claim has no members to update and no earlier
+        # output.
         if job.token > 1 or type(job) is ActiveBatch:
             members = job.members
             for member in members:
@@ -445,12 +483,14 @@ class Executor:
 
     def _start_timeout(self, job: ActiveJob, timeout_ms: int, now: float, *, needs_loop: bool) -> None:
         self._timeouts.add(job, timeout_ms)
+        # Publish when the supervisor has to step in, in case this process is unable to stop the job itself.
         job.set_hard_deadline(int(now * 1000) + timeout_ms + self._grace_ms(job), needs_loop=needs_loop)
 
     def _stop_timeout(self, job: ActiveJob) -> None:
+        # If the timeout has already fired, the hard timeout is pending instead.
         if job.timeout_ms is not None and not self._timeouts.discard(job, job.timeout_ms):
             self._hard_timeouts.discard(job, self._grace_ms(job))
-        if job not in self.stuck:  # Otherwise a supervisor may have to recover it.
+        if job not in self.stuck:  # A stuck job keeps its deadline, since a supervisor may have to recover it.
             job.set_hard_deadline(0)
 
     def _submit_to_thread(self, job: ActiveJob, invoker: Invoker) -> None:
@@ -463,6 +503,7 @@ class Executor:
         if SDK_MODULE in sys.modules:
             enter_scope(job)
         job.thread_id, called_at = get_ident(), SYSTEM_CLOCK.monotonic()
+        # If this thread has only just read its CPU clock, extrapolate from that reading to save a system call.
         cpu_before, read_at = _CPU_READING.latest
         if 0 <= called_at - read_at < _ASSUME_BUSY_S:
             cpu_before += called_at - read_at
@@ -485,10 +526,13 @@ class Executor:
         finally:
             job.thread_id, elapsed = 0, SYSTEM_CLOCK.monotonic() - called_at
             job.cpu_time = elapsed if elapsed < _ASSUME_BUSY_S else max(thread_time() - cpu_before, 0.0)
-            if job.interrupt is not None and job.interrupt.has_raised:  # It may have left a transaction half open.
+            # An interrupt may have left a thread-local transaction half open, so later jobs must get a new thread.
+            if job.interrupt is not None and job.interrupt.has_raised:
                 self._resources.threads.replace_current_thread()
             if job.timeout_ms is not None and job not in self.stuck:
-                job.set_hard_deadline(0)  # Another job may block the event loop before this one is cleaned up.
+                # Clear the deadline from this thread. Another job may block the event loop until after the deadline,
+                # and the supervisor would take this job for stuck.
+                job.set_hard_deadline(0)
         job.record_exit(action)
         return action
 
@@ -529,6 +573,7 @@ class Executor:
     # From the handler to the acknowledgement
 
     def _apply(self, job: ActiveJob, event: Event, message: str = "") -> None:
+        """Pass an event to the job's state machine, and carry out the resulting effects."""
         with self._start_lock:
             effects = job.apply(event, message)
         for effect in effects:
@@ -555,7 +600,11 @@ class Executor:
         self._stop_timeout(job)
 
     def _exit_or_hold(self, job: ActiveJob, action: AckAction) -> None:
-        """Like `_exit`, but release a job that failed because the shutdown signal has ended its external program."""
+        """Like `_exit`, but release a job that failed because the shutdown signal has ended its external program.
+
+        A platform may signal every process, including a program such as ffmpeg that the task has started. That program
+        can die before the worker gets its own signal, so the failure is held back briefly (`programs.py`).
+        """
         error, started_at = job.error, job.started_at or 0.0
         if error is None or job.phase is not Phase.RUNNING or not PROGRAMS.may_explain(error, since=started_at):
             self._exit(job, action)
@@ -588,9 +637,11 @@ class Executor:
             self._finish(job, action)
 
     def _finish(self, job: ActiveJob, action: AckAction) -> None:
+        """Adjust the action for a stop, an expiry or a retry that the task has enqueued itself, and end the job."""
         if job.stop_reason is not None and type(job) is not ActiveBatch:
             action = self.actions.apply_stop(job, action)
-        if job.start_deadline is not None and not job.may_need_cleanup:  # A finished step lifts the deadline.
+        # Shorten a retry delay that would outlast the job's expiry. A finished durable step lifts that expiry.
+        if job.start_deadline is not None and not job.may_need_cleanup:
             action = job.start_deadline.limit_delay(action)
         if job.has_started:
             job.record_exit(action)
@@ -600,7 +651,7 @@ class Executor:
             revise = partial(self.actions.apply_recorded_retry, job)
             self._choose(job, revise, lambda *_: self._apply(job, _EXIT), in_thread=in_thread)
             return
-        for effect in job.apply(_EXIT):  # No thread can be about to start the job.
+        for effect in job.apply(_EXIT):  # Unlike `_apply`, this needs no lock: no thread can still start the job.
             self._effects[effect](job)
 
     def _exit_stuck(self, job: ActiveJob, action: AckAction) -> None:
@@ -610,6 +661,7 @@ class Executor:
         self._choose(job, partial(self.actions.for_stuck, job, action), then, in_thread=failure_has_callbacks(job))
 
     def _exit_batch(self, batch: ActiveJob, action: AckAction) -> None:
+        """End a batch whose call has exited. Choose a separate action for each of its jobs, and end those first."""
         assert isinstance(batch, ActiveBatch)
         invoker = self._resources.resolver.batch_invokers[batch.task_name]
         items = {job: item for job, item in batch.jobs.items() if item is not None and job.phase is not Phase.FINISHED}
@@ -649,11 +701,13 @@ class Executor:
             self._hard_timeouts.add(job, self._grace_ms(job))
             reason = StopReason(Event.TIME_OUT, describe_timeout(timeout_ms))
             self.stop(job, *reason)
-            # `stop` interrupts neither a plain thread nor a handler that an earlier, higher-ranking reason has spared.
+            # A timeout always interrupts the handler. `stop` has not done so for a thread that is not `interruptible`,
+            # or for a handler that an earlier stop of higher precedence has spared.
             if job.interrupt is not None or job.is_spared:
                 self._interrupt_handler(job, reason)
 
     def _handle_cancel_timeout(self, job: ActiveJob, _timeout_ms: int) -> None:
+        """Treat a cancelled handler as too slow. If it may run on or has exited, check again later instead."""
         if job in self.running and (job.resists_cancellation or job.is_disarmed):
             self._cancel_timeouts.add(job, _CANCEL_RECHECK_MS)
         else:
@@ -667,7 +721,8 @@ class Executor:
     def _grace_ms(self, job: ActiveJob) -> int:
         """Return the time between a job's timeout and its hard timeout."""
         grace_ms = None if job.request is None else job.request.grace_ms
-        if grace_ms == 0 and not job.is_process_task:  # Only a process can be killed. Others need time to unwind.
+        # Only a process can be killed without any grace. A thread or coroutine needs time to unwind.
+        if grace_ms == 0 and not job.is_process_task:
             grace_ms = None
         return self._cancel_timeout_ms(job) if grace_ms is None else grace_ms
 
@@ -679,12 +734,13 @@ class Executor:
         outlives_lease = job.request is not None and job.request.definition.outlives_lease
         outlives_loss = event is Event.LOSE_LEASE and job.has_started and outlives_lease
         if (batch := job.batch) is not None:
-            # A batch has no lease to lose, and its other jobs are still acknowledged when it exits.
+            # Interrupt the batch only once all of its jobs have been stopped. A lost lease counts as a release for the
+            # batch, which has no lease of its own, and whose other jobs are still acknowledged when it exits.
             event = Event.RELEASE if event is Event.LOSE_LEASE else event
             if event is not batch.stopped_by and all(member.stop_reason for member in reversed(batch.jobs)):
                 self._apply(batch, event, message)
         elif job.asyncio_task is None and not (job.is_interruptible and job.has_started):
-            return  # Only `_handle_timeout` interrupts such a thread.
+            return  # The thread is not `interruptible`, or has not started. Only `_handle_timeout` interrupts it.
         elif outlives_loss or (event is Event.CANCEL and job.resists_cancellation):
             job.is_spared = True
         else:
@@ -702,10 +758,13 @@ class Executor:
             job.has_seen_stop = True
             job.process.interrupt(reason)
             self._kill_timeouts.add(job, self._cancel_timeout_ms(job))
-        elif self._grace_ms(job):  # Otherwise the process is about to be killed, in the middle of its cleanup.
+        # Without a grace period, the process is about to be killed. An interrupt would only start a cleanup that the
+        # kill cuts off.
+        elif self._grace_ms(job):
             job.process.interrupt(reason)
 
     def _cancel_after_commits(self, job: ActiveJob) -> None:
+        """Cancel an async handler, but not between a database commit and the sending of the jobs that it enqueued."""
         if job.asyncio_task is None:  # The handler has exited in the meantime.
             return
         if job.open_commits and job not in self.stuck:
@@ -739,6 +798,7 @@ class Executor:
             self._kill_process(job)
             return
         is_thread = job.asyncio_task is None
+        # A coroutine that was already stuck after a cancellation is in the statistics. A cancelled thread is not.
         is_counted = job in self.stuck and not is_thread
         self.stuck.add(job)
         self._may_be_idle.set()
@@ -757,7 +817,8 @@ class Executor:
         if replace is not None:
             for member in job.members:
                 member.forced_replacement = True
-                self._resources.isolation.release(member)  # If the job is a suspect, it would block the replacement.
+                # If the job is running alone as a suspect, its locks would keep the new process from running jobs.
+                self._resources.isolation.release(member)
             replace()
 
     def _clean_up(self, job: ActiveJob) -> None:
@@ -774,6 +835,7 @@ class Executor:
             self._cancel_timeouts.discard(job, self._cancel_timeout_ms(job))
             self._kill_timeouts.discard(job, self._cancel_timeout_ms(job))
             self.stuck.discard(job)
+            # If this attempt had lost its lease, the job's next attempt in this worker may be waiting for it to exit.
             if job.has_started and (exited := self._queue.lost_handlers.pop(job.job_id, None)) is not None:
                 exited.set()
         if job in self._preparing:
@@ -784,6 +846,7 @@ class Executor:
             self._may_be_idle.set()
 
     def _acknowledge(self, job: ActiveJob) -> None:
+        # The handler is still running. If this worker claims the job again, the new attempt has to wait for this event.
         if job.stop_reason is not None and job.phase is Phase.ABANDONED:
             self._queue.lost_handlers[job.job_id] = asyncio.Event()
         # A job has no action yet if it was stopped before its handler was called.
@@ -799,6 +862,7 @@ class Executor:
         self._owner.acknowledge(job, action)
 
     def _free_slot(self, job: ActiveJob) -> None:
+        # A job in a batch has no slot of its own.
         if job.batch is None:
             if job.failed_call is not None:
                 job.failed_call.release(job)

@@ -1,7 +1,11 @@
 """What an executor is given: the worker's resources, and the features of its queue from `wiring/attempt.py`.
 
-The engine cannot import features, so it calls an entry point in `AttemptFeatures` when it finds that a job uses one.
-The feature can then add an `Attachment` to the job, through which it takes part in the rest of the attempt.
+An executor runs the jobs of one queue. It belongs to the engine, which must not import features such as workflows,
+limits, durable steps or task processes. This module therefore declares the interfaces that the executor needs of them.
+
+The executor calls an entry point in `AttemptFeatures` when it finds that a job uses a feature. The feature can then add
+an `Attachment` to the job: an object whose methods the executor calls during the rest of the attempt. For example,
+`attach_limits` adds an attachment that asks the server whether the task's limit lets the job start.
 """
 
 from collections.abc import Awaitable, Callable, Mapping
@@ -67,12 +71,13 @@ class AttemptFeatures(Struct, frozen=True, kw_only=True):
 
     Attributes:
         backend: Serves a job's `Context`.
-        process_backend: Serves a process task that runs in a thread. It must not see more than in a subprocess.
+        process_backend: Serves a process task that runs in a thread, and offers it no more than a subprocess would.
         processes: If None, process tasks run in threads.
         attach_workflow_node: Called, before it is decoded, for a job that is part of a workflow.
         attach_limits: Called for a decoded job whose task is unique or may be limited, in any thread. Idempotent.
         may_block: Returns whether a limit may refuse the job with this payload, so that `max_jobs` counts it later.
-        end_steps: Called for a job with steps that has failed for good or was cancelled. Returns whether it has undos.
+        end_steps: Called for a job with durable steps that has failed for good or was cancelled. Returns whether any
+            steps have to be undone.
         resume_output: Called at the start of a job whose earlier attempts have used `ctx.emit`, with their state.
         close: Waits up to this many seconds for what the hooks of finished jobs have left to send.
     """
@@ -104,9 +109,9 @@ class WorkerResources(Struct, frozen=True, kw_only=True):
     hook_threads: ThreadPool | None = None
     """Runs sync outcome hooks, which do not occupy a slot. If None, they use `threads`."""
     callback_threads: ThreadPool | None = None
-    """Runs what `callbacks.py` keeps off the event loop, which must not wait for hooks. If None, it uses `threads`."""
+    """Runs validators and other callbacks (`callbacks.py`), so that they never wait for hooks. None means `threads`."""
     isolation: Isolation = field(default_factory=Isolation)
     on_stuck: Callable[[], None] | None = None
-    """Has this process replaced. Called when a handler is still running in it at its hard timeout."""
+    """Asks for this process to be replaced. Called when a handler is still running at its hard timeout."""
     on_interrupt: Callable[[KeyboardInterrupt], None] | None = None
     """Called when a job raises a `KeyboardInterrupt` on the event loop, which may be a real Ctrl-C."""

@@ -1,7 +1,10 @@
 """Calls the middleware hooks that cannot affect a job: those for its outcome, and the process hooks.
 
-Outcome hooks follow the server's verdict instead of the task's exception. The server decides whether a job has attempts
+The outcome hooks, such as `on_success` and `on_failure`, run in the background once the server has answered the job's
+acknowledgement. They follow that answer instead of the task's exception. The server decides whether a job has attempts
 left, and it accepts one acknowledgement per attempt, so a hook runs once however the attempt ended.
+
+The process hooks run when a process starts and stops. An exception from any hook is logged and otherwise ignored.
 """
 
 import asyncio
@@ -36,7 +39,10 @@ class EncodedResult(NamedTuple):
 
 
 class CallbackRunner:
-    """Calls the application's hooks or callbacks (see `callbacks.py`) in a thread, followed by `after_hooks`."""
+    """Calls the application's hooks or callbacks, such as validators, in a thread.
+
+    The middleware's `after_hooks` follow each call in the same thread, which lets Django close its connections.
+    """
 
     def __init__(self, middleware: MiddlewareStack, threads: ThreadPool) -> None:
         self._after_hooks = middleware.cleanups()
@@ -80,6 +86,7 @@ class OutcomeHooks:
         self._may_receive_ctrl_c = may_receive_ctrl_c
         self.middleware = middleware
         self.pending: set[asyncio.Task[None]] = set()
+        # Reversed, so that the innermost middleware is called first.
         self._on_success = middleware.hooks("on_success")[::-1]
         self._on_retry = middleware.hooks("on_retry")[::-1]
         self._on_failure = middleware.hooks("on_failure")[::-1]
@@ -112,7 +119,10 @@ class OutcomeHooks:
         return self._start(self._run(hooks, job, Context(job, self._backend), error))
 
     async def run_in_thread(self, calls: Sequence[Callable[[], None]]) -> None:
-        """Make calls that run hooks, in order. Cancelling the caller does not stop them, so that a shutdown waits."""
+        """Call functions that run hooks, one after another in a hook thread.
+
+        Cancelling the caller does not stop the calls. They stay in `pending`, so that a shutdown waits for them.
+        """
 
         def call_each() -> None:
             for call in calls:
@@ -162,7 +172,7 @@ class OutcomeHooks:
 
         def finish() -> None:
             while failures:
-                _log_hook_error(*failures.pop(0))  # This calls the exception's `__str__`.
+                _log_hook_error(*failures.pop(0))  # In the thread, because logging calls the exception's `__str__`.
             _call_all(sync_hooks, *args)
 
         if sync_hooks or failures:

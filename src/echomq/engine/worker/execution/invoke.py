@@ -1,7 +1,11 @@
 """Calls user code: task functions, raw handlers and middleware.
 
-A `Resolver` maps a job's payload to an `Invoker`, which calls the function and encodes its result. This is the only
-part of execution that differs between `Worker(...)` and `Worker.raw(...)`.
+For each job, the executor asks a `Resolver` to decode the payload and find the `Invoker` of the job's task. The invoker
+calls the function and encodes its result. `MiddlewareChain` wraps that call in the application's `around` hooks.
+
+`Worker(...)` runs registered tasks, with `TaskResolver` and a `TaskInvoker` or `BatchInvoker` for each task.
+`Worker.raw(...)` passes every undecoded payload to one function, with `RawInvoker`. This is the only part of execution
+that differs between the two.
 """
 
 import asyncio
@@ -31,7 +35,7 @@ from echomq.serialization.codecs import describe_codec_error, encode
 T = TypeVar("T")
 
 _NEVER_AWAITABLE: Final = frozenset({type(None), bool, int, float, str, bytes, list, tuple, dict})
-"""The usual results, which are spared the slow check against an abstract class."""
+"""The usual types of results. These skip `inspect.isawaitable`, which is slow."""
 
 RawHandler = Callable[[Context], Awaitable[bytes | None]] | Callable[[Context], bytes | None]
 """The function passed to `Worker.raw`. It reads `ctx.payload` and returns the result as bytes or None."""
@@ -77,7 +81,8 @@ class Resolver(Protocol):
 class TaskResolver:
     """Resolves payloads to registered tasks.
 
-    `late_middleware` names the middleware that a task process would lack.
+    `late_middleware` names the middleware that was added after import time. The subprocess of a process task imports
+    the application itself, and so would lack that middleware.
 
     Raises:
         InvalidTaskError: A task has a dependency that cannot be provided, or needs a process and cannot use one.
@@ -157,7 +162,8 @@ class TaskInvoker:
         except InvalidResultError as error:
             if not (codec.is_untyped or self._definition.schema.is_lenient) or inspect.isawaitable(value):
                 raise
-            # The work is done, and a task that declares no return type often returns something that nobody reads.
+            # The result cannot be encoded. Complete the job anyway: the work is done, and a task that declares no
+            # return type often returns something that nobody reads. The encoding error is stored in the result's place.
             self._warn_once(f"{error.reason}. The job completed without it. To discard results, set `result_ttl=None`")
             return codec.encode_error(error)
 
@@ -165,6 +171,8 @@ class TaskInvoker:
         """Return whether the server or a workflow keeps the job's result."""
         if self.result_ttl_ms is not None or job.request is None or job.request.envelope.workflow is None:
             return self.result_ttl_ms is not None
+        # The task stores no results, but this job is a workflow node. The workflow keeps its result, if it can have
+        # one.
         return not (self.kind is TaskKind.GENERATOR or self._definition.schema.results.returns_none)
 
     def _call(self, job: ActiveJob, injected: Mapping[str, object]) -> Any:
@@ -312,9 +320,11 @@ class MiddlewareChain:
 
 
 async def _call_wrapper(wrapper: Callable[..., object], /, *args: object, **kwargs: object) -> object:
-    """Call a sync wrapper of an async function. Only the call shows whether it blocks or returns the coroutine.
+    """Call a sync wrapper of an async function, such as a decorator, in a thread.
 
-    It gets a new thread, because the async hooks that surround it cannot clean up the state of a pooled one.
+    Only the call shows whether the wrapper blocks or just returns the coroutine, so it must not run on the event loop.
+    The thread is new instead of pooled. The middleware around an async task runs on the event loop, and so could not
+    clean up the thread-local state that the wrapper would leave in a pooled thread.
     """
 
     def call() -> object:
@@ -325,7 +335,7 @@ async def _call_wrapper(wrapper: Callable[..., object], /, *args: object, **kwar
 
     variables = copy_context()
     value = await run_in_thread(call, defer_cancel=True)
-    for variable, content in variables.items():  # The wrapper may have set some for the coroutine.
+    for variable, content in variables.items():  # The wrapper may have set context variables for the coroutine.
         variable.set(content)
     return await value if inspect.isawaitable(value) else value
 

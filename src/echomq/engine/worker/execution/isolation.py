@@ -1,10 +1,16 @@
 """Runs a job that may be crashing its workers alone, so that the next crash identifies it and harms no other job.
 
-Such a job is called a *suspect*, and `prepare.py` decides which jobs are. There are two degrees of running alone:
+Such a job is called a *suspect*. `prepare.py` decides which jobs are suspects, and calls `Isolation.acquire` before it
+starts one. The worker then stops fetching, lets its running jobs finish, runs the suspect and resumes.
+
+A *command* is one `echomq worker` with all of its worker processes. It runs one suspect at a time, and the process that
+may do so has the *turn*. There are two degrees of running alone:
 
 - A suspect first has one worker process to itself. That is enough to find the job that causes a segmentation fault.
-- All processes of an `echomq worker` command use the same memory, so any of them can cause an out-of-memory kill.
-  A suspect that is killed again therefore gets the whole command to itself, and only then can it be dead-lettered.
+- All processes of a command use the same memory, so any of them can cause an out-of-memory kill. A suspect that is
+  killed again therefore gets the whole command to itself, and only then can it be dead-lettered.
+
+A process is *draining* if it only finishes its running jobs and then exits.
 
 See "What a crash costs" in docs/concepts/leases.md.
 """
@@ -29,17 +35,20 @@ _POLL_INTERVAL_S: Final = 0.01
 _TURN_TIMEOUT_S: Final = 1.0
 """How long a suspect waits for a suspect in another process."""
 _LINE_TIMEOUT_S: Final = 60.0
-"""How long suspects wait for one suspect in their own process. Moving them on could cost a new process for each."""
+"""How long a suspect waits for another suspect in its own process.
+
+This wait is long, because returning the waiting suspects to the queue could cost a new process for each.
+"""
 _MAX_WAIT_S: Final = 300.0
 """The longest that a suspect keeps new jobs out while it waits for the running jobs."""
 _MAX_DRAINING_WAIT_S: Final = 3600.0
-"""The same in a draining process, which starts no new jobs anyway."""
+"""The longest wait for the running jobs in a draining process, which starts no new jobs anyway."""
 _REST_FACTOR: Final = 4
 """If a suspect's wait times out, the command serves other jobs for this many times as long before the next turn."""
 
 # The bytes of the command's lock file that serve as separate locks. `SupervisedCommand` explains them.
 _WORK, _TURN, _REQUEST = range(WORK_LOCK_OFFSET, WORK_LOCK_OFFSET + 3)
-_REST_END: Final = struct.Struct("d")  # The contents of that file.
+_REST_END: Final = struct.Struct("d")  # The lock file's contents: `Command.rest_ends_at`.
 
 
 class Command:
@@ -52,7 +61,7 @@ class Command:
     rest_ends_at = 0.0
 
     def try_take_turn(self) -> bool:
-        """Become the only process that has a suspect, unless another process is."""
+        """Try to become the only process that has a suspect, and return whether that succeeded."""
         return True
 
     def try_take_command(self) -> bool:
@@ -69,7 +78,7 @@ class SupervisedCommand(Command):
     - The *turn* is held by the one process that has a suspect.
     - The *request* is held by that process if its suspect needs the whole command.
     - The *work* lock is shared by every process that is loading the application or may run jobs. A process that sees a
-      request finishes its jobs and lets go. The suspect starts when its process holds this lock exclusively.
+      request finishes its jobs and unlocks it. The suspect starts when its process holds this lock exclusively.
       The supervisor shares the lock too while any process is draining. See `Supervisor._hold_back_suspects`.
 
     Args:
@@ -84,7 +93,7 @@ class SupervisedCommand(Command):
 
     @property
     def rest_ends_at(self) -> float:
-        """The value is in the lock file, because it applies to all processes. They all have the same clock."""
+        """See `Command`. The value applies to all processes, which share a clock, so it is kept in the lock file."""
         data = os.pread(self._fd, _REST_END.size, 0)
         return _REST_END.unpack(data)[0] if data else 0.0
 
@@ -137,6 +146,7 @@ class SupervisedCommand(Command):
 
 def join_command(lock_fd: int) -> None:
     """In a new worker process, wait until no suspect needs the whole command. Call this before loading anything."""
+    # Block until no process holds the request, share the work lock, and let go of the request lock again.
     for mode, lock in ((fcntl.LOCK_SH, _REQUEST), (fcntl.LOCK_SH, _WORK), (fcntl.LOCK_UN, _REQUEST)):
         fcntl.lockf(lock_fd, mode, 1, lock)
 
@@ -156,7 +166,7 @@ class Isolation:
         self.suspect: ActiveJob | None = None
         self.is_blocking = self.is_draining = self.is_closed = False
         self._command = command or Command()
-        self._needs_command = False  # Whether the current suspect does.
+        self._needs_command = False  # Whether the current suspect needs the whole command.
         self._lock = asyncio.Lock()
         self._in_line: dict[ActiveJob, asyncio.Timeout] = {}  # The suspects that wait for their turn.
         self._running: list[Collection[ActiveJob]] = []
@@ -271,7 +281,8 @@ class Isolation:
                 timeout.reschedule(asyncio.get_running_loop().time() + seconds)
 
     def _is_busy(self) -> bool:
-        """Return whether a crash would make another job run again. Stuck jobs are ignored, as they may never end."""
+        """Return whether a crash now would make another job run again. Stuck jobs are ignored: they may never end."""
         others = [job for running in self._running for job in running if job not in self._in_line]
+        # A job that has finished but has not been acknowledged yet would run again too.
         others += [job for leased in self._leased for job in leased.snapshot() if job.has_started]
         return any(job is not self.suspect and job.phase not in (Phase.STUCK, Phase.ABANDONED) for job in others)

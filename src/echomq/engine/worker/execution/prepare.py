@@ -1,7 +1,16 @@
 """Prepares a claimed job: loads earlier attempts, decodes the payload, and checks expiry and limits.
 
-A claim is *provisional* until the worker reports the job's start: if its lease expires before that, the job loses no
-attempt. Most first attempts skip that report to save a round trip. The token counts claims, so 1 means the first.
+The executor calls `try_prepare` first, which handles most first attempts without waiting. Any other job goes through
+`prepare`. Both return the *invoker* that calls the task's function, or raise `EndAttempt` with what to tell the server
+instead, such as to *release* the job (requeue it without using an attempt), defer it or dead-letter it.
+
+A job's *token* counts its claims, so 1 means the first. A claim is *provisional* until the worker reports the job's
+start: if the lease expires before that, the job loses no attempt. Most first attempts skip that report to save a round
+trip.
+
+An *attachment* is the state that a feature, such as a workflow or a limit, adds to a job. It can complete the payload
+or refuse the start. *Callbacks* are application code that runs during decoding, such as a validator. A job with
+callbacks is decoded in a thread, so that it cannot block the event loop.
 
 A *suspect* is a job that may have crashed a worker, and has to run alone (`isolation.py`). See "What a crash costs" in
 docs/concepts/leases.md.
@@ -68,14 +77,17 @@ T = TypeVar("T")
 _RUNNING, _WAITING = RecordState.RUNNING, RecordState.WAITING  # Looking up an enum member is slow in Python 3.11.
 _RETRY_DELAY_S: Final = 0.2
 _CORRUPTION_LOGS: Final = defaultdict[str, LogThrottle](partial(LogThrottle, initial=10, maximum=600))
-"""Limits each queue's messages about jobs that wait for a corrupt key to be cured. The intervals are in seconds."""
+"""Limits each queue's messages about jobs that wait for a corrupt key's repair. The intervals are in seconds."""
 _SLOW_DECODE_S: Final = 0.1
 _MAX_ORDER_WAIT_S: Final = 1.0
-"""How long a decoded job waits for an earlier one, whose validator may hang."""
+"""How long a decoded job waits for an earlier job of its task to be decoded. That job's validator may hang."""
 _MAX_START_DELAY_S: Final = 0.05
-"""How long the rate limit permit of a claim is valid. Prefetched jobs normally start well within this time."""
+"""A claim counts against the rate limits. A job that starts more than this long after its claim is counted again.
+
+Prefetched jobs normally start well within this time.
+"""
 _UNLIMITED_TTL_S: Final = 10
-"""How long to rely on a reply that the queue has no rate limit. Asking for each late job would delay the next ones."""
+"""How long to rely on a reply that the queue has no rate limit. Asking for each late job would delay the next jobs."""
 _SUSPECT_BACKOFF: Final = Backoff(initial=0.5, maximum=120)
 _MAX_UNSTARTED_CLAIMS: Final = 10
 """After this many unexplained claims without a start, decoding the job may be what crashes its workers."""
@@ -114,7 +126,7 @@ class JobPreparer:
         self._last_decodes: dict[str, asyncio.Future[None]] = {}
 
     def try_prepare(self, job: ActiveJob) -> Invoker | None:
-        """Like `prepare`, but return None if the job has to wait, as for a request. Most first attempts do not."""
+        """Like `prepare`, but return None if the job has to wait for something, such as a request or a thread."""
         if self._keyring.key_ids and job.ciphertext is None and (stored := job.payload):
             job.payload = decrypt_payload(self._keyring, stored, job.job_id.encode())
             job.ciphertext = job.payload, stored
@@ -126,6 +138,7 @@ class JobPreparer:
         if job.request is None:
             return invoker
         envelope = job.request.envelope
+        # The first two cases need a request (see `_load_tick`). Decoding may also have added an attachment for a limit.
         if envelope.scheduled or envelope.expires_in_ms is not None or (job.attachments and _delays_start(job)):
             return None
         if envelope.expires_at is not None:
@@ -147,6 +160,8 @@ class JobPreparer:
             return invoker
         await self._wait_for_lost_handler(job)
         info = None if job.token == 1 else await self._load_attempt_info(job)
+        # If decoding may be what crashes the workers, run alone from here on, and report the start so that a crash
+        # counts.
         if info is not None and self._may_crash_while_decoding(job, info):
             await self._isolate(job, info)
             await self._mark_started(job)
@@ -167,14 +182,19 @@ class JobPreparer:
             self._set_deadline(job, expires_at_ms - now_ms, info)
         for attachment in job.attachments:
             await attachment.before_start(job, may_have_run=_may_have_run(job, info))
+        # The worker's `max_jobs` has not counted this job yet, because an attachment could have refused it.
         if job.take_from_limit is not None and not job.take_from_limit(1):
             raise EndAttempt(ReleaseAction())
+        # A process task has a process to itself anyway, so it needs no isolation here.
         if info is not None and invoker.kind is not TaskKind.PROCESS and self._is_suspect(job, info):
             await self._isolate(job, info)
         return invoker
 
     def _set_deadline(self, job: ActiveJob, remaining_ms: int, info: AttemptInfo | None) -> None:
-        """End a job that has expired. Any other may still have to wait, so `ActiveJob.start` checks again."""
+        """Set the time by which the job must start, and raise `EndAttempt` if that time has passed.
+
+        The job may still have to wait after this, so `ActiveJob.start` checks the deadline again.
+        """
         clock, last_error = self._server_clock.local, None if info is None else _last_error(info)
         at_ms = clock.monotonic_ms() + remaining_ms
         job.start_deadline = StartDeadline(clock, at_ms, last_error, has_run=job.attempt > 1)
@@ -221,11 +241,13 @@ class JobPreparer:
     def _must_mark_started(self, job: ActiveJob) -> bool:
         """Return whether the start has to be reported, because a crash must not leave this run uncounted.
 
-        That applies to a repeated claim, a job that can expire, and one that may only run or crash once. It also
-        applies if the limit is unknown (`Worker.raw`), or if the lease has run out and another worker may have the job.
+        That applies in these cases:
 
-        Past its expiry, a unique job only blocks duplicates if the server knows that it is running. The payload does
-        not show whether a job is unique.
+        - The job has been claimed before.
+        - The job may only run once or crash once, or its limit of attempts is unknown (`Worker.raw`).
+        - The lease has run out, so another worker may have the job.
+        - The job can expire. Past its expiry, a unique job only blocks duplicates if the server knows that it is
+          running. The payload does not show whether a job is unique, so this applies to every job that can expire.
         """
         if not job.lease.is_provisional:
             return False
@@ -236,14 +258,17 @@ class JobPreparer:
     async def _mark_started(self, job: ActiveJob) -> None:
         jobs = [member for member in job.members if member.lease.is_provisional]
         await self._confirm_start(job, jobs)
-        if any(map(_has_stalled, jobs)):  # The reply may be older than the expiry.
+        # A lease has run out, possibly after the server replied. Ask again whether this worker still holds the jobs.
+        if any(map(_has_stalled, jobs)):
             await self._confirm_start(job, jobs)
 
     async def _confirm_start(self, job: ActiveJob, jobs: Sequence[ActiveJob]) -> None:
         if not all(
             await retry_request(job, "record the start", lambda: asyncio.gather(*map(self._start_reporter.add, jobs)))
         ):
-            raise EndAttempt(ReleaseAction())  # The server rejects this too, and the acker logs why.
+            # The worker no longer holds one of the jobs. The server rejects that job's release too, and the acker logs
+            # why.
+            raise EndAttempt(ReleaseAction())
 
     def report_late_starts(self, jobs: Collection[ActiveJob]) -> None:
         """Report in the background that jobs have started. They stay provisional if that fails."""
@@ -253,8 +278,10 @@ class JobPreparer:
     async def load_inherited(self, job: ActiveJob) -> None:
         """Fill in the fields of a job that another process claimed, as far as they are available.
 
+        This worker does not run the job. It only fails the other process's attempt, by the task's retry policy.
+
         Raises:
-            EndAttempt: The job was cancelled, or has no undos left to run.
+            EndAttempt: The job was cancelled, or has failed for good and has no durable steps left to undo.
         """
         row = await retry_request(job, "load the job", lambda: self._queue.run(get_job, job.job_id))
         if isinstance(row, StoredJob):
@@ -321,7 +348,7 @@ class JobPreparer:
                 return self._finish_decoding(job, info)
             except (UnknownTaskError, DecodeError) as error:
                 raise self._reject(job, error, info) from None
-            except BaseException as error:  # Formatting it is the application's code too.
+            except BaseException as error:  # Choose the action here: formatting the error can run callbacks too.
                 raise EndAttempt(self._actions.for_exception(job, error), job.error) from None
             finally:
                 job.lease.record_state(_WAITING)
@@ -335,7 +362,10 @@ class JobPreparer:
 
     @contextlib.asynccontextmanager
     async def _in_claim_order(self, task: str) -> AsyncIterator[None]:
-        """Have a task's jobs leave the block in the order of their entry, which limits and batches rely on."""
+        """Make the jobs of a task leave the block in the order in which they entered it.
+
+        Threads can finish decoding in any order, but limits and batches rely on the order of the claims.
+        """
         previous = self._last_decodes.get(task)
         done = self._last_decodes[task] = asyncio.get_running_loop().create_future()
         try:
@@ -350,7 +380,10 @@ class JobPreparer:
                 previous.add_done_callback(lambda _: done.set_result(None))
 
     async def _run_callbacks(self, job: ActiveJob, decode: Callable[[], T]) -> T:
-        """Call `decode` in a thread, or raise `JobTimeoutError`. The wait for a thread does not count."""
+        """Call `decode` in a thread, or raise `JobTimeoutError` after the job's timeout.
+
+        The wait for a free thread does not count toward the timeout.
+        """
         loop, timeout, thread_id = asyncio.get_running_loop(), asyncio.timeout(None), 0
 
         def start_timeout(seconds: float) -> None:
@@ -377,6 +410,8 @@ class JobPreparer:
         except TimeoutError:
             raise JobTimeoutError(f"{describe_timeout(job.timeout_ms)} while decoding its arguments") from None
         finally:
+            # The job has timed out or was stopped, but its thread cannot be interrupted. Check later that it has
+            # returned.
             if thread_id:
                 loop.call_later(self._options.cancel_timeout_ms / 1000, check_returned)
 
@@ -402,8 +437,14 @@ class JobPreparer:
         return self._resolver.invokers[job.task_name]
 
     def _check_authentic(self, job: ActiveJob) -> None:
-        """Refuse a plain payload, with which a writer of the server could pass the job's decrypted data to any task."""
-        is_unchanged = job.ciphertext is not None and job.payload is job.ciphertext[1]  # Only envelopes can be marked.
+        """Raise `DecodeError` if the worker requires encryption and the payload was not encrypted.
+
+        Otherwise anyone who can write to the server could forge a payload, and pass the job's decrypted data to any
+        task.
+        """
+        # Decryption marks an unencrypted payload as unauthenticated, but only if the payload is in echomq's own format
+        # (an envelope). Any other unencrypted payload comes out of decryption as the same object.
+        is_unchanged = job.ciphertext is not None and job.payload is job.ciphertext[1]
         if self._keyring.expects_encryption and (is_unchanged or is_unauthenticated(job.payload)):
             job.checkpoint_data = None  # Hooks still see the job.
             self._keyring.report_plain("payload", job.job_id)
@@ -414,6 +455,7 @@ class JobPreparer:
             raise DecodeError(peek_task_name(job.payload), reason)
 
     async def _load_attempt_info(self, job: ActiveJob) -> AttemptInfo | None:
+        """Load what earlier attempts have recorded. Raise `EndAttempt` if the job has to end without running."""
         info = await retry_request(job, "load earlier attempts", lambda: self._info_loader.add(job))
         if info is not None:
             ending, is_cancelled = info.ending, info.is_ending_cancelled
@@ -433,15 +475,23 @@ class JobPreparer:
             )
             job.max_attempts = info.max_attempts
             job.checkpoint_data = info.checkpoint
+            # The job was cancelled or has failed for good, and `ending` is its final error. It only runs again to undo
+            # its durable steps.
             if ending is not None:
                 end_steps = partial(self._features.end_steps, job)
                 has_undos = info.has_steps and await retry_request(job, "end its steps", end_steps)
-                if not has_undos or info.ending is None:  # With undos, this stores the cancellation as the ending.
+                # A new cancellation is always acknowledged first. If the job has undos, the server stores the
+                # cancellation as the job's ending.
+                if not has_undos or info.ending is None:
                     raise EndAttempt(BuryAction(ending, is_cancelled))
         return info
 
     async def _load_tick(self, job: ActiveJob) -> int | None:
-        """Set the job's `tick`, and return its start deadline. For the job of a schedule, both depend on the row."""
+        """Set the job's `tick`, and return the server time by which the job must start, if any.
+
+        A tick is the time at which a schedule was due. All jobs of a schedule have the same payload, so the tick has to
+        be read from the job's stored row. Their `expires_in_ms` counts from the tick.
+        """
         if job.request is None:
             return None
         envelope = job.request.envelope
@@ -470,6 +520,7 @@ class JobPreparer:
 
     def _may_crash_while_decoding(self, job: ActiveJob, info: AttemptInfo) -> bool:
         """Return whether crashes continue although the job's handler runs alone, or is never reached."""
+        # The claims since the last reported start, apart from those that a worker has released in an orderly way.
         unexplained = job.token - info.started_token - info.unstarted_claims
         is_unreported = job.lease.is_provisional and unexplained > _MAX_UNSTARTED_CLAIMS
         return is_unreported or info.crashes >= self._options.max_crashes
@@ -480,7 +531,8 @@ class JobPreparer:
             return
         log_job_event(logging.INFO, "isolated", job, "Job may have crashed a worker and has to run alone")
         claims = max(1, job.token - info.started_token)
-        # A job is only still alive at its crash limit if other jobs may have caused the last crash.
+        # A job at its crash limit is only still alive if other jobs may have caused the last crash, as with an
+        # out-of-memory kill. This run therefore needs all processes of the `echomq worker` command to be idle.
         needs_command = info.crashes >= self._options.max_crashes
         if not await self._isolation.acquire(job, claims=claims, needs_command=needs_command):
             if self._isolation.is_refused(needs_command=needs_command):
@@ -563,7 +615,8 @@ async def retry_request(
 ) -> T:
     """Repeat a request until it succeeds or the job is interrupted, so that an outage does not fail the job.
 
-    A corrupt key lasts until an operator cures it. With `if_corrupt`, the job gives up its slot instead of waiting.
+    A corrupt key lasts until an operator repairs it. With `if_corrupt`, the attempt ends with that action at a corrupt
+    key, so that the job gives up its slot instead of waiting.
     """
     while True:
         try:
@@ -598,6 +651,7 @@ def _last_error(info: AttemptInfo) -> str | None:
 
 
 def _has_stalled(job: ActiveJob) -> bool:
+    """Return whether the job's lease has run out by this worker's clock, for example because the process froze."""
     return job.lease.deadline_ms <= SYSTEM_CLOCK.monotonic_ms()
 
 

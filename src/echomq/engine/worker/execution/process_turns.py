@@ -1,11 +1,13 @@
-"""Lets the queues of a worker take turns at its task processes.
+"""Lets the queues of a worker take turns at its task processes, the subprocesses for `executor="process"`.
 
-When a task process becomes free, each queue with process jobs claims one. The job that is prepared first gets the
-process, and the others are released. Left to that race, the same queue would win every time. For example, a job that
-was released needs an extra round trip to be prepared, so it would lose to each new job of another queue's backlog.
+When a task process becomes free, each queue with process jobs claims a job. The job that is prepared first gets the
+process, and the other jobs are *released* back to the server. Left to that race, the same queue would win every time.
+For example, a job that was released needs an extra round trip to be prepared, so it would lose to each new job of
+another queue's backlog.
 
-A queue that has had to release a process job is therefore *overtaken* until it next gets a process. Once it has lost as
-many processes as the weights allow, the jobs of other queues leave the next free process to it.
+A queue that has had to release a process job is therefore *overtaken* until it next gets a process. Each process that
+goes to another queue meanwhile counts as a *loss*. Once the overtaken queue has as many losses as the weights allow,
+the jobs of other queues wait in `give_way`, and so leave the next free process to the overtaken queue.
 """
 
 import asyncio
@@ -52,6 +54,7 @@ class ProcessTurns:
                     self._started.clear()
                     await self._started.wait()
         except TimeoutError:
+            # The overtaken queues have not used their turn, so stop waiting for them.
             for other in self._queues_ahead_of(queue):
                 del self._losses[other]
 
@@ -59,7 +62,7 @@ class ProcessTurns:
         return [other for other in self._losses if self._is_ahead(other, queue)]
 
     def _is_ahead(self, overtaken: QueueKeys, queue: QueueKeys) -> bool:
-        """Return whether `overtaken` goes first. With weights 3 and 1, the second queue does after three losses."""
+        """Return whether `overtaken` goes before `queue`. With weight 1 against weight 3, that takes three losses."""
         if self._strict and overtaken.queue != queue.queue:
             order = list(self._weights)
             return order.index(overtaken.queue) < order.index(queue.queue)

@@ -1,8 +1,12 @@
 """Recognizes a job that failed because the signal that stops the worker also ended a program that it had started.
 
-Heroku and systemd signal every process of a service. Tasks report a dead program in any number of ways, so the
-evidence is not the exception: it is that this process was signalled too, and that a child of it ended at that time.
-The program may die before the signal arrives here, so the failure is held back for a moment.
+Heroku and systemd send their stop signal to every process of a service. If a task is running ffmpeg, for example,
+ffmpeg dies and the task raises an exception. That is not the job's fault, so the executor asks `PROGRAMS` about each
+failure, and returns such a job to the queue without using an attempt.
+
+Tasks report a dead program in any number of ways, so the exception is no evidence. The evidence is that this process
+was signaled too, and that one of its children ended at that time. The program may die before the signal arrives here,
+so the failure is held back for a moment.
 
 Signals and children belong to the process as a whole, which is why there is a single instance.
 """
@@ -30,7 +34,8 @@ _POLL_INTERVAL_S: Final = 0.02
 _SHORT_WAIT_S: Final = 0.25
 """How long a failure waits for the signal. It delays every failure that follows the end of a program."""
 _LONG_WAIT_S: Final = 2.0
-"""The same, if there is already a sign of a shutdown."""
+"""How long a failure waits for the signal if there is already a sign of a shutdown."""
+# For a program that a signal has ended, `subprocess` reports the negated signal number, and a shell adds 128 to it.
 _SIGNALLED_CODES: Final = [code for signum in STOP_SIGNALS for code in (-signum, 128 + signum)]
 
 
@@ -85,6 +90,7 @@ class ProgramMonitor:
             if SYSTEM_CLOCK.monotonic() - failed_at > (_LONG_WAIT_S if is_likely else _SHORT_WAIT_S):
                 return False
             await asyncio.sleep(_POLL_INTERVAL_S)
+        # A program that ended well before the signal has failed for another reason.
         return ended_at >= self._signalled_at - _LONG_WAIT_S
 
     async def _keep_sampling(self) -> None:

@@ -1,4 +1,7 @@
-"""Sends the progress reports of jobs, and drops them during an outage."""
+"""Sends the progress that a running task reports to the server.
+
+Progress is not worth failing a job for. During an outage, reports are dropped and counted instead of raising an error.
+"""
 
 import asyncio
 import logging
@@ -56,7 +59,7 @@ class ProgressSender:
                 _check_lease(job, await self._queue.run(update_progress, job.job_id, data, token=job.token))
 
     def _is_backing_off(self) -> bool:
-        """Count an update as dropped if the last one has only just failed."""
+        """Return whether to skip this update because of a recent slow failure. If so, count it as dropped."""
         if SYSTEM_CLOCK.monotonic() >= self._retry_at:
             return False
         with self._lock:
@@ -65,13 +68,15 @@ class ProgressSender:
 
     @contextmanager
     def _drop_on_outage(self, job: ActiveJob) -> Iterator[None]:
-        """Progress is not worth failing a job for."""
+        """Suppress a connection or server error in the block, and count the update as dropped."""
         started_at = SYSTEM_CLOCK.monotonic()
         try:
             yield
         except (ConnectionFailedError, ServerError, OutcomeUnknownError) as error:
             now = SYSTEM_CLOCK.monotonic()
-            if now - started_at > _SLOW_FAILURE_S:  # Otherwise a task would wait out a timeout for every line.
+            # After a slow failure, skip updates for as long as that failure took. Otherwise a task that reports often
+            # would wait out a timeout for every report.
+            if now - started_at > _SLOW_FAILURE_S:
                 self._retry_at = now + (now - started_at)
             self.record_dropped(job, 1, error)
 
@@ -92,6 +97,7 @@ def _hide_secrets(job: ActiveJob, data: bytes) -> bytes:
         return data
     report = msgspec.json.decode(data)
     hidden = msgspec.json.encode(report | {name: secrets.hide(report[name]) for name in report.keys() - {"fraction"}})
+    # The placeholders can be longer than the secrets. If the report no longer fits, keep only its fraction.
     return (
         hidden
         if len(hidden) <= max(len(data), MAX_PROGRESS_BYTES)

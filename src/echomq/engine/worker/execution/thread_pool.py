@@ -1,9 +1,11 @@
 """Runs sync functions in long-lived threads, with few thread switches.
 
+A worker has one pool for sync tasks, one for hooks, and one for callbacks such as validators.
+
 Waking a thread costs more than a short job does, so threads are woken one at a time. A thread that takes a call and
-leaves others in the queue wakes one more thread first. If the call blocks, that thread continues with the queue. If it
-does not, the first thread empties the queue before the second gets the GIL. Results return to the event loop the same
-way: one callback delivers all that have accumulated.
+leaves other calls in the queue first wakes one more thread. If the call blocks, the second thread continues with the
+queue. If the call does not block, the first thread empties the queue before the second thread gets the GIL. Results
+return to the event loop in bulk too: one callback delivers all that have accumulated.
 """
 
 import asyncio
@@ -33,14 +35,14 @@ class ThreadConnections(Protocol):
     """The connections that the application keeps for each thread, as Django does."""
 
     def close_connections(self) -> None:
-        """Close those of the calling thread."""
+        """Close the connections of the calling thread."""
 
 
 class ThreadPool:
     """Up to `size` threads, which are started on demand. Must be used from the event loop.
 
-    If the system refuses to start a thread, for example at a container's process limit, calls wait until it does or
-    until another thread is free. A thread that `resize` ends closes its `connections` first.
+    If the system refuses to start a thread, for example at a container's process limit, calls wait until a retry
+    succeeds or another thread is free. A thread that `resize` ends closes its `connections` first.
     """
 
     def __init__(self, size: int, name: str, connections: ThreadConnections | None = None) -> None:
@@ -58,7 +60,7 @@ class ThreadPool:
         self._lock = threading.Lock()  # Guards waking, starting and parking threads.
         self._idle: list[threading.Lock] = []  # Each idle thread is blocked on its own lock.
         self.thread_count = 0
-        self._retiring: set[int] = set()
+        self._retiring: set[int] = set()  # The ids of the threads that exit after their current call.
         self._abandoned: set[asyncio.Future[Any]] = set()  # The calls that are running for a cancelled `run`.
         self._is_waking = False  # Whether a thread is about to check the queue.
         self._is_retry_scheduled = False
@@ -146,7 +148,8 @@ class ThreadPool:
     def _wake_thread(self) -> None:
         if self._is_waking:
             return
-        # Set before waiting for the lock. Other threads would queue up behind it, and each would then wake one more.
+        # Set the flag before waiting for the lock. Otherwise other threads would wait for the lock too, and each would
+        # then wake one more thread.
         self._is_waking = True
         with self._lock:
             if self._idle:
@@ -201,6 +204,8 @@ class ThreadPool:
         self._retiring.add(threading.get_ident())
 
     def _serve(self) -> None:
+        """Run the queued calls and sleep in between, until the pool closes or this thread is replaced or surplus."""
+        # The thread sleeps by acquiring this lock a second time. Another thread wakes it by releasing the lock.
         wakeup = threading.Lock()
         wakeup.acquire()
         has_woken, is_surplus = True, False

@@ -11,7 +11,7 @@ from typing import Final
 from echomq.engine.worker.job import ActiveJob
 
 _MAX_IDLE_TIMERS: Final = 16
-"""A timer without jobs is kept for the next job. The number is limited because every job may have its own timeout."""
+"""A timer without jobs is kept for the next job, up to this many timers. Every job could have a different timeout."""
 
 
 class TimeoutTracker:
