@@ -1,17 +1,22 @@
 """Collects the jobs of batch tasks into batches.
 
-A job of a batch task never occupies a slot. It is prepared like any other job and then joins the open batch of its
-task. A batch closes when it is full or its first job has waited for `max_wait`, and only then competes for a slot.
-Open batches therefore cannot use up the slots that the fetcher needs in order to fill them.
+A *batch task* handles many jobs in one call, which occupies one of the worker's *slots*. The run queue passes every
+fetch to `Batcher.collect`, and gets each finished batch back through `on_ready`.
+
+A single job of a batch task never occupies a slot. The job is prepared (decoded and checked) like any other job, and
+then joins the *open* batch of its task. A batch *closes* when it is full or its first job has waited for `max_wait`,
+and only then competes for a slot. Open batches therefore cannot use up the slots that the fetcher needs to fill them.
 
 While a batch is open, jobs that were claimed later can take the last slot. The batch then closes without a slot, and
-the run queue releases its jobs. The same would happen after every claim, so a batch with a job that was released before
-is *overdue*: it closes early, whenever other work is about to take a slot ahead of it. For example, a quiet lane's only
-job loses one slot to a full batch of a busy lane, and gets the next slot.
+the run queue *releases* its jobs, which returns them to the server. The same could happen each time that they are
+claimed. A batch with a job that was released before is therefore *overdue*: it closes early, whenever other work is
+about to take a slot ahead of it. For example, with one batch per *lane* (tenant), a quiet lane's only job loses one
+slot to a full batch of a busy lane, and gets the next slot.
 
-One bad item can make a whole call fail. Retries are therefore collected apart from other jobs, and each such batch is
-split in two, which halves the batch that failed however full it was. A job's last retry runs alone, and so does the
-extra run that `ActionChooser.for_item` grants instead of dead-lettering it.
+One bad item can make a whole call fail. To narrow that item down, retries are collected apart from other jobs, and each
+batch of retries is split in two when it closes. That halves the batch that failed, however full it was. A job's last
+retry runs alone. So does the extra run that a job gets if a shared call's failure would have dead-lettered it
+(`ActionChooser.for_item`).
 """
 
 import asyncio
@@ -34,7 +39,10 @@ from echomq.serialization.envelope import peek_task_name
 _MAX_OPEN_JOBS: Final = 10_000
 
 _MAX_RECLAIM_WAIT_S: Final = 0.25
-"""How long other work waits for a job that was claimed before. Such a job needs a round trip to be prepared."""
+"""How long other work waits for a job that was claimed before, and whose batch may therefore be overdue.
+
+Preparing such a job takes a round trip, to load its earlier attempts.
+"""
 
 
 class _Key(Struct, frozen=True, gc=False):
@@ -86,7 +94,7 @@ class Batcher:
         self._open: dict[_Key, ActiveBatch] = {}  # Oldest first.
         self._timers: dict[_Key, asyncio.TimerHandle] = {}
         self._open_jobs = 0
-        self._latest: _Key | None = None
+        self._latest: _Key | None = None  # The key of the job that joined a batch last.
         self._has_claimed_others = False  # Whether the latest fetch had jobs that do not belong to a batch task.
 
     @property
@@ -114,7 +122,8 @@ class Batcher:
 
     def collect(self, jobs: Sequence[ActiveJob]) -> Sequence[ActiveJob]:
         """Take the claimed jobs that belong to batch tasks, and return the others."""
-        reclaimed = None  # The preparation of the latest of these jobs that was claimed before.
+        # The token counts a job's claims. This is the task that prepares the latest job so far that was claimed before.
+        reclaimed = None
         for job in jobs:
             if peek_task_name(job.payload) in self.task_names:
                 self.preparing[job] = create_lazy_task(self._loop, self._prepare(job, after=reclaimed))
@@ -168,7 +177,9 @@ class Batcher:
         CURRENT_JOB.set(job)
         try:
             await self._executor.preparer.prepare(job)
-            if after is not None and not after.done():  # Or this job could fill a batch before the earlier job has one.
+            # An earlier job of this fetch is still being prepared. Wait for that job, or this job could fill a batch
+            # and take the slot first.
+            if after is not None and not after.done():
                 await asyncio.wait([after], timeout=_MAX_RECLAIM_WAIT_S)
         except BaseException as error:
             if job in self.preparing:  # Otherwise `remove` has cancelled this task.
@@ -176,7 +187,8 @@ class Batcher:
                 self._executor.fail(job, error)
             return
         self._end_preparation(job)
-        if job.is_suspect:  # If it crashes the worker again, it must not take a batch along.
+        # This job may have crashed a worker. It gets a batch of its own, so that another crash harms no other job.
+        if job.is_suspect:
             self._on_ready(ActiveBatch.of(job))
         else:
             self._join(job, _key(job), _policy(job))
@@ -216,7 +228,10 @@ class Batcher:
             self._hand_over(each)
 
     def _by_urgency(self, keys: Collection[_Key]) -> list[_Key]:
-        """Sort open batches by their releases, and then by age. A batch that keeps losing thus moves to the front."""
+        """Sort open batches by how often their jobs were released, most often first, and then by age.
+
+        A batch that keeps losing its slot thus moves to the front.
+        """
         if len(keys) <= 1:
             return list(keys)
         oldest_first = [key for key in self._open if key in keys]
@@ -247,5 +262,6 @@ def _policy(job: ActiveJob) -> BatchPolicy:
 def _key(job: ActiveJob) -> _Key:
     policy = _policy(job)
     is_alone = job.earlier.is_unbatched or (job.retries and job.is_last_attempt)
+    # From the second retry on, each retry halves the size limit. With `max_size=100`, that gives 100, 50, 25 and so on.
     max_size = 1 if is_alone else max(1, policy.max_size >> max(0, job.retries - 1))
     return _Key(job.task_name, job.lane if policy.per_lane else None, job.timeout_ms, job.retries > 0, max_size)

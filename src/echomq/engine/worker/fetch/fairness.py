@@ -1,24 +1,34 @@
 """The numbers that tune the worker's part in sharing its time between lanes.
 
+A *lane* holds the jobs of one group, usually a tenant, within a queue. When a job is claimed, the server *charges* its
+lane the estimated run time. The worker later *reports* the real time, and the server serves the lanes by the time that
+they have used.
+
 docs/protocol/claiming.md explains the rules. The server's numbers are in `protocol/claim/lib/fairness.lua`.
 """
 
 from typing import Final
 
 REPORT_INTERVAL_MS: Final = 1_000
-"""How long a worker goes without a fetch before it reports anyway. Each such report costs a call."""
+"""Reports normally go with a fetch. After this long without a fetch, the worker sends them in a call of their own."""
 
 MAX_UNREPORTED_MS: Final = REPORT_INTERVAL_MS // 2
-"""How far a running job may outlast its charge. It is below the interval, so each periodic report includes the job."""
+"""A running job is reported at the latest when it has outlasted its charge by this much.
+
+The value is below the report interval, so that each periodic report includes the job.
+"""
 
 MEASURE_INTERVAL_S: Final = 0.005
 """The least time between two measurements of all running jobs. Measuring for every fetch would slow down short jobs."""
 
 LANE_BATCH_RUN_MS: Final = 1
-"""The run time reported for a job in a batch of one lane. It earns the longest turn, which lets the next batch fill."""
+"""The run time that is reported for each job of a batch task that is batched per lane.
+
+Such a low estimate makes the server hand out many jobs of the lane in a row, which lets the next batch fill.
+"""
 
 MAX_SHORT_JOB_MS: Final = 40
-"""A waiting job with a higher charge is never overtaken, since the server has allowed for its length."""
+"""Jobs of other lanes never overtake a waiting job whose charge is higher: the server has allowed for its length."""
 
 SLOW_TOLERANCE_MS: Final = 5
 """How much longer than its charge a job can run before it counts as slow, so that jitter does not release jobs."""
@@ -27,4 +37,7 @@ LONG_JOB_MS: Final = 100
 """A job counts as long above this time, since a lane that loses a slot to it then waits noticeably."""
 
 MAX_SUCCESSOR_WAIT_S: Final = 0.25
-"""How long a free slot waits for a job's successor. After that, using the slot matters more than whose turn it is."""
+"""How long a free slot waits for a job's successor, such as the next node of a workflow, to become ready.
+
+After this time, using the slot matters more than which lane's turn it is.
+"""

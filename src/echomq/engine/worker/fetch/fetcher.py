@@ -1,15 +1,22 @@
-"""The fetch loop of one queue.
+"""The loop that claims the jobs of one queue. A worker runs one `Fetcher` for each queue, or for each shard of a queue.
 
-Each iteration waits for free slots and claims a batch of jobs, or waits for jobs if the last reply left none behind.
+Each iteration waits for free *slots* (one slot runs one job), claims a batch of jobs with the `take` script, and adds
+them to the `RunQueue`, which starts them. If the reply says that no jobs are left, the loop waits for new jobs instead.
 
 An idle worker waits with `BLPOP` for a *wake-up*: a list entry that holds the number of new jobs. Only one worker
-receives it, so it must never be dropped. The number goes with the next fetch, and the server wakes other workers for
-the jobs that remain. A worker that is full or stopping pushes it back. After a crash, `poll_interval` bounds the delay.
+receives each wake-up, so that worker must never drop it. The worker sends the number with its next fetch, and the
+server wakes other workers for the jobs that remain. A worker that is full or stopping pushes the wake-up back. If a
+crash loses a wake-up, the other workers still fetch after `poll_interval`.
 
-The loop normally *long polls*: it pipelines a fetch behind the `BLPOP`. It *parks*, sending only the `BLPOP`, if it has
-no slot to spare, if the worker has several queues (`wakeups.py`), or if the wait must end at an exact time. That is the
-case for the *timekeeper*, the one idle worker that the server has told when the next delayed job is due (`idle.py`).
-It also parks at the durability level "replicated", where only the connection that confirms writes may claim jobs.
+No wake-up announces that a delayed job is due. Instead, the server tells the next due time to one idle worker, the
+*timekeeper*, which sets a timer (`DueTimer`). *Maintenance* then makes the due jobs claimable.
+
+An idle loop normally *long polls*: it pipelines a fetch behind the `BLPOP`, which saves a round trip. In these cases
+the loop *parks* instead, which means that it sends only the `BLPOP` and fetches afterwards:
+
+- The worker has several queues or shards, which share its slots and a blocking connection (`wakeups.py`).
+- The wait must end at an exact time, as it must for the timekeeper.
+- The durability level is "replicated", where only the connection that confirms writes may claim jobs.
 """
 
 import asyncio
@@ -54,14 +61,17 @@ if TYPE_CHECKING:
 
 _MAX_BACKOFF_MS: Final = 2_000
 
-# How long a fetch may reserve slots that other queues could use, in case its server has stopped responding.
+# How long a fetch in flight may reserve slots that other queues could use. Without a limit, a server that has stopped
+# responding would hold up the worker's other queues.
 _MAX_RESERVATION_S: Final = 0.2
 _MAX_URGENT_RESERVATION_S: Final = 2.0  # With a `PriorityReader`, one slow reply must not let less urgent jobs start.
 
-# How late a reply may be before the other processes of the command stop leaving jobs to this one.
+# The processes of one `echomq worker` command leave jobs to each other. Once the reply to a fetch is this late, the
+# other processes stop counting on this process (see `is_available`).
 _MAX_REPLY_DELAY_MS: Final = 500
 
-# How long a queue keeps a wake-up while it waits for its turn.
+# How long a queue keeps a wake-up while another queue's fetch has reserved the free slots. After this time, the queue
+# passes the wake-up on to other workers.
 _MAX_WAKEUP_HOLD_MS: Final = 50
 
 
@@ -77,11 +87,11 @@ class _State(Enum):
 
 class _FetchRequest(Struct, gc=False):
     size: int
-    wakeups: bytes
+    wakeups: bytes  # the wake-up count that goes with the fetch: a number, `NOT_WOKEN` or empty
     park_ms: int  # how long the worker intends to wait if the queue is empty
     sent_ms: int
     is_prefetch: bool
-    reports: tuple[TimeReport, ...]
+    reports: tuple[TimeReport, ...]  # the worker time that each lane (tenant) has used, for fair sharing
 
 
 class _IdleWait(Struct, frozen=True, gc=False):
@@ -93,7 +103,9 @@ class Fetcher(Service):
     """Claims as many jobs as the run queue has capacity for, and adds them to it.
 
     `stop` does not abandon a fetch in flight, because its jobs are already leased. The run queue releases them.
-    The `conditions` are established before the first fetch, and again after an error, which may have been a restart.
+
+    The `conditions` are state that the server needs before jobs are claimed, such as the queue's limits. The fetcher
+    writes that state before the first fetch, and again after an error, because the server may have restarted.
 
     Attributes:
         status: Shows the other components what the latest fetch found.
@@ -169,11 +181,15 @@ class Fetcher(Service):
             self._waiter.interrupt()
 
     def is_available(self, now_ms: int) -> bool:
-        """Return whether a slot is all that this fetcher would need to claim a new job."""
+        """Return whether a slot is all that this fetcher would need to claim a new job.
+
+        The other processes of the `echomq worker` command only leave jobs to this process while this is true.
+        """
         if self.is_stopping or self._error_backoff.failures or not self._run_queue.accepts_any_job:
             return False
         sent_ms = self.status.last_fetch_ms
         due_ms = sent_ms + self._poll_interval_ms if self._state is _State.LONG_POLLING else sent_ms
+        # Either the latest fetch has been answered, or its reply is not overdue yet.
         return sent_ms == self.status.last_successful_fetch_ms or now_ms < due_ms + _MAX_REPLY_DELAY_MS
 
     def stop(self) -> None:
@@ -198,7 +214,8 @@ class Fetcher(Service):
             self._due_timer.cancel()
             self._wakeups.add(await self._waiter.close())
         if (self._waiter.has_waited or has_due_time) and not self._error_backoff.failures:
-            # Always wake another worker: a wake-up may have been lost while closing, and the timekeeper role is vacant.
+            # The loop is stopping. Wake another worker even if no wake-up is held: a wake-up may have been lost while
+            # the connection closed, and the server may need a new timekeeper.
             await self._wakeups.hand_over(self._wakeups.count)
 
     # States and the due timer
@@ -210,6 +227,7 @@ class Fetcher(Service):
             self._on_due()  # the timer fired during a fetch, and no other fetch is about to follow
 
     def _on_due(self) -> None:
+        """React to the due timer, which says that a delayed job, a lease or a schedule is due now."""
         self._is_due = True
         match self._state:
             case _State.FETCHING:
@@ -222,7 +240,9 @@ class Fetcher(Service):
                 self._maintenance.trigger()
                 is_full = self._state is _State.WAITING_FOR_SLOTS and not self._run_queue.has_capacity
                 if is_full and self._due_timer.is_fetch_owed:
-                    # A rate limit wakes nobody when it admits a job, so another worker must fetch for the timekeeper.
+                    # The due time may be the moment when a rate limit admits the next job, which sends no wake-up. This
+                    # worker is the timekeeper but has no slot, so create a wake-up for `_wait_for_first_slot` to pass
+                    # on to another worker.
                     self._due_timer.is_fetch_owed = False
                     self._wakeups.add(b"1")
                     self._capacity.notify()
@@ -248,6 +268,7 @@ class Fetcher(Service):
         return 0
 
     async def _wait_for_first_slot(self) -> None:
+        """Wait until the queue may claim a job. Meanwhile, pass on the wake-ups that this worker cannot use."""
         hold_until_ms = self._clock.monotonic_ms() + _MAX_WAKEUP_HOLD_MS
         while not self.is_stopping:
             self._request_turn()
@@ -261,7 +282,9 @@ class Fetcher(Service):
                     await self._wakeups.forward()
                 continue
             self._wakeups.count = b""
-            if self._slots.free() > 0:  # something other than the slots is the limit
+            # The queue has slots but cannot use them, for example because it is paused or all task processes are busy.
+            # Let the worker's other queues have those slots.
+            if self._slots.free() > 0:
                 if self._run_queue.is_blocked:
                     self._slots.fetch_finished(is_backlogged=False)
                 else:
@@ -269,13 +292,14 @@ class Fetcher(Service):
             await self._capacity.wait_for_change()
 
     def _request_turn(self) -> None:
+        """Ask for a turn to fetch, if this fetcher serves one shard of a queue. The shards of a queue take turns."""
         if self._slots.takes_turns and not self._run_queue.is_blocked:
             self._slots.request_turn()
 
     async def _wait_for_jobs(self, wait: _IdleWait) -> _IdleWait | None:
         """Long poll if possible, and otherwise park."""
         if self._conditions and self._unmet_condition():
-            return None  # A fetch establishes it.
+            return None  # `_fetch` writes the missing state to the server.
         free = self._capacity.free()
         if free <= 0 and not self._slots.takes_turns:
             return None  # The last reply will be outdated by the time a slot is free, so a fetch has to follow.
@@ -308,12 +332,15 @@ class Fetcher(Service):
     async def _fetch_when_free(self) -> _IdleWait | None:
         free = await self._wait_for_slots()
         self._enter(_State.FETCHING)
+        # The other processes of the command use the same slots, and may have taken some since the last check.
         if free > 0 and (ledger := self._slots.sibling_ledger()):
             ledger.update()
             free = self._capacity.free()
         if free <= 0:
             return None
-        if self._slots.is_full():  # Ask for a share of the slots that become free.
+        # A claimed job would have no slot. Count the queue as backlogged instead of fetching, so that the queue gets a
+        # share of the slots that become free.
+        if self._slots.is_full():
             if self.priorities is not None:
                 self.priorities.record_full(self._queue.keys.queue)
             self._slots.fetch_finished(is_backlogged=True)
@@ -328,8 +355,10 @@ class Fetcher(Service):
 
     async def _fetch(self, size: int, *, is_prefetch: bool) -> _IdleWait | None:
         slots, expiry = self._slots, None
-        if self._error_backoff.failures:  # this fetch will probably fail too, and slowly
-            size = 1 if slots.is_shared else size  # Without a reservation, every job might have to wait for a slot.
+        # The previous fetch failed, so this fetch will probably fail too, and slowly. Reserve no slots for it. Other
+        # queues may then take the slots, so claim only one job if the slots are shared.
+        if self._error_backoff.failures:
+            size = 1 if slots.is_shared else size
             self._cancel_reservation()
         elif slots.is_shared or slots.sibling_ledger():
             slots.reserve(size)
@@ -338,7 +367,7 @@ class Fetcher(Service):
         try:
             if not is_prefetch:
                 await self._run_queue.send_acks()
-            # This comes last, because the connection can be lost during any wait.
+            # Check the conditions right before the fetch, because the connection can be lost during any wait.
             while self._conditions and (condition := self._unmet_condition()):
                 self.status.last_fetch_ms = self._clock.monotonic_ms()
                 await condition.establish()
@@ -350,7 +379,9 @@ class Fetcher(Service):
                 wakeups=request.wakeups,
                 timekeeper=self._wakeups.timekeeper_id,
                 park_ms=request.park_ms,
-                prefetch=True,  # Any job may have to wait, or fail to arrive.
+                # Any job may have to wait in the worker, or its reply may be lost. With this flag, a lease that expires
+                # before the job starts does not use up an attempt.
+                prefetch=True,
                 claim_id=new_claim_id(),
                 reports=request.reports,
             )
@@ -369,7 +400,8 @@ class Fetcher(Service):
     async def _long_poll(self, size: int, deadline_ms: float) -> _IdleWait | None:
         """Send a fetch that waits for jobs. If it cannot be sent, park until the deadline instead."""
         self._enter(_State.LONG_POLLING)
-        # The wait may end late, so ask for due times that much further ahead.
+        # The server may end a BLPOP late by up to one tick of its timer. Ask for the due times of that extra period
+        # too.
         park_ms = min(self._poll_interval_ms + SERVER_TIMER_RESOLUTION_MS, MAX_PARK_MS)
         block_ms = park_ms - SERVER_TIMER_RESOLUTION_MS
         request = self._new_request(size, park_ms)
@@ -384,7 +416,11 @@ class Fetcher(Service):
         return await self._handle_long_poll_reply(verdict, request)
 
     async def _handle_long_poll_reply(self, verdict: Taken | Paused, request: _FetchRequest) -> _IdleWait | None:
-        """Handle a fetch that ran behind a BLPOP, and so was told neither of the wake-up nor of the time it waited."""
+        """Handle the reply to a fetch that was pipelined behind a BLPOP.
+
+        The fetch was sent before the wait began. It therefore did not tell the server of the wake-up that ended the
+        wait, and the worker does not know at what time during the wait the leases began.
+        """
         wakeups = request.wakeups = self._waiter.take_buffered_wakeup() or NOT_WOKEN
         if not (isinstance(verdict, Taken) and verdict.jobs):
             return await self._handle_reply(verdict, request)
@@ -399,9 +435,14 @@ class Fetcher(Service):
         return wait
 
     async def _renew_leases(self, verdict: Taken, request: _FetchRequest) -> None:
-        """Restart leases that would otherwise have to be counted from the beginning of a long wait."""
+        """Renew the leases of jobs that arrived after a long wait.
+
+        The worker counts a lease from when it sent the request, so the wait would otherwise use up much of the lease.
+        """
         sent_ms, leases = self._clock.monotonic_ms(), [(job.job_id, job.token) for job in verdict.jobs]
-        with suppress(EchoMQError):  # The earlier deadline then applies, and the jobs are released if it has passed.
+        # If the renewal fails, the earlier deadline applies. The run queue releases the jobs if that deadline has
+        # passed.
+        with suppress(EchoMQError):
             if not (await self._queue.run(extend_many, leases, lease_ms=self._options.lease_ms)).job_ids:
                 request.sent_ms = sent_ms
 
@@ -429,7 +470,9 @@ class Fetcher(Service):
             self.status.ruled_tasks = verdict.ruled_tasks
             self.status.lanes_compete = bool(verdict.charges_ms)
             jobs = self._deliver(verdict, request)
-            if self._slots.is_shared and self._batcher.preparing:  # The slots stay reserved meanwhile.
+            # A job of a batch task may have been released earlier for lack of a slot. Keep the slots reserved until
+            # that job has joined its batch, so that another queue cannot take the slot again.
+            if self._slots.is_shared and self._batcher.preparing:
                 await self._batcher.wait_for_reclaimed(jobs)
         self.status.is_idle = len(verdict.jobs) < request.size and not verdict.more
         self._finish_fetch(is_backlogged=verdict.more)
@@ -446,13 +489,15 @@ class Fetcher(Service):
         if verdict.due:
             return await self._maintain()
         self.status.is_queue_empty = not verdict.jobs
+        # The server shortens the wait only for the timekeeper, so that the wait ends at the next due time.
         is_timekeeper = verdict.wait_ms < request.park_ms
         self._due_timer.fetch_finished(verdict.wait_ms if is_timekeeper else None)
         return _IdleWait(verdict.wait_ms)
 
     def _finish_fetch(self, *, is_backlogged: bool) -> None:
         self._slots.fetch_finished(is_backlogged=is_backlogged)
-        # Unless this queue fetches next, another queue may take the slot that an overdue batch needs.
+        # An overdue batch is an open batch with a job that was released earlier for lack of a slot. If another queue is
+        # about to get the free slots, close such batches now so that they start first.
         if self._slots.is_shared and self._batcher.task_names and (not is_backlogged or self._slots.is_giving_way()):
             self._batcher.close_overdue()
         if ledger := self._slots.sibling_ledger():
@@ -486,7 +531,7 @@ class Fetcher(Service):
             self._stall_backoff.reset()
 
     def _deliver(self, verdict: Taken, request: _FetchRequest) -> list[ActiveJob]:
-        # The local deadline must not be later than the server's.
+        # Count the lease from when the request was sent, so that the local deadline is never later than the server's.
         deadline_ms = request.sent_ms + self._options.lease_ms
         queue, is_prefetch = self._queue.keys.queue, request.is_prefetch
         grace_ms, now = self._grace_ms, SYSTEM_CLOCK.monotonic()
@@ -504,21 +549,27 @@ class Fetcher(Service):
         ]
         if verdict.charges_ms or self._share.charged or jobs[0].lane is not None:
             self._share.record_claim(jobs, verdict.charges_ms)
-        # A request that was not sent before the connection was lost goes to whichever server comes back.
+        # If the connection was lost before the request was sent, the request went to whichever server came back. That
+        # server may lack the state of the conditions, such as the queue's limits, so release the jobs in that case.
         self._run_queue.add(jobs, may_start=not (self._conditions and self._unmet_condition()))
         return jobs
 
     async def _maintain(self) -> _IdleWait | None:
+        """Move the due work that the server has reported. Return how long to wait, or None to fetch again."""
         if await self._maintenance.catch_up():
             self._stall_backoff.reset()
         elif delay_ms := self._stall_backoff.next_delay_ms():
-            # Something is due but cannot be moved. It hides later due times, so periodic maintenance has to resume.
+            # Something is due but cannot be moved, and keeps the server from reporting later due times. Clear
+            # `is_idle`, so that periodic maintenance resumes.
             self.status.is_idle = False
             return _IdleWait(delay_ms, park_only=True)
         return None
 
     async def _back_off_if_stalled(self) -> None:
-        """Wait if the server keeps reporting more jobs without returning any, as it does while it drops ghosts."""
+        """Wait if the server keeps reporting more jobs without returning any.
+
+        That happens while the server drops ghosts, which are ids in the queue whose job data is missing.
+        """
         if delay_ms := self._stall_backoff.next_delay_ms():
             self._cancel_reservation()
             # Parking would spin: the server pushes the unused wake-up again, and this worker would receive it.

@@ -1,15 +1,18 @@
-"""Waiting for work while the queue is empty.
+"""The parts that a queue's fetcher uses to wait for work while the queue is empty.
 
-An idle worker blocks on the server, using a dedicated connection, in one of two ways:
+When jobs become claimable, the server pushes a *wake-up* to a list. Its value is the *wake-up count*: the number of
+jobs that it stands for. Only one worker receives each wake-up, so `HeldWakeups` keeps the count until this worker has
+sent it with a fetch or passed it on to other workers.
 
-- **Long polling** claims jobs as soon as there are any, so a job costs one round trip. It is a `take` that is
+`IdleWaiter` blocks on that list, using a dedicated connection, in one of two ways:
+
+- **Long polling** claims jobs as soon as there are any, so a job costs one round trip. The claim script, `take`, is
   pipelined behind a `BLPOP`.
-- **Parking** is only the `BLPOP`, after which the worker fetches. It needs no slot, and can end at an exact time.
+- **Parking** is only the `BLPOP`, after which the worker fetches. Parking needs no free slot, and can end at an exact
+  time.
 
-`BLPOP` waits for a wake-up, which is pushed when jobs become claimable. Its value is the *wake-up count*:
-the number of jobs it stands for.
-
-The server sends no wake-up when a delayed job becomes due or a lease expires. `DueTimer` tracks those times.
+The server sends no wake-up when a delayed job becomes due or a lease expires. Instead, it assigns the next such time to
+one idle worker, the *timekeeper*, in the reply to a fetch. `DueTimer` tracks those times.
 """
 
 import asyncio
@@ -83,7 +86,8 @@ class HeldWakeups:
         if self.count or self._backlog_since_ms is None:
             return self.count
         if (now_ms := self._clock.monotonic_ms()) - self._backlog_since_ms >= _BACKLOG_WAKEUP_INTERVAL_MS:
-            # If a worker finds a backlog without having been woken, the server wakes the parked workers.
+            # The backlog has lasted for a while. When a fetch with `NOT_WOKEN` finds a backlog, the server wakes the
+            # parked workers.
             self.count, self._backlog_since_ms = NOT_WOKEN, now_ms
         return self.count
 
@@ -96,7 +100,10 @@ class HeldWakeups:
             self._backlog_since_ms = self._clock.monotonic_ms()
 
     async def forward(self) -> None:
-        """Pass the count on. Splitting it in two makes the number of woken workers grow exponentially."""
+        """Pass the count on to other workers, as two wake-ups.
+
+        A full worker that receives one half splits it again, so the number of woken workers grows exponentially.
+        """
         count, self.count = parse_wakeup_count(self.count), b""
         await self._push_wakeups(count - count // 2, count // 2)
 
@@ -222,7 +229,9 @@ class IdleWaiter:
             if isinstance(error, ClosedError):
                 return  # the whole client is closed, which the next fetch reports
         self._stats.errors += 1
-        self._writes.needs_probe.set()  # A server that refuses writes refuses BLPOP, but not an empty claim.
+        # The server may be refusing writes. Such a server refuses BLPOP but accepts a claim on an empty queue, so only
+        # a test write can show that.
+        self._writes.needs_probe.set()
         level = self._log_throttle.level(error)
         LOG.log(level, "Queue %s: cannot wait for wake-ups, falling back to polling: %s", self._queue, error)
         await wait_event(self._interrupted, deadline_s - asyncio.get_running_loop().time())
@@ -237,15 +246,17 @@ class IdleWaiter:
 class DueTimer:
     """Calls `on_due` at the earliest known time when a job, lease or schedule becomes due.
 
-    Due times come from fetch replies and from jobs that this worker reschedules. A reply supersedes everything that was
-    known when its fetch was sent, but not the times added since. Each of those is kept, because a long poll only
-    reports the next time if it gets a wake-up. There is at most one for each job that the worker has held since.
+    Due times have two sources:
 
-    A time that the server has assigned stays until it assigns another, even if that job is gone: the other workers
-    rely on this one to fetch then.
+    - The reply to a fetch may *assign* a time, which makes this worker the timekeeper. That time stays until the server
+      assigns another, even if the job is gone, because the other workers rely on this worker to fetch then.
+    - This worker *adds* a time when it reschedules a job, as for a retry. The reply to a fetch accounts for the times
+      that were added before the fetch was sent, so those are dropped. All later times are kept, not only the earliest,
+      because a long poll only reports the next time if it gets a wake-up. Each job adds at most one time.
 
     Attributes:
-        is_fetch_owed: Whether that time has come, and this worker has neither fetched nor woken another since.
+        is_fetch_owed: Whether the assigned time has come, and this worker has since neither fetched nor woken another
+            worker.
     """
 
     def __init__(self, on_due: Callable[[], None]) -> None:
@@ -300,7 +311,8 @@ class DueTimer:
         self._handle = None if due_s == inf else self._loop.call_at(due_s, self._fire)
 
     def _fire(self) -> None:
-        if self._assigned_s <= self._due_s:  # A timer can fire slightly early.
+        # Compare with the time that the timer was set for, not with the clock, because a timer can fire slightly early.
+        if self._assigned_s <= self._due_s:
             self._assigned_s, self.is_fetch_owed = inf, True
         while self._added_since_fetch_s[0] <= max(self._due_s, self._loop.time()):
             heappop(self._added_since_fetch_s)

@@ -1,12 +1,14 @@
-"""Claims jobs ahead of the free slots, for as long as the queue has a backlog of short jobs.
+"""Decides how many jobs a worker *prefetches*: claims ahead of its free slots, while it has a backlog of short jobs.
 
-Without this, a worker with ten slots moves at most ten jobs per round trip, and its slots are idle during each one. The
-number of prefetched jobs follows the measured throughput, so that they amount to a fixed time's worth of work. If they
-wait much longer than that, the jobs have become slower. The run queue then releases them for other workers.
+Without prefetching, a worker with ten slots moves at most ten jobs per round trip, and its slots are idle during each
+round trip. The limit follows the measured throughput, so that the prefetched jobs amount to 20 ms of work. For example,
+a worker that finishes 5,000 jobs a second may prefetch 100. If the jobs wait much longer than that, they have become
+slower, and the run queue returns them to the server for other workers.
 
-Jobs that compute take turns with the interpreter lock, so each holds its slot for several times its CPU time. They
-would end one at a time, and a claim and an acknowledgement for each cost a tenth of the core. In a contended process,
-the CPU time therefore decides whether jobs are short.
+A process is *contended* if its jobs keep the interpreter lock (the GIL) busy. The jobs take turns with the lock, so
+each holds its slot for several times its CPU time, and looks long. Without prefetching, these jobs would end one at a
+time, and a separate claim and acknowledgement for each would cost a tenth of the core. In a contended process, the CPU
+time therefore decides whether jobs are short.
 
 Prefetching also pauses while the waiting jobs have as many bytes as one claim may return.
 """
@@ -53,7 +55,10 @@ class PrefetchLimit:
         self.is_contended = False
 
     def available(self, waiting: int) -> int:
-        """Return how many more jobs may be prefetched. To keep fetches large, it is 0 while over half are waiting."""
+        """Return how many more jobs may be prefetched, given how many are `waiting` for a slot.
+
+        To keep fetches large, the result is 0 until the waiting jobs have fallen to half of the limit.
+        """
         return self._limit - waiting if 2 * waiting <= self._limit and self.waiting_bytes < MAX_BATCH_BYTES else 0
 
     def update(self) -> None:
@@ -62,12 +67,15 @@ class PrefetchLimit:
         if (elapsed_s := now_s - self._sampled_at_s) < _SAMPLE_S:
             return
         per_second, max_contended = self.finished / elapsed_s, _MAX_CONTENDED_PER_SLOT * self.concurrency
+        # Jobs are short if each slot finishes at least one job per `_BUFFER_S`.
         if per_second * _BUFFER_S >= self.concurrency:
             jobs = int(per_second * _BUFFER_S)
         elif self.is_contended and elapsed_s < _CONTENDED_SAMPLE_S:
             self._limit = min(self._limit, max_contended)
             return
-        elif self.is_contended and per_second * _BUFFER_S >= 1:  # The process has one core, whatever its slots.
+        # A contended process uses one core, however many slots it has. One job per `_BUFFER_S` in the whole process
+        # therefore means that the jobs are short by their CPU time.
+        elif self.is_contended and per_second * _BUFFER_S >= 1:
             jobs = min(int(per_second * _CONTENDED_BUFFER_S), max_contended)
         else:
             jobs = 0

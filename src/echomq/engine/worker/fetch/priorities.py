@@ -1,9 +1,14 @@
 """Gives a worker's slots to the queues whose next job has the highest priority, as Celery does on Redis.
 
-Queues can be on different servers, so no claim can compare them. While several of them compete for slots, each fetch is
-therefore preceded by a read of their next jobs. An idle worker, and one with a single backlog, reads nothing.
+Normally, a priority only orders the jobs within one queue. This module is for a worker that has several queues and
+compares priorities across them. Each fetcher of such a worker calls `PriorityReader.limit_fetch` before it fetches.
 
-The server chooses between lanes regardless of priorities, so a queue with jobs in lanes ties with the most urgent one.
+Queues can be on different servers, so no single claim can compare them. While several queues compete for slots, the
+worker therefore reads their next jobs before each fetch. The worker reads nothing if it is idle, or if only one queue
+has a backlog. A queue may be split into *shards*, each with its own fetcher. An unsharded queue counts as one shard.
+
+A queue may also keep jobs in *lanes*, usually one for each tenant. The server chooses between lanes regardless of
+priorities, so the priority of such a queue's next job is unknown. That queue ties with the most urgent queue.
 """
 
 import asyncio
@@ -21,7 +26,7 @@ _READ_TIMEOUT_S: Final = 2
 
 
 class PriorityReader:
-    """Keeps the priorities of a `SlotPool` up to date. `shards` are those of all of its queues."""
+    """Keeps the priorities of a `SlotPool` up to date. `shards` lists the shards of all queues of the pool."""
 
     def __init__(self, pool: SlotPool, shards: Sequence[QueueResources]) -> None:
         self._pool = pool
@@ -32,12 +37,15 @@ class PriorityReader:
             state.is_backlogged = True
 
     def record_full(self, queue: str) -> None:
-        """Record that a queue has found no slot. In an idle worker, another queue's poll has merely reserved them."""
+        """Record that a queue could not fetch because it found no free slot.
+
+        That does not count if no job is running, because another queue's fetch has then merely reserved the slots.
+        """
         if self._pool.running:
             self._kept_waiting.add(queue)
 
     async def limit_fetch(self, own: QueueResources, slots: QueueSlots, size: int) -> int:
-        """Return how many of `size` jobs a shard may claim. If none, the pool offers it slots when it is its turn."""
+        """Return how many of `size` jobs the shard `own` may claim. After 0, the pool offers it slots in its turn."""
         pool, name = self._pool, own.keys.queue
         others = [each for each in self._shards if each is not own and pool.queues[each.keys.queue].is_backlogged]
         has_work = self._kept_waiting or any(each.fetch.has_backlog for each in (own, *others))
@@ -45,7 +53,9 @@ class PriorityReader:
             upcoming = await self._update_priorities(own, others, size)
             if not pool.queues[name].is_backlogged:
                 slots.fetch_finished(is_backlogged=True)
-            if len(set(upcoming)) > 1:  # The less urgent jobs have to be compared again.
+            # Claim only the jobs of the highest priority. The less urgent jobs have to be compared with the other
+            # queues again.
+            if len(set(upcoming)) > 1:
                 size = upcoming.count(upcoming[0])
             size = min(size, slots.free())
         else:
@@ -70,13 +80,18 @@ class PriorityReader:
 
     async def _read(self, shard: QueueResources, limit: int) -> list[int]:
         """Return the priorities of a shard's next jobs, or none if it is empty or has jobs in lanes."""
+        # After a failed read, skip the shard until one of its fetches has succeeded.
         if self._failed_at.get(shard.keys.label) != shard.fetch.fetches:
             try:
                 async with asyncio.timeout(_READ_TIMEOUT_S):
                     page = await shard.run(browse, SetName.PENDING, limit=limit, newest_first=False)
+                    # A waiting job's score is its negated priority.
                     priorities = [-int(float(job.score or 0)) for job in page.jobs]
+                    # If all priorities are 0, the queues tie anyway, so save the call that looks for lanes.
                     is_ranked = any(priorities) or any(self._pool.priorities.values())
                     return [] if priorities and is_ranked and (await shard.run(overview)).lanes else priorities
             except (EchoMQError, TimeoutError):
                 self._failed_at[shard.keys.label] = shard.fetch.fetches
-        return [MAX_PRIORITY]  # Let it fetch, which reports the error and gives up its share.
+        # The shard cannot be read. Rank it highest, so that it fetches. If that fetch fails too, the fetcher reports
+        # the error and gives up the shard's share of the slots.
+        return [MAX_PRIORITY]

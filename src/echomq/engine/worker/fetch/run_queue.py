@@ -1,14 +1,21 @@
 """Holds the jobs that have been claimed but not started, and decides how many more may be claimed.
 
-A job can have to wait because it was prefetched, because a long poll returned it after the last slot was taken, because
-its batch closed while all slots were in use, or because all task processes are. One rule covers every case: a job that
-is still waiting at the third consecutive check is released, so that another worker can start it. Counting checks
-instead of measuring time keeps a pause of the whole process from having that effect.
+Each queue of a worker has one `RunQueue`. The fetcher asks `free` how many jobs to claim, and passes the claimed jobs
+to `add`. A job goes to the executor as soon as it has a *slot*, which is one unit of the worker's concurrency. When the
+job ends, the executor calls `acknowledge` and `free_slot`.
+
+A job can have to wait because it was *prefetched* (claimed ahead of a free slot), because a blocking fetch returned it
+after the last slot was taken, because its batch closed while all slots were in use, or because all task processes are
+busy. One rule covers every case. The waiting jobs are checked every 0.1 seconds, and a job that is still waiting at the
+third consecutive check is *released*: it goes back to the server without using an attempt, so that another worker can
+start it. The rule counts checks instead of measuring time, so that a pause of the whole process releases no jobs.
 
 Only a batch that is still filling is exempt, since its task has asked for that delay with `max_wait`.
 
-While lanes compete, `start_order.py` can reorder the waiting jobs or release them sooner. If no job is waiting,
-`successors.py` can delay the fetch for a slot that has become free.
+A *lane* holds the jobs of one group, usually a tenant. While several lanes compete, the server *charges* each claimed
+job's estimated run time to its lane, and `share.charged` is not empty. Two more mechanisms then keep the lanes' shares
+fair. `start_order.py` can reorder the waiting jobs or release them sooner. If no job is waiting, `successors.py` can
+hold a free slot until the finished job's *successor*, such as the next node of a workflow, can be claimed.
 """
 
 import asyncio
@@ -40,7 +47,7 @@ from echomq.protocol import Completion
 from echomq.protocol.sizes import MAX_BATCH_SIZE
 
 _MAX_THREAD_WAIT_S: Final = 60.0
-"""If a stopped job's thread keeps the model for longer, the worker process is replaced."""
+"""How long `_free_slot_later` waits for the threads of a stopped job, before it has the worker process replaced."""
 _CHECK_INTERVAL_S: Final = 0.1
 _MAX_CHECKS: Final = 3
 
@@ -98,6 +105,7 @@ class RunQueue:
         self._uses_processes = TaskKind.PROCESS in self._kinds and attempts.processes is not None
         self._is_short_of_processes = False
         self._only_batches = {task.batch is not None for task in tasks} == {True}
+        # Either flag stops fetching. An operator sets the first, and `siblings/probation.py` sets the second.
         self._is_paused = False
         self._is_held = False
         self.on_outcome: Callable[[ActiveJob, AckAction], None] | None = None
@@ -128,7 +136,11 @@ class RunQueue:
     # From the claim to the slot
 
     def add(self, jobs: Sequence[ActiveJob], *, may_start: bool = True) -> None:
-        """Take over the jobs of one fetch, and start as many as there are free slots, or else release them all."""
+        """Take over the jobs of one fetch, and start as many as there are free slots. The other jobs wait.
+
+        The jobs are released instead if `may_start` is False, their lease has expired, or the worker is paused or
+        stopping.
+        """
         now_ms = self._clock.monotonic_ms()
         if is_expired := now_ms >= jobs[0].lease.deadline_ms:
             count = pluralize(len(jobs), "job")
@@ -136,13 +148,17 @@ class RunQueue:
             for job in jobs:
                 # The acker drops acks that are past the deadline. The fencing token makes a late release safe.
                 job.lease.deadline_ms = now_ms + self._options.lease_ms
+        # This worker may still hold an earlier attempt of a job that it has just claimed. That attempt has lost its
+        # lease.
         for earlier in self._queue.active.add(jobs):
             if not earlier.is_resolved:
                 earlier.lease.lost_reason = "the job was claimed again"
                 self.executor.stop(earlier, Event.LOSE_LEASE, earlier.lease.lost_reason)
         is_closed = self._is_paused or self._is_held or self._queue.is_stopping
         allowed = () if is_expired or not may_start or is_closed else jobs
-        if self._acker.unsent_pauses:  # The fetch was under way when a job raised `RateLimited`.
+        # While this fetch was in flight, a job raised `RateLimited` to pause its lane. The server does not know of the
+        # pause yet, so apply the pause here.
+        if self._acker.unsent_pauses:
             allowed = [job for job in allowed if not self._acker.pauses(job.lane)]
         allowed = self._without_long_backlog(allowed) if self.share.charged and jobs[0].is_prefetched else allowed
         if self._job_limit is not None:
@@ -190,11 +206,16 @@ class RunQueue:
 
     def _release_slow_lanes(self, jobs: Sequence[ActiveJob]) -> None:
         LOG.debug("Queue %s: releasing %s whose lane has become slow", jobs[0].queue, pluralize(len(jobs), "job"))
-        self.share.keep_charges(jobs)  # A refund would put their lane first in line for the slot that is now free.
+        # A released job's charge is normally refunded. Here, a refund would put the slow lane first in line for the
+        # slot that is now free.
+        self.share.keep_charges(jobs)
         self.release(jobs)
 
     def _count(self, job: ActiveJob, limit: JobLimit) -> bool:
-        """Return whether `max_jobs` allows a job. One that may be blocked is only counted when it is admitted."""
+        """Count a job toward `max_jobs`, and return whether the job may start.
+
+        A task's own limit may still refuse the job. Such a job is only counted later, once that limit has admitted it.
+        """
         if limit.remaining and self.executor.features.may_block(job.payload):
             job.take_from_limit = limit.take
             return True
@@ -219,7 +240,7 @@ class RunQueue:
         self._check_timer = self._loop.call_later(_CHECK_INTERVAL_S, self._check, checks, context=self._context_vars)
 
     def _check(self, previous: dict[ActiveJob, int]) -> None:
-        """Decide which jobs to release. `previous` has the number of checks at which each has been waiting so far."""
+        """Release the jobs that have waited too long. `previous` counts the checks that each job has waited through."""
         checks = {job: previous.get(job, 0) + 1 for job in (*self.waiting, *self.executor.awaiting_process)}
         if overdue := [job for job, count in checks.items() if count >= _MAX_CHECKS]:
             jobs = pluralize(sum(len(job.members) for job in overdue), "job")
@@ -238,12 +259,15 @@ class RunQueue:
             self._schedule_check(checks)
 
     def _expect_process_jobs(self) -> None:
-        """Handle a process task that was declared for another queue, or this worker would keep claiming its job."""
+        """Start limiting fetches by the free task processes, although no process task was declared for this queue.
+
+        A caller can route a job to any queue. Without the limit, this worker would keep claiming and releasing the job.
+        """
         self._kinds.add(TaskKind.PROCESS)
         self._uses_processes = True
         self.executor.watch_processes(self._on_process_limit_changed, self.slots.process_turns)
 
-    # `JobOwner`
+    # The `JobOwner` methods, which the executor calls
 
     def limit_wait(self) -> None:
         """Run the periodic checks until no job is waiting."""
@@ -283,7 +307,8 @@ class RunQueue:
             if jobs := order.jobs_to_release(job):
                 self._release_slow_lanes(jobs)
         may_compete = job.lane is not None or self._queue.fetch.lanes_compete
-        is_plain = type(job.action) is Completion and not job.attachments  # `hold` would decline, so save the call.
+        # A successor of a plain completion is ready at once. `hold` would decline such a job, so save the call.
+        is_plain = type(job.action) is Completion and not job.attachments
         may_hold = may_compete and not is_plain and not self.waiting
         if self.waiting and slots.pass_on():
             self.start_next()
@@ -291,11 +316,16 @@ class RunQueue:
             return
         else:
             slots.release()  # This starts a waiting job of any queue, or wakes the fetchers of the backlogged queues.
-        if self.capacity.is_collecting and not slots.is_shared:  # A single queue also waits without a backlog.
+        # `release` only wakes the fetchers of backlogged queues. A worker's only queue also waits for slots without a
+        # backlog.
+        if self.capacity.is_collecting and not slots.is_shared:
             self._wake_fetcher_soon()
 
     def _free_slot_later(self, job: ActiveJob, calls: "set[Future[Any]]") -> None:
-        """Keep the slot of a stopped async job until its threads have returned. They may be inside a shared model."""
+        """Keep the slot of a stopped async job until its `asyncio.to_thread` calls have returned.
+
+        Those threads may still be using a resource, such as a model, whose concurrency the slot limits.
+        """
         LOG.warning("Queue %s: %r has stopped, but keeps its slot until its `to_thread` calls return", job.queue, job)
         job.thread_calls = None
         on_stuck = self._loop.call_later(_MAX_THREAD_WAIT_S, self._on_stuck or (lambda: None))
@@ -329,7 +359,10 @@ class RunQueue:
 
     @property
     def accepts_any_job(self) -> bool:
-        """Whether a job of any task could start, given a slot. A full pool only counts soon after a process job."""
+        """Whether a job of any task could start, given a slot.
+
+        Having no free task process only makes this False if the queue has recently had a process job.
+        """
         if self._uses_processes:
             limit = self.executor.process_fetch_limit(only_processes=True, has_backlog=True, is_prefetching=False)
             return limit > 0 and not self.is_blocked
@@ -354,7 +387,8 @@ class RunQueue:
 
     async def send_acks(self) -> None:
         """Send acknowledgements ahead of a fetch. Until then, their jobs count toward concurrency limits."""
-        # While lanes compete, a fetch that overtook them would cost a lane at its limit its turn.
+        # While lanes compete, wait longer for the acknowledgements to go out. If the fetch overtook them, a lane at its
+        # concurrency limit would still look full, and would lose its turn.
         await self._acker.end_batch_window(MAX_SUCCESSOR_WAIT_S if self._queue.fetch.lanes_compete else 0)
 
     def wake_fetcher(self) -> None:
@@ -364,16 +398,20 @@ class RunQueue:
             self.capacity.slot_freed(is_last=not is_busy)
 
     def _ack_capacity(self) -> int:
-        # A fetch could overtake a pause and start more jobs of that lane.
+        """Return how many more jobs the backlog of acknowledgements and hooks allows, or 0 if fetching must wait."""
+        # An unsent pause is a job's request to pause its lane. A fetch could overtake that request and start more jobs
+        # of the lane.
         if self._acker.unsent_pauses or self._isolation.is_blocking or self._is_paused or self._is_held:
             return 0
-        # While a corrupt key fails the acks, a restart would count every job that has run as crashed.
+        # A corrupt key is failing the acknowledgements. Run no more jobs, because each would stay unacknowledged, and
+        # would count as crashed if the worker restarted.
         if self._acker.recorder.awaiting_cure:
             return 0
         pending = self._acker.pending_count + len(self.executor.hooks.pending)
         return MAX_PENDING_ACKS + self.concurrency - pending
 
     def _limit(self, free_slots: int) -> int:
+        """Reduce a number of free slots to what the batcher, the acknowledgements and the task processes allow."""
         free = min(free_slots - len(self.batcher.preparing), self._ack_capacity())
         if not self._uses_processes:
             return free
@@ -388,7 +426,7 @@ class RunQueue:
 
     def _on_process_limit_changed(self) -> None:
         if self._is_short_of_processes:
-            self._is_short_of_processes = False  # Until `free` finds that it still is.
+            self._is_short_of_processes = False  # `_limit` sets this again if processes are still short.
             # If the pool is what limits the fetch, waiting for more free slots would not make the batch larger.
             self.capacity.slot_freed(is_last=0 < self.free() < self.slots.free())
 

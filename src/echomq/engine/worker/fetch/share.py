@@ -1,8 +1,11 @@
-"""Tells the server how much worker time each lane has used, so that `take` can share that time fairly.
+"""Tells the server how much worker time each lane has used, so that the server can share that time fairly.
 
-While lanes compete, the server charges a lane an estimate for each job that it hands out. The worker sends the
-difference to the real time with its next fetch, which is the first decision that needs it. A long job is reported while
-it runs. A report that may have been lost is not repeated, so the estimate stands. See docs/protocol/claiming.md.
+A *lane* holds the jobs of one group, usually a tenant, within a queue. While several lanes compete, the claim script
+(`take`) *charges* a lane an estimate for each job that it hands out. The worker *reports* the difference to the real
+time. For example, a job that was charged 10 ms and ran for 250 ms gives a correction of 240 ms.
+
+Reports go with the next fetch, which is the first decision that needs them. A long job is also reported while it runs.
+A report that may have been lost is not repeated, so the estimate stands. See docs/protocol/claiming.md.
 """
 
 import asyncio
@@ -47,7 +50,7 @@ class ShareMeter:
         self.unsent: dict[str | None, TimeReport] = {}
 
     def record_claim(self, jobs: Sequence[ActiveJob], charges_ms: Sequence[int]) -> None:
-        """Record the jobs of a fetch. Without charges, the server has stopped keeping accounts."""
+        """Record the jobs of a fetch. If the reply has no charges, lanes no longer compete, so forget all charges."""
         if charges_ms:
             self.charged.update(zip(jobs, charges_ms, strict=True))
         else:
@@ -97,13 +100,18 @@ class ShareMeter:
         self._measured_at = SYSTEM_CLOCK.monotonic()
         for job in [job for unit in self._running for job in unit.members if job.finished_at is None]:
             used_ms = round(job.worker_time * 1000)
-            charged_ms = self.charged.setdefault(job, used_ms)  # One that was claimed for free counts from now on.
+            # A job that was claimed before lanes began to compete has no charge. Only its time from now on counts.
+            charged_ms = self.charged.setdefault(job, used_ms)
+            # Report the job when its time has doubled, or has grown by `MAX_UNREPORTED_MS`.
             if used_ms - charged_ms > min(charged_ms, MAX_UNREPORTED_MS):
                 self.charged[job] = used_ms
                 self._add(job.lane, used_ms - charged_ms, _next_charge_ms(job, used_ms))
 
     async def _report_periodically(self) -> None:
-        """Report while the worker does not fetch, which also means that it cannot tell whether lanes compete."""
+        """Send the reports separately while the worker does not fetch, for example because all of its slots are busy.
+
+        Without a fetch, the worker cannot tell whether lanes have begun to compete, so uncharged jobs are measured too.
+        """
         while self._queue.active or self.charged or self.unsent:
             fetches = self._queue.fetch.fetches
             await asyncio.sleep(REPORT_INTERVAL_MS / 1000)
@@ -118,6 +126,7 @@ class ShareMeter:
     async def _send(self) -> None:
         if reports := self.collect():
             with suppress(EchoMQError):  # The fetcher reports an outage.
+                # A `take` of size 0 claims nothing and only delivers the reports. A paused queue does not apply them.
                 if isinstance(await self._queue.run(take, lease_ms=1, size=0, reports=reports), Paused):
                     self.restore(reports)
 
@@ -125,8 +134,9 @@ class ShareMeter:
 def _next_charge_ms(job: ActiveJob, used_ms: int) -> int:
     """Return the run time to report, from which the server estimates what to charge the lane in advance.
 
-    A batch of one lane is charged as it runs instead. Otherwise a small batch would make each job look costly, so the
-    lane would get fewer in a row, and its next batch would be smaller still.
+    A task that is batched per lane reports a minimal time, and its lane pays through the corrections instead. With the
+    real time, a small batch would make each job look costly. The server would then hand out fewer of the lane's jobs in
+    a row, and the next batch would be smaller still.
     """
     policy = None if job.request is None else job.request.definition.batch
     return LANE_BATCH_RUN_MS if policy is not None and policy.per_lane else used_ms

@@ -1,22 +1,30 @@
 """Allocation of a worker's concurrency slots to its queues.
 
+A *slot* runs one job at a time. A worker has one `SlotPool`, and each queue uses the pool through its own `QueueSlots`.
+The queue's fetcher asks how many jobs it may claim, and *reserves* slots while the fetch is in flight. The queue's run
+queue takes a slot to start a job, and returns the slot when the job ends.
+
 A queue is *backlogged* if its last fetch left jobs behind. Free slots are divided among the backlogged queues by
 weighted fair queueing: starting a job advances a queue's *virtual time* by `1 / weight`, and each slot goes to the
-queue that is furthest behind. With weights 6, 3 and 1, ten job starts are split 6:3:1, however long the jobs run. A
-queue earns no credit while it is empty. With strict priority, the first backlogged queue gets every slot.
+queue that is furthest behind. With weights 6, 3 and 1, ten job starts are split 6:3:1, however long the jobs run. Being
+behind is called *credit*. A queue earns no credit while it is empty, so it cannot take every slot when its jobs return.
+With strict priority, the first backlogged queue gets every slot.
 
-A queue that is not backlogged may fetch one job even if it has no share. If that job arrives when no slot is free, it
-waits in the run queue. Once all are taken, the queue counts as backlogged instead, so that it claims nothing until it
-is given one. The only queue of a worker has nobody to share with, and may fetch for exactly the free slots.
+A queue that is not backlogged may fetch one job even if it has no share of the free slots. If that job arrives when no
+slot is free, the job waits in the run queue. If all slots are already taken before the fetch, the queue counts as
+backlogged instead, and claims nothing until it is given a slot. A worker's only queue has nobody to share with, and may
+fetch for exactly the free slots.
 
-While jobs are short, the backlogged queues also divide the `PrefetchLimit` among them, in the same way as free slots.
+While jobs are short, a worker *prefetches*: it claims more jobs than it has free slots. The backlogged queues divide
+that allowance (`PrefetchLimit`) in the same way as free slots.
 
-A queue may have a *cap* on its slots. It claims nothing beyond that, not even to prefetch, and the rest of its share
-goes to the others. Like an empty queue, it earns no credit while it is at its cap.
+A queue may have a *cap* on its slots. The queue claims nothing beyond its cap, not even to prefetch, and the rest of
+its share goes to the other queues. Like an empty queue, a queue at its cap earns no credit.
 
-Several queues may also have a *shared cap*, because their jobs use one model. The cap of each such queue is then what
-the others leave. For example, `search` and `bulk` share one slot, and the cap of `search` is 0 while a job of `bulk`
-runs. Such queues take turns by their weights. Together, they earn no credit against the other queues.
+Several queues, called *partners*, may also have a *shared cap*, because their jobs use one resource, such as a model.
+The cap of each partner is what the other partners leave. For example, `search` and `bulk` share one slot, and the cap
+of `search` is 0 while a job of `bulk` runs. Partners take turns by their weights. While their shared cap is full, they
+earn no credit against the other queues.
 """
 
 import asyncio
@@ -54,7 +62,7 @@ def queue_weights(queues: str | Sequence[str] | Mapping[str, int]) -> dict[str, 
 @dataclass(slots=True, eq=False)
 class _QueueState:
     weight: int
-    own_cap: int
+    own_cap: int  # the queue's cap apart from any shared cap, or `sys.maxsize`
     cap: int  # the lowest of `own_cap` and what the partners leave of the shared cap
     partners: "Sequence[_QueueState]" = ()  # the other queues of its shared cap
     virtual_time: float = 0.0
@@ -72,12 +80,16 @@ class _QueueState:
         return [each for each in self.partners if each.is_backlogged and each.running < each.own_cap]
 
     def next_start_time(self) -> float:
-        """Return the virtual time of the first waiting job."""
+        """Return the virtual time of the first waiting job. `virtual_time` already counts all waiting jobs."""
         return self.virtual_time - (self.waiting - 1) / self.weight
 
 
 class SlotLedger(Protocol):
-    """Accounts for slots that other processes use too, and resizes the pool to fit. See `siblings/placement.py`."""
+    """Accounts for slots that other processes use too, and resizes the pool to fit.
+
+    The worker processes of one `echomq worker` command, called siblings, share the command's slots. See
+    `siblings/placement.py`.
+    """
 
     has_siblings: bool
 
@@ -105,10 +117,10 @@ class SlotPool:
     Attributes:
         priorities: The priority of each queue's next job, if a `PriorityReader` has compared them. Only the queues
             with the highest one have a share.
-        claimed_priorities: Their values at each queue's latest fetch, which decide between waiting jobs.
-        ledger: Set in the worker processes of `echomq worker`.
+        claimed_priorities: Each queue's priority at its latest fetch. This decides whose waiting job starts first.
+        ledger: Counts the slots of the whole command. Only set in the worker processes of `echomq worker`.
         process_turns: Divides the task processes by the same weights.
-        shared_caps: The queues of each shared cap, by name, and that cap.
+        shared_caps: For each shared cap, its queues by name and its number of slots.
     """
 
     def __init__(
@@ -241,10 +253,14 @@ class SlotPool:
             others = [each.virtual_time for each in queue.ready_partners()] or others
         if not others:
             return queue.virtual_time
+        # Start no earlier than the competitor that is furthest behind, and at most one job after the furthest ahead.
         return min(max(queue.virtual_time, min(others)), max(others) + 1 / queue.weight)
 
     def drop_credit(self, queue: _QueueState) -> None:
-        """Take away the credit that a queue and its partners have earned at their cap, but keep their order."""
+        """Take away the credit that a queue and its partners have earned at their cap.
+
+        Otherwise they would win every free slot afterwards. The order among the partners stays the same.
+        """
         # A queue that only the shared cap has held back keeps its place among its partners.
         if not queue.partners or queue.running >= queue.own_cap:
             queue.virtual_time = self.rejoin_time(queue)
@@ -269,6 +285,8 @@ class SlotPool:
         """Divide `free` slots among the queues in `times`, which maps names to virtual times."""
         if not free or not times:
             return dict.fromkeys(times, 0)
+        # The most urgent queues are served first. The other queues only get what caps keep the urgent queues from
+        # using.
         if self.priorities and len(urgent := _most_urgent(times, self.priorities)) < len(times):
             shares = self._divide(free, {name: times[name] for name in urgent})
             rest = {name: time for name, time in times.items() if name not in urgent}
@@ -278,6 +296,7 @@ class SlotPool:
         else:
             shares = _weighted_shares({name: self.queues[name].weight for name in times}, times, free)
         for queues, cap in self.shared_caps:
+            # If the shares exceed a shared cap, or a queue's own cap below, divide the excess among the other queues.
             room = max(0, cap - sum(queue.running + queue.reserved + queue.waiting for queue in queues.values()))
             if sum(shares.get(name, 0) for name in queues) > room:
                 sharing = self._divide(room, {name: time for name, time in times.items() if name in queues})
@@ -327,12 +346,12 @@ class QueueSlots:
         prefetch: The pool's prefetch limit.
         process_turns: The pool's turns at the task processes.
         cap: The most slots that the queue may ever use, which may exceed those of the pool.
-        has_shared_cap: Whether the `concurrency` of a lifespan applies to the queue.
-        is_shared: Whether other consumers use the same slots.
+        has_shared_cap: Whether the queue has a shared cap, which comes from the `concurrency` of a lifespan.
+        is_shared: Whether other queues or shards of this worker use the same slots.
     """
 
     takes_turns: ClassVar[bool] = False
-    """Whether `free` is 0 except between `request_turn` and the end of that turn."""
+    """True for the shards of a queue, which take turns. `free` is then 0 unless the shard has its turn."""
 
     def __init__(self, pool: SlotPool, queue: str) -> None:
         self._pool = pool
@@ -346,7 +365,7 @@ class QueueSlots:
 
     @property
     def current_cap(self) -> int:
-        """What the other processes of the command, and the queues that share a cap, leave of `cap`."""
+        """The part of `cap` that the command's other processes and the queue's partners are not using."""
         return self._state.cap
 
     @property
@@ -388,7 +407,7 @@ class QueueSlots:
         return has_slot and not has_share and self._pool.has_backlog
 
     def is_used_by_others(self) -> bool:
-        """Return whether more slots will become free for this consumer even if it is running no jobs."""
+        """Return whether more slots will become free for this consumer even if it runs no jobs. Only for shards."""
         return False
 
     def request_turn(self) -> None:
@@ -431,7 +450,10 @@ class QueueSlots:
         return True
 
     def pass_on(self) -> bool:
-        """Give a finished job's slot to a waiting job, unless the pool has to choose one or has shrunk."""
+        """Give a finished job's slot straight to a waiting job of this queue, and return whether that was allowed.
+
+        It is not allowed if the slots are shared, because the pool has to choose the queue, or if the pool has shrunk.
+        """
         if self.is_shared or self._pool.free < 0:
             return False
         self._pool.discard_waiting(self._queue)
@@ -477,7 +499,7 @@ class QueueSlots:
 
 
 class Capacity:
-    """Waits until enough slots are free to make a fetch worthwhile.
+    """Lets a fetcher wait until enough slots are free to make a fetch worthwhile, which saves round trips.
 
     Attributes:
         free: Returns how many more jobs the consumer can accept.

@@ -1,15 +1,22 @@
 """Chooses which waiting jobs start and which are released while lanes compete, so that prefetching stays fair.
 
+A *lane* holds the jobs of one group, usually a tenant. The server *charges* a lane the estimated run time of each job
+that it hands out. A worker that *prefetches* claims more jobs than it has free slots, and those jobs wait in its run
+queue. The run queue asks `StartOrder` whenever a slot becomes free. To *release* a job is to return it to the server.
+
 The server hands out many short jobs of a lane at once, because it expects them to cost little. If they turn out to be
 slow, starting them in order would give that lane every slot before the server learns of it. Two rules prevent this:
 
-1. Once a lane has more than an equal part of the busy slots, the jobs of other lanes overtake its short jobs.
-2. If no such job is left, and the lane's running jobs are taking longer than expected, it does not get another lane's
-   slot. Its waiting jobs are released, and the server decides who gets the slot, as it does without prefetching.
+1. Once a lane has more than an equal part of the busy slots, the jobs of other lanes overtake its short jobs. For
+   example, with ten busy slots and two lanes, that applies from the lane's sixth slot.
+2. If no job is left to overtake them, and the lane's running jobs are taking longer than expected, the lane does not
+   get a slot that another lane has freed. Its waiting jobs are released, and the server decides who gets the slot, as
+   it does without prefetching.
 
 Otherwise the oldest job starts. No slot is kept free, so the server's choice of jobs still determines the shares.
 
-A third rule applies when prefetched jobs arrive. If most are already known to be long, those are released at once.
+A third rule applies when prefetched jobs arrive. If most are already known to be long, the long jobs are released at
+once (`find_long_backlog`).
 """
 
 from collections import defaultdict, deque
@@ -26,7 +33,7 @@ class StartOrder:
 
     Args:
         waiting: The jobs and batches that have no slot, oldest first.
-        running: Those that have one.
+        running: The jobs and batches that have a slot.
         charged: The milliseconds that the server has charged for each job.
     """
 
@@ -35,7 +42,8 @@ class StartOrder:
     ) -> None:
         self._charged = charged
         self._all_running = running
-        self._turns = [deque(jobs) for _, jobs in groupby(waiting, attrgetter("lane"))]  # consecutive jobs of a lane
+        # A turn is a run of consecutive waiting jobs of one lane.
+        self._turns = [deque(jobs) for _, jobs in groupby(waiting, attrgetter("lane"))]
         self._running: defaultdict[str | None, set[ActiveJob]] = defaultdict(set)
         for job in running:
             self._running[job.lane].add(job)
@@ -56,7 +64,7 @@ class StartOrder:
         return job
 
     def jobs_to_release(self, ended: ActiveJob) -> list[ActiveJob]:
-        """Return the waiting jobs of the lanes that have become slow, if one could gain the slot of another lane."""
+        """Apply rule 2: return the waiting jobs of slow lanes, if such a job could get another lane's slot."""
         if self._turns[0][0].lane == ended.lane or self._find_turn() is not None:
             return []
         first_jobs = {turn[0].lane: turn[0] for turn in reversed(self._turns)}
@@ -67,7 +75,7 @@ class StartOrder:
         return len(self._all_running) / len(self._lanes)
 
     def _find_turn(self) -> int | None:
-        """Return the index of the first turn that does not have to let others overtake it."""
+        """Apply rule 1: return the index of the first turn that may start a job, or None if all have to give way."""
         equal_part = self._equal_part()
         overtaken = set()  # The jobs of one lane stay in order.
         for index, turn in enumerate(self._turns):
@@ -79,7 +87,10 @@ class StartOrder:
         return None
 
     def _is_undercharged(self, job: ActiveJob) -> bool:
-        """Return whether a waiting job's lane fills its part of the slots with jobs that have outlasted its charge."""
+        """Return whether a waiting job's lane has become slow.
+
+        A lane is slow if more than its equal part of the slots run jobs that have outlasted this job's charge.
+        """
         running, expected_s = self._running[job.lane], (self._charged[job] + SLOW_TOLERANCE_MS) / 1000
         return sum(other.worker_time > expected_s for other in running) > self._equal_part()
 
@@ -89,8 +100,9 @@ def find_long_backlog(
 ) -> set[ActiveJob]:
     """Return the long jobs of a prefetch if they are most of it, and otherwise none.
 
-    A chain of short jobs can be fast enough to start prefetching, but has no backlog. The claim is then filled with
-    the long jobs of other lanes, which would take the chain's slots.
+    One lane may run a chain of short jobs, of which only one is ready at a time. The chain can be fast enough to make
+    the worker prefetch, but has no backlog to prefetch from. The server then fills the claim with the long jobs of
+    other lanes, which would take the chain's slots.
     """
     costly = [job for job in prefetched if charged_ms.get(job, 0) > LONG_JOB_MS]
     if not costly:

@@ -1,13 +1,17 @@
 """Lets a lane keep its turn between a job and its *successor*, a job that can only start once the first has ended.
 
-Examples are the next node of a workflow, a parent that waits for its child, and the next job under a limit. If the slot
-were filled before the successor is ready, it would go to a lane with a backlog, however much time that lane has used.
+A *lane* holds the jobs of one group, usually a tenant, and the server shares the workers' time fairly among the lanes
+that have a ready job. Examples of a successor are the next node of a workflow, a parent that waits for its child, and
+the next job under a limit. If a finished job's slot were filled before the successor is ready, the slot would go to a
+lane with a backlog, however much time that lane has used. The run queue therefore offers the slot to `hold` first.
 
-A plain completion makes its successor ready by itself, so it only has to be sent ahead of the fetch (see
-`RunQueue.send_acks`). Any other job of a lane holds its slot until the server has answered the acknowledgement and the
-calls that follow from it. The slot is not reserved for the successor: the next fetch chooses by worker time, as usual.
+The acknowledgement of a plain completion makes the successor ready by itself, so it only has to be sent ahead of the
+fetch (see `RunQueue.send_acks`). Any other job of a lane *holds* its slot until the server has answered the
+acknowledgement and the calls that follow from it. The slot is not reserved for the successor: the next fetch chooses a
+lane by worker time, as usual.
 
-Holding a slot costs a few round trips, so it is left out while the other lanes run only short jobs, or none at all.
+Holding a slot costs a few round trips. No slot is held while the other lanes run only short jobs, or none at all,
+because the successor then gets another slot soon.
 """
 
 import asyncio
@@ -51,7 +55,9 @@ class HeldSlots:
         """Hold the slot of a job or batch that has ended if a successor may need it, and return whether it is held."""
         if self._is_overdue or not _may_have_late_successor(job):
             return False
-        if running:  # Otherwise the last answer stands. A job without a charge is assumed to be long.
+        # A job's charge is the server's estimate of its run time, and a job without a charge is assumed to be long. If
+        # no job is running, keep the previous answer.
+        if running:
             charges_ms = (charged_ms.get(other, inf) for other in running if other.lane != job.lane)
             self._others_have_long_jobs = any(charge_ms > LONG_JOB_MS for charge_ms in charges_ms)
         if not self._others_have_long_jobs:

@@ -1,13 +1,15 @@
-"""One blocking connection for all queues of a worker.
+"""One blocking connection for all queues of a worker, instead of one for each queue.
 
-When jobs arrive, the server pushes a *wake-up* to a list of their queue. An idle fetcher *parks*: it waits for one.
+When jobs arrive, the server pushes a *wake-up* to a list that belongs to their queue. The fetcher of an idle queue
+*parks*: it waits for a wake-up, and then fetches. In a worker with several queues, each fetcher parks on a
+`QueueWakeups`, and one `_Dispatcher` receives the wake-ups for all of them.
 
-A single `BLPOP` waits on the lists of all queues. Adding a list means interrupting it, so a list stays in the command
-while its queue fetches. It is only removed when a wake-up arrives while the queue is not parked, which keeps a busy
-worker from taking the wake-ups of idle ones.
+A single `BLPOP` waits on the lists of all queues. Adding a list means interrupting the `BLPOP`, so a list stays in the
+command while its queue fetches. A list is only removed when a wake-up arrives while its queue is not parked. That keeps
+a busy worker from taking the wake-ups that idle workers need.
 
-A command cannot span the slots of a cluster, so there each queue has its own connection. The same applies if the server
-rejects the command, as a cluster proxy does.
+A command cannot span the hash slots of a cluster, so in a cluster each queue has its own connection. The same applies
+if the server rejects the command, as a cluster proxy does.
 """
 
 import asyncio
@@ -112,8 +114,8 @@ class _Dispatcher:
         self.is_rejected = False
         self._connection = connection
         self._block_ms = block_ms
-        self._queues: dict[bytes, QueueWakeups] = {}  # Those that the connection watches, in order.
-        self._receivers: dict[bytes, QueueWakeups] = {}  # Those that it has ever watched.
+        self._queues: dict[bytes, QueueWakeups] = {}  # The queues in the `BLPOP`, in order, by their list's key.
+        self._receivers: dict[bytes, QueueWakeups] = {}  # Every queue that has ever been in the `BLPOP`.
         connection.watch(())
         self._task = asyncio.create_task(self._serve(), name="echomq wake-ups")
 
@@ -152,15 +154,19 @@ class _Dispatcher:
             else:
                 LOG.info("Using one blocking connection per queue, because the server rejects a shared one: %s", error)
                 self.is_rejected, self.error = True, ClosedError("The shared long-poll connection was rejected")
+        # A wake-up may have been lost with the connection, so let every queue fetch.
         if self._connection.disconnects != disconnects:
             self._wake_all()
 
     def _dispatch(self, wakeup: bytes | None) -> None:
         if wakeup is not None:
             key = self._connection.wakeup_key
-            self._queues.pop(key, None)  # After a failover, the old connection may deliver one for a queue as well.
+            # The key may have been removed already: after a failover, the old connection can deliver a wake-up too.
+            self._queues.pop(key, None)
             if (queue := self._receivers[key]).deliver(wakeup):
-                self._queues[key] = queue  # It goes last, because the server prefers the first list that has a wake-up.
+                # The queue was parked, so keep its list. Put the list last, because `BLPOP` prefers the first list that
+                # has a wake-up.
+                self._queues[key] = queue
             self._connection.watch(self._queues)
 
     def _wake_all(self) -> None:
