@@ -1,9 +1,13 @@
 """Measures whether the threads of this process have to wait for the interpreter lock (the GIL).
 
-A thread sleeps briefly, and needs the lock when it wakes. Linux counts how often a thread blocks: once for the sleep,
-and again if the lock was taken. Unlike the length of the delay, that count does not depend on how busy the machine is.
-Unlike CPU time, it leaves out native code that releases the lock, for which another process would gain nothing. Other
-systems only have the CPU time.
+Each worker process of `echomq worker` runs `watch_contention` in a thread, and publishes the result in its row of a
+table in shared memory. While the lock is *contended*, the process leaves new jobs to the command's other processes (its
+*siblings*), and the supervisor may add a process.
+
+The thread sleeps briefly, and needs the lock when it wakes. Linux counts how often a thread blocks: once for the sleep,
+and again if the lock was taken. That count is better than two other measures. The length of the delay depends on how
+busy the machine is. CPU time includes native code that releases the lock, for which another process would gain nothing.
+Other operating systems do not provide the count, so CPU time is used there.
 """
 
 import math
@@ -48,6 +52,7 @@ class ContentionMeter:
         was_taken = blocks > 1 if blocks else cpu_s > _MIN_CONTENDED_CORES * elapsed_s
         # After a long sleep, the lock can only have been taken for as long as the process has computed.
         weight_s = max(cpu_s, _BUSY_INTERVAL_S) if was_taken else elapsed_s
+        # An exponential moving average of the fraction of the time for which the lock is taken.
         self._utilization += (was_taken - self._utilization) * (1 - math.exp(-min(weight_s, elapsed_s) / _SMOOTHING_S))
         self.is_contended = self._utilization > (_FREE_BELOW if self.is_contended else _CONTENDED_ABOVE)
         is_busy = was_taken or self.is_contended or cpu_s > _MIN_BUSY_CORES * elapsed_s
@@ -59,7 +64,8 @@ def watch_contention(siblings: Siblings) -> NoReturn:
     meter, row = ContentionMeter(), siblings.own
     while True:
         siblings.job_started.clear()
-        if not (meter.is_contended or row[ALL_QUEUES.running]):  # Waking up would be a fifth of an idle worker's cost.
+        # Sleep until a job starts. Sampling an idle worker would account for a fifth of its CPU use.
+        if not (meter.is_contended or row[ALL_QUEUES.running]):
             siblings.job_started.wait()
         started_at, cpu_s, blocks = SYSTEM_CLOCK.monotonic(), process_time(), _count_blocks()
         SYSTEM_CLOCK.sleep(meter.interval_s)

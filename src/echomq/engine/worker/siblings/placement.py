@@ -1,22 +1,31 @@
 """Decides how many of the command's slots this process may fill, so that each job goes where it runs best.
 
-Jobs are not passed between processes. Each one claims its own, and `Placement` keeps resizing its `SlotPool`:
+An `echomq worker` *command* can run several worker processes, called *siblings*. The command's concurrency is its total
+number of *slots*, each of which runs one job. Every process writes its load to its own *row* of a table in shared
+memory (`table.py`), and reads the other rows before and after each fetch and on a timer.
 
-1. The *available* siblings get equal *shares* of the slots. One that is frozen, paused, draining or disconnected gets
-   none, and nobody waits for it. Only its running jobs count. The processes of a command learn of the end of its pause
-   one after another, so the first one leaves the others their shares for a moment.
-2. A process whose interpreter lock is contended gives up its share while a sibling has a free lock and a free slot.
-   That sibling may exceed its own share for jobs that arrive one at a time. A backlog needs every process.
-3. Within its share, a process claims little more than its least busy sibling runs. Ten jobs that arrive together are
-   thus claimed in turns. Rules 2 and 3 ignore a sibling whose jobs fill the `concurrency` of a lifespan, because that
-   sibling may be unable to claim the next job.
+Jobs are not passed between processes. Each process claims its own jobs, and its `Placement` controls how many by
+resizing the process's `SlotPool`:
+
+1. The *available* siblings get equal *shares* of the slots. A sibling that is frozen, paused, finishing its last jobs
+   or disconnected gets no share, and no jobs are left to it. Only its running jobs count. When a pause of the command
+   ends, the processes learn of that one after another, so the first to resume leaves the others their shares for a
+   moment.
+2. A process whose interpreter lock (GIL) is contended gives up its share while a sibling has a free lock and a free
+   slot. That sibling may exceed its own share for jobs that arrive one at a time, but not during a backlog, which needs
+   every process.
+3. Within its share, a process claims little more than its least busy sibling runs. The siblings thus take turns to
+   claim ten jobs that arrive together. Rules 2 and 3 ignore a sibling whose jobs fill the `concurrency` of a lifespan
+   (a limit for a resource such as a model), because that sibling may be unable to claim the next job.
 4. A process that has left slots unused for a poll interval fetches anyway, in case it is wrong about a sibling.
-5. An added process that only fails a task claims nothing while `Probation` finds out whether its siblings fail it too.
+5. An added process in which a task always fails claims nothing while `Probation` finds out whether the task fails in
+   the siblings too.
 
-These rules act on what a process has last read, so two may claim for the same slot. The totals hold regardless, because
-every start goes through `try_start`. A job that loses waits in the run queue, like any other that has no slot.
+These rules act on what a process has last read, so two processes may claim a job for the same slot. The command's
+totals hold regardless, because every start goes through `try_start`. The job that loses waits in its process's run
+queue, like any other job that has no slot.
 
-Processes do not notify each other. One that waits for a sibling reads the table more often.
+Processes do not notify each other. A process that waits for a sibling reads the table more often instead.
 """
 
 import asyncio
@@ -55,8 +64,8 @@ _WAITING_INTERVAL_S: Final = 0.01
 _INTERVAL_S: Final = 0.1
 _ALONE_INTERVAL_S: Final = 0.25
 _IDLE_INTERVAL_S: Final = 1.0
-_FROZEN_AFTER_MS: Final = 500
-_RESUME_GRACE_MS: Final = 500
+_FROZEN_AFTER_MS: Final = 500  # A sibling that has not updated its row for this long counts as frozen.
+_RESUME_GRACE_MS: Final = 500  # How long the siblings keep their shares after the end of a pause (rule 1).
 
 
 class TaskProcessPool(Protocol):
@@ -85,7 +94,7 @@ class Placement:
 
     Attributes:
         concurrency: The command's number of slots, which an operator can change.
-        has_siblings: Whether there were any at the last update.
+        has_siblings: Whether the command had other processes at the last update.
     """
 
     def __init__(
@@ -116,7 +125,7 @@ class Placement:
         self._timer_at = inf
         self._part = options.concurrency  # An equal part of the slots, whether or not the siblings are available.
         self._allowed = options.concurrency  # The share, less what the siblings still occupy.
-        self._deferring_since_ms = inf
+        self._deferring_since_ms = inf  # Since when this process has left free slots to its siblings (rule 4).
         self._forced_limit = 0  # The slots to fill regardless of the siblings, until a fetch has used the chance.
         self._grace_ends_at_ms = -inf  # Until then, siblings are expected to resume. Infinite during a pause.
 
@@ -140,7 +149,7 @@ class Placement:
         if self._timer is not None:
             self._timer.cancel()
 
-    # `SlotLedger`
+    # The `SlotLedger` methods, which the slot pool and the fetchers call
 
     def try_start(self, queue: str) -> bool:
         """Count a job that is about to start, unless the command has no slot for it."""
@@ -159,7 +168,8 @@ class Placement:
         self._own[ALL_QUEUES.running] -= 1
         if queue in self._caps:
             self._own[self._fields[queue].running] -= 1
-        if self.has_siblings and not self._pool.queues[queue].is_backlogged:  # Otherwise a fetch follows.
+        # Show the siblings the lower load at once. With a backlog, the next fetch updates the row anyway.
+        if self.has_siblings and not self._pool.queues[queue].is_backlogged:
             self._update_within(0)
 
     def record_reservation(self, queue: str) -> None:
@@ -185,22 +195,27 @@ class Placement:
 
         running_elsewhere = sum(row[ALL_QUEUES.running] for row in others)
         unused = total - running_elsewhere - sum(row[ALL_QUEUES.reserved] for row in awake)
-        # A sibling's idle threads count until they have exited, because they may hold database connections.
+        # `room` is the most slots that this process can have without exceeding the total. A sibling's idle threads
+        # count until they have exited, because they may hold database connections.
         room = max(0, unused - sum(map(_count_idle_threads, available)))
         share, peers = self._find_share(total, available)
         self._own[SHARE], self._own[TOTAL_SLOTS] = share, total
         least_load = min((row[LOAD] for row in peers), default=total)
+        # Rule 3: run at most a quarter more jobs than the least busy sibling, plus one.
         limit = min(share, least_load + 1 + least_load // 4, room)
-        if pool.waiting:  # It is too late to leave those to a sibling.
+        # Jobs that this process has already claimed cannot be left to a sibling, so make room for them.
+        if pool.waiting:
             limit = max(limit, min(pool.running + pool.waiting, max(share, self._part), room))
         limit = max(limit, self._force_fetch(now_ms, is_deferring=limit <= pool.running < unused))
         caps = self._find_caps(others, awake)
 
+        # The additional slots, and so the threads, that the siblings may soon need.
         wanted = sum(max(row[SHARE], row[LOAD]) - row[ALL_QUEUES.running] for row in available)
         self._resize_threads(limit, total - running_elsewhere - wanted)
         self._resize_part()
         self._resize_slots(limit, caps, allowed=min(share, room))
         is_capped = any(pool.queues[queue].running == cap < self._caps[queue] for queue, cap in caps.items())
+        # If the siblings are what keeps this process from claiming more jobs, read the table again soon.
         if is_capped or limit <= pool.running < share:
             self._update_within(_WAITING_INTERVAL_S)
         elif others:
@@ -215,6 +230,7 @@ class Placement:
         own[IS_AVAILABLE] = all(consumer.fetcher.is_available(now_ms) for consumer in self._consumers)
         if pool.shared_caps:
             own[IS_AT_SHARED_CAP] = pool.is_at_shared_cap()
+        # During a backlog, every freed slot is refilled at once, so keep reporting the peak instead of a brief dip.
         own[LOAD] = max(pool.running, min(own[LOAD], self._allowed)) if self._server_has_more_jobs() else pool.running
         own[THREADS] = self._threads.thread_count
         own[SEEN_AT_MS] = now_ms
@@ -223,7 +239,7 @@ class Placement:
         return any(consumer.queue.fetch.has_backlog for consumer in self._consumers)
 
     def _find_share(self, total: int, available: list[memoryview]) -> tuple[int, list[memoryview]]:
-        """Return this process's share of the slots, and the siblings that are as good a place for the next job."""
+        """Apply rules 1 and 2. Return this process's share, and the siblings that are as good a place for a job."""
         number = self._siblings.number
         share = split_evenly(total, number, (row[NUMBER] for row in available))
         peers = [row for row in available if not row[IS_AT_SHARED_CAP]]
@@ -235,7 +251,10 @@ class Placement:
         return share, free
 
     def _force_fetch(self, now_ms: int, *, is_deferring: bool) -> int:
-        """Return the slots to fill regardless of the siblings, which is 0 except once per poll interval."""
+        """Apply rule 4: return the slots to fill regardless of the siblings, which is 0 except once per poll interval.
+
+        `is_deferring` means that the command has free slots, which this process is leaving to its siblings.
+        """
         self._deferring_since_ms = min(self._deferring_since_ms, now_ms) if is_deferring else inf
         is_due = now_ms - self._deferring_since_ms >= self._options.poll_interval_ms
         if is_due and any(consumer.queue.fetch.is_waiting_for_slots for consumer in self._consumers):
@@ -256,7 +275,9 @@ class Placement:
 
     def _resize_slots(self, limit: int, caps: dict[str, int], *, allowed: int) -> None:
         pool, was_allowed, self._allowed = self._pool, self._allowed, allowed
-        if allowed < min(was_allowed, pool.concurrency):  # Taking turns is not worth interrupting a long poll.
+        # A long poll is a blocking fetch, which still asks for the former number of jobs. Interrupt it if the share has
+        # shrunk, but not for the frequent changes of `limit` under rule 3.
+        if allowed < min(was_allowed, pool.concurrency):
             for consumer in self._consumers:
                 consumer.fetcher.end_long_poll()
         has_changed = limit != pool.concurrency or any(pool.queues[queue].own_cap != cap for queue, cap in caps.items())

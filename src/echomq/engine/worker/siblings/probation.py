@@ -1,20 +1,25 @@
 """Finds out whether an added process cannot run a task, for example because the first process has locked a file.
 
-Such a process fails each job at once, so it always has a free slot, and would use up the attempts of a whole
-backlog. Every process but the first is therefore on probation for each task, until it has completed that task once.
+`echomq worker` can add worker processes by itself. The processes of one command are called *siblings*, and each writes
+its state to its own row of a table in shared memory (`table.py`). Each process has its own `Probation`.
 
-After three different jobs of the task have failed, the process is *held*: it claims no jobs, and asks its siblings
-how their next job of the task ends. It resumes when a sibling answers, or after `_MAX_HOLD_MS`.
+A process that cannot run a task fails each job at once. It therefore always has a free slot, and would use up the
+attempts of a whole backlog. To prevent that, every process but the first is *on probation* for each task, until it has
+completed that task once.
 
-- If the sibling's job has failed, the task fails everywhere. The count starts again.
-- If the sibling's job has completed, an outage may just have ended, so this process's next job of the task decides.
-  If that job fails too, the process is held for good, and the supervisor drains it.
+After three different jobs of the task have failed, the process is *held*: it claims no jobs, and asks its siblings how
+their next job of the task ends. The process resumes when a sibling answers, or after `_MAX_HOLD_MS`.
 
-The process is also held when the same job fails in it twice, so that a sibling gets the job's next attempt.
-The first process only looks at the outcomes of its jobs while a sibling asks for them.
+- If the sibling's job has failed, the task fails everywhere. The count of failures starts again.
+- If the sibling's job has completed, an outage may just have ended, so this process's next job of the task decides. If
+  that job fails too, the process is held for good, and the supervisor lets it finish its jobs and exit.
 
-A replacement can meet the same problem after `USR2`, because its *predecessor* still has the lock while it drains.
-After three such failures, the replacement is held until the predecessor has exited, but only once and not for long.
+The process is also held when the same job fails in it twice, so that a sibling gets the job's next attempt. The first
+process only looks at the outcomes of its jobs while a sibling asks for them.
+
+The same problem can follow a restart with `USR2`, which starts a new process while the old one, its *predecessor*, is
+still finishing its jobs and has the lock. After three such failures, the new process is held until the predecessor has
+exited, but only once and for at most 30 seconds.
 """
 
 from collections.abc import Sequence
@@ -42,9 +47,12 @@ from echomq.protocol.ids import JobId
 
 _MAX_FIRST_FAILURES: Final = 3
 _MAX_HOLD_MS: Final = 5_000
-"""No sibling may ever get a job of the failing task. This is long enough for a retry with the default backoff."""
+"""The hold needs a limit, because the siblings might never get a job of the failing task.
+
+This time is long enough for a retry with the default backoff.
+"""
 _MAX_PREDECESSOR_HOLD_MS: Final = 30_000
-"""The task may fail for another reason, and the predecessor's jobs may take hours."""
+"""This hold needs a limit too: the task may fail for another reason, and the predecessor's jobs may take hours."""
 
 
 @dataclass(slots=True)
@@ -53,7 +61,7 @@ class _Failures:
 
     Attributes:
         since_ms: When the first job failed, or a sibling last answered. Only jobs that start later give an answer.
-        starts: When each of the first few jobs started. The jobs of a batch have the same start, and count as one.
+        starts: When each of the first few failed jobs started. A batch's jobs have the same start, and count as one.
         completed_elsewhere_ms: When this process learned that a sibling has completed the task.
     """
 
@@ -96,7 +104,8 @@ class Probation:
         if self._own[HAS_FAILED_PROBATION]:
             return
         if checksum := self._own[FAILING_TASK]:
-            # A job that started before the failures may have been past the point at which the task now fails.
+            # This process is waiting for an answer. Ignore a sibling's job that started before the failures, because
+            # that job may already have been past the point at which the task now fails.
             failures = self._failures[checksum]
             recent = [row for row in others if row[REPORTED_START_MS] > failures.since_ms]
             answers = [row for row in recent if row[REPORTED_TASK] == checksum]
@@ -110,6 +119,7 @@ class Probation:
             self._hold(None)
 
     def _record(self, job: ActiveJob, action: AckAction) -> None:
+        """Handle the outcome of one of this process's jobs: answer the siblings, and update the task's probation."""
         task, is_completed = job.task_name, type(action) is Completion
         is_on_probation = (self._is_added or self._may_wait_for_predecessor) and task not in self._completed
         if not (is_on_probation or self._asked) or self._own[HAS_FAILED_PROBATION]:
@@ -118,11 +128,14 @@ class Probation:
         if not (is_completed or is_failed) or not job.has_started or job.started_at is None:
             return
         checksum = crc32(task.encode())
-        # Two added processes that both cannot run the task must not take each other's failures for an outage.
+        # Answer a sibling's question. A process on probation does not report failures. Otherwise two added processes
+        # that both cannot run the task would take each other's failures for an outage.
         if checksum in self._asked and (is_completed or not is_on_probation):
             self._own[REPORTED_TASK], self._own[REPORTED_IS_COMPLETED] = checksum, is_completed
             self._own[REPORTED_START_MS] = int(job.started_at * 1000)
-        if is_on_probation and (is_completed or job.is_process_task):  # `--processes 1` would not cure a task process.
+        # A task with `executor="process"` passes even if it fails. It runs in a subprocess in any case, so having fewer
+        # worker processes would not help.
+        if is_on_probation and (is_completed or job.is_process_task):
             self._completed.add(task)
             self._failures.pop(checksum, None)
             if self._own[FAILING_TASK] == checksum:
@@ -131,6 +144,7 @@ class Probation:
             self._record_failure(job, checksum, job.started_at)
 
     def _record_failure(self, job: ActiveJob, checksum: int, started_at: float) -> None:
+        """Count a failure of a task that is on probation, and hold the process if the rules call for that."""
         now_ms = SYSTEM_CLOCK.monotonic_ms()
         failures = self._failures.setdefault(checksum, _Failures(now_ms))
         is_repeated = job.job_id in failures.starts

@@ -1,7 +1,13 @@
-"""A table in shared memory, with one row for each worker process of a command.
+"""A table in shared memory, with one row for each worker process of an `echomq worker` command.
+
+Those processes are called *siblings*, and share the command's *slots*, each of which runs one job. Each process writes
+its load to its own row, and reads the other rows to decide how many jobs to claim (`placement.py`). The supervisor
+creates the table, adds and removes the rows, and reads them to decide when to add a process.
 
 Nobody takes a lock, because a process may be frozen or killed at any point. Each field is an aligned 64-bit word with
 one writer: the supervisor writes the header, `NUMBER` and `HAS_PREDECESSOR`, and a process writes the rest of its row.
+
+The constants below are the positions of the fields within a row, as in `row[LOAD]`.
 """
 
 import mmap
@@ -13,7 +19,8 @@ from typing import Final, NamedTuple, Self
 from echomq.engine.worker.job_table import create_anonymous_file
 from echomq.engine.worker.options import MAX_QUEUES
 
-# The header counts the rows that have ever been in use, the supervisor's changes, and the processes that it keeps.
+# The header has three words: the number of rows that have ever been in use, a version that the supervisor increments
+# whenever it adds or excludes a row, and the number of processes that the supervisor keeps running.
 _SIZE, _VERSION, _KEPT = range(3)
 _HEADER_WORDS: Final = 3
 _WORD_BYTES: Final = 8
@@ -21,39 +28,42 @@ _WORD_BYTES: Final = 8
 NUMBER: Final = 0
 """The number of the process, from 1, which its replacement inherits. 0 if the row does not count."""
 SEEN_AT_MS: Final = 1
-"""When its event loop last updated the row, on the system-wide monotonic clock. 0 until it has started."""
+"""When the process last updated the row, on the system-wide monotonic clock. 0 until the process has started."""
 IS_AVAILABLE: Final = 2
-"""Whether it would claim a job of any queue, given a slot."""
+"""Whether the process would claim a job of any queue, given a slot."""
 IS_CONTENDED: Final = 3
-"""Whether its threads have to wait for the interpreter lock."""
+"""Whether the process's threads have to wait for the interpreter lock."""
 LOAD: Final = 4
-"""The jobs that it runs. During a backlog, the most that it has run at once, since it refills every slot."""
+"""The number of running jobs. During a backlog, the recent peak, since the process refills every slot at once."""
 SHARE: Final = 5
-"""The slots that it would fill if there were enough jobs."""
+"""The slots that the process would fill if there were enough jobs."""
 TOTAL_SLOTS: Final = 6
 """The slots that the command can fill, given the caps of its queues."""
 THREADS: Final = 7
-"""Its threads for jobs, including idle ones."""
+"""The process's threads for jobs, including idle ones."""
 TASK_PROCESSES: Final = 8
-"""The task processes that it uses or may use."""
+"""The task processes (subprocesses for `executor="process"`) that the process uses or may use."""
 AWAITING_PROCESSES: Final = 9
-"""How many of its `SlotFields.awaiting` jobs occupy a task process."""
+"""How many of the jobs that wait for another job's result occupy a task process. Used to detect deadlocks."""
 AWAITING_SINCE_MS: Final = 10
-"""The oldest of the times at which each of those jobs was last known to wait."""
+"""Each job that waits for a result was last seen waiting at some time. This is the oldest of those times."""
 FAILING_TASK: Final = 11
-"""The checksum of a task that it keeps failing, or 0. This asks its siblings how their jobs of that task end."""
+"""The checksum of the name of a task that keeps failing in this process, or 0.
+
+This asks the siblings how their jobs of that task end (`probation.py`). They answer in the next three fields.
+"""
 REPORTED_TASK: Final = 12
-"""The checksum of the task of its latest job that a sibling has asked about."""
+"""The checksum of the task in the process's latest answer, which describes one job of that task."""
 REPORTED_IS_COMPLETED: Final = 13
 """Whether that job has completed. Otherwise it has failed."""
 REPORTED_START_MS: Final = 14
 """When that job started."""
 HAS_FAILED_PROBATION: Final = 15
-"""Whether it cannot run a task that a sibling can, so that the supervisor has to give it up."""
+"""Whether the process cannot run a task that a sibling can, so that the supervisor has to stop the process."""
 HAS_PREDECESSOR: Final = 16
-"""Whether the process that served while this one was loading is still alive."""
+"""Whether the old process that this process replaces, and that ran jobs while this one was loading, is still alive."""
 IS_AT_SHARED_CAP: Final = 17
-"""Whether its jobs fill the `concurrency` of a lifespan, so that it cannot take the next job of those queues."""
+"""Whether the process's jobs fill a lifespan's `concurrency`, so that it cannot take another job of those queues."""
 
 
 class SlotFields(NamedTuple):
@@ -71,6 +81,7 @@ class SlotFields(NamedTuple):
 
 
 def _slot_fields(index: int) -> SlotFields:
+    """Return a group of three fields at the end of the row. Group 0 is for all queues, the rest for capped queues."""
     start = IS_AT_SHARED_CAP + 1 + 3 * index
     return SlotFields(start, start + 1, start + 2)
 
@@ -85,7 +96,7 @@ def fields_by_queue(capped_queues: Iterable[str]) -> dict[str, SlotFields]:
 
 
 def is_contended(row: memoryview) -> bool:
-    """Return whether jobs keep a process's interpreter lock busy. `IS_CONTENDED` alone lags behind their end."""
+    """Return whether jobs keep a process's interpreter lock busy. `IS_CONTENDED` stays set briefly after jobs end."""
     return bool(row[IS_CONTENDED] and (row[LOAD] or row[ALL_QUEUES.running]))
 
 
@@ -180,10 +191,11 @@ class Siblings:
         return split_evenly(total, self.number, (row[NUMBER] for row in self.others()))
 
     def task_process_limit(self, total: int) -> int:
-        """Return how many of the command's task processes this process may have now.
+        """Return how many of the command's `total` task processes this process may have now.
 
-        Starting one is costly and takes memory, so the parts do not change when a sibling restarts or fails to be
-        added. A process whose part is zero only borrows one, if no sibling could run those jobs.
+        A task process is costly to start and takes memory. The total is therefore divided among the processes that the
+        supervisor keeps, and the parts do not change when a sibling restarts or fails to be added. A process whose part
+        is zero may borrow a single task process, but only if no sibling could run those jobs.
         """
         kept = range(1, self.kept + 1)
         part = split_evenly(total, self.number, kept) or min(1, self.part_of(total))
@@ -192,12 +204,16 @@ class Siblings:
     def try_increment(self, field: int, total: int) -> bool:
         """Add one to a field of the own row, unless its sum over all rows would then exceed `total`.
 
+        Returns whether the field was incremented.
+
         The write comes before the reads. If two processes compete for the last slot, at least one therefore sees the
         other. Both may give up, so the caller has to try again later.
         """
         self.own[field] = count = self.own[field] + 1
         if others := self.others():
-            with self._barrier:  # Releasing a lock and taking it again keeps the reads behind the write, even on ARM.
+            # This lock is only a memory barrier. Releasing it and taking it again keeps the reads behind the write,
+            # even on ARM.
+            with self._barrier:
                 pass
             with self._barrier:
                 for row in others:
