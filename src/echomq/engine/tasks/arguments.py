@@ -3,10 +3,16 @@
 Arguments are stored like a Python call: keywords by name, and positional arguments in an array under `"*"`. A producer
 that knows the signature names every argument that it can, so parameters can be reordered, or added with a default,
 while jobs are queued. Omitted arguments are not stored; the function's default applies when the job runs.
+For example, for `def add(x, y=1, *rest)`, `add(5)` is stored as `{"x": 5}`, and `add(5, 6, 7)` as `{"*": [5, 6, 7]}`.
 
 Each task gets a generated `msgspec.Struct` with one field per parameter, which binds, encodes and decodes an ordinary
-call in one step each. Any other call, and any call that fails, is processed one argument at a time. That includes
-values that need *tags*: markers in the payload that record a type which the annotation does not imply.
+call in one step each. This is the fast path. Any other call, and any call that fails there, is processed one argument
+at a time, which also gives precise errors. That includes values that need *tags*: markers in the payload that record a
+type which the annotation does not imply.
+
+The producer calls `ArgumentCodec.encode`, and the worker calls `decode` and `to_call_args`. The other methods serve
+unique jobs, limits, upgrades and workflows. In a workflow, an argument is *open* if it is the result of another job,
+and so has no value yet when the workflow is enqueued.
 """
 
 import inspect
@@ -118,9 +124,10 @@ class ArgumentCodec:
             else LenientCodec(param.hint, encoding, types, warn_of, param.name, can_mark=not param.is_variadic)
             for param in parameters
         }
+        # For upgrades, which see the arguments of an older version without their annotations.
         self._untyped = ValueCodec(Any, encoding, types)
-        # Equal arguments need equal keys, even if a producer by name or another deployed release uses the other
-        # encoding.
+        # The keys of unique jobs and limits are always derived from JSON. Equal arguments need equal keys, even if
+        # another deployed release, or a producer that only knows the task's name, uses a different encoding.
         self._key_codec = self._untyped if encoding == "json" else ValueCodec(Any, "json", types)
         self._struct = _build_struct(task, parameters, self._codecs)
         self._binder = _build_binder(parameters)
@@ -128,9 +135,12 @@ class ArgumentCodec:
         self._decode = make_decoder(encoding, self._struct, decode_hook)
         self._split_map = make_decoder(encoding, dict[str, Raw])
         self._split_array = make_decoder(encoding, list[Raw])
+        # The parameters whose values have to be checked for tags before the fast path may encode them.
         self._inspected = [item for item in self._codecs.items() if item[1].may_need_tags]
         self.has_classes = any(codec.has_classes for codec in self._codecs.values())
+        # Whether msgspec could mistake a tagged value for a dict or record, so that tags must avoid the fast path.
         self._accepts_objects = any(codec.accepts_objects for codec in self._codecs.values())
+        # Whether a payload could have set or dict keys that are crafted to collide, which the slow path checks for.
         self._may_have_slow_keys = any(codec.may_have_slow_keys for codec in self._codecs.values())
         self._reserved = frozenset([*signature.supplied, *(param.name for param in self.injected)])
         self._names = self._reserved.union(self._codecs)
@@ -138,7 +148,9 @@ class ArgumentCodec:
         self._keywords = frozenset(param.name for param in parameters if param.kind not in _COMPLEX_KINDS)
         self._var_positional = next((p.name for p in parameters if p.kind is Parameter.VAR_POSITIONAL), None)
         self._var_keyword = next((p.name for p in parameters if p.kind is Parameter.VAR_KEYWORD), None)
+        # A simple function can be called with keywords alone, which the fast path requires.
         self._is_simple = signature.accepts_keywords and not any(p.kind in _COMPLEX_KINDS for p in signature.all)
+        # The fast path cannot restore the fields that a record's `__post_init__` changes during decoding.
         self._decodes_at_once = self._is_simple and not any(codec.restores_fields for codec in self._codecs.values())
         self._has_optional = any(param.is_optional for param in parameters)
 
@@ -179,6 +191,8 @@ class ArgumentCodec:
         """Pass `value`, the previous result in a chain, for the first required parameter if the call lacks one."""
         required = [param for param in self._required if param.name not in kwargs] if kwargs else self._required
         positional = [param for param in required if param.kind in _POSITIONAL_KINDS]
+        # Prepend the value if positional arguments are missing, and either the caller has passed some by position or
+        # the first parameter is positional-only. Otherwise pass the value by keyword.
         if len(args) < len(positional) and (args or positional[0].name not in self._keywords):
             return (value, *args), kwargs
         missing = required[min(len(args), len(positional)) :]
@@ -187,11 +201,15 @@ class ArgumentCodec:
     def encode_partial(
         self, args: tuple[Any, ...], kwargs: Mapping[str, Any], is_open: Callable[[object], bool]
     ) -> tuple[bytes, list[OpenArgument]]:
-        """Like `encode`, but store null for each open argument. `fill_arguments` replaces it."""
+        """Like `encode`, but store null for each open argument, and also return those arguments.
+
+        `fill_arguments` replaces the nulls once the results are known.
+        """
         hints = {param.name: param.hint for param in self._signature.parameters}
         arguments = self._bind(args, kwargs)
         variadic, keywords = self._var_positional or "", self._var_keyword or ""
-        # Variadic values are encoded one at a time, each in a container of its own.
+        # Any single value of `*args` or `**kwargs` can be open, but their codecs only encode whole containers. So wrap
+        # each value in a list or dict of its own, encode that, and take the encoded value out again.
         rest = [
             OpenArgument("", f"*{variadic}", _item_hint(hints[variadic]), item)
             if is_open(item)
@@ -280,7 +298,7 @@ class ArgumentCodec:
         return msgspec.msgpack.encode(sorted(parts.items()))
 
     def decode_some(self, encoded: bytes, names: Container[str]) -> Arguments:
-        """Like `decode`, but leave all other arguments unset. Those of a workflow node may have no value yet."""
+        """Like `decode`, but only for the arguments in `names`. The others stay unset, so they may still be open."""
         return self._decode_only(self._assign(self._split(encoded)), names)
 
     def decode_known(self, encoded: bytes, open_names: Container[str]) -> Arguments:
@@ -297,7 +315,7 @@ class ArgumentCodec:
         return self._struct(**values)
 
     def by_name(self, arguments: Arguments) -> dict[str, Any]:
-        """Return the arguments that are set. `**kwargs` are among them, and `*args` are in a list under `"*"`."""
+        """Return the arguments that are set, with `**kwargs` merged in, and `*args` in a list under `"*"`."""
         values = {name: value for name, value in asdict(arguments).items() if value is not UNSET}
         rest, extra = values.pop(self._var_positional or "", ()), values.pop(self._var_keyword or "", {})
         return values | name_arguments((), rest, extra)
@@ -328,8 +346,10 @@ class ArgumentCodec:
     ) -> None:
         """Raise `InvalidArgumentsError` if a custom encoder gives different output each time, as encryption does.
 
-        Each named argument is encoded twice, and what `derive` makes of the two, such as a job's tags, must be equal.
+        Each argument in `names` is encoded twice. `derive` computes something from an encoding, such as the job's tags,
+        and must give the same result for both. `remedy` is the advice in the error message.
         """
+        # A name that is not a parameter belongs to `**kwargs`, or is skipped if the function has none.
         for name in {name if name in self._codecs else self._var_keyword or "" for name in names} - {""}:
             if not self._codecs[name].may_use_custom_encoder(encoded):
                 continue
@@ -356,7 +376,8 @@ class ArgumentCodec:
     def _is_default(self, param: PayloadParameter, key: bytes) -> bool:
         codec = self._codecs[param.name]
         try:
-            default = codec.decode(codec.encode(param.default))  # As a stored argument would be, such as 1.0 for 1.
+            # Encode and decode the default, so that it compares like a stored argument. For a `float`, 1 becomes 1.0.
+            default = codec.decode(codec.encode(param.default))
             return self._key_codec.canonicalize(default) == key
         except InvalidValueError:
             return False
@@ -409,6 +430,7 @@ class ArgumentCodec:
 
     def _arrange(self, stored: dict[str, Any], rest: list[Any], extra: dict[str, Any]) -> dict[str, Any]:
         """Combine the named arguments with `*args` and `**kwargs` in their stored form."""
+        # Positional-only arguments go in the array. If `*args` has values, so do all arguments that precede them.
         unnamed = [p.name for p in self._positional if p.name in stored and (rest or p.name not in self._keywords)]
         positional = [*map(stored.pop, unnamed), *rest]
         return {_POSITIONAL_KEY: positional, **stored, **extra} if positional else stored | extra
@@ -515,7 +537,7 @@ def fill_arguments(task: str, encoded: bytes | Raw, values: Mapping[str, object]
 
 
 def _describe_hidden(name: str, error: InvalidValueError) -> str:
-    """Describe an error in a secret argument by its fields only, because the keys of a dict are data."""
+    """Describe an error in a secret argument. The path ends before its first `[`, because dict keys may be secret."""
     return InvalidValueError(_HIDDEN_REASON, error.path.partition("[")[0]).describe(f"$.{name}")
 
 

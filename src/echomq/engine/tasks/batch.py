@@ -1,4 +1,8 @@
-"""The items and options of batch tasks, whose function handles many jobs in one call."""
+"""The items and options of batch tasks, whose function handles many jobs in one call.
+
+Callers enqueue one value per job. A worker collects such jobs, and calls the function with one `BatchItem` for each.
+The function reports each job's outcome on its item, so one job of a batch can fail while the others complete.
+"""
 
 from typing import TYPE_CHECKING, Any, Final, Generic, Self, overload
 
@@ -13,7 +17,7 @@ if TYPE_CHECKING:
     from typing_extensions import TypeVar
 
     R = TypeVar("R", default=None)
-else:  # Type variables have no defaults before Python 3.13. `BatchItem.__class_getitem__` applies this one.
+else:  # Type variables have no defaults before Python 3.13. `BatchItem.__class_getitem__` supplies the None.
     from typing import TypeVar
 
     R = TypeVar("R")

@@ -1,4 +1,8 @@
-"""The value that `JobHandle.output` yields. `echomq.features.output` stores and reads it."""
+"""The value that `JobHandle.output` yields. `echomq.features.output` stores and reads it.
+
+A running task can stream output with `Context.emit` and `Context.log`, and each call adds one *chunk*. If the code that
+has emitted chunks runs again, as in a retry, readers get a `reset` chunk that tells them to discard the earlier ones.
+"""
 
 import json
 import math
@@ -21,7 +25,7 @@ class Chunk:
             are missing here. `idle` means that nothing has happened for `keepalive`.
         value: What the task has emitted. None for `reset`, `gap` and `idle`.
         part: Groups the chunks that a reader discards together if the code that emitted them, such as a step, runs
-            again. The new chunks take their place. Part 0 is only reset along with all others.
+            again. The chunks of the new run take their place. Part 0 is only reset when all parts are.
         cursor: Pass it as `after` to continue behind this chunk.
     """
 

@@ -1,4 +1,13 @@
-"""The `Context` passed to a running task, and the `Depends` marker for dependency injection."""
+"""The `Context` passed to a running task, and the `Depends` marker for dependency injection.
+
+A `Context` validates its arguments, and delegates the work. It reads the job's fields from a `ContextJob`, and writes
+through a `ContextBackend`. The worker implements both, and so does `echomq.testing` for unit tests.
+
+A *durable step* is a call whose outcome is stored with the job, so that later attempts get the stored outcome and do
+not repeat the call. Sleeps, waits and iterations are steps too. A *lane* is a named part of a queue, such as the jobs
+of one tenant. A *lease* is the time for which a worker owns a job, which the worker keeps renewing. A *lifespan* is a
+context manager that a worker enters at startup, to provide an object such as a connection pool.
+"""
 
 import inspect
 from collections.abc import AsyncIterator, Awaitable, Callable, Iterable, Iterator, Mapping, Sequence
@@ -35,6 +44,7 @@ if TYPE_CHECKING:
 else:
     V = TypeVar("V")
 
+# The namespace of `Context.idempotency_key`. Changing it would change the keys of jobs that are in progress.
 _KEY_NAMESPACE: Final = UUID("6f1c3a52-0d7e-4b8a-9c35-e2a4b7d91f60")
 _NO_OPTIONS: Final[Mapping[str, Any]] = {}
 _MAX_AWAITED_SIGNALS: Final = 100
@@ -62,8 +72,8 @@ class RunningStep(msgspec.Struct, eq=False):
     Attributes:
         retries: How many earlier calls have failed.
         has_seen_stop: Whether the function has read a reason from `Context.cancelled`.
-        nested: The names of the steps that it has called, which are retried with it.
-        outer_transactions: The database transactions that were open when it began.
+        nested: The names of the steps that the function has called. They are retried along with this step.
+        outer_transactions: The database transactions that were already open when the step began.
     """
 
     job: object
@@ -76,7 +86,7 @@ class RunningStep(msgspec.Struct, eq=False):
 
     @staticmethod
     def of(job: object) -> "RunningStep | None":
-        """Return the step of a job that the caller is in, if any."""
+        """Return the step in which the calling code runs, or None if there is none or it belongs to another job."""
         step = CURRENT_STEP.get()
         return step if step is not None and step.job is job else None
 
@@ -309,9 +319,9 @@ class Context:
     def token(self) -> int:
         """The number of this attempt's fencing token.
 
-        It counts every claim, so it exceeds `attempt` if a worker has released the job without starting it. A server
-        failover can undo a claim, so that two runs get the same number. The server tells them apart, but your database
-        cannot.
+        The number grows each time a worker claims the job. It exceeds `attempt` if a worker has claimed the job and put
+        it back without starting it. A server failover can undo a claim, so that two runs get the same number. The
+        server tells those runs apart, but your database cannot.
         """
         return int(self._job.token)
 
@@ -319,7 +329,8 @@ class Context:
     def retries(self) -> int:
         """The number of earlier attempts that count toward `max_attempts`: 0 until the job has failed or crashed.
 
-        A finished step or item, or a new checkpoint, resets it. Inside a step, it counts the failures of that step.
+        The count restarts when a step or an item of `iterate` finishes, or the task saves a new checkpoint. Inside a
+        step, this is the number of failures of that step.
         """
         return (RunningStep.of(self._job) or self._job).retries
 
@@ -366,9 +377,10 @@ class Context:
         """The reason the task should stop now, or None if it can continue.
 
         Set when the job is cancelled, times out or loses its lease, and when the worker's shutdown timeout expires.
-        The task also receives an exception. However, unless a task in a thread is `interruptible`, it only gets one for
-        its timeout, and has to check this for the other reasons. Once a task has read a reason here, its attempt
-        counts as interrupted, whatever it returns.
+        The task also receives an exception, unless it runs in a thread and is not `interruptible`. Such a task only
+        gets an exception for its timeout, and has to check this property for the other reasons.
+
+        Once a task has read a reason here, its attempt counts as interrupted, whatever the task returns.
         """
         if (reason := self._job.observe_abort()) is not None and (step := RunningStep.of(self._job)) is not None:
             step.has_seen_stop = True
@@ -421,8 +433,9 @@ class Context:
         """Add a chunk to the job's output, which `JobHandle.output` reads.
 
         The worker sends chunks in the background, and stores them before the next step, checkpoint or end of the
-        attempt. This only waits if its buffer is full. If the code that has emitted a chunk runs again, readers are
-        told to discard it. Chunks that the server cannot store leave a gap, and do not fail the job.
+        attempt. This call only waits if the worker's buffer is full. If the code that has emitted a chunk runs again,
+        readers are told to discard that chunk. Chunks that the server cannot store leave a gap, and do not fail the
+        job.
 
         Args:
             value: Anything that a task can take as an argument, up to 64 KiB.
@@ -431,7 +444,8 @@ class Context:
         Raises:
             InvalidOptionError: The type is invalid, or the value cannot be serialized.
             PayloadTooLargeError: The value is too large.
-            ValidationError: Several steps are running, and the calling thread or asyncio task has the context of none.
+            ValidationError: Several steps are running, and the calling thread or asyncio task has not inherited the
+                context of any of them.
         """
         self._backend.emit(self._job, check_chunk_type(type), value)
 
@@ -457,7 +471,7 @@ class Context:
     def checkpoint(self, value: object) -> None:
         """Save a value that later attempts can read from `checkpoint_value`, replacing the previous one.
 
-        Like a step, it waits out an outage of the server for as long as the attempt lasts.
+        If the server is unreachable, this call waits for it for as long as the attempt lasts, as a step does.
 
         Args:
             value: A JSON-serializable value of at most 64 KiB.
@@ -494,12 +508,12 @@ class Context:
             max_attempts: How often the function of each step may be called, not counting crashes.
             backoff: The delay between those calls: a `Backoff`, or seconds or a timedelta for a fixed one.
             retry_on: Only these exceptions are retried.
-            never_retry: These exceptions are final at once.
-            undo: Is called with the step's result if the step has finished, and the job then fails for good or is
-                cancelled. It may be async. Undos run newest first, each like a step with the same retry options, and
-                the job is dead afterwards. Its first parameter must not have a default, and any others must.
-                Undos in concurrent branches are provisional.
-            irreversible: Once the step has finished, those that finished before it are no longer undone.
+            never_retry: These exceptions are never retried.
+            undo: A function that reverses the step. It is called with the step's result if the step has finished, and
+                the job later fails for good or is cancelled. The function may be async. Its first parameter must not
+                have a default, and any other parameters must have one. Undos run newest first, each like a step with
+                the same retry options, and the job is dead afterwards. Undos in concurrent branches are provisional.
+            irreversible: Once this step has finished, the steps that finished before it are no longer undone.
 
         Raises:
             InvalidOptionError: A value is invalid, or the step would both have an undo and be irreversible.
@@ -510,7 +524,7 @@ class Context:
             "retry_on": retry_on,
             "never_retry": never_retry,
         }
-        RetryPolicy().with_options(options)
+        RetryPolicy().with_options(options)  # Only validates the values.
         options |= {"undo": undo, "irreversible": irreversible}
         merged = {**self._step_options, **{name: value for name, value in options.items() if value is not None}}
         if undo is not None:
@@ -529,11 +543,12 @@ class Context:
     def step(self, name: str, function: Callable[P, T], /, *args: P.args, **kwargs: P.kwargs) -> T:
         """Call a function and store its result with the job. Later attempts get that result without calling it.
 
-        The step that is in progress when a worker crashes runs again. So does a finished one that a failure of the
-        server undoes, which the durability level can prevent. Pass `idempotency_key(name)` to external APIs.
+        The step that is in progress when a worker crashes runs again. A finished step also runs again if a failure of
+        the server loses its result, which the durability level can prevent. Pass `idempotency_key(name)` to external
+        APIs, so that they can recognize the repeated call.
 
         A function that raises is retried, with attempts of its own; see `options`. The task only gets the last
-        exception, as a copy that is the same in every attempt. If the task lets it out, the job is dead.
+        exception, as a copy that is the same in every attempt. If the task does not catch it, the job is dead.
 
         Args:
             name: Identifies the step within the job, in up to 200 characters. Sleeps, waits and iterations are steps
@@ -567,7 +582,8 @@ class Context:
     def idempotency_key(self, name: str) -> str:
         """Return a UUID for the step of this name. It is the same in every attempt, and differs between jobs.
 
-        If a schedule fires the same tick again, after a restore or a failover, the new job gets the same keys.
+        After a restore or a failover, a schedule may fire again for the same scheduled time. The new job then gets the
+        same keys as the earlier job.
         """
         return str(uuid5(_KEY_NAMESPACE, f"{self._job.tick or self.job_id}:{check_step_name(name)}"))
 
@@ -639,8 +655,10 @@ class Context:
     def wait_for(self, name: str, workflow: WorkflowLike[T]) -> T:
         """Run a workflow and return its result. The task is suspended as in `sleep`.
 
-        Cancelling the job cancels the workflow. Unless the task catches `WorkflowFailedError`, the job is dead at once.
-        Unless it has cleaned up after that, retrying the dead job continues the workflow.
+        Cancelling the job cancels the workflow. If the workflow fails and the task does not catch
+        `WorkflowFailedError`, the job is dead at once. Retrying the dead job continues the workflow, unless the job has
+        cleaned up after the failure.
+
         While the server is too full to accept the workflow, the task sleeps, which uses no attempt.
 
         Args:
@@ -663,7 +681,8 @@ class Context:
         """Yield the items that no attempt has finished yet. An item is finished when the loop asks for the next one.
 
         If the worker is shutting down, the attempt ends between two items, and another worker continues.
-        A later attempt skips the finished items, so collect results with a plain `for` loop over steps instead.
+        A later attempt skips the finished items, and so does not see their results. To collect results, use a plain
+        `for` loop that calls `step` for each item instead.
 
         Args:
             name: The name of this step. See `step`.
@@ -672,8 +691,9 @@ class Context:
                 it is a string, a number, a UUID or a date.
 
         Raises:
-            InvalidOptionError: `items` is something else, is a sliced QuerySet or has an item without a key. Or it has
-                over 100,000 items, and is neither a range nor a QuerySet in the order of its primary key.
+            InvalidOptionError: `items` is neither a sequence nor a QuerySet, is a sliced QuerySet, or has an item
+                without a key. Also raised for over 100,000 items, unless `items` is a range or a QuerySet in the order
+                of its primary key.
         """
         return cast("Iterator[T]", self._runner_without_undo(self._backend.steps).iterate(name, items, key))
 
@@ -735,7 +755,8 @@ def encode_progress(fraction: float | None, message: str | None) -> bytes:
 
 
 def _bind(function: object, args: Sequence[Any], kwargs: Mapping[str, Any]) -> Callable[[], Any]:
-    if not callable(function):  # The task has probably called it, and each retry would repeat its effects.
+    # The task has probably called the function itself. Fail without a retry, which would repeat that call's effects.
+    if not callable(function):
         example = '`ctx.step("charge", charge, order_id)`, not `ctx.step("charge", charge(order_id))`'
         raise Fail(f"A step takes a name and a function, but got {type(function).__name__}. Write {example}.")
     return partial(function, *args, **kwargs)
@@ -760,6 +781,7 @@ def _check_undo(undo: object) -> None:
 
 
 def _to_due(option: str, value: Duration | datetime) -> tuple[int | None, int]:
+    """Return `(delay_ms, due_ms)` for a `StepRunner`: `(None, Unix time)` for a datetime, or else `(delay, 0)`."""
     if isinstance(value, datetime):
         return None, to_unix_ms(option, value)
     return (min(to_ms(option, value), MAX_TIMESTAMP_MS), 0)

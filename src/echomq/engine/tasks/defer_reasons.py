@@ -1,4 +1,7 @@
-"""Every reason for which a worker puts back a job that it cannot run, each with its cure.
+"""Every reason for which a worker puts back ("defers") a job that it cannot run, each with its cure.
+
+For example, during a rolling deployment an old worker may claim a job of a task that it does not know. The worker puts
+the job back for later, and stores the reason with the job as a `DeferCause`.
 
 The log, the job's status, the health findings and the alert all take their text from here. Waits that a task or an
 operator has asked for, such as a snooze, a limit or a pause, are not among these reasons.
@@ -11,7 +14,10 @@ from msgspec import Struct
 
 
 class DeferReason(Enum):
-    """The stored code, the problem and the cure. A cure may refer to `{task}`, and encloses code in backticks."""
+    """A reason to defer a job, written as the code that is stored, the problem and the cure.
+
+    A cure may contain the placeholder `{task}`, and encloses code in backticks.
+    """
 
     problem: str
     cure: str
@@ -73,12 +79,15 @@ class DeferReason(Enum):
 
     @property
     def code(self) -> str:
-        """The name in rows, reports and metrics."""
+        """The identifier that is stored with the job and used in reports and metrics, such as `missing_key`."""
         return str(self.value)
 
 
 class DeferCause(Struct, frozen=True):
-    """A reason, and what it concerns, such as `key 1a2b`. `detail` is stored unencrypted, so it holds no values."""
+    """A reason and its detail, stored as one string such as `missing_key key 1a2b`.
+
+    The string is not encrypted, so `detail` must not contain the values of arguments.
+    """
 
     reason: DeferReason
     detail: str = ""
@@ -103,7 +112,11 @@ class DeferCause(Struct, frozen=True):
 
 
 class ReportedDeferral(NamedTuple):
-    """A task whose jobs a worker has deferred, with the stored `DeferCause`, and the latest jobs, newest first."""
+    """An entry in a worker's report of the jobs that it has deferred.
+
+    `cause` is an encoded `DeferCause`. `job_ids` are the latest of those jobs, newest first. `age_ms` is the time since
+    the last deferral.
+    """
 
     queue: str
     task: str

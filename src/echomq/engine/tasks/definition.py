@@ -1,4 +1,12 @@
-"""Validate a function and its task options, producing a `TaskDefinition`."""
+"""Validate a function and its task options, producing a `TaskDefinition`.
+
+`@app.task` calls `define_task` once, when the task's module is imported. The producer reads the definition to build
+jobs, and the worker reads it to run them. `define_reference` builds a *reference* for `EchoMQ.task_by_name`: the
+definition of a task that this process only knows by name.
+
+A *lane* is a named part of a queue, such as the jobs of one tenant. A *limiter* is the name that the jobs under one
+limit share, for example all jobs of a task that have the same `order_id`.
+"""
 
 import inspect
 import logging
@@ -148,6 +156,7 @@ class TaskSchema:
         is_lenient: bool = False,
         public_names: Collection[str] = (),
     ) -> None:
+        # The parameters that the task's tags and limit use. Operators can see those, so they must not be secret.
         self._public_names = public_names
         self.is_lenient = is_lenient
         self._warned: set[str] = set()
@@ -198,7 +207,8 @@ class TaskSchema:
         """Validate the signature now, tolerating types that may still be defined or registered.
 
         Returns:
-            Whether all types are known. If not, using the schema now would treat the undefined ones as `Any` for good.
+            Whether all types are known. If not, the caller should not use the schema yet, because it would cache a
+            signature in which the undefined types are `Any`.
         """
         try:
             self._check_secrets(self._inspect(allow_undefined=False))
@@ -209,13 +219,17 @@ class TaskSchema:
         return True
 
     def find_errors(self) -> Iterator[InvalidTaskError]:
-        """Yield an error for each annotation that is invalid now."""
+        """Yield an error for each annotation that is invalid now.
+
+        An inspection stops at its first error. To find the next error, inspect again with the invalid parameter listed
+        as `supplied`, which makes the inspection ignore its annotation.
+        """
         skipped = list(self._inspect.keywords["supplied"])
         while True:
             try:
                 self._check_secrets(self._inspect(supplied=skipped))
             except (UnresolvedHintError, UnsupportedHintError) as error:
-                if error.parameter in skipped:  # It cannot be skipped, like "return".
+                if error.parameter in skipped:  # Skipping had no effect, as for "return".
                     return
                 skipped.append(error.parameter)
                 yield self._invalid_task(error)
@@ -223,10 +237,14 @@ class TaskSchema:
                 return
 
     def _check_secrets(self, signature: TaskSignature) -> TaskSignature:
-        """Reject a secret in a tag or in the key of a limit. The hash of a short one is easy to reverse."""
+        """Reject a secret parameter that a tag or a limit uses.
+
+        A limit's key is only stored as a hash, but the hash of a short secret is easy to reverse.
+        """
         secret = {*signature.secret_names, *(path.partition(".")[0] for path in signature.secret_paths)}
         named = {param.name for param in signature.parameters if not param.is_variadic}
         for name in self._public_names:
+            # `ALL_ARGUMENTS` means that `**kwargs` is secret, which covers every name that is not a named parameter.
             if name in secret or (ALL_ARGUMENTS in secret and name not in named):
                 problem = "contains a `Secret`, so it cannot be in a tag or a limit's key or cost, which are shown."
                 raise UnsupportedHintError(name, f"{problem} Use an id instead.")
@@ -291,9 +309,12 @@ class TaskDefinition:
     """A task's function and validated options, with durations in milliseconds. Internal.
 
     Attributes:
+        inherits_lane: Whether the task has no `lane` option, so that its jobs may take the lane of the job that
+            enqueues them.
         batch: How jobs are grouped, if this is a batch task. `schema` then describes one job.
         is_reference: True if only the task's name is known. Such a task can be enqueued but not run.
-        by_queue: The copies that `on_queue` has made, shared by all of them.
+        by_queue: The copies that `on_queue` has made. The original and its copies share this dict, which is how
+            `is_same_task` recognizes them.
     """
 
     name: str
@@ -307,10 +328,16 @@ class TaskDefinition:
     policy: RetryPolicy
     timeout_ms: int | None
     grace_ms: int | None
-    """The time from `timeout` to `hard_timeout`, which also applies to a job's own timeout. None if it is unset."""
+    """The time from `timeout` to `hard_timeout`, or None without a `hard_timeout`.
+
+    It also applies to a job that overrides `timeout`.
+    """
     result_ttl_ms: int | None
     may_keep_results: bool = True
-    """False if `result_ttl` is None. A task that only has no result of its own still keeps those of its steps."""
+    """False if the option `result_ttl` is None.
+
+    By default, a task that returns None has no `result_ttl_ms` either, but still keeps the results of its steps.
+    """
     expires_in_ms: int | None
     history: HistoryMode = True
     outlives_lease: bool = False
@@ -339,7 +366,7 @@ class TaskDefinition:
         return self.by_queue.get(queue) or self.by_queue.setdefault(queue, replace(self, queue=queue))
 
     def limiter(self, codec: ArgumentCodec, arguments: Arguments, lane: str | None) -> str:
-        """Return the limiter of a call under the task's limit, or raise a `ValidationError` if it has no key."""
+        """Return the name of a call's limiter, or raise a `ValidationError` if the arguments lack the limit's key."""
         assert self.limit is not None
         check_parameter_names("key", (path[0] for path in self.limit.paths), self.name, codec.names)
         return limiter_name(self.limit, self.name, lane, codec.select(arguments, self.limit.paths))
@@ -366,7 +393,7 @@ class TaskDefinition:
         return cost
 
     def check_cost(self, encoded: bytes) -> None:
-        """Like `cost`, for a producer's serialized arguments."""
+        """Raise the errors of `cost` for serialized arguments, so that a producer rejects the job before sending it."""
         if self.limit is not None and (names := cost_parameters(self.limit)):
             self.cost(self.schema.codec, self.schema.codec.decode_some(encoded, names))
 
@@ -400,7 +427,7 @@ class TaskDefinition:
 
 
 def _no_secret_paths(_name: str) -> tuple[str, ...]:
-    """Stand in for the registry, until a reference belongs to one."""
+    """Return no paths. The registry replaces this default with its own lookup when it creates a reference."""
     return ()
 
 
@@ -412,7 +439,7 @@ class TaskReference(TaskDefinition):
 
     @property
     def secret_paths(self) -> tuple[str, ...]:
-        """Those of the task itself, which the application may register at any time."""
+        """The secret paths of the registered task with this name. Not cached, as that task may be registered later."""
         return self.find_secret_paths(self.name)
 
 
@@ -432,6 +459,7 @@ def define_task(
     """
     check_options(options)
     _check_function(function)
+    # `own` has the options of the decorator alone, and `options` also has the application's defaults.
     own, options = options, _apply_defaults(options, defaults or {}, function)
     name = options.get("name")
     name = check_task_name(default_task_name(function) if name is None else name)
@@ -495,7 +523,9 @@ def define_task(
         tags=tags,
         limit=limit,
     )
-    if batch is None and (limit or definition.unique):  # `build_job` does the exact check.
+    # Report a misspelled parameter name at import time. This check also accepts injected parameters, because the
+    # annotations may not be resolvable yet. `build_job` does the exact check for each job.
+    if batch is None and (limit or definition.unique):
         parameters = tuple(get_signature(function).parameters)
         if definition.unique is not None:
             check_parameter_names("by", definition.unique.by or (), name, parameters)
@@ -510,7 +540,8 @@ def define_reference(
     name: str, *, queue: str, version: int, types: TypeRegistry, defaults: TaskDefaults | None = None
 ) -> TaskReference:
     """Build the definition of a task that is defined elsewhere. It accepts any arguments and any result."""
-    # A limit that is stored with the job would replace the task's own. Without one, the worker applies the right one.
+    # Unset `max_attempts`, even if the defaults have it. A value that is stored with the job would override the
+    # `max_attempts` of the real task, which only the worker knows.
     options: TaskOptions = {"name": check_task_name(name), "queue": queue, "version": version, "max_attempts": None}
     definition = define_task(_remote_function, options, types, defaults=defaults)
     writer = type(definition.writer)(name, version, definition.encoding, by_name=True)
@@ -575,6 +606,7 @@ def _check_batch_limit(limit: Limit, batch: BatchPolicy) -> None:
     if limit.ordered:
         hint = "An ordered key runs one job at a time. Use `@app.task`, and pass several items to each job."
         raise InvalidOptionError("ordered", limit.ordered, "omitted for a batch task", hint=hint)
+    # With one limiter for all jobs of a batch, at most `concurrency` of them can be active at once.
     has_one_limiter = limit.key is None and (batch.per_lane or not limit.per_lane)
     if has_one_limiter and limit.concurrency is not None and limit.concurrency < batch.max_size:
         hint = "The limit counts jobs, not batches. Raise it, or lower `max_size`."
@@ -589,6 +621,7 @@ def _check_supplied(names: object) -> tuple[str, ...]:
 
 def _check_function(function: Any) -> None:
     # Decorators such as `lru_cache` return callable objects, which lead to the function through `__wrapped__`.
+    # An object with a `definition` is already a task.
     is_excluded = isinstance(function, staticmethod | MethodType | type) or hasattr(function, "definition")
     if is_excluded or not callable(function) or not isinstance(inspect.unwrap(function), FunctionType):
         label = getattr(function, "__qualname__", None) or repr(function)[:100]
@@ -613,7 +646,11 @@ def _describe_non_function(value: object) -> str:
 
 
 def _is_async(function: Callable[..., Any]) -> bool:
-    """The outermost callable decides, except that a sync wrapper is assumed to pass an async generator on."""
+    """Return whether the function is a coroutine function or an async generator.
+
+    Only the outermost decorator counts, except that a sync wrapper around an async generator is assumed to return that
+    generator.
+    """
     return is_async_callable(function) or any(map(inspect.isasyncgenfunction, (function, inspect.unwrap(function))))
 
 
@@ -633,7 +670,8 @@ def _task_kind(name: str, function: Callable[..., Any], executor: ExecutorName |
                 name, "the process executor requires a module-level function that a subprocess can import"
             )
         return TaskKind.PROCESS
-    # Such a wrapper may return a coroutine that needs the worker's event loop. The invoker calls it in a thread.
+    # A sync wrapper around an async function may return a coroutine that needs the worker's event loop, so it counts
+    # as a coroutine task. The worker still calls the wrapper itself in a thread.
     return TaskKind.COROUTINE if wraps_async_callable(function) else TaskKind.THREAD
 
 
@@ -667,7 +705,10 @@ def _optional_ms(name: str, value: Duration | None) -> int | None:
 
 
 def timeouts_ms(options: Mapping[str, Any]) -> tuple[int | None, int | None]:
-    """Return the timeout and the grace period that follows it."""
+    """Return the timeout, and the time from it to the hard timeout.
+
+    For example, `timeout=10, hard_timeout=15` gives (10000, 5000), and `hard_timeout=15` alone gives (15000, 0).
+    """
     timeout_ms = _optional_ms("timeout", options.get("timeout"))
     hard_ms = _optional_ms("hard_timeout", options.get("hard_timeout"))
     if hard_ms is None:

@@ -1,4 +1,11 @@
-"""`JobHandle`: wait for, inspect or cancel an enqueued job."""
+"""`JobHandle`: wait for, inspect or cancel an enqueued job.
+
+A handle does no I/O itself. It passes each request to its `HandleBackend`, which belongs to the application.
+
+A job that waits for a database commit has not been sent when `enqueue` returns, so its caller gets a `DeferredHandle`.
+If that job is unique, its id is *provisional* until the commit, because the job may turn out to be a duplicate. Users
+get an error if they read such an id. The methods here bypass that check with `unguarded`.
+"""
 
 from collections.abc import AsyncGenerator, Awaitable, Callable, Generator
 from typing import TYPE_CHECKING, Any, Generic, NoReturn, Protocol, Self, TypeVar, assert_never, cast
@@ -38,7 +45,7 @@ class JobHandle(msgspec.Struct, Generic[R], frozen=True, eq=False, gc=False, rep
     Handles are equal if they refer to the same job in the same queue. Methods that contact the server can raise
     `ConnectionFailedError`, `OutcomeUnknownError` and `ServerError`. They raise `ValidationError` if the job belongs
     to a different task, which can only be detected until the job completes. If an operator has moved the job to another
-    queue within the last day, they raise a `ResultNotFoundError` that names its copy.
+    queue within the last day, they raise a `ResultNotFoundError` that names the job's copy in that queue.
 
     Attributes:
         job_id: The id of the job. Reading it raises `UsageError` while a unique job waits for a commit, because a
@@ -51,9 +58,12 @@ class JobHandle(msgspec.Struct, Generic[R], frozen=True, eq=False, gc=False, rep
     definition: TaskDefinition
     is_new: bool = True
     backend: "HandleBackend | None" = None
-    routed_to: QueueKeys | None = None  # Where a router has sent the job, which saves looking for it.
+    # For a sharded queue, the shard that the job was sent to, which saves a search for the job.
+    routed_to: QueueKeys | None = None
 
-    if not TYPE_CHECKING:  # Other queues' names, which type checkers should still report as missing.
+    # Names from other job queues, such as Celery, raise an `AttributeError` that says what to use instead. They are
+    # hidden from type checkers, which should still report them as missing.
+    if not TYPE_CHECKING:
         get = AttributeHint("`job.result()` or `await job.aresult()`")
         get_result = AttributeHint("`job.result()` or `await job.aresult()`")
         return_value = AttributeHint("`job.result()` or `await job.aresult()`")
@@ -115,10 +125,10 @@ class JobHandle(msgspec.Struct, Generic[R], frozen=True, eq=False, gc=False, rep
             on_commit: The database transaction to wait for, as in `Task.options`.
 
         Returns:
-            `Cancelled` if a waiting job was removed or will not be sent at the commit, `CancelRequested` if a worker
-            will stop it or run its undos, `AlreadyDead`, `Gone` if the job does not exist, `Locked` if another
-            client implementation has locked it, or `Deferred` if the call waits for a commit or in the transactional
-            outbox.
+            `Cancelled` if a waiting job was removed, or will not be sent at the commit. `CancelRequested` if a worker
+            will stop the job or run the undos of its steps. `AlreadyDead` if the job is dead, `Gone` if it does not
+            exist, and `Locked` if another client implementation has locked it. `Deferred` if the cancellation waits
+            for a commit or in the transactional outbox.
         """
         return self._require_backend().sync.cancel(unguarded(self), reason, on_commit)
 
@@ -139,15 +149,15 @@ class JobHandle(msgspec.Struct, Generic[R], frozen=True, eq=False, gc=False, rep
             on_commit: The database transaction to wait for, as in `Task.options`.
 
         Returns:
-            `SignalSent`, `Deferred` if it waits for a commit or in the transactional outbox, or `Duplicate` if the job
-            already has a signal with this name and key. The signal was not stored if the verdict
-            is `Gone` (the job has completed or does not exist), `JournalFull` (it has 2,000 signals or 1 MiB of them)
-            or `Locked` (it cannot leave the outbox yet). If the job is waiting for signals of other names,
-            `SignalSent.awaited_instead` lists them.
+            `SignalSent` if the signal was stored. If the job is waiting for signals of other names,
+            `SignalSent.awaited_instead` lists them. `Deferred` if the signal waits for a commit or in the transactional
+            outbox, and `Duplicate` if the job already has a signal with this name and key. The signal was not stored
+            if the verdict is `Gone` (the job has completed or does not exist), `JournalFull` (the job has 2,000 signals
+            or 1 MiB of them) or `Locked` (the job cannot leave the outbox yet).
 
         Raises:
             ValidationError: The name is invalid, or the value cannot be serialized or is too large.
-            UsageError: The job is waiting for the caller's own transaction, and the signal is not.
+            UsageError: The job is waiting for the caller's own transaction, but the signal does not wait for it.
         """
         return cast(
             "SignalResult | Deferred", self._require_backend().sync.signal(unguarded(self), name, value, key, on_commit)
@@ -230,7 +240,8 @@ class DeferredHandle(JobHandle[R], frozen=True, eq=False):
     """The handle of a job that is sent later, such as at a commit.
 
     The send can reveal that the job has another id, because it duplicates a unique job or its id collided. From then
-    on, this handle refers to that job.
+    on, this handle refers to the job with that id. A handle is frozen, so `resolve` appends the new handle to the list
+    `targets`, and the properties read the last entry.
     """
 
     targets: list[JobHandle[R]] = []
@@ -242,7 +253,7 @@ class DeferredHandle(JobHandle[R], frozen=True, eq=False):
 
         @property
         def job_id(self) -> JobId:
-            """The id of the job, unless the commit has yet to decide it."""
+            """The id of the job. Raises `UsageError` while the id is provisional."""
             if self.is_id_provisional is not None and self.is_id_provisional():
                 raise UsageError(
                     f"Cannot read the `job_id` of a unique job of {self.definition.name} before its transaction"
@@ -266,11 +277,11 @@ class DeferredHandle(JobHandle[R], frozen=True, eq=False):
         )
 
     def resolve(self, sent: JobHandle[R]) -> None:
-        """Follow the handle that the send returned."""
+        """Refer from now on to the job of the handle that the send returned."""
         self.targets.append(sent)
 
     def resolve_duplicate(self, job_id: JobId) -> None:
-        """Follow the existing job that the send has found in this one's queue."""
+        """Refer to the existing job `job_id`, in the same queue, of which this job has turned out to be a duplicate."""
         self.resolve(JobHandle(job_id, self.definition, is_new=False, backend=self.backend, routed_to=self.routed_to))
 
 

@@ -1,4 +1,13 @@
-"""The lifespans that an application declares, and the lookup of what they provide in one process."""
+"""The lifespans that an application declares, and the lookup of what they provide in one process.
+
+A *lifespan* is a context manager that a worker enters before its first job and leaves when it stops. The object that it
+yields, such as a connection pool or a model, is a *resource*. Tasks ask for a resource by its class, with
+`ctx.get(Model)` or `Depends(Model)`.
+
+A lifespan can be restricted to some `queues`. A worker that consumes none of those queues *skips* the lifespan, and so
+never sees its value. That is why such a lifespan needs a return annotation, such as `Iterator[Model]`: the annotation
+tells every worker which class the lifespan would provide.
+"""
 
 import typing
 from collections.abc import (
@@ -29,7 +38,10 @@ _LIFESPAN_RETURN_TYPES: Final[Mapping[str, object]] = {
     "ContextManager": AbstractContextManager,
     "AsyncContextManager": AbstractAsyncContextManager,
 }
-"""By name, because a module may import them only under `if TYPE_CHECKING:`."""
+"""The types that a lifespan's return annotation can have.
+
+They are listed by name so that the annotation resolves even if its module imports them under `if TYPE_CHECKING:`.
+"""
 
 Lifespan = Callable[[], AbstractAsyncContextManager[object] | AbstractContextManager[object]]
 """A factory for a context manager that wraps a worker's lifetime. See `EchoMQ.lifespan`."""
@@ -40,7 +52,7 @@ class DeclaredLifespan:
     """A lifespan with the options of `EchoMQ.lifespan`. Internal.
 
     Attributes:
-        function: What the application has declared, which has the name and the return annotation.
+        function: The application's function. It provides the lifespan's name and return annotation.
         open: Returns the context manager.
         queues: Only workers that consume one of these queues enter the lifespan. Empty if every worker does.
         concurrency: The most jobs of those queues that one process runs at a time.
@@ -160,9 +172,11 @@ class LifespanResources:
         self._check_unique(resource)
 
     def find(self, cls: type) -> LifespanResource | None:
-        """Return the resource of this class, or else the first one of a subclass. Its lifespan may be skipped."""
+        """Return the resource of this class, or else the first of a subclass. Its lifespan may have been skipped."""
         exact = [each for each in self._resources if cls in each.classes]
-        if exact:  # Several lifespans may be annotated with one base class, of which only one yields an instance.
+        if exact:
+            # Several lifespans can match, for example if they are annotated with the same base class. Prefer one whose
+            # value has exactly this class, and then one that is annotated with it.
             return max(exact, key=lambda each: (type(each.value) is cls, each.annotated is cls))
         return next((each for each in self._resources if any(_is_subclass(own, cls) for own in each.classes)), None)
 
@@ -173,7 +187,9 @@ class LifespanResources:
             if resource is None or resource.value is None:
                 raise self._missing_error(cls, resource)
             if resource.lifespan is not None and resource.queues and queue not in resource.queues:
-                # The job would escape the lifespan's `concurrency`, and would fail in a worker for its queue alone.
+                # This worker has the value, but the job's queue is not one of the lifespan's. Reject the job's request,
+                # because it would bypass the lifespan's `concurrency`, and would fail on a worker that skips the
+                # lifespan.
                 expected = f"a type that is available in queue {queue}"
                 hint = f"Lifespan {resource.lifespan.name} only serves its queues ({', '.join(resource.queues)})."
                 raise InvalidOptionError("resource_type", cls.__name__, expected, hint=hint)
@@ -181,10 +197,12 @@ class LifespanResources:
         return self._values[cls, queue]
 
     def _check_unique(self, resource: LifespanResource) -> None:
+        """Raise `InvalidOptionError` if tasks could not tell this resource from another one by its class."""
         for other in self._resources:
             if other is resource or not resource.classes or other.classes[:1] != resource.classes[:1]:
                 continue
-            # Without `queues`, every worker has both values, and tasks can ask for each by its own class.
+            # The two have the same first class. That is allowed only if neither has `queues` and their values have
+            # different classes: every worker then has both values, and tasks can ask for each by its own class.
             if resource.queues or other.queues or type(resource.value) is type(other.value):
                 expected = "of a type that no other lifespan yields"
                 names = " and ".join(each.lifespan.name for each in (other, resource) if each.lifespan)
@@ -194,7 +212,8 @@ class LifespanResources:
     def _missing_error(self, cls: type, resource: LifespanResource | None) -> InvalidOptionError:
         available = ", ".join(each.classes[0].__name__ for each in self._resources if each.value is not None)
         expected = f"a type yielded by a lifespan in this process (available: {available or 'none'})"
-        # The annotation of a skipped lifespan may name only a base class of its value, so any of them could be meant.
+        # If no resource matches, mention every skipped lifespan. Its annotation may name only a base class of its
+        # value, so any skipped lifespan could be the one that provides `cls`.
         skipped = [each for each in self.skipped if resource is None or each is resource.lifespan]
         hint = " ".join(
             f"This worker has skipped lifespan {each.name}, because it consumes none of that lifespan's queues"

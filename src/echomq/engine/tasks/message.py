@@ -1,4 +1,15 @@
-"""Enqueue options, and the serialized form of a job that has not been sent yet."""
+"""Enqueue options, and the serialized form of a job that has not been sent yet.
+
+An enqueue passes through this module in three steps:
+
+1. `resolve_options` validates the arguments of `task.options(...)`, and applies them on top of the task's defaults.
+2. `Task` combines those options and the serialized arguments of a call in a `Message`.
+3. The producer calls `Message.payload` for the bytes that the worker will decode, and `build_job` for the `NewJob`,
+   which has the fields that the server acts on.
+
+A *lane* is a named part of a queue, such as the jobs of one tenant. A *limiter* is the name that the jobs under one
+`Limit` share. A queue can be split into *shards*, and a job's lane, if it has one, chooses its shard.
+"""
 
 from collections.abc import Callable, Mapping, Sequence
 from datetime import datetime
@@ -52,20 +63,21 @@ class EnqueueOptions(TypedDict, total=False):
 
 _MAX_ERROR_LENGTH: Final = 4096
 _OPTION_NAMES: Final = tuple(EnqueueOptions.__annotations__)
-# A stray `name=` is far more likely to be a wrong function argument than an attempt to rename the task.
 _CELERY_HINTS: Final = {
     "link": "Use a workflow: `chain(task.node(...), callback.node())`.",
     "link_error": "Use a workflow: `task.node(...).on_error(callback.node())`.",
 }
+# The options for which an error says "set it on the task". `name` is left out, because a stray `name=` is far more
+# likely to be a wrong function argument than an attempt to rename the task.
 _TASK_ONLY_OPTIONS: Final = frozenset(TaskOptions.__annotations__) - {*_OPTION_NAMES, "name"}
 
 
 class ResolvedOptions(msgspec.Struct, frozen=True, kw_only=True):
     """Validated enqueue options, in milliseconds.
 
-    At most one of `delay_ms` and `at_ms` (Unix time) is set. `timeout_ms` and `grace_ms`, the time from it to the
-    hard timeout, are set only if they override the task's. `inherits_lane` is False once the task or the call has set
-    `lane`, even to None.
+    At most one of `delay_ms` and `at_ms` (Unix time) is set. `grace_ms` is the time from the timeout to the hard
+    timeout. `timeout_ms` and `grace_ms` are set only if they override the task's values. `inherits_lane` is False once
+    the task or the call has set `lane`, even to None. `tag_templates` are the task's tags, and `tags` are the call's.
     """
 
     lane: str | None = None
@@ -133,12 +145,19 @@ class Message(msgspec.Struct, Generic[R], frozen=True, gc=False):
     def payload(
         self, *, expires_at: int | None = None, expires_in_ms: int | None = None, workflow: NodeLink | None = None
     ) -> bytes:
-        """Return the job's payload, with an expiry time from `expires_at()`, or one relative to a schedule's tick."""
+        """Return the job's payload: the task name, the arguments, and the options that the worker needs.
+
+        Args:
+            expires_at: The result of `expires_at()`.
+            expires_in_ms: For the job of a schedule, the expiry relative to the time for which the schedule fires.
+            workflow: For a node of a workflow, the link to that workflow.
+        """
         options = self.options
         writer = self.definition.writer
         has_limits = expires_at is not None or options.timeout_ms is not None or options.max_attempts is not None
         delay_ms = options.delay_ms if options.unique is None else options.effective_delay_ms
         tags = self._render_tags() if options.tag_templates else options.tags
+        # The server gets these options separately. The payload has copies, for reruns and for measuring wait time.
         has_copies = options.priority or delay_ms or options.at_ms
         secrets = self.definition.secret_paths
         if not (has_limits or expires_in_ms or has_copies or options.headers or workflow or tags or secrets):
@@ -178,7 +197,8 @@ def with_options(message: Message[R], **changes: object) -> Message[R]:
 def can_inherit_lane(message: Message[Any], shards: int | None) -> bool:
     """Return whether a job takes the lane of the job that starts it, given its queue's shard count if that is known.
 
-    It does not if a lane would change which jobs are its duplicates or run in order with it, or get it refused.
+    A job does not inherit the lane if that would change which jobs count as its duplicates, or which jobs run in order
+    with it. Nor does it inherit a lane with which a sharded queue would reject it.
     """
     if not message.options.inherits_lane or message.options.unique is not None:  # The lane is part of a unique key.
         return False
@@ -187,6 +207,7 @@ def can_inherit_lane(message: Message[Any], shards: int | None) -> bool:
     if (limit := message.definition.limit) is None:
         return True
     if limit.per_lane:
+        # With `per_lane`, each lane has its own order, so inheriting a lane would move the job to another order.
         return not limit.ordered
     return shards == 1  # The lane chooses the shard, and a limit cannot span shards.
 
@@ -233,10 +254,14 @@ def _limiter(message: Message[Any], limit: Limit) -> str:
 
 
 def _spans_limiters(message: Message[Any]) -> bool:
-    """Return whether the key of `limit` uses an argument that `unique` ignores, so duplicates can differ in it."""
+    """Return whether two duplicates of this job could have different limiters.
+
+    That happens if the key of `limit` uses an argument that `unique` does not compare.
+    """
     limit, unique = message.definition.limit, message.options.unique
     if limit is None or unique is None:
         return False
+    # None means that all arguments are compared. With a `unique_key`, none is.
     compared = unique.by if message.options.unique_key is None else ()
     return compared is not None and any(path[0] not in compared for path in limit.paths)
 
@@ -267,7 +292,7 @@ def resolve_options(base: ResolvedOptions, options: Mapping[str, Any]) -> Resolv
 
 
 def _resolve_unique(base: ResolvedOptions, options: Mapping[str, Any]) -> dict[str, Any]:
-    """Apply `unique` and `unique_key`. A key turns uniqueness on, and turning that off clears the key."""
+    """Apply `unique` and `unique_key`. A key implies `unique=True`, and `unique=False` clears an earlier key."""
     unique = check_unique(options.get("unique", base.unique))
     key = check_unique_key(options.get("unique_key", base.unique_key if unique else None))
     if key is not None and unique is None:

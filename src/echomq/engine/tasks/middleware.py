@@ -1,4 +1,18 @@
-"""Hooks for enqueueing, execution, outcomes and the life cycle of worker processes."""
+"""Hooks for enqueueing, execution, outcomes and the life cycle of worker processes.
+
+Users subclass `Middleware`. An application keeps its instances in a `MiddlewareStack`, which runs the hooks of an
+enqueue for the producer, in this order:
+
+1. `minting` wraps the creation of the job ids, because the hooks must see each job's id.
+2. `run_enqueue_hooks` runs `on_enqueue`, which can *defer* the jobs, for example until a database commit.
+3. `run_send_hooks` enters `around_send` while the jobs are written to the server.
+
+A hook may start something in `on_enqueue`, such as a trace, that a later hook has to end. If the job then fails to be
+enqueued or is a duplicate, the stack therefore runs `on_discard` for it.
+
+The worker gets the hooks of an attempt from `MiddlewareStack.hooks`, and runs them itself. A *tick* is a job that a
+schedule has created on the server. A tick has no producer, so a worker runs its enqueue hooks.
+"""
 
 import inspect
 import logging
@@ -37,6 +51,7 @@ _HOOK_PARAMETERS: Final = {
     "on_process_start": (),
     "on_process_stop": (),
 }
+# The hooks that can run in the thread or event loop of the code that enqueues a job.
 _CALLER_HOOKS: Final = ("on_enqueue", "around_send", "on_discard")
 _MAY_BE_ASYNC: Final = frozenset({"on_success", "on_retry", "on_failure"})
 
@@ -50,8 +65,8 @@ class DiscardedJob(msgspec.Struct, frozen=True):
     Attributes:
         job_id: The id that `on_enqueue` saw.
         reason: Why the job was discarded.
-        detail: The reason given for a cancellation, the id of the job that a duplicate or superseded job yielded to, or
-            the error of a failed send. May be empty.
+        detail: For a cancelled job, the reason that was given. For a duplicate or superseded job, the id of the job
+            that was kept instead. For a failed send, the error. May be empty.
         ctx: The context of the attempt, if a worker had claimed the job.
         payload: The stored payload of a job without a `ctx` that was cancelled or removed by its id.
     """
@@ -124,8 +139,8 @@ class EnqueueRequest:
     def on_commit(self) -> OnCommit:
         """The `on_commit` option of the call or the task, or None if neither sets it.
 
-        Without a database integration, a true value is an error unless an `on_enqueue` hook reads this or defers
-        the job.
+        If the option is true and no database integration is installed, the enqueue raises an error, so that the option
+        is not silently ignored. An `on_enqueue` hook prevents that error by reading this property or deferring the job.
         """
         self._ignores_on_commit = False
         return self._on_commit
@@ -156,7 +171,8 @@ class EnqueueRequest:
         Args:
             schedule: Called once, after all hooks have run, with a sync function that sends the jobs. That function
                 raises the same errors as `enqueue`. If it is never called, nothing is enqueued. After a rollback, drop
-                all references to it: until then, the job handles report that the jobs are waiting for a commit.
+                all references to the function. While a reference exists, the job handles report that the jobs are
+                waiting for a commit.
             schedule_async: Awaited in place of `schedule` if the caller awaits `aenqueue` or `aenqueue_many`.
         """
         self._deferral = self._deferral or Deferral(schedule, schedule_async)
@@ -196,7 +212,7 @@ class Middleware:
     is_async_safe: ClassVar[bool] = False
 
     def _before_enqueue(self) -> None:
-        """Run before an enqueue call first contacts the server. For the test isolation of integrations."""
+        """Run before an enqueue call first contacts the server. Django's integration switches to a test server here."""
 
     def on_enqueue(self, request: EnqueueRequest) -> None:
         """Inspect a job, add headers or defer it. Runs in the caller's thread or event loop, once per job.
@@ -261,10 +277,15 @@ class Middleware:
         """
 
     def after_hooks(self) -> None:
-        """Run in a worker's thread to close its connections: after sync hooks outside an attempt, and before a fork.
+        """Run in one of a worker's threads, so that you can close the connections that your code has opened there.
 
-        It also runs before a surplus thread for jobs exits, in a callback thread after code such as a validator or a
-        `retry_strategy`, and in the threads that pass the worker's log records to your handlers, when they become idle.
+        It runs at these times:
+
+        - After sync hooks that run outside an attempt.
+        - Before a fork.
+        - Before a surplus thread for jobs exits.
+        - In a callback thread, after code such as a validator or a `retry_strategy`.
+        - In the threads that pass the worker's log records to your handlers, when they become idle.
         """
 
     def on_process_start(self) -> None:
@@ -310,6 +331,7 @@ class MiddlewareStack:
         for name in _HOOK_PARAMETERS:
             if _overrides(middleware, name):
                 _check_hook(middleware, name)
+        # If a module or notebook cell runs again, its middleware replaces the instance from the earlier run.
         self._items = Declaration.of(type(middleware)).add_to(self._items, middleware)
         self._enqueue_hooks, self._send_hooks = self.hooks("on_enqueue"), self.hooks("around_send")
         self._prepare_hooks = self.hooks("_before_enqueue")
@@ -332,7 +354,7 @@ class MiddlewareStack:
 
     @property
     def in_thread(self) -> _ThreadAdapter | None:
-        """The adapter through which async code must make a sync enqueue, or None if the hooks can run on its loop."""
+        """The adapter with which `aenqueue` must run in a thread, or None if the hooks can run on the event loop."""
         return self._thread_adapter if self._may_block else None
 
     def hooks(self, name: str, *, inherited_from: str | None = None) -> list[Callable[..., Any]]:
@@ -360,13 +382,15 @@ class MiddlewareStack:
     def minting(self, messages: Sequence[Message[Any]]) -> Iterator[None]:
         """Wrap the minting of the ids for `run_enqueue_hooks`.
 
-        Minting may need the server. If it fails, the hooks see a failed send of jobs that have placeholder ids.
+        Creating ids may need the server. If that fails, the hooks should still see the failed enqueue. So give the jobs
+        placeholder ids, run `on_enqueue`, and raise the error again inside `around_send`.
         """
         for hook in self._prepare_hooks:
             hook()
         try:
             yield
         except EchoMQError:
+            # The low 22 bits of an id follow its timestamp. Random ones make two equal placeholders unlikely.
             first = JobId.smallest_at(SYSTEM_CLOCK.unix_ms()).snowflake + SYSTEM_RANDOM.below(2**22)
             with_ids = [
                 with_options(message, job_id=message.options.job_id or JobId.from_snowflake(first + index))
@@ -376,7 +400,11 @@ class MiddlewareStack:
                 raise
 
     def run_enqueue_hooks(self, messages: Sequence[Message[R]]) -> tuple[list[Message[R]], Deferral | None]:
-        """Return messages that have ids with their final headers, and the deferral if they have to wait."""
+        """Run `on_enqueue` for messages that already have their ids.
+
+        Returns:
+            The messages with any headers that the hooks have set, and the deferral if the jobs have to be sent later.
+        """
         has_integration = self._has_integration
         deferral = self._find_deferral(messages) if has_integration else None
         if not self._enqueue_hooks and not any(message.options.on_commit for message in messages):
@@ -403,9 +431,11 @@ class MiddlewareStack:
 
     @contextmanager
     def run_send_hooks(self, messages: Sequence[Message[R]]) -> Iterator[tuple[Sequence[Message[R]], list[JobId]]]:
-        """Yield the messages with their final headers, and a list to which the caller adds the ids of the sent jobs.
+        """Enter the `around_send` hooks for the block in which the caller sends the jobs.
 
-        Reports a job as discarded if the caller adds another id for it, or if an exception comes first.
+        Yields the messages with their final headers, and an empty list. After the send, the caller adds the id that the
+        server has returned for each job to that list. If an id differs from the message's, the job was a duplicate, and
+        `on_discard` runs for it. If the block raises before it has added ids, `on_discard` runs for the unsent jobs.
         """
         job_ids: list[JobId] = []
         if not (self._send_hooks or self.subscription.discards):
@@ -433,7 +463,7 @@ class MiddlewareStack:
                 self._report_unsent(messages, failure, may_be_stored=is_sending)
             for message, job_id in zip(messages, job_ids, strict=False):
                 self._report_duplicate(message, job_id)
-        if failure is not None:  # A hook suppressed it, but there are no handles to return.
+        if failure is not None:  # A hook has suppressed the error, but there are no handles to return.
             raise failure
 
     @contextmanager
@@ -448,7 +478,7 @@ class MiddlewareStack:
             yield
 
     def run_discard_hooks(self, job: DiscardedJob, *, catch: type[BaseException] = Exception) -> None:
-        """Run `on_discard` in this thread, and log its exceptions. A worker's own threads `catch` all of them."""
+        """Run `on_discard` in this thread, and log exceptions of type `catch`. A worker's threads catch all types."""
         for hook in reversed(self.hooks("on_discard")):
             try:
                 hook(job)
@@ -471,7 +501,8 @@ class MiddlewareStack:
         results: Sequence[Any] = [None] * len(messages)
         if may_be_stored and isinstance(error, PartialEnqueueError):
             results, error = error.results, error.cause
-        # Other exceptions, such as a cancellation, can interrupt a send at any point.
+        # An exception that is not echomq's, such as a cancellation, can interrupt a send at any point. The job may
+        # then have been stored.
         is_unknown = may_be_stored and (not isinstance(error, EchoMQError) or error.is_outcome_unknown)
         reason = DiscardReason.UNCONFIRMED if is_unknown else DiscardReason.NOT_SENT
         for message, handle in zip(messages, results, strict=True):
@@ -481,7 +512,7 @@ class MiddlewareStack:
                 self._report_duplicate(message, handle.job_id)
 
     def _report_duplicate(self, message: Message[Any], actual_id: JobId) -> None:
-        """Run `on_discard` if sending a job has returned another one, which holds its unique key."""
+        """Run `on_discard` for a duplicate: a job for which the server has returned the id of an existing job."""
         if actual_id != id_of(message):
             self.run_discard_hooks(DiscardedJob(id_of(message), DiscardReason.DUPLICATE, actual_id))
 

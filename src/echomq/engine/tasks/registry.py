@@ -1,4 +1,10 @@
-"""Import an application's tasks, look them up by name, and decode job payloads into calls."""
+"""Import an application's tasks, look them up by name, and decode job payloads into calls.
+
+A job's payload is an *envelope*: the task name, the version of its arguments, the arguments and some options. For each
+job, the worker calls `TaskRegistry.decode`, which finds the task by that name and validates the arguments.
+
+`TaskRegistry` has no methods to add tasks. Those are in its subclass in `features/task_api/registry.py`.
+"""
 
 import importlib
 import pkgutil
@@ -19,12 +25,16 @@ from echomq.serialization.encryption import NO_KEYS, Keyring
 from echomq.serialization.envelope import Envelope, decode_envelope
 from echomq.serialization.tags import TypeRegistry
 
-# These import test libraries or run a program.
+# Modules and packages that discovery never imports, because they import test libraries or run a program.
 _SKIPPED: Final = frozenset({"tests", "test", "conftest", "migrations", "__main__"})
 
 
 ArgumentsCheck = Callable[[str, int, bytes | msgspec.Raw, int | None], None]
-"""Gets the task name, version, stored arguments and timeout, except for plain data. Raising prevents decoding."""
+"""A callback that `TaskRegistry.decode` calls before it decodes arguments in a way that may run application code.
+
+It gets the task name, the version, the stored arguments and the timeout. It can raise to prevent the decoding, which
+the worker does in order to move that work from its event loop to a thread.
+"""
 
 
 class TaskRequest(msgspec.Struct, frozen=True):
@@ -97,11 +107,12 @@ class TaskRegistry(Generic[Task_co]):
         self.types = TypeRegistry()
         self._tasks: dict[Task_co, Declaration] = {}
         self._by_name: dict[str, Task_co] = {}  # Includes aliases.
+        # The pairs of arguments for `import_task_modules` that `load` has yet to import.
         self._packages: list[tuple[str, str | None]] = []
 
     @property
     def keyring(self) -> Keyring:
-        """The application's encryption keys. Reading them makes its settings final. Internal."""
+        """The application's encryption keys. Once they are read, its settings can no longer change. Internal."""
         return self._get_keyring()
 
     def __iter__(self) -> Iterator[Task_co]:
@@ -125,6 +136,7 @@ class TaskRegistry(Generic[Task_co]):
         if task is not None:
             return task
         reason = "is not registered; check that its module is imported"
+        # If a task has the same function name in another module, it has probably been moved. Suggest an alias.
         function = name.rpartition(".")[2]
         if moved := [task.name for task in self if task.name.rpartition(".")[2] == function]:
             reason += f", or add the name to the `aliases` of {' or '.join(moved[:3])}"
@@ -151,10 +163,12 @@ class TaskRegistry(Generic[Task_co]):
         codec = definition.schema.codec if encoding == definition.encoding else definition.schema.arguments(encoding)
         arguments = envelope.arguments(encoding)
         timeout_ms = envelope.timeout_ms or definition.timeout_ms
+        # Application code can run in the constructor of a class, in a registered codec or in an upgrade.
         if check is not None and (codec.has_classes or self.types.by_name or envelope.v != definition.version):
             check(definition.name, envelope.v, arguments, timeout_ms)
         if envelope.v != definition.version:
-            # The arguments of a newer version may not decode here, but that must not dead-letter the job.
+            # For a newer version, `apply` raises `UnknownTaskError`, which leaves the job to another worker. Do not
+            # decode its arguments first, because a `DecodeError` would dead-letter the job instead.
             untyped = {} if envelope.v > definition.version else codec.decode_untyped(arguments)
             arguments = codec.encode_untyped(definition.upgrades.apply(untyped, envelope.v))
         max_attempts = envelope.max_attempts or definition.policy.max_attempts

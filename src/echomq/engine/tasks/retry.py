@@ -1,4 +1,12 @@
-"""Retry backoff, and the rules that decide whether a failed job runs again."""
+"""Retry backoff, and the rules that decide whether a failed job runs again.
+
+When an attempt raises an exception, the worker calls `decide_retry` with the task's `RetryPolicy`. The decision is a
+`Retry` (run again, using an attempt), a `Snooze` (run again without using an attempt) or a `Fail` (dead-letter the
+job). These classes are exceptions, so a task can also raise one to make the decision itself.
+
+A *lane* is a named part of a queue, such as the jobs of one tenant. A *durable step* is a call of `Context.step` or a
+wait such as `Context.sleep`, whose outcome is stored so that later attempts do not repeat it.
+"""
 
 import math
 from collections.abc import Callable, Iterator, Mapping
@@ -33,7 +41,8 @@ else:
     email_utils = LazyModule("email.utils")
 
 
-# The attempt is not counted, so a `Retry-After` of 0 would be a busy loop. After the maximum, the job just asks again.
+# The bounds for a `Retry-After` header. `RateLimited` uses no attempt, so a pause of 0 would be a busy loop. If the
+# service wants more than the maximum, the job runs too early, is refused again, and pauses again.
 _MIN_HEADER_PAUSE_S: Final = 1
 _MAX_HEADER_PAUSE_S: Final = 3600
 _DEFAULT_HEADER_PAUSE_S: Final = 60
@@ -157,7 +166,7 @@ class Suspend(Snooze):
 
 
 class AwaitKey(Snooze):
-    """Leaves a running job to a worker that has an encryption key. To middleware, it is a snooze."""
+    """Puts back a job whose encryption key this worker lacks, so that another can run it. Middleware sees a snooze."""
 
     def __init__(self, key_id: str) -> None:
         super().__init__(_MISSING_KEY_DELAY_S)
@@ -169,8 +178,9 @@ class RateLimited(Snooze):
 
     The job keeps its place in the queue, and this attempt does not count toward `max_attempts`.
 
-    One job can only pause the others `max_pauses` times. After that it waits alone, first for `retry_after` and then
-    twice as long each time, up to an hour. It never fails for this, however long the service refuses it.
+    One job can only pause the other jobs `max_pauses` times. After that, only the job itself waits: first for
+    `retry_after`, and then twice as long each time, up to an hour. Raising this exception never fails the job, however
+    long the service refuses it.
 
     Args:
         retry_after: The length of the pause: seconds, a timedelta, or the value of an HTTP `Retry-After` header. A
@@ -192,6 +202,7 @@ class RateLimited(Snooze):
 
 
 def _parse_retry_after(header: str) -> float:
+    """Return the pause in seconds for a `Retry-After` header, which is a number of seconds or an HTTP date."""
     seconds = math.nan
     try:
         seconds = float(header)
@@ -219,7 +230,8 @@ class Fail(ControlFlow):
 class DeadLetter(Fail):
     """Raised by features to end a job as dead or cancelled.
 
-    `is_compensated` means that a later step may have cleaned up.
+    `error` is the exception that logs and hooks report, if there is one. `is_compensated` means that the task began
+    another durable step after a step had failed. That later step may have cleaned up the work of the earlier steps.
     """
 
     def __init__(
@@ -248,14 +260,17 @@ class Cancel(DeadLetter):
 
 
 class LaneDeadlock(Fail):
-    """The decision for a job that has deadlocked its lane. Its error says so to the jobs that wait for it."""
+    """The decision for a job that waits for another job, which cannot start because waiting jobs fill their lane.
+
+    The stored error identifies the deadlock, so that any job that waits for this job's result is not retried either.
+    """
 
     def __init__(self) -> None:
         super().__init__("not retried: a retry would meet the same lane_concurrency")
 
 
 def unwrap_step_error(error: BaseException) -> BaseException | None:
-    """Return the exception that logs and hooks report for one that has ended an attempt."""
+    """Return the exception to report for an attempt: `error` itself, or what a `Suspend` or `DeadLetter` carries."""
     return error.error if type(error) is Suspend or type(error) is DeadLetter else error
 
 
@@ -286,7 +301,7 @@ class RetryPolicy(Struct, frozen=True, kw_only=True):
             raise InvalidOptionError("retry_strategy", self.retry_strategy, "a function that takes (error, attempt)")
 
     def with_options(self, options: Mapping[str, Any]) -> Self:
-        """Return a copy with those of the options that concern retries. Raises `InvalidOptionError`."""
+        """Return a copy with the retry options in `options` applied, ignoring None. Raises `InvalidOptionError`."""
         changes = {name: options[name] for name in self.__struct_fields__ if options.get(name) is not None}
         if not isinstance(backoff := changes.get("backoff"), Backoff | None):
             to_ms("backoff", backoff)  # Report an invalid delay under the name that the user wrote.
@@ -322,7 +337,10 @@ def decide_retry(policy: RetryPolicy, error: BaseException, attempt: int) -> Ret
 
 
 def find_control_flow(error: BaseException) -> ControlFlow | None:
-    """Return the control-flow exception in `error`, unwrapping the groups of one exception that `TaskGroup` raises."""
+    """Return the `Retry`, `Snooze` or `Fail` that `error` is or wraps, if any.
+
+    `asyncio.TaskGroup` wraps exceptions in a group, so a group that holds only one distinct exception is unwrapped.
+    """
     for _ in range(_MAX_GROUP_DEPTH):
         if isinstance(error, ControlFlow):
             return error

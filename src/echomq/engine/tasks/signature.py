@@ -1,4 +1,12 @@
-"""Split a task's parameters into those stored in the payload and those injected by the worker."""
+"""Split a task's parameters into those stored in the payload and those injected by the worker.
+
+`TaskSchema` calls `inspect_signature` when a task is defined, and again on first use. For example, in
+`def send(ctx: Context, user_id: int, db: Session = Depends(get_db))`, only `user_id` is stored with the job. The worker
+injects `ctx` and `db`. A third kind of parameter is *supplied* by a decorator on the function, and is ignored here.
+
+A batch task takes a list of items, but each of its jobs carries one value. Its signature is therefore rewritten to
+describe a single job.
+"""
 
 import inspect
 import types
@@ -126,6 +134,7 @@ def inspect_signature(
         if name not in declared:
             raise UnsupportedHintError(name, "is listed in `supplied`, but the function has no such parameter")
     remaining = [param for param in declared.values() if param.name not in supplied]
+    # Treat `db: Session = Depends(f)` as `db: Annotated[Any, Depends(f)]`, so `Session` does not have to resolve.
     markers = {param.name: typing.Annotated[Any, param.default] for param in remaining if _is_marker(param.default)}
     names = [*(param.name for param in remaining if param.name not in markers), "return"]
     hints = resolve_hints(function, names, _FALLBACK_NAMES if allow_undefined else None) | markers
@@ -154,8 +163,10 @@ def inspect_signature(
     stored = {param.name: param.kind for param in parameters if isinstance(param, PayloadParameter)}
     injected = [param.name for param in parameters if isinstance(param, InjectedParameter)]
     secret = find_secret_parameters(function, skipped=[*supplied, *injected])
+    # A batch job stores its value under `ITEM_PARAMETER`, whatever the function calls its list.
     secret = frozenset([ITEM_PARAMETER]) if is_batch and secret else secret
-    # An integration's function may wrap another call, as for a Celery task. It then locates the secrets itself.
+    # An integration's function may wrap another call, as for a Celery task. Such a function knows where the secrets
+    # of the wrapped call are stored, and reports that through its attribute `find_secret_paths`.
     paths = getattr(function, "find_secret_paths", lambda: stored_paths(stored.items(), secret))()
     return TaskSignature(parameters, returns, tuple(supplied), is_decorated, accepts_keywords, secret, paths)
 
@@ -173,6 +184,7 @@ def batch_returns_none(function: Callable[..., object]) -> bool:
 def _unbatch(parameters: list[Parameter], hints: dict[str, object]) -> tuple[list[Parameter], dict[str, object]]:
     """Replace the list of items with one value, and the return type with the type of an item's result."""
     dependencies = [_find_dependency(hints.get(param.name)) for param in parameters]
+    # The list of items is the first parameter, or the second after a `Context`.
     position = 1 if dependencies and isinstance(dependencies[0], type) else 0
     example = "such as `items: list[BatchItem[int]]`"
     if len(parameters) <= position:
@@ -260,8 +272,10 @@ def _accepts_keywords(function: Callable[..., object], supplied: Sequence[str]) 
         if type(function) is types.FunctionType and not hasattr(function, "__signature__"):
             own = get_signature(function, follow_wrapped=False).parameters
             kinds = {param.kind for param in own.values()}
+            # The wrapper has no `**kwargs`, and lacks one of the function's parameter names.
             if Parameter.VAR_KEYWORD not in kinds and not names <= {*own, *supplied}:
                 return False
+            # The wrapper has a parameter under a name of its own, which a call by keyword would not fill.
             if any(param.kind is Parameter.POSITIONAL_OR_KEYWORD and name not in names for name, param in own.items()):
                 return False
         function = function.__wrapped__

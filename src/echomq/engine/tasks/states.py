@@ -1,4 +1,11 @@
-"""`JobState`, and how it follows from what the protocol stores."""
+"""`JobState`, the state that users see, and how it is derived from what the server stores.
+
+The server has fewer states (`StoredState`). It stores a job that waits for a due time as `scheduled`, and records the
+reason separately as a `Wait`, such as a retry or a sleep. It stores a cancelled job as `dead`.
+
+A *flow* is a parent job that the server holds back until its child jobs have finished. That parent is
+`AWAITING_CHILDREN` without a due time. A job in `Context.wait_for` has the same `JobState`, but is `scheduled`.
+"""
 
 from collections.abc import Mapping
 from enum import StrEnum
@@ -19,9 +26,11 @@ class JobState(StrEnum):
         BLOCKED: Held back by a limit or a pause of its task or key.
         PENDING: Ready and waiting for a worker.
         ACTIVE: Leased to a worker.
-        AWAITING_CHILDREN: Suspended in `Context.wait_for`. Also the parent of a flow, which is only found by its tags.
+        AWAITING_CHILDREN: Suspended in `Context.wait_for`. The parent of a flow also has this state, but is only found
+            by its tags.
         DEAD: Dead-lettered. It stays until it is retried or deleted, or its retention period ends.
-        CANCELLED: It was cancelled, has stopped and has run any undos. If some are left, it is dead instead.
+        CANCELLED: It was cancelled, has stopped, and has run the `undo` functions of its durable steps, if any. A
+            cancelled job that still has undos to run is dead instead.
         COMPLETED: It succeeded, and its result or its record in the history is still stored.
         UNKNOWN: It exists, but is not queued or has an unrecognized state. Filters cannot select it.
         ABSENT: It does not exist. Filters cannot select it.

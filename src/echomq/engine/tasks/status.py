@@ -1,4 +1,13 @@
-"""Job status snapshots, progress reports and the events of `JobHandle.events`."""
+"""Job status snapshots, progress reports and the events of `JobHandle.events`.
+
+`JobHandle.status` and the inspector, which serves operators, read facts about a job from the server and put them in a
+`JobStatus`. The private functions below do no I/O. They turn those facts into `WaitReason`s, which answer the question
+"why is my job not running?" with a message and a hint, such as "the queue mail is paused" and the command to resume it.
+
+A *lane* is a named part of a queue, such as the jobs of one tenant. A *lease* is the time for which a worker owns an
+active job. A job's *journal* holds its signals and the outcomes of its durable steps (`Context.step`), and an *undo* is
+a function that reverses a finished step. A worker *defers* a job that it cannot run, by putting it back for later.
+"""
 
 from collections.abc import Iterable, Iterator
 from dataclasses import dataclass, field
@@ -55,33 +64,33 @@ class JobStatus:
         lane: The job's lane.
         priority: The job's priority, or 0 once it has completed.
         due_at_ms: When a delayed, retrying or sleeping job is due, or the wait of a durable step ends.
-        lease_expires_at_ms: When an active job is taken from its worker, unless that renews the lease.
+        lease_expires_at_ms: When an active job is taken from its worker, unless the worker renews the lease.
         overdue_ms: How long ago `due_at_ms` or `lease_expires_at_ms` passed without a worker acting on it.
             A due job counts as overdue after three seconds.
         started_at_ms: When the current attempt started.
         ahead: The number of jobs ahead of a pending job in its lane, or among the jobs without a lane.
-        higher_priority: How many of those have a higher priority.
+        higher_priority: How many of the jobs ahead have a higher priority.
         queue_paused: Whether the queue of a waiting job is paused.
         lane_paused: Whether the lane of a waiting job is paused.
         queue_limit: The concurrency limit that the server applies to the job's queue, if it keeps the job from running.
         lane_limit: The concurrency limit of the lane, if it keeps the job from running.
         lane_miscounted: Whether the lane only seems to be at that limit, because its count of active jobs is wrong.
         queue_paused_until_ms: When the timed pause of the queue ends, if it keeps the job from running.
-        lane_paused_until_ms: The same for the lane.
+        lane_paused_until_ms: When the timed pause of the lane ends, if it keeps the job from running.
         queue_paused_by: The job that has asked for the queue's timed pause by raising `RateLimited`.
-        lane_paused_by: The same for the lane.
+        lane_paused_by: The job that has asked for the lane's timed pause by raising `RateLimited`.
         rate_limits: How often this job has raised `RateLimited` since its last durable step or manual retry.
         queue_limited_until_ms: When the queue's rate limit allows the next job, if it keeps this one from running.
-        lane_limited_until_ms: The same for the lane.
+        lane_limited_until_ms: When the lane's rate limit allows the next job, if it keeps this one from running.
         task_paused: Whether an operator has paused the task of a waiting job.
         blocker: The limit of its task or key that keeps the job from running.
         active_jobs: The number of jobs running in the queue. Set only if this job is ready but not running.
-        workers: The number of workers subscribed to the queue. Set under the same condition.
+        workers: The number of workers subscribed to the queue. Set only if this job is ready but not running.
         workers_with_task: How many of the queue's workers know the job's task. Only the inspector sets this.
         free_slots: How many more jobs those workers can start. Only the inspector sets this.
         paused_workers: How many of those workers are paused. Only the inspector sets this.
         starting_workers: How many of those workers are still starting. Only the inspector sets this.
-        capped_workers: How many have free slots, but only for other queues. Only the inspector sets this.
+        capped_workers: How many workers have free slots, but only for other queues. Only the inspector sets this.
         worker: The `host:pid` of the worker that has reported running the job. Only the inspector sets this.
         batch_size: The number of jobs in the batch of an active job. Only the inspector sets this.
         awaits_batch: Whether that batch has yet to start. Only the inspector sets this.
@@ -94,7 +103,7 @@ class JobStatus:
         defer_cause: Why the last worker could not run the job: a code such as `missing_key`, and any details.
         unique_rule: For a unique job, how long it blocks duplicates: `finished`, `started` or `debounce`.
         duplicates: How many enqueues have returned this job instead of creating one.
-        follows: The id of an earlier job with the same unique key, beside which this one does not start.
+        follows: The id of an earlier job with the same unique key. This job does not start while that job runs.
         journal: The job's durable steps and signals, undecoded.
         waiting_step: The name of the step in which the job is sleeping or waiting for a signal.
         awaited_signals: The names of the signals that end that wait.
@@ -274,7 +283,9 @@ def _describe_unsent(status: JobStatus) -> WaitReason:
 
 
 def is_scheduled(status: JobStatus) -> bool:
-    """Return whether the protocol stores the job as `scheduled`, with a due time."""
+    """Return whether the server stores the job as `scheduled`, with a due time."""
+    # A job in `Context.wait_for` waits in a step, and has a due time. The parent of a flow, which the server holds
+    # back until its child jobs finish, has the same state but neither a step nor a due time.
     is_flow_parent = status.state is JobState.AWAITING_CHILDREN and status.waiting_step is None
     return is_stored_as_scheduled(status.state, is_flow_parent=is_flow_parent)
 
@@ -347,6 +358,7 @@ def _describe_suspension(status: JobStatus, step: str) -> WaitReason:
 
 def _undelivered_signals(status: JobStatus) -> Iterator[WaitReason]:
     def list_names(keys: Iterable[str]) -> str:
+        # A signal's key in the journal starts with its name, up to the first space.
         names = list(dict.fromkeys(key.partition(" ")[0] for key in keys))
         return ", ".join(names[:_MAX_LISTED_SIGNALS]) + (", …" if len(names) > _MAX_LISTED_SIGNALS else "")
 
@@ -392,6 +404,7 @@ def _cancellation(status: JobStatus) -> Iterator[WaitReason]:
 
 
 def _obstacles(status: JobStatus) -> Iterator[WaitReason]:
+    """Yield the pauses and limits of the queue, lane and task that keep the job from starting."""
     queue, lane = status.queue, status.lane
     if status.queue_paused:
         yield WaitReason(
@@ -444,6 +457,8 @@ def _task_obstacles(status: JobStatus) -> Iterator[WaitReason]:
     elif blocker.head is not None:
         hint = f"see `echomq job why {blocker.head}`"
         yield WaitReason("behind_job", f"behind the job {blocker.head}, which has to finish first", hint)
+    # A `Limit` in the code has a limiter named `<task>:<digest of key>[:<lane>]`, whose digest is empty without a key.
+    # The limiter of a limit that an operator has set has no colon.
     _, is_declared, key = blocker.limiter.partition(":")
     scope = "key" if key.removesuffix(":") else "task"
     hint = (
@@ -502,7 +517,8 @@ def _last_attempt(status: JobStatus) -> Iterator[WaitReason]:
         yield WaitReason("rate_limited", f"it has raised `RateLimited` {pluralize(status.rate_limits, 'time')}")
     if (cause := DeferCause.decode(status.defer_cause or "")) is not None:
         times = f" {pluralize(status.unknown_task_count, 'time')}" if status.unknown_task_count else ""
-        has_hint = status.workers_with_task == 0  # See `_worker_problems`.
+        # In this case `_worker_problems` gives the advice, so do not repeat it.
+        has_hint = status.workers_with_task == 0
         hint = None if has_hint else cause.describe_cure(status.task)
         yield WaitReason("deferred", f"deferred{times} because {cause.describe()}", hint)
     elif status.unknown_task_count:  # A custom consumer stores no cause.

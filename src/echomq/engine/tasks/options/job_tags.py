@@ -1,4 +1,8 @@
-"""The tags that a task declares, such as `order:{order_id}`, and their values for one job."""
+"""The tags that a task declares, such as `order:{order_id}`, and their values for one job.
+
+Tags are labels by which operators find jobs. A task's templates are validated when the task is defined, and are filled
+in at each enqueue: with `order_id=42`, the job gets the tag `order:42`. Tags are shown, so they must not hold secrets.
+"""
 
 import re
 from collections.abc import Callable, Collection, Mapping
@@ -19,6 +23,7 @@ def check_tag_templates(templates: object, function: Callable[..., object] | Non
     """Validate the `tags` option of a task. `function` is None for a batch task, whose names are not checked."""
     if not isinstance(templates, list | tuple) or not all(isinstance(template, str) for template in templates):
         raise InvalidOptionError("tags", templates, 'a list of tags, such as ["order:{order_id}"]')
+    # Validate the fixed text, with one character standing in for each placeholder.
     check_tags([_PLACEHOLDER.sub("…", template) for template in templates])
     parameters: Mapping[str, Parameter] = get_signature(function).parameters if function else {}
     accepts_any = function is None or any(item.kind is Parameter.VAR_KEYWORD for item in parameters.values())
@@ -38,9 +43,10 @@ def template_parameters(templates: Collection[str]) -> set[str]:
 
 
 def render_tags(templates: Collection[str], arguments: Mapping[str, object]) -> list[str]:
-    """Fill in a job's arguments. A tag is left out if one of them is missing, None, a collection or a secret."""
+    """Fill in a job's arguments. A tag is left out if its argument is missing, None, a collection or a secret."""
     tags = []
     for template in templates:
+        # The split alternates between fixed text and placeholders, so the odd indexes are paths such as `order.id`.
         parts = _PLACEHOLDER.split(template)
         for index in range(1, len(parts), 2):
             value = get_path(arguments, tuple(parts[index].split(".")))
@@ -59,5 +65,5 @@ def to_text(value: object) -> str | None:
     if value is None or isinstance(value, bool):
         return {None: "null", True: "true", False: "false"}[value]
     if isinstance(value, Collection) or (isinstance(value, int) and value.bit_length() > 10_000):
-        return None  # Python refuses to format such an integer.
+        return None  # Python refuses to convert a huge integer to a string.
     return value.isoformat() if isinstance(value, date | time) else str(value)

@@ -1,4 +1,10 @@
-"""The `limit` option of a task. Jobs that share a limit name the same *limiter*, which `features/limits/` enforces."""
+"""The `limit` option of a task: `Limit`, `Rate`, and the names of limiters.
+
+Jobs that share a limit name the same *limiter*. For example, with `Limit(concurrency=1, key="order_id")`, each order
+has its own limiter. This module only validates the option and derives that name. `features/limits/` enforces the limit.
+
+A *lane* is a named part of a queue, such as the jobs of one tenant.
+"""
 
 import hashlib
 import re
@@ -128,20 +134,21 @@ class Limit:
         concurrency: The maximum number of running jobs, up to 1,000.
         rate: How often jobs may start, as a `Rate` or a string such as "30/m". It spreads them evenly.
         quota: How many jobs may start in any period, such as "500/m", or a list of up to four such quotas. Jobs start
-            without delay until one is used up, unless lanes share it. Then a fifth is available at once, or four fifths
-            if its period is over 15 minutes, and the rest is released evenly. Every start counts, including a retry
-            and the end of a durable wait.
+            without delay until a quota is used up, unless lanes share the quota. A shared quota makes a fifth of its
+            count available at once, or four fifths if its period is over 15 minutes, and releases the rest evenly.
+            Every start counts, including a retry and the end of a durable wait.
         cost: The argument that has a job's cost, as an integer of at least 0. It can be a path, like `key`.
         cost_quota: Like `quota`, but for the sum of the jobs' costs. A call that costs more than this is rejected.
         key: Apply the limit to each value of this argument separately. A path such as "order.id" selects a part of an
             argument, and a list combines several. By default, all jobs of the task share the limit.
         per_lane: Apply the limit to each lane separately, as for a quota that belongs to one tenant. Otherwise, lanes
-            share it by their weights, even with `key`.
+            share the limit by their weights, even with `key`.
         ordered: Run one job at a time, in the order in which they were enqueued. A job waits until the previous one
             has finished, including its delay and its retries.
-        on_dead: What a dead job does to its successors in that order: `"block"` them until it is retried or deleted,
-            or let them `"skip"` it.
-        name: Tasks whose limits have the same name share them, and need the same queue. Defaults to the task's name.
+        on_dead: With `ordered`, what happens to the jobs behind a dead job. `"block"` makes them wait until the dead
+            job is retried or deleted, and `"skip"` lets them run.
+        name: Tasks whose limits have the same name share one limit, and must use the same queue. Defaults to the
+            task's name.
 
     Raises:
         ValidationError: A value is invalid, or contradicts another one.
@@ -158,6 +165,7 @@ class Limit:
     on_dead: Literal["block", "skip"] = "block"
     name: str | None = None
 
+    # Parsed forms: `paths` of `key`, such as (("order", "id"),), and `quotas` of `quota` and `cost_quota`.
     paths: tuple[tuple[str, ...], ...] = field(init=False, repr=False)
     quotas: tuple[Quota, ...] = field(init=False, repr=False)
 
@@ -198,6 +206,7 @@ class Limit:
         object.__setattr__(self, "quota", tuple(map(str, jobs)) or None)
         object.__setattr__(self, "cost_quota", tuple(map(str, costs)) or None)
         object.__setattr__(self, "quotas", (*jobs, *costs))
+        # `cost` and `cost_quota` must be set together.
         if (costs or self.cost is not None) and not (costs and isinstance(self.cost, str)):
             hint = 'For example: Limit(cost="tokens", cost_quota="200000/m")'
             raise InvalidOptionError(
@@ -220,12 +229,15 @@ def key_parameters(limit: Limit) -> frozenset[str]:
 def limiter_name(limit: Limit, task: str, lane: str | None, key: bytes) -> str:
     """Return `<limit or task>:<digest of key>[:<lane>]`. `key` holds the values of the arguments in `Limit.key`."""
     name = f"{limit.name or task}:{hashlib.sha256(key).hexdigest()[:24] if limit.paths else ''}"
-    # The second colon tells the server that lanes do not share the limit, so a job without a lane has it too.
+    # The second colon tells the server that the limit is per lane, so it is added even for a job without a lane.
     return f"{name}:{lane or ''}" if limit.per_lane else name
 
 
 def hash_limiter(keyring: Keyring, limiter: str) -> str:
-    """Hash the digest in a `limiter_name` with the encryption keys, if any, so that guesses cannot be tested."""
+    """Hash the digest in a `limiter_name` with the application's encryption keys, if it has any.
+
+    Otherwise, anyone who can read the server could find the value of the limit's key by hashing guesses.
+    """
     if not keyring.key_ids:
         return limiter
     name, digest, *lane = limiter.split(":", 2)

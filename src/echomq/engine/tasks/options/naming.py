@@ -1,4 +1,9 @@
-"""Task names: validation, and the default that is derived from a function."""
+"""Task names: validation, and the default that is derived from a function.
+
+A job names its task in its payload, so the producer and the worker must derive the same name, such as `shop.mail.send`.
+That takes extra work for a file that runs as a script: its module is `__main__`, but a worker imports it by its real
+name.
+"""
 
 import inspect
 import re
@@ -30,7 +35,7 @@ def check_aliases(name: str, aliases: object) -> tuple[str, ...]:
 
 
 def default_task_name(function: Callable[..., Any]) -> str:
-    """Return `module.qualname`, leaving out enclosing functions, and the module if it has no file."""
+    """Return `module.qualname`, without any enclosing functions. Code that has no file gets no module prefix."""
     qualname = function.__qualname__.rpartition("<locals>.")[2]
     module = module_name(function)
     return qualname if module is None else f"{module}.{qualname}"
@@ -44,7 +49,8 @@ def module_name(function: Callable[..., Any]) -> str | None:
     original = inspect.unwrap(function)
     if not inspect.isfunction(original):
         return script_module_name(vars(sys.modules["__main__"]))
-    # Debuggers and profilers run a script with its own globals, and a REPL has the `__file__` of its implementation.
+    # Use the function's own globals, because a debugger or profiler runs a script in separate globals.
+    # Recognize a REPL by a filename such as `<stdin>`, because its `__file__` is that of the REPL's implementation.
     return None if original.__code__.co_filename.startswith("<") else script_module_name(original.__globals__)
 
 

@@ -1,4 +1,8 @@
-"""The `on_commit` option, which delays an enqueue until a database commit. `features/transactions/` implements it."""
+"""The `on_commit` option, which delays an enqueue until a database commit. `features/transactions/` implements it.
+
+Without the delay, a worker could start the job before the rows that it needs are committed, or after a rollback. This
+module only has the types and the validation that the engine needs.
+"""
 
 from collections.abc import Awaitable, Callable
 from typing import NamedTuple, Protocol, runtime_checkable
@@ -14,11 +18,15 @@ class _Committable(Protocol):
 
 
 OnCommit = bool | str | _Committable | None
-"""The transaction to wait for: a SQLAlchemy session or connection, or a Django alias. False waits for none."""
+"""The transaction to wait for: a SQLAlchemy session or connection, or a Django alias. False sends at once."""
 
 
 class Deferral(NamedTuple):
-    """Callbacks, such as Django's `transaction.on_commit`, that arrange for jobs to be sent later. Internal."""
+    """The callbacks that arrange for jobs to be sent later. Internal.
+
+    `schedule` is a function such as Django's `transaction.on_commit`. It receives a function that sends the jobs, and
+    has it called when the time has come. Async callers use `schedule_async` instead, if it is set.
+    """
 
     schedule: Callable[[_Send], object]
     schedule_async: Callable[[_Send], Awaitable[object]] | None = None
@@ -43,6 +51,6 @@ def check_on_commit(value: object) -> OnCommit:
 
 
 def missing_integration_error(on_commit: OnCommit) -> InvalidOptionError:
-    """Return the error for an `on_commit` that nothing would honor."""
+    """Return the error for an `on_commit` option that is set although no integration handles its database."""
     hint = "Use `echomq.contrib.django`, or call `echomq.contrib.sqlalchemy.install(app, engine)`."
     return InvalidOptionError("on_commit", on_commit, "unset without an integration for its database", hint=hint)

@@ -1,4 +1,8 @@
-"""`Unique`: when two jobs of a task count as duplicates, and for how long."""
+"""`Unique`: when two jobs of a task count as duplicates, and for how long.
+
+When it enqueues a unique job, the producer hashes the task, the lane and the arguments into a *unique key*. The server
+drops the job if another job holds that key. A *lane* is a named part of a queue, such as the jobs of one tenant.
+"""
 
 import hashlib
 from collections.abc import Sequence
@@ -17,7 +21,7 @@ from echomq.serialization.encryption import Keyring
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Unique:
-    """Drop a job if an equivalent one exists, and return the handle of that one. `unique=True` means `Unique()`.
+    """Drop a job if an equivalent one exists, and return the existing job's handle. `unique=True` means `Unique()`.
 
     Jobs are equivalent if they have the same task, queue, lane and arguments. The enqueue option `unique_key` replaces
     the arguments in that comparison. A job that is dead or was deleted never blocks another one. A duplicate can bring
@@ -29,7 +33,8 @@ class Unique:
             first `"started"`. Defaults to `"finished"`, or to `"started"` with `debounce`.
         period: Also block duplicates for this long after the job was enqueued, even if it has completed.
         debounce: Delay the job by this long. Until it starts, a duplicate replaces its arguments and resets the delay.
-            After that, a duplicate is a new job, which waits for the running attempt and replaces any retries.
+            Once the job has started, a duplicate is a new job, which waits for the running attempt and replaces any
+            retries of the earlier job.
         max_delay: With `debounce`, the longest total delay. Defaults to no limit.
 
     Raises:
@@ -72,9 +77,10 @@ class Unique:
 
 
 def build_unique_key(unique: Unique, task: str, lane: str | None, identity: str | bytes, keyring: Keyring) -> UniqueKey:
-    """Return the key of a job, given the caller's key or the arguments in canonical form."""
+    """Return the unique key of a job. `identity` is the option `unique_key`, or the arguments in canonical form."""
     digest = hashlib.sha256(msgspec.msgpack.encode([task, lane, identity])).hexdigest()[:32]
     rule = UniqueRule(unique.until or "finished") if unique.debounce_ms is None else UniqueRule.DEBOUNCE
+    # With encryption, the server only gets a keyed hash. The plain digest stays in the client, to choose a shard.
     return UniqueKey(keyring.hash(digest), rule, unique.period_ms or 0, unique.max_delay_ms, plain_id=digest)
 
 
