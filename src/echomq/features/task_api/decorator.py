@@ -1,4 +1,9 @@
-"""The `@app.task` and `@app.batch_task` decorators."""
+"""The `@app.task` and `@app.batch_task` decorators.
+
+Each validates a function and its options, wraps the function in a `Task`, and adds that task to the application's
+registry. The overloads only serve type checkers, which derive the parameters of `enqueue` from the function. A *lane*
+is a named part of a queue, such as the jobs of one tenant. A *lease* is the time for which a worker owns a job.
+"""
 
 from collections.abc import AsyncIterator, Callable, Coroutine
 from dataclasses import replace
@@ -35,8 +40,8 @@ class TaskDecorator:
         priority: The default priority of its jobs, from -100 to 100. Higher runs first within a lane, or among the jobs
             without a lane. Defaults to 0.
         max_attempts: Total number of attempts, including the first. Defaults to the worker's setting, normally 20.
-            With 1, a job does not start twice: it is dead if a shutdown or a crash cuts it off. To run it again in
-            those cases but not after an exception, use `retry_on=()` instead.
+            With 1, a job does not start twice: it is dead if a shutdown or a crash cuts it off. To run a job again
+            after a shutdown or a crash, but not after an exception, use `retry_on=()` instead.
         timeout: Time after which an attempt is interrupted. Defaults to no limit.
         hard_timeout: Time after which an attempt that has not stopped is terminated with its process. Defaults to
             `timeout` plus `cancel_timeout`.
@@ -45,16 +50,16 @@ class TaskDecorator:
         backoff: A fixed delay between attempts, or a `Backoff`. Defaults to the worker's exponential backoff.
         retry_on: Retry only these exception types. Defaults to all.
         never_retry: Never retry these exception types.
-        retry_strategy: Called with the exception and the attempt number. Returns `Retry`, `Snooze` or `Fail`, or None
-            to apply the other options.
+        retry_strategy: Called with the exception and the attempt number. Returns `Retry`, `Snooze`, `RateLimited` or
+            `Fail`, or None to apply the other options.
         version: The version of the argument schema, 1 by default. See `Task.upgrade`.
         encoding: The format of arguments and results, "json" (the default) or "msgpack".
         compression: "zlib" compresses arguments of 1 KiB or more. Upgrade the workers before setting it.
         supplied: The parameters that a decorator on the function supplies. Callers leave them out.
         result_ttl: How long to store results, or None to discard them. Defaults to 10 minutes, or to None for
             generators and functions annotated `-> None`.
-        expires_in: Start no attempt later than this after the job was first due, and dead-letter the job instead. One
-            that has finished a durable step continues. Defaults to never.
+        expires_in: Start no attempt later than this after the job was first due, and dead-letter the job instead. A
+            job that has finished a durable step continues. Defaults to never.
         history: Whether to record its jobs, True by default. "metadata" omits arguments, headers and results.
         executor: Where a sync function runs: "thread", the default, or "process". No other option changes that.
         interruptible: Whether a task in a thread gets `asyncio.CancelledError` when its job is cancelled, outlasts a
@@ -64,8 +69,9 @@ class TaskDecorator:
             such as the Django integration, and has no effect otherwise. Defaults to the middleware's choice.
         on_type_mismatch: "error", the default, rejects an argument or result that does not match its annotation. "warn"
             logs one warning per parameter and passes the value on unchanged, which is meant for migrations.
-        outlive_lease: Whether a running attempt continues after its lease is lost, as one in a thread does by default.
-            Its outcome is discarded, and another attempt may run beside it. Timeouts still apply.
+        outlive_lease: Whether a running attempt continues after its lease is lost. An attempt in a thread does so by
+            default. The attempt's outcome is discarded, and another attempt may run at the same time. Timeouts still
+            apply.
         tags: Up to 8 labels to find its jobs by. They can include arguments, as in `["order:{order_id}"]` or
             `["user:{order.user_id}"]`.
         unique: True or a `Unique` to drop a job while an equivalent one exists. Defaults to False.

@@ -1,4 +1,12 @@
-"""Register the tasks of an application, and reject those that conflict."""
+"""Register the tasks of an application, and reject those that conflict.
+
+`@app.task` calls `add` when a task's module is imported. Two tasks must not share a name or an alias. However, a
+notebook cell or a reloaded module may define the same task again, and the new task then replaces the old one. A
+`Declaration` records which run of which module has defined a task, which tells these two cases apart.
+
+The registry also caches *references*: the definitions of tasks that this process enqueues by name alone, with
+`EchoMQ.task_by_name`.
+"""
 
 import sys
 from collections.abc import Callable, Container, Iterator
@@ -21,7 +29,8 @@ class MutableTaskRegistry(TaskRegistry[Task[..., Any]]):
     """Adds registration to `TaskRegistry`, the read-only view that users and the engine get.
 
     Attributes:
-        on_replace: Called with the declaration of a task that was redefined, that task and its replacement.
+        on_replace: Called when a task is redefined, with the old task's declaration, the old task and the new task. The
+            application uses it to update the task's schedules.
         possibly_unused: The names of tasks that an integration has registered in case a caller selects them. Workers
             start no task processes for them in advance.
     """
@@ -53,6 +62,7 @@ class MutableTaskRegistry(TaskRegistry[Task[..., Any]]):
         self._check_shared_limit(task, replaced)
         self._tasks[task] = declaration
         self._by_name.update(dict.fromkeys(task.definition.names, task))
+        # Remove the replaced tasks, including any aliases that the new task no longer has.
         for old in replaced:
             self._by_name = {name: other for name, other in self._by_name.items() if other is not old}
             self.on_replace(self._tasks.pop(old), old, task)
@@ -115,6 +125,7 @@ class MutableTaskRegistry(TaskRegistry[Task[..., Any]]):
             yield from task.definition.schema.find_errors()
 
     def _check_shared_limit(self, task: Task[..., Any], replaced: Container[Task[..., Any]]) -> None:
+        """Reject a task whose limit has the name of another task's limit, but other settings or another queue."""
         if (limit := task.definition.limit) is None:
             return
         for other in self:

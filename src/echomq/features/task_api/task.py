@@ -1,4 +1,13 @@
-"""The object returned by `@app.task`."""
+"""`Task`, the object that `@app.task` returns in place of the function.
+
+`task.enqueue(...)` validates and serializes the arguments into a `Message`, and hands that to the application's
+producer, which sends the job. `task.options(...)` returns a copy of the task with other enqueue options, and
+`task.node(...)` describes a call as a *node*: one job of a workflow. A *lane* is a named part of a queue, such as the
+jobs of one tenant.
+
+The long lists of overloads exist only for type checkers. They check the types of positional arguments, by matching the
+task against the protocols in `_call_shapes.py`.
+"""
 
 import functools
 from collections.abc import Awaitable, Callable, Iterable, Mapping, Sequence
@@ -95,7 +104,9 @@ class Task(Generic[P, R]):
         resolved_options: The task's defaults with `overrides` applied.
     """
 
-    if not TYPE_CHECKING:  # Other queues' names, which type checkers should still report as missing.
+    # Names from other job queues, such as Celery, raise an `AttributeError` that says what to use instead. They are
+    # hidden from type checkers, which should still report them as missing.
+    if not TYPE_CHECKING:
         delay = AttributeHint("`task.enqueue(...)` or `await task.aenqueue(...)`")
         apply_async = AttributeHint("`task.options(...).enqueue(...)` or `await task.options(...).aenqueue(...)`")
         delay_on_commit = AttributeHint("`task.options(on_commit=True).enqueue(...)`")
@@ -146,8 +157,8 @@ class Task(Generic[P, R]):
         To set a lane, a delay or other job options, use `task.options(...).enqueue(...)`.
 
         Returns:
-            A handle to wait for, inspect or cancel the job. The duplicate of a unique job gets the existing one,
-            and `is_new` is False.
+            A handle to wait for, inspect or cancel the job. For the duplicate of a unique job, the handle refers to
+            the existing job, and `is_new` is False.
 
         Raises:
             InvalidArgumentsError: The arguments do not match the function's signature or cannot be serialized.
@@ -161,6 +172,7 @@ class Task(Generic[P, R]):
 
     async def aenqueue(self, /, *args: P.args, **kwargs: P.kwargs) -> JobHandle[R]:
         """Asynchronous version of `enqueue`."""
+        # In a Django project, hooks may use the ORM, which refuses to run on an event loop. Enqueue in a thread then.
         in_thread = self._backend.middleware.in_thread
         enqueue = in_thread(self._backend.producer.enqueue) if in_thread else self._backend.aproducer.enqueue
         return await enqueue(self._build_message(args, kwargs))
@@ -279,7 +291,8 @@ class Task(Generic[P, R]):
         """
         return self._build_message(args, kwargs)
 
-    # See _call_shapes.py. Each number of arguments has two overloads, because a chain may supply the first parameter.
+    # See _call_shapes.py. Each number of arguments has two overloads, because in a chain the previous node's result may
+    # fill the first parameter.
     # Keywords stay unchecked: any of them may be a node, which no signature can express.
     if TYPE_CHECKING:
 
@@ -318,6 +331,7 @@ class Task(Generic[P, R]):
             InvalidOptionError: The task is unique or expires, or an option from `options()` does not apply to nodes.
         """
         resolved = self.resolved_options
+        # These options could keep a job from running, but the rest of the workflow depends on each node.
         conditions = {"unique": resolved.unique, "expires_in": resolved.expires_in_ms and resolved.expires_in_ms / 1000}
         for name, value in conditions.items():
             if value is not None:
@@ -349,13 +363,15 @@ class Task(Generic[P, R]):
             job_id: An id from `app.jobs(queue).mint()`. Enqueueing an id that is still in the queue has no effect.
             max_attempts: Total number of attempts, including the first. With 1, the job does not start twice.
             timeout: Time limit for each attempt.
-            hard_timeout: When an attempt is terminated. Without `timeout` in the same call, that is the only limit.
+            hard_timeout: Time after which an attempt is terminated. Without `timeout` in the same call, this is the
+                job's only time limit.
             expires_in: Start no attempt later than this after the job was first due. None disables expiry.
             headers: String metadata, available to the task and to middleware as `ctx.headers`.
             tags: Labels to find the job by, such as `["order:12345"]`, in addition to the task's. At most 8 in total.
-            last_error: For a delayed job that repeats a failed one, that job's error. It is then listed as retrying.
+            last_error: For a delayed job that repeats a failed job, the error of the failed job. The new job is then
+                listed as retrying.
             on_commit: The SQLAlchemy session or connection, or the Django alias, whose commit the job waits for.
-                False sends it at once. By default, it waits for the transaction that the caller has open.
+                False sends the job at once. By default, the job waits for the transaction that the caller has open.
             wait_for_capacity: How long to wait while the queue or lane is at its `max_backlog`. By default, enqueueing
                 raises `QueueFullError` immediately.
             unique: True or a `Unique` to drop the job if an equivalent one exists, or False to enqueue it regardless.
@@ -459,6 +475,7 @@ class TaskFunction(Task[P, R], Generic[P, R, CallP, CallR]):
                 f"Calling task {self.name} directly would run it here and ignore its options."
                 " Use `task.options(...).enqueue(...)` or `await task.options(...).aenqueue(...)`."
             )
+        # If the caller omits a parameter such as `db=Depends(...)`, the function would receive the marker itself.
         for name, position in self._dependency_defaults.items():
             if name not in kwargs and (position is None or position >= len(args)):
                 raise TypeError(f"Only a worker injects `{name}`. To call task {self.name} directly, pass `{name}=`.")
@@ -471,7 +488,7 @@ class TaskFunction(Task[P, R], Generic[P, R, CallP, CallR]):
         declared = get_signature(self.definition.function).parameters
         names = {name for name, param in declared.items() if isinstance(param.default, Dependency)}
         if not names:
-            return {}  # Other tasks can be called before their annotations can be resolved.
+            return {}  # Do not read `schema.signature`, because the annotations may not be resolvable yet.
         return {
             param.name: None if param.kind is Parameter.KEYWORD_ONLY else position
             for position, param in enumerate(self.definition.schema.signature.all)
