@@ -9,11 +9,15 @@
 -- Reply:
 --   `[now, total, suspended, last_at]`: `suspended` is 1 while nothing may be purged
 --
--- `total` is the sum of all recorded jumps, and `last_at` the time at which the latest was recorded, or 0.
+-- A script cannot tell a jump of the clock from a period without calls. Workers therefore call this periodically
+-- without arguments, and compare `now` with their own clocks. A worker that sees a jump calls again with the arguments.
 --
--- A script cannot tell a jump from a time without calls, so workers compare its replies with their own clocks. The
--- compare-and-set on `total` records each jump once. That suspends purging for an hour, and moves up to 10,000 leases
--- along with the clock. A doubt only suspends purging, at most once a day, so a lasting skew cannot stop it for good.
+-- `total` is the sum of all recorded jumps, and `last_at` is the time at which the latest was recorded, or 0. A jump is
+-- only recorded if the caller's `total` is still current, so a jump that many workers report counts once.
+--
+-- Recording a jump suspends *purging*, the deletion of old records, for an hour. It also moves up to 10,000 leases of
+-- running jobs along with the clock. A caller that cannot tell which clock is wrong reports a *doubt*. A doubt only
+-- suspends purging, and at most once a day, so that a lasting skew cannot stop purging for good.
 --@use now_ms
 --@use parse_int
 --@use format_int
@@ -27,7 +31,8 @@ local stored_total, stored_until, stored_at = unpack(read_key('HMGET', clock_key
 local last_at = tonumber(stored_at or '') or 0
 local sum, suspended_until = tonumber(stored_total or '') or 0, tonumber(stored_until or '') or 0
 
--- Return the new deadlines of the leases from before the jump. Each holder gets the time to renew its lease.
+-- Return `{deadline, id, ...}` with new deadlines for the leases that were granted before the jump. Every new deadline
+-- is at least one lease from now, so that the job's worker has time to renew it.
 local function plan_leases(jump, lease)
   local from = jump > 0 and '-inf' or format_int(now - jump - 60000)
   local to = jump > 0 and format_int(now + lease) or '+inf'
@@ -40,7 +45,8 @@ local function plan_leases(jump, lease)
   return moved
 end
 
-local suspends, leases = suspended_until > now + HOUR_MS, {} -- The suspension lasts no longer than its period either.
+-- A suspension that ends over an hour from now was stored before the clock went back. Restart it from now.
+local suspends, leases = suspended_until > now + HOUR_MS, {}
 if lease_ms then
   local sign, size = string.match(jump_ms, '^(%-?)(.*)$')
   local jump, lease = parse_int('jump_ms', size, 0) * (sign == '' and 1 or -1), parse_int('lease_ms', lease_ms, 1)
@@ -52,7 +58,8 @@ if lease_ms then
 end
 if suspends then
   suspended_until = now + HOUR_MS
-  call('HDEL', clock_key, 'until') -- It is allowed at maxmemory, and so is every write after the first.
+  -- A deletion is allowed at maxmemory, and so is every write after the first.
+  call('HDEL', clock_key, 'until')
   call(
     'HSET',
     clock_key,

@@ -8,8 +8,14 @@
 -- Reply:
 --   `[count, cursor]`: the number of corrected times; the cursor is empty at the end of a pass
 --
--- Such times were written before the clock went back. Each is judged by its own period, so this is safe to call at any
--- time, and never touches a job that waits for a date. See also `rewind_schedule`.
+-- When the server's clock goes back, stored due times end up too far in the future. For example, after a jump back by a
+-- day, a job with a five-minute delay would wait for a day. This script makes that job due in five minutes. Workers
+-- call it after a jump, and also periodically, to repair a jump that no worker has seen.
+--
+-- Each time is compared with its own *period*, the duration from which it was computed. The script is therefore safe to
+-- call at any time, and never touches a job that waits for a date. See also `rewind_schedule`.
+--
+-- A *lane* (`group`) is a sub-queue, such as the jobs of one tenant. A *gate* enforces a limit of a task.
 --@use parse_limit
 
 -- These sorted sets are scored by time. `expiries` is first, because later sets depend on its buckets and pauses.
@@ -45,12 +51,13 @@ end
 --@use read_key
 local now = now_ms()
 
--- Return the time one period from now, if `due` is later than that.
+-- Return the time one period from now if `due` is later than that by more than the tolerance, and otherwise nil.
 local function rewound(period, due)
   return period and due - now > period + TOLERANCE_MS and now + period or nil
 end
 
--- A bucket is `<rate> <remainder> <time when full>` (see load_throttle). A corrected bucket is empty as of now.
+-- A token bucket is `<count> <period> <burst> <remainder> <time when full>` (see load_throttle). A corrected bucket is
+-- empty as of now.
 local function rewind_bucket(bucket_key, text)
   local rate, count, period, burst, full_at = string.match(text, '^(([1-9]%d*) (%d+) (%d+)) %d+ (%d+)$')
   local fill_ms = rate and math.ceil(burst * period / count)
@@ -61,6 +68,7 @@ local function rewind_bucket(bucket_key, text)
   return nil
 end
 
+-- The end of a timed pause has a copy: in `meta` for the whole queue (an empty `group`), or in `gpauses` for a lane.
 local function rewind_pause(pause_key, text, group)
   local duration, due = string.match(text, '^(%d+) (%d+)$')
   local time = rewound(duration, due)
@@ -75,7 +83,7 @@ local function rewind_pause(pause_key, text, group)
   return time
 end
 
--- The row's `step:<name>` fields repeat the due times of durable steps, such as sleeps. `times` maps old to new.
+-- The `step:<name>` fields of a job's hash repeat the due times of steps such as sleeps. `times` maps old to new.
 local function rewind_journal(job_key, times)
   local fields = call('HGETALL', job_key)
   for i = 1, #fields, 2 do
@@ -86,7 +94,7 @@ local function rewind_journal(job_key, times)
   end
 end
 
--- Each of these corrects what a member of its set stands for, and returns the member's new score, or nil.
+-- One function for each of SETS. It corrects the keys behind one member, and returns the member's new score, or nil.
 local rewind = {}
 
 rewind.expiries = function(name)
@@ -103,8 +111,8 @@ rewind.throttled = function(group, score)
   return rewound(throttle and throttle.opens_at() - now or 0, score)
 end
 
--- A gate corrects its quotas and reservations when it is checked, so it is only made due. The score of an idle gate
--- can be ahead for a good reason, so the reply does not count gates.
+-- A gate corrects its own quotas and reservations when it is checked, so it is enough to make that check due. The score
+-- of an idle gate can be ahead for a good reason, so the reply does not count gates.
 rewind.gates = function(_, score)
   local is_idle = score >= idle_score(0)
   local checked_at = score - (is_idle and idle_score(0) or GATE_CHECK_MS)
@@ -127,6 +135,7 @@ rewind.schedule = function(id, score)
   if read_wait(job) == 'hooks' then -- It is held for a fixed time, while a worker runs its enqueue hooks.
     return rewound(hold_until(now) - now, score)
   end
+  -- `delays` has `<duration> <due>` for each of the job's latest waits that was given as a duration.
   local delays = string.gsub(job.delays or '', '(%d+) (%d+)', function(duration, due)
     times[tonumber(due)] = rewound(duration, due)
     return format_delay(duration, times[tonumber(due)] or due)
@@ -149,7 +158,8 @@ local rules = cursor == '' and read_key('HGETALL', base .. 'gate_rules') or {}
 
 -- This key never exists. A deletion is allowed at maxmemory, and so is every write after the first.
 call('DEL', base .. 'clock:none')
--- With a declaration in the future, a task's limit would outlast its removal from the code. See declare_rule.
+-- The rule for a task's limit ends with the time when a worker last declared it. If that time stayed in the future, the
+-- limit would outlast its removal from the code. See declare_rule.
 for i = 1, #rules, 2 do
   local rule, declared_at = string.match(rules[i + 1], '^(.*|.*|.*|)(%d+)$')
   if rule and rewound(0, declared_at) then
@@ -157,6 +167,7 @@ for i = 1, #rules, 2 do
   end
 end
 
+-- The cursor is `<index in SETS> <score> <member>` of the last entry that was examined.
 local first_set, after_score, after_member = string.match(cursor, '^([1-5]) ([%d.e+]+) (.*)$')
 local count = 0
 for index = tonumber(first_set or '1'), #SETS do
