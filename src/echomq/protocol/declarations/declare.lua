@@ -14,14 +14,17 @@
 -- Reply:
 --   `[[version, epoch, location, previous location], ...]`: one per subject; empty if no live release holds it
 --
--- During a deploy, old and new workers may define different schedules and limits, and this decides whose apply. Each
--- worker calls it every few seconds. A *subject* is one such definition, for example `limits mail`. Workers with the
--- same definitions form a *release*, which is live while any of them is.
+-- During a deploy, old and new workers may define different schedules and limits. This script decides whose definitions
+-- apply. Each worker calls it every few seconds. A *subject* is one such definition, for example `limits mail`. Workers
+-- with the same definitions form a *release*, which is live while any of its workers is.
 --
--- A newly deployed release takes over all its subjects. After that, it only takes those whose release is no longer
--- live, so overlapping releases do not alternate. A release is new if it has not been live for a minute, which a
--- restart of its workers does not take. The epoch rises whenever the version changes. No argument but a subject may
--- contain a space.
+-- A newly deployed release takes over all its subjects. After that, a release only takes a subject whose holder is no
+-- longer live, so two overlapping releases do not alternate. A release counts as new if it has not been live for a
+-- minute, which is longer than a restart of its workers takes.
+--
+-- The *epoch* of a subject rises whenever its version changes, so it shows which of two definitions is newer. The
+-- previous location tells a worker where to find a schedule that has moved. No argument but a subject may contain a
+-- space.
 --@use parse_int
 --@use now_ms
 --@use format_int
@@ -81,6 +84,7 @@ for i = more_args_at, #ARGV, more_args_width do
   local is_held = holder and is_live(holder)
   if ttl and ttl > 0 and (is_new or not is_held) then
     if version ~= ARGV[i + 1] then
+      -- The epoch is at least the current time, so that it still rises after the server has lost its data.
       epoch = format_int(math.max(now, tonumber(epoch or 0) + 1))
       previous = location ~= ARGV[i + 2] and location or ''
     end
