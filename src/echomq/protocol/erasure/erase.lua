@@ -13,8 +13,12 @@
 --   `["moved"]`: the job is being moved, or has been
 --   `["left_state"]`: the job is not in `state`
 --
--- Whatever depends on the job is notified as by `remove`, but the notice has no payload. The result keeps its key,
--- which shows a producer that resends the job that it has already run.
+-- An operator's *erasure* removes every trace of some jobs, for example to delete personal data. This call handles one
+-- job. The *row* is the job's hash. A *tombstone* is the short record of a job that was cancelled while it waited. An
+-- *undo* reverses a step that the job has already run.
+--
+-- Whatever depends on the job is notified as by `remove`, but without the job's payload. The result is overwritten
+-- instead of deleted, because its key shows a producer that resends the job that the job has already run.
 --@use read_row
 --@use is_locked
 --@use load_lane
@@ -51,6 +55,7 @@ elseif job.undo then
   return { 'undo' }
 end
 
+-- A job with a `group` waits in the sorted set of that sub-queue (lane) instead of in `pending`.
 local waits_in_lane = job.group and read_key('ZSCORE', base_key .. 'g:' .. job.group .. ':pending', id)
 if waits_in_lane then
   load_lane(base_key, job.group) -- type check
@@ -67,7 +72,8 @@ end
 if call('EXISTS', job_key .. ':output') == 1 then
   local _, keep_ms = read_output_size(base_key, id)
   delete_output(base_key, id)
-  if not has_row then -- While its result or receipt lasts, a reader would conclude that it never had output.
+  -- Without this marker, a reader that finds the job completed would conclude that it never had output.
+  if not has_row then
     call('SET', job_key .. ':output:end', 'erased')
     delete_at(job_key .. ':output:end', now_ms() + math.max(keep_ms, 600000))
   end

@@ -8,6 +8,10 @@
 -- Reply:
 --   `1`: replaced
 --   `0`: the list no longer has the entry
+--
+-- An operator's *erasure* removes every trace of some jobs, for example to delete personal data. The client finds a
+-- list entry that mentions such a job, and passes a cleaned copy. The entry is looked up by its value, because its
+-- index may have changed since the client read the list.
 --@use read_key
 
 local length = read_key('LLEN', list_key)
@@ -15,6 +19,7 @@ local index = redis.call('LPOS', list_key, old)
 if not index then
   return 0
 end
-redis.call('LTRIM', list_key, 0, length) -- allowed at maxmemory, unlike a first LSET
+-- This LTRIM removes nothing. It is allowed at maxmemory, unlike LSET, and so is every write after the first.
+redis.call('LTRIM', list_key, 0, length)
 redis.call('LSET', list_key, index, new)
 return 1

@@ -10,7 +10,12 @@
 --   `1`: erased, or there is no such node
 --   `0`: the node is enqueued, so its job or its outcome may be on the way
 --
--- The node keeps its state. It fails if it is enqueued later, and so does a node that needs its result.
+-- An operator's *erasure* removes every trace of some jobs, for example to delete personal data. A workflow keeps its
+-- own copy of each job's payload and outcome, in the job's *node*, so an erasure also calls this for a job of a
+-- workflow.
+--
+-- The node keeps its state. If the workflow enqueues the node later, the node fails. So does a node that needs the
+-- erased result.
 --@use erased_result
 --@use read_key
 
@@ -24,7 +29,8 @@ local state = string.match(call('HGET', key, 's' .. index) or '', '^%l+')
 if state == 'enqueued' and force ~= '1' then
   return 0
 end
-if call('HDEL', key, 'r' .. index) == 1 then -- allowed at maxmemory
+-- HDEL first: it is allowed at maxmemory, and so is every write after the first.
+if call('HDEL', key, 'r' .. index) == 1 then
   call('HSET', key, 'r' .. index, state == 'completed' and erased_result() or 'the job was erased')
 end
 call('HSET', key, 'p' .. index, 'erased')

@@ -11,7 +11,12 @@
 --   `1`: replaced, or the batch does not exist
 --   `0`: the batch has changed; read it again
 --
--- A filter finds a completed job through its record or its tags, so an interruption must leave both or neither.
+-- An operator's *erasure* removes every trace of some jobs, for example to delete personal data. The history stores
+-- completed jobs in batches, each an opaque string in `history:<number>`. The client reads a batch, removes the erased
+-- jobs from it, and stores the rest with this compare-and-set.
+--
+-- A member of `tags:due` names one job's searchable tags, as in `order:7 JOB1`. A search finds a completed job through
+-- its record or its tags. Both are removed in one call, so that an interrupted erasure leaves both or neither.
 --@use unindex_tags
 --@use read_key
 
@@ -20,7 +25,8 @@ local stored = read_key('GET', key)
 if stored and stored ~= old then
   return 0
 end
-redis.pcall('ZREM', base_key .. 'tags', '') -- allowed at maxmemory, and so is every write after the first
+-- This ZREM removes nothing. It is allowed at maxmemory, and so is every write after the first.
+redis.pcall('ZREM', base_key .. 'tags', '')
 unindex_tags(base_key, more_args_at)
 if stored then
   redis.call('SET', key, new, 'KEEPTTL')

@@ -6,11 +6,18 @@
 --   group  lane name
 -- Reply:
 --   `count`: the number of periods that had the lane
+--
+-- A *lane* is a sub-queue, often named after a customer. When an operator erases the data of a lane, this call removes
+-- its name from the usage statistics, which have one hash for each minute and hour.
+--
+-- The *share* is the hash of worker time by lane from which the queue decides whose turn is next. A lane's entry there
+-- is only removed if the lane is listed in `share:idle`, because it has no waiting jobs.
 --@use now_ms
 --@use format_int
 
 local minute, count = math.floor(now_ms() / 60000), 0
-for age = -1, 62 do -- This covers the lifetime of the minutes, and that of the hours.
+-- A minute's hash lasts 61 minutes and an hour's hash 25 hours, so this range covers both.
+for age = -1, 62 do
   -- There is a hash for each minute (`m<number>`) and each hour (`h<number>`) since the Unix epoch.
   for _, period in ipairs({ 'm' .. format_int(minute - age), 'h' .. format_int(math.floor(minute / 60) - age) }) do
     count = count + (redis.pcall('HDEL', base_key .. 'series:lanes:' .. period, group) == 1 and 1 or 0)

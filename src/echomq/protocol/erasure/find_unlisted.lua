@@ -7,8 +7,12 @@
 -- Reply:
 --   `[cursor, [[number, records], ...]]`: call again until the cursor is "0"
 --
--- The list can be evicted or expire before its batches, and then starts again at 1. Nothing is scanned if its running
--- total covers every job that has completed, because it has then never been lost.
+-- The history stores completed jobs in numbered batches, `history:<number>`, and the list `history` is their index. The
+-- list can be evicted or expire before its batches, and its numbers then start again at 1. An operator's *erasure*,
+-- which removes every trace of some jobs, calls this to find the batches that were left behind.
+--
+-- Each entry of the list has a running total of jobs. If the last total equals the queue's count of completed jobs, the
+-- list has never been lost, and nothing is scanned.
 --@use parse_batch
 --@use parse_cursor
 --@use prefix_pattern

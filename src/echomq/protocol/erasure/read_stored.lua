@@ -8,15 +8,17 @@
 -- Reply:
 --   `[next, [[value, ...], ...]]`: pass `next` as `start` until it is 0
 --
--- An erasure uses this to search for a job's data. What an item holds depends on the key:
+-- An operator's *erasure* removes every trace of some jobs, for example to delete personal data. The client uses this
+-- script to search the keys that many jobs share. What an item holds depends on the key:
 --
 -- - `history`: `[number, ids, records]` for each batch of completed jobs.
--- - `workflow:<id>`: `[definition, status, job, outcome]` for each node.
--- - `tags:due` and `tags:done`: `[member]`, or `[member, "exists"]` if the job has a row, a tombstone, a result or output.
--- - Any other key: `[entry]`.
+-- - `workflow:<id>`: `[definition, status, job, outcome]` for each node of the workflow's graph.
+-- - `tags:due` and `tags:done`: `[member]`, where the member is a job's tags and id. It is `[member, "exists"]` if the
+--   job still has its hash, a result, output or a *tombstone*, which is the record of a cancelled job.
+-- - Any other key is a list, and has `[entry]` for each entry.
 --
--- Lists and sorted sets lose entries at their start, which would make a reader skip items. They are therefore read
--- from their end, and an item can appear twice. A page has up to 250 items, and ends early after 4 MiB.
+-- Lists and sorted sets lose entries at their start, which would make a reader skip items. They are therefore read from
+-- their end, and an item can appear twice. A page has up to 250 items, and ends early after 4 MiB.
 --@use parse_int
 --@use parse_batch
 --@use read_key
@@ -34,6 +36,7 @@ local function read_from_end(command, to_item)
   end
 end
 
+-- An entry of `history` has the batch's number and job ids. The records are in the key `history:<number>`.
 local function to_batch(entry)
   local number, _, _, _, _, ids_at = parse_batch(entry)
   if not number then
