@@ -7,6 +7,8 @@
 --   keep   maximum entries to keep
 -- Reply:
 --   `count`: number of entries now stored
+--
+-- The audit log records the actions of operators, such as pausing a queue. `read_audit` reads it.
 --@use parse_int
 --@use read_key
 

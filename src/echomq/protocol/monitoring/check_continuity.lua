@@ -8,9 +8,12 @@
 -- Reply:
 --   `[seen, lost_from]`: `lost_from` is the time that the server went back to, 0 if it is empty, or -1 if nothing was lost
 --
--- Workers call this periodically, and each call stores its time. If the caller's previous time is missing, a restart or
--- a failover has lost it, along with other writes. The loss is added to `marks` as
--- `loss <time of the first call after it> <lost_from>`, which is the same for every worker that notices.
+-- Workers call this periodically. Each call stores its time in `continuity`, and the worker passes that time to its
+-- next call. If the time is missing by then, a restart or a failover has lost it, along with other writes.
+--
+-- The loss is added to `marks`, the timeline that operators see, as
+-- `loss <time of the first call after the loss> <lost_from>`. That text is the same for every worker that notices the
+-- loss, so the loss is listed once.
 --@use parse_int
 --@use now_ms
 --@use format_int
@@ -24,7 +27,8 @@ local now = math.max(now_ms(), own + 1) -- After a failover, the clock may be be
 local lost_from = -1
 if not read_key('ZSCORE', continuity_key, format_int(own)) and own > 0 then
   local before = redis.call('ZRANGE', continuity_key, format_int(own), 0, 'REV', 'BYSCORE', 'LIMIT', 0, 1)[1]
-  if before or redis.call('ZCARD', continuity_key) < MAX_CALLS then -- Otherwise it may have been trimmed.
+  -- If the set is full and has no earlier call, the caller's time may have been trimmed instead of lost.
+  if before or redis.call('ZCARD', continuity_key) < MAX_CALLS then
     local after = redis.call('ZRANGE', continuity_key, format_int(own), '+inf', 'BYSCORE', 'LIMIT', 0, 1)[1]
       or format_int(now)
     lost_from = tonumber(before) or 0

@@ -4,6 +4,9 @@
 --   workers  worker ids by expiry (zset)
 -- Reply:
 --   `["workers", [id, expiry, ...]]`: up to 10000 workers, with the expiry in Unix ms as a string
+--
+-- Each running worker renews its entry with `report_worker`, so this lists the live workers. A tool then fetches their
+-- status reports with `read_reports`.
 --@use now_ms
 --@use read_key
 

@@ -8,6 +8,9 @@
 --   {period}  `m<minute>` or `h<hour>`, counted from the Unix epoch
 -- Reply:
 --   `["series", [[task, record, ...], ...]]`: the records of each period, as `record_series` has stored them
+--
+-- This is the data of the charts. Each period is a hash, `series:<period>`, with one record of counts and timings for
+-- each task.
 --@use read_key
 
 if #ARGV - more_args_at >= (scope == 'all' and 20 or 1000) then

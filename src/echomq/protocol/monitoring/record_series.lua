@@ -9,6 +9,9 @@
 -- Reply:
 --   `count`: records merged
 --
+-- Each worker counts its finished attempts in memory, and periodically adds them to these hashes, which feed the
+-- charts.
+--
 -- `protocol/series.py` numbers the columns. For example, `2 40 3 1` means 40 completions and 1 failure. Columns 0 and 1
 -- are the longest wait and run, so they keep the larger value, and the others are added up. A period that has 200 task
 -- names counts further ones as `(other)`. Both keys expire 25 hours after their last write.
@@ -16,10 +19,12 @@
 
 local call, gmatch, tonumber = redis.call, string.gmatch, tonumber
 local count = (#ARGV - more_args_at + 1) / 2
+-- That is 200 task names, `*` and `(other)`.
 if count > 202 then
   return redis.error_reply('ERR record_series takes at most 202 records')
 end
 
+-- Combine two records. Columns from 100 on are ignored, which bounds the size of a record.
 local function merge(first, second)
   local values, columns = {}, {}
   for column, value in gmatch(first .. ' ' .. second, '(%d+) (%d+)') do
@@ -43,7 +48,7 @@ for i = more_args_at, #ARGV, 2 do
   tasks[#tasks + 1] = ARGV[i]
 end
 
--- Return the fields and values to write.
+-- Return the fields and values to write to one period's hash. `names` counts the task names in that hash.
 local function plan_records(key)
   local stored, fields, names = {}, {}, nil
   for i, record in ipairs(read_key('HMGET', key, unpack(tasks))) do

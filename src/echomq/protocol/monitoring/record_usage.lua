@@ -10,8 +10,15 @@
 -- Reply:
 --   `count`: records merged
 --
--- The four numbers are added up, and a new record gets `since` as a fifth. If a period then has over 100 lanes, the
--- 101st highest score is deducted from each and added to that of `*`, and the lanes with nothing left are deleted.
+-- A *lane* is a sub-queue, such as the jobs of one tenant. Workers call this periodically, so that operators can see
+-- which lanes use the most worker time. The four numbers of a record are added to the stored ones, and a new record
+-- gets `since` as a fifth.
+--
+-- A queue can have any number of lanes, so each hash keeps only the 100 heaviest, as a Misra-Gries summary. A lane's
+-- *score* grows with its time. If a period has over 100 lanes, the 101st highest score is deducted from every lane's
+-- score, and the lanes with nothing left are deleted. The score of `*` adds up these deductions, and so bounds the
+-- error of any lane's time.
+--
 -- The minute expires 61 minutes after its last write, and the hour after 25 hours.
 --@use call_in_chunks
 --@use read_key
@@ -83,7 +90,8 @@ local function plan_period(key)
 end
 
 local function write(key, fields, dropped, ttl)
-  -- A full server rejects the total. Deleting before the lanes are added keeps the hash in its compact encoding.
+  -- Write the total first, so that a server at maxmemory rejects the call before anything is deleted. Delete the
+  -- dropped lanes before adding new ones, so that the hash stays in its compact encoding.
   call('HSET', key, '*', fields[#fields])
   call_in_chunks('HDEL', key, dropped)
   call('HSET', key, unpack(fields))

@@ -7,7 +7,8 @@
 -- Reply:
 --   `count`: queues that were not registered before
 --
--- Beyond 10000 queues, those that have been unused for longest are dropped.
+-- Producers and workers register the queues that they use, so that tools can list the queues without scanning keys.
+-- Beyond 10000 queues, the queues that have been unused for longest are dropped.
 --@use now_ms
 --@use trim_lowest
 

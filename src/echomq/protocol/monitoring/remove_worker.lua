@@ -8,6 +8,8 @@
 -- Reply:
 --   `1`: removed
 --   `0`: it was not registered
+--
+-- A worker calls this when it stops, so that tools do not list it as live until its last status report expires.
 --@use read_key
 
 read_key('GET', worker_key) -- type check

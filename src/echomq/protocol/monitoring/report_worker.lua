@@ -44,4 +44,5 @@ call('PEXPIRE', workers_key, hour)
 if has_task_list then
   call('SET', tasks_key, task_list)
 end
+-- PEXPIRE returns 0 if the task list does not exist, which asks the worker to send the list.
 return call('PEXPIRE', tasks_key, hour)

@@ -6,6 +6,9 @@
 --   dump    opaque bytes
 -- Reply:
 --   `1`: stored
+--
+-- A worker calls this when an operator has asked for its stack traces with `set_control`. The operator's tool then
+-- reads the key.
 --@use read_key
 
 read_key('GET', stacks_key) -- type check

@@ -7,6 +7,9 @@
 -- Reply:
 --   `1`: removed
 --   `0`: it was not registered
+--
+-- The registry lets tools list the queues without scanning keys. A client calls this after it has deleted all data of a
+-- queue. The queue is registered again when a producer or a worker next uses it.
 --@use read_key
 
 read_key('ZCARD', queues_key) -- type check
