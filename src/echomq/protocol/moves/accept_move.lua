@@ -16,7 +16,13 @@
 --   `1`: stored
 --   `0`: it was stored before, and may have completed since
 --
--- Backlog limits do not apply.
+-- A script cannot write to two queues, so moving a job takes three steps. `begin_move` stops the original and returns a
+-- copy with a new id, this script stores the copy, and `finish_move` deletes the original. The *row* is the job's hash.
+-- A *lane* is a sub-queue, and the *flat set* has the ready jobs without a lane.
+--
+-- Any client may repeat an interrupted move, by which time the copy may have completed and been deleted. The *receipt*
+-- therefore records that the copy has arrived. Copies whose ids differ only in the last two characters share a receipt
+-- key. The target's limits on the number of waiting jobs do not apply.
 --@use load_lane
 --@use place_job
 --@use call_in_chunks
@@ -36,6 +42,8 @@ local output_at = more_args_at + parse_int('row_length', row_length, 0)
 for at = more_args_at, #ARGV do
   table.insert(at < output_at and fields or output, ARGV[at])
 end
+-- `output` is what the job has streamed: `keep_ms`, and then an id and a value for each chunk. Check now that the ids
+-- ascend, because a script cannot roll back if XADD fails later.
 local keep_ms, time, offset = output[1] and parse_int('keep_ms', output[1], 0), 0, 0
 for i = 2, #output, 2 do
   local next_time, next_offset = string.match(output[i], '^(%d+)%-(%d+)$')

@@ -13,10 +13,16 @@
 --   `["movable", [key id, ...]]`: a check has found no obstacle, and these keys encrypt the job's values
 --   `reason`: why the job stays
 --
--- The caller passes the copy to `accept_move` on the target, and then deletes the job with `finish_move`.
+-- A script cannot write to two queues, so moving a job takes three steps. The caller passes the copy from this script
+-- to `accept_move` on the target, and then deletes the original with `finish_move`. The original is dead before the
+-- copy exists, so they cannot both run. It is listed in `moves`, so that any client can finish an interrupted move.
 --
--- The reasons are "gone", "left_state", "locked", "workflow", "unique", "schedule", "limited", "steps" and "logs".
--- `output` is empty if the job has written none, and otherwise `[keep_ms, chunk id, chunk, ...]`.
+-- `moved_to` is `<target> <copy id> <previous state> <previous score>`. `output` is what the job has streamed: empty if
+-- nothing, and otherwise `[keep_ms, chunk id, chunk, ...]`.
+--
+-- The reason is "gone" if the job does not exist, "left_state" if it is not in `state`, and "locked" if another client
+-- holds it. The reasons "workflow", "unique", "schedule", "limited", "steps" and "logs" name data that ties the job to
+-- this queue or to its id.
 --@use try_read
 --@use read_output_size
 --@use format_int
@@ -64,9 +70,10 @@ local function read_job()
   return job, copied
 end
 
+-- Build the reply that describes the copy.
 local function export_job(job, copied)
   local output = {}
-  local has_output = string.find(job.output_end or '', '%-[1-9]%d*$') -- It ends with the size of all chunks so far.
+  local has_output = string.find(job.output_end or '', '%-[1-9]%d*$') -- The last number is the output's size.
   if has_output then
     local _, keep_ms = read_output_size(base, id)
     output[1] = format_int(keep_ms)
@@ -77,8 +84,8 @@ local function export_job(job, copied)
   return { job.moved_to, copied, output }
 end
 
--- The caller has to encrypt these values again for the copy's id, so it must not begin without their keys. It checks
--- the payload itself.
+-- Build the reply of a check, with the ids of the keys that encrypt the job's values. The caller has to encrypt those
+-- values again for the copy's id, so it must not begin a move without the keys. The caller checks the payload itself.
 local function describe_movable(copy)
   local _, fields, output = unpack(copy)
   local key_ids, seen = {}, {}
@@ -127,7 +134,7 @@ if copy_id == '' then
 end
 
 -- HSET first: a server that is too full to accept the copy must not stop the job.
--- The copy of a job that an operator's rule has blocked is due at once, and needs `admit` again.
+-- If an operator's rule for the task has blocked the job (wait_gate), the copy is due at once and is checked again.
 call(
   'HSET',
   job_key,

@@ -10,6 +10,10 @@
 -- Reply:
 --   `1`: deleted
 --   `0`: the move had already finished
+--
+-- This is the last step of moving a job to another queue. `begin_move` has made the original dead and set its field
+-- `moved_to` to `<target> <copy id> <previous state> <previous score>`, and `accept_move` has stored the copy. That
+-- value is kept in the key `moved_to:<id>`, so that a client with the old id can find the copy with `get_move`.
 --@use delete_and_notify
 --@use read_key
 

@@ -7,7 +7,12 @@
 -- Reply:
 --   `[id, ...]`: in ascending order; empty at the end
 --
--- A job that a client without this extension has deleted is listed one last time.
+-- Moving a job to another queue takes three calls, and the client can die in between. `begin_move` therefore adds the
+-- job to the sorted set `moves`, and `finish_move` removes it. Workers call this periodically to finish interrupted
+-- moves.
+--
+-- A client that does not know about moves can delete such a job and leave its entry in `moves`. This script removes
+-- that entry, and lists the job one last time.
 --@use read_key
 
 local moves_key = base_key .. 'moves'
