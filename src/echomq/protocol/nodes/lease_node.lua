@@ -13,12 +13,13 @@
 --   `["leased", node, after, mark]`: the caller may mint timestamps in (after, mark]
 --   `["exhausted", wait_ms]`: all node ids are leased, and the first lease expires in wait_ms
 --
--- A job id consists of a timestamp, a *node id* from 0 to 1023 and a counter, so each process that creates ids needs a
--- node id of its own. Its *high-water mark* is the latest timestamp that it may use. The next holder starts after that,
--- so ids are unique regardless of clock skew. Numbers in the reply are strings.
+-- Clients create (*mint*) their own job ids from a timestamp, a *node id* from 0 to 1023 and a counter. Each process
+-- that mints ids therefore leases a node id of its own. The *high-water mark* is the latest timestamp that the holder
+-- may put in an id. The next holder starts after that mark, so ids are unique regardless of clock skew. Numbers in the
+-- reply are strings.
 --
--- Callers choose `wish` at random. If the stored state alone decided, a replica that is promoted without the last lease
--- would be certain to grant that node id again.
+-- Callers choose `wish` at random. If the search always started at the same place, a replica that is promoted without
+-- the latest lease would be certain to grant that node id a second time.
 --@use parse_int
 --@use now_ms
 --@use read_key
@@ -70,6 +71,7 @@ local function grant(number, after, mark)
 end
 
 read_key('HLEN', owners_key) -- type check
+-- Renew the caller's node id, even after its lease has expired, unless another process has taken it.
 if node ~= '' and read_key('ZSCORE', nodes_key, node) then
   local name, mark = read_owner(node)
   if name == owner then
@@ -84,7 +86,8 @@ if not free then
 elseif not expiry then
   return grant(free, 0, wanted)
 end
--- If the mark is unreadable, use the lease expiry, which is later than any id minted under that lease.
+-- The node id has had a holder, so continue after that holder's mark. If the mark is unreadable, use the lease expiry,
+-- which is later than any id minted under that lease.
 local _, mark = read_owner(free)
 mark = mark or expiry
 return grant(free, mark, math.max(wanted, mark + lease))

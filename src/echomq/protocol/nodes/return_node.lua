@@ -11,9 +11,12 @@
 --   `["returned"]`: released
 --   `["not_held"]`: the caller is not the owner
 --
--- A node id is the part of a job id that tells processes apart; see `lease_node`. Its high-water mark, the latest
--- timestamp that the holder may put in an id, is lowered to last_ms so that the next holder can mint from there. It is
--- never raised.
+-- Clients create (*mint*) their own job ids from a timestamp, a *node id* and a counter. Each process leases a node id
+-- with `lease_node`, and calls this script when it shuts down.
+--
+-- The *high-water mark* is the latest timestamp that the holder may put in an id, and the next holder starts after it.
+-- This script lowers the mark to `last_ms`, so that the next holder can use the timestamps that the caller did not. It
+-- never raises the mark.
 --@use parse_int
 --@use now_ms
 --@use read_key
