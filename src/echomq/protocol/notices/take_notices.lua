@@ -9,11 +9,13 @@
 -- Reply:
 --   `[[id, ...], [discard, ...], more]`: `more` is 1 if notices remain
 --
--- Middleware cannot run when the server itself creates a schedule's job or deletes a job. While there is a
--- subscription, the server leaves a *notice* instead, and the worker that takes it runs the hooks.
+-- The application's hooks cannot run when the server itself creates a schedule's job or deletes a job. The server
+-- leaves a *notice* in a list instead, and the worker that takes the notice with this call runs the hooks. Notices are
+-- only written while the key `subscribed:<kind>` exists, so an application without hooks stores none.
 --
 -- A schedule's job is *held*, that is, delayed by 30 seconds, so that its enqueue hooks run before it starts. That
--- delay restarts for each returned id. A job that is no longer held is left out.
+-- delay restarts for each returned id. A job that is no longer held is left out. A `discard` describes a deleted job,
+-- with its id and the reason.
 --@use parse_int
 --@use now_ms
 --@use try_read
