@@ -9,11 +9,14 @@
 -- Reply:
 --   `count`: number of markers that exist
 --
--- `relay` sets a *marker* key for each row of the SQL outbox table that it sends, so that the row is not sent twice. A
--- client calls this once the table records the rows as done.
+-- With the transactional outbox, an application inserts jobs as rows of a SQL table, and clients send the rows to the
+-- server with `relay`. That script sets a *marker* key for each row, so that the row is not sent twice. A client calls
+-- this script once the table records the rows as done.
 --
--- The queue may have no workers, so this also deletes expired keys. Nobody may have recorded a jump of the server's
--- clock either, so they must have expired on the caller's clock too.
+-- Markers have no TTL, because the server could then evict them. They are listed for deletion instead, which workers
+-- normally carry out. This queue may have no workers, so the script also deletes the listed keys that have expired.
+-- Without workers, nobody would notice a jump of the server's clock, so a key must have expired on the caller's clock
+-- too.
 --@use parse_int
 --@use now_ms
 --@use delete_at

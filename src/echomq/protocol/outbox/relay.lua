@@ -16,11 +16,14 @@
 --   `["blocked"]`: the previous row has not been sent
 --   `reply`: any other reply of the transition; the row has not been sent
 --
--- The table is in the application's SQL database, and several clients may send the same row. The marker makes only the
--- first send count. It is deleted eventually, so the deadline rejects a client that read the row long ago.
+-- With the transactional outbox, an application inserts a job as a row of a table in its own SQL database. The row
+-- holds the call of a script (*transition*) such as `enqueue`, and a client later sends that call through this script.
+-- Several clients may send the same row, so the first send sets a *marker* key, and later sends do nothing. The marker
+-- is deleted eventually, so the deadline rejects a client that read the row long ago.
 --
--- `created` sets the marker if the job is created or another holds its unique key. `exists` also sets it if the job's
--- id exists. `never` is for a call that is not the row's last, and `cancel` sets it without running the transition.
+-- With `mark` set to `created`, the marker is set if the job is created, or if another job holds its unique key.
+-- `exists` also sets the marker if a job with this id exists. `never` is for a row with several calls, of which only
+-- the last sets the marker. `cancel` sets the marker without running the transition.
 --@use parse_int
 --@use now_ms
 --@use read_key
@@ -38,7 +41,7 @@ elseif mark == 'cancel' then
   redis.call('SET', marker_key, 'cancelled')
   return 1
 elseif previous_key ~= marker_key and (redis.call('GET', previous_key) or 'cancelled') == 'cancelled' then
-  -- The row before a cancelled one may not have been sent.
+  -- A cancelled row does not count as sent, because the row before that one may still be waiting.
   return { 'blocked' }
 end
 
@@ -59,6 +62,7 @@ end
 for i = more_args_at, #ARGV do
   inner_args[#inner_args + 1] = ARGV[i]
 end
+-- A transition replies 1 if it has created the job, and 0 if the id exists. Its first argument is that id.
 local reply = wrapped[transition](inner_keys, inner_args)
 if mark == 'never' then
   return reply
@@ -68,7 +72,8 @@ elseif type(reply) == 'string' then
   --@use delete_at
   -- The reply is the id of the job that holds the unique key.
   duplicate_of = reply
-  -- A job handle knows only the job id, and cannot find the marker once the row is deleted.
+  -- The application may wait for this job by its id, and cannot find the row's marker once the row is deleted. For ten
+  -- minutes, a second marker under the job's id names the job to wait for instead.
   local job_marker = string.match(marker_key, '^.*:') .. inner_args[1]
   redis.call('SET', job_marker, duplicate_of)
   delete_at(job_marker, now_ms() + 600000)
