@@ -22,12 +22,13 @@
 --   `["gone"]`: the job does not exist
 --   `WRONGTYPE`: the row is not a hash
 --
--- A *chunk* is a value or a log line that a running task streams to its callers. The worker numbers them, so a repeated
--- call stores nothing twice. If numbers were skipped, because the worker has dropped chunks or a failover has lost
--- them, a `gap` chunk comes first.
+-- A *chunk* is a value or a log line that a running task streams to its callers. The worker numbers the chunks, so a
+-- repeated call stores nothing twice. Numbers are skipped if the worker has dropped chunks or a failover has lost them.
+-- In that case, the script first stores a `gap` chunk, which tells readers that something is missing.
 --
--- The oldest chunks beyond `limit` are trimmed. If the queue's output exceeds the budget by a quarter, the stream is
--- also trimmed to the budget divided by the number of active jobs. A failed publish is ignored.
+-- The oldest chunks beyond `limit` are trimmed. The *budget* is the memory allowed for records such as output. If the
+-- queue's output exceeds the budget by a quarter, the stream is also trimmed to the budget divided by the number of
+-- active jobs. A failed publish is ignored.
 --@use load_attempt
 --@use parse_int
 --@use format_int
@@ -60,7 +61,8 @@ for at = more_args_at + math.max(last_stored + 1 - first_number, 0), #ARGV do
   end
   chunks[#chunks + 1] = ARGV[at] ~= '' and ARGV[at] or nil
 end
--- A job that dies of an expired lease keeps its token, but its readers have stopped.
+-- A job that died because its lease expired keeps its token, so its worker passes the check above. Reject new chunks
+-- anyway, because the job's readers have stopped.
 if job.state == 'dead' and hook ~= '1' and #chunks > 0 then
   return { 'stale' }
 end
@@ -73,7 +75,7 @@ read_key('ZCARD', base .. 'outputs') -- type check
 read_key('ZCARD', base .. 'outputs:written') -- type check
 read_key('HLEN', base .. 'outputs:sizes') -- type check
 
-if has_stream and not offset then -- It belongs to an earlier job with this id.
+if has_stream and not offset then -- The stream is left from an earlier job with this id.
   --@use delete_output
   delete_output(base, id)
   has_stream = false
@@ -81,6 +83,7 @@ end
 if force == '1' then -- HDEL is allowed at maxmemory, and so is every write after the first.
   call('HDEL', job_key, 'output_end')
 end
+-- A forced write must not start a stream. Its chunks then only advance the offset, and are recorded as lost.
 local may_store = has_stream or force ~= '1'
 time, offset = time or '0', tonumber(offset or 0)
 time = #chunks > 0 and format_int(math.max(now, tonumber(time))) or time

@@ -11,13 +11,15 @@
 --   `[state, watched, restarted, missing, [chunk id, chunk, ...]]`: the state is "waiting", "ended" or "gone"
 --   `WRONGTYPE`: the row is not a hash
 --
--- A *chunk* is a value or a log line that the task has streamed. Its id is `<time>-<offset>`, where the offset is the
--- total size of the output up to its end. The state is "waiting" while the job can add more.
+-- A client that follows a job's output calls this repeatedly. A *chunk* is a value or a log line that the task has
+-- streamed. Its id is `<time>-<offset>`, where the offset is the total size of the output up to the chunk's end. The
+-- state is "waiting" while the job can add more chunks. The three flags are 0 or 1:
 --
--- `watched` is 1 if `watch_many` has already asked for the job's end to be published to its readers. `restarted` is 1
--- if the stream does not continue from `after`, for example after trimming, so the reply starts at its oldest chunk.
--- `missing` is 1 if chunks before the returned ones have been lost. If neither the job nor its stream is left,
--- `missing` is 0 only if `after` is known to be the end.
+-- - `watched`: `watch_many` has already asked for the job's end to be published to its readers.
+-- - `restarted`: the stream does not continue from `after`, for example after trimming, so the reply starts at the
+--   stream's oldest chunk.
+-- - `missing`: chunks before the returned ones have been lost. If neither the job nor its stream is left, `missing` is
+--   0 only if `after` is known to be the last chunk.
 --@use read_row
 --@use output_span
 --@use is_moving_job
@@ -32,6 +34,7 @@ local job, rejection = read_row(job_key, 'attempts', 'state', 'watchers', 'outpu
 if rejection then
   return rejection
 end
+-- The range includes `after` itself. Finding that chunk proves that none was trimmed between it and the new ones.
 local entries = read_key('XRANGE', output_key, after, '+', 'COUNT', 1001)
 local is_continued = entries[1] and entries[1][1] == after
 if is_continued then
@@ -40,7 +43,8 @@ elseif after_offset > 0 then
   entries = call('XRANGE', output_key, '-', '+', 'COUNT', 1000)
 end
 
--- `start_offset` is where the returned chunks begin. Without any, it is the end of the output, from the row.
+-- `start_offset` is where the returned chunks begin. If there are none, it is the end of the output, which the job's
+-- hash has in `output_end`. Every existing job has the field `attempts`.
 local state, start_offset = 'ended', entries[1] and output_span(entries[1])
 if job.attempts then
   state = job.state == 'dead' and not is_moving_job(job) and 'ended' or 'waiting'

@@ -8,9 +8,14 @@
 -- Reply:
 --   `count`: jobs handled; call again if it equals the limit
 --
--- A completion does not touch the output, so workers call this periodically. `outputs` has job ids by the time of their
--- next check. The first check that finds a job's row missing schedules another after the output's `keep_ms`, and sets
--- that to 0. The second then deletes the output. Works at maxmemory.
+-- Completing a job deletes its hash but not its output, which readers may still want. Workers therefore call this
+-- periodically. The sorted set `outputs` has the ids of the jobs with output, by the time of their next check.
+--
+-- While a job exists, it is checked again after 30 seconds if it is active, and otherwise after 10 minutes. The first
+-- check that finds the job gone schedules one more check after the output's `keep_ms`, and sets the stored `keep_ms` to
+-- 0. That last check deletes the output.
+--
+-- `checked_ms` keeps a jump of the server's clock from deleting output early. The script works at maxmemory.
 --@use parse_limit
 --@use is_check_outdated
 --@use now_ms
