@@ -8,7 +8,8 @@
 -- Reply:
 --   `[count, ...]`: the set sizes followed by the counters, in request order
 --
--- A corrupt counter is reported as 0.
+-- This reads how many jobs are in each state, and how many have ever completed or failed, in one atomic call. A corrupt
+-- counter is reported as 0.
 --@use parse_counter
 --@use read_key
 

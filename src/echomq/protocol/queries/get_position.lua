@@ -7,6 +7,10 @@
 -- Reply:
 --   `["position", ahead, score, lower]`: members before the job, its score as a string, and members with a lower score
 --   `["gone"]`: the job is not in the set
+--
+-- The status of a job uses this to show how many jobs are ahead of it. In a set of ready jobs, the score is the negated
+-- priority, so `lower` is the number of jobs with a higher priority. A *lane* is a sub-queue with such a set of its
+-- own.
 --@use count_before
 --@use read_key
 

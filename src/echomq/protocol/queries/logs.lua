@@ -10,6 +10,8 @@
 --   `["logs", total, [line, ...]]`: `total` is the length of the log
 --   `["gone"]`: the job does not exist
 --   `WRONGTYPE`: a key has the wrong type
+--
+-- `add_log` appends these lines. The job's hash is only read to tell a missing job from an empty log.
 --@use parse_limit
 --@use read_row
 --@use read_key

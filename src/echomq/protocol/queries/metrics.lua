@@ -5,6 +5,9 @@
 --   data     the counter's reserved time series (list)
 -- Reply:
 --   `[count, series length]`: a corrupt counter is reported as 0
+--
+-- The counter is the number of jobs that have ever completed or failed in this queue. The base protocol reserves the
+-- list `data` for a time series, and the reply only has its length.
 --@use parse_counter
 --@use read_key
 

@@ -7,15 +7,21 @@
 -- Reply:
 --   `["overview", now, paused, concurrency, since, [count, ...], startable]`: unset values are empty strings
 --
--- The counts are: pending jobs without a lane, active jobs, expired leases, scheduled jobs, due jobs, dead jobs, the
--- completed and failed totals, registered lanes, due maintenance, blocked jobs, which are not scheduled, cancelled
--- jobs, which are not dead, and their lifetime total. Maintenance is the due schedules, repeatable jobs and gates, and
--- the keys that have work for `pump`.
+-- Monitoring tools call this for a snapshot of a queue. Corrupt keys count as empty. The counts are, in order:
 --
--- `since` is the earliest of the times at which a job without a lane became ready (judging by the first
--- jobs of each priority), a job became due or a lease expired. `startable` is the number of jobs that the queue's rate
--- limit or timed pause lets start within a second. Corrupt keys count as empty. The completed total
--- leaves out the failed jobs that were completed because another job retries them (`superseded`).
+-- - ready jobs that are in no sub-queue (*lane*), active jobs, and expired leases;
+-- - scheduled jobs, and how many of those are due;
+-- - dead jobs, without the cancelled ones;
+-- - the completed total, without the failed jobs that were completed because another job retries them (`superseded`);
+-- - the failed total, and the number of registered lanes;
+-- - due maintenance: due schedules, repeatable jobs and checks of task limits (*gates*), and the keys that have
+--   workflow work for `pump`;
+-- - jobs that a gate blocks, which do not count as scheduled;
+-- - cancelled jobs, and the lifetime total of cancellations.
+--
+-- `since` shows how long work has been waiting. It is the earliest time at which a scheduled job became due, a lease
+-- expired, or a job without a lane became ready, judging by the first jobs of each priority. `startable` is the number
+-- of jobs that the queue's rate limit or timed pause lets start within a second.
 --@use now_ms
 --@use parse_counter
 --@use parse_setting
@@ -36,6 +42,8 @@ local function count_due(name)
   return try_read('ZCOUNT', base_key .. name, '-inf', now) or 0
 end
 
+-- A job that is cancelled while it waits is deleted, and leaves a record with a TTL (a tombstone). The sorted set
+-- `cancelled` lists the tombstones by expiry.
 local function count_tombstones()
   local index_key = base_key .. 'cancelled'
   if exact ~= '1' then
@@ -61,6 +69,7 @@ for _, name in ipairs({ 'active', 'schedule' }) do
   end
 end
 
+-- A blocked job is in `schedule` with an infinite score. A job that was cancelled while it ran is in `dead`.
 local blocked = try_read('ZCOUNT', base_key .. 'schedule', 'inf', 'inf') or 0
 local dead = size('dead')
 local cancelled_in_dead = dead > 0 and math.min(size('dead:cancelled'), dead) or 0
