@@ -12,6 +12,9 @@
 --   `["gone"]`: there is no job, stored result, receipt or tombstone
 --   `WRONGTYPE`: the row is not a hash
 --
+-- A client calls this to find out how a job has ended. Completing a job deletes its hash (*row*), and can leave a
+-- result or a receipt. Cancelling a waiting job can delete the row too, which leaves a short record, the *tombstone*.
+--
 -- The row takes precedence over a stored result, because an id can be enqueued again after it completes.
 --@use read_row
 --@use find_ending
@@ -24,6 +27,7 @@ if row_err then
   return row_err
 end
 if row.attempts then
+  -- A job that is being moved to another queue is stored as dead, but continues there.
   if row.state == 'dead' and not is_moving_job(row) then
     local ending = is_cancelled_job(row) and 'cancelled' or 'dead'
     return { ending, row.last_error or '', count_attempts(row.attempts, row.unstarted_claims) }
@@ -34,5 +38,6 @@ local result, attempts, completed_at = unpack(redis.call('HMGET', result_key, 'r
 if result then
   return { 'completed', result, attempts, completed_at }
 end
+-- Split the key `emq:{<queue>}:job:<id>` into the queue's prefix and the id.
 local base, id = string.match(job_key, '^(.-}:)job:(.*)$')
 return base and find_ending(base, id) or { 'gone' }

@@ -9,9 +9,11 @@
 -- Reply:
 --   `[next, [[number, ids, records], ...]]`: pass `next` as `before` until it is 0; `ids` is space-separated
 --
--- A *batch* is the jobs of one `complete_recorded` call. Its entry in the index has its number and the job ids, and the
--- key `history:<number>` has the details (`records`). Expired batches are skipped. A call examines at most 1000 batches
--- and stops after reading 4 MiB.
+-- Completing a job deletes it, so listings of completed jobs read this separate history. A *batch* is the jobs that a
+-- worker completed with one `complete_recorded` call. The batch's entry in the index has its number and the job ids,
+-- and the key `history:<number>` has the details (`records`).
+--
+-- Expired batches are skipped. A call examines at most 1000 batches, and stops after reading 4 MiB.
 --@use parse_int
 --@use parse_limit
 --@use parse_batch
@@ -30,12 +32,13 @@ if end_number then
   stop = math.min(stop, end_number - offset - 1)
 end
 
+-- `wanted` is both a set of the requested ids, and a list of them between spaces, as they appear in an entry.
 local wanted = {}
 for id in string.gmatch(ids or '', '[^ ]+') do
   wanted[id], wanted[#wanted + 1] = true, ' ' .. id .. ' '
 end
 local function is_wanted(entry)
-  if #wanted <= 1 then -- A plain search is many times faster.
+  if #wanted <= 1 then -- For a single id, a substring search is many times faster than splitting the entry.
     return #wanted == 0 or string.find(entry, wanted[1], 1, true)
   end
   for id in string.gmatch(entry, 'JOB[^ ]*') do
@@ -46,6 +49,7 @@ local function is_wanted(entry)
   return false
 end
 
+-- Walk the index backward, 50 entries at a time. `stop` is the position of the next entry to examine.
 for _ = 1, 20 do
   if stop < 0 or jobs_left <= 0 or bytes_left <= 0 then
     break

@@ -11,7 +11,9 @@
 --   `EMQSTALE`: the job has been claimed again
 --   `WRONGTYPE`: the row is not a hash
 --
--- Workers send this just before `retry`. It does not change the job's state.
+-- When an attempt fails, the worker sends this just before `retry`, so that operators can later see the error of each
+-- attempt. `failures` is an opaque list of the failed attempts so far, and is stored in that field of the job's hash.
+-- The job's state does not change.
 --@use load_attempt
 
 if #failures > 24576 then -- Leaves room to encrypt the 16 KiB that clients allow.

@@ -8,9 +8,13 @@
 -- Reply:
 --   `[entry, ...]`: per job, the reply of `get_result`, or `["broken"]` if the row or result is corrupt
 --
--- A *listener* is a client that waits for results. When a job ends, its outcome is published on the channel
--- `done:<listener>` of each name in its row's `watchers`. A job keeps its 8 most recent listeners. The reply stops
--- after 4 MiB of results and errors, with at least one entry; request the rest again.
+-- A *listener* is a client that waits for results, and subscribes to the channel `done:<listener>`. This script adds
+-- the listener to the field `watchers` in the hash (*row*) of each unfinished job. When the job ends, its outcome is
+-- published to every listener in that field. Reading and registering are atomic, so a job cannot end unnoticed in
+-- between.
+--
+-- A job keeps its 8 most recent listeners. The reply stops after 4 MiB of results and errors, with at least one entry;
+-- request the rest again.
 --@use read_fields
 --@use find_ending
 --@use is_cancelled_job
@@ -27,6 +31,7 @@ if count > 1000 then
   return redis.error_reply('ERR watch_many takes at most 1000 jobs')
 end
 
+-- Return the new value of `watchers`, or nil if it already has the listener.
 local function add_listener(watchers)
   local names = {}
   for name in string.gmatch(watchers, '[^ ]+') do
@@ -46,6 +51,8 @@ local function watch(id)
   if row_err then
     return { 'broken' }
   end
+  -- Every existing job has `attempts`. A job that is being moved to another queue is stored as dead, but continues
+  -- there.
   if job.attempts and job.state == 'dead' and not is_moving_job(job) then
     local ending = is_cancelled_job(job) and 'cancelled' or 'dead'
     return { ending, job.last_error or '', count_attempts(job.attempts, job.unstarted_claims) }

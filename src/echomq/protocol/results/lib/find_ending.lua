@@ -1,4 +1,8 @@
--- Return the `get_result` reply for a job without a row or a stored result, from its receipt or its tombstone.
+-- `get_result` and `watch_many` call this for a job that has neither a hash nor a stored result, and return its reply.
+--
+-- Such a job may have left one of two records. A *receipt* shows that the job completed without storing a result. A
+-- *tombstone*, the hash `cancelled:<id>`, shows that the job was cancelled while it waited. With neither, the reply is
+-- `{'gone'}`.
 --@use find_receipt
 --@use read_fields
 --@use count_attempts
