@@ -3,14 +3,19 @@
 -- Keys:
 --   base         the queue's key prefix
 -- Args:
---   keep_bytes   the size to keep; unlike an amount to free, several callers can ask for it at once
+--   keep_bytes   the size that dead jobs and failed workflows may keep; 0 drops every given one that may be dropped
 --   {failed_at}  the time from `list_failures`; whatever has failed again since then stays
 --   {set}        `dead` or `workflows`
 --   {id}         job or workflow id
 -- Reply:
 --   `[examined, [[set, id, label], ...]]`: continue after the examined ones until there are none; a label is the payload of a dropped job or the name of a workflow
 --
--- It examines up to 100, and none if the queue's retention policy keeps them.
+-- A worker calls this when the records of finished jobs exceed their memory budget. It gets the candidates from
+-- `list_failures`, and passes the earliest failures first. The argument is a size to keep instead of an amount to free,
+-- so that several workers that call at once drop no more than one would.
+--
+-- A call examines up to 100 candidates, and stops after freeing about 4 MiB. It examines none if the queue's retention
+-- policy says how long to keep failures.
 --@use parse_int
 --@use parse_counter
 --@use format_int
@@ -32,6 +37,7 @@ if read_failed_period(base) then
   return { 0, {} }
 end
 
+-- The last argument counts only the workflows that may be dropped as failures.
 local size = dead_records(base)
   + workflow_records(base, 'failed', 'failed')
   + workflow_records(base, 'cancelled', 'failed')
@@ -41,6 +47,7 @@ for i = more_args_at, #ARGV, more_args_width do
     break
   end
   local set, id = ARGV[i + 1], ARGV[i + 2]
+  -- Skip a candidate that must stay (nil), or that has failed again since the caller listed it.
   local is_droppable = (droppable_since(base, set, id) or math.huge) <= (tonumber(ARGV[i]) or -1)
   if is_droppable and set == 'workflows' then
     local workflow = load_workflow(base, id)

@@ -4,15 +4,19 @@
 --   base        the queue's key prefix
 -- Args:
 --   kind        `history`, `charts`, `workflows`, `output` or `results`
---   keep_bytes  the size to keep; unlike an amount to free, several callers can ask for it at once
+--   keep_bytes  the size that the records of this kind may keep
 --   skip        0, or the value from the previous reply
 -- Reply:
 --   `[dropped, skip, [id, ...], task]`: call again unless nothing was dropped and `skip` is unchanged; up to 100 ids, and the task of results
 --
--- Workers call this when the data of finished jobs exceeds its memory budget. Some records are still needed, and `skip`
--- counts them so that the next call starts after them. A workflow stays if it has its own retention period or a failed
--- node, and while the job that started it exists. `drop_failures` drops dead jobs and failed workflows.
--- Results stay if the queue's retention policy keeps them.
+-- A worker calls this when the records of finished jobs exceed their memory budget. The kinds are the history of
+-- completed jobs, the statistics for charts, completed workflows, streamed output and stored results. `drop_failures`
+-- drops dead jobs and failed workflows. The argument is a size to keep instead of an amount to free, so that several
+-- workers that call at once drop no more than one would.
+--
+-- Some records have to stay, and `skip` counts them so that the next call starts after them. A workflow stays if it has
+-- its own retention period or a failed job, and while the job that started it exists. Results stay if the queue's
+-- retention policy keeps them.
 --@use parse_int
 --@use parse_counter
 --@use format_int
@@ -42,6 +46,7 @@ if kind == 'history' then
   return drop_excess(history_records(base))
 elseif kind == 'charts' then
   --@use chart_records
+  -- Forget the size of the charts that `measure_records` has cached.
   redis.call('HDEL', state_key, 'charts')
   return drop_excess(chart_records(base))
 elseif kind == 'output' then
@@ -69,6 +74,7 @@ for position = skipped, math.min(skipped + 100, count) - 1 do
     break
   end
   local bytes, id = read_at(position)
+  -- A workflow that has to stay is reported with a size of 0.
   if bytes == 0 then
     skipped = skipped + 1
   else

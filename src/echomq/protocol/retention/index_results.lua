@@ -10,9 +10,12 @@
 -- Reply:
 --   `bytes`: the size of all indexed results of the task
 --
--- Completions do not list the results that they store, or the *receipts* that stand in for absent results. Workers
--- report them here in batches instead. Each call appends `<expiry> <bytes> <names>` to the list `results:<task>`,
--- removes expired entries, and updates the task's total in the hash `results`.
+-- When memory is short, workers drop the oldest results, which needs an index of them. Completing a job does not update
+-- that index, because that would add a command to every job. Workers report what they have stored in batches instead. A
+-- *receipt* shows that a job without a result has completed, and jobs with the same id prefix share a receipt key.
+--
+-- Each call removes expired entries from the list `results:<task>`, appends `<expiry> <bytes> <names>`, and updates the
+-- task's total in the hash `results`.
 --@use parse_int
 --@use format_int
 --@use now_ms
@@ -25,6 +28,7 @@ local expires_at, size = now + parse_int('ttl_ms', ttl_ms, 0), parse_int('bytes'
 if #names > 4096 then
   return redis.error_reply('ERR the names have ' .. #names .. ' bytes and the limit is 4096')
 end
+-- The index keys have to outlast every result that they list, so never bring their deletion forward.
 local function keep_until_expiry(name)
   return math.max(expires_at, tonumber(read_key('ZSCORE', base_key .. 'expiries', name) or 0))
 end

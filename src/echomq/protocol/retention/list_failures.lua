@@ -8,8 +8,9 @@
 -- Reply:
 --   `[next, [failed_at, id, ...], bound]`: pass `next` as `after` until it is empty; nothing on a later page failed before `bound`
 --
--- Both sets are ordered by id, so a client sorts the pages to find the earliest failures for `drop_failures`. Nothing
--- is listed if the queue's retention policy keeps them.
+-- A worker calls this when the records of finished jobs exceed their memory budget. Both sets are ordered by id, so the
+-- worker sorts the pages by `failed_at` to find the earliest failures, and passes those to `drop_failures`. Nothing is
+-- listed if the queue's retention policy says how long to keep failures.
 --@use read_failed_period
 --@use droppable_since
 --@use minted_at
@@ -21,6 +22,7 @@ if set ~= 'dead' and set ~= 'workflows' then
 elseif read_failed_period(base_key) then
   return { '', {}, 0 }
 end
+-- The members of `workflows` are `<state>:<id>`, and every finished state sorts before `running`.
 local last, found = set == 'dead' and '+' or '(running:', {}
 local members = read_key('ZRANGE', base_key .. set, range_after(after), last, 'BYLEX', 'LIMIT', 0, 250)
 for _, member in ipairs(members) do
@@ -31,5 +33,6 @@ for _, member in ipairs(members) do
   end
 end
 local next_after = members[250]
+-- Job ids sort by creation time, and a job cannot fail before it was created.
 local bound = set == 'dead' and next_after and minted_at(next_after) or 0
 return { next_after or '', found, bound }

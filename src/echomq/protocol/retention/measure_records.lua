@@ -7,9 +7,12 @@
 -- Reply:
 --   `[history, charts, workflows, output, results, dead, budget, [dropped, ...], failed_ms, keeps_results, [task, bytes, ...]]`: six sizes, the stored budget or 0, the number of each kind dropped so far, the policy's period or an empty string, 1 if it keeps results or else 0, and the results by task
 --
+-- The six sizes are in bytes. They are those of the history of completed jobs, the statistics for charts, completed
+-- workflows, streamed output, stored results and dead jobs. Failed and cancelled workflows count as `dead`. If the
+-- sizes exceed the memory budget, the worker calls `drop_records` or `drop_failures`.
+--
 -- The sizes of charts and dead jobs come from samples, which are slow to take. A call with a budget therefore caches
--- them for up to ten minutes, and that of the dead jobs only while their number stays the same. Failed and cancelled
--- workflows count as `dead`.
+-- both for up to ten minutes. The cached size of the dead jobs is only used while their number stays the same.
 --@use parse_int
 --@use parse_counter
 --@use format_int
@@ -45,7 +48,8 @@ do
   dropped[i] = count and parse_counter(count) or 0
 end
 
--- A cached size is stored as `<version><bytes>`. Return the bytes if the version is still the same.
+-- A cached size is stored as `<version><bytes>`. Return the bytes if the version is still the same. The version is the
+-- current ten-minute period, followed for dead jobs by their number.
 local function reuse(last, version)
   return given and tonumber(string.match(last or '', '^' .. version .. '(%d+)$') or '')
 end

@@ -10,8 +10,12 @@
 -- Reply:
 --   `[failed_ms, budget_bytes, history, keep_results]`: the stored values, or nil for each if there are none
 --
--- Without arguments, it only reads. The scripts that delete records read the policy themselves, so it binds every
--- caller. A new period is sent to the queues whose workflows may have dead jobs in this one.
+-- The policy says how long a queue keeps failures, and how much memory the records of finished jobs may use. Without
+-- arguments, the script only reads it. The policy is stored in the hash `retention`, where the scripts that delete
+-- records read it themselves, so it binds every caller.
+--
+-- A workflow on another queue may have dead jobs in this queue, and has to be kept for as long as they are. `pump`
+-- lists such queues in the field `:failures` of `workflows:sent`, and a changed `failed_ms` is sent to each of them.
 --@use now_ms
 --@use send_instruction
 --@use parse_int

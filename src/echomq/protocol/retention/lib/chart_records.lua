@@ -1,6 +1,10 @@
--- Return the estimated bytes of a queue's per-minute statistics of the last 25 hours, and a function that frees about
--- `excess` bytes of them when memory is short. That deletes an hour's keys at a time, oldest first, and returns their
--- number. The usage of lanes goes last. The hourly totals are in other keys, which stay.
+-- Workers keep the records of finished jobs within a memory budget, with `measure_records` and `drop_records`. This
+-- fragment covers the statistics for charts: a hash for each minute by task (`series:m<minute>`) for 25 hours, and by
+-- sub-queue (`series:lanes:m<minute>`) for one hour.
+--
+-- Returns their estimated bytes, and a function that frees about `excess` bytes and returns the number of deleted keys.
+-- That function deletes 60 minutes at a time, oldest first, and the sub-queue hashes last. The hourly totals are in
+-- other keys, which stay.
 --@use now_ms
 --@use hash_bytes
 local function chart_records(base)
@@ -11,6 +15,7 @@ local function chart_records(base)
       keys[i] = string.format('%s%s%d', base, prefix, last - i + 1)
     end
     local count, size = redis.call('EXISTS', unpack(keys)), 0
+    -- Measure only the newest hash that exists, and assume that the others of this hour have the same size.
     for i = 1, count > 0 and 60 or 0 do
       size = size > 0 and size or hash_bytes(keys[i]) * count
     end

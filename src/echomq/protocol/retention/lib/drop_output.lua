@@ -1,9 +1,12 @@
--- Shrink a queue's streamed output toward `keep` bytes by one batch, when memory is short. Returns the jobs whose
--- streams were cut or deleted, and the `skipped` for the next call.
+-- When memory is short, `drop_records` calls this to shrink the output that a queue's jobs have streamed toward `keep`
+-- bytes. One call does a bounded amount of work. Returns the ids of the jobs whose streams were cut or deleted, and the
+-- `skipped` for the next call.
 --
--- It goes through the streams twice, starting with the least recently written, and `skipped` is its position across
--- both passes. The first deletes the output of jobs that are not active. The second cuts what is left to equal shares,
--- or deletes it if a share cannot even hold an empty stream.
+-- There are two passes over `outputs:written`, which lists the streams, least recently written first. The first pass
+-- deletes the output of jobs that are not active. The second pass cuts each remaining stream to an equal share of
+-- `keep`, or deletes it if a share cannot even hold an empty stream.
+--
+-- `skipped` is the position across both passes. With 10 streams, 0 to 9 are the first pass and 10 to 19 the second.
 --@use read_fields
 --@use try_read
 --@use delete_output
@@ -11,6 +14,7 @@
 --@use mark_output_lost
 local function drop_output(base, keep, skipped)
   local call, written_key, dropped, work = redis.call, base .. 'outputs:written', {}, 0
+  -- The third value of read_output_size is the size of all output of the queue.
   while work < 100 and select(3, read_output_size(base, 'total')) > keep do
     local count = call('ZCARD', written_key)
     if skipped >= 2 * count then
@@ -20,6 +24,7 @@ local function drop_output(base, keep, skipped)
     local is_active = read_fields(base .. 'job:' .. id, 'state').state == 'active'
     local bytes, keep_ms = read_output_size(base, id)
     local share = keep / count
+    -- `room` is what a share leaves for the contents, after the fixed overhead of a stream.
     local room = share - (bytes < STREAM_BYTES and COMPACT_STREAM_BYTES or STREAM_BYTES)
     if is_active and (skipped < count or bytes <= share) then
       skipped = skipped + 1
@@ -29,6 +34,7 @@ local function drop_output(base, keep, skipped)
     else
       delete_output(base, id)
       mark_output_lost(base, id)
+      -- The deletion has made the first pass one shorter, which shifts a position in the second pass.
       dropped[#dropped + 1], skipped = id, skipped >= count and skipped - 1 or skipped
     end
     work = work + 1

@@ -1,7 +1,13 @@
--- Return when a member of `dead` or of `workflows` (the `set`) failed, or nil if it must not be dropped to free memory.
+-- When memory is short, workers drop the earliest failures, with `list_failures` and `drop_failures`. Return when a
+-- dead job or a failed workflow failed, or nil if it must not be dropped. `set` is `dead` or `workflows`.
 --
--- A dead job stays if it blocks the later jobs of an ordered limit, has steps left to undo, is being moved, has a live
--- copy, or has durable steps that a retry of its workflow would otherwise repeat.
+-- A dead job has to stay in these cases:
+--
+-- - It may be in the line of a limit that runs jobs in order (`gate`), where it holds back the later jobs.
+-- - It belongs to a workflow (`parent`) and has recorded `steps`, which a retry of the workflow would otherwise repeat.
+-- - It has steps left to `undo`.
+-- - It is being moved to another queue.
+-- - It was run again as a copy (`rerun_as`) that still exists, and that gets its signals through this job's id.
 --@use droppable_workflow
 --@use read_fields
 --@use try_read
@@ -31,5 +37,6 @@ local function droppable_since(base, set, id)
   then
     return nil
   end
+  -- Without a time of death, use the creation time, which is part of the id.
   return job.died_at and parse_counter(job.died_at) or minted_at(id)
 end

@@ -1,5 +1,9 @@
--- Return a finished workflow if classify_workflow gives it this class, and the job that started it no longer exists.
--- A failed one also stays if a retention policy keeps it.
+-- When memory is short, workers drop finished workflows. Return the loaded workflow if it may be dropped as one of
+-- `class`, and otherwise nil. The class is 'succeeded' if the workflow and all its jobs completed, and 'failed' if
+-- someone may still retry the workflow or one of its jobs.
+--
+-- A workflow has to stay if it was submitted with its own retention period, or while the job that started it (`parent`)
+-- exists. A failed workflow also stays if a retention policy says how long to keep failures.
 --@use read_workflow_period
 --@use load_workflow
 --@use classify_workflow

@@ -1,6 +1,13 @@
--- The list `results:<task>` tracks a task's stored results in batches, as `<expires_at> <bytes> <names>`, and the hash
--- `results` has each task's total bytes. Remove up to `limit` of the oldest entries, while `accept` returns true for
--- their three parts. Returns the task's remaining bytes. The first write is allowed at maxmemory.
+-- Workers keep an index of stored results, so that they can drop the oldest when memory is short. The list
+-- `results:<task>` has one entry for each batch of results, as `<expires_at> <bytes> <names>`, oldest first. The hash
+-- `results` has each task's total bytes.
+--
+-- Remove up to `limit` entries from the head of a task's list, while `accept(expires_at, bytes, names)` returns true.
+-- Malformed entries are removed without asking. Returns the task's remaining bytes. The first write is allowed at
+-- maxmemory.
+--
+-- This does not delete the results themselves. `index_results` accepts the entries whose results have expired, and
+-- result_records deletes the results inside `accept`.
 --@use format_int
 --@use read_key
 local function pop_results(base, task, limit, accept)

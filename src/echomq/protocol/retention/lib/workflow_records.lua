@@ -1,12 +1,16 @@
--- Measure a queue's workflows in one state for the memory budget. Returns their estimated bytes, their number, and a
--- function that returns the bytes and id at a position. With a `class`, only the droppable ones of that class have a
--- size, so that workflows which have to stay do not get all others dropped.
+-- Workers keep the records of finished jobs within a memory budget, and this fragment measures workflows for it.
+-- workflow_records returns the estimated bytes of a queue's workflows in one `state`, their number, and a function that
+-- returns the bytes and the id of the workflow at a position from 0.
+--
+-- Callers that drop workflows pass a `class`, 'succeeded' or 'failed'. A workflow then has the size 0 unless it may be
+-- dropped as one of that class. Otherwise the workflows that have to stay would get all the others dropped.
 --@use try_read
 --@use count_before
 --@use estimate_total
 --@use droppable_workflow
 
--- The first node (`p0`, `r0`) is taken as typical of a workflow.
+-- Estimate one workflow, which has `size` nodes. The first node's payload (`p0`) and result (`r0`) are taken as
+-- typical.
 local function workflow_bytes(base, id)
   local size, payload, result = unpack(try_read('HMGET', base .. 'workflow:' .. id, 'size', 'p0', 'r0') or {})
   return 1000 + (tonumber(size) or 0) * (400 + #(payload or '') + #(result or ''))
