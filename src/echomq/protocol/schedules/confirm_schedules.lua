@@ -8,9 +8,11 @@
 -- Reply:
 --   `[name, ...]`: the schedules that are missing or were registered with another version
 --
--- Workers call this every few seconds for the schedules in their code, which restores any that the server has lost. The
--- time in `declared_at` shows operators whether any worker still has a schedule. It is written at most every ten
--- seconds, however many workers there are.
+-- Workers call this every few seconds for the schedules that their code defines (*declares*). A worker then calls
+-- `register_schedule` for each returned name, which also restores a schedule that the server has lost.
+--
+-- The field `declared_at` of a schedule's hash shows operators whether any worker still has the schedule in its code.
+-- It is written at most every ten seconds, however many workers there are.
 --@use now_ms
 --@use format_int
 --@use parse_counter
@@ -27,7 +29,8 @@ for i = more_args_at, #ARGV, more_args_width do
   if not row or row.version ~= ARGV[i + 1] then
     outdated[#outdated + 1] = ARGV[i]
   elseif row.declared_at and math.abs(now - (parse_counter(row.declared_at) or 0)) >= 10000 then
-    redis.call('HDEL', key, '') -- A deletion first, so that this works at maxmemory.
+    -- This HDEL removes nothing. It is allowed at maxmemory, and so is every write after the first.
+    redis.call('HDEL', key, '')
     redis.call('HSET', key, 'declared_at', format_int(now))
   end
 end

@@ -10,12 +10,15 @@
 -- Reply:
 --   `["due", now, next, [schedule, ...], [corrupt names], repeats]`: times are strings
 --
--- Each schedule is `[name, score, every_ms, phase_ms, cron, zone, skipped, repeated, missed, grace_ms, most]`, with
--- empty strings for missing fields. `register_schedule` describes them. A worker passes each schedule on to
--- `fire_schedule`. `next` is the first score not returned, or empty. `repeats` is the number of due repeatable jobs.
+-- Workers call this to find the periodic jobs to enqueue, and pass each returned schedule to `fire_schedule`. A
+-- schedule is `[name, score, every_ms, phase_ms, cron, zone, skipped, repeated, missed, grace_ms, most]`, where the
+-- score is its next run and missing fields are empty strings. `register_schedule` describes the fields.
 --
--- Names without a record are dropped atomically, so a concurrent registration is never lost. Corrupt records get the
--- score `inf` so that they are reported only once.
+-- `next` is the first score that was not returned, or empty. `repeats` is the number of due *repeatable jobs*, a
+-- simpler kind of schedule that other clients register and `fire_repeats` enqueues.
+--
+-- A schedule's settings are in a hash, its *record*. A name without a record is removed here, atomically, so that a
+-- concurrent registration is never lost. A corrupt record gets the score `inf`, so that it is reported only once.
 --@use parse_limit
 --@use now_ms
 --@use format_int
@@ -52,6 +55,7 @@ for i = 1, count do
   end
 end
 
+-- A corrupt schedule no longer looks overdue, so list it in `schedules_unfired`, where the health check finds it.
 local unfired = #corrupt > 0 and open_unfired(schedules_key)
 
 -- ZREM first: it is allowed at maxmemory, and so is every write after the first.

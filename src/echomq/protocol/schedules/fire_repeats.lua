@@ -10,9 +10,12 @@
 --   `["fired", more, [[name, id], ...], [corrupt names]]`: call again if `more` is 1
 --   `EMQKIND`: an id does not start with JOB
 --
--- A *repeatable job* is the base protocol's simpler form of a schedule: the hash `repeat:<name>`, with an interval
--- (`every_ms`) and a payload (`template`). Each due one gets a single job, and its next run advances by whole intervals
--- until it is in the future on the server clock. Corrupt records are left unchanged.
+-- A *repeatable job* is a simple schedule that other implementations of the protocol create: the hash `repeat:<name>`,
+-- with an interval (`every_ms`) and a payload (`template`). A worker calls this when `due_schedules` reports that some
+-- are due. Scripts cannot create job ids, so the worker supplies them.
+--
+-- Each due repeatable job gets a single job, however many runs it has missed. Its next run advances by whole intervals
+-- until it is in the future on the server clock. Corrupt hashes are left unchanged.
 --@use parse_counter
 --@use now_ms
 --@use format_int
@@ -29,6 +32,7 @@ if count < 1 or count > 1000 then
   return redis.error_reply('ERR fire_repeats takes 1 to 1000 ids')
 end
 local now = now_ms()
+-- Collect the supplied ids that no job has yet.
 local free, taken, pos = {}, {}, more_args_at
 while pos <= count do
   local id = ARGV[pos]
@@ -41,8 +45,11 @@ while pos <= count do
   pos = pos + more_args_width
 end
 
+-- Read more names than there are ids, because corrupt ones stay at the front of the set.
 local window = #free + 100
 local found = read_key('ZRANGE', repeat_key, '-inf', now, 'BYSCORE', 'LIMIT', 0, window, 'WITHSCORES')
+-- `flat` and `moved` are the scores and members to add to `pending` and to `repeat`. `gone` has the names without a
+-- hash.
 local entries, corrupt, gone, flat, moved, jobs = {}, {}, {}, {}, {}, {}
 local examined = #found / 2
 local more = false
@@ -71,6 +78,7 @@ if #flat > 0 then
 end
 
 call_in_chunks('ZADD', pending_key, flat)
+-- flush_lanes reads this count of new ready jobs to wake idle workers.
 changes.flat = #jobs
 for _, job in ipairs(jobs) do
   create_job(base_key .. 'job:' .. job.id, job.fields, 'pending', job.template, nil, { priority = 0 })

@@ -19,10 +19,15 @@
 --   `["gone"]`: the schedule does not exist
 --   `EMQKIND`: an id does not start with JOB
 --
--- A *tick* is a time at which the schedule is due, and an *occurrence* is its job. Any worker may call this after
--- `due_schedules`. The script computes the ticks of an interval, but has no time zone data for those of cron.
+-- A *tick* is a time at which the schedule is due, and an *occurrence* is the job for that tick. Any worker may call
+-- this after `due_schedules`. The compare-and-set on `due_ms` lets only one worker fire each tick.
 --
--- The outcome is "enqueued", "duplicate" or "overlap". The compare-and-set on due_ms fires each tick only once.
+-- After an outage, several ticks may be due. The schedule's `missed` setting selects which fire: the latest (`once`),
+-- the latest unless it is too late (`skip`), or the latest few (`all`). For an interval, the script selects the ticks.
+-- For cron, the caller does, because scripts have no time zone data.
+--
+-- The outcome of a tick is "enqueued", "duplicate" if its job id is in use, or "overlap" if it is skipped because an
+-- earlier job is in the way. The schedule advances whatever the outcome.
 --@use parse_int
 --@use now_ms
 --@use format_int
@@ -112,6 +117,7 @@ local function is_unfinished(id)
   return job.attempts and job.state ~= 'dead'
 end
 
+-- A schedule with a `group` enqueues into that sub-queue (lane).
 local group = record.group
 local lane = group and load_lane(base_key, group)
 local entries, jobs, taken = {}, {}, {}
@@ -135,6 +141,7 @@ for i = 1, #ticks do
   else
     taken[id] = true
     jobs[#jobs + 1] = { id = id, key = job_key, fields = fields, tick = ticks[i] }
+    -- If the schedule's jobs must not overlap, this job blocks the remaining ticks of this call.
     overlaps = record.overlap == 'skip' or record.unique_key
   end
   entries[i] = { id, format_int(ticks[i]), outcome }
@@ -154,6 +161,7 @@ local without_job = misses + #entries - #jobs
 if without_job > 0 then
   call('HSET', record_key, 'dropped', format_int(record.dropped + without_job))
 end
+-- `schedules_unfired` lets the health check find the schedules that advance without creating jobs.
 if #jobs > 0 then
   unfired.remove(name)
 elseif is_too_late or #ticks > 0 then

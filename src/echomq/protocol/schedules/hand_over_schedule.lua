@@ -11,9 +11,14 @@
 --   `state`: for `register_schedule`, or empty if there is nothing to hand over
 --
 -- When a deploy moves a schedule, for example to another queue, a worker calls this at the old location and passes the
--- reply to `register_schedule` at the new one. The state includes the next run, so each tick fires either here or at
--- the new location. `handover` is kept for ten minutes. It answers retries, and stops workers with an older declaration
--- from registering the schedule here again. A schedule that was registered at run time or in a later epoch stays.
+-- reply to `register_schedule` at the new one. The state includes the next run, so each run happens at exactly one of
+-- the two locations.
+--
+-- The key `handover` is kept for ten minutes. A repeated call gets its reply from that key, and `register_schedule`
+-- reads it to stop workers with older code from registering the schedule here again.
+--
+-- A schedule is not deleted if it was registered at run time instead of from a worker's code, or with this epoch or a
+-- later one.
 --@use parse_int
 --@use parse_counter
 --@use format_int

@@ -11,8 +11,12 @@
 -- Reply:
 --   `["schedules", now, more, [[name, score, [field, value, ...]], ...]]`: call again if `more` is 1
 --
--- A page stops early at 1 MiB of templates. A record that is missing or not a hash has no fields. A
--- schedule's score in `schedules_unfired` is added as the field `unfired_since`.
+-- A *record* is the hash with a schedule's settings and statistics. The score is the next run, or `inf` if the schedule
+-- is paused or corrupt. A record that is missing or not a hash has no fields. A page stops early at 1 MiB of job
+-- payloads (`template`).
+--
+-- `schedules_unfired` lists the schedules whose latest due run created no job, for the health check. A schedule's score
+-- in that set, the first such run, is added as the field `unfired_since`.
 --@use parse_limit
 --@use now_ms
 --@use format_int

@@ -8,6 +8,9 @@
 -- Reply:
 --   `["paused"]`: the schedule has no next run
 --   `["gone"]`: the schedule does not exist
+--
+-- The schedule gets the score `inf`, so it is never due until `resume_schedule`. It is also removed from
+-- `schedules_unfired`, where the health check looks for schedules that fail to create jobs.
 --@use open_unfired
 --@use read_key
 

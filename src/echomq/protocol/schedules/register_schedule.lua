@@ -33,9 +33,12 @@
 --   `["now", now]`: recompute after_ms and next_ms from this server time
 --   `["superseded", ""]`: a later declaration has moved the schedule elsewhere
 --
--- A *tick* is a time at which the schedule is due. If the interval or cron settings are unchanged, so is the next run,
--- so restarting workers does not shift schedules. A future run is still corrected if it no longer fits, as after the
--- clock has gone back or a time zone has changed.
+-- A schedule enqueues a job (*occurrence*) at each *tick* of an interval or a cron expression. Its settings are in a
+-- hash, the *record*. Scripts have no time zone data, so the caller computes the next tick of a cron schedule.
+--
+-- If the interval or cron settings are unchanged, the next run is kept, so restarting workers does not shift schedules.
+-- A future run is still corrected if it no longer fits, as after the clock has gone back or a time zone has changed.
+-- The change is "retimed" if the next run was recomputed, and "moved" if the schedule continues from `state`.
 --
 -- Workers register the schedules in their code with a `source` and a `version`. A change at run time has neither, and
 -- overrides the code's settings until a worker registers another version.
@@ -116,10 +119,12 @@ end
 local score = read_key('ZSCORE', schedules_key, name)
 local wake_length = read_key('LLEN', wake_key)
 local unfired = open_unfired(schedules_key)
+-- Newer code has moved the schedule to another location, so a worker with older code must not create it here again.
 if version and tonumber(string.match(read_key('GET', handover_key) or '', '^%d+') or 0) > own_epoch then
   return { 'superseded', '' }
 end
 
+-- The record exists if it has any field. A missing field is `false` in `row`, and an empty string in `stored`.
 local is_paused, exists = row.paused, row.paused
 local is_updated = source ~= '' and row.version ~= (version or false)
 local stored = {}
@@ -129,6 +134,7 @@ for _, field in ipairs(DECLARED) do
   exists = exists or text
   is_updated = is_updated or (field == 'template' and not text)
 end
+-- The record has this version but no source, so it was changed at run time since this code registered it.
 local is_overridden = version and version == row.version and stored.source == ''
 if is_overridden and score then
   return { 'kept', score ~= 'inf' and score or '' }
@@ -144,6 +150,7 @@ if is_moved then
   end
   score, is_paused, exists = score ~= '' and score, stored.paused ~= '', true
 end
+-- If the interval is unchanged and the caller gives no phase, keep the ticks at the same times.
 local keeps_phase = every and given.every_ms == stored.every_ms and parse_counter(stored.phase_ms)
 if keeps_phase and not phase then
   given.phase_ms = stored.phase_ms
@@ -166,6 +173,7 @@ elseif every then
   local from = parse_counter(given.phase_ms)
   tick = from and first_tick(from, every, now) or now + every
 else
+  -- An overdue run is kept so that it still fires. A future run has to match the caller's tick.
   local needs_tick = recompute or stored_run > now
   if needs_tick and not tick then
     return { 'now', format_int(now) }

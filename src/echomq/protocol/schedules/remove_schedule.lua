@@ -9,7 +9,8 @@
 --   `["removed"]`: removed
 --   `["gone"]`: the schedule does not exist
 --
--- Jobs that it already enqueued are not affected.
+-- Jobs that the schedule has already enqueued are not affected. The schedule is also removed from `schedules_unfired`,
+-- where the health check looks for schedules that fail to create jobs.
 --@use open_unfired
 --@use read_key
 

@@ -13,7 +13,11 @@
 --   `["now", now]`: recompute after_ms and next_ms from this server time
 --   `["gone"]`: the schedule does not exist
 --
--- A schedule that is not paused keeps its next run.
+-- A *tick* is a time at which the schedule is due. The ticks during the pause are not made up. A schedule that is not
+-- paused keeps its next run.
+--
+-- The script computes the next tick of an interval. Scripts have no time zone data, so the caller computes the next
+-- tick of a cron schedule, and the script checks that against the server's clock.
 --@use now_ms
 --@use schedule_time
 --@use load_schedule
@@ -34,6 +38,7 @@ local wake_length = read_key('LLEN', wake_key)
 if not record then
   return { 'gone' }
 end
+-- The score `inf` means that the schedule has no next run.
 if not record.paused and score and score ~= 'inf' then
   return { 'resumed', score }
 end

@@ -11,7 +11,11 @@
 --   `1`: changed
 --   `0`: the next run is no longer due_ms
 --
--- It keeps `last_tick` as `rewound_tick`, so that `fire_schedule` repeats nothing if the clock returns.
+-- If the clock goes back by a day, the stored next run of an hourly schedule is about a day away. A worker that notices
+-- this computes the right next run, and stores it with this compare-and-set.
+--
+-- The clock may later return to the time that it had before. The script therefore saves the last run that has fired
+-- (`last_tick`) as `rewound_tick`. Once the clock has reached that time again, `fire_schedule` skips the runs up to it.
 --@use parse_int
 --@use parse_counter
 --@use now_ms
@@ -24,9 +28,11 @@ local last_at, last_tick = parse_counter(stored_at or '0') or 0, parse_counter(s
 if tonumber(read_key('ZSCORE', schedules_key, name) or '') ~= expected then
   return 0
 end
-redis.call('ZREM', schedules_key, name) -- It is allowed at maxmemory, and so is every write after the first.
+-- ZREM first: it is allowed at maxmemory, and so is every write after the first.
+redis.call('ZREM', schedules_key, name)
 redis.call('ZADD', schedules_key, format_int(next_run), name)
-if last_at > now then -- Otherwise the next registration would continue from there. See schedule_time.
+-- `register_schedule` continues from `last_at` if that is in the future, which would undo this correction.
+if last_at > now then
   redis.call('HSET', record_key, 'last_at', format_int(now))
 end
 if last_tick and last_tick >= next_run then

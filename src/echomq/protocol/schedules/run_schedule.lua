@@ -17,7 +17,9 @@
 --   `EMQKIND`: an id does not start with JOB
 --   `WRONGTYPE`: a key has the wrong type
 --
--- Ignores `paused` and `overlap`, and does not change the next run.
+-- This runs a schedule on request, as when an operator chooses to run it now. It ignores the schedule's `paused` and
+-- `overlap` settings, and does not change the next run. The job records a *tick*, the scheduled time that it stands
+-- for.
 --@use parse_int
 --@use now_ms
 --@use format_int
@@ -44,7 +46,8 @@ elseif not record then
 elseif reply then
   return { 'duplicate' }
 end
--- If the jobs are unique, a delayed job that holds their key becomes due instead.
+-- If the schedule's jobs are unique and another job holds their key, enqueue nothing. If that job is delayed, make it
+-- due now instead.
 if record.unique_key then
   local holder = find_overlap(base_key, record)
   if holder then
@@ -56,9 +59,12 @@ local lane = load_destination(base_key, record.group)
 local unfired = open_unfired(base_key .. 'schedules')
 
 enqueue_occurrences(base_key, name, record, lane, { { id = id, key = job_key, fields = fields, tick = tick_ms } }, now)
-if not tick or tick == '' then -- It must not share its idempotency keys with another run in this millisecond.
+-- A job's idempotency keys normally derive from its schedule and tick. `manual` keeps two requested runs in the same
+-- millisecond from sharing them.
+if not tick or tick == '' then
   redis.call('HSET', job_key, 'manual', '1')
 end
+-- The schedule has created a job, so the health check no longer needs to report it.
 unfired.remove(name)
 flush_lanes(base_key)
 return { 'enqueued', format_int(tick_ms) }

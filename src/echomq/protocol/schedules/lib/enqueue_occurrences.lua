@@ -1,8 +1,9 @@
--- Create a job for each due time (tick) of a schedule, and update its statistics. `record` comes from load_schedule.
--- Call flush_lanes afterwards.
+-- `fire_schedule` and `run_schedule` call this to create a schedule's jobs (occurrences), one for each due time (tick),
+-- and to update the statistics in the schedule's hash. `record` comes from load_schedule. Call flush_lanes afterwards,
+-- which wakes workers.
 --
--- `jobs` are validated and in tick order; each has id, key, tick and fields (from check_new_job). `lane` is nil for the
--- flat set.
+-- The caller has validated `jobs`. They are in tick order, and each has id, key, tick and fields (from check_new_job).
+-- `lane` is the sub-queue that gets the jobs, or nil for the queue's own `pending` set.
 --@use create_job
 --@use add_many_to_lane
 --@use call_in_chunks
@@ -24,6 +25,7 @@ local function enqueue_occurrences(base, name, record, lane, jobs, now)
     scored[2 * i - 1], scored[2 * i] = 0 - priority, jobs[i].id
   end
   local state = 'pending'
+  -- If the application has enqueue hooks, hold_ticks delays the jobs until a worker has run the hooks.
   if hold_ticks(base, ids, now) then
     state = 'scheduled'
   elseif lane then
@@ -50,6 +52,7 @@ local function enqueue_occurrences(base, name, record, lane, jobs, now)
     if state == 'scheduled' then
       set_wait(job.key, '0', 'hooks')
     end
+    -- The schedule's jobs are unique, so take their key, which blocks duplicates.
     if record.unique_key then
       acquire_key(base, record.unique_key, record.rule, record.period, job.id, now, now)
     end

@@ -1,7 +1,12 @@
--- Return the id of the job that holds a schedule's unique key, if any. The schedule then skips its run.
+-- A schedule can enqueue unique jobs, which share a key that one job holds at a time. `fire_schedule` and
+-- `run_schedule` call this first. Returns the id of the job that holds the key, if any, in which case the schedule
+-- enqueues nothing.
 --
--- A debounced enqueue would wait for a running job, but a schedule's job cannot, so any unfinished holder counts then.
--- This also checks the keys that acquire_key and hasten_holder write.
+-- `record.rule` says for how long a job holds the key. Under `debounce`, an ordinary enqueue would create a job that
+-- waits for the running one. A schedule's job cannot wait like that, so `debounce` is treated as `finished`: any
+-- unfinished holder counts.
+--
+-- Scripts cannot roll back, so this also checks the types of the keys that acquire_key and hasten_holder write later.
 --@use find_holder
 --@use load_wake_length
 --@use read_key

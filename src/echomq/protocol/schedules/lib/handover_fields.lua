@@ -1,4 +1,6 @@
--- The fields that a schedule keeps when it moves. The state of a handover is its score and these, each ending in `|`.
+-- When a deploy moves a schedule to another queue, `hand_over_schedule` packs these fields of its hash into a string,
+-- and `register_schedule` unpacks them at the new location. The string is the next run and then these values, each
+-- followed by `|`. The first six fields say when the schedule runs, and the rest are its pause and its statistics.
 local handover_fields = {
   'every_ms',
   'phase_ms',

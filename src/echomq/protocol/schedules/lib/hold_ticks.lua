@@ -1,6 +1,10 @@
--- The server creates a schedule's jobs, so no producer has run their enqueue hooks. If the application has such hooks,
--- delay the jobs and leave a notice for each. The worker that takes it runs the hooks and makes the job ready. Returns
--- whether the jobs were delayed. Call it before any other write.
+-- The server creates a schedule's jobs, so no producer has run the application's enqueue hooks for them. Workers that
+-- have such hooks keep the key `subscribed:ticks` alive. While that key exists, this function delays the new jobs by 30
+-- seconds and lists their ids in `notices:ticks`. A worker takes each id, runs the hooks and makes the job ready. If
+-- the list already has 10,000 ids, the jobs are not delayed.
+--
+-- Returns whether the jobs were delayed. enqueue_occurrences calls this before any other write, because the type checks
+-- can fail.
 --@use call_in_chunks
 --@use hold_until
 --@use read_key

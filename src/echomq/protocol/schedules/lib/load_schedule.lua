@@ -1,8 +1,17 @@
--- load_schedule reads and validates a schedule record. Returns nil if missing, or nil and an error message if corrupt.
+-- load_schedule reads and validates the hash (record) of a periodic schedule, for the scripts that list due schedules,
+-- fire, run or resume one. Returns nil if the hash is missing, or nil and an error message if it is corrupt.
 --
--- The result has the stored fields (see docs/protocol/schedules.md), the `key`, and the parsed numbers every, phase,
--- cap, grace, max_catch_up, fires and dropped. For unique jobs, it also has their `unique_key`, its `rule` and its
--- `period`. It runs in loops, so it avoids creating closures.
+-- The result has the stored fields as strings, the hash's `key`, and these numbers:
+--
+--   every, phase     the interval in ms and the time of any one run; nil for a cron schedule
+--   cap              the attempt limit of the jobs, if there is one
+--   grace            how late a run may be, if `missed` is `skip`
+--   max_catch_up     how many overdue runs to make up, if `missed` is `all`
+--   fires, dropped   how many runs have created a job, and how many have not
+--   rewound_tick     the last run before the server's clock went back, if it has
+--
+-- If the schedule's jobs are unique, the result also has their `unique_key`, `rule` and `period` (see parse_unique).
+-- parse_field notes the first error in `record.corruption`. It is not a closure, because load_schedule runs in loops.
 --@use parse_counter
 --@use bad_counter_message
 --@use schedule_fields

@@ -1,7 +1,10 @@
--- Open `schedules_unfired`, which has the schedules whose latest tick got no job. The score is the first such tick since
--- the last job. These schedules are no longer due, so the health check could not find them among thousands of others.
+-- The health check finds a stuck schedule because its next run is overdue. That misses a schedule that is corrupt, or
+-- that keeps advancing without creating jobs. The schedule scripts list those in the sorted set `schedules_unfired`.
+-- The score is the first due time (tick) that got no job since the schedule's last job.
 --
--- Call this before the first write. The result has the `key`, and the functions `add(name, tick)` and `remove(name)`.
+-- `schedules` is the key of the queue's set of schedules. Returns a table with the `key`, and the functions
+-- `add(name, tick)` and `remove(name)`. Call this before the first write, because it raises if the key has the wrong
+-- type.
 --@use read_key
 local function open_unfired(schedules)
   local key = schedules .. '_unfired'
@@ -9,7 +12,8 @@ local function open_unfired(schedules)
   local unfired = { key = key }
   function unfired.add(name, tick)
     local since = tonumber(redis.call('ZSCORE', key, name))
-    if not since or since > tonumber(tick) then -- It is later if the server's clock has gone back.
+    -- Keep the earlier tick. The stored tick can be the later one if the server's clock has gone back.
+    if not since or since > tonumber(tick) then
       redis.call('ZADD', key, tick, name)
     end
   end

@@ -1,7 +1,9 @@
--- Return the time after which a schedule's next run is chosen: now, or its last run if the clock has gone back since.
+-- `register_schedule` and `resume_schedule` choose a schedule's next run as the first one after the time that this
+-- returns. That is normally `now`.
 --
--- This keeps a tick from firing twice. A step of more than a day is taken as a correction of a wrong clock, which must
--- not hold up the schedule.
+-- If the server's clock has gone back, the schedule's last run (`last_at`) is in the future. Return `last_at` in that
+-- case, so that no run is repeated. If `last_at` is more than a day ahead, assume that a wrong clock has been corrected
+-- and return `now`, so that the schedule is not held up for that long.
 --@use parse_counter
 --@use read_key
 local function schedule_time(record_key, now)
