@@ -8,13 +8,17 @@
 -- Reply:
 --   `[retrying, sleeping, awaiting_signal, awaiting_children]`: the other jobs are delayed
 --
--- The counts are exact for up to 1000 jobs, and otherwise extrapolated from 100 evenly spaced runs of 10. Nothing is
--- stored for them, so they include the retries of other implementations.
+-- The sorted set `schedule` has all jobs that wait for a time, whatever the reason, and monitoring tools show them by
+-- reason. No counters are stored, because other implementations of the protocol would not update them. The script reads
+-- the reason from each job's hash instead.
+--
+-- The counts are exact for up to 1000 jobs. For more, they are extrapolated from 100 evenly spaced runs of 10 jobs.
 --@use parse_int
 --@use scheduled_kind
 --@use read_key
 
 local schedule_key, first = base_key .. 'schedule', parse_int('start', start, 0)
+-- Leave out the jobs with an infinite score, which wait for a limit of their task instead of a time.
 local unblocked = read_key('ZCOUNT', schedule_key, '-inf', '(+inf')
 local total = math.min(parse_int('count', count, 1), unblocked - first)
 if total <= 0 then

@@ -7,7 +7,12 @@
 -- Reply:
 --   `[scheduled, blocked, pending, active, dead, history, cancelled, tombstones]`: 0 only if there is nothing to scan
 --
--- The first 100 lanes stand for all of them.
+-- A search shows its progress against these numbers. A *lane* is a sub-queue with its own set of pending jobs. The
+-- pending jobs of all lanes are extrapolated from the first 100 lanes.
+--
+-- `blocked` jobs wait for a limit of their task, and are in `schedule` with an infinite score. `history` is the
+-- recorded completed jobs. `cancelled` is the cancelled jobs in `dead`, and `tombstones` are the records of the jobs
+-- that were cancelled while they waited.
 --@use parse_batch
 --@use read_key
 
@@ -22,9 +27,11 @@ if #lanes > 0 then
   for _, lane in ipairs(lanes) do
     jobs = jobs + size('g:' .. lane .. ':pending')
   end
+  -- Count at least one job for each lane that was not read, so that an empty sample does not give 0.
   pending = pending + math.max(math.ceil(jobs * count / #lanes), count - #lanes)
 end
 
+-- Each entry of `history` is a batch with a running total of jobs, so the two ends of the list give its size.
 local history, oldest = 0, read_key('LRANGE', base_key .. 'history', 0, 0)
 if oldest[1] then
   local _, first_total, _, first_jobs = parse_batch(oldest[1])

@@ -17,15 +17,20 @@
 --   `[examined, position, [[position, examined, at, row], ...]]`: a position is `[group, score, id]`, or `[]` at the end
 --
 -- This is the server's half of a job search. It does not decode payloads, so it only rules out the jobs whose payload
--- lacks both forms of a term. The client applies the exact filter to the rest.
+-- lacks both forms of a term. The client applies the exact filter to the rest. A payload that mentions `zlib` may be
+-- compressed, and counts as containing every term. The batch ends early after 4 MiB have been read.
 --
--- `pending` walks the flat set and then the lanes in byte order. `blocked` is the part of the `schedule` set with an
--- infinite score, and the source `schedule` is the rest, which `retrying`, `sleeping`, `awaiting_signal`,
--- `awaiting_children` and `delayed` divide. `cancelled` is the part of the `dead` set that the source `dead` leaves out.
+-- The source selects the jobs to examine:
 --
--- `row` is a list of fields and values, which is empty if the job is gone or corrupt. `at` is the job's score in
--- `schedule` or `active`. A payload that mentions `zlib` may be compressed, and counts as containing everything. The batch
--- ends early after 4 MiB have been read.
+-- - `pending`: the ready jobs without a sub-queue (*lane*), and then those of each lane, in byte order of the names.
+-- - `blocked`: the jobs in the `schedule` set with an infinite score, which wait for a limit of their task.
+-- - `schedule`: the rest of that set. `retrying`, `sleeping`, `awaiting_signal`, `awaiting_children` and `delayed`
+--   each select a part of these jobs.
+-- - `cancelled`: the cancelled jobs in the `dead` set. The source `dead` leaves them out.
+-- - `tombstones`: the records of jobs that were deleted because they were cancelled while they waited.
+--
+-- `row` is the fields and values of the job's hash, and is empty if the job is gone or corrupt. `at` is the job's score
+-- in `schedule` or `active`.
 --@use parse_limit
 --@use try_read
 --@use find_page
@@ -37,7 +42,9 @@
 local pcall, find, row_prefix, is_backwards = redis.pcall, string.find, base_key .. 'job:', backwards == '1'
 local jobs_left, bytes_left = parse_limit('limit', limit, 1000), 4194304
 local examined, found = 0, {}
+-- The needles are the search terms: pairs of a text form and a binary form.
 local needles, first_needle, last_needle = ARGV, more_args_at, #ARGV
+-- `splits_schedule` and `splits_dead` mean that the source is only a part of a set, so each job has to be classified.
 local splits_schedule, has_needles = source == 'delayed', last_needle >= first_needle
 for _, kind in pairs(LISTED_WAITS) do
   splits_schedule = splits_schedule or source == kind
@@ -49,13 +56,13 @@ if source == 'tombstones' then -- They have no payload to search.
   row_prefix, has_needles = base_key .. 'cancelled:', false
 end
 
--- Search `args` only up to the next brace, because a later key may belong to a nested object or another field.
--- The client checks the rest.
+-- Return whether the payload certainly has an argument with this key. Search `args` only up to the next brace, because
+-- a later key may belong to a nested object or another field. The client checks the rest.
 local function has_argument(payload, key)
   return find(string.match(payload, '^[^}]-"args":{([^{}]*)') or '', key, 1, true)
 end
 
--- This runs for every job, so it reads only what it needs.
+-- Return whether the job belongs to the source and the lane. This runs for every job, so it reads only what it needs.
 local function is_in_scope(job_key)
   if splits_schedule and scheduled_kind(job_key) ~= source then
     return false
@@ -148,6 +155,7 @@ local function scan_schedule()
   local starts_at_boundary = after_score == '' and is_blocked ~= is_backwards
   local score = starts_at_boundary and 'inf' or after_score
   local from, stop = find_page(set_key, jobs_left + 1, is_backwards, score, after_id)
+  -- find_page may count ranks from the end. Make them absolute, and then clip them to this side of the boundary.
   if stop < 0 then
     from, stop = from + size, stop + size
   end

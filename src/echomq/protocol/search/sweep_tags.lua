@@ -8,9 +8,12 @@
 -- Reply:
 --   `count`: jobs in the larger step; call again if it equals the limit
 --
--- A tag must find its job for as long as the job exists or is in the history. Step 1 moves the jobs that no longer
--- exist from `tags:due` to `tags:done`. Step 2 removes their tags once the history has dropped every batch that could
--- contain them. This only frees memory: a lookup skips stale entries.
+-- A *tag* is a label by which a search finds a job, such as `order:7`. Completing or deleting a job does not update the
+-- tag index, so workers call this periodically. That only frees memory, because a lookup skips stale entries.
+--
+-- A tag must find its job for as long as the job exists or is in the *history*, which records completed jobs in
+-- numbered batches. Step 1 moves the jobs that no longer exist from `tags:due` to `tags:done`. Step 2 removes their
+-- tags once the history has dropped every batch that could contain them.
 --@use parse_int
 --@use parse_limit
 --@use now_ms
@@ -34,7 +37,8 @@ local function id_of(member)
   return string.match(member, '^.* (.*)$') or member
 end
 
--- A tombstone counts, because an erasure by tag has to find the reason in it.
+-- A job that was cancelled while it waited leaves the record `cancelled:<id>`. That counts as existing, because an
+-- operator who erases data by tag has to find the cancellation's reason in it.
 local function job_exists(id)
   return call('EXISTS', base_key .. 'job:' .. id, base_key .. 'cancelled:' .. id) > 0
 end
