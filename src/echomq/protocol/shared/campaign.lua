@@ -11,6 +11,10 @@
 --   `["elected"]`: the caller has just become the leader
 --   `["renewed"]`: nobody else has led since the caller's previous call
 --   `["follower", leader]`: `leader` is empty if there is none
+--
+-- Processes use this when only one of them may do something, such as running the scheduler of Celery beat. Every
+-- candidate calls it periodically. The leader's call renews its term, and another candidate wins once that term has
+-- ended. `state` is an opaque value that outlasts a change of leader, so that the next leader can continue from it.
 --@use parse_int
 --@use now_ms
 --@use format_int
@@ -18,8 +22,9 @@
 
 local ttl, own_rank, now = parse_int('ttl_ms', ttl_ms, 0, 3600000), parse_int('rank', rank, 0), now_ms()
 local leader, leader_rank, held_until, term = unpack(read_key('HMGET', election_key, 'leader', 'rank', 'until', 'term'))
+-- `term` is the length of the leader's term. An end that is further away than that means that the clock has gone back.
 local latest = now + (tonumber(term) or math.huge)
-if (tonumber(held_until) or 0) > latest then -- The clock has gone back.
+if (tonumber(held_until) or 0) > latest then -- Shorten the term.
   redis.call('HSET', election_key, 'until', format_int(latest))
 end
 local is_leader, is_held = leader == candidate, (tonumber(held_until) or 0) > now

@@ -1,9 +1,13 @@
 -- get_election: Read the leader of an election, and the state.
 --
 -- Keys:
---   election  see `campaign` (hash)
+--   election  `leader`, the end of its term (`until`) and `state` (hash)
 -- Reply:
 --   `[leader, state]`: `leader` is empty if the last term has ended
+--
+-- Processes compete with `campaign` to be the only one that does something, such as running the scheduler of Celery
+-- beat. This script reads the outcome without taking part. `state` is an opaque value that the leaders store for their
+-- successors.
 --@use now_ms
 --@use read_key
 

@@ -6,6 +6,8 @@
 --   {marker}  1 to 1000 markers
 -- Reply:
 --   `["markers", now, [time, ...]]`: Unix ms on the server clock; `time` is a string, or nil for a missing marker
+--
+-- A marker is any string that all processes of an application can look up, such as the id of a revoked Celery task.
 --@use now_ms
 --@use read_key
 

@@ -8,7 +8,9 @@
 -- Reply:
 --   `wait_ms`: time until the next permit is due
 --
--- This is a token bucket for `app.shared()`, which belongs to no queue. The caller waits for `wait_ms` before it acts.
+-- This is a token bucket for `app.shared()`, which all processes of an application share and which belongs to no queue.
+-- A caller can reserve a permit that is not due yet, and then waits for `wait_ms` before it acts. If `wait_ms` exceeds
+-- `max_wait_ms`, no permit was taken.
 --@use parse_int
 --@use now_ms
 --@use load_throttle
@@ -17,7 +19,9 @@
 local max_wait, now = parse_int('max_wait_ms', max_wait_ms, 0), now_ms()
 local text = read_key('GET', bucket_key) or ''
 local saved_at, stored, full_at = string.match(text, '^@(%d+) (.*) (%d+)$')
-if saved_at then -- Reservations can make the debt any size, so only this shows that the clock has gone back.
+-- The value is `@<time of the write> <bucket> <time when full>`. Reservations can put the last time arbitrarily far
+-- ahead, so only a write in the future shows that the clock has gone back. Move the bucket back by the same amount.
+if saved_at then
   text = string.format('%s %.0f', stored, full_at - math.max(saved_at - now, 0))
 end
 local throttle = load_throttle(bucket_key, rate, nil, now, true, text)
@@ -30,7 +34,8 @@ local is_taken = wait_ms <= max_wait
 -- A bucket that was stored with another rate or a later time has been converted, and must be saved in any case.
 if is_taken or throttle.is_converted then
   throttle.spend(is_taken and 1 or 0)
-  redis.call('DEL', bucket_key) -- It is allowed at maxmemory, and so is every write after the first.
+  -- DEL first: it is allowed at maxmemory, and so is every write after the first.
+  redis.call('DEL', bucket_key)
   throttle.save(string.format('@%.0f ', now))
 end
 return wait_ms
