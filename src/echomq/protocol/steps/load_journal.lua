@@ -6,11 +6,13 @@
 --   `[now_ms, [field, value, ...]]`: the server's time, and the [journal's fields](steps.md#records)
 --   `WRONGTYPE`: the row is not a hash
 --
--- A worker reads this *journal* when a job runs again, to skip the durable steps that have finished and to find the
--- messages (signals) that were sent to the job. A job that does not exist has no fields.
+-- A durable task records its finished steps in fields of the job's hash (*row*), along with the messages (*signals*)
+-- that were sent to the job. These fields are the *journal*. A worker reads the journal when the job runs again, to
+-- skip the steps that have finished and to find the signals. A job that does not exist has no fields.
 --@use read_row
 --@use now_ms
 
+-- The journal consists of these fields, and of every field that starts with one of the prefixes.
 local FIELDS = { rerun_as = true, revivals = true, signals = true, stage = true, undo = true }
 local PREFIXES = { ['place:'] = true, ['signal:'] = true, ['step:'] = true }
 

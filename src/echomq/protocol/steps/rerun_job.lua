@@ -29,8 +29,13 @@
 --   `EMQKIND`: the id does not start with JOB
 --   `WRONGTYPE`: a key has the wrong type
 --
--- This [runs a job again from a step](steps.md#reruns). A dead original keeps its records, and gets the field
--- `rerun_as`, so that it cannot be retried beside its copy.
+-- A durable task stores a *record* of each finished step, and of each message (*signal*) that it was sent, in the job's
+-- hash (*row*). To [run a job again from a step](steps.md#reruns), a client reads those records and passes the ones to
+-- keep. This script enqueues a copy of the job that already has them, so the copy skips those steps.
+--
+-- `seen` makes the call fail if a dead original has changed since the client read it. An original with *undos*, which
+-- reverse its steps, is also refused. A dead original keeps its records and gets the field `rerun_as`, so that it
+-- cannot be retried beside its copy.
 --@use read_row
 --@use read_key
 --@use parse_int
@@ -60,7 +65,7 @@ local function parse_records()
       duration = parse_int('duration', duration, 0),
       place = place,
       value = data,
-      max_bytes = math.huge, -- They have fitted into the original.
+      max_bytes = math.huge, -- The values fitted into the original, so apply no limit.
     }
   end
   return records
@@ -98,9 +103,11 @@ create_job(job_key, leftover_count, 'pending', payload, lane_name, job_options)
 -- A worker only looks for stored steps, and for a request to cancel, in a job that has been claimed before. The copy
 -- therefore starts like a job that was claimed once and released without having started.
 redis.call('HSET', job_key, 'attempts', 1, 'unspent', 1, 'unstarted_claims', 1)
--- Even without records it counts as a job with steps, which cannot be moved: its original has to find it by its id.
+-- `steps` is the number and size of the records. Set it even without records, because a job with that field cannot be
+-- moved to another queue. A move would change the id by which the original refers to the copy.
 redis.call('HSET', job_key, 'steps', '0 0')
 for _, record in ipairs(records) do
+  -- plan_record returns the function that writes the record.
   plan_record(job_key, record.family, record.name, record)()
 end
 if is_dead then

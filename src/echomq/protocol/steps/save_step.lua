@@ -28,9 +28,12 @@
 --   `["gone"]`: the job does not exist
 --   `WRONGTYPE`: the row is not a hash
 --
--- The *journal* is the row's `step:<name>` fields. It records calls such as `ctx.step` and `ctx.sleep`, so that a later
--- attempt does not repeat them. The kinds `checkpoint` and `stage` set the field of that name instead. This works at
--- maxmemory, because the step's side effect has already happened.
+-- A worker calls this when a durable task makes a call such as `ctx.step` or `ctx.sleep`, so that a later attempt does
+-- not repeat the call. The *journal* is the `step:<name>` fields of the job's hash (*row*), each with the *record* of
+-- one step. The kinds `checkpoint` and `stage` are not steps, and set the row's field of that name instead.
+--
+-- An *undo* reverses a step if the job fails for good, and the row lists the undos that would have to run. The script
+-- works at maxmemory, because the step's side effect has already happened.
 --@use load_step_writer
 --@use due_time
 --@use parse_int
@@ -77,7 +80,9 @@ end
 
 begin_write(kind, progress == '1')
 write()
-if record and mode == 'in' and value ~= '0' then -- Branches can wait at the same time, so keep about 50 delays.
+-- Remember the duration behind the due time, so that `rewind_times` can correct the time if the clock goes back.
+-- Concurrent steps can each be waiting, so keep the latest 1000 bytes, or about 50 delays.
+if record and mode == 'in' and value ~= '0' then
   --@use format_delay
   local delays = format_delay(value, step.due) .. ',' .. (redis.call('HGET', job_key, 'delays') or '')
   redis.call('HSET', job_key, 'delays', string.match(string.sub(delays, 1, 1000), '^.*,'))

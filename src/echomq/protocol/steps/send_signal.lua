@@ -20,8 +20,9 @@
 --   `["gone"]`: the job does not exist
 --   `WRONGTYPE`: a key has the wrong type
 --
--- A *signal* is a message to one job, such as an approval. It is kept in the row, so it may arrive before the task
--- waits.
+-- A *signal* is a message to one job, such as an approval, for which a durable task can wait. It is stored in the
+-- *journal*, which is the records of steps and signals in the job's hash (*row*). A signal may therefore arrive before
+-- the task starts to wait. A job that is already waiting is in `schedule` until its timeout.
 --@use read_row
 --@use plan_record
 --@use load_destination
@@ -37,12 +38,14 @@
 local preferred, other = string.match(identity, '^(%x+)%+(%x+)$')
 local call, key = redis.call, name .. ' ' .. (preferred or identity)
 local job, row_err = read_row(job_key, 'attempts', 'group', 'moved_to', 'rerun_as', 'wait', 'signal:' .. key)
+-- Check for a duplicate before checking `rerun_as`. Otherwise a redelivered approval would go to the copy, and apply to
+-- the copy's new result.
 if row_err then
   return row_err
 elseif not job.attempts then
   return { 'gone' }
 elseif job['signal:' .. key] or (other and call('HEXISTS', job_key, 'signal:' .. name .. ' ' .. other) == 1) then
-  return { 'duplicate' } -- Also after a rerun, or a redelivered approval would apply to the copy's new result.
+  return { 'duplicate' }
 elseif job.rerun_as then
   return { 'rerun', job.rerun_as }
 elseif is_moving_job(job) then
@@ -53,7 +56,8 @@ local write = plan_record(job_key, 'signal', key, { kind = 'signal', value = val
 if not write then
   return { 'full' }
 end
--- The detail has one line each for the waiting step, its signals and any `#<workflow id>`. Keep only the signals.
+-- The detail of a wait has a line for the waiting step, one for each awaited signal, and `#<id>` for each awaited
+-- workflow. `awaited` keeps only the signals, each after a line feed.
 local reason, detail = read_wait(job)
 local awaited = reason == 'signal' and string.gsub(string.match(detail, '\n.*') or '', '\n#.*', '')
 local is_waiting = awaited and read_key('ZSCORE', schedule_key, id)

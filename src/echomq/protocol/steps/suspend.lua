@@ -21,9 +21,12 @@
 --   `WRONGTYPE`: a key has the wrong type
 --
 -- A worker calls this when a durable task has to wait, as in `ctx.sleep`, so that the job occupies no worker meanwhile.
+-- The job moves to `schedule`. Its next attempt runs the task from the start and skips the steps that have finished. A
+-- *signal* is a message to the job, and `backoff` is the wait before a failed step is retried.
 --
--- The job is ready at once if it is due, or if the caller has missed a cancellation, a signal or the end of a workflow.
--- `last_error` is cleared unless a step waits for its retry.
+-- The job becomes ready at once if `due` has passed. It also does if a cancellation, a signal or the end of a workflow
+-- has arrived that the caller has not seen, because nothing would wake the job for that later. `last_error` is cleared
+-- unless a step waits for its retry.
 --@use load_open_attempt
 --@use stale_error
 --@use parse_int
@@ -50,7 +53,7 @@ local job, _, rejection = load_open_attempt(job_key, token, 'group', 'unspent', 
 if not job then
   return rejection
 end
-if REASONS[read_wait(job)] then -- This attempt has already ended.
+if REASONS[read_wait(job)] then -- An earlier call has already suspended this attempt.
   return stale_error()
 end
 local group, uncounted = job.group or nil, parse_counter(job.unspent or '0')
@@ -58,6 +61,7 @@ if not uncounted then
   return redis.error_reply(bad_counter_message(job_key, 'unspent'))
 end
 local due_ms, seen_count, now = parse_int('due', due, 0), parse_int('seen', seen, 0), now_ms()
+-- `signals` is `<count> <bytes>` of the signals that the job has been sent. `steps` has the same form.
 local signal_count = tonumber(string.match(job.signals or '', '^(%d+) %d+$')) or 0
 local has_news = (job.cancel and cleanup ~= '1') or (reason == 'signal' and signal_count > seen_count)
 -- The detail has a line `#<id>` for each workflow that the job waits for.
@@ -77,7 +81,8 @@ if failure ~= '' then
 elseif reason ~= 'backoff' then
   call('HDEL', job_key, 'last_error')
 end
--- `unspent` counts the attempts that the limit ignores. `reap` may have added this one already, hence the cap.
+-- `unspent` counts the attempts that do not count against the attempt limit. If the lease had expired, `reap` may have
+-- added this attempt already, so never exceed `attempts`.
 call('HSET', job_key, 'unspent', math.min(uncounted + 1, tonumber(job.attempts)), 'steps', job.steps or '0 0')
 if has_news or due_ms <= now then
   set_wait(job_key, job.attempts, reason, detail)
