@@ -9,7 +9,10 @@
 --   `1`: the workflow is being cancelled
 --   `0`: the workflow does not exist or is not running
 --
--- Nodes with the trigger `always` still run, once the jobs that they depend on have stopped.
+-- A workflow is a graph of jobs (*nodes*). This call only records the request. Workers advance workflows with the
+-- script `pump`, and its next calls cancel the nodes in batches.
+--
+-- A clean-up node, which has the trigger `always`, still runs once the jobs that it depends on have stopped.
 --@use load_workflow
 --@use check_workflow_keys
 --@use stop_workflow

@@ -11,8 +11,11 @@
 --   `0`: another workflow or a job has this id
 --   `-1`: the nodes are not all drafted with this submission id; start again
 --
--- A large workflow takes several `draft_workflow` calls to upload, and this makes it start either whole or not at all.
--- The next `pump` enqueues the nodes that have no dependencies.
+-- A workflow is a graph of jobs (*nodes*), and a large one takes several `draft_workflow` calls to upload. The client
+-- calls this last, so that the workflow starts either whole or not at all. The submission id, stored as `token`, tells
+-- this client's upload from another with the same workflow id.
+--
+-- Workers advance workflows with the script `pump`, whose next call enqueues the nodes that have no dependencies.
 --@use load_workflow
 --@use check_workflow_keys
 --@use is_row_taken

@@ -8,7 +8,9 @@
 --   `1`: deleted
 --   `0`: the workflow does not exist or has not finished
 --
--- The pump frees the memory of a workflow with more than 100 nodes. Dead jobs stay in their queues.
+-- A workflow is a graph of jobs (*nodes*), stored in one hash. If it has more than 100 nodes, it is only marked as
+-- deleted here, and the workers' later `pump` calls free its memory in batches. The workflow's dead jobs stay in their
+-- queues.
 --@use load_workflow
 --@use check_workflow_keys
 --@use discard_workflow

@@ -9,13 +9,18 @@
 -- Reply:
 --   `length`: the length of this queue's flow outbox; if it is not 0, `pump` this queue
 --
--- A workflow's jobs can be in several queues, but a script can only write to one. An *instruction* asks this queue to
--- enqueue, cancel or check a job (`<kind> <workflow id> <job id> <data>`, joined by NUL). Or it is a `report` of a
--- job's outcome, which goes to the *flow outbox*, the list that this queue's `pump` reads. A `policy` says how
--- long the source keeps its dead jobs.
+-- A workflow's jobs can be in several queues, but a script can only write to one queue. `pump`, which advances
+-- workflows, therefore returns its work for other queues as *instructions*, and the worker passes them to this script.
+-- The parts of an instruction are joined by NUL:
 --
--- `workflows:received` has the next number expected from each source. An instruction whose number has been seen is
--- ignored, so a job is not enqueued again even after it has completed.
+-- - `<kind> <workflow id> <job id> <data>` asks this queue to `enqueue`, `cancel` or `check` a job.
+-- - `report <entry>` is the outcome of a job whose workflow or parent is in this queue. The entry goes to the *flow
+--   outbox*, the list that this queue's `pump` reads.
+-- - `policy <failed_ms>` says how long the source keeps its dead jobs, and so how long their workflows must be kept.
+--
+-- An instruction can be delivered more than once, so instructions are numbered. `workflows:received` has the next
+-- number expected from each source, and lower numbers are ignored. A job is therefore not enqueued again, even after it
+-- has completed.
 --@use parse_int
 --@use format_int
 --@use now_ms
@@ -42,6 +47,7 @@ if count > 1000 then
 end
 local received_key, now = base_key .. 'workflows:received', now_ms()
 local text = read_key('HGET', received_key, source) or ''
+-- `seen` is how many instructions at the start of this call have been applied before.
 local seen = math.max((#text <= 16 and string.find(text, '^%d+$') and tonumber(text) or 0) - first, 0)
 check_instruction_keys(base_key)
 for pos = more_args_at + seen, #ARGV do

@@ -22,11 +22,13 @@
 --   `-1`: another submission has taken over the id, or the earlier nodes are missing; start again
 --   `EMQKIND`: the id does not start with JOB
 --
--- A client uploads a workflow in batches, and then starts it with `commit_workflow`. Each *node* is a job, or a *join*
--- that only waits for other nodes. Its *trigger* says which outcomes of its dependencies let it run.
+-- A workflow is a graph. Each *node* is a job, or a *join* that only waits for other nodes. A node's *trigger* says
+-- which outcomes of its dependencies let it run. A client uploads the nodes in batches with this script, and then
+-- starts the workflow with `commit_workflow`.
 --
--- Indexes have six digits each. The arguments from `jobs` to `roots` are only stored if `first` is 0. The sweep frees a
--- workflow that is not committed within an hour of its last batch.
+-- A list of indexes has six digits for each index and no separator: `000002000010` is the nodes 2 and 10. The arguments
+-- from `jobs` to `roots` are only stored if `first` is 0. `sweep_workflows` frees a workflow that is not committed
+-- within an hour of its last batch.
 --@use parse_int
 --@use now_ms
 --@use load_workflow
@@ -55,6 +57,7 @@ if state == 'deleted' then
 elseif state and state ~= 'draft' then
   return is_own and STORED or DUPLICATE
 end
+-- Batches must arrive in order. An earlier batch is a resend, and a later one means that nodes are missing.
 local stored = is_own and get_number(workflow, 'stored') or 0
 if from ~= stored then
   return from < stored and STORED or START_AGAIN

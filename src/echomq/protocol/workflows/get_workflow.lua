@@ -8,7 +8,11 @@
 --   `[state, name, size, output, created_at, finished_at, failed_step, reason, count, ...]`: missing fields are nil
 --   `[]`: the workflow does not exist
 --
--- The counts are those of the waiting, enqueued, completed, failed, skipped and cancelled nodes that have a job.
+-- A workflow is a graph of jobs (*nodes*), and `size` is the number of nodes. `output` is opaque bytes from the
+-- submission, `failed_step` is the index of a failed node, and `reason` is set by a cancellation. The six counts are
+-- the waiting, enqueued, completed, failed, skipped and cancelled nodes that have a job.
+--
+-- A workflow that is still being uploaded (`draft`), or whose memory is being freed (`deleted`), counts as missing.
 --@use read_key
 
 local values = read_key(

@@ -10,9 +10,15 @@
 --   `[[definition, dependencies, status, value], ...]`: the stored fields of each node; missing ones are nil
 --   `[]`: the workflow does not exist
 --
--- With `max_bytes`, the entry of a node that has a job ends with its payload, or with the size of a larger `p<i>`,
--- which is not read. An erased node has neither. The reply stops after reading 4 MiB, with at least one entry; request
--- the rest again.
+-- A workflow is a graph of jobs (*nodes*), stored in one hash. Clients call this to show the graph or to read the
+-- nodes' results. `value` is a node's result or error. The field `p<i>` has the job of node `i`: four settings and the
+-- payload, joined by NUL.
+--
+-- With `max_bytes`, the entry of a node that has a job gets a fifth item. That is the payload if `p<i>` is small
+-- enough, and otherwise the size of `p<i>`, which is then not read. A node whose data an operator has erased has no
+-- fifth item.
+--
+-- The reply stops after reading 4 MiB, with at least one entry; request the rest again.
 --@use parse_int
 --@use read_key
 
@@ -20,6 +26,7 @@ if #ARGV - more_args_at >= 1000 then
   return redis.error_reply('ERR get_workflow_nodes takes at most 1000 nodes')
 end
 local key, replies, bytes = base_key .. 'workflow:' .. id, {}, 0
+-- The `p<i>` of an erased node is 'erased'. Always read that much, so that it is not reported as a large payload.
 local max_payload_bytes = max_bytes ~= '' and math.max(parse_int('max_bytes', max_bytes, 0), #'erased')
 local state = read_key('HGET', key, 'state')
 if not state or state == 'draft' or state == 'deleted' then

@@ -8,9 +8,12 @@
 --   limit      maximum number of ids, 1 to 1000
 -- Reply:
 --   `[id, ...]`: the ids
+--
+-- Ids sort by creation time, so descending order is newest first. Pass the last id of a page as the next `cursor`.
 --@use parse_limit
 --@use read_key
 
+-- All members have the same score, so one state is a range of names. `;` is the byte after `:`.
 local upper = cursor == '' and '(' .. state .. ';' or '(' .. state .. ':' .. cursor
 local ids = read_key(
   'ZRANGE',

@@ -9,11 +9,17 @@
 -- Reply:
 --   `[count, more, [[target, sequence, [instruction, ...]], ...]]`: work done, 1 if more remains, what to `deliver`
 --
--- A child job that ends leaves an entry in its queue's *flow outbox*, a list that workers process with this call. A
--- script can only write to one queue, so work for another is returned as numbered *instructions*. The caller passes
--- them to `deliver` on that queue and confirms them in its next call. Until then, every call returns them again.
+-- Workers call this to advance the workflows of a queue. A *workflow* is a graph of jobs, and a *flow parent* is a
+-- single job that waits for its children. When a job of either kind ends, it leaves an entry in its queue's *flow
+-- outbox*, a list. This script applies a batch of those entries, and then does a bounded amount of the work that
+-- follows.
 --
--- Any number of clients can pump a queue at once. Entries that cannot be delivered move to `flow:rejected`.
+-- A script can only write to one queue, so work for another queue is returned as numbered *instructions*. The caller
+-- passes them to `deliver` on that queue, and confirms them in its next call. Until then, every call returns them
+-- again.
+--
+-- Any number of clients can pump a queue at once. An entry that is malformed, or whose parent is corrupt, moves to
+-- `flow:rejected`.
 --@use parse_limit
 
 local base, max_count = base_key, parse_limit('limit', limit, 500)
@@ -58,8 +64,9 @@ local function acknowledge(target, sequence)
   end
 end
 
--- A workflow has to last as long as its dead job, so tell its queue how long this one keeps failures. The field
--- `:failures` lists these queues, so that `retention_policy` can tell them about a change.
+-- A job has died here, and its workflow is on another queue. The workflow has to last as long as the dead job, so tell
+-- that queue how long this queue keeps failures. The field `:failures` lists the queues that were told, so that
+-- `retention_policy` can tell them about a change.
 local function announce_policy(queue, failed_ms, now)
   local key = base .. 'workflows:sent'
   local queues = redis.call('HGET', key, ':failures') or ' '
@@ -74,6 +81,8 @@ end
 -- Parse an entry of the flow outbox, and load the `workflow` or the flow `parent` that it is for, if that is in this
 -- queue. Returns nil if the entry is malformed or its parent is corrupt.
 local function load_report(entry)
+  -- A success is `<parent's queue> <parent id> <job id> <result>`, joined by NUL. A failure starts with NUL and `fail`,
+  -- and has a policy before its error.
   local is_success = string.byte(entry) ~= 0
   local queue, parent_id, id, policy, value_at
   if is_success then
@@ -99,7 +108,8 @@ local function load_report(entry)
   return { is_success = is_success, id = id, policy = policy, value = value, workflow = workflow, parent = parent }
 end
 
--- The policy 'fp' fails the parent, and 'id' ignores the failure. So does 'ic', which stands for a cancelled job.
+-- The policy of a failure says what happens to a flow parent: 'fp' fails the parent, and 'id' ignores the failure. 'ic'
+-- marks a cancelled job, and is ignored too.
 local function deliver_report(report, entry, now)
   local id, policy, value = report.id, report.policy, report.value
   if report.other_queue then
@@ -127,6 +137,7 @@ check_instruction_keys(base)
 read_key('ZCARD', targets_key) -- type check
 read_key('HLEN', base .. 'workflows:sent') -- type check
 read_key('LLEN', base .. 'flow:rejected') -- type check
+-- Load everything before the first write, because a script cannot roll back if a key turns out to be corrupt.
 local now, entries = now_ms(), read_head(outbox_key, max_count, 4194304)
 local reports, missing = {}, {}
 for i, entry in ipairs(entries) do
@@ -160,6 +171,7 @@ end
 save_workflows()
 flush_instructions(base)
 
+-- Return the first undelivered instructions for each other queue.
 local batches, targets = {}, redis.call('ZRANGE', targets_key, 0, 999)
 for _, target in ipairs(targets) do
   local instructions =

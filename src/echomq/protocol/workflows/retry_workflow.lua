@@ -7,6 +7,10 @@
 -- Reply:
 --   `1`: the workflow is running again
 --   `0`: the workflow does not exist, is running or has completed
+--
+-- A workflow is a graph of jobs (*nodes*). This call only marks the workflow as running, clears what is left of its
+-- failure or cancellation, and plans a pass over its nodes. Workers carry out that pass with `pump`. Completed nodes
+-- keep their results. The reply is also 0 if a job has taken the workflow's id.
 --@use load_workflow
 --@use check_workflow_keys
 --@use is_row_taken

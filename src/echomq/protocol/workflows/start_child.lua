@@ -10,8 +10,8 @@
 --   step        step name
 --   workflow    workflow id
 --   submission  the submission id that the workflow was drafted with
---   [after]     as for `save_step`
---   [place]     as for `save_step`
+--   [after]     `<kind> <name>` of the last step whose outcome this attempt has stored, or empty
+--   [place]     the step's [place](steps.md#places), or empty if the task's own function has called it
 -- Reply:
 --   `["saved", record]`: the workflow was started, by this call or an earlier one; the record lacks its value
 --   `["missing"]`: a failover has lost the record that `after` names
@@ -20,8 +20,9 @@
 --   `["gone"]`: the job does not exist
 --   `WRONGTYPE`: a key has the wrong type
 --
--- A running task uses this to start a workflow that it has uploaded with `draft_workflow`. The start and the record in
--- the job's journal of durable steps are atomic, so a later attempt finds the workflow instead of starting another.
+-- A running task uses this to start a workflow that it has uploaded with `draft_workflow`. The job's *journal* is the
+-- records of its finished steps, which a later attempt does not repeat. Starting the workflow and recording that step
+-- are atomic, so a later attempt finds the workflow instead of starting another.
 --@use load_step_writer
 --@use load_workflow
 --@use check_workflow_keys
@@ -35,10 +36,12 @@ if not begin_write then
 end
 check_workflow_keys(base_key)
 local child = load_workflow(base_key, workflow)
+-- Either the draft is ready to start, or this is a repeated call and the job has already started it.
 local is_new = child and is_complete_draft(child, submission) and not is_row_taken(child)
 if not (is_new or (child and get_field(child, 'parent') == id)) then
   return { 'stale' }
 end
+-- begin_write and write are returned by the checks, so that nothing changes until every check has passed.
 local write, record = plan_record(job_key, 'step', step, { kind = 'workflow', value = workflow, place = place })
 if not write then
   return { 'full' }

@@ -8,10 +8,16 @@
 -- Reply:
 --   `count`: the number of workflows that were due
 --
--- Workers call this periodically. The check finds jobs that have died or disappeared without reporting it. A running
--- workflow has a job row, so that clients can wait for it like a job. It is cancelled if that row, or the job that
--- waits for it, has been removed. A finished one is kept for as long as the job that started it exists. A
--- failed one without a period of its own is kept like a dead job, by the longest policy of the queues involved.
+-- Workers call this periodically for the workflows whose time in `workflows:due` has come.
+--
+-- For a running workflow, it plans a check for jobs that have died or disappeared without reporting it. `pump`, the
+-- script that advances workflows, carries out the check. A running workflow also has a job's hash (*row*), so that
+-- clients can wait for it like a job. The workflow is cancelled if that row has been removed, or if the job that
+-- started the workflow has.
+--
+-- A finished or never committed workflow is deleted, with three exceptions. It is kept for as long as the job that
+-- started it exists. It is kept while purging is suspended after a jump of the clock. A failed workflow without a
+-- period of its own is kept like a dead job, by the longest retention policy of the queues involved.
 --@use parse_limit
 --@use is_check_outdated
 --@use now_ms
@@ -73,7 +79,8 @@ for _, id in ipairs(ids) do
   else
     local parent, is_listed = get_field(workflow, 'parent'), has_row(id)
     schedule_check(workflow)
-    -- A failed node has completed after a manual retry. The value 1 lets the pump evaluate the graph again.
+    -- `stale` means that a failed job has completed after a manual retry, so the graph has to be evaluated again. A
+    -- large workflow postpones that with the value 0. The value 1 lets `pump` go ahead.
     if get_field(workflow, 'stale') then
       set_field(workflow, 'stale', '1')
     end

@@ -1,10 +1,15 @@
--- Move a workflow through its graph. record_outcome stores how a node's job ended, and advance_workflow does what
--- follows: it tells the node's dependents, enqueues those that are ready, and in the end finishes the workflow.
+-- A workflow is a graph of jobs (*nodes*), and `pump` uses this fragment to move through the graph. record_outcome
+-- stores how a node's job ended. advance_workflow does what follows: it notifies the node's dependents, enqueues those
+-- that are ready, and in the end finishes the workflow. A call may only do a bounded amount of work, so each workflow
+-- keeps a stack of what remains (push_work, pop_work).
 --
--- For node 3, the workflow's hash has its definition in `d3`, job in `p3`, dependencies in `a3`, dependents in `e3`,
--- state in `s3` and result in `r3`. `j<job id>` has the index of a job's node. `reason` is set by a cancellation, and
--- `awaits_stop` if that waits for running jobs. A *replay* evaluates the graph again after a retry.
--- See docs/protocol/workflows.md.
+-- A node's *trigger* says when it runs: after its dependencies have all completed (`success`), after one has failed
+-- (`failure`), whatever their outcome (`done`), or even after a cancellation (`always`). A node without a job only
+-- joins other nodes. A *replay* evaluates the graph again, after the workflow or one of its dead jobs was retried.
+--
+-- For node 3, the workflow's hash has the definition in `d3`, job in `p3`, dependencies in `a3`, dependents in `e3`,
+-- state in `s3` and result in `r3`. `j<job id>` has the index of a job's node. A cancellation sets `reason`.
+-- `awaits_stop` means that a cancellation has to wait for running jobs to stop. See docs/protocol/workflows.md.
 --@use load_workflow
 --@use set_workflow_state
 --@use open_workflow
@@ -17,7 +22,8 @@
 --@use send_instruction
 --@use add_discard
 
--- A node has `left` unfinished dependencies. `cause` is the index of the node that made it fail, or '-1'.
+-- Read and cache a node. It has `needs` dependencies, of which `left` are unfinished, and its job belongs on the queue
+-- `target`. `cause` is the index of the node whose failure has reached this node, or '-1' if there is none.
 local function load_node(workflow, index)
   local node = workflow.nodes[index]
   if not node then
@@ -40,6 +46,7 @@ local function load_node(workflow, index)
   return node
 end
 
+-- Store a node's state, and update the workflow's count of nodes in each state.
 local function set_node(workflow, node, state)
   if node.job and state ~= node.state then
     set_field(workflow, node.state, get_number(workflow, node.state) - 1)
@@ -50,7 +57,8 @@ local function set_node(workflow, node, state)
   set_field(workflow, 's' .. node.index, state .. ' ' .. left .. ' ' .. node.cause)
 end
 
--- An instruction for this queue is applied at once, without being encoded.
+-- Ask the queue of a node's job to enqueue, cancel or check the job. A script can only write to its own queue, so a
+-- request (instruction) for another queue is stored for the caller of `pump` to deliver.
 local function send_for_node(workflow, node, kind, rest, now)
   local base, target = workflow.base, node.target
   if target == queue_name(base) then
@@ -60,7 +68,8 @@ local function send_for_node(workflow, node, kind, rest, now)
   end
 end
 
--- A completed `always` node keeps the cause that it inherited, which makes a replay run it again.
+-- Give a node its final state, and plan to notify its dependents. A completed `always` node keeps the cause that it
+-- inherited, which makes a replay run it again.
 local function finish_node(workflow, node, state)
   if state == 'completed' then
     node.cause = node.trigger == 'always' and node.cause or '-1'
@@ -80,13 +89,13 @@ local function is_cancelled(workflow, node)
   return node.trigger ~= 'always' and get_field(workflow, 'reason')
 end
 
--- Return whether it is a cancelled node, and no failure, that keeps a node from completing.
+-- Return whether the node's cause is a cancelled node, as opposed to a failed one.
 local function has_cancelled_cause(workflow, node)
   return node.cause ~= '-1' and load_node(workflow, node.cause).state == 'cancelled'
 end
 
--- A running workflow also has a job row. Other implementations take that for a flow parent, and store the outcomes of
--- jobs in its subkeys. Remove and return such an outcome.
+-- A running workflow also has a job's hash (row). Other implementations of the protocol take that row for a parent job,
+-- and store the outcomes of its jobs in subkeys of the row. Remove and return such an outcome.
 local function take_outcome_from_row(workflow, suffix, id)
   local key = workflow.base .. 'job:' .. workflow.id .. suffix
   local value = try_read('HGET', key, id)
@@ -96,8 +105,9 @@ local function take_outcome_from_row(workflow, suffix, id)
   return value
 end
 
--- Ask for a replay by setting `stale`. It visits every node, so a large workflow whose other dead jobs may be retried
--- too postpones it ('0') until an early sweep.
+-- Ask for a replay by setting `stale` to '1'. A replay visits every node, and a large workflow may have more dead jobs
+-- that are about to be retried. In that case, '0' postpones the replay until `sweep_workflows` sets '1', which is due
+-- in 1 ms for each node.
 local function request_replay(workflow)
   local size = get_number(workflow, 'size')
   if size <= 100 or get_number(workflow, 'failed') + get_number(workflow, 'cancelled') == 0 then
@@ -114,6 +124,7 @@ local function record_outcome(workflow, id, is_success, value, is_job_cancelled)
   if not node or node.job ~= id then
     return
   end
+  -- The job could not be created yet, because an unrelated job has its id. check_node enqueues it again later.
   if not is_success and value == WAITS_FOR_ID and node.state == 'enqueued' and not is_cancelled(workflow, node) then
     set_field(workflow, 'r' .. index, value) -- For check_node.
     return
@@ -242,6 +253,8 @@ local function replay_node(workflow, node, is_retry, now)
   return node.needs == 0 and trigger_node(workflow, node, now) or 0
 end
 
+-- Collect an outcome that another implementation has stored, or else ask the job's queue whether the job is still
+-- alive.
 local function check_node(workflow, node, now)
   local reason = take_outcome_from_row(workflow, ':unsuccessful', node.job)
   local result = take_outcome_from_row(workflow, ':processed', node.job)
@@ -331,6 +344,7 @@ local function finish_workflow(workflow, now)
       wake_job(base, parent)
     end
   end
+  -- Store the final state like a job's result, so that clients can wait for a workflow as they do for a job.
   local result_key = base .. 'job:' .. id .. ':result'
   redis.call('DEL', result_key)
   redis.call('HSET', result_key, 'result', state, 'attempts', '0', 'completed_at', now)

@@ -1,9 +1,13 @@
--- A workflow's jobs can be on other queues, so it acts on them by *instructions*: enqueue a job, cancel it, or check
--- that it is still alive. Apply one from a workflow on `source`, which may be this queue. See
--- docs/protocol/workflows.md.
+-- A workflow is a graph of jobs (*nodes*) that can be on other queues than the workflow itself. It therefore acts on
+-- its jobs by *instructions*: enqueue a job, cancel it, or check that it is still alive. apply_instruction carries out
+-- one instruction from a workflow on the queue `source`. `deliver` calls it for other queues, and `pump` for this
+-- queue.
 --
--- Call check_instruction_keys before the first write and flush_instructions at the end. A problem with one job is
--- reported as the failure of that job, so that it cannot hold up other instructions.
+-- Call check_instruction_keys before the first write, and flush_instructions at the end. A problem with one job must
+-- not hold up other instructions. It is reported as that job's failure in `flow:outbox`, the list from which `pump`
+-- passes outcomes to workflows.
+--
+-- A *row* is a job's hash, and a *lane* (`group`) is a sub-queue. See docs/protocol/workflows.md.
 --@use read_fields
 --@use parse_counter
 --@use load_wake_length
@@ -21,7 +25,7 @@ local has_scheduled = false
 -- The stored policy by which a failed child does not fail its parent. The triggers of the nodes decide that instead.
 local IGNORE_FAILURE = 'id'
 
--- Two producers have minted the same id. The workflow takes this failure as a request to try again later.
+-- An unrelated job was given the same id as the node's job. The workflow takes this failure as a request to try later.
 local WAITS_FOR_ID = 'waiting for another job that has the id of this node'
 
 local function check_instruction_keys(base)
@@ -120,12 +124,16 @@ local function enqueue_job(base, source, workflow_id, id, spec, now)
     row, problem, is_temporary = read_node_row(job_key, workflow_id)
     problem = is_temporary and WAITS_FOR_ID or problem
   end
+  -- If the node's job exists and is not dead, there is nothing to enqueue.
   if problem or (row and row.state ~= 'dead') then
-    if row and row.cancel then -- The workflow was retried before the job had stopped.
+    -- The workflow was cancelled and then retried before this job had stopped. With `resume`, the job gets new attempts
+    -- when it does stop, instead of ending as cancelled.
+    if row and row.cancel then
       redis.call('HSET', job_key, 'resume', 1)
     end
     return problem
   end
+  -- The dead job has undone its steps, so running it again needs an operator's decision.
   if row and row.stage == 'compensated' and not is_undo_incomplete(row) then
     return 'compensated: it has cleaned up. To continue regardless: echomq job retry --force ' .. id
   elseif row then
@@ -149,7 +157,9 @@ local function enqueue_job(base, source, workflow_id, id, spec, now)
   return nil
 end
 
--- Like `cancel`, but without a report, which could arrive after a retry of the workflow.
+-- Cancel a node's job. A running job is asked to stop, a job with recorded steps is asked to clean up, and any other
+-- job is deleted. Unlike `cancel`, this does not report the deletion, because the report could arrive after a retry of
+-- the workflow.
 local function cancel_job(base, workflow_id, id, reason)
   --@use request_cancel
   --@use request_cleanup
@@ -174,8 +184,8 @@ local function cancel_job(base, workflow_id, id, reason)
   discard_job(base, id, { reason = 'cancelled', detail = reason, notify_parent = function() end })
 end
 
--- Return an error if the job is dead or missing. A completed job is missing too, but its own report reaches the
--- workflow first, and this one is then ignored.
+-- Return an error if the job is dead or missing. A completed job is missing too. In that case, the report of its
+-- completion reaches the workflow first, and the workflow ignores this error.
 local function check_job(base, workflow_id, id)
   local row, problem = read_node_row(base .. 'job:' .. id, workflow_id)
   if not row then
@@ -200,7 +210,7 @@ end
 
 local function flush_instructions(base)
   flush_lanes(base)
-  -- A parked worker may have to shorten its wait.
+  -- Idle workers block on `wake`. Wake one, because a new delayed job may be due before its wait ends.
   if has_scheduled and redis.call('LLEN', base .. 'wake') == 0 then
     redis.call('LPUSH', base .. 'wake', '1')
   end
