@@ -1,6 +1,9 @@
--- The environment that a server gives to scripts. Returns a function that compiles a script.
+-- The in-memory test server runs echomq's real Lua scripts in a Lua 5.1 interpreter that is embedded in Python. This
+-- file imitates the environment that a real server gives to scripts: read-only globals, `redis.call`, KEYS and ARGV.
+-- lua.py runs the file once, passes in three Python functions, and gets back a function that compiles a script.
 --
--- Python exceptions arrive here as userdata. Scripts cannot catch them, and they are returned to be raised again.
+-- Python exceptions arrive here as userdata. Scripts cannot catch them, and they are returned for Python to raise
+-- again.
 local encode_json, sha1hex, unsupported = ...
 local execute -- Runs a command on the store of the current call.
 
@@ -19,12 +22,14 @@ local function read_only(members, on_missing)
   })
 end
 
+-- Using a member that is not implemented here raises NotImplementedError in Python.
 local function library(name, members)
   return read_only(members, function(member)
     unsupported(name .. '.' .. member)
   end)
 end
 
+-- Adapt the results of the built-in pcall: pass a Python exception on, and turn an error reply into its message.
 local function pcall_results(ok, ...)
   local failure = not ok and ...
   if type(failure) == 'userdata' then
@@ -84,10 +89,12 @@ local function describe(failure)
   return { err = frame and text .. ' script: on @user_script:' .. frame.currentline .. '.' or text }
 end
 
+-- Compile a script. The result is a function that runs the script, with `run_command` executing its commands.
 return function(source)
   local script = setfenv(assert(loadstring(source, '@user_script')), environment)
   return function(run_command, keys, args)
-    -- A finalizer or a signal handler can start a call in the middle of another.
+    -- A Python finalizer or signal handler can start a script in the middle of another, so restore the outer script's
+    -- values afterwards.
     local outer_execute, outer_keys, outer_args = execute, rawget(globals, 'KEYS'), rawget(globals, 'ARGV')
     execute, globals.KEYS, globals.ARGV = run_command, keys, args
     local _, reply = xpcall(script, describe)
