@@ -1,5 +1,7 @@
--- Return the number in `text`, which was read from this field of a hash, or nil if the field is missing. If it is not
--- an integer, fail the call with an error that names the key.
+-- Validate a counter that the caller has read from a hash, and return it as a number, or nil if the field is missing.
+--
+-- `text` is the stored value. If it is not an integer, the script fails with an error that names `key` and `field`. A
+-- script cannot roll back, so call this before the first write.
 --@use parse_counter
 local function check_counter(key, field, text)
   local number = text and parse_counter(text)

@@ -1,4 +1,8 @@
--- Like check_counter, but for a concurrency or backlog limit, which may be an integer of any size.
+-- Validate a concurrency or backlog limit that the caller has read from a hash, and return it as a number, or nil if
+-- the field is missing.
+--
+-- `text` is the stored value, which may be an integer of any size. Any other value fails the script with an error that
+-- names `key` and `field`.
 --@use parse_setting
 local function check_limit(key, field, text)
   local limit = text and parse_setting(text)

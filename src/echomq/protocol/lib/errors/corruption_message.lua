@@ -1,5 +1,7 @@
--- Return the message of an error that `pcall` has caught, if it reports a corrupt key. Raise any other error again, so
--- that a bug or a missing permission is not mistaken for corruption.
+-- Some scripts have to continue when one key is corrupt, so they read that key inside `pcall`. Given the error that
+-- `pcall` has caught, return its message if it reports a wrong type or a malformed field.
+--
+-- Any other error is raised again, so that a bug or a missing permission is not mistaken for corruption.
 local function corruption_message(caught)
   local message = type(caught) == 'table' and caught.err or tostring(caught) -- The form depends on the server.
   if string.find(message, '^WRONGTYPE ') or string.find(message, '^ERR the field .* is not a valid ') then

@@ -1,6 +1,7 @@
--- Return true for a WRONGTYPE error reply and re-raise any other error.
+-- Classify the error reply of a `redis.pcall` that tried to read a job's hash. Returns true for WRONGTYPE, which means
+-- that this one job is corrupt.
 --
--- Otherwise an ACL error, for example, would make a batch treat every job as corrupt.
+-- Any other error is raised. Otherwise an ACL error, for example, would make a batch treat every job as corrupt.
 local function is_wrong_type(row)
   if string.sub(row.err, 1, 9) ~= 'WRONGTYPE' then
     error(row)

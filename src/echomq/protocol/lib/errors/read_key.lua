@@ -1,8 +1,11 @@
--- Run a read command. If the key has the wrong type, fail the call with an error that names the key, which the server's
--- own error does not. A script cannot roll back, so use this for the first read of a key, and before the first write.
+-- Run a read command like `redis.call`, but name the key in the error if the key has the wrong type. The server's own
+-- error does not name it.
 --
--- Despite the name, a script may also run its very first write through this. If that fails, nothing has changed yet,
--- so the key needs no separate type check.
+-- A script cannot roll back, so it has to find corrupt keys before it changes anything. Use this function for the first
+-- read of each key, before the script's first write.
+--
+-- Despite the name, a script may also run its very first write through this function. If that write fails, nothing has
+-- changed yet, so the key needs no separate type check.
 local function read_key(command, key, ...)
   local reply = redis.pcall(command, key, ...)
   if type(reply) == 'table' and reply.err then

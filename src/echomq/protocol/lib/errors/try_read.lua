@@ -1,6 +1,8 @@
--- Run a read command. Returns nil and an error message on WRONGTYPE, and re-raises any other error.
+-- Run a read command on a key whose corruption must not fail the script. Returns the reply, or nil and an error message
+-- if the key has the wrong type. Any other error is raised.
 --
--- This is for a job's own keys, and for the exceptions in docs/protocol/jobs.md. Use read_key for any other key.
+-- Use this for a job's own keys, so that one corrupt job cannot stop a batch, and for the exceptions listed in
+-- docs/protocol/jobs.md, such as monitoring. Use read_key, which fails the script, for any other key.
 local function try_read(command, key, ...)
   local reply = redis.pcall(command, key, ...)
   if type(reply) == 'table' and reply.err then

@@ -1,7 +1,12 @@
--- Record a child's completion on its flow parent, which comes from load_parent.
+-- Tell a flow parent that its child `id` has completed. A flow parent is a job that waits for its child jobs. The
+-- scripts that complete jobs call this, and so does `pump`. `parent` comes from load_parent.
 --
--- A parent with a `queue` gets it later, through the list `flow:outbox`. Otherwise HSETNX makes this idempotent. A
--- child in `:unsuccessful` failed earlier without failing the parent, and was counted then.
+-- If `parent.queue` is set, the parent may be on another server. The report is appended to the list `flow:outbox`, and
+-- `pump` delivers it later.
+--
+-- Otherwise the result is stored in the parent's hash `:processed`, and the parent has one child less to wait for.
+-- HSETNX makes a repeated report harmless. A child that is in `:unsuccessful` is not counted again: it was counted when
+-- it failed earlier without failing the parent.
 --@use resolve_dependency
 local function child_completed(base, parent, id, result)
   if parent.queue then

@@ -1,7 +1,14 @@
--- child_died records a child's failure on its flow parent, which comes from load_parent.
+-- Tell a flow parent that its child `id` has failed for good. A flow parent is a job that waits for its child jobs. The
+-- scripts that dead-letter or cancel jobs call this, and so does `pump`. `parent` comes from load_parent.
 --
--- The child's `policy` is 'id' (ignore the failure) or 'fp' (fail the parent). Only the script that fails a parent
--- notifies the grandparent, so that notification is sent once and never for a parent that is still alive.
+-- If `parent.queue` is set, the parent may be on another server. The report is appended to the list `flow:outbox`, and
+-- `pump` delivers it later. Otherwise the child's `policy` decides:
+--
+--   'id'   Ignore the failure. The parent has one child less to wait for.
+--   'fp'   Fail the parent: dead-letter it if it is awaiting children or is ready.
+--
+-- HSETNX makes a repeated report harmless. A grandparent is only notified by the script that dead-letters the parent,
+-- so it is notified once, and never about a parent that is still alive.
 --@use remove_from_ready
 --@use resolve_dependency
 --@use failure_entry
@@ -24,7 +31,8 @@ local function child_died(base, parent, id, policy, reason, now, is_cancelled)
   if state ~= 'awaiting_children' and state ~= 'pending' then
     return
   end
-  -- Other clients move a parent to the flat set even if it has a lane, so remove it from both.
+  -- A parent with a group belongs in that group's ready set, its lane. Other clients put it into `pending` regardless,
+  -- so remove it from both sets.
   redis.call('ZREM', base .. 'pending', parent.id)
   if parent.group then
     remove_from_ready(base, parent.id, parent.group, parent.lane)

@@ -1,9 +1,12 @@
--- Report to a job's flow parent, if it has one, that the job will not run. Call it while the row still exists, and
--- after a first write that is allowed at maxmemory.
+-- Tell a job's flow parent, if it has one, that the job will not run. A flow parent is a job that waits for its child
+-- jobs. dead_letter and discard_job use this when the script has not validated the parent's keys.
 --
--- The report is queued in `flow:outbox` for the next pump, so that none of the parent's keys has to be validated. It is
--- omitted for a dead job, which was reported when it died, and if the row or that list is corrupt. The policy 'id'
--- ignores the failure, and 'fp' fails the parent.
+-- The report is appended to the list `flow:outbox`, from which `pump` delivers it later, so no key of the parent is
+-- touched here. The policy 'id' ignores the failure, and 'fp' fails the parent. A dead job is not reported, because
+-- that happened when it died. Nothing is reported either if the job's hash or the list is corrupt.
+--
+-- Call this while the job's hash still exists, and after a deletion: at maxmemory, the server only checks a script's
+-- first write.
 --@use read_fields
 --@use failure_entry
 --@use queue_name

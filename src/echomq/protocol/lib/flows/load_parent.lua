@@ -1,8 +1,15 @@
--- load_parent reads and validates a flow parent before the first write. The result is cached for the script.
+-- A flow parent is a job that waits for its child jobs. A script that ends a child has to update the parent, and cannot
+-- roll back. It therefore calls load_parent before its first write, to read and validate every key that the update
+-- needs.
 --
--- Returns nil if the parent's row is missing, partial or corrupt; such a row must not be written to. If the child
--- has a `parent_queue`, even this one, the parent is notified through the flow outbox and has only `id` and `queue`.
--- The second return value is an error message if one of the parent's own keys is corrupt.
+-- `parent` is the parent's id, and `queue` is the child's field `parent_queue`. The first return value is one of:
+--
+--   { id, queue }             `queue` is set, even to this queue. The parent is notified through `flow:outbox`.
+--   { id, key, group, lane }  The parent is updated directly. `lane` is the ready set of its group, if it has a group.
+--   nil                       The parent's hash is missing, corrupt or has no `attempts`, and must not be written to.
+--
+-- The second return value is an error message if one of the parent's own keys is corrupt. Results are cached for the
+-- rest of the script, because the children in a batch can share a parent.
 --@use read_fields
 --@use parse_counter
 --@use try_read
@@ -10,6 +17,7 @@
 --@use read_key
 local parents, has_checked_outbox = {}, false
 
+-- Check the three hashes of the children's outcomes, and the count of outstanding children. Returns a message or nil.
 local function check_subkeys(key)
   for _, suffix in ipairs({ ':processed', ':failed', ':unsuccessful' }) do
     local _, corruption = try_read('HLEN', key .. suffix)

@@ -1,6 +1,11 @@
--- Validate the flow parent of a job that is about to fail. `job` has `parent`, `parent_queue` and `parent_policy`.
+-- Prepare to tell a flow parent that its child `id` has failed. A flow parent is a job that waits for its child jobs.
+-- `job` has the child's fields `parent`, `parent_queue` and `parent_policy`.
 --
--- Returns a function that reports the failure, or nil if there is no parent, and an error message if it is corrupt.
+-- `cancel`, `retry` and the recovery of expired leases call this before their first write, because a script cannot roll
+-- back. It validates the parent's keys, and writes nothing.
+--
+-- Returns nil if the job has no parent. Otherwise returns a function that reports the failure, which the caller runs
+-- when it writes, and an error message if a key of the parent is corrupt.
 --@use load_parent
 --@use child_died
 local function plan_child_failure(base, id, job, now)

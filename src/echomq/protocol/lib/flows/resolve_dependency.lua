@@ -1,6 +1,8 @@
--- Decrement a local parent's count of outstanding children, and make the parent ready when it reaches zero.
+-- Count one child of a flow parent as finished, and make the parent ready to run if that was the last child. A flow
+-- parent is a job that waits for its child jobs. `parent` comes from load_parent, and is in this queue.
 --
--- A dead or running parent stays where it is. Its state is read here because the same batch may have moved it.
+-- A dead or running parent stays where it is. The state is read here, and not by load_parent, because an earlier job of
+-- the same batch may have changed it.
 --@use make_ready
 local function resolve_dependency(base, parent)
   local left = redis.call('DECR', parent.key .. ':dependencies')

@@ -1,7 +1,9 @@
--- Add `change` to the number of jobs that a limit blocks. A limit has one gate per key, such as `mail:<hash>`, and
--- their total is in the field `#mail:` of `gate_rules`.
+-- Add `change` to the number of jobs that a limit blocks. A limit such as `mail` has one gate for each key, named
+-- `mail:<hash of the key>`, and each gate has its own set of blocked jobs. The total of all those sets is kept in the
+-- field `#mail:` of the hash `gate_rules`.
 --
--- It cannot fail. It avoids HINCRBY, which the ACL of a producer does not allow.
+-- This never fails the script. It avoids HINCRBY, because producers run it too and their ACL does not allow that
+-- command.
 --@use try_read
 --@use parse_counter
 --@use format_int

@@ -1,8 +1,12 @@
--- Stop a job waiting at a gate, because an operator has promoted or rescheduled it. It asks the gate again after its
--- next claim. `job` has the row's `attempts`, `wait` and `gate`.
+-- Take a job out of the jobs that wait at a gate, for example because an operator has promoted or rescheduled it. A
+-- gate enforces the concurrency, rate or order of one task or key. The job does not bypass the limit: its worker asks
+-- the gate again after the next claim.
 --
--- It keeps its place if jobs run in order, but gives up any reserved slot. The score 0 in `gates` has the next sweep
--- pass that slot on. It cannot fail.
+-- `job` has the job's fields `attempts`, `wait` and `gate`. The gate that blocked the job can differ from `job.gate`,
+-- because an operator's limit on the task is a second gate.
+--
+-- The job gives up any slot that it has reserved at either gate. Setting the gate's score in `gates` to 0 makes the
+-- next `sweep_gates` pass that slot on. If jobs run in order, the job keeps its place. This never fails the script.
 --@use wait_gate
 --@use remove_waiting
 --@use set_wait

@@ -1,6 +1,9 @@
--- Remove a job from all sets of a gate. The score 0 in `gates` has the next sweep unblock the jobs behind it.
+-- Remove a job from a gate, for example because the job is deleted or cancelled. A gate enforces the concurrency, rate
+-- or order of one task or key. Its sets are `holders` (jobs with a slot), `line` (jobs that must run in order) and
+-- `waiting` (blocked jobs).
 --
--- It cannot fail, and skips keys of the wrong type.
+-- Setting the gate's score in `gates` to 0 makes the next `sweep_gates` unblock the jobs behind this one. This never
+-- fails the script, and skips keys of the wrong type.
 --@use remove_waiting
 local function leave_gate(base, gate, id)
   redis.pcall('ZREM', base .. 'gate:holders:' .. gate, id)

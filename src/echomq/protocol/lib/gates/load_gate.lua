@@ -1,17 +1,22 @@
--- load_gate reads a gate, the limiter of one task or key. It raises for a corrupt key and writes nothing.
+-- A *gate* enforces the limit of one task or key, such as "five at a time". A worker that has claimed such a job asks
+-- the gate with `admit`. If the gate refuses, the job is *blocked* until there is room. The job is then *unblocked*: it
+-- becomes ready again, and a slot is reserved for it for a short time so that a newcomer cannot take the slot.
 --
--- A gate has three sorted sets. `holders` has the jobs that are running, or have a slot reserved for a short
--- time. `waiting` has the blocked jobs. If jobs must run in order, `line` has all unfinished ones. The result has:
+-- load_gate reads a gate for the scripts that make these decisions. It raises for a corrupt key, and writes nothing. A
+-- gate has three sorted sets of job ids. `holders` has the jobs that are running or have a slot reserved. `waiting` has
+-- the blocked jobs. If jobs must run in order, `line` has all unfinished jobs. The returned table has:
 --
---   holders, waiting, line, share   its keys; add_waiting describes the last
---   concurrency, throttle, quotas, is_paused, is_ordered   its rule, unless it `has_no_rule`
+--   holders, waiting, line   the keys of those sets
+--   share      the key that says which lane (group of jobs) has the next turn; see add_waiting
+--   concurrency, throttle, quotas, is_paused, is_ordered   the gate's rule, unless `has_no_rule` is true
 --   running, reserved   the numbers of valid holders of each kind
 --   expiries   the score of each valid holder by id: 0 if it is running, or else the end of its reservation
---   stale      the ids of the other holders
---   head       the first unfinished job of the line; nil if there is none among the first 100, which are `finished`.
---              A dead job only counts as finished in the mode `skip`.
+--   stale      the ids of the holders that are no longer valid
+--   head       the first unfinished job of the line, or nil if there is none among the first 100
+--   finished   the ids before `head`. A dead job only counts as finished in the mode `skip`.
 --
--- A holder only counts while its job is active or its reservation lasts, so ending a job need not free its slot.
+-- A holder is only valid while its job is active or its reservation lasts. A script that ends a job therefore need not
+-- free the job's slot, and a crash cannot leak a slot.
 --@use split_rule
 --@use load_throttle
 --@use load_quotas
@@ -39,8 +44,9 @@ local function find_head(base, line_key, keeps_dead)
   return nil, finished
 end
 
--- Return the cost with which a job last asked, and whether it has been *overtaken*: unblocked, but then refused. A cost
--- that no longer fits counts as 0, so that the job reaches a worker, which dead-letters it.
+-- Return how much of the gate's cost quotas a job last asked for, and whether the job has been *overtaken*: unblocked,
+-- but then refused again. A cost above a whole quota counts as 0, so that the job reaches a worker, which dead-letters
+-- it.
 local function read_cost(base, gate, id)
   local max_cost = gate.quotas and gate.quotas.max_cost
   if not max_cost then
@@ -63,7 +69,8 @@ local function sum_reserved_costs(base, gate)
   return total, overtaken
 end
 
--- The reservation of an overtaken job lasts until its claim. Cheap jobs could otherwise starve one in a slow lane.
+-- The reservation of an overtaken job lasts until the job is claimed, unless its lane is paused. Otherwise cheap jobs
+-- could starve a costly job whose lane is slow to get its turn.
 local function is_overtaken_and_unclaimed(base, id, now)
   local job = read_fields(base .. 'job:' .. id, 'overtaken', 'attempts', 'wait', 'state', 'group')
   local is_lane_paused = job.group
@@ -75,7 +82,8 @@ local function is_overtaken_and_unclaimed(base, id, now)
 end
 
 local function load_gate(base, name, now, rule)
-  -- The gates `mail:<key>` share the rule `mail:`. An operator's gate and its rule are both named after the task.
+  -- All gates `mail:<key>` share the rule `mail:`. The gate of a limit that an operator has put on a task is named
+  -- after the task, and so is its rule.
   rule = rule or read_key('HGET', base .. 'gate_rules', string.match(name, '^[^:]*:?'))
   local concurrency, rates, mode = split_rule(rule)
   local rate, quotas = string.match(rates or '', '^([^,]*)(.*)$')
@@ -98,6 +106,7 @@ local function load_gate(base, name, now, rule)
   }
   local throttle = gate.throttle
   if throttle and throttle.left == 0 then -- A gate's bucket is only overdrawn if the server's clock has gone back.
+    -- Forgive the excess, so that the next start is at most one normal interval away.
     local excess_ms = throttle.opens_at() - now - math.ceil(throttle.period / throttle.count)
     throttle.add_debt(-math.max(excess_ms, 0) * throttle.count)
   end
@@ -109,7 +118,8 @@ local function load_gate(base, name, now, rule)
   end
   for i, is_active in ipairs(#ids > 0 and read_key('ZMSCORE', base .. 'active', unpack(ids)) or {}) do
     local id, expiry = ids[i], tonumber(entries[2 * i])
-    -- A reservation outlasts its end while the job is blocked at its other gate, which is an operator's limit.
+    -- A job can have a second gate, for an operator's limit. While the job is blocked there, its reservation here stays
+    -- valid past its end.
     if
       is_active
       or expiry > now
@@ -124,9 +134,10 @@ local function load_gate(base, name, now, rule)
   return gate
 end
 
--- Return a job that an ordered gate has to add to its line first, because it was blocked under another rule: any job
--- in the band of a lane, or else the next one without a lane. Jobs without a lane score from -100 to 100 by
--- priority, and the bands of lanes are above that.
+-- A gate that has become ordered may have blocked jobs from before, which are not in its line. Return such a job, if
+-- any, so that the gate can add it to the line before it lets another job start. In `waiting`, jobs without a lane
+-- score from -100 to 100, and only the next of them is checked. An ordered gate gives no job a higher score, so any job
+-- above 100 was blocked under the earlier rule.
 local function find_missing_from_line(gate)
   if not (gate.is_ordered and gate.has_waiting) then
     return nil
@@ -136,7 +147,7 @@ local function find_missing_from_line(gate)
     or (id and not redis.call('ZSCORE', gate.line, id) and id)
 end
 
--- Stop counting a holder, and return the score that it had, if any. The caller removes it from the key.
+-- Stop counting a holder, and return the score that it had, if any. The caller removes the id from `holders`.
 local function forget_holder(gate, id)
   local expiry = gate.expiries[id]
   if expiry then

@@ -1,5 +1,6 @@
--- Load the quotas in a gate's rule. For example, `,j500/60000` allows 500 jobs in any 60000 ms, and
--- `,c9000/60000` a total cost of 9000.
+-- Load the quotas of a gate, which enforces the limit of one task or key. A *quota* caps what may start within a
+-- sliding period. In the gate's rule, `,j500/60000` allows 500 jobs in any 60000 ms, and `,c9000/60000` allows jobs
+-- whose costs add up to 9000. load_gate calls this, and `admit` charges each job that starts. The returned table has:
 --
 --   windows               each quota's allowed `count`, its `log`, and its `text` in the rule
 --   max_cost              the highest cost that can ever fit, or nil if no quota counts costs
@@ -11,12 +12,16 @@
 --   spend(cost)           charges one job to all quotas
 --   save()                writes the key if it has changed
 --
--- The key has a *log* for each kind and period, such as `j60000 <end>:<amount> <end>:<amount>;`. An amount counts until
--- its end. Charges in the same 60th of the period share an entry with the later end, which bounds the log and errs on
--- the safe side. Logs that the rule lacks are kept until they end, since another release may use them.
+-- The string `gate:quota:<gate>` stores a *log* of the charges for each kind and period, such as
+-- `j60000 <end>:<amount> <end>:<amount>;`. An amount counts until its end, which is one period after the charge.
+-- Charges in the same 60th of the period share one entry with the later end, which bounds the log and errs on the safe
+-- side. A log that the rule does not mention is kept until it ends, because workers that run another version of the
+-- application may use it.
 --
--- A quota that lanes can compete for also has a *pace*, so that a backlog cannot leave other lanes waiting for a whole
--- period. One part, the *burst*, is available at once, and the rest is released evenly over the period.
+-- If several lanes (groups of jobs, usually tenants) can compete for the gate, a quota also has a *pace*. Otherwise the
+-- backlog of one lane could use up the quota, and leave the other lanes waiting for a whole period. One part of the
+-- quota, the *burst*, is available at once, and the rest is released evenly over the period. For 500 jobs per minute,
+-- 100 may start at once, and the other 400 follow at one every 150 ms.
 --@use can_lanes_compete
 --@use format_int
 --@use delete_at
@@ -77,7 +82,8 @@ local function load_quotas(base, gate_name, rule, now)
     return by_name[name]
   end
 
-  -- `text` is the entry as it was stored, which saves formatting it again.
+  -- Append a charge to a log, or merge it into the last entry if both end in the same 60th of the period. `text` is the
+  -- entry as it was stored, which saves formatting it again.
   local function add(log, ends_at, amount, text)
     local last, slice = log[#log], math.ceil(log.period / 60)
     if last and math.floor(ends_at / slice) <= math.floor(last.ends_at / slice) then
@@ -140,7 +146,9 @@ local function load_quotas(base, gate_name, rule, now)
     return quota_pace_at(window, ahead, now)
   end
 
-  -- Unless the time is now, this also returns the last quota to open and, if its pace is why, the end of its period.
+  -- Return when a job may start behind `jobs_ahead` jobs that cost `cost_ahead` together. If the job has to wait, also
+  -- return the text of the quota that opens last. If that quota's pace is the cause, the third value is the end of the
+  -- period over which the quota is being released.
   function quotas.opens_at(jobs_ahead, cost_ahead, own_cost)
     local latest, last_to_open, paced_until = now, nil, nil
     for _, window in ipairs(windows) do

@@ -1,13 +1,15 @@
--- Choose between the two names that a gate has while encryption is being turned on or off. Its key is then hashed in
--- two ways, as in `mail:<preferred>+<other>`, and the limit only holds if all jobs use the same name. Returns the name
--- to use, and then the other one. A gate with a single name is returned as it is. It cannot fail.
+-- A gate enforces a limit for one key, such as a customer, and its name contains a hash of that key. While encryption
+-- is being turned on or off, the key is hashed in two ways, and a job arrives with both: `mail:<preferred>+<other>`.
+-- The limit only holds if all jobs use the same name, so enqueues and `admit` call this to choose between the two.
 --
--- The first of these that applies decides:
+-- Returns the name to use, followed by the other name. A gate with a single name is returned as it is. This never fails
+-- the script. The *line* of a gate is the sorted set of its jobs that must run in order. The first rule that applies
+-- picks the name:
 --
 --   1. The name is in use: it has a running job, a token bucket, a used quota, or a line whose last job has started.
---   2. Its line has the newest job. The other line can only have dead jobs that were retried.
---   3. Other jobs wait there, which this one must not pass. That does not apply if it already has a slot reserved.
---   4. It is the preferred name. Blocked jobs follow there as they ask again.
+--   2. The name's line has the newest job. The other line can only have dead jobs that were retried.
+--   3. Other jobs wait under the name, and job `id` has no slot reserved, so it must not pass them.
+--   4. The name is the preferred one. Blocked jobs move to it when they next ask to start.
 --@use try_read
 local function pick_gate(base, gate, id)
   local limit, preferred, other, lane = string.match(gate, '^([^:]+:)(%x+)%+(%x+)(.*)$')
@@ -17,6 +19,8 @@ local function pick_gate(base, gate, id)
   preferred, other = limit .. preferred .. lane, limit .. other .. lane
   local holders = base .. 'gate:holders:'
   local is_holder = try_read('ZSCORE', holders .. preferred, id) or try_read('ZSCORE', holders .. other, id)
+  -- The higher rank wins: infinity for rule 1, a time for rule 2, 1 for rule 3, and otherwise 0. The score in a line is
+  -- a time, or negative once the job has started. A running holder has the score 0.
   local function rank(name)
     local last = tonumber((try_read('ZRANGE', base .. 'gate:line:' .. name, -1, -1, 'WITHSCORES') or {})[2] or 0)
     local is_running = (try_read('ZCOUNT', holders .. name, 0, 0) or 0) > 0

@@ -1,6 +1,11 @@
--- Return the gate at which a job has waited, and 'blocked' or 'unblocked'. `job` has the field `wait`.
+-- Return the name of the gate at which a job has waited, or nil if the job's last wait was for something else. A gate
+-- enforces the concurrency, rate or order of one task or key. `job` has the job's field `wait`, such as
+-- `1 blocked mail:`.
 --
--- The record of an earlier attempt counts too, because an unblocked job is claimed before it asks its gate again.
+-- The second value is 'blocked' while the job waits for room, or 'unblocked' once the gate has reserved a slot for it.
+--
+-- A wait that an earlier attempt recorded counts too. An unblocked job is claimed before it asks its gate again, and
+-- that claim starts a new attempt.
 --@use read_wait
 local function wait_gate(job)
   local reason, gate = read_wait(job, 'any')

@@ -1,7 +1,10 @@
--- Check whether a job has used all of its attempts. `unspent` is how many do not count against the limit.
+-- Decide whether a job whose attempt has failed, or whose lease has expired, has no attempts left.
 --
--- The row's max_attempts overrides the caller's; with neither, attempts are unlimited. Returns whether none are left,
--- and an error message if a counter is corrupt.
+-- `attempts`, `unspent` and `row_limit` (`max_attempts`) are fields of the job's hash. `attempts` counts every claim,
+-- and `unspent` the claims that do not count against the limit, such as those that a worker returned without running
+-- the job. `row_limit` overrides the caller's `attempt_limit`. With neither, attempts are unlimited.
+--
+-- Returns a boolean, or nil and an error message if one of the fields is corrupt.
 --@use parse_counter
 --@use bad_counter_message
 local function attempts_exhausted(job_key, attempts, unspent, row_limit, attempt_limit)

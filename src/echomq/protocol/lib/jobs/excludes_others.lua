@@ -1,7 +1,8 @@
--- Check whether other jobs wait for any of up to 1000 running jobs: one that holds a slot at a gate, has a unique key,
--- is a node of a workflow, or belongs to a schedule that must not overlap.
+-- Return whether any of up to 1000 running jobs keeps other jobs from starting. `remove` and `obliterate` refuse to
+-- delete such a job: deleting it would not stop its code, and would let the next job start beside it.
 --
--- Deleting such a job does not stop its code, and would let the next job start beside it.
+-- A job excludes others if it holds a slot at a gate (the limit of a task or key), has a unique key, is a node of a
+-- workflow, or belongs to a schedule whose runs must not overlap.
 --@use read_fields
 --@use try_read
 local function excludes_others(base, ids)
@@ -15,7 +16,8 @@ local function excludes_others(base, ids)
       return true
     end
   end
-  -- An operator can also limit a task at run time. Rows do not name those gates, so look for the jobs in each of them.
+  -- An operator can also limit a task at run time, which creates a gate named after the task. A job's hash does not
+  -- name that gate, so look for the jobs in the gate of each such task.
   for task in string.gmatch(#ids > 0 and try_read('HGET', base .. 'meta', 'ruled_tasks') or '', '%S+') do
     for _, score in ipairs(try_read('ZMSCORE', base .. 'gate:holders:' .. task, unpack(ids)) or {}) do
       if score == '0' then

@@ -1,4 +1,7 @@
--- Return whether a job is in `schedule` because a gate blocks it. `score` is its score there, if it has one.
+-- Return whether a job is *blocked*: waiting until the limit of its task or key, its gate, has room.
+--
+-- A blocked job is stored like a delayed job in the sorted set `schedule`, but with an infinite due time. `score` is
+-- the job's score there, or false if the job is not in that set.
 local function is_blocked_score(score)
   return tonumber(score or 0) == math.huge
 end

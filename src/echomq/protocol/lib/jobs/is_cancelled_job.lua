@@ -1,6 +1,8 @@
--- Return whether a job is in `dead` because it was cancelled. `job` has the row's `state`, `attempts` and `cancelled`.
+-- Return whether a job is in the dead-letter set because it was cancelled, and not because it failed. `job` has the
+-- fields `state`, `attempts` and `cancelled` of the job's hash.
 --
--- The last holds the token of the attempt that was stopped, so it stops counting once a base client retries the job.
+-- `cancelled` holds the number of the attempt that was stopped. Another client implementation may retry the job without
+-- clearing that field. The next claim increments `attempts`, so the old value no longer counts.
 local function is_cancelled_job(job)
   return job.state == 'dead' and job.cancelled and job.cancelled == job.attempts
 end

@@ -1,7 +1,9 @@
--- Check whether another client implementation has locked the job.
+-- Return whether a worker of another client implementation has locked a job that it is running. echomq never sets such
+-- locks, but does not cancel, remove, erase or move a locked job.
 --
--- `mark` is the row's `lock` field. Without a TTL (old server or crashed worker) it only counts while `leased()` is
--- true.
+-- A lock is either the key `job:<id>:lock` or the field `lock` of the job's hash, whose value the caller passes as
+-- `mark`. The field normally has a TTL. Without a TTL (old server or crashed worker), the field only counts while the
+-- callback `leased()` says that the job still has a lease.
 local function is_locked(job_key, mark, leased)
   if redis.call('EXISTS', job_key .. ':lock') == 1 then
     return true

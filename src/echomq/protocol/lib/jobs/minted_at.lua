@@ -1,7 +1,9 @@
--- Return an id's timestamp in Unix ms, or 0 if it is malformed: the server accepts any id that starts with JOB.
+-- Return the time at which a job id was generated, in Unix ms. Returns 0 if the id is malformed, which can happen
+-- because the server accepts any id that starts with JOB.
 --
--- The timestamp is the id's number divided by 2^22. Ids have 63 bits and Lua numbers only 53, so the number is kept as
--- `high * 62^6 + low`, where 62^6 is `13542 * 2^22 + 970816`.
+-- An id is `JOB` and a number of 11 digits in base 62 (0-9, A-Z, a-z). That number divided by 2^22 is the time in ms
+-- since 2024-01-01 UTC. The number has 63 bits and Lua numbers only 53, so it is kept in two parts, as
+-- `high * 62^6 + low`. To divide the parts separately, 62^6 is written as `13542 * 2^22 + 970816`.
 local function minted_at(id)
   local EPOCH_MS, MAX_MS = 1704067200000, 2199023255551
   if #id ~= 14 or string.find(id, '[^0-9A-Za-z]', 4) then

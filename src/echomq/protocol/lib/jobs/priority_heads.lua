@@ -1,7 +1,11 @@
--- Return the first id and the score of each priority in a ready set, as two lists, and the lowest of those ids.
+-- Find the oldest job of each priority in a sorted set of ready jobs, so that monitoring can report the longest wait.
 --
--- The highest priority comes first. Up to `max_others` more follow from the lowest upwards, because those jobs tend to
--- wait longest. A corrupt key counts as empty.
+-- The score in that set is the negated priority, and equal scores sort by id. Ids begin with their creation time, so
+-- the first id of each score is the oldest job of that priority.
+--
+-- Returns those ids and their scores as two lists, and the lowest of the ids. The highest priority comes first. Up to
+-- `max_others` more follow, from the lowest priority upwards, because those jobs tend to wait longest. A corrupt key
+-- counts as empty.
 --@use try_read
 --@use byte_less
 local function priority_heads(set_key, max_others)

@@ -1,8 +1,12 @@
--- Return when the longest-waiting job of a ready set became ready, and the lowest id. Corrupt keys count as empty.
+-- Return since when the longest-waiting job in a sorted set of ready jobs has been ready, and the lowest id in the set.
+-- The monitoring scripts `waiting` and `overview` use this. Corrupt keys count as empty.
 --
--- That time is the row's `ready_at`, or else the id's timestamp. Within a priority, ids are in mint order, so no job
--- after the first one without `ready_at` has waited longer. This examines at most `depth` jobs of the highest priority,
--- and 5 jobs of each of the `depth - 1` lowest.
+-- A job that became ready later, for example after a delay, has that time in its field `ready_at`. Any other job has
+-- been ready since the creation time in its id. Jobs of one priority are sorted by id, and therefore by creation time.
+-- The search of a priority can stop at the first job without `ready_at`, because no later job can have waited longer.
+--
+-- To bound the work, this examines at most `depth` jobs of the highest priority, and 5 jobs of each of the `depth - 1`
+-- lowest priorities.
 --@use try_read
 --@use parse_counter
 --@use minted_at

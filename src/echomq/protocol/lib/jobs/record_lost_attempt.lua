@@ -1,4 +1,8 @@
--- Add the job's current attempt to `lost`, the numbers of the last 10 attempts that a crash has cut off.
+-- Record that a crash or a timeout has cut off a job's current attempt, whose worker therefore stored no error for it.
+-- `release` and the recovery of expired leases call this, so that the attempt still appears among the job's failures.
+--
+-- The field `lost` of the job's hash has the numbers of the last 10 such attempts, as in `2 5`. The numbers leave out
+-- `unstarted_claims`, the claims that were returned before the task started.
 --@use read_fields
 --@use parse_counter
 --@use format_int

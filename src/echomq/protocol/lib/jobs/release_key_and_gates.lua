@@ -1,7 +1,11 @@
--- Release the unique key and the gates of a job that is being discarded. Call this before delete_job.
+-- Free what a job holds before the job is moved, or is deleted without having completed, so that other jobs do not wait
+-- for it. `job` has the job's fields `attempts`, `unique`, `gate` and `wait`. Corrupt keys are left alone.
 --
--- A unique key with a period outlasts a completed job, and could not tell that this one never ran. Corrupt keys are
--- left alone. `job` has the row's `attempts`, `unique`, `gate` and `wait`.
+-- A gate enforces the limit of a task or key. A job can be at two: its own, and one at which an operator's limit has
+-- blocked it.
+--
+-- A unique key makes later enqueues duplicates. If the key has a period, it stays held after its job is gone, because a
+-- missing job is assumed to have completed. The key of a job that never ran must therefore be released here.
 --@use wait_gate
 local function release_key_and_gates(base, id, job)
   for _, gate in ipairs({ job.gate or false, wait_gate(job) or false }) do

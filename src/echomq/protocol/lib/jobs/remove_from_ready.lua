@@ -1,4 +1,7 @@
--- Remove a job from its lane, or from the flat set if `group` is nil. Returns whether it was there.
+-- Remove a job from the sorted set in which it waits for a worker, and return whether it was there.
+--
+-- A job with a `group`, usually a tenant, waits in that group's `lane`, a table from load_lane. A job without a group
+-- waits in `pending`.
 --@use remove_from_lane
 local function remove_from_ready(base, id, group, lane)
   if group then

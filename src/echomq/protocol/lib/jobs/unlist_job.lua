@@ -1,8 +1,10 @@
--- Remove a waiting job from `schedule` and from its ready set. A caller that has already written must have checked the
--- type of `schedule`.
+-- Remove a job that is not running from the sets in which it can wait, before the caller deletes or moves the job.
 --
--- Other clients put jobs that have a lane into the flat set too. The first write is allowed at maxmemory. Requires
--- flush_lanes.
+-- Those sets are `schedule` for delayed jobs, `pending` for ready jobs without a group, and the *lane* of the job's
+-- group. A job with a group is removed from `pending` too, because other clients may have put it there.
+--
+-- A caller that has already written must have checked the type of `schedule`. The first write here is a deletion, which
+-- the server allows at maxmemory. Call flush_lanes afterwards, which saves the changes to lanes and wakes idle workers.
 --@use read_key
 local function unlist_job(base, id, group)
   read_key('ZREM', base .. 'schedule', id) -- This writes. As a script's first write, it is also the type check.

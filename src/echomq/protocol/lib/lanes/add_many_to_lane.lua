@@ -1,6 +1,8 @@
--- Add ids to a lane, in chunks because unpack is limited to about 8000 values. Call flush_lanes afterwards.
+-- Add job ids to a lane, the sorted set of the ready jobs of one group. `lane` is a table from load_lane. Call
+-- flush_lanes afterwards, which saves the changes to lanes and wakes idle workers.
 --
--- `priorities` maps ids to their priority. Other ids have priority 0.
+-- `priorities` optionally maps ids to their priority, and other ids have priority 0. The score is the negated priority.
+-- The ids are added in chunks, because unpack is limited to about 8000 values.
 local function add_many_to_lane(lane, ids, priorities)
   for first = 1, #ids, 500 do
     local scored = {}

@@ -1,6 +1,7 @@
--- Counters that flush_lanes uses to decide how many workers to wake:
+-- What the running script has changed so far. At the end of the script, flush_lanes uses these counters to decide how
+-- many idle workers to wake.
 --
---   flat       jobs made ready in the flat set
---   ended      leases ended
---   capacity   free slots under the queue's concurrency limit at the start (may be negative); nil without a limit
+--   flat       jobs made ready in `pending`, the flat set of the jobs without a group
+--   ended      leases ended, each of which frees a slot under the queue's concurrency limit
+--   capacity   free slots under that limit when the script began (may be negative); nil without a limit
 local changes = { flat = 0, ended = 0 }

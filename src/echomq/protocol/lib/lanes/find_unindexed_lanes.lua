@@ -1,15 +1,21 @@
--- Find lanes that have jobs but are missing from `lanes`, which base clients do not maintain. Writes nothing.
+-- Find lanes that have jobs but are missing from the index `lanes`. A lane holds the ready jobs of one group, usually a
+-- tenant. Clients that implement only the base protocol fill lanes without updating the index, so `index_lanes` and
+-- count_backlog search for such lanes. This writes nothing, and corrupt keys count as empty.
 --
--- In the base protocol, a lane with jobs is on the ring, paused, or has active jobs. This reads about `count` entries of
--- each of those keys, starting with the ring's tail, where new lanes enter. `cursor` holds a position in each, or `-`
--- at its end, and nil is the start. Returns ZADD arguments for the lanes found, the number of jobs waiting in them, and
--- the next cursor, which is nil at the end. Corrupt keys count as empty.
+-- A lane with jobs is in at least one of three keys: the list `ring` of lanes that can start a job, the set `paused`,
+-- or the hash `gactive` of active jobs per lane. One call reads about `count` entries of each key. It reads `ring` from
+-- the tail, where new lanes enter.
+--
+-- `cursor` is nil at the start. After that it has one position for each key, or `-` for a key that is finished, as in
+-- `500 - 96`. Returns ZADD arguments for the lanes found, the number of jobs waiting in them, and the next cursor,
+-- which is nil at the end.
 --@use try_read
 --@use parse_counter
 local function find_unindexed_lanes(base, cursor, count)
   local positions = { string.match(cursor or '0 0 0', '^(%S+) (%S+) (%S+)$') }
   local to_add, waiting, seen = {}, 0, { [''] = true }
   for source, name in ipairs({ 'ring', 'paused', 'gactive' }) do
+    -- `step` is 2 for the hash, whose scan returns a name and a count for each lane.
     local from, entries, step = parse_counter(positions[source] or '-') or -1, {}, name == 'gactive' and 2 or 1
     positions[source] = '-'
     if from >= 0 and name == 'ring' then

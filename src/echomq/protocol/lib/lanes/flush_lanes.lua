@@ -1,11 +1,14 @@
--- Scripts load lanes with load_lane and track their changes in memory. This writes what follows from those changes, and
--- wakes idle workers for the jobs that have become claimable. Call it once, after the script's other writes.
+-- A lane holds the ready jobs of one group, usually a tenant. Scripts load lanes with load_lane and track their changes
+-- in memory. flush_lanes writes what follows from those changes, and wakes idle workers for the jobs that have become
+-- claimable. Call it once, after the script's other writes. It updates these keys:
 --
--- It updates the counts of active jobs (`gactive`), the ring, `throttled` and the index of lanes with jobs (`lanes`).
--- With `base_only`, it follows the base protocol: no index, and one wake-up for each lane that enters the ring.
--- A claim passes `served`, a table whose keys are the names of the lanes that it has given a turn.
+--   gactive     the number of active jobs of each lane
+--   ring        the list of the lanes that can start a job now, from which claims choose
+--   throttled   the lanes that a rate limit, a timed pause or the default concurrency keeps off the ring
+--   lanes       the index of the lanes that have waiting or active jobs
 --
--- LREM searches from the tail, where the most recently served lane is.
+-- With `base_only`, it does only what the base protocol specifies: no index, and one wake-up for each lane that enters
+-- the ring. A claim passes `served`, a table whose keys are the names of the lanes that it has given a turn.
 --@use track_lane
 --@use push_wakeups
 --@use changes
@@ -33,6 +36,7 @@ local function flush_lanes(base, base_only, served)
     if claimable > 0 and not lane.on_ring then
       entering[#entering + 1] = group
     elseif claimable == 0 and lane.on_ring then
+      -- Search from the tail, where the most recently served lane is.
       redis.call('LREM', ring_key, -1, group)
     end
     -- An idle worker must learn when a throttled lane returns. A claim arranges that itself for the lanes it serves.
@@ -57,10 +61,12 @@ local function flush_lanes(base, base_only, served)
   end
   call_in_chunks('ZADD', base .. 'lanes', to_register)
   call_in_chunks('ZREM', base .. 'lanes', to_unregister)
+  -- `fresh_next` lists the lanes that have just served a retry and owe a first attempt. An empty lane owes nothing.
   if #to_unregister > 0 then -- Only `take` depends on this key, and it reports a corrupt one.
     redis.pcall('SREM', base .. 'fresh_next', unpack(to_unregister))
   end
-  -- Wake workers for slots freed under the queue's concurrency limit, if any jobs are waiting.
+  -- Wake workers for slots freed under the queue's concurrency limit, if any jobs are waiting. `capacity` is negative
+  -- if the queue was over its limit, and the first leases that end then free no slot.
   local free_slots = changes.capacity and math.min(changes.ended, changes.capacity + changes.ended) or 0
   if free_slots > wakeups and redis.call('EXISTS', base .. 'pending', ring_key, base .. 'throttled') > 0 then
     wakeups = free_slots

@@ -1,6 +1,7 @@
--- Store the free capacity under the queue's concurrency limit in `changes`. Call this before ending any lease.
+-- Read the queue's concurrency limit, and store the number of free slots in `changes.capacity`. A script calls this
+-- before it ends any lease. flush_lanes later uses the number to wake idle workers for the slots that were freed.
 --
--- flush_lanes uses it to wake workers for freed slots. A limit below 1 means no limit.
+-- A limit below 1 means no limit. A malformed limit fails the script.
 --@use load_wake_length
 --@use changes
 --@use read_key
@@ -13,6 +14,7 @@ local function load_concurrency(base, active_key)
   local max_active = check_limit(base .. 'meta', 'concurrency', text)
   if max_active >= 1 then
     changes.capacity = max_active - read_key('ZCARD', active_key)
+    -- flush_lanes may push to the list `wake`, so check its type before the first write.
     load_wake_length(base)
   end
 end

@@ -1,5 +1,8 @@
--- Return a lane (see new_lane) that the script may change, and that flush_lanes will write. Later calls return the same
--- table. The first one fails the call if one of the lane's keys is corrupt, so it has to come before the first write.
+-- Load a *lane*, the ready jobs of one group (usually a tenant), together with its counts and limits. Returns a table
+-- (see new_lane) that the script may change, and that flush_lanes writes at the end of the script.
+--
+-- Later calls for the same group return the same table. The first call fails the script if one of the lane's keys is
+-- corrupt. A script cannot roll back, so that call has to come before the first write.
 --
 -- A script that loads many lanes saves commands by passing the same `batch` each time: `{ groups = <their names> }`.
 --@use new_lane
@@ -18,6 +21,8 @@ local function load_lane(base, group, batch)
     read_key('ZCARD', base .. 'lanes') -- type check
     load_wake_length(base)
   end
+  -- Read the batch unless an earlier call has. read_lane_batch returns a true value if the queue's lanes have rate
+  -- limits, default limits or timed pauses.
   if not (batch and batch.index_of) then
     local may_have_settings = not batch or redis.call('EXISTS', base .. 'glimit', base .. 'paused') > 0
     batch = batch or { groups = { group } }
@@ -28,8 +33,9 @@ local function load_lane(base, group, batch)
   end
   lane = new_lane(base, group, batch)
 
-  -- Searching the ring would be slow. Every script keeps it up to date, so the lane's state tells whether it is there.
-  -- Time alone does not move a lane, so `throttled` decides this, and not the present state of its rate limit.
+  -- The *ring* is the list of the lanes that can start a job, and searching it would be slow. Every script keeps it up
+  -- to date, so the lane's state tells whether the lane is on it. A lane whose rate limit has reopened stays off the
+  -- ring until a script moves it. The stored `throttled` therefore decides, and not the present state of the limit.
   local is_at_limit = lane.limit and lane.in_flight >= lane.limit
   lane.on_ring = lane.depth > 0 and not (lane.paused or is_at_limit or lane.throttled)
   lane.registered = lane.depth > 0 or lane.in_flight > 0

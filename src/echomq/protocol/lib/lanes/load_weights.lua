@@ -1,6 +1,9 @@
--- Return the weights of up to a few thousand lanes, in order. A missing or invalid one is 1.
+-- Return the weights of up to a few thousand lanes, in the order of `names`. A lane is a group of jobs, usually a
+-- tenant, and its share of the workers is proportional to its weight. A weight is clamped to the range 1 to 1000, and a
+-- missing or invalid weight is 1.
 --
--- A script that has already written passes try_read as `read`.
+-- By default, a corrupt `gweight` key fails the script. A script that has already written must not fail, so it passes
+-- try_read as `read`.
 --@use parse_setting
 --@use read_key
 local function load_weights(base, names, read)

@@ -1,21 +1,23 @@
--- A *lane* holds the ready jobs of one group, usually a tenant. new_lane builds the table that stands for it:
+-- A *lane* holds the ready jobs of one group, usually a tenant. Claims and load_lane call new_lane to build the table
+-- that stands for a lane while a script runs:
 --
---   group, key      its name, and the key of its sorted set of job ids
+--   group, key      the lane's name, and the key of its sorted set of job ids
 --   depth           the number of waiting jobs (see add_to_lane and remove_from_lane)
---   in_flight       the number of active jobs, from `gactive` (see adjust_in_flight)
+--   in_flight       the number of active jobs, from the hash `gactive` (see adjust_in_flight)
 --   dirty           whether `in_flight` has changed
 --
--- flush_lanes compares the lane with these fields to find out what to write. The caller of track_lane sets them.
+-- The next fields describe the lane before the script changed it. The caller of track_lane sets them. At the end of the
+-- script, flush_lanes compares them with the new state to find out what to write.
 --
---   on_ring         whether it is in `ring`, the list of the lanes that can start a job
---   registered      whether it is in `lanes`, the index of the lanes that have jobs
---   was_claimable   how many of its jobs could be claimed before this script
+--   on_ring         whether the lane is in `ring`, the list of the lanes that can start a job
+--   registered      whether the lane is in `lanes`, the index of the lanes that have jobs
+--   was_claimable   how many of its jobs could be claimed
 --
--- A ninth field doubles the size of a table, so the others are nil unless they apply:
+-- Lua doubles the size of a table for a ninth field, so the remaining fields are nil unless they apply:
 --
---   paused          true if an operator has paused it
---   limit           its own concurrency limit, from `glimit`
---   limits, default_limit, throttle, throttled   see load_lane_limits
+--   paused          true if an operator has paused the lane
+--   limit           the lane's own concurrency limit, from the hash `glimit`
+--   limits, default_limit, throttle, throttled   rate limits, default limits and timed pauses (see load_lane_limits)
 --@use check_counter
 --@use read_key
 
@@ -23,7 +25,7 @@
 -- `batch.groups` has their names, and `batch.limits` is from load_lane_limits. This adds the stored values to `batch`.
 --
 -- Pass false for `may_have_settings` if `glimit` and `paused` are known not to exist. Returns a true value if `glimit`
--- has the marker of mark_lane_limits.
+-- has the field with the empty name, which mark_lane_limits sets while load_lane_limits has anything to load.
 local function read_lane_batch(base, batch, may_have_settings)
   local groups, index_of = batch.groups, {}
   for i = 1, #groups do

@@ -1,5 +1,8 @@
--- A script changes lanes in memory, and flush_lanes writes the result. There must therefore be only one table for each
--- lane. These functions remember those tables, in the order in which they were loaded.
+-- A lane holds the ready jobs of one group, usually a tenant. A script changes a lane's counts in a Lua table, and
+-- flush_lanes writes all of those tables at the end of the script. Two tables for one lane would overwrite each other's
+-- changes.
+--
+-- These functions therefore remember the one table of each loaded lane, by name and in the order of loading.
 local tracked_lanes, tracked_by_group = {}, {}
 
 local function track_lane(lane)

@@ -1,5 +1,8 @@
--- Like load_lane, but return nil and the error message if the lane is corrupt. This is for `repair`, and for scripts
--- that only learn of a lane after their first write. Failing then would leave their work half done.
+-- Load the lane of `group`, its ready jobs with their counts and limits, without failing the script if a key is
+-- corrupt. Returns the table from load_lane, or nil and the error message.
+--
+-- This is for `repair`, and for scripts that only learn of a lane after their first write. A script cannot roll back,
+-- so failing then would leave its work half done.
 --@use load_lane
 local function try_load_lane(base, group)
   local is_loaded, result = pcall(function()

@@ -1,5 +1,9 @@
--- Leave a *tombstone* for a waiting job that is about to be deleted because it was cancelled, and notify its listeners.
--- That is a row without the job's data, under another key. See docs/protocol/jobs.md.
+-- Cancelling a job that is still waiting deletes the job. Just before that, add_tombstone leaves a *tombstone*, so that
+-- clients can still find out what became of the job. It also counts the cancellation, and notifies the clients that are
+-- waiting for the job's result.
+--
+-- The tombstone is the hash `cancelled:<id>`. It looks like a cancelled dead job, with the task's name instead of the
+-- payload. It lasts 7 days, and the sorted set `cancelled` lists the latest 1000. See docs/protocol/jobs.md.
 --@use read_fields
 --@use try_read
 --@use now_ms
@@ -9,9 +13,11 @@
 --@use delete_tombstone
 local MAX_TOMBSTONES, TOMBSTONE_TTL_MS = 1000, 604800000
 
--- Return the task name of a JSON or MessagePack envelope, if it precedes the arguments.
+-- Return the task name in a JSON or MessagePack payload, if the name precedes the arguments.
 local function task_name(payload)
   local head = string.sub(payload or '', 1, 4096)
+  -- A MessagePack payload starts with a map, and has the key `task` followed by a string. The string's length is either
+  -- a byte from 160 upwards, which is 160 plus the length, or the byte after 217.
   local size, at = string.match(head, '^[\128-\143\222].-\164task\217?(.)()')
   if size then
     return string.sub(head, at, at + string.byte(size) % 160 - 1)
@@ -25,6 +31,7 @@ local function add_tombstone(base, id, reason)
   local text = reason == '' and 'cancelled' or 'cancelled: ' .. reason
   delete_tombstone(base, id)
   count_ending(base, 'cancelled')
+  -- The oldest ids that leave no room for this one. If the index is corrupt, this is nil and no tombstone is stored.
   local excess = try_read('ZRANGE', index_key, 0, -MAX_TOMBSTONES)
   if excess then
     if excess[1] then

@@ -1,4 +1,9 @@
--- Index a job's tags and attach it to its gate, given the table of parse_options. The row must exist. It cannot fail.
+-- Apply the options of a newly created or moved job that affect other keys than the job's own hash, which must exist.
+-- `options` comes from parse_options. This never fails the script.
+--
+--   tags      are added to the index that searches use
+--   gate      names the limit of the job's task or key, and is stored in the job's hash
+--   ordered   puts the job at the end of that gate's line, whose jobs run one after another
 --@use index_tags
 local function apply_options(job_key, options)
   local base, id = string.match(job_key, '^(.-}:)job:(.*)$')

@@ -1,7 +1,12 @@
--- Delete a job that has succeeded and has left its set, store its result, count it and notify its dependents.
+-- Finish a job that has succeeded, after `complete` has removed it from `active` or from the ready jobs. This deletes
+-- the job, stores its result if `ttl_ms` is positive, and counts it. It then notifies the job's flow parent (a job that
+-- waits for it) and its `watchers` (clients that wait for its result).
 --
--- `job` has the row's `attempts` and `watchers`. `parent` comes from load_parent. The job's unique key and gates need
--- no update, because their readers check whether the job still exists. Call flush_lanes afterwards.
+-- `job` has the job's fields `attempts` and `watchers`. `parent` comes from load_parent, or is nil. Call flush_lanes
+-- afterwards, which saves the changes to lanes and wakes idle workers.
+--
+-- The job's unique key and its slots under task limits need no update, because the scripts that read them check whether
+-- the job still exists.
 --@use now_ms
 --@use delete_flow_keys
 local function complete_job(base, id, job, parent, result, ttl_ms)

@@ -1,13 +1,17 @@
--- A script enqueues a job in three steps: check_new_job validates, the script adds the id to a sorted set, and
--- create_job writes the row. If the second step fails (wrong type, out of memory), nothing has been written.
--- The score in a ready set is `0 - priority`.
+-- The two functions with which scripts enqueue a job. A script cannot roll back, so it takes three steps: check_new_job
+-- validates, the script adds the id to a sorted set, and create_job writes the job's *row*, the hash `job:<id>`. If the
+-- second step fails (wrong type, out of memory), nothing has been written. In a set of ready jobs, the score is
+-- `0 - priority`.
 --
--- check_new_job returns `rejection, fields, options`, of which create_job takes the last two:
+-- check_new_job returns three values, and the script passes the last two on to create_job:
+--
 --   rejection  nil if the id is free, and otherwise the script's reply: 0 (duplicate), EMQKIND or WRONGTYPE
---   fields     the number of fields in an incomplete row under this id, which create_job deletes
+--   fields     the number of fields in a leftover row without `attempts`, which is no job; create_job deletes it
 --   options    the table from check_options
--- `base` and `any_exists` are optional. The latter is whether count_enqueue_keys has found a key: false saves reading
--- the row, and true also rejects a resent enqueue whose job has already completed.
+--
+-- `base` and `any_exists` are optional. `any_exists` is the outcome of count_enqueue_keys, one EXISTS for the row and a
+-- few rarely present keys. If it is false, the row need not be read. If it is true, this also rejects an enqueue that a
+-- producer has sent twice, and whose job has already completed.
 local function check_new_job(job_key, id, max_attempts, options, base, any_exists)
   if string.sub(id, 1, 3) ~= 'JOB' then
     return redis.error_reply('EMQKIND ' .. id .. ' does not begin with JOB')
@@ -52,7 +56,8 @@ local function create_job(job_key, fields, state, payload, group, options, ...)
   if options.priority ~= 0 then
     optional[#optional + 1], optional[#optional + 2] = 'priority', options.priority
   end
-  -- The payload is often too long for the compact hash encoding, and earlier fields would have to be converted.
+  -- The payload goes first. It is often too long for the compact hash encoding, and the server would then have to
+  -- convert the fields that were written before it.
   redis.call('HSET', job_key, 'payload', payload, 'state', state, 'attempts', '0', unpack(optional))
   if options.tags or options.gate then
     --@use apply_options

@@ -1,13 +1,16 @@
--- Put a job that has left its set into `dead`, and notify its dependents. The caller has checked the types of `dead`
--- and of the row. The fields of `ending` are:
+-- Put a job that has failed for good, or was cancelled, into the sorted set `dead`. Then notify its flow parent (the
+-- job or workflow that waits for it) and its `watchers` (the clients that wait for its result).
 --
---   last_error     the error to store, or nil to keep the row's
+-- The caller has removed the job from its previous set, and has checked the types of `dead` and of the job's hash. The
+-- fields of `ending` are:
+--
+--   last_error     the error to store, or nil to keep the stored error
 --   cause          the error for the flow parent, if it differs
---   is_counted     whether the job's own attempt has failed, which is all that the base protocol counts
---   is_cancelled   whether it ends because it was cancelled, which is not a failure
---   notify_parent  from plan_child_failure; without it, the parent is notified through the flow outbox
+--   is_counted     whether to count a failure; the base protocol only does if the job's own attempt has failed
+--   is_cancelled   whether the job ends because it was cancelled, which is not a failure
+--   notify_parent  from plan_child_failure; without it, the report is queued in `flow:outbox` for later delivery
 --
--- A dead job holds no unique key. It keeps its place in the line of an ordered gate, unless the rule skips dead jobs.
+-- A unique key needs no release, because a dead job does not count as holding it.
 --@use read_fields
 --@use child_lost
 --@use notify_watchers
@@ -35,6 +38,8 @@ local function dead_letter(base, id, now, ending)
     --@use count_ending
     count_ending(base, 'failed')
   end
+  -- A gate enforces the limit of the job's task or key. If its jobs run in order, a dead job keeps its place in the
+  -- line and holds up the rest, unless the mode is `skip`. The score 0 makes the next sweep check the gate.
   if job.gate then
     --@use try_read
     --@use split_rule

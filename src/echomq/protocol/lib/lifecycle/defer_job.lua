@@ -1,9 +1,12 @@
--- Put a job into `schedule` after the caller has removed it from its previous set. The optional `token`, `reason` and
--- `detail` record why it waits (see set_wait), and `duration` is the delay from which `due` was computed, if any.
--- Further arguments are fields and values to store in the row.
+-- Make a job wait until the time `due`, by putting it into the sorted set `schedule`. Retries, snoozes and sleeps all
+-- use this. The caller has removed the job from its previous set, and has checked the type of `schedule`.
 --
--- `due` is its score. The caller has checked the key's type. A job that a gate blocks gets an infinite score instead,
--- so that it never becomes due and one ZCOUNT counts such jobs.
+-- The optional `token` (the attempt's number), `reason` and `detail` record why the job waits (see set_wait).
+-- `duration` is the delay from which `due` was computed, if any, and lets `rewind_times` correct `due` if the clock
+-- goes back. Further arguments are fields and values to store in the job's hash.
+--
+-- The reason 'blocked' means that the job waits for room under its task's limit. Such a job gets an infinite score
+-- instead of `due`, so that it never becomes due and one ZCOUNT counts all blocked jobs.
 --@use format_delay
 --@use set_wait
 local function defer_job(base, id, due, token, reason, detail, duration, ...)

@@ -1,6 +1,10 @@
--- Delete a job and notify only its listeners. Use discard_job unless the job has moved or its queue is being deleted.
+-- Delete a job and its streamed output, and tell its `watchers`, the clients that wait for its result, that it is gone.
 --
--- A caller that has read `attempts`, `watchers`, `output_end` and `cancelled` passes them as `job`.
+-- Nothing else is notified or released. That is only right if the job has moved to another queue, or if its whole queue
+-- is being deleted. Otherwise use discard_job, which also handles the job's parent, unique key and limits.
+--
+-- `job` is optional. A caller that has already read `attempts`, `watchers`, `output_end` and `cancelled` passes them in
+-- it. `output_end` is set if the job has streamed any output.
 --@use read_fields
 --@use delete_job
 local function delete_and_notify(base, id, job)

@@ -1,4 +1,7 @@
--- Delete a completed flow parent's count of outstanding children, and their outcomes, which never exist without it.
+-- When a job completes, delete the keys that it had as a flow parent, which is a job that waits for child jobs.
+--
+-- `:dependencies` counts the outstanding children, and the other two keys hold their outcomes. Those two never exist
+-- without the count, so an ordinary job costs only one command.
 local function delete_flow_keys(job_key)
   if redis.call('DEL', job_key .. ':dependencies') == 1 then
     redis.call('DEL', job_key .. ':processed', job_key .. ':unsuccessful')

@@ -1,4 +1,5 @@
--- Delete a job's row and subkeys, except for its stored result.
+-- Delete a job's hash, its log, its lock and the keys that track its child jobs. A stored result is kept, and the
+-- caller removes the id from the queue's sets.
 --
 -- DEL works on any type and is allowed at maxmemory, so this is safe as a script's first write.
 local function delete_job(job_key)

@@ -1,12 +1,17 @@
--- Delete a job that will not run and has left its set, and notify its dependents. The row may be missing or corrupt.
--- Call this after a first write that is allowed at maxmemory. The fields of `ending` are:
+-- Delete a job that will not run, for example because it was cancelled, removed or purged, and clean up after it. This
+-- notifies its flow parent (the job or workflow that waits for it) and the clients that wait for its result. It also
+-- frees the job's unique key and its place under task limits, and has any workflow that the job awaits cancelled.
 --
---   reason         'cancelled', 'removed' or 'superseded'
---   detail         the reason of a cancellation, or the id of the successor
+-- The caller has removed the id from its set. The job's hash may be missing or corrupt. Call this after a deletion: at
+-- maxmemory, the server only checks a script's first write. The fields of `ending` are:
+--
+--   reason         'cancelled', 'removed' or 'superseded' (replaced by a newer debounced job)
+--   detail         the reason of a cancellation, or the id of the newer job
 --   payload        the payload for the notice; batches omit it, as they would copy what they are meant to free
---   notify_parent  from plan_child_failure; without it, the parent is notified through the flow outbox
+--   notify_parent  from plan_child_failure; without it, the report is queued in `flow:outbox` for later delivery
 --
--- A dead job was reported when it died, so it leaves no notice.
+-- A *notice* asks a worker to run the application's `on_discard` hooks. A dead job was reported when it died, so it
+-- leaves no notice.
 --@use read_fields
 --@use delete_and_notify
 local function discard_job(base, id, ending)
@@ -37,7 +42,7 @@ local function discard_job(base, id, ending)
     release_key_and_gates(base, id, job)
     abandon_workflow(base, job)
   end
-  -- The listeners of a cancelled job have been notified by add_tombstone.
+  -- add_tombstone has already notified the clients that wait for a cancelled job, so leave out `watchers`.
   delete_and_notify(base, id, ending.reason == 'cancelled' and { output_end = job.output_end } or job)
   -- A reader of the job's streamed output listens under the job's own id. Tell it which chunk was the last.
   if job.watchers and string.find(' ' .. job.watchers .. ' ', ' ' .. id .. ' ', 1, true) then -- Its output has a reader.

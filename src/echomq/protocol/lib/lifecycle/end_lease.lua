@@ -1,7 +1,11 @@
--- Remove a job from `active`, or from its ready set if its lease was already reaped.
+-- End a worker's hold on a job: remove the job from `active`, the sorted set of leases, and count the freed slot.
+-- `lane` is the table from load_lane if the job has a `group`.
 --
--- Returns false without writing if the job is in neither; the caller is then stale. The first write is ZREM, which is
--- allowed at maxmemory.
+-- If the lease has expired, the job may already be back among the ready jobs. A slow worker may still acknowledge the
+-- job until it is claimed again, so the job is removed from there instead.
+--
+-- Returns false, without writing, if the job is in neither place. The worker has then lost the job. The first write is
+-- ZREM, which the server allows at maxmemory.
 --@use adjust_in_flight
 --@use remove_from_ready
 --@use changes

@@ -1,11 +1,15 @@
--- Mark 1 to 1000 jobs active with a shared deadline. They come from load_candidate and have left their ready sets.
--- `is_prefetch` marks them as not yet started, so that an expired lease does not cost them an attempt.
--- `claim_id` is optional; see check_token.
+-- The last step of a claim: mark 1 to 1000 jobs as active, and add them to `active` with the lease `deadline` as score.
+-- The caller has removed them from the ready jobs. Each entry of `jobs` comes from load_candidate, and has the id in
+-- position 1 and the new fencing token, the incremented `attempts`, in position 3.
+--
+-- `is_prefetch` marks the jobs as not yet started, so that an expired lease does not cost them an attempt. The optional
+-- `claim_id` tells this claim from another with the same `attempts` (see check_token).
 local function lease_jobs(base, active_key, jobs, deadline, is_prefetch, claim_id)
   local call, leases = redis.call, {}
-  -- A small sorted set is searched from its start for each member. For a large batch that costs more than a skip list,
-  -- which the server only uses above 128 members or once it sees a member longer than 64 bytes. This saves 5% (32 jobs)
-  -- to 16% (128) of the server's instructions for claiming and completing them.
+  -- The server stores a small sorted set as a list, which it searches from the start for each member. For a large batch
+  -- that costs more than a skip list, which the server only uses above 128 members or once it sees a member longer than
+  -- 64 bytes. A temporary 65-byte member forces that conversion. This saves 5% (32 jobs) to 16% (128 jobs) of the
+  -- server's instructions for claiming and completing them.
   local filler = #jobs >= 32 and #jobs <= 128 and string.rep('-', 65)
   if filler then
     leases[1], leases[2] = deadline, filler

@@ -1,6 +1,8 @@
--- Read `attempts` and further fields of a job for the worker that has `token`. The lease is not checked.
+-- Read a job's hash for a worker that wants to change the job, and check that the worker's fencing `token` belongs to
+-- the latest claim. Further arguments name the fields to read besides `attempts` and `claim`. The lease is not checked.
 --
--- Returns the row, or else nil, a status ('gone', 'stale' or 'broken') and the usual error reply for that status.
+-- Returns the fields as a table. Otherwise returns nil, a status and the usual error reply for that status. The status
+-- is 'gone' (no such job), 'stale' (the token is not current) or 'broken' (the key is not a hash).
 --@use read_row
 --@use check_token
 local function load_attempt(job_key, token, ...)

@@ -1,6 +1,10 @@
--- Add a job to its lane, or to the flat set if `group` is nil, at the priority in its row.
+-- Make an existing job claimable: add it to its lane, or to the flat set if `group` is nil, at its stored priority. A
+-- lane holds the ready jobs of one group, usually a tenant, and the flat set `pending` holds the ready jobs without a
+-- group. `lane` comes from load_lane.
 --
--- The row must exist. `ready_at` is the time, if the job has waited. Call flush_lanes afterwards.
+-- Pass the current time as `ready_at` if the job was delayed or dead, so that monitoring measures its wait for a worker
+-- from now and not from its creation. Call flush_lanes afterwards, which saves the changes to lanes and wakes idle
+-- workers.
 --@use parse_priority
 --@use add_to_ready
 local function make_ready(base, id, job_key, group, lane, ready_at)

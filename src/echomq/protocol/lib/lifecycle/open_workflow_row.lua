@@ -1,6 +1,9 @@
--- Create the row that makes a workflow a flow parent, in place of that of an earlier run. Returns its key.
+-- Create the *row* of a workflow that starts or is retried, and return its key. The row is a hash like that of a job,
+-- in the state `awaiting_children`. The workflow's jobs report to it as their parent, and clients await it like a job.
+-- The row and result of an earlier run are deleted.
 --
--- Other clients make a parent ready when its `:dependencies` counter reaches zero, so that starts out of reach.
+-- Other client implementations count a parent's `:dependencies` down for each child, and make the parent ready at zero.
+-- No worker must ever claim this row, so the counter starts too high to get there.
 --@use delete_job
 --@use create_job
 local function open_workflow_row(base, id, name)

@@ -1,6 +1,11 @@
--- Put a moved job or its copy into a state. `job` has `id`, `key`, `state`, `due`, `group` and `lane`.
+-- During a move between queues, put a job into the state pending, dead or scheduled. `begin_move` stores the original
+-- as dead, so that no worker claims it. `accept_move` gives the copy in the target queue its state.
 --
--- Call check_sets before the first write. Requires flush_lanes.
+-- `job` has `id`, `key`, `state`, `due` (if scheduled), `group` and `lane`. `lane` is the ready set of the job's group,
+-- from load_lane.
+--
+-- A script cannot roll back, so call check_sets before the first write. Call flush_lanes afterwards, which saves the
+-- changes to lanes and wakes idle workers.
 --@use load_wake_length
 --@use make_ready
 --@use wake_if_earliest

@@ -1,8 +1,12 @@
--- Return why a job waits or has waited since its last claim, and the detail. `job` has the row's `attempts` and `wait`.
--- The latter is `<token> <reason> <detail>`: `2 sleep nap` means that attempt 2 ended to sleep in the step `nap`.
+-- Return why a job is waiting, or has waited since its last claim, as a reason and a detail. `job` has the job's fields
+-- `attempts` and `wait`, and may have `last_error`. This is the only function that parses `wait`.
 --
--- This is the only reader of `wait`. `token` selects an earlier attempt, or the last recorded wait if it is 'any'.
--- Without a record, it is a wait of the base protocol: 'retry' if `job` has `last_error`, and otherwise 'delay'.
+-- `wait` is `<attempt> <reason> <detail>`. For example, `2 sleep nap` means that attempt 2 ended to sleep in the step
+-- `nap`. The record only applies while its number equals `attempts`, so the next claim ends it. To read an older
+-- record, pass its number as `token`, or 'any' for whichever record is stored.
+--
+-- The two ordinary waits usually store no record. Without a record that applies, the reason is therefore 'retry' if
+-- `job` has `last_error`, and otherwise 'delay'.
 local function read_wait(job, token)
   local stored_token, reason, detail = string.match(job.wait or '', '^(%d+) (%l+) ?(.*)$')
   if reason and (token == 'any' or stored_token == (token or job.attempts)) then

@@ -1,5 +1,8 @@
--- Count one new job against the limits on how many may wait in its queue and lane, or return the `full` reply if there
--- is no room. This writes, so call it after all validation.
+-- Check that there is room to enqueue one job, and count the job if so. Backlog limits cap how many jobs may wait in a
+-- queue, and in each of its lanes (groups, usually tenants).
+--
+-- Returns nil if there is room, and otherwise the script's `full` reply. This can write in both cases, and a script
+-- cannot roll back, so call it after all validation.
 --@use load_backlog
 local function check_backlog(base, group)
   local backlog = load_backlog(base, 1)

@@ -1,11 +1,15 @@
--- Count the queue's ready jobs, in lanes and in the flat set, with bounded work. See docs/protocol/backlog.md.
+-- Count a queue's *backlog*, its ready jobs, so that an enqueue can enforce `limit`. Ready jobs are in `pending` and in
+-- one sorted set for each *lane* (a group, usually a tenant). There can be too many lanes to add them up in each call.
 --
--- `total` in the `backlog` hash is the number of jobs admitted. Subtracting those that are active, scheduled, completed
--- or failed gives the backlog, so no other transition has to maintain a counter. Jobs that are removed, or that arrive
--- another way, cause drift. Each call therefore continues a pass over the lanes, and corrects `total` to agree with it.
+-- Instead, `total` in the hash `backlog` counts the jobs that were admitted. Subtracting the jobs that are active,
+-- scheduled, completed or failed gives the backlog, so no other script has to maintain a counter. For example, 100
+-- admitted, 5 active and 80 completed leave 15.
 --
--- Returns the backlog and a function that stores the count, given the number of jobs admitted. `wanted` is the number
--- of jobs that the caller is trying to add.
+-- That number drifts when jobs are removed or arrive in another way. Each call therefore also continues a *pass*, which
+-- adds up the real sizes of a few lanes at a time, and corrects `total` to agree with it. See docs/protocol/backlog.md.
+--
+-- `wanted` is the number of jobs that the caller is trying to add. Returns the backlog, and a function that stores the
+-- count, given the number of jobs that the caller has admitted.
 --@use read_fields
 --@use parse_counter
 --@use range_after
@@ -32,7 +36,8 @@ local function count_backlog(base, limit, wanted)
   local counted, pass_total, pass_left = number(stored.counted), number(stored.pass_total), number(stored.pass_left)
   local backlog = total - left
 
-  -- Read more lanes before a rejection, which drift must not cause for long.
+  -- `budget` is how many lanes this call reads. It is higher if the jobs do not seem to fit, so that drift cannot cause
+  -- wrong rejections for long.
   local budget = math.min(math.max(10 * wanted, backlog + wanted > limit and 50 or 10), 1000)
   if cursor == '' or size('lanes') <= budget then
     cursor, counted, pass_total, pass_left = '', flat, total, left
@@ -42,11 +47,13 @@ local function count_backlog(base, limit, wanted)
     counted = counted + size('g:' .. groups[i] .. ':pending')
   end
   cursor = #groups > budget and groups[budget] or ''
-  -- Lanes that base clients have filled join the registry now. An unfinished pass may still reach them there.
+  -- Other client implementations fill lanes without adding them to the index `lanes`, so add those lanes now. Only
+  -- count their jobs if the pass has finished, because an unfinished pass may still reach them in the index.
   local to_register, unindexed, search = find_unindexed_lanes(base, stored.search or nil, budget)
   counted = counted + (cursor == '' and unindexed or 0)
 
-  -- Jobs have come and gone since the pass began, so it only gives bounds. They are equal if it took a single call.
+  -- Jobs have come and gone since the pass began, so the pass only gives bounds for the backlog: an upper bound once it
+  -- has finished, and a lower bound at any time. The bounds are equal if the pass took a single call.
   local departed = left - pass_left
   if cursor == '' then
     backlog = math.min(backlog, counted + math.max(total - pass_total, 0) + math.max(-departed, 0))

@@ -1,8 +1,11 @@
--- Enforce the backlog limits of a queue, which count ready and blocked jobs. Only needed if its `backlog` key exists.
+-- Enforce the backlog limits, which cap how many jobs may wait in a queue and in each of its lanes (groups, usually
+-- tenants). Ready jobs count, and so do jobs that are blocked by the limit of their task. An enqueue only needs this if
+-- the queue's `backlog` key exists. It then calls three functions:
 --
--- load_backlog reads the limits for a script that wants to add up to `wanted` jobs. admit_job reserves room for one and
--- returns nil, or returns the reply `["full", group, backlog, limit]`, where `group` is empty for the queue's limit.
--- Neither writes. Call save_backlog after all validation, even if no job was admitted.
+--   load_backlog   reads the limits, for a script that wants to add up to `wanted` jobs.
+--   admit_job      reserves room for one job and returns nil, or returns the reply `["full", group, backlog, limit]`.
+--                  `group` is empty in that reply if the queue's limit is the one that was reached.
+--   save_backlog   is the only one that writes. Call it after all validation, even if no job was admitted.
 --@use check_max_backlog
 --@use count_backlog
 --@use lane_score
@@ -19,6 +22,7 @@ local function load_backlog(base, wanted)
   }
   if backlog.limit then
     backlog.size, backlog.save = count_backlog(base, backlog.limit, wanted)
+    -- Blocked jobs are in `schedule`, with an infinite score.
     backlog.size = backlog.size + read_key('ZCOUNT', base .. 'schedule', 'inf', 'inf')
   end
   return backlog
@@ -33,6 +37,7 @@ end
 local function admit_job(backlog, group)
   local base, lane = backlog.base, backlog.lanes[group or '']
   if not lane and group and group ~= '' then
+    -- A lane's own limit in `gbacklog` overrides the default for all lanes, `lane_max`.
     local own_limit = read_key('HGET', base .. 'gbacklog', group)
     lane = { limit = backlog.lane_max }
     if own_limit then

@@ -1,5 +1,8 @@
--- Like load_lane, for a script that sets the lane's limits. A malformed limit counts as no limit here, or it could
--- never be overwritten. This may write, so it has to be the script's last check. Requires flush_lanes.
+-- Load a lane (the ready jobs of one group, with their limits) for `set_lane_limits` and `glimit`, which change those
+-- limits. load_lane fails on a malformed limit, which could then never be overwritten. Here it counts as no limit.
+--
+-- This may write, so it has to be the script's last check. Call flush_lanes afterwards, which saves the changes to
+-- lanes and wakes idle workers.
 --@use load_lane_limits
 --@use parse_setting
 --@use load_lane
@@ -13,7 +16,8 @@ local function load_lane_for_setter(base, group)
   end
   batch.own_limits[1] = false
   local lane = load_lane(base, group, batch)
-  -- Without its former limit, nothing tells whether the lane is on the ring. Take it off, and let flush_lanes decide.
+  -- The ring lists the lanes that can start a job. load_lane infers from the lane's concurrency limit whether the lane
+  -- is on the ring, and that limit was unreadable. Take the lane off, and let flush_lanes put it back if necessary.
   redis.call('LREM', base .. 'ring', 0, group)
   lane.on_ring, lane.was_claimable = false, 0
   return lane

@@ -1,7 +1,11 @@
--- A lane with waiting jobs is *throttled* while a rate limit, a timed pause or the default concurrency holds it back.
--- It is then in the sorted set `throttled` instead of the ring. Its score is when it returns, or inf until a job ends.
+-- Load the rate limits, timed pauses and default concurrency of a queue's lanes, for the scripts that claim jobs or
+-- change a lane. A lane holds the ready jobs of one group, usually a tenant.
 --
--- load_lane_limits returns nil if the queue has no such limits (see mark_lane_limits), and otherwise this table:
+-- Claims choose from the *ring*, the list of the lanes that can start a job. A lane with waiting jobs is *throttled*
+-- while one of these limits holds it back, and is then in the sorted set `throttled` instead of the ring. Its score is
+-- the time at which it may start a job again, or inf if it has to wait until one of its jobs ends.
+--
+-- load_lane_limits returns nil if the queue has no such limits, and otherwise this table:
 --
 --   now                      the server time
 --   rate, concurrency        the defaults for lanes
@@ -15,6 +19,7 @@
 -- A malformed limit fails the call. With `is_setter`, it counts as no limit, so that it can be overwritten.
 --@use read_key
 local function load_lane_limits(base, now, is_setter)
+  -- mark_lane_limits sets the field with the empty name while the queue has any of these limits.
   if read_key('HEXISTS', base .. 'glimit', '') == 0 then
     return nil
   end
@@ -43,6 +48,7 @@ local function load_lane_limits(base, now, is_setter)
   function limits.read_throttle(group)
     local rate, paused_until = default_rate, nil
     if has_own_throttles then
+      -- `grate` has the rates of single lanes, and `gpauses` the end of each timed pause.
       rate = read_key('HGET', base .. 'grate', group) or default_rate
       local score = tonumber(read_key('ZSCORE', base .. 'gpauses', group))
       paused_until = score and score < 1e15 and math.floor(score) or nil

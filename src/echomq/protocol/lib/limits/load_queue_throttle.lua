@@ -1,4 +1,7 @@
--- Load the queue's throttle from the `rate` and `paused_until` fields of `meta`, or return nil if it has none.
+-- Load the rate limit and the timed pause of a whole queue as one *throttle*, which tells a claim how many jobs may
+-- start now (see load_throttle). Returns nil if neither applies.
+--
+-- The caller has read `rate` and `paused_until` from the queue's hash `meta`. A malformed rate fails the script.
 --@use parse_counter
 --@use now_ms
 --@use load_throttle

@@ -1,28 +1,32 @@
--- Load a rate limit and a timed pause as one *throttle*, or return nil if there is neither. The limit is a token
--- bucket, from which each job takes a permit. The rate `10 1000 5` adds 10 permits per 1000 ms, and holds a burst of up
--- to 5.
+-- Load a rate limit and a timed pause as one *throttle*, or return nil if there is neither. Queues, lanes (groups of
+-- jobs), task limits and named rate limits all use this to decide how many jobs may start.
+--
+-- The limit is a token bucket, from which each job takes a *permit*. The rate `10 1000 5` is
+-- `<count> <period> <burst>`: the bucket gains 10 permits per 1000 ms, and holds up to 5. The returned table has:
 --
 --   key             the key of the bucket
 --   left            jobs that may start at `now`
---   rate            the stored rate, or nil if it is missing or invalid; `count` and `period` are its parts
+--   rate            the rate, or nil if it is missing or invalid; `count` and `period` are its parts
 --   paused_until    the end of the timed pause, or nil if there is none at `now`
---   is_converted    whether a bucket that `is_per_call` had another rate; it fills at that one until it is saved
+--   is_converted    with `is_per_call`, whether the bucket was stored with another rate, at which it fills until saved
 --   spend(n)        takes the permits for n jobs
 --   add_debt(d)     takes d units, or returns them if d is negative
 --   refill_at()     when the bucket next has a permit, or nil if it has one
 --   opens_at()      when the next job may start, given that `left` is 0
 --   save(prefix)    writes the bucket if it has changed; a caller that adds a prefix passes the rest as `stored`
 --
--- The *debt* is how far the bucket is from full. To keep the arithmetic exact, a job adds `period` units to it and each
--- millisecond removes `count`. It is stored as `<rate> <remainder> <time when full>`. See docs/protocol/limits.md.
+-- The *debt* is how far the bucket is from full, in units that keep the arithmetic in integers: a job adds `period`
+-- units, and each millisecond removes `count`. At the rate above, a job adds 1000 units, which are gone after 100 ms.
+-- The bucket is stored as `<rate> <remainder> <time when full>`. See docs/protocol/limits.md.
 --
--- `is_per_call` means that the rate comes from the caller's code. During a deployment, two rates can then alternate on
--- one bucket, and converting between them must not add permits.
+-- `is_per_call` means that the rate comes from the caller's code, and not from a stored setting. During a deployment,
+-- old and new workers can then alternate between two rates on one bucket, so a change of rate must not add permits.
 --@use parse_counter
 --@use read_key
 local function load_throttle(bucket_key, rate, paused_until, now, is_per_call, stored)
   local function split_rate(text)
     local count, period, burst = string.match(text or '', '^([1-9]%d*) ([1-9]%d*) ([1-9]%d*)$')
+    -- These bounds keep the debt in the range in which Lua numbers are exact.
     if count and tonumber(count) <= 1e12 and burst * period <= 5e14 then
       return tonumber(count), tonumber(period), tonumber(burst)
     end
@@ -86,6 +90,7 @@ local function load_throttle(bucket_key, rate, paused_until, now, is_per_call, s
       local text = string.format('%s %.0f %.0f', rate, debt % count, full_at)
       redis.call('SET', bucket_key, (prefix or '') .. text)
       --@use delete_at
+      -- A missing key stands for a full bucket, so the key can be deleted once the bucket has filled.
       delete_at(bucket_key, full_at + 1000)
     end
   end

@@ -1,12 +1,15 @@
--- Estimate how many jobs could be claimed now, to decide how many workers to wake.
+-- Estimate how many jobs could be claimed now. Scripts that resume a queue or change its limits use this to decide how
+-- many idle workers to wake. `max_active` is the queue's concurrency limit, or nil, and its free slots cap the result.
 --
--- Counts the flat set and the first 64 lanes on the ring, up to the free slots under the concurrency limit (nil for
--- none). Throttled lanes count as one job together, so that a worker watches for them.
+-- This counts the jobs in `pending`, and those of the first 64 lanes on the ring. A lane holds the ready jobs of one
+-- group, and the ring lists the lanes that can start a job. All lanes that a limit holds back (`throttled`) count as
+-- one job together, so that one worker wakes and finds out when they reopen.
 --@use try_load_lane
 --@use load_wake_length
 --@use claimable_count
 --@use read_key
 local function estimate_claimable(base, max_active)
+  -- The caller will push to the list `wake`, so check its type before the first write.
   load_wake_length(base)
   local jobs, visited = read_key('ZCARD', base .. 'pending'), {}
   for _, group in ipairs(read_key('LRANGE', base .. 'ring', 0, 63)) do

@@ -1,4 +1,5 @@
--- Return the number of queued wake-ups. A script that may push some calls this before its first write.
+-- Return the length of `wake`, the list on which idle workers block until a script pushes a wake-up for them. A script
+-- that may push calls this before its first write, so that a key of the wrong type cannot fail it halfway.
 --
 -- The result is cached, since wake-ups are only pushed at the end of a script.
 --@use read_key

@@ -1,7 +1,12 @@
--- Publish a job's final state to the listeners in its `watchers` field. See docs/protocol/events.md.
+-- Tell the clients that are waiting for a job how it has ended. `watchers` is a field of the job's hash with their
+-- names, separated by spaces. Each of the first 8 gets a message on its channel `done:<name>`. See
+-- docs/protocol/events.md.
 --
--- `attempts`, `completed_at` and `bytes` (the result or error, omitted above 64 KiB) may be nil. Publish errors are
--- ignored because the job is already written. Ids that would need JSON escaping are skipped; echomq never mints them.
+-- The message is JSON, such as `{"event":"completed","job":"<id>","attempts":1}`. A newline and `bytes`, the result or
+-- error, follow unless that exceeds 64 KiB. `attempts`, `completed_at` and `bytes` may be nil.
+--
+-- Publish errors are ignored, because the job has already been written. Nothing is sent for an id that might need JSON
+-- escaping. echomq never generates such ids.
 --@use parse_counter
 local function notify_watchers(base, watchers, event, id, attempts, completed_at, bytes)
   if string.find(id, '[^0-9A-Za-z]') then

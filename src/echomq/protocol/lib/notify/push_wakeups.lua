@@ -1,8 +1,11 @@
--- Wake idle workers for `wakeups` newly claimable jobs. They block on the list `wake`, which holds at most 64 entries.
--- Each is a number of jobs, and the worker that pops it passes on what it does not claim.
+-- Wake idle workers, because `wakeups` jobs have become claimable. Idle workers block on the list `wake`, which holds
+-- at most 64 entries. Each entry is a number of jobs. The worker that pops an entry passes on what it does not claim.
 --
--- As in the base protocol, each of the `entered` lanes that joined the ring adds a `1`. The remaining count goes into
--- one more entry, which is popped first. That is omitted if the list has entries, since no worker is waiting then.
+-- `entered` is the number of lanes (groups of jobs) that could not start a job before, and now can. The base protocol
+-- requires an entry `1` for each of them. The remaining count goes into one more entry, which is popped first. For
+-- example, 2 lanes and 10 jobs push `1`, `1` and `8`.
+--
+-- That last entry is omitted if the list already has entries, because no worker is waiting in that case.
 --@use load_wake_length
 local function push_wakeups(base, entered, wakeups)
   if entered == 0 and wakeups <= 0 then

@@ -1,5 +1,8 @@
--- Record the size of a job's streamed output and how long it outlives the job, or its removal if `bytes` is nil.
--- `outputs:sizes` maps each id to `<bytes> <keep_ms>`, and `total` to all bytes. It cannot fail after a first write.
+-- Record how much memory the output that a job has streamed takes, so that the queue can keep to its memory budget.
+-- `keep_ms` is how long the output is kept after the job is gone. If `bytes` is nil, remove the job's record.
+--
+-- The hash `outputs:sizes` maps each job id to `<bytes> <keep_ms>`, and `total` to the sum of the bytes. The hash is
+-- deleted when only `total` is left. This cannot fail once the script has made its first write.
 --@use read_output_size
 --@use format_int
 local function index_output(base, id, bytes, keep_ms)

@@ -1,6 +1,7 @@
--- Record that a job's streamed output was dropped to save memory, so that readers do not take it for empty. A marker
--- per job would need memory too, so only the highest id is kept. Every finished job up to it that has no output counts
--- as having lost it.
+-- Record that the output that a job has streamed was dropped to save memory, so that readers do not take it for empty.
+--
+-- A marker for each job would need memory too, so only the highest such id is kept. Ids sort by creation time. Every
+-- finished job up to that id that has no output is reported as having lost it.
 --@use read_fields
 --@use byte_less
 local function mark_output_lost(base, id)

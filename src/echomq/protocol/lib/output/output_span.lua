@@ -1,7 +1,8 @@
--- A job's streamed output has one stream entry per chunk. output_span returns the byte offsets at which an entry starts
--- and ends in that output. The entry's id is `<time>-<end offset>`.
+-- A running job can stream output to its readers. The output is a Redis stream with one entry for each chunk.
+-- output_span takes an entry from XRANGE, `{ id, { field, chunk } }`, and returns the byte offsets at which the chunk
+-- starts and ends in the whole output. The entry's id is `<time>-<end offset>`.
 --
--- A chunk counts as 32 bytes more than its length, so a limit on the bytes also limits the number of entries.
+-- A chunk counts as 32 bytes more than its length, so that a limit on the bytes also limits the number of entries.
 local function output_cost(chunk)
   return #chunk + 32
 end

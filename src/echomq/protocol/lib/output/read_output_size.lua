@@ -1,4 +1,7 @@
--- Return the bytes of a job's output, how long it outlives the job, and the bytes of all output of the queue.
+-- Return three numbers about the output that a job has streamed: its bytes, for how many ms it is kept after the job is
+-- gone, and the bytes of all output in the queue. Missing or malformed values are 0.
+--
+-- The hash `outputs:sizes` maps each job id to `<bytes> <keep_ms>`, and `total` to the sum.
 --@use read_fields
 local function read_output_size(base, id)
   local fields = read_fields(base .. 'outputs:sizes', id, 'total')

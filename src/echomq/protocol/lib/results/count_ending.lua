@@ -1,5 +1,7 @@
--- Add a job to the lifetime count `metrics:<name>`. A corrupt statistic must not keep a job from ending, so it is
--- skipped. Producers can end jobs too, by cancelling them, and their role may not run HINCRBY.
+-- Add one to the queue's lifetime count of failed or cancelled jobs, `metrics:<name>`. A corrupt count is left alone,
+-- because a statistic must not keep a job from ending.
+--
+-- This avoids HINCRBY. Producers can end jobs too, by cancelling them, and their ACL does not allow that command.
 --@use format_int
 --@use parse_counter
 --@use try_read

@@ -1,5 +1,9 @@
--- Return the `get_result` reply for a job that has neither a row nor a stored result. It has completed if it has left a
--- receipt: for job `JOBaaaaaabbbbb` and attempt 2, that is `bbbbb:2,` within the string `receipts:JOBaaaaaa`.
+-- Find out whether a job has completed, given that neither the job nor a stored result exists. Returns the reply for
+-- `get_result`: `{ 'gone' }`, or 'completed' with an empty result, the attempts, and 0 for the unknown time.
+--
+-- A job that completes without storing a result leaves a short *receipt*. Jobs created at about the same time share one
+-- string, named after the start of their ids. For the job `JOBaaaaaabbbbb` and attempt 2, the receipt is `bbbbb:2,`
+-- within the string `receipts:JOBaaaaaa`. Each string is read only once per script.
 local receipts_by_key = {}
 
 local function find_receipt(base, id)

@@ -1,5 +1,8 @@
--- Return what decides how long a finished workflow is kept: 'own' if it was submitted with a period, 'failed' if
--- someone may still retry it or one of its jobs, and otherwise 'succeeded'.
+-- Return which retention period applies to a finished workflow, for the scripts that delete old workflows:
+--
+--   'own'        It was submitted with a period of its own.
+--   'failed'     It did not complete, or has failed or cancelled jobs. Someone may still retry it or those jobs.
+--   'succeeded'  Any other workflow.
 --@use load_workflow
 local function classify_workflow(workflow)
   if (get_field(workflow, 'retention_ms') or '') ~= '' then

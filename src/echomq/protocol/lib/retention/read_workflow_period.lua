@@ -1,5 +1,8 @@
--- Return for how many ms a failed workflow is kept. Its dead jobs need it for their inputs, so this is the longest
--- period of its own queue and of those in which its jobs have failed. `default` stands in where a policy has none.
+-- Return for how many ms a failed workflow is kept before it is deleted.
+--
+-- A workflow's jobs can run in other queues, and a dead job needs the workflow for its inputs when it is retried. The
+-- result is therefore the longest period among the workflow's own queue and the queues in which its jobs have failed,
+-- which the field `failed_in` lists. `default` is used for a queue whose retention policy has no period.
 --@use load_workflow
 --@use read_failed_period
 local function read_workflow_period(workflow, default)

@@ -1,7 +1,10 @@
--- Start the rollback of a job that would die now, but has durable steps to undo. Its error is kept in `ending`, and it
--- becomes ready so that a worker runs the undos. The job has left `active`. Call flush_lanes afterwards.
+-- A job's durable steps can have *undos*, which roll the steps back if the job fails for good. When such a job would be
+-- dead-lettered, `retry` and the recovery of expired leases call this instead. It makes the job ready again, so that a
+-- worker runs the undos. The job has left `active`. Call flush_lanes afterwards.
 --
--- `unspent` gives it all its attempts back, and `revived_after` keeps the last attempt's worker from failing it again.
+-- `ending` keeps the error with which the job dies after the undos. `unspent`, the number of attempts that do not count
+-- against the limit, gives the job all its attempts back. `revived_after` keeps the worker of the last attempt from
+-- failing the job again.
 --@use make_ready
 local function begin_undo(base, id, attempts, group, lane, reason, now)
   local job_key = base .. 'job:' .. id

@@ -1,7 +1,11 @@
--- Return the error to store for a job that dies after an attempt has failed with `reason`.
+-- Return the error to store for a job that is dead-lettered after an attempt has failed with `reason`.
 --
--- If the job was undoing its durable steps, `job.ending` is the error that started that. `job.undo` is set if undos
--- remain, and `job.stage` is 'compensated' if any has run.
+-- Usually that is `reason` itself. But a job with durable steps may have failed earlier, and have run again only to
+-- undo those steps. `job.ending` then has the original error, and the result is one of:
+--
+--   undo incomplete: <reason> ...   Undos remain (`job.undo`). The original error follows.
+--   compensated: <original error>   An undo has run (`job.stage`), and the job was not cancelled.
+--   <original error>                Any other case, or the error already has that prefix.
 --@use is_undoing
 local function final_error(job, reason)
   if not is_undoing(job) then

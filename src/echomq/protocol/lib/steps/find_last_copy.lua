@@ -1,7 +1,11 @@
--- Return the row of the job that has taken the place of a dead one, after one or more reruns from a step. Returns nil
--- if there was no rerun, or that job has completed or was deleted. `job` has `rerun_as`.
+-- An operator can run a dead job again from one of its durable steps. That creates a copy with a new id, which is
+-- stored in the original's field `rerun_as`. The copy can die and be run again too, so follow up to 100 such links from
+-- `job`.
 --
--- The original must last as long as that job, because applications send it signals through the original's id.
+-- Returns fields of the last copy. Returns nil if there was no rerun, or if that copy has completed or was deleted.
+--
+-- Scripts that delete dead jobs keep the original while the copy exists, because applications still send signals to the
+-- copy through the original's id.
 --@use read_fields
 local function find_last_copy(base, job)
   local copy

@@ -1,14 +1,19 @@
--- Check that an attempt may store a step. Returns begin_write, or nil and the reply that rejects the call. It is fenced
--- like `complete`, so a handler that outlives its attempt cannot write.
+-- A *durable step* is a part of a task whose outcome is stored in the job's hash, so that a later attempt can skip it.
+-- `save_step` and `start_child` call this to check that a worker may store a step. The rules are those of `complete`:
+-- the fencing token is current, and the job is active or is ready again after an expired lease. A task that outlives
+-- its attempt therefore cannot write.
 --
--- `after` is empty, or `<kind> <name>` of the last step whose outcome the attempt has stored. If a failover has undone
--- that record, no later step may be stored: it may depend on a result that a replay would compute differently.
+-- `after` is empty, or `<kind> <name>` of the last step whose outcome the attempt has stored. If a failover has lost
+-- that record, no later step may be stored: the later step may depend on a result that the next attempt computes
+-- differently.
 --
--- Call begin_write(kind, is_progress) after validating and before any other write: it is allowed at maxmemory. If the
--- step is progress, the earlier attempts no longer count against the job's limit (`unspent` holds their number). Its
--- crashes are then forgotten too, unless the step is a checkpoint, which a job could change forever.
+-- Returns nil and the reply that rejects the call, or else a function begin_write(kind, is_progress). Call that
+-- function after validating and before any other write. It starts with a deletion, so the script also works at
+-- maxmemory. If the step is progress, the function has three more effects:
 --
--- Progress that stands for work, unlike a sleep or a wait, also ends the job's expiry, so that it is not left half done.
+--   - Earlier attempts no longer count against the job's attempt limit. `unspent` holds their number.
+--   - Earlier crashes are forgotten, unless the step is a checkpoint, which a job could change forever.
+--   - If the step stands for work, unlike a sleep or a wait, the job can no longer expire and be left half done.
 --@use load_attempt
 --@use set_wait
 --@use read_step_kind
@@ -37,7 +42,8 @@ local function load_step_writer(base, active_key, id, token, after)
       --@use parse_counter
       --@use format_int
       local earlier_attempts = (parse_counter(job.attempts) or 1) - 1
-      -- A late write must not take back the attempts that the job's undos were given.
+      -- Never lower `unspent`. A job that has begun to undo its steps was given all its attempts back, and a late write
+      -- must not take them away.
       if earlier_attempts > (parse_counter(job.unspent or '0') or 0) then
         redis.call('HSET', job_key, 'unspent', format_int(earlier_attempts))
       end

@@ -1,11 +1,21 @@
--- Prepare to store or replace a durable step or a signal in a job's row. `family` is 'step' or 'signal'. `record` has
--- `kind` and `value`, and may have `due`, `duration`, `place`, `max_bytes` and `at`, the time to record. A
--- replacement's duration runs from the first write.
+-- Prepare to store or replace a record in a job's hash. `family` is 'step' for a durable step, whose stored outcome
+-- lets a later attempt skip the step, or 'signal' for a message that was sent to the job. This writes nothing, so that
+-- the caller can finish validating first. `record` has:
 --
--- The field `step:<name>` is `<number> <kind> <saved at> <due>[+<duration>] <value>`, and `steps` is `<count> <bytes>`.
+--   kind, value   such as 'result' and the step's return value
+--   due           optional: when a sleep, a wait or a backoff ends
+--   duration      optional: how long the step took. For a replaced record, the time since the first write is used.
+--   place         optional: where the task called the step, which only a rerun from a step needs
+--   max_bytes     optional: the limit on the family's values, 1 MiB by default
+--   at            optional: the time to record instead of now
 --
--- Returns a function that writes it, and the record without its value. Returns nil if the family is full: it has 2000
--- records, or `max_bytes` of values. A value of up to 256 bytes still fits then, so a job can always wait or continue.
+-- The field `step:<name>` is `<number> <kind> <saved at> <due>[+<duration>] <value>`, and the field `steps` is
+-- `<count> <bytes>` for the whole family. Signals use `signal:<name>` and `signals`. A replaced record keeps its
+-- number.
+--
+-- Returns a function that writes the record, and the record's text without its value. Returns nil if the family would
+-- exceed 2000 records or `max_bytes`. A value of up to 256 bytes is exempt from `max_bytes`, so that a job can always
+-- wait or continue.
 --@use now_ms
 local function plan_record(job_key, family, name, record)
   local field, totals_field, value, now = family .. ':' .. name, family .. 's', record.value, record.at or now_ms()

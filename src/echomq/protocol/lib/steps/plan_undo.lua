@@ -1,11 +1,16 @@
--- Prepare a change to the row's `undo` field, which lists the steps to undo if the job fails, and return a function
--- that writes it. `1 3?` means that the step with the number 1 has finished, and that 3 has begun but has no outcome
--- yet.
+-- A job's durable steps can have *undos*, which roll the steps back if the job fails. The field `undo` of the job's
+-- hash lists the steps to roll back by number. `1 3?` means that step 1 has finished, and that step 3 has begun but has
+-- no outcome yet. `save_step` calls plan_undo to prepare one `change` to that list, for the step `name`:
 --
--- `begin` adds the step `name` with a `?`, `undoable` moves it to the end without one, and the other changes remove it.
--- `irreversible` also removes all finished steps. Repeating a change has no further effect. A step's number is that of
--- its record `step:<name><tab>undo`. For `begin`, that is not stored yet, so the number comes from its `header`.
--- Returns nil if a failover has lost that record.
+--   begin           The step is about to be called. Add its number with a `?`.
+--   undoable        The step has finished. Move its number to the end, without the `?`.
+--   irreversible    A step that cannot be undone has finished. Remove it, and all finished steps.
+--   failed, undone  The step has failed, or its undo has run. Remove it.
+--
+-- Returns a function that writes the list. Repeating a change has no further effect.
+--
+-- A step's number is the start of the record `step:<name><tab>undo`. For `begin`, that record is not stored yet, so the
+-- number comes from `header`, the text that is about to be stored. Returns nil if a failover has lost the record.
 local UNDO_CHANGES = { begin = true, undoable = true, irreversible = true, failed = true, undone = true }
 
 local function plan_undo(job_key, name, header, change)
@@ -17,6 +22,7 @@ local function plan_undo(job_key, name, header, change)
   elseif not number then
     return nil
   end
+  -- Only clear the finished steps while this step still has its `?`. A repeated request must not clear later steps.
   local is_pivot = change == 'irreversible' and string.find(' ' .. (list or ''), ' ' .. number .. '?', 1, true)
   local kept = {}
   for other, in_progress in string.gmatch(list or '', '(%d+)(%??)') do

@@ -1,4 +1,9 @@
--- Make a job ready ahead of its due time, unless it is blocked or its lane is corrupt. Call flush_lanes afterwards.
+-- Make a delayed job ready before its due time, because a signal has arrived for it, a workflow that it awaits has
+-- ended, or it was cancelled. Call flush_lanes afterwards, which saves the changes to lanes and wakes idle workers.
+--
+-- This does nothing if the job is not in `schedule`, or if it is there because the limit of its task blocks it. It also
+-- does nothing if the set that the job would go to (its group's lane, or `pending`) is corrupt: the caller has already
+-- written, and must not fail halfway.
 --@use read_fields
 --@use load_destination
 --@use make_ready

@@ -1,4 +1,9 @@
--- Add a job to the tag index, given its tags separated by spaces. See docs/protocol/search.md.
+-- Add a new job to the index with which operators find jobs by tag. `text` has the tags, separated by spaces, and only
+-- the first 8 are indexed. See docs/protocol/search.md.
+--
+-- The sorted set `tags` gets a member `<tag> <id>` for each tag. `tags:due` gets one member `<tags> <id>`, through
+-- which `sweep_tags` removes those members after the job is gone. It is written first, so that no member is left
+-- behind.
 --
 -- Errors are ignored because the job has already been stored.
 local function index_tags(base, id, text)

@@ -1,8 +1,11 @@
--- Give a new job the unique key `did` (deduplication id), so that later enqueues with that key are duplicates. With a
--- `period` in ms, that can outlast the job. The caller has checked the types of the key and of the `unique` index.
+-- Give a job the unique key `did` (deduplication id), so that later enqueues with that key are duplicates. The string
+-- `de:<did>` names the job. With a `period` in ms, the key can stay held after the job has completed. `rule` says how
+-- long the job itself holds the key: 'finished', 'started' or 'debounce'.
 --
--- `check_at` is the earliest time at which the job can have finished, when `sweep_unique` first looks at the key. With
--- encryption, `did` can be two names joined by `+`. The job holds both, to block callers that only know one.
+-- The sorted set `unique` says when `sweep_unique` should first check whether the key can be deleted. `check_at` is the
+-- earliest time at which the job can have finished. The caller has checked the types of that set and of `de:<did>`.
+--
+-- With encryption, `did` can be two names joined by `+`. The job holds both, to block callers that only know one name.
 --@use format_delay
 --@use format_int
 local function acquire_key(base, did, rule, period, id, now, check_at)

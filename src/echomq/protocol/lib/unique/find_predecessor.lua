@@ -1,8 +1,13 @@
--- A job that took its unique key from an unfinished one, as in debouncing, must not run beside it. Return the id of
--- that earlier job, if any, when `job` is about to become ready. `job` has the row's `attempts` and `wait`.
+-- A new job can take a unique key from an unfinished job, as in debouncing. The new job then *follows* that
+-- predecessor, and must not run beside it. `promote` and `promote_now` call this before they make a delayed job ready.
+-- `job` has the job's fields `attempts` and `wait`.
 --
--- The second value is how many ms to wait before checking again, or nil if `job` may replace the earlier one now. One
--- that is partway through its durable steps is only replaced while it waits for an ordinary retry and has no undos.
+-- Returns the predecessor's id, or nil if `job` follows no job. The second value is how many ms to wait before checking
+-- again, or nil if `job` may replace the predecessor now.
+--
+-- `job` has to wait while the predecessor is running or awaiting children, or is partway through its durable steps. A
+-- predecessor with steps is only replaced while it waits for an ordinary retry, and has no crashes, cancellation or
+-- steps to undo.
 --@use read_fields
 --@use read_wait
 --@use read_key

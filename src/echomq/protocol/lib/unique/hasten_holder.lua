@@ -1,8 +1,9 @@
 -- When an enqueue is dropped as a duplicate of the delayed unique job `id`, make that job run no later than the
--- duplicate would have. `due` is that time in Unix ms.
+-- duplicate would have. `due` is the duplicate's due time in Unix ms. For example, if the job is due in an hour and the
+-- duplicate has no delay, the job becomes due now.
 --
--- Only the delay of an enqueue is cut short: not a backoff, a snooze or a wait for enqueue hooks. The caller has
--- checked the types of `schedule` and `wake`.
+-- Only the delay of the original enqueue is cut short: not a backoff, a snooze or a wait for enqueue hooks. The caller
+-- has checked the types of `schedule` and `wake`.
 --@use format_int
 --@use load_wake_length
 --@use wake_if_earliest

@@ -1,7 +1,10 @@
--- Release the unique key of a job that will not run, if it still has it. `job` has `attempts`, `unique` and `wait`.
+-- Release the unique key of a job that is deleted without running, so that the next enqueue is not a duplicate. Nothing
+-- happens if another job has taken the key since. `job` has the job's fields `attempts`, `unique` and `wait`.
 --
--- A job can take the key from an unfinished one and wait for it to end, with the wait `follow`. The key then returns to
--- that predecessor, so that the next job waits for it too. With encryption, `job.unique` can be two names joined by `+`.
+-- A job can take the key from an unfinished job and wait for that predecessor to end, with the wait reason `follow`.
+-- The key then returns to the predecessor, so that the next job waits for the predecessor too.
+--
+-- With encryption, `job.unique` can be two names joined by `+`.
 --@use read_wait
 local function release_key(base, id, job)
   local reason, predecessor = read_wait(job)

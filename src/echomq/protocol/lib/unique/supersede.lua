@@ -1,6 +1,9 @@
--- Delete the waiting job `id`, so that its older arguments cannot run after those of the debounced job `successor`.
+-- Let the debounced job `successor` replace the earlier job `id` that had the same unique key. `promote` and
+-- `promote_now` call this when the successor is about to become ready.
 --
--- The successor then no longer waits for it. Call flush_lanes afterwards.
+-- The earlier job is deleted if it is still waiting, so that its older arguments cannot run after the newer ones. The
+-- successor's record that it waits for the earlier job is cleared. Call flush_lanes afterwards, which saves the changes
+-- to lanes and wakes idle workers.
 --@use read_fields
 --@use unlist_job
 --@use discard_job

@@ -1,6 +1,7 @@
--- Count the members of a sorted set before the cursor (score, member). The member need not exist any more.
+-- Count the members of a sorted set that sort before the position (score, member), for scripts that page through a set.
+-- The member need not exist any more. With `inclusive`, the member itself counts too.
 --
--- Thousands of members can share a score, so this uses binary search within that score.
+-- Thousands of members can share a score, so this uses binary search among the members with that score.
 --@use byte_less
 local function count_before(set_key, score, member, inclusive)
   local low = redis.call('ZCOUNT', set_key, '-inf', '(' .. score)

@@ -1,6 +1,8 @@
--- Parse a stored counter. Returns nil unless it is a canonical decimal of at most 15 characters.
+-- Parse a stored counter. Returns nil unless `text` is an integer of at most 15 characters, without leading zeros or
+-- `+`.
 --
--- In that range HINCRBY and DECR cannot fail, and Lua numbers stay exact even after adding a batch.
+-- For such a value, a later HINCRBY or DECR cannot fail halfway through a script, and Lua numbers stay exact even after
+-- adding a batch.
 local function parse_counter(text)
   if text == '0' then
     return 0

@@ -1,5 +1,7 @@
--- Return the number in a stored limit or weight, or nil if it is not an integer. Unlike a counter, it is never
--- incremented, and other clients may store one of any size. A huge one is reduced so that arithmetic stays exact.
+-- Parse a stored limit or weight, and return nil if it is not an integer.
+--
+-- Unlike a counter, a setting is never incremented, and other clients may store a value of any size. A value with more
+-- than 15 digits is clamped, so that Lua's arithmetic stays exact.
 local function parse_setting(text)
   if not string.find(text, '^%-?%d+$') then
     return nil

@@ -1,6 +1,8 @@
--- Return the exclusive lower bound of a BYLEX range. An empty id starts at the beginning.
+-- Return the lower bound for a `ZRANGE ... BYLEX` that continues after the member `id`, or starts at the beginning if
+-- `id` is empty.
 --
--- All members of `dead` have score 0, so they sort by id and an id works as a cursor.
+-- This is for paging through sets whose members all have the score 0, such as `dead`. Those sort by name, so the last
+-- member of a page works as the cursor.
 local function range_after(id)
   return id == '' and '-' or '(' .. id
 end

@@ -1,6 +1,8 @@
--- to_utf8 replaces each byte that is not valid UTF-8 with U+FFFD. Overlong forms and surrogates are invalid.
+-- to_utf8 makes a string safe to publish in a JSON event, by replacing each byte that is not valid UTF-8 with U+FFFD.
+-- cjson passes invalid bytes through unchanged, and a subscriber with a strict JSON parser would drop the event.
 --
--- cjson passes bytes through unchanged, and a subscriber with a strict JSON parser would drop the event.
+-- utf8_pattern returns the pattern of a valid sequence that starts with `byte`, or nil if no sequence can start with
+-- it. The narrower ranges after 224, 237, 240 and 244 exclude overlong forms, surrogates and values above U+10FFFF.
 local function utf8_pattern(byte)
   if byte < 128 then
     return '^[%z\1-\127]+'
@@ -25,6 +27,7 @@ local function to_utf8(bytes)
   local parts, pos = {}, 1
   while pos <= #bytes do
     local pattern = utf8_pattern(string.byte(bytes, pos))
+    -- Without a pattern, match the whole run of bytes that cannot start a sequence.
     local _, last = string.find(bytes, pattern or '^[\128-\193\245-\255]+', pos)
     if pattern and last then
       parts[#parts + 1] = string.sub(bytes, pos, last)

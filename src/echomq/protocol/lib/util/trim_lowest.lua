@@ -1,4 +1,5 @@
--- Remove up to 1000 of the members with the lowest scores, so that at most `max_size` remain.
+-- Cap a sorted set at `max_size` members by removing those with the lowest scores. One call removes at most 1000, so
+-- that it does not block the server.
 local function trim_lowest(key, max_size)
   local excess = math.min(redis.call('ZCARD', key) - max_size, 1000)
   if excess > 0 then

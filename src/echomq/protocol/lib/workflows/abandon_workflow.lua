@@ -1,5 +1,8 @@
--- When a job is discarded while it waits for workflows that it started, make them due for sweep_workflows, which
--- cancels them. `job.awaited` is set if it has started any, and `job.wait` lists each as a line `#<id>`.
+-- A job can start workflows and wait for them. When such a job is deleted, its workflows should stop too. Give them the
+-- score 0 in `workflows:due`, so that the next `sweep_workflows` sees that their job is gone and cancels them.
+--
+-- `job` has two fields of the job's hash. `awaited` is set if the job has started any workflow, and `wait` lists each
+-- awaited workflow as a line `#<id>`.
 --@use read_wait
 local function abandon_workflow(base, job)
   local _, detail = read_wait(job, 'any')

@@ -1,4 +1,5 @@
--- Validate the keys that all workflows of a queue share. Call this before the first write.
+-- Fail the script if one of the sorted sets that all workflows of a queue share has the wrong type. A script cannot
+-- roll back, so every script that changes workflows calls this before its first write.
 --@use read_key
 local function check_workflow_keys(base)
   read_key('ZCARD', base .. 'workflows') -- type check

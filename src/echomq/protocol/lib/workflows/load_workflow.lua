@@ -1,12 +1,16 @@
--- load_workflow reads a workflow's state and counts from its hash, and caches them. save_workflows writes the changes.
+-- A workflow is a graph of *nodes*, each of which usually becomes a job once its dependencies have finished. The hash
+-- `workflow:<id>` holds the whole graph and its progress. Every script that handles workflows reaches that hash through
+-- this file, which caches reads and collects writes. See docs/protocol/workflows.md.
 --
--- Returns nil if there is no such workflow, and raises if its key is corrupt, so load it before the first write. Other
--- fields are read on demand through get_field, and written through set_field. See docs/protocol/workflows.md.
+-- load_workflow reads the state and the counts. It returns nil if there is no such workflow. It raises if the key is
+-- corrupt, so call it before the first write. get_field reads other fields on demand, and set_field changes a field in
+-- memory. At the end of the script, save_workflows writes the changes of all loaded workflows.
 --@use read_fields
 --@use parse_counter
 --@use call_in_chunks
 local loaded_workflows, workflows_by_id = {}, {}
--- `token` is the submission id, and `size` the number of nodes. The last five count the nodes with a job by state.
+-- `token` identifies the submission that stored the workflow. `size` is the number of nodes, and `depth` the height of
+-- the saved stack of work (see push_work). The last five fields count the nodes that have a job, by state.
 local workflow_header = { 'state', 'token', 'size', 'depth', 'waiting', 'enqueued', 'completed', 'failed', 'cancelled' }
 
 local function load_workflow(base, id)
@@ -42,10 +46,10 @@ local function set_field(workflow, name, value)
   workflow.fields[name], workflow.changed[name] = value, true
 end
 
--- A script only advances a workflow by a bounded amount, so what remains to do is a stack of (kind, node index,
--- offset). `notify 3 0` tells the first dependent of node 3 that it has finished. New items are in memory, and saved
--- ones in the fields `w<n>`, up to `depth`. An index is a string, because it is mostly used in field names and
--- formatting is slow.
+-- One script only advances a workflow by a bounded amount, so the remaining work is kept on a stack. An item is (kind,
+-- node index, offset): `notify 3 0` tells the first dependent of node 3 that node 3 has finished. New items are in
+-- `workflow.stack`, three values each. Items that earlier scripts have saved are in the fields `w1` to `w<depth>`. An
+-- index is a string, because it is mostly used in field names and formatting a number is slow.
 local function push_work(workflow, kind, index, offset)
   local stack, top = workflow.stack, workflow.top + 3
   stack[top - 2] = kind
@@ -102,7 +106,9 @@ local function save_workflow(workflow)
   end
   call_in_chunks('HDEL', workflow.key, deleted)
   call_in_chunks('HSET', workflow.key, written)
-  -- A repeated call may have written nothing so far, and ZADD is only allowed at maxmemory after another write.
+  -- `workflows:busy` lists the workflows that have work left, which `pump` continues. A repeated call may have written
+  -- nothing so far (`count == 0`). It then deletes first, because at maxmemory ZADD is only allowed after another
+  -- write.
   if depth <= 0 or count == 0 then
     redis.call('ZREM', busy_key, workflow.id)
   end

@@ -1,9 +1,10 @@
--- send_instruction stores a workflow's request to another queue, such as to enqueue a job there. That queue may be on
--- another server, so a client delivers the list later. Instructions are numbered, so that the target can ignore
--- repeats.
+-- A workflow's jobs can run in other queues, which may be on other servers. A script therefore cannot enqueue or cancel
+-- such a job itself. send_instruction appends the request, an *instruction*, to the list `workflows:dispatch:<target>`.
+-- A client later gets the list from `pump`, and passes it to `deliver` on the target queue.
 --
--- `workflows:sent` holds the sequence number of the first instruction of each list. It is raised to the time in
--- microseconds whenever a list starts, so that numbers are not reused after this queue has lost its data.
+-- A delivery can be repeated, so instructions are numbered and the target ignores numbers that it has seen. The hash
+-- `workflows:sent` has the number of the first instruction in each list. Whenever an empty list gets an instruction,
+-- that number is raised to the time in microseconds, so that numbers are not reused after this queue has lost its data.
 --@use try_read
 --@use format_int
 local function first_sequence(base, target)
@@ -19,12 +20,14 @@ end
 
 local function send_instruction(base, target, instruction, now)
   local list_key = base .. 'workflows:dispatch:' .. target
+  -- An instruction cannot be delivered if the target is not a valid queue name, or if its list is corrupt.
   local length = #target <= 128 and string.find(target, '^[%w._-]+$') and try_read('LLEN', list_key)
   if not length then
     reject_entry(base, instruction)
     return
   end
-  -- Checks are repeated anyway, and would pile up while the target is unavailable.
+  -- A `check` asks whether a job still exists. Checks are sent periodically, and would pile up while the target is
+  -- unavailable.
   if length >= 10000 and string.sub(instruction, 1, 6) == 'check\0' then
     return
   end
