@@ -1,1 +1,1 @@
-"""An application's connections, and the runner that sends calls over them."""
+"""An application's connections to its server, and the code that sends, retries and encrypts requests over them."""

@@ -1,7 +1,10 @@
 """A circuit breaker for enqueues, so that an outage does not hold every web request for the whole retry timeout.
 
-While it is open, a caller only waits briefly for a *probe*: a shared attempt to write, made in a background thread.
-Each queue has its own probe, because the other nodes of a cluster may be working.
+The breaker opens when an enqueue has used up its retries. While it is open, each later enqueue calls `check` before it
+sends anything. `check` waits briefly for a *probe*: a test write that runs in a background thread and that concurrent
+callers share. If the probe succeeds, the enqueue goes ahead. Otherwise the enqueue fails without retries.
+
+Each queue has its own probe, because in a cluster the nodes of other queues may be working.
 """
 
 import os
@@ -17,10 +20,10 @@ from echomq.errors import DisconnectedError, EchoMQError
 from echomq.protocol.keys import QueueKeys
 
 _PROBE_WAIT_S: Final = 0.5
-"""How long after the start of a probe callers wait for it. It continues without them."""
+"""How long after the start of a probe callers wait for it. The probe continues after they have given up."""
 
 _MAX_AGE_S: Final = 30.0
-"""An older failure is no reason to refuse a call, so callers wait for the end of the probe."""
+"""If the last failure is older than this, the server may well be back, so callers wait until the probe has ended."""
 
 
 class _Probe(Struct):
@@ -34,7 +37,7 @@ def _identify(keys: QueueKeys | None) -> bytes:
 
 
 def is_outage(error: EchoMQError) -> bool:
-    """Return whether an enqueue waits for this error to pass. Any other fails it at once."""
+    """Return whether an error is worth retrying an enqueue for. Any other error fails the enqueue at once."""
     return error.is_transient and not isinstance(error, OverloadedError)
 
 
@@ -44,10 +47,11 @@ class CircuitBreaker:
     Its methods take the keys of the queue that an operation writes to, or None if there is none.
 
     Args:
-        try_write: Makes a write that changes nothing, and returns whether its success holds for all queues.
+        try_write: Makes a write that changes nothing, and raises if it fails. Returns whether its success shows that
+            all queues are writable, which closes the breaker.
 
     Attributes:
-        failure: The error that has opened it, or None while it is closed.
+        failure: The message of the error that opened the breaker, or None while the breaker is closed.
     """
 
     def __init__(self, try_write: Callable[[QueueKeys | None], bool]) -> None:
@@ -55,7 +59,7 @@ class CircuitBreaker:
         self._try_write = try_write
         self._failed_at = 0.0
         self._failed_queue = b""
-        self._probes: dict[tuple[int, bytes], _Probe] = {}
+        self._probes: dict[tuple[int, bytes], _Probe] = {}  # By process id and queue. Threads do not survive a fork.
 
     def record_failure(self, error: EchoMQError, keys: QueueKeys | None) -> None:
         """Open the breaker if an operation has ended, after all its retries, in an outage."""
@@ -64,7 +68,7 @@ class CircuitBreaker:
             self._failed_at, self.failure = SYSTEM_CLOCK.monotonic(), str(error)
 
     def record_write(self, keys: QueueKeys | None) -> None:
-        """Close the breaker after a successful write, unless another queue has opened it."""
+        """Close the breaker after a successful write, unless it was opened by a write to another queue."""
         if self._failed_queue in (b"", _identify(keys)):
             self.failure = None
 
@@ -89,6 +93,6 @@ class CircuitBreaker:
             probe.admits_calls = True
         except EchoMQError as error:
             self._failed_at = SYSTEM_CLOCK.monotonic()
-            probe.admits_calls = not is_outage(error)  # The call itself will report it.
+            probe.admits_calls = not is_outage(error)  # The enqueue itself will report any other error.
         finally:
             probe.has_ended.set()

@@ -1,8 +1,14 @@
-"""Lazily created connectors, so that an application can be defined at import time without connecting.
+"""Connects to the server on first use, so that an application can be defined at import time.
 
-Waiting for the disk or the replicas blocks a connection. Above the durability level "memory", a manager therefore has a
-second manager, its `writer`, which confirms every call that it runs, even a read. `Call.is_confirmed_at` decides which
-calls are passed to the writer. At "memory", a manager is its own writer.
+A *connector* is echomq's client for a server or a cluster. It runs a *call* (a request for one of echomq's scripts) and
+returns the *verdict* (the decoded reply). A session has two managers that create connectors on demand:
+`AsyncConnectionManager` with one for each event loop, and `SyncConnectionManager` with one for all threads. Both get
+the URL from `ServerAddress`. Without a URL, that class starts the *embedded server*, a local Valkey that echomq runs.
+
+At the durability levels "fsync" and "replicated", a write is *confirmed*: it waits for the disk or the replicas. That
+wait blocks the connection, so each manager has a second manager with separate connections, its `writer`. The writer
+confirms every call that it runs, even a read. `Call.is_confirmed_at` decides which calls are passed to the writer. At
+the level "memory", a manager is its own writer.
 """
 
 import asyncio
@@ -131,7 +137,8 @@ class ServerAddress:
     def reattach(self) -> bool:
         """Restart the embedded server if it is gone, and return whether one is in use. May block.
 
-        The daemon restarts a crashed server by itself. This covers the case where the daemon was killed as well.
+        A daemon process watches the embedded server and restarts it after a crash. This method covers the case where
+        the daemon was killed as well.
         """
         with self._lock:
             if self._embedded is None or self._is_closed:
@@ -170,8 +177,8 @@ class _LoopState(Struct):
 class AsyncConnectionManager:
     """Keeps one `AsyncConnector` per event loop, or always uses `fake` if one is given.
 
-    A connector must be closed while its loop is still running. Each one is therefore tied to an async generator, which
-    `asyncio.run` finalizes on exit. Frameworks that run one loop per request leak no connections this way.
+    A connector must be closed while its loop is still running. Each connector is therefore tied to an async generator,
+    which `asyncio.run` finalizes on exit. Frameworks that run one loop per request leak no connections this way.
     """
 
     def __init__(
@@ -261,6 +268,7 @@ class AsyncConnectionManager:
         if self._level and call.is_confirmed_at(self._level):
             return await self.writer.run(call)
         state = self._by_loop.get(asyncio.get_running_loop())
+        # A test may have blocked this server since the connector was created, and only `connector()` checks that.
         is_under_test = ACTIVE_OVERRIDES or (TEST_DETECTORS and is_test_detected())
         cached = None if state is None or self._is_closed or is_under_test else state.connector
         connector = cached or await self.connector()
@@ -350,6 +358,7 @@ class AsyncConnectionManager:
     async def _close_with_loop(
         self, loop: asyncio.AbstractEventLoop, connector: AsyncConnector
     ) -> AsyncGenerator[None, None]:
+        """Stay suspended at `yield`, and close the connector when the event loop or `close` finalizes the generator."""
         try:
             yield
         finally:
@@ -424,6 +433,7 @@ class SyncConnectionManager:
         """Run a call. If it could not be sent to the embedded server, restart the server and retry once."""
         if self._level and call.is_confirmed_at(self._level):
             return self.writer.run(call)
+        # A test may have blocked this server since the connector was created, and only `connector()` checks that.
         is_under_test = ACTIVE_OVERRIDES or (TEST_DETECTORS and is_test_detected())
         connector = (None if is_under_test else self._connector) or self.connector()
         try:

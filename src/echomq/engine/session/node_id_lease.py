@@ -1,25 +1,27 @@
-"""Lease the node id that makes a process's job ids unique. Callers do the I/O.
+"""Lease the node id that makes a process's job ids unique.
 
-A job id holds a timestamp, a counter and a 10-bit *node id*, which stands for the process that creates ("mints") it.
+Producers create ("mint") job ids themselves. A job id holds a timestamp, a counter and a 10-bit *node id*, which stands
+for the minting process. It has nothing to do with the nodes of a cluster.
 
-A lease grants exclusive use of a node id for timestamps up to a high-water mark, and the next holder starts above that
-mark. Uniqueness therefore does not depend on synchronized clocks.
+A lease from the server grants exclusive use of a node id for timestamps up to a *high-water mark*, and the next holder
+starts above that mark. Uniqueness therefore does not depend on synchronized clocks.
 
-There is no background renewal. The first mint acquires the lease, and a mint after half its duration renews it. An idle
-process lets it expire.
+This module does no I/O. A producer calls `prepare`, sends the request that it may get, reports the reply to `accept` or
+the error to `fail`, and then calls `mint`. There is no background renewal. The first mint acquires the lease, and a
+mint after half of the lease's duration renews it. An idle process lets the lease expire.
 
 The server can lose leases through FLUSHALL, a restart or a failover, and then hand out a node id twice. A process
-cannot know that before it has reached the new primary, and the ids that it has minted may be stored in a database by
-then. Three measures therefore work together:
+cannot notice that until it has reached the new primary, and by that time the ids that it has minted may be stored in a
+database. Three measures therefore work together:
 
 - Each process picks its node id, and the value at which its counter starts in each millisecond, at random. Two
   processes rarely share a node id, and rarely mint the same job id even if they do.
 - After a reconnection, the lease is renewed before the next mint. A process that has lost its node id gets another.
 - A process switches to another node id if a newly minted job id turns out to exist.
 
-In a cluster, one node grants all leases. While it is down, a process keeps its node id, or picks a random one, without
-a lease, and relies on the same collision check. It asks for a lease again whenever a renewal would be due. The
-same applies if all node ids are leased, usually to short-lived processes that no longer mint.
+Sometimes no lease is available: the one cluster node that grants leases is down, or all node ids are leased, usually to
+short-lived processes that no longer mint. The process then keeps its node id, or picks a random one, without a lease,
+and relies on the last of those measures. It asks for a lease again whenever a renewal would be due.
 """
 
 import os
@@ -59,8 +61,8 @@ class LeaseUnreachableError(DisconnectedError):
 class LeaseFuture(Future[None]):
     """Completes when a lease request finishes.
 
-    Synchronous code on the requesting thread cannot wait for it without deadlocking. It sets `is_abandoned` instead,
-    and its next `prepare` returns a new request.
+    Synchronous code that runs on the thread of the request cannot wait for this future without deadlocking. Such code
+    sets `is_abandoned` instead, which makes the next `prepare` return a new request.
     """
 
     def __init__(self) -> None:
@@ -72,7 +74,8 @@ class LeaseFuture(Future[None]):
 class LeaseRequest(Struct, frozen=True):
     """A request given to one caller, which must run `call` and then report to `accept` or `fail`.
 
-    Concurrent callers wait for `done`, so that they all share one node id.
+    Concurrent callers wait for `done`, so that they all share one node id. `generation` counts how often the process
+    had dropped its node id when the request was made, so that a reply from before a later drop can be ignored.
     """
 
     call: "Call[NodeLeased | NoNodeAvailable]"
@@ -131,7 +134,7 @@ class NodeIdLease:
         return state.request(logical_ms, lease_ms=self._lease_ms, monotonic_ms=self._clock.monotonic_ms())
 
     def accept(self, request: LeaseRequest, verdict: NodeLeased | NoNodeAvailable) -> None:
-        """Apply the verdict of a request. It is ignored if the node id was dropped in the meantime."""
+        """Apply the server's reply to a request. The reply is ignored if the node id was dropped in the meantime."""
         match verdict:
             case NodeLeased(node_id, after_ms, mark_ms):
                 self._state.apply(
@@ -185,7 +188,8 @@ class NodeIdLease:
         if state is None:
             state = self._by_pid.setdefault(pid, _ProcessState(self._clock))
             for other in [other for other in self._by_pid if other != pid]:
-                self._by_pid.pop(other, None)  # A descendant could be assigned the same pid.
+                # Forget the state inherited from before a fork, because a descendant could be assigned the same pid.
+                self._by_pid.pop(other, None)
         return state
 
 
@@ -222,7 +226,10 @@ class _ProcessState:
         self._lock = NonReentrantLock()
 
     def request(self, logical_ms: int, *, lease_ms: int, monotonic_ms: int) -> "LeaseRequest | Future[None] | None":
-        """Issue a request unless one is in flight. A stalled request, such as one on a closed loop, is superseded."""
+        """Implement `prepare` under the lock. `logical_ms` is the clock, or the last id's timestamp if that is later.
+
+        Only one request is in flight at a time. A stalled request, such as one on a closed event loop, is superseded.
+        """
         with self._lock:
             if self.node_id is not None and logical_ms < self.renew_at_ms:
                 return None
@@ -232,6 +239,7 @@ class _ProcessState:
                 and not current.is_abandoned
                 and monotonic_ms < self._requested_at_ms + LEASE_WAIT_MS
             ):
+                # Another caller is already asking. Keep minting while the old lease lasts, and otherwise wait.
                 return None if self.node_id is not None and logical_ms < self._high_water_ms else current
             done = LeaseFuture()
             done.set_running_or_notify_cancel()  # A cancelled waiter must not cancel the shared future.
@@ -249,7 +257,7 @@ class _ProcessState:
     def apply(
         self, request: LeaseRequest | None, node_id: int | None, *, after_ms: int, mark_ms: int, renew_at_ms: int
     ) -> None:
-        """Start using a leased node id, or for None, the current or a random one without a lease."""
+        """Start using a leased node id. If `node_id` is None, use the current or a random node id without a lease."""
         with self._lock:
             if request is None or request.generation == self._generation:
                 was_leased, self.is_leased = self.is_leased, node_id is not None

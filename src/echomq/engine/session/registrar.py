@@ -1,9 +1,12 @@
-"""Keeps the queues that a process writes to in the registry: the server's list of queues, which tools read.
+"""Keeps the queues that a process writes to in the *registry*: the server's list of queues, which tools read.
 
-A write cannot tell that its queue was obliterated or that the server lost its data, so each queue is registered again
-by the first write after every second. With one primary, the registration is pipelined with that write. In a cluster the
-registry is on another cluster node, which may be down, so a short-lived thread sends it on a connection of its own. The
-thread is not a daemon, which lets a script enqueue one job and exit.
+An enqueue creates its queue implicitly, so the client has to add the queue to the registry. Doing that once is not
+enough, because a write cannot tell that the queue was deleted or that the server lost its data. A write therefore
+registers its queue again if the last registration is at least a second old.
+
+With one primary, the registration is pipelined with that write. In a cluster the registry is on another cluster node,
+which may be down, so a short-lived thread sends the registration on a connection of its own. The thread is not a
+daemon, so the registration is still sent if a script enqueues one job and exits.
 """
 
 import logging
@@ -33,14 +36,20 @@ _log: Final = logging.getLogger("echomq.connector")
 
 
 class QueueCheck(NamedTuple):
-    """A feature's call to send ahead of each write that registers its queue, and a callback for its result."""
+    """An extra call to send ahead of each write that registers its queue, and a callback for the call's result.
+
+    Sharding uses this to store a queue's shard count again, in case the server has lost it.
+    """
 
     call: Call[Any]
     receive: Callable[[object], None]
 
 
 class _Background(Struct):
-    """The state of one process. `is_busy` is never waited for, so a signal handler can enqueue too."""
+    """The background registrations of one process.
+
+    `is_busy` is held while a thread sends them. Nobody blocks on that lock, so a signal handler can enqueue too.
+    """
 
     pending: dict[bytes, QueueKeys] = field(default_factory=dict)
     is_busy: threading.Lock = field(default_factory=threading.Lock)
@@ -58,7 +67,7 @@ class QueueRegistrar:
     def __init__(self, connections: SyncConnectionManager) -> None:
         self.is_single_node = False
         self._connections = connections
-        self._due_at: dict[bytes, float] = {}  # By key prefix, up to the closing brace.
+        self._due_at: dict[bytes, float] = {}  # By a queue's key prefix, up to the `}` that ends its hash tag.
         self._by_pid: dict[int, _Background] = {}
 
     def is_due(self, call: Call[Any], now: float) -> bool:
@@ -66,7 +75,7 @@ class QueueRegistrar:
         return self._due_at.get(call.keys[0].partition(b"}")[0], 0.0) <= now
 
     def take_due(self, calls: Sequence[Call[Any]]) -> list[QueueKeys]:
-        """Return the queues that the caller has to register along with these calls."""
+        """Return the queues that the caller has to register along with these calls, and count them as registered."""
         now = SYSTEM_CLOCK.monotonic()
         due: list[QueueKeys] = []
         if len(self._due_at) > _MAX_TRACKED:
@@ -78,7 +87,7 @@ class QueueRegistrar:
         return due
 
     def record_result(self, queues: Sequence[QueueKeys], result: object) -> None:
-        """After a failed registration, have the next write try again, or one a minute later if an ACL forbids it."""
+        """If a registration has failed, make it due again: at once, or in a minute if an ACL has denied it."""
         if not isinstance(result, Exception):
             return
         _log.debug("Failed to register queue %s: %s", queues[0].queue, result)
@@ -125,6 +134,7 @@ class QueueRegistrar:
         self._due_at[keys.base.partition(b"}")[0]] = due_at
 
     def _drain(self, state: _Background) -> None:
+        """Send the pending registrations. The caller has acquired `is_busy`, and this method releases it."""
         while True:
             try:
                 batch = [state.pending.popitem()[1] for _ in range(min(len(state.pending), MAX_BATCH_SIZE))]

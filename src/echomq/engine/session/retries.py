@@ -1,7 +1,11 @@
-"""Bookkeeping for enqueues that are sent again, shared by the async and sync code.
+"""Bookkeeping for enqueues that are sent again, shared by the async and sync code. It does no I/O.
 
-`producer/backpressure_aio.py` uses `CapacityWait` and `UnsentJobs` while a queue is at its `max_backlog`.
-`retry_aio.py` uses `Presence` and `PendingEnqueue` after a connection error, when a job may or may not be stored.
+An enqueue is sent again in two situations:
+
+- The queue is full (at its `max_backlog`), and the caller has asked to wait. `producer/backpressure_aio.py` uses
+  `CapacityWait` for the delays, and `UnsentJobs` to choose the jobs for the next try.
+- The connection has failed, so a job may or may not be stored. `retry_aio.py` tracks each call in a `PendingEnqueue`,
+  looks up its jobs, and describes what it finds as a `Presence`.
 """
 
 from collections import deque
@@ -31,7 +35,10 @@ class CapacityWait:
         self._deadline = SYSTEM_CLOCK.monotonic() + self._remaining_s
 
     def next_delay_s(self) -> float | None:
-        """Return the next delay, or None if the time is up. A delay counts in full even if a test skips it."""
+        """Return the next delay, or None if the time is up.
+
+        Each delay is subtracted from the remaining time, so the wait also ends in a test that skips the sleeps.
+        """
         self._remaining_s = min(self._remaining_s, self._deadline - SYSTEM_CLOCK.monotonic())
         if self._remaining_s <= 0:
             return None
@@ -41,10 +48,11 @@ class CapacityWait:
 
 
 class UnsentJobs:
-    """The jobs of an `enqueue_many` that a full queue has rejected, as positions in its list of messages.
+    """The jobs of an `enqueue_many` that a full queue has rejected, as positions in the list of messages.
 
-    Lanes take turns to be resent, so that a full one blocks no other. Jobs that share an ordered limit are treated as
-    one lane, which keeps them in order.
+    A *lane* is a part of a queue, such as one tenant's jobs, and can have its own backlog limit. Lanes take turns to be
+    resent, so that a full lane does not block the other lanes. Jobs that must run in order, because they share an
+    ordered limit, are treated as one lane.
     """
 
     def __init__(self, messages: Sequence[Message[Any]]) -> None:
@@ -59,14 +67,14 @@ class UnsentJobs:
             self._lanes.setdefault(self._lane_of[position], deque()).appendleft(position)
 
     def take(self, count: int) -> list[int]:
-        """Remove and return up to `count` positions."""
+        """Remove and return up to `count` positions, in equal shares from the lanes whose turn is next."""
         taken: list[int] = []
         lanes = list(islice(self._lanes, count))
         for lane in lanes:
             positions = self._lanes.pop(lane)
             taken += [positions.popleft() for _ in range(min(count // len(lanes), len(positions)))]
             if positions:
-                self._lanes[lane] = positions
+                self._lanes[lane] = positions  # The lane is now last in the dict, and so last in turn.
         return taken
 
 
@@ -79,7 +87,13 @@ class Presence(Enum):
 
 
 class PendingEnqueue(Struct):
-    """An enqueue call and its latest verdict or error. `unconfirmed` is the error of the last try that may have run."""
+    """An enqueue call that is being retried.
+
+    Attributes:
+        call: The request.
+        result: The decoded reply (the *verdict*) or the error of the latest try.
+        unconfirmed: The error of the last try that may have run on the server, if there was such a try.
+    """
 
     call: Call[Any]
     result: object
@@ -96,8 +110,10 @@ class PendingEnqueue(Struct):
             reason = f"{self.unconfirmed.reason}, and the last retry failed ({str(error).rstrip('.')})"
             error = OutcomeUnknownError(self.call.description, idempotent=True, reason=reason)
             error.__cause__ = self.result if isinstance(self.result, EchoMQError) else None
-        elif isinstance(error, OutcomeUnknownError) and error.operation != self.call.description:  # From a lookup.
+        # The error comes from looking up the jobs. Report it as an error of the enqueue, which the user has called.
+        elif isinstance(error, OutcomeUnknownError) and error.operation != self.call.description:
             error = OutcomeUnknownError(self.call.description, idempotent=True, reason=error.reason)
+        # A call without `more_args` enqueues a single job. Give the user its id, with which to retry safely.
         if isinstance(error, OutcomeUnknownError) and not self.call.transition.more_args:
             error.job_id = str(self.call.subject)
         return error

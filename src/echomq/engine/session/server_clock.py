@@ -3,7 +3,8 @@
 Timestamps such as job expiry must use the server's clock. To avoid a round trip for each one, a `TIME` reading is
 extrapolated with the local monotonic clock.
 
-In a cluster any primary will do, so one that is slow to reply is skipped.
+In a cluster, any primary's clock will do. The primaries are asked in turn with a short timeout, so that a slow primary
+is skipped. If none replies in time, or there is only one, `TIME` is sent with the normal timeout.
 """
 
 import asyncio
@@ -22,13 +23,14 @@ from echomq.protocol.call import Reply
 MAX_READING_AGE_MS: Final = 60_000
 """How long a reading is reused. Healthy clocks drift by only a few milliseconds in this time."""
 
-# The monotonic clock stops during system suspend. A larger gap to the wall clock invalidates the reading.
+# The monotonic clock stops while the system is suspended, which would make the estimate late. A reading is therefore
+# discarded if the wall clock and the monotonic clock have moved apart by more than this since it was taken.
 _MAX_CLOCK_JUMP_MS: Final = 1_000
 
 _NODE_TIMEOUT_MS: Final = 500
 
 _SLOW_READING_MS: Final = 100
-"""A slower reading is repeated once. It may have waited for a connection, and be wrong by half of that time."""
+"""A reading that takes longer is repeated once. It may have waited to connect, and be wrong by half of that wait."""
 
 
 class _Reading(Struct, frozen=True):

@@ -1,8 +1,12 @@
-"""The connection lifecycle of an application.
+"""Opens and closes an application's connections, for `with app:`, `app.open()` and `app.close()`.
 
-A `Session` holds all state tied to one server and cannot be reopened. The `SessionManager` replaces it when the
-application is reopened or overridden by a test. Tasks, job handles and queue clients outlive sessions, so they look up
-the current one on every call.
+A `Session` holds all state that is tied to one server: the connections, the lease of the *node id* that makes this
+process's job ids unique, an estimate of the server's clock, the circuit breaker for enqueues, and the *result waiters*,
+which wait on pub/sub for jobs to finish. A closed session cannot be reopened.
+
+Each application has one `SessionManager`, which replaces the session when the application is reopened or when a test
+substitutes its own server. Tasks, job handles and queue clients outlive sessions, so they look up the current session
+on every call.
 """
 
 import asyncio
@@ -48,7 +52,8 @@ from echomq.protocol.keys import NODES_KEY, QueueKeys
 from echomq.protocol.results.calls import get_result
 from echomq.serialization.encryption import NO_KEYS, Keyring
 
-# Limits the wait for a close in progress, which never finishes if this thread interrupted it or the process forked.
+# How long `with app:` waits for a close that is in progress. The limit is needed because that close never finishes if
+# the waiting thread has interrupted it, or if the process has forked in the middle of it.
 _CLOSE_WAIT_S: Final = 10.0
 _QUICK_RECONNECT_DELAY_S: Final = 0.25
 
@@ -57,7 +62,10 @@ _keep_open = False
 
 
 def keep_sessions_open() -> None:
-    """Stop `with app:` from closing any application in this process. Its tasks may still need it."""
+    """Stop `with app:` from closing any application in this process.
+
+    Worker and task processes call this, so that a task that uses `with app:` does not disconnect later tasks.
+    """
     global _keep_open  # noqa: PLW0603 - process-wide by design
     _keep_open = True
 
@@ -121,7 +129,8 @@ class Session:
         durable = None
         if self.durability.level != "memory":
             durable = durable_options(options, self.durability, is_embedded=address.url is None)
-        # Requiring the renewal at the disconnect would stop the process from minting ids during an outage.
+        # The server may have lost the node id lease while it was unreachable, so renew the lease after reconnecting.
+        # Requiring that as soon as the connection is lost would stop the process from creating job ids in an outage.
         on_reconnect = node_id_lease.require_renewal
         self.aio = AsyncConnectionManager(address, options, async_fake, durable=durable, on_reconnect=on_reconnect)
         self.sync = SyncConnectionManager(address, options, sync_fake, durable=durable, on_reconnect=on_reconnect)
@@ -130,20 +139,23 @@ class Session:
         self.breaker = CircuitBreaker(self._probe)
         self.retry_log = LogThrottle(initial=5, maximum=60)
         self.server_clock = ServerClock(self.aio, self.sync, clock=clock)
-        # The keys by queue name, cached by the producers' router so that later enqueues need not ask it.
+        # The keys by queue name, cached so that later enqueues can skip the lookup of the queue's shards.
         self.queue_keys: dict[str, QueueKeys] = {}
-        # By queue, the monotonic time at which a producer next stores the declared limits. Infinite once it has.
+        # By queue, the monotonic time at which a producer next stores the declared limits. Infinite once they are
+        # stored.
         self.limits_due_at: dict[str, float] = {}
         # By queue, the monotonic time at which a producer next asks the server to record discarded jobs.
         self.subscribed_until: dict[str, float] = {}
         # By task and queue, the monotonic time at which a producer next checks that it may enqueue by name.
         self.references_due_at: dict[tuple[str, str], float] = {}
-        # The monotonic time before which a producer does not look for records to drop on a full server again.
+        # When the server is out of memory, a producer deletes records of finished jobs. If that has freed nothing, the
+        # producer does not try again before this monotonic time.
         self.make_room_at = 0.0
         self.hook: ClientHook | None = None
         self.is_simulated = fakes is not None
         self.is_closed = False
-        # Each waiter is listed with the key that its subscription follows, because addresses change in a failover.
+        # There is one result waiter for each cluster node. A node's address changes in a failover, so each waiter is
+        # listed with a queue's key prefix instead, and belongs to whichever node owns that key.
         self._waiters_by_loop: dict[asyncio.AbstractEventLoop, list[tuple[bytes, AsyncResultWaiter]]] = {}
         self._waiters_by_pid: dict[int, list[tuple[bytes, SyncResultWaiter]]] = {}
 
@@ -160,13 +172,20 @@ class Session:
         return url is not None and not self.is_simulated and parse_endpoint(url).seeds[0].unix_path is None
 
     def _probe(self, keys: QueueKeys | None) -> bool:
-        """Implement the breaker's probe. A deletion is paused or refused like any write, except by a full server."""
+        """Test for the circuit breaker whether the server accepts writes again, and raise if it does not.
+
+        The test deletes something that does not exist. That changes nothing, but the server pauses or refuses it like
+        any other write. The exception is a server that is out of memory, which accepts deletions.
+
+        Returns whether the success holds for all queues.
+        """
         if self.is_simulated:
             return True
         self.address.reattach()
         writer = self.sync.writer
         is_durable = self.durability.level != "memory"
-        # In a cluster, a new connector could wait for the very node that is silent.
+        # Probe on a new connection, except in a cluster, where a new connector could wait for the very node that is
+        # silent.
         is_shared = writer.has_reached_server and not writer.is_single_node
         with (
             nullcontext(writer.connector()) if is_shared else closing(writer.create_connector(connect=True))
@@ -174,7 +193,9 @@ class Session:
             is_alone = len(connector.primaries()) == 1
             if keys is not None:
                 connector.command("DEL", keys.barrier, key=keys.barrier)
-                if is_durable:  # Unlike a raw command, any call waits for the disk or the replicas.
+                # A raw command does not wait for the disk or the replicas, but every call on the writer does. So read
+                # the result of a job that does not exist.
+                if is_durable:
                     connector.run(get_result(keys, JobId.from_snowflake(0)))
             elif is_alone:
                 connector.command("ZREM", NODES_KEY, "", key=NODES_KEY)
@@ -245,8 +266,8 @@ class Session:
                 if other_loop.is_closed():
                     self._waiters_by_loop.pop(other_loop, None)
             waiters = self._waiters_by_loop[loop] = []
-        for followed, waiter in waiters:  # Includes those that other tasks add during the awaits.
-            with suppress(EchoMQError):  # If no cluster node is reachable, any waiter will do. It retries.
+        for followed, waiter in waiters:  # Includes waiters that other tasks add during the awaits.
+            with suppress(EchoMQError):  # If no cluster node is reachable, any waiter will do. Waiters retry.
                 if followed != keys.base and await connector.node_for(followed) != await connector.node_for(keys.base):
                     continue
             return waiter
@@ -263,7 +284,7 @@ class Session:
                     continue
             return waiter
         waiters.append((keys.base, SyncResultWaiter(self.sync, keys)))
-        return self.result_waiter(keys)  # If several threads added one, all use the first.
+        return self.result_waiter(keys)  # If several threads have added a waiter, all use the first.
 
     async def aclose(self) -> None:
         """Release the node id, wait for in-flight calls and disconnect. Idempotent."""
@@ -429,8 +450,8 @@ class SessionManager:
     ) -> Iterator[None]:
         """Temporarily use a test server or fake connectors. The previous session stays open and is restored on exit.
 
-        Closing the application has no effect meanwhile, because the code under test may do so before the test has made
-        its assertions. Applications that are not overridden raise `ValidationError`.
+        Closing the application has no effect meanwhile, because the code under test may close it before the test has
+        made its assertions. Any other application that tries to reach a real server raises `ValidationError`.
         """
         address = ServerAddress(url, home=None, environ={})
         node_id_lease = NodeIdLease(clock=clock)
@@ -448,7 +469,7 @@ class SessionManager:
     def _ensure_session(self) -> Session:
         with self._lock:
             if self.current.is_closed:
-                # The lease object remembers the last id it minted, which keeps later ones in order.
+                # The lease object remembers the last job id that it created, which keeps later ids in order.
                 self.current = Session(self._address_factory(), self._options, self.current.node_id_lease, self._policy)
             return self.current
 

@@ -1,6 +1,8 @@
-"""The operations that need different code for asyncio and for threads.
+"""The ways of waiting that need different code for asyncio and for threads.
 
-An `x_aio.py` module calls `AsyncWaits`, and the generator replaces that name with `SyncWaits` in `x_sync.py`.
+echomq's synchronous modules are generated from their async versions: `x_sync.py` is `x_aio.py` without `async` and
+`await`. That does not work for operations such as sleeping or timeouts, so both versions are written by hand here. An
+`x_aio.py` module calls `AsyncWaits`, and the generator replaces that name with `SyncWaits`.
 """
 
 import asyncio
@@ -27,7 +29,7 @@ class SyncWaits:
 
     @staticmethod
     def sleep(seconds: float) -> None:
-        """Wait for a number of seconds, unless the caller's job is interrupted."""
+        """Wait for a number of seconds. In a job's thread, sleep in short parts, so that the job can be interrupted."""
         while (part := limit_wait(seconds)) < seconds:
             SYSTEM_CLOCK.sleep(part)
             seconds -= part
@@ -46,7 +48,7 @@ class SyncWaits:
 
     @staticmethod
     def ignore_cancellation(function: Callable[[], T], _is_ignored: Callable[[], bool]) -> T:
-        """Return the result of a function. No `TaskGroup` or `asyncio.timeout` cancels a thread."""
+        """Just call the function. Unlike async code, a thread is never cancelled by a `TaskGroup` or a timeout."""
         return function()
 
     @staticmethod
@@ -61,7 +63,10 @@ class SyncWaits:
 
     @staticmethod
     def for_lease(future: "Future[None]") -> None:
-        """Wait a limited time for another caller's node id lease request, and raise its error if it fails."""
+        """Wait a limited time for another caller's request for a node id, and raise its error if it fails.
+
+        A process leases its node id from the server, and needs it to create unique job ids.
+        """
         if isinstance(future, LeaseFuture) and future.thread == threading.get_ident():
             future.is_abandoned = True  # Waiting for our own thread would deadlock.
             return
@@ -92,10 +97,15 @@ class AsyncWaits:
 
     @staticmethod
     async def ignore_cancellation(function: Callable[[], Coroutine[Any, Any, T]], is_ignored: Callable[[], bool]) -> T:
-        """Return the result of a function, which a cancellation of the caller does not stop while `is_ignored()`."""
+        """Run a function in an asyncio task of its own, and hold back cancellations while `is_ignored()` is true.
+
+        A cancellation of the caller is passed on to the function once `is_ignored()` is false.
+        """
         task, pending = asyncio.create_task(function()), None
         while not task.done():
-            try:  # A `TaskGroup` cancels its tasks only once, so it would not pass on a later timeout.
+            # `pending` has the arguments of a cancellation that is being held back. Poll `is_ignored` meanwhile: a
+            # `TaskGroup` cancels its tasks only once, so no second cancellation would arrive for a later timeout.
+            try:
                 await asyncio.wait([task], timeout=None if pending is None else _CANCEL_RECHECK_S)
             except asyncio.CancelledError as error:
                 pending = error.args

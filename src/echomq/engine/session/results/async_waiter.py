@@ -1,15 +1,16 @@
-"""Wait for job results on an event loop.
+"""Wait for jobs to finish on an event loop, for `JobHandle.aresult`.
 
-There is one waiter per primary, so that a failed cluster node does not delay the results of the others. One background
-task serves all its callers and runs only while there are any:
+There is one waiter per primary, so that a failed cluster node does not delay the results on other nodes. One background
+task serves all callers of a waiter, and runs only while there are callers:
 
-1. It subscribes to a private channel. This comes first so that no completion is missed.
-2. It calls `watch_many` in batches, which returns finished jobs and registers the channel with the others.
-3. The server publishes to the channel when a watched job finishes.
+1. The task subscribes to a private pub/sub channel for each queue. This comes first so that no completion is missed.
+2. The task *checks* the jobs in batches, with the script `watch_many`. The script returns a *verdict* for each job: its
+   outcome if it has finished, or else `Waiting`. It also registers the channel with each unfinished job.
+3. The server publishes to the channel when such a job finishes.
 
-All jobs are checked again after a reconnect, which also restores registrations that a failover has rolled back, and
-periodically because other client implementations may finish a job without publishing. If pub/sub is unavailable (RESP2
-or missing ACL permissions), the task polls instead.
+All jobs are checked again after a reconnect, which also restores registrations that a failover has rolled back. They
+are also checked periodically, because other client implementations may finish a job without publishing. If pub/sub is
+unavailable (RESP2 or missing ACL permissions), the task polls instead.
 """
 
 import asyncio
@@ -79,7 +80,8 @@ _JobKey = tuple[bytes, JobId]
 class AsyncResultWaiter:
     """Waits for jobs on behalf of all tasks on one event loop.
 
-    The queues should be on the node of `pubsub`. One that has moved still works, because a cluster broadcasts messages.
+    The jobs' queues should be on the cluster node that `pubsub` is connected to. A queue that has moved to another node
+    still works, because a cluster broadcasts messages.
     """
 
     def __init__(self, connections: AsyncConnectionManager, pubsub: AsyncPubSub) -> None:
@@ -88,9 +90,9 @@ class AsyncResultWaiter:
         self._check_slots = asyncio.Semaphore(_MAX_CONCURRENT_CHECKS)
         self._listener = SYSTEM_RANDOM.token_hex(8)
         self._watched: dict[_JobKey, _WatchedJob] = {}
-        self._unchecked: dict[_JobKey, _WatchedJob] = {}
-        self._queues: set[bytes] = set()
-        self._generation = 0
+        self._unchecked: dict[_JobKey, _WatchedJob] = {}  # The watched jobs that need a check.
+        self._queues: set[bytes] = set()  # The key prefixes of the queues whose channel has a handler.
+        self._generation = 0  # Changes when the pub/sub connection is replaced.
         self._use_polling = False
         self._recheck_at = 0.0
         self._changed = asyncio.Event()
@@ -244,7 +246,9 @@ class AsyncResultWaiter:
     def _apply_verdict(self, watched: _WatchedJob, verdict: TerminalState | Waiting | Corrupt) -> None:
         if isinstance(verdict, Waiting):
             key = (watched.keys.base, watched.job_id)
-            if watched.is_notified:  # The notification uses another connection and may have overtaken this verdict.
+            # A notification arrives on another connection, so it may be newer than this verdict. In that case, leave
+            # the job unchecked, so that it is read again.
+            if watched.is_notified:
                 watched.is_notified = False
             elif self._unchecked.get(key) is watched:
                 del self._unchecked[key]
@@ -254,7 +258,7 @@ class AsyncResultWaiter:
             self._unwatch(watched).resolve(verdict)
 
     def _unwatch(self, watched: _WatchedJob) -> _WatchedJob:
-        """Stop watching a job. It is only announced once, so later callers must start a new check."""
+        """Stop watching a job. The server announces a job's end only once, so a later caller must start a new check."""
         key = (watched.keys.base, watched.job_id)
         for index in (self._watched, self._unchecked):
             if index.get(key) is watched:
@@ -271,6 +275,7 @@ class AsyncResultWaiter:
         watched = self._watched.get(key)
         if watched is None:
             return
+        # A bare id says that the outcome has to be read from the server.
         if isinstance(notification, JobId):
             watched.is_notified = True
             self._unchecked[key] = watched

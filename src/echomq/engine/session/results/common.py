@@ -1,4 +1,8 @@
-"""Constants and helpers of the async and sync result waiters, which `JobHandle.result` uses to wait for a job."""
+"""Constants and helpers of the async and sync result waiters, which `JobHandle.result` uses to wait for a job.
+
+A waiter *watches* a job with the script `watch_many`, which makes the server publish a *notification* on pub/sub when
+the job finishes.
+"""
 
 from typing import Final
 
@@ -28,13 +32,15 @@ MAX_POLL_INTERVAL_S: Final = 1.0
 def parse_notification(message: bytes) -> TerminalState | JobId | None:
     """Return the terminal state, the job id if the state must be fetched separately, or None for unrelated messages."""
     notification = decode_notification(message)
-    if isinstance(notification, Failed) and notification.attempts > 1:  # This count may include unstarted claims.
+    # The count in a notification may include claims whose task never started. Fetch the state to get the number of real
+    # attempts.
+    if isinstance(notification, Failed) and notification.attempts > 1:
         return notification.job_id
     return Removed(notification.job_id) if isinstance(notification, Gone) else notification
 
 
 def corrupt_job_error(keys: QueueKeys, job_id: JobId) -> EchoMQError:
-    """Return the error for a job whose row or stored result has the wrong type."""
+    """Return the error for a job whose hash or stored result has the wrong type."""
     return WrongTypeError(
         f"WRONGTYPE {keys.job(job_id).decode()} or its result is not a hash", operation=f"watch_many of {job_id}"
     )

@@ -1,6 +1,11 @@
-"""Explain why a result has not arrived.
+"""Explain why a result has not arrived, while `JobHandle.result` is waiting for a job.
 
-A status lookup reads up to 1,000 job ids. Thousands of waits can time out together, so only one lookup runs at a time.
+After 10 seconds, the wait is logged with the job's status, which may say that the queue is paused or has no workers.
+When the wait times out, the status goes into the error message. A status lookup reads up to 1,000 job ids, and
+thousands of waits can time out together, so only one of those lookups runs at a time.
+
+A task that waits for another job may also hold the worker slot that the other job needs. Workers detect that through
+`DEADLOCK_CHECK`.
 """
 
 import asyncio
@@ -75,8 +80,8 @@ class WaitDiagnostics:
 
     @contextmanager
     def lookup_slot(self) -> Iterator[bool]:
-        """Yield True if no other caller is looking up a status."""
-        # Unlike a lock, this cannot remain held after a fork or an exception from a signal handler.
+        """Yield True if no other caller is looking up a status. A caller that gets False skips its lookup."""
+        # Unlike a lock, a dict entry by pid cannot remain held after a fork or an exception from a signal handler.
         pid, caller = os.getpid(), object()
         try:
             yield self._lookup_owner.setdefault(pid, caller) is caller

@@ -1,9 +1,16 @@
-"""Wait for job results in synchronous code, using the leader/followers pattern instead of a background thread.
+"""Wait for jobs to finish in synchronous code, for `JobHandle.result`.
 
-One waiting thread is the leader. It reads the shared pub/sub connection and wakes the followers whose jobs finish. When
-it leaves, a follower takes over. A follower checks its own job once the leader has subscribed for its queue, and wakes
-the leader with an empty message if it has not. As in `async_waiter`, there is one waiter per primary, with the same
-rechecks and polling fallback.
+To wait for a job, a thread subscribes to a private pub/sub channel for the job's queue, and then *checks* the job with
+the script `watch_many`. The script returns a *verdict*: the job's outcome if it has finished, or else `Waiting`. In the
+second case, the server publishes to the channel when the job finishes.
+
+All threads share one pub/sub connection per primary, without a background thread. Instead, one waiting thread is the
+*leader*. The leader reads the connection and wakes the other threads, the *followers*, when their jobs finish. When the
+leader stops waiting, a follower takes over. Only the leader subscribes. A follower that needs the channel of a new
+queue publishes an empty message to wake the leader, and checks its own job once the leader has subscribed.
+
+All jobs are checked again after a reconnect, and periodically, because a notification can be missed. If pub/sub is
+unavailable, each thread polls instead.
 
 A signal handler can raise at any point, so every step leaves state that the next leader can resume from.
 """
@@ -53,7 +60,8 @@ class WaitingThread:
         self.deadline = deadline
         self.state: TerminalState | None = None
         self.error: EchoMQError | None = None
-        # An Event's internal lock can remain held if a signal handler raises.
+        # A plain lock serves as the event: `wake` releases it and `sleep` acquires it. `threading.Event` is unsafe
+        # here, because its internal lock can remain held if a signal handler raises.
         self._wakeup = threading.Lock()
         self._wakeup.acquire()
 
@@ -95,7 +103,7 @@ class SyncResultWaiter:
         self._listener = SYSTEM_RANDOM.token_hex(8)
         self._lock = threading.Lock()
         self._waiting: dict[tuple[bytes, JobId], list[WaitingThread]] = {}
-        self._unchecked: dict[WaitingThread, float] = {}  # When each came to need a check.
+        self._unchecked: dict[WaitingThread, float] = {}  # The monotonic time since which each needs a check.
         self._leader: WaitingThread | None = None
         self._subscription: SyncPubSub | None = None
         self._home_channel = home.done(self._listener)
@@ -186,7 +194,11 @@ class SyncResultWaiter:
             return self._leader is waiter
 
     def _hand_over(self, *, job_finished: bool) -> None:
-        """Wake the next leader. If there is none, unsubscribe when closed or when a notification would go unread."""
+        """Wake the next leader.
+
+        If no thread is left, close the subscription in two cases: the waiter is closed, or the departing thread's job
+        is unfinished, so that the server would later publish a notification that nobody reads.
+        """
         self._leader = None
         for group in self._waiting.values():
             for other in group:
@@ -308,7 +320,7 @@ class SyncResultWaiter:
                     )
 
     def _mark_checked(self, key: tuple[bytes, JobId], sent_at: float) -> None:
-        """Accept a `Waiting` verdict, unless a notification or a reconnect has overtaken it."""
+        """Accept a `Waiting` verdict, unless a notification or a reconnect has asked for a check since `sent_at`."""
         with self._lock:
             for waiter in self._waiting.get(key, ()):
                 if self._unchecked.get(waiter, sent_at) <= sent_at:
