@@ -1,1 +1,4 @@
-"""Attaches the features to the engine. With `app.py`, this is the only place that names them all."""
+"""Attaches the features, such as workflows and limits, to the engine, which enqueues and runs jobs.
+
+The engine cannot import the features. This package and `app.py` are the only places that name them all.
+"""

@@ -1,6 +1,10 @@
 """Builds the objects through which a queue's running jobs use steps, output, limits, workflows and task processes.
 
-The engine cannot import those features, so a worker, or `drain()` in a test, passes them in as `AttemptFeatures`.
+The engine, which runs jobs, cannot import those features. So a worker creates a `QueueFeatures` for each queue that it
+consumes, and passes its `attempts` to the engine. `drain()`, which runs jobs in a test, does the same.
+
+A queue can be split into *shards*, to spread it over a cluster. Each shard then gets its own objects. A *task process*
+is a subprocess that runs tasks with `executor="process"`.
 """
 
 from functools import lru_cache, partial
@@ -25,9 +29,10 @@ from echomq.serialization.envelope import NodeLink
 
 
 def create_queue_resources(app: EchoMQ, keys: QueueKeys, active: ActiveJobSet) -> QueueResources:
-    """Return the keys and connections of a queue, or of one shard. `RateLimited` pauses the other shards too."""
+    """Return the keys and connections for running the jobs of a queue, or of one of its shards."""
     backend = state_of(app).backend
     shard_count = backend.aio.directory.declared_count(keys.queue) or 1
+    # A task that raises `RateLimited` pauses the queue's other shards too.
     others = [QueueKeys(keys.queue, keys.namespace, index) for index in range(shard_count) if index != keys.shard]
     return QueueResources(
         keys,
@@ -41,7 +46,7 @@ def create_queue_resources(app: EchoMQ, keys: QueueKeys, active: ActiveJobSet) -
 
 
 class LocalContextBackend(LocalStepBackend):
-    """The `Context` backend for jobs in the worker process."""
+    """Implements what a task does through its `Context` (steps, progress and output) in the worker process."""
 
     def __init__(
         self, app: EchoMQ, output: OutputChannel, backoff: Backoff, lifespan_resources: LifespanResources
@@ -55,7 +60,8 @@ class QueueFeatures:
     """The features' objects for one queue. Without a `pool`, process tasks run in threads.
 
     Attributes:
-        attempts: What the executor gets. The other attributes are shared with the background services.
+        attempts: The callbacks and backends for the engine's executor, which runs the jobs. The other attributes are
+            also used by the worker's background services.
     """
 
     def __init__(
@@ -67,6 +73,7 @@ class QueueFeatures:
             return pin_for_job(AsyncWorkflows(name, queue.runner), QueueKeys(name, queue.keys.namespace, index))
 
         def attach_workflow_node(job: ActiveJob, link: NodeLink) -> None:
+            # The job is a node of a workflow. An attachment lets a feature take part in the attempt at a job.
             job.attachments.append(NodeAttempt(link, partial(workflows, link.queue, link.shard)))
 
         shard_count = state_of(app).backend.aio.directory.declared_count(queue.keys.queue) or 1
@@ -77,6 +84,7 @@ class QueueFeatures:
         backend = LocalContextBackend(app, self.output, backoff, resources.lifespan_resources)
         self.attempts = AttemptFeatures(
             backend=backend,
+            # Tasks with `executor="process"` cannot use lifespans, so their backend has no resources.
             process_backend=LocalContextBackend(app, self.output, backoff, LifespanResources()),
             processes=None if pool is None else PoolRunner(pool, resources, backend, progress),
             attach_workflow_node=attach_workflow_node,

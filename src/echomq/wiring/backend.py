@@ -1,7 +1,14 @@
-"""Connect tasks and job handles, which do no I/O themselves, to the current session.
+"""Connect tasks and job handles, which do no I/O themselves, to the application's connections.
 
-An application has one `ClientBackend`. It holds the sync and async clients (`clients_aio.py`), and implements the waits
-for results, events and output, whose sync versions cannot be generated.
+`task.enqueue()` and `handle.result()` delegate to a *backend*. An application has one `ClientBackend`, which it creates
+on first use. The backend holds the sync and async clients (`clients_aio.py`), and looks up the current *session*, the
+set of connections to the server, through `sessions`.
+
+Most synchronous code in echomq is generated from its async version. That does not work for the waits for a job's
+result, events and output, so both versions of those are written by hand here.
+
+The *outbox* is a table in the application's database that holds jobs until a *relay* sends them to the server. A
+*shard* is one part of a queue that is spread over a cluster.
 """
 
 import asyncio
@@ -75,13 +82,14 @@ class ClientBackend:
 
     Args:
         base: Provides the sessions, the settings and the synchronous producer.
-        counts: Replaces the shard counts of `base`. The backend then has a producer of its own.
+        counts: The number of shards of each queue, to use instead of the counts in `base`. If this is given, the
+            backend creates its own producer.
 
     Attributes:
         sync: The synchronous clients of the application.
-        aio: Its asyncio clients.
-        deferred_jobs: Its jobs that wait for a commit.
-        deferred_workflows: Its workflows that wait for a commit.
+        aio: The asyncio clients of the application.
+        deferred_jobs: The jobs that were enqueued in a database transaction, and are sent when it commits.
+        deferred_workflows: The same for workflows.
     """
 
     def __init__(self, base: EnqueueBackend, counts: ShardCounts | None = None) -> None:
@@ -158,6 +166,7 @@ class ClientBackend:
 
         A blocking call cannot be interrupted, so once a call fails after the deadline, no further calls are made.
         """
+        # The guard detects a blocking call on an event loop.
         self.guard.check("result", "aresult")
         now = SYSTEM_CLOCK.monotonic()
         deadline = math.inf if timeout_ms is None else now + timeout_ms / 1000
@@ -166,13 +175,16 @@ class ClientBackend:
         except LOOKUP_ERRORS as error:
             if error.is_transient and SYSTEM_CLOCK.monotonic() >= deadline:
                 return describe_lookup_error(error)
+        # Wait in two parts, so that a slow wait can be logged in between. An outcome is a terminal state, a string that
+        # says why the server was unreachable, or None if the job is still unfinished.
         wait = ResultWait(handle.definition.queue, handle.job_id, now, deadline)
         outcome = self._wait(handle, wait, min(now + diagnostics.SLOW_WAIT_S, deadline))
         if not isinstance(outcome, TerminalState) and SYSTEM_CLOCK.monotonic() < deadline:
             self._diagnostics.report_slow_wait(handle, outcome)
             if SYSTEM_CLOCK.monotonic() < deadline:
                 outcome = self._wait(handle, wait, deadline)
-        outcome = decrypt_verdict(self.sessions.keyring, outcome)  # The final check decrypts its own.
+        # The result waiter bypasses the runner, which decrypts other replies. `_final_check` does use the runner.
+        outcome = decrypt_verdict(self.sessions.keyring, outcome)
         return self.sync.read_outcome(handle, outcome or self._final_check(handle))
 
     async def await_finished(self, handle: JobHandle[Any], timeout_ms: int | None) -> TerminalState | str:
@@ -186,6 +198,7 @@ class ClientBackend:
         state: TerminalState | None = None
         try:
             async with asyncio.timeout(timeout_s):
+                # A handle that was made from an id may point to another task's job.
                 if not handle.is_new:
                     with suppress(*LOOKUP_ERRORS):
                         await self.aio.check_task(handle)
@@ -264,7 +277,10 @@ class ClientBackend:
             await deadlock_check.acheck(ResultWait(keys.queue, handle.job_id, started_at, deadline))
 
     def _wait(self, handle: JobHandle[Any], wait: ResultWait, deadline: float) -> TerminalState | str | None:
-        """Return the terminal state. On timeout, return None, or a reason if the server was unreachable."""
+        """Return the terminal state. At `deadline`, return None, or a reason if the server was unreachable.
+
+        `deadline` ends this part of the wait, and may be earlier than `wait.deadline`, which is the user's timeout.
+        """
         if isinstance(keys := self._wait_for_keys(handle, deadline), str):
             return keys
         deadlock_check = DEADLOCK_CHECK.get()
@@ -310,7 +326,7 @@ class ClientBackend:
 
 
 def _describe_briefly(state: StoredState) -> str:
-    """Only the job's row tells whether a scheduled job is delayed, retrying or sleeping."""
+    """Describe a job without another request. The state `scheduled` covers delayed, retrying and sleeping jobs."""
     return "the job is waiting to run later" if state is StoredState.SCHEDULED else f"the job is {state}"
 
 

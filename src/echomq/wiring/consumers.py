@@ -1,4 +1,12 @@
-"""Builds the consumers of a worker, one for each queue or shard, and attaches the features to them."""
+"""Builds the consumers of a worker when it starts, and attaches the features to them.
+
+A *consumer* fetches and runs the jobs of one queue. A queue that is split into *shards*, to spread it over a cluster,
+gets one consumer for each shard. The engine's `QueueConsumer` knows nothing about schedules, workflows or limits, so
+`ConsumerFactory` passes those in as features.
+
+A *slot* is the capacity to run one job, and a *cap* is the most slots that one queue may use. A *raw* worker passes
+payloads to a single handler, and ignores the application's tasks.
+"""
 
 import asyncio
 from collections.abc import Collection, Sequence
@@ -47,19 +55,26 @@ def consumed_keys(app: EchoMQ, queues: Collection[str]) -> list[QueueKeys]:
 
 
 def poll_scale(app: EchoMQ, queues: Collection[str]) -> int:
-    """Return the factor for `poll_interval`, which offsets the idle load of polling each queue and shard separately."""
+    """Return the factor by which to lengthen `poll_interval`.
+
+    Each consumer polls separately. With three queues, each polls a third as often, so the load of an idle worker stays
+    the same. Shards count too, but only raise the factor up to `_MAX_SHARD_POLL_SCALE`.
+    """
     return max(len(queues), min(len(consumed_keys(app, queues)), _MAX_SHARD_POLL_SCALE))
 
 
 def scale_poll_interval(app: EchoMQ, queues: Collection[str], options: WorkerOptions) -> WorkerOptions:
-    """Return the options for the consumers of these queues."""
+    """Return the options with `poll_interval` lengthened for the consumers of these queues."""
     # An idle worker finds expired leases by polling, so sharding must not stretch the interval beyond the lease.
     interval_ms = min(options.poll_interval_ms * poll_scale(app, queues), options.lease_ms // 2)
     return replace(options, poll_interval=max(interval_ms, options.poll_interval_ms * len(queues)) / 1000)
 
 
 def group_name(app: EchoMQ, queues: Collection[str], options: WorkerOptions, *, is_raw: bool) -> str:
-    """Return a digest of a worker's queues and declarations. Workers with the same one elect a common leader."""
+    """Return a digest of a worker's queues, tasks, schedules, limits and retention.
+
+    Workers with the same digest are interchangeable. They elect one leader, which does most of the periodic cleanup.
+    """
     facts: list[object] = [*queues, options.cleanup_interval_ms, options.lease_ms]
     facts += state_of(app).retention.items()
     if not is_raw:
@@ -138,6 +153,7 @@ class ConsumerFactory(Struct, frozen=True):
             slots=slots,
             tasks=tasks,
         )
+        # These callbacks belong to objects that were created after `attached`, so they are connected last.
         attached.limiters.watch(limiters.advancer.trigger, consumer.fetcher.job_scheduled)
         return consumer
 

@@ -1,10 +1,18 @@
-"""Detects a deadlock in which all slots of a worker, limit or lane hold jobs that wait for jobs that need such a slot.
+"""Detects tasks that wait for the result of a job that can never start, because they hold the slot that it needs.
 
-`JobHandle.result` reports each long wait at regular intervals. Failing one of the waiting jobs frees a slot, which
-lets the awaited jobs run.
+A *slot* is the capacity to run one job. For example, a worker with `concurrency=2` runs two jobs, and each enqueues a
+child on the same queue and calls `result()`. The children need a slot, so all four jobs would wait forever. The
+detector raises `DeadlockError` in one waiting job, which frees a slot and lets the awaited jobs run.
 
-The jobs that hold the slots of a lane can be in different workers. Each one that waits says so with a shared marker,
-except the newest, which reads the markers of the others and gives up if it finds them all.
+Inside a task, `JobHandle.result` *reports* its wait to the detector every few seconds. A job counts as waiting while
+its last report is recent. Each report checks three kinds of slot:
+
+- The worker's slots and task processes. The worker processes of one `echomq worker` command, called *siblings*, share
+  those. Each process therefore publishes its number of waiting jobs in its row of a table in shared memory.
+- The only slot of a task's `limit`, if the waiting job holds it and the awaited job needs it.
+- The slots of a *lane*, which is a part of a queue (such as one tenant's jobs) with its own concurrency limit. The jobs
+  that hold these slots can be in different workers. Each holder that waits says so by writing a *marker*, a timestamped
+  entry on the server. The newest holder reads the markers instead, and gives up if all others wait.
 """
 
 import asyncio
@@ -43,7 +51,7 @@ _NEEDS_SLOT: Final = (StoredState.PENDING, StoredState.SCHEDULED, StoredState.BL
 _LANE_WAITS: Final = "lane-waits"
 _SHARE_INTERVAL_S: Final = 0.1
 _MAX_LANE_WAITS: Final = 10_000
-_MAX_CHECKED_NODES: Final = 100  # Later checks reach the other nodes as these finish.
+_MAX_CHECKED_NODES: Final = 100  # Of an awaited workflow. Later checks reach its other nodes as these finish.
 
 
 class DeadlockDetector:
@@ -52,9 +60,10 @@ class DeadlockDetector:
     Args:
         app: The worker's application.
         concurrency: The worker's number of slots.
-        caps: The most slots that some of its queues may use.
-        pool_size: Its number of task processes.
-        siblings: The other processes that share those, if any.
+        caps: By queue, the most slots that the queue may use (`queue_concurrency`).
+        shared_caps: By set of queues, the most slots that a lifespan allows those queues together in one process.
+        pool_size: The worker's number of task processes.
+        siblings: The other worker processes that share these slots and task processes, if any.
     """
 
     def __init__(
@@ -101,12 +110,14 @@ class DeadlockDetector:
         queue, job_id = wait.queue, wait.job_id
         if (slots := await self._lane_check.exhausted_slots(job, wait)) is not None:
             raise DeadlockError(str(job_id), f"slot of lane {job.lane} (lane_concurrency={slots})", is_lane=True)
+        # A job of a queue that this worker does not consume needs none of this worker's slots.
         if queue not in self._queues:
             return
         job.last_wait = SYSTEM_CLOCK.monotonic(), wait.deadline
         self._share_waits()
         if await self._is_blocked_by(job, queue, job_id):
             raise DeadlockError(str(job_id), "slot of its limit")
+        # Assume the worst first. If nothing is exhausted even so, the requests below are unnecessary.
         if self._exhausted_resource(wait, needs_process=True) is None:
             return
         needs_process = await self._needs_process(queue, job_id)
@@ -114,7 +125,7 @@ class DeadlockDetector:
             return
         # Count again, because another job may have given up in the meantime.
         if (resource := self._exhausted_resource(wait, needs_process=needs_process)) is not None:
-            job.last_wait = None
+            job.last_wait = None  # Stop counting as waiting, so that only this one job gives up.
             self._share_waits()
             raise DeadlockError(str(job_id), resource)
 
@@ -123,6 +134,7 @@ class DeadlockDetector:
         queue, max_age_s = wait.queue, _max_report_age_s(wait)
         waiting = [job for job in self._running() if _is_waiting(job, max_age_s)]
         counts = self._count(waiting)
+        # Add each sibling's counts, unless the oldest report behind them is out of date.
         for row in self._siblings.others() if self._siblings else ():
             if SYSTEM_CLOCK.monotonic() < row[AWAITING_SINCE_MS] / 1000 + max_age_s:
                 counts = {field: count + row[field] for field, count in counts.items()}
@@ -132,7 +144,8 @@ class DeadlockDetector:
             return f"slot that this worker has for queue {queue} (queue_concurrency={cap})"
         processes = self._siblings.kept if self._siblings else 1
         for queues, cap in self._shared_caps.items():
-            # The cap applies to each process. The table only shows how many jobs wait in a sibling, of any queue.
+            # A lifespan's cap applies to each process separately, so all processes must be full. The table does not
+            # count a sibling's waiting jobs by lifespan, so use the total of all queues.
             is_full_here = queue in queues and sum(job.queue in queues for job in waiting) >= cap
             if is_full_here and counts[ALL_QUEUES.awaiting] >= cap * processes:
                 return f"slot that the lifespan of queue {queue} allows (concurrency={cap})"
@@ -149,7 +162,7 @@ class DeadlockDetector:
         }
 
     def _share_waits(self) -> None:
-        """Show the siblings how many jobs are waiting here, and repeat that until none is."""
+        """Publish this process's numbers of waiting jobs to its siblings, and repeat that until no job is waiting."""
         if self._siblings is None or not (self._share_timer or self._siblings.others()):
             return
         if self._share_timer is not None:
@@ -161,9 +174,11 @@ class DeadlockDetector:
         self._share_timer = self._loop.call_later(_SHARE_INTERVAL_S, self._share_waits) if waiting else None
 
     def _running(self) -> set[ActiveJob]:
+        """Return the holders of slots. The jobs of a batch share one slot, so a batch counts once."""
         return {job.batch or job for job in self._unresolved()}
 
     def _unresolved(self) -> list[ActiveJob]:
+        """Return the jobs that this process has claimed, and whose outcome can still change."""
         claimed = (job for _, job_sets in self._queues.values() for active in job_sets for job in active.snapshot())
         return [job for job in claimed if not job.is_resolved]
 
@@ -228,7 +243,7 @@ class _LaneCheck:
             return None
 
     async def _read_holders(self, queue: str, lane: str) -> dict[JobId, bytes]:
-        """Return the fencing token of each active job of a lane."""
+        """Return the fencing token of each active job of a lane. The token is the job's number of claims."""
         router = router_of(self._app.ajobs(queue))
         keys, after = await router.lane_shard(lane), None
         holders: dict[JobId, bytes] = {}
@@ -239,12 +254,15 @@ class _LaneCheck:
                 return holders
 
     async def _exchange_markers(self, job: ActiveJob, wait: ResultWait, holders: Mapping[JobId, bytes]) -> bool:
-        """Return whether all other holders wait, if `job` is the newest. Otherwise mark it as waiting."""
-        # A marker names all the holders, so it stops counting as soon as a slot goes to another job.
+        """Return whether `job` must give up: it is the newest holder of the lane, and all other holders are waiting.
+
+        If `job` is not the newest holder, write a marker to say that it is waiting.
+        """
+        # A marker includes a digest of all holders, so it stops matching as soon as a slot goes to another job.
         digest = hashlib.blake2b(repr(sorted(holders.items())).encode(), digest_size=8).hexdigest()
         own = {each.job_id for each in self._unresolved() if (each.batch or each) is job}  # A batch has several.
         shared = self._app.ashared()
-        if max(holders) not in own:
+        if max(holders) not in own:  # Job ids are ordered by their time of creation.
             if wait.deadline - SYSTEM_CLOCK.monotonic() > _report_lifetime_s():  # A marker must not outlast the wait.
                 await shared.add_markers(_LANE_WAITS, [f"{job_id} {digest}" for job_id in own], keep=_MAX_LANE_WAITS)
             return False
@@ -275,7 +293,10 @@ def _report_lifetime_s() -> float:
 
 
 def _max_report_age_s(wait: ResultWait) -> float:
-    """Return how old a report may be. One from before `wait` began does not show that both jobs wait at once."""
+    """Return how old another job's report may be and still count.
+
+    A report from before `wait` began never counts, because it does not show that both jobs are waiting at once.
+    """
     return min(_report_lifetime_s(), SYSTEM_CLOCK.monotonic() - wait.started_at)
 
 

@@ -1,12 +1,16 @@
 """Keeps the server in line with the schedules, limits, retention and shard counts that the application declares.
 
-Every few seconds, a worker renews its declarations and learns which of them are in effect: where workers with different
-code overlap, the server prefers the deployed release that started last. For each of its shards, the worker then writes
-whatever is missing or outdated. The same loop therefore covers the first start, a deployment, a rollback and a loss of
-data.
+A *declaration* is a setting in the application's code, such as `@app.cron(...)` or `app.limits(...)`, that workers must
+store on the server. Its *subject* names what is declared, such as `limits mail`. Workers with the same declarations
+form a *release*. During a deployment, two releases overlap and may disagree about a subject.
 
-Nothing is removed because a worker does not declare it, since that worker may import only part of the application.
-A schedule that no live worker declares stays on the server, and `ScheduleFilter` keeps it from firing.
+Every few seconds, a worker renews its declarations, and the server replies which version of each subject is in effect.
+The server prefers the deployed release that started last. The worker then writes whatever is missing or outdated to
+each *shard* (a queue, or one part of a queue that is spread over a cluster). The same loop therefore covers the first
+start, a deployment, a rollback and a loss of data.
+
+Nothing is removed because a worker does not declare it, since that worker may import only part of the application. A
+schedule that no live worker declares stays on the server, and `ScheduleFilter` keeps it from firing.
 """
 
 import asyncio
@@ -40,11 +44,14 @@ from echomq.wiring.enqueue_aio import create_retention
 _INTERVAL_MS: Final = 5_000
 _TTL_MS: Final = 15_000
 
-# An unsharded queue is checked this many times less often, only in case another process creates it with shards.
+# The shard count of an unsharded queue is only checked in case another process creates the queue with shards. That
+# check runs at most once in this many intervals.
 _UNSHARDED_INTERVALS: Final = 3
+# A worker with many unsharded queues checks each less often still, to make about this many checks per interval.
 _CHECKS_PER_INTERVAL: Final = 3
 
-# Renew this often while another release runs a schedule in a different queue, to take it over soon after that stops.
+# While another release runs one of our schedules in a different queue, renew this often, so that this worker takes the
+# schedule over soon after that release stops.
 _STANDBY_INTERVAL_MS: Final = 500
 
 _STARTUP_TIMEOUT_S: Final = 1.0
@@ -65,9 +72,9 @@ class Declarations:
         queues: The queues that the worker consumes. It declares nothing for others.
         is_raw: Whether the worker ignores the application's tasks.
         context: Where failures are counted and logged.
-        leadership: Slows down the checks of each shard while another worker makes them.
+        leadership: The election among identical workers. A worker that is not the leader checks each shard less often.
         on_mismatch: Called if the shard count of a queue turns out to differ after the block was entered. A worker that
-            knows too few shards would never see the jobs in the others.
+            knows too few shards would never see the jobs in the other shards.
 
     Attributes:
         filters: Which schedules to fire, by queue and shard index.
@@ -85,6 +92,8 @@ class Declarations:
     ) -> None:
         self._app = app
         self._state = state_of(app)
+        # The queues that declare no limits, or no retention policy. Each is checked once for stored settings to warn
+        # about.
         self._without_limits = set() if is_raw else {*queues} - self._state.declared_limits.keys()
         self._without_policy = {queue for queue in queues if self._state.policy_of(queue) is None}
         self._leadership = leadership
@@ -141,10 +150,12 @@ class Declarations:
             await asyncio.wait_for(self._withdrawal, _STOP_TIMEOUT_MS / 1000)
         await asyncio.gather(*(service.join(timeout_ms=0) for service in self._services))
         for service in self._services:
-            await service.wait_for_crash()  # Only retrieves a fatal error, which the fetchers get too and raise.
+            # Retrieve a service's fatal error without raising it. The code that fetches jobs gets the same error, and
+            # raises it.
+            await service.wait_for_crash()
 
     def stop(self) -> None:
-        """Withdraw the declarations, so that other code takes over while the last jobs finish. Idempotent."""
+        """Withdraw the declarations, so that another release takes over while the last jobs finish. Idempotent."""
         for service in self._services:
             service.stop()
         self._withdrawal = self._withdrawal or asyncio.create_task(self._withdraw())
@@ -192,6 +203,7 @@ class Declarations:
     # Which declarations are in effect
 
     async def _renew(self) -> BatchResult:
+        """Renew the declarations. If different versions are now in effect, reconcile every shard at once."""
         call = declare(self._app.namespace, self._declared, worker_id=self._worker_id, ttl_ms=_TTL_MS)
         in_effect = await self._state.session.aio.run(call)
         if in_effect != self._in_effect:
@@ -210,11 +222,11 @@ class Declarations:
         if self._declared:
             services = (self._renewal, *self._shard_services.values())
             await asyncio.gather(*(service.join(timeout_ms=_STOP_TIMEOUT_MS) for service in services))
-            with suppress(EchoMQError):  # They expire instead.
+            with suppress(EchoMQError):  # The declarations then expire by themselves.
                 call = declare(self._app.namespace, self._declared, worker_id=self._worker_id, ttl_ms=0)
                 await self._state.session.aio.run(call)
 
-    # Writing them to a shard
+    # Writing the declarations to a shard
 
     async def store_settings(self, keys: QueueKeys) -> None:
         """Bring the retention policy and the limits of a shard up to date. Idempotent."""

@@ -1,8 +1,11 @@
-"""The part of an application's backend that a synchronous enqueue needs.
+"""The part of an application's backend (the objects that do its I/O) that a synchronous enqueue needs.
 
-A script or a command often enqueues a job and exits, so imports take most of its time. Any other use of the application
-imports `backend.py`, and with it all clients at once. So a process that has opened the application, runs a worker or
-has made an async call imports no client later, when that could stall its event loop or read the files of a new deploy.
+A script or a command often enqueues one job and exits, so imports take most of its time. This module lets such a
+process import only the producer.
+
+Any other use of the application, such as opening it, running a worker or making an async call, imports `backend.py`.
+That imports all clients at once, on purpose. In a long-running process, a later import could stall the event loop, or
+read files that a new deployment has replaced.
 """
 
 from typing import Any, Protocol
@@ -25,7 +28,7 @@ class _Backend(HandleBackend, Protocol):
 
 
 class EnqueueBackend:
-    """The sessions and the synchronous producer of an application."""
+    """The connections (`sessions`) and the synchronous producer of an application."""
 
     def __init__(
         self, sessions: SessionManager, settings: ClientSettings, counts: ShardCounts, backend: _Backend
@@ -47,5 +50,9 @@ class EnqueueBackend:
         self.producer = self.clients.producer
 
     def send_deferred(self, *arguments: Any) -> Any:
-        """Send jobs after a commit. Commit callbacks are sync, even for `aenqueue`."""
+        """Send the jobs that were enqueued in a database transaction, once it has committed.
+
+        Commit callbacks are sync, even for `aenqueue`. Inside a task, `shield` keeps a timeout or a cancellation of the
+        task from interrupting the send.
+        """
         return shield(self.producer.send)(*arguments)

@@ -1,4 +1,15 @@
-"""Create the clients that an enqueue needs. The other clients of an application build on them."""
+"""Create an application's producer, which enqueues jobs, and the parts that it needs.
+
+This happens once for the sync API and once for the async API. The other clients of the application reuse the parts:
+
+- `runner` sends requests to the server, with retries and encryption.
+- `directory` finds the shard for a job, if its queue is split into shards to spread it over a cluster.
+- `limits` stores the limits of `app.limits(...)` on the server.
+- `references` checks that a job that is enqueued by its task's name does not bypass the task's `limit` or `unique`.
+
+Only the producer uses the *deferrer*, which holds a job back until a database transaction commits. The *minter* creates
+job ids.
+"""
 
 from collections.abc import Callable
 from functools import partial
@@ -28,13 +39,13 @@ class AsyncEnqueueClients:
     """The producer of an application and its parts.
 
     Args:
-        sessions: The application's sessions.
-        settings: Its settings.
-        counts: The shard counts of its queues.
+        sessions: The application's connections.
+        settings: The application's settings.
+        counts: The number of shards of each queue.
         backend: Serves the job handles that the producer returns.
         deferred: The jobs that wait for a commit.
         send_deferred: Sends such jobs after the commit.
-        get_outbox: Returns the transactional outbox, if any.
+        get_outbox: Returns the outbox, if any: a database table that stores jobs as part of a transaction.
     """
 
     def __init__(
@@ -83,9 +94,10 @@ class AsyncEnqueueClients:
 
 
 def create_retention(connections: AsyncConnectionManager, namespace: str | None) -> AsyncRetention:
-    """Return the requests behind the retention budget, for every shard in a namespace."""
+    """Return the client that keeps the records of finished jobs within their memory budget, across a namespace."""
     return AsyncRetention(connections, partial(list_stored_keys, connections, namespace))
 
 
 async def _make_room(connections: AsyncConnectionManager, keys: QueueKeys) -> bool:
+    """Delete records of finished jobs when a queue's server is out of memory, and return whether that freed any."""
     return await create_retention(connections, keys.namespace).make_room(keys.base)

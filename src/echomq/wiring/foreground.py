@@ -1,7 +1,13 @@
-"""Runs a stored job's call in the calling thread, for `echomq job debug`.
+"""Runs the task of a stored job in the calling thread, for `echomq job debug`.
 
-The call passes through a worker's decoding, dependencies, `around` middleware and step replay. The job is never
-claimed, and whatever the task writes to it through its `Context` stays in memory.
+A developer uses this to reproduce a job's failure under a debugger. The call passes through the same decoding,
+dependencies and `around` middleware as in a worker, and the application's *lifespans* (its setup and teardown code) are
+entered first.
+
+A job's *journal* records the outcomes of its durable steps, such as `ctx.step(...)`. As in a worker, finished steps are
+*replayed*: they return their recorded results instead of running again.
+
+The job is never claimed, and whatever the task writes to the job through its `Context` stays in memory.
 """
 
 import asyncio
@@ -98,7 +104,10 @@ def run_in_foreground(app: EchoMQ, record: JobRecord, on_output: OnOutput) -> It
 
 
 def _load(app: EchoMQ, record: JobRecord) -> tuple[ActiveJob, QueueKeys, Journal]:
-    """Return the next attempt of a waiting job or the latest of any other, with the keys of its shard and its steps."""
+    """Return the job as a worker would hold it, with the keys of its queue or shard, and its journal.
+
+    A waiting job is set up for its next attempt. Any other job repeats its latest attempt.
+    """
     runner, jobs = state_of(app).backend.sync.runner, app.jobs(record.queue)
     job = ActiveJob(record.job_id, Token(max(record.attempt_count, 1)), record.payload, record.lane, record.queue)
     if job.payload and (link := peek_node_link(job.payload)) is not None and link.inputs:
@@ -107,18 +116,23 @@ def _load(app: EchoMQ, record: JobRecord) -> tuple[ActiveJob, QueueKeys, Journal
     for shard in jobs.shards():
         if isinstance(row := shard.get_job(job.job_id), StoredJob):
             break
-    else:  # It has completed, so it starts from the beginning.
+    else:  # A completed job is no longer stored and has no journal, so all of its steps run again.
         return job, jobs.keys, Journal()
 
     is_waiting = row.state not in (StoredState.DEAD, StoredState.ACTIVE)
+    # The token is the number of claims. Some claims do not count as attempts, and the attempt number must be at least
+    # 1.
     job.token = Token(max(row.attempts + is_waiting, row.uncounted + 1))
     job.earlier, job.max_attempts = EarlierAttempts(row.unstarted_claims, row.uncounted), row.max_attempts
     job.checkpoint_data = row.checkpoint and check_decrypted(record.task, row.checkpoint, "checkpoint")
     job.tick = identify_tick(shard.keys, row)
     journal = runner.run(load_journal(shard.keys, job.job_id))
+    # The job has already undone its steps (`stage`), or it is ending and has undos left to run.
     if journal.stage or (journal.outstanding and b"ending" in row.extra):
         raise EchoMQError(f"Cannot run job {job.job_id}: it has begun to undo its steps, so their results are invalid")
-    # As after a manual retry, a step that has ended the job or waits for its next attempt is called at once.
+    # As after a manual retry, a failed step is called again at once. A step that waits for its next attempt becomes due
+    # now. For a dead job, counting one more *revival* (a retry after its death) does the same for the step that has
+    # ended the job.
     steps = [
         replace(step, due_ms=journal.now_ms) if step.kind is RecordKind.RETRYING else step for step in journal.steps
     ]
@@ -171,6 +185,7 @@ class _Call:
     def __init__(
         self, job: ActiveJob, invoker: Invoker, middleware: MiddlewareChain, backend: "_MemoryBackend"
     ) -> None:
+        # `_unit` is what the task is called for: the job itself, or the batch around it.
         self._job = self._unit = job
         self._invoker = invoker
         self._middleware = middleware
@@ -206,6 +221,7 @@ class _Call:
         return self._check_result(value)
 
     def _start(self) -> Context:
+        """Put the job into the state of a running job, as a worker would, and return its `Context`."""
         CURRENT_JOB.set(self._unit)
         for each in (self._job, self._unit):
             each.apply(Event.ASSIGN_SLOT)
@@ -271,9 +287,10 @@ class _MemoryBackend(StepBackend):
         self.emit(job, type_name, value)
 
     def _change_output(self, job: ActiveJob, change: OutputChange) -> None:
-        """Do nothing, because printed output cannot be superseded."""
+        """Do nothing, because output that has been printed cannot be replaced."""
 
     def request_journal(self, job: ActiveJob, record: NewRecord | None) -> Journal:
+        """Stand in for the server: return the whole journal if `record` is None, or else save the record in memory."""
         now_ms, reply = SYSTEM_CLOCK.monotonic_ms() + self._clock_offset_ms, Journal()
         with self._lock:
             if record is None:

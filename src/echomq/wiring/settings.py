@@ -1,4 +1,4 @@
-"""The settings that an application passes to its clients."""
+"""The settings that `EchoMQ` passes to its producer and its other clients, when it creates them on first use."""
 
 from collections.abc import Mapping
 
@@ -10,7 +10,15 @@ from echomq.features.transactions.selection import TransactionalStack
 
 
 class ClientSettings(Struct, frozen=True, kw_only=True):
-    """What the clients of an application know about it."""
+    """What the clients of an application know about it.
+
+    Attributes:
+        registry: The application's tasks.
+        middleware: The registered middleware, including the integrations with database transactions.
+        declared_limits: The limits from `app.limits(...)`, by queue.
+        max_payload_bytes: The maximum size of a payload or result.
+        publishes_events: Whether producers and workers publish life-cycle events.
+    """
 
     registry: MutableTaskRegistry
     middleware: TransactionalStack

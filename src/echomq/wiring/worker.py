@@ -1,4 +1,15 @@
-"""The `Worker` class, which sets up the shared resources and one consumer per queue or shard."""
+"""The `Worker` class, which assembles the parts of a worker, runs them and shuts them down.
+
+`Worker.arun` is the outline. It opens the lifespans and the thread and process pools, declares the application's
+schedules and limits on the server, starts the background services, and runs the consumers until a shutdown. An exit
+stack then closes everything in reverse order.
+
+A *consumer* fetches and runs the jobs of one queue, or of one *shard* if the queue is spread over a cluster. A *slot*
+is the capacity to run one job. A *task process* is a subprocess for tasks with `executor="process"`.
+
+`echomq worker` runs a *supervisor* process, which starts one or more worker processes with a `Worker` in each. Those
+processes are each other's *siblings*, and share the slots. A worker that an application runs itself has neither.
+"""
 
 import asyncio
 import contextlib
@@ -98,12 +109,13 @@ class Supervision(Struct, frozen=True):
         table: Shows the worker's jobs to the supervisor.
         app_target: The application's `module:attribute`, which task processes import.
         fork_server: Starts the task processes with `--preload`. If None, they are fresh interpreters.
-        import_s: How long the import took.
+        import_s: How long importing the application took, in seconds.
         on_started: Awaited when the lifespans and task processes are ready, before the first fetch.
         on_stuck: Called when a handler is still running in this process after its hard timeout.
         on_directory_lost: Called when no task process can start, because the working directory is gone.
-        isolation: Runs crash suspects alone, in agreement with the other processes of the command.
-        control: The control id that this process shares with the others of its command, and their desired state.
+        isolation: Makes a job that may have crashed a process run alone, in agreement with the sibling processes.
+        control: The id by which operators address this process and its siblings, and the *desired state* that operators
+            have requested for them, such as a pause.
         on_control: Called with each new desired state, from any thread.
     """
 
@@ -349,7 +361,9 @@ class Worker:
                 run = WorkerRun()
                 context = ServiceContext(queue="*", stats=self._stats, rng=self._rng, outage=OutageLogger(self._clock))
                 async with contextlib.AsyncExitStack() as startup:
-                    if self._declared_lifespans:  # `echomq worker` always has one. Other workers start at once without.
+                    # Only a lifespan can make the start slow enough to be worth reporting. Under `echomq worker`, there
+                    # is always a lifespan.
+                    if self._declared_lifespans:
                         reporter = self._create_status_reporter(run, weights)
                         await startup.enter_async_context(reporter.report_slow_start(lambda: self.is_stopping))
                     resources = await self._open_resources(stack, weights, ctrl_c_raises=ctrl_c_raises)
@@ -366,8 +380,10 @@ class Worker:
                 self._report = await self._consumers.run()
                 self._consumers = None  # Makes the final report available even if the cleanup hangs.
                 self._limit_flush()
-                if not self._report.still_running:  # Such jobs are only retried once this process has exited.
-                    await flush_records(lambda: self._flush_deadline)  # Handlers may need the lifespans.
+                # Deliver queued log records now, because log handlers may need the lifespans. Skip that if jobs are
+                # still running, because those jobs are only retried once this process has exited.
+                if not self._report.still_running:
+                    await flush_records(lambda: self._flush_deadline)
                 if self._error is not None:
                     raise self._error
             return self._report
@@ -414,7 +430,8 @@ class Worker:
         if self._thread is not None:
             raise already_running_error(self._name)
         check_monkey_patches()  # The thread's error would only be raised after the block, which may wait for a job.
-        self._thread = BackgroundThread(partial(self.run, ctrl_c_raises=False))  # Only the main thread gets it.
+        # Only the main thread receives Ctrl-C.
+        self._thread = BackgroundThread(partial(self.run, ctrl_c_raises=False))
         return self
 
     def __exit__(self, exc_type: type[BaseException] | None, *_: object) -> None:
@@ -449,7 +466,7 @@ class Worker:
         self, stack: contextlib.AsyncExitStack, queues: Iterable[str], *, ctrl_c_raises: bool
     ) -> WorkerResources:
         app, options = self._app, self._options
-        # A task that uses `with app:` must not close it.
+        # A task that uses `with app:` must not close the application.
         stack.enter_context(self._state.backend.sessions.keep_open())
         stack.enter_context(default_signals_in_forks())
         enable_loggers()
@@ -465,7 +482,10 @@ class Worker:
         check_patches = partial(check_monkey_patches, only_threads=self._allows_partial_patches)
         check_patches()
         await enter_lifespans(lifespan_resources, set(queues), stack, check=check_patches)
-        late_middleware = [  # If a lifespan has imported the module that adds it, a task process can do so too.
+        # A task process imports the application but enters no lifespans, so it lacks any middleware that was added
+        # during the startup above. The exception is middleware from a module that was first imported during the
+        # startup, because a task process can import that module too.
+        late_middleware = [
             name
             for name, module in middleware.origins(*TASK_PROCESS_HOOKS).items()
             if name not in early_middleware and module in imported
@@ -525,7 +545,10 @@ class Worker:
         return caps
 
     async def _start_task_processes(self, resources: WorkerResources, weights: Mapping[str, int]) -> None:
-        """Under `echomq worker`, have them import the application, so that a ready worker can run every job at once."""
+        """Under `echomq worker`, start the task processes and wait for them to import the application.
+
+        A worker that reports itself as ready can then run every job at once.
+        """
         if self._supervision is None or self._siblings is None or self._pool is None or self.is_stopping:
             return
         options, middleware = self._options, resources.middleware.origins(*TASK_PROCESS_HOOKS)
@@ -548,11 +571,11 @@ class Worker:
     async def _join_fleet(
         self, stack: contextlib.AsyncExitStack, weights: Mapping[str, int], context: ServiceContext
     ) -> None:
-        """Declare this worker's schedules and limits, and stand in the election of a leader."""
+        """Declare this worker's schedules and limits, and join the election of a leader for periodic cleanup."""
         app, session, lease_ms = self._app, self._state.session, self._options.lease_ms
         is_raw = self._raw_invoker is not None
         group = group_name(app, weights, self._options, is_raw=is_raw)
-        count = len(consumed_keys(app, weights))  # Rejects too many before anything is stored.
+        count = len(consumed_keys(app, weights))  # Raises for too many shards, before anything is stored.
         self._leadership = leadership = Leadership(
             session, app.namespace, group, consumer_count=count, lease_ms=lease_ms
         )
@@ -570,7 +593,7 @@ class Worker:
         weights: Mapping[str, int],
         context: ServiceContext,
     ) -> ConsumerSet:
-        """Create the consumers, and start what runs beside them."""
+        """Create the consumers, and start the background services, such as status reports and remote control."""
         app, session, supervision = self._app, self._state.session, self._supervision
         options = scale_poll_interval(app, weights, self._options)
         resources = structs.replace(resources, options=options)
@@ -611,12 +634,14 @@ class Worker:
         control = RemoteControl(keys, session, status, self._stacks, initial=initial, apply=apply)
         heartbeat.while_blocked = control.serve_while_blocked
         trackers = [consumer.cancellations for consumer in consumers.consumers]
+        # Operators' requests arrive through the pub/sub listener for cancellations.
         trackers[0].listeners.append(control)
         await stack.enter_async_context(CancellationListener(trackers, session))
         marks = MarkWriter(session, options, app.namespace, app.ainspector)
         await stack.enter_async_context(run_reporters([status, marks, *series]))
         await stack.enter_async_context(control)
-        # Its siblings may already have confirmed a pause, or an operator may have paused it while it was starting.
+        # Read the operators' requests before the first fetch. A sibling may already have confirmed a pause on behalf of
+        # this process, or an operator may have paused this worker while it was listed as starting.
         if supervision is not None or run.was_listed_as_starting:
             await control.catch_up()
         if (keyring := app.registry.keyring).key_ids:
@@ -745,12 +770,13 @@ class Worker:
         self._forward_stop()
 
     def _limit_flush(self) -> None:
-        """Give log handlers until the end of a shutdown period that starts now, unless an earlier one applies."""
+        """Give log handlers `shutdown_timeout` from now to deliver queued records, unless their deadline is earlier."""
         period_ms = 0 if self._phase is ShutdownPhase.IMMEDIATE else self._options.shutdown_timeout_ms
         if period_ms is not None:
             self._flush_deadline = min(self._flush_deadline, asyncio.get_running_loop().time() + period_ms / 1000)
 
     def _forward_stop(self) -> None:
+        """Pass a requested shutdown on to the parts of the worker that exist so far. Runs on the event loop."""
         if self._phase is not None and self._phase >= ShutdownPhase.GRACEFUL:
             self._limit_flush()
         if self._starting_pool is not None:
@@ -774,7 +800,10 @@ class Worker:
 
 
 class ManagedWorker(Worker):
-    """A worker whose owner restarts or replaces it, and has to respect what an operator has asked of it."""
+    """A worker with extra controls for its owner: `echomq worker` or an integration, such as the one for Celery.
+
+    The owner may restart or replace the worker, and has to respect what an operator has asked of the worker.
+    """
 
     @property
     def is_stopped_by_operator(self) -> bool:
