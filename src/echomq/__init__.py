@@ -3,7 +3,7 @@
 Create an `EchoMQ` application, define tasks with `@app.task`, and run them with `echomq worker` or a `Worker`.
 
 Less common names live in subpackages: `echomq.workflows` (chains and groups), `echomq.errors` (all exceptions),
-`echomq.testing` (test helpers), `echomq.client` (the low-level queue API) and `echomq.protocol` (its verdicts).
+`echomq.testing` (test helpers), `echomq.client` (the low-level queue API) and `echomq.protocol` (its return values).
 See docs/reference/stability.md for what is public.
 """
 
@@ -23,7 +23,8 @@ from echomq.errors import (
     ResultTimeoutError,
 )
 
-# Importing any module of the package runs this file, and the command and the supervisor need few of these.
+# Importing any module of the package runs this file, and the CLI and the supervisor need few of the names below. Each
+# name is therefore imported on first access. Type checkers see the ordinary imports.
 if TYPE_CHECKING:
     from echomq._utils.version import __version__ as __version__
     from echomq.app import EchoMQ

@@ -1,8 +1,14 @@
-"""The application object.
+"""The application object, `EchoMQ`, on which users define their tasks and from which they get clients.
 
-Defining an application and its tasks does not import the clients, and with them asyncio and the connectors. Many
-processes import task modules without ever contacting the server, so that happens on first use. A synchronous
-enqueue imports only some of the clients (see `wiring/enqueue.py`).
+`EchoMQ` holds the public API. What only echomq itself needs is in `AppState`, which `state_of(app)` returns. All I/O is
+done by the *backend*, which holds the connections and the clients.
+
+Many processes import task modules without ever contacting the server. The backend, and with it asyncio and the network
+code, is therefore only imported on first use. A synchronous enqueue imports just a part of it, the *enqueue backend*
+(see `wiring/enqueue.py`).
+
+A *lane* is a part of a queue, such as one tenant's jobs, that takes turns with the other lanes and can have its own
+limits. A *shard* is one part of a queue that is spread over the nodes of a cluster.
 """
 
 from __future__ import annotations
@@ -118,7 +124,7 @@ class _Settings(Struct, frozen=True):
     """The arguments of `EchoMQ` that default to environment variables, with those defaults applied."""
 
     options: ConnectionOptions  # Its URL is None for the embedded server.
-    is_fallback: bool
+    is_fallback: bool  # Whether the embedded server is used without the user having asked for it.
     namespace: str | None
     durability: Durability
     publishes_events: bool
@@ -128,8 +134,8 @@ class _Settings(Struct, frozen=True):
 class _LazySettings:
     """Reads the environment when a setting is first needed, so that `load_dotenv()` can follow `EchoMQ()`.
 
-    That can be long before the first connection, as with `print(app.server)` at import. The values have been handed
-    out by then, so a variable that changes in between is an error.
+    A setting can be needed long before the first connection, as with `print(app.server)` at import. A variable that
+    changes between that read and the first connection is an error, because its old value is already in use.
     """
 
     def __init__(self, read: Callable[[Mapping[str, str]], _Settings], environ: Mapping[str, str]) -> None:
@@ -166,7 +172,7 @@ class _LazySettings:
 
 
 class _LazyBackend:
-    """Stands in for the backend of tasks and job handles that are created before it exists."""
+    """Stands in for the backend in tasks and job handles, and creates the real backend when an attribute is read."""
 
     def __init__(self, state: AppState) -> None:
         self._state = state
@@ -267,7 +273,8 @@ class AppState:
         lifespans = declaration.add_to(self._lifespans, lifespan)
         queues = set(lifespan.queues)
         for other in (set(each.queues) for each, _ in lifespans if each.concurrency and lifespan.concurrency):
-            # A job of a common queue would need a place under both caps at once, and might never get one.
+            # If the two lifespans share only some queues, a job of a shared queue would need a free slot under both
+            # `concurrency` limits at once, and might never get that.
             if queues & other and queues != other:
                 expected = f"the same as {sorted(other)}, or a list without any of those queues"
                 hint = "Another lifespan with `concurrency` has those queues, and already limits their jobs."
@@ -330,8 +337,8 @@ class EchoMQ:
             Defaults to `ECHOMQ_EVENTS` (1 or 0), and then to False.
         connection: Timeouts and other connection settings.
         durability: When an enqueue, a cancellation or another write succeeds: once it is in the server's "memory", on
-            its disk ("fsync") or "replicated". At the last, a job also starts only after its claim is replicated. Pass
-            a `Durability` to set the number of replicas or the timeout. Defaults to `ECHOMQ_DURABILITY`, such as
+            its disk ("fsync") or "replicated". With "replicated", a job also starts only after its claim is replicated.
+            Pass a `Durability` to set the number of replicas or the timeout. Defaults to `ECHOMQ_DURABILITY`, such as
             `fsync` or `replicated:2`, and then to "memory".
         encryption_keys: Encrypts job data on the server. Lists random keys of at least 32 characters, of which the
             first encrypts and all decrypt, and a secret that starts with `hash:` and never changes. One string with
@@ -352,7 +359,9 @@ class EchoMQ:
         InvalidNameError: The queue name or namespace is invalid.
     """
 
-    if not TYPE_CHECKING:  # Other queues' names, which type checkers should still report as missing.
+    # Names that users know from Celery and other job queues. Reading one raises an error that names the replacement.
+    # They are hidden from type checkers, which should still report them as missing.
+    if not TYPE_CHECKING:
         enqueue = AttributeHint("`task.enqueue(...)` on a function that is decorated with `@app.task`")
         fetch_job = AttributeHint("`task.handle(job_id)`")
         send_task = AttributeHint("`app.task_by_name(name).enqueue(...)`")
@@ -490,11 +499,11 @@ class EchoMQ:
     def task_by_name(self, name: str, *, queue: str | None = None, version: int = 1) -> Task[..., Any]:
         """Return a reference for enqueueing a task without importing it. Does not contact the server.
 
-        The worker checks the name and the arguments. Results are not converted to the task's return type. Of the
-        `task_defaults`, those that the worker applies, such as `timeout` and `max_attempts`, are left to it.
+        The worker checks the name and the arguments. Results are not converted to the task's return type. The
+        `task_defaults` that a worker applies, such as `timeout` and `max_attempts`, are left to the worker.
 
-        A task with `limit` or `unique` that this application defines is returned itself. For one that it does not
-        define, enqueueing raises `InvalidTaskError` if the job would bypass either.
+        If this application defines the task with `limit` or `unique`, the task itself is returned. If this application
+        does not define the task, enqueueing raises `InvalidTaskError` if the job would bypass `limit` or `unique`.
 
         Example:
             ```py
@@ -546,8 +555,9 @@ class EchoMQ:
     ) -> None:
         """Declare the limits of a queue and its lanes. Does not contact the server.
 
-        Workers store the limits before they claim a job, and so do producers before they enqueue one if there is a
-        backlog limit. A limit that an operator changes keeps its new value until you change or remove it here.
+        Workers store the limits on the server before they claim a job. If there is a backlog limit, producers also
+        store the limits before they enqueue a job. A limit that an operator changes keeps its new value until you
+        change or remove it here.
 
         Example:
             ```py
@@ -567,6 +577,7 @@ class EchoMQ:
         shards = self._declared_shards(queue)
         declared = DeclaredLimits.from_options(options, lanes, shards=shards)
         declaration = Declaration.of(queue)
+        # A notebook cell or a module that runs again may change the limits that it has declared before.
         is_rerun = declaration.replaces(self._limit_declarations.get(queue, declaration))
         if self._state.declared_limits.get(queue, declared) != declared and not is_rerun:
             hint = "Declare all limits of a queue in one call."
@@ -650,13 +661,13 @@ class EchoMQ:
         Args:
             name: The schedule's name, unique within the message's queue.
             message: The job to enqueue, from `task.message(...)`.
-            misfire: What to do with ticks that were missed.
+            misfire: What to do with ticks (scheduled runs) that were missed.
             overlaps: If False, skip a tick while the previous job is unfinished.
             **trigger: Either `every` or `cron`. See `TriggerOptions`.
 
         Returns:
-            The registration, including the time of the next run, or `Deferred` if it waits for a database transaction
-            or in the outbox, as an enqueue of the message would.
+            The registration, including the time of the next run, or `Deferred` if the registration waits for a database
+            transaction or in the outbox. It waits in the same cases as an enqueue of the message would.
 
         Raises:
             InvalidNameError: The name is invalid.

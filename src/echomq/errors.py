@@ -9,6 +9,9 @@ The base class of an exception tells you whether the operation took effect:
 - `ProtocolError`: the reply was malformed or unexpected.
 
 Expected outcomes, such as a duplicate job or an empty queue, are return values (see `echomq.protocol`).
+
+Below, a *transition* is one atomic operation on the server, such as `enqueue`. A *lane* is a part of a queue, such as
+one tenant's jobs. A job is *dead*, or *dead-lettered*, once it has ended without success and is no longer retried.
 """
 
 from collections.abc import Sequence
@@ -199,7 +202,8 @@ class QueueFullError(ServerError):
         self.lane = lane
         self.backlog = backlog
         self.max_backlog = max_backlog
-        # For the call of one batch, which admits the jobs that fit: a verdict or None for each job.
+        # Set when a batch was enqueued. The server admits the jobs that fit, so this has one entry for each job: the
+        # reply for that job, or None if the job was rejected.
         self.verdicts: Sequence[Any] = ()
 
 
@@ -372,7 +376,8 @@ class InvalidResultError(EchoMQError):
 class DecodeError(EchoMQError):
     """A stored payload or result does not match the task, or is encrypted with a key that this process lacks.
 
-    A job with such a payload is dead-lettered immediately, or deferred if a deployment in progress can explain it.
+    A job with such a payload is dead-lettered immediately. If a deployment in progress can explain the mismatch, the
+    job is deferred instead.
 
     Attributes:
         task: The task name, or None if the payload does not contain one.
@@ -405,18 +410,19 @@ class UnknownTaskError(EchoMQError):
 
 # Results
 
-# Part of the wire format: these start the stored error of a cancelled or expired job. A flag, and not this
-# text, says whether a job was cancelled. List each cause in `_utils/error_text.py`, so that no task can imitate it.
+# Prefixes of a job's stored error, as in `cancelled: <reason>`. They are part of the wire format. Whether a job was
+# cancelled is decided by a stored flag, and not by this text. List each prefix in `_utils/error_text.py` too, so that
+# no task's own error can imitate it.
 CANCELLED: Final = "cancelled"
 EXPIRED: Final = "expired"
 COMPENSATED: Final = "compensated"
-"""Precedes the error of a job that has failed and then cleaned up."""
+"""Precedes the error of a job that has failed and then cleaned up, for example by undoing its steps."""
 DEADLOCK: Final = "deadlock"
 """Precedes the error of a job that has deadlocked its lane, or has waited for such a job."""
 UNDO_INCOMPLETE: Final = "undo incomplete"
-"""Precedes the error of a job that is dead although it has outstanding undos."""
+"""Precedes the error of a job that is dead although some of its steps still have to be undone."""
 UNFINISHED_MOVE: Final = "unfinished move"
-"""Starts the error of a job that is dead until its copy is in another queue."""
+"""Starts the error of a job that is being moved. The job is stored as dead until its copy is in the other queue."""
 
 
 def is_expiry(error: str) -> bool:
@@ -472,7 +478,7 @@ class JobFailedError(EchoMQError):
 class StepFailedError(EchoMQError):
     """The function of a durable step has raised `Fail`, or `Retry` on its last attempt.
 
-    Unlike those, this is an `Exception`, so that the task handles it like any other failure of the step.
+    Unlike `Fail` and `Retry`, this is an `Exception`, so the task handles it like any other failure of the step.
     """
 
     def __init__(self, step: str, reason: str) -> None:

@@ -1,6 +1,7 @@
 """The provisional interface for integrations, such as the one for Celery. It may change in any minor release.
 
-Besides the names in this module, it consists of:
+An integration runs another framework's tasks on echomq, and needs more than the public API. It imports those internal
+names from this module. The interface also includes:
 
 * `EchoMQ.shared` and `EchoMQ.ashared`, which return the state that processes share outside of any queue.
 * `Context.record_retry`, for a task that enqueues its own retry.
@@ -32,7 +33,9 @@ __all__ = [
 
 
 def check_breaker(app: EchoMQ) -> None:
-    """Fail in a known outage, before another client library waits for the same server.
+    """Fail fast if echomq's circuit breaker knows that the server is down.
+
+    Call this before another client library contacts the same server, so that it does not wait for its own timeout.
 
     Raises:
         DisconnectedError: An enqueue has given up, and the server still accepts no writes.

@@ -1,4 +1,4 @@
-"""The worker: fetches jobs, runs them, renews their leases and acknowledges the results."""
+"""The public names for running a worker, which fetches jobs, runs them and reports their results to the server."""
 
 from echomq.engine.worker.job import current_job
 from echomq.engine.worker.log import JobLogFilter, RedactLogFilter
