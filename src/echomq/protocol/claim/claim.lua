@@ -11,9 +11,13 @@
 --   `[]`: no job is ready
 --   `WRONGTYPE`: the row is not a hash
 --
--- This is the base protocol's claim; echomq's workers use `take`. It honors the queue's rate limit and timed pause, but
--- not `pause`. Examines up to 1000 ids, dropping ghosts and moving jobs that belong to a lane there. Both are rare, so
--- it reads one id first and then widens the window.
+-- This is the simplest claim of the base protocol, which clients in other languages also implement. echomq's workers
+-- use `take` instead. A *lane* holds the ready jobs of one group, usually a tenant, and the *flat set* holds the ready
+-- jobs without a group. The script honors the queue's rate limit and timed pause, but not `pause`.
+--
+-- The first id is not always claimable. A *ghost*, an id whose job has no row, is dropped. A job whose row names a lane
+-- is moved to that lane. Both cases are rare, so the script reads one id first and then ten times as many in each
+-- round, up to 1000 in total.
 --@use is_wrong_type
 --@use parse_int
 --@use now_ms
@@ -28,6 +32,7 @@
 local lease = parse_int('lease_ms', lease_ms, 1)
 local rate, paused_until = unpack(read_key('HMGET', base_key .. 'meta', 'rate', 'paused_until'))
 local throttle = load_queue_throttle(base_key, rate, paused_until)
+-- `throttle.left` is how many jobs the rate limit and the timed pause let start now.
 if throttle and throttle.left == 0 then
   return {}
 end
@@ -53,6 +58,7 @@ while from < 1000 and not served do
       if not attempt_count then
         return redis.error_reply(bad_counter_message(job_key, 'attempts'))
       end
+      -- The new number of attempts is also the fencing token.
       served = { id, payload, attempt_count + 1 }
       break
     end

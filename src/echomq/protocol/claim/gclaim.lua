@@ -11,6 +11,10 @@
 --   `[id, payload, token, group]`: the claimed job
 --   `[]`: no lane can start a job
 --   `["paused"]`: the queue is paused
+--
+-- A *lane* holds the ready jobs of one group, usually a tenant, and the *ring* lists the lanes that can start a job.
+-- The call serves the first lane on the ring, and moves that lane to the back if it can start another job. This is a
+-- claim of the base protocol, which clients in other languages also implement. echomq's workers use `take` instead.
 --@use parse_int
 --@use claim_turn
 --@use read_key
@@ -19,6 +23,7 @@ local lease = parse_int('lease_ms', lease_ms, 1)
 if meta_key and read_key('HEXISTS', meta_key, 'paused') == 1 then
   return { 'paused' }
 end
+-- The callback gets the lane's weight, and returns how many jobs the lane may start in this turn.
 local jobs = claim_turn(base, ring_key, active_key, lease, function()
   return 1
 end)

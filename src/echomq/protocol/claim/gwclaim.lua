@@ -10,6 +10,11 @@
 -- Reply:
 --   `[[id, payload, token, group], ...]`: at most 1000 jobs, or empty if no lane can start a job
 --   `["paused"]`: the queue is paused
+--
+-- A *lane* holds the ready jobs of one group, usually a tenant, and the *ring* lists the lanes that can start a job.
+-- The call serves the first lane on the ring, and moves that lane to the back if it can start another job. A lane of
+-- weight 3 gets up to three jobs in its turn. This is a claim of the base protocol, which clients in other languages
+-- also implement. echomq's workers use `take` instead.
 --@use parse_int
 --@use claim_turn
 --@use read_key
@@ -18,6 +23,7 @@ local lease = parse_int('lease_ms', lease_ms, 1)
 if meta_key and read_key('HEXISTS', meta_key, 'paused') == 1 then
   return { 'paused' }
 end
+-- The callback gets the lane's weight, and returns how many jobs the lane may start in this turn.
 return claim_turn(base, ring_key, active_key, lease, function(weight)
   return weight
 end)

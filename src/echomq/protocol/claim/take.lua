@@ -22,17 +22,22 @@
 --   `["paused"]`: the queue is paused
 --   `WRONGTYPE`: a key has the wrong type
 --
--- This is how workers fetch jobs. One that gets none *parks*: it blocks on `wake` until a transition pushes a
--- *wake-up*, which counts the new jobs. Nothing is pushed when a delayed job becomes due, so one parked
--- worker, the *timekeeper*, gets a `wait_ms` that ends at that time. The key `watch` holds its name.
+-- This is how workers fetch jobs. A *lane* holds the ready jobs of one group, usually a tenant, and the *flat set*
+-- holds the ready jobs without a group. While lanes compete, the lane that has used the least worker time for its
+-- weight goes next. Each job is *charged* to its lane at an estimated run time, which the worker corrects later in
+-- `reports`.
+--
+-- A worker that gets no job *parks*: it blocks on `wake` until a transition pushes a *wake-up*, which counts the new
+-- jobs. Nothing is pushed when a delayed job becomes due, so one parked worker, the *timekeeper*, gets a `wait_ms` that
+-- ends at that time. The key `watch` holds its name.
 --
 -- The status is "taken", "empty" or "full" (`size`, or a limit or timed pause of the whole queue, allows no job). If
 -- `more` is 1, more jobs can be claimed. If `due` is 1, call `promote` and `reap`, and fire the due schedules.
 -- Otherwise the caller may park for `wait_ms`. A claim ends early once it has read 4 MiB of payloads.
 --
--- While operators have paused or limited tasks, their names follow the jobs, separated by spaces. Those
--- limits are enforced by `admit`.
--- While lanes compete, that string is followed by a list of the milliseconds that were charged for each job.
+-- Two optional items follow the jobs in the reply. The first is a string with the names of the tasks that operators
+-- have paused or limited, separated by spaces. `admit` enforces those limits. The second is only present while lanes
+-- compete, and lists the milliseconds that were charged for each job.
 --@use parse_int
 --@use parse_limit
 --@use now_ms
@@ -41,8 +46,8 @@
 --@use lease_jobs
 --@use read_key
 
--- A *lane* holds the ready jobs of one group, usually a tenant, in `g:<group>:pending`. The *flat set*, `pending`,
--- holds those without a group. A job's *token* is the new value of its `attempts`. These keys under `base` also matter:
+-- A lane is stored in `g:<group>:pending`, and the flat set in `pending`. A job's *token* is the new value of its
+-- `attempts`. These keys under `base` also matter:
 --   share                 the worker time that each lane has used, while lanes compete (see load_share)
 --   fresh_next            the lanes whose last job was a retry (see serve_lane)
 --   gactive, glimit       each lane's number of active jobs, and its limit
@@ -178,7 +183,8 @@ local function wake_workers(request, queue, plan, timers)
   local parking = timers and plan_parking(request, timers, opening_ms, queue.now) or { wait_ms = 0 }
   local may_have_wakeups = not queue.is_plain or plan.corrupt -- Clearing away invalid jobs can push some.
   if parking.watch or may_have_wakeups and redis.call('LLEN', wake_key) > 0 then
-    -- No job is left for those wake-ups. As a first write, this also lets the SET succeed at maxmemory.
+    -- No job is left, so any queued wake-up would wake a worker for nothing. As a first write, the DEL also lets the
+    -- SET below succeed at maxmemory.
     redis.call('DEL', wake_key)
   end
   if parking.watch then

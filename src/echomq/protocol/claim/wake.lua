@@ -12,11 +12,17 @@
 --   `1`: a wake-up was pushed
 --   `0`: a wake-up is already queued, or there is nothing to do
 --
--- Idle workers block on the list `wake`. One of them, the *timekeeper*, also ends its wait when the next job is due,
--- and the key `watch` holds its name. If the caller is the timekeeper, it gives up that role, and another worker is
--- woken to take over if anything can become due. Any other caller that gives its name may have just scheduled a job,
--- whose due time no other worker knows, so one is woken for that too. While a lane is throttled, a wake-up is always
--- passed on, because it may be the one that hands over the lane's opening time.
+-- Idle workers block on the list `wake`, and each entry, a *wake-up*, wakes one worker. A worker calls this script when
+-- it cannot use a wake-up or stops waiting, for example in a shutdown. If jobs are ready and the list is empty, the
+-- script pushes a wake-up for another worker.
+--
+-- Nothing is pushed when a delayed job becomes due. One idle worker, the *timekeeper*, therefore ends its wait at that
+-- time, and the key `watch` holds its name. A timekeeper that calls this script gives up that role.
+--
+-- Even if no job is ready, one worker is woken in three cases, so that it learns the next due time. First, the caller
+-- was the timekeeper, and a lease, job or schedule can become due. Second, the caller gives its name and delayed jobs
+-- exist, because it may have just scheduled one that no other worker knows of. Third, a lane (one tenant's jobs) is
+-- `throttled` by a limit, because the caller's wake-up may have been meant to announce when that lane can start again.
 --
 -- DEL comes first so that this works at maxmemory.
 --@use parse_int

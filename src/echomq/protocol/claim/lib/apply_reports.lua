@@ -1,8 +1,15 @@
--- Correct the accounts of a share by what a worker has measured. `reports` is the argument of `take`.
--- Call it before first_in_line, while scores can still change without sorting the line again.
+-- Part of `take`, the script with which workers fetch jobs. Lanes (the ready jobs of one tenant each) share worker
+-- time. The *share* has an *account* of the time that each lane has `used`, and a *line* that orders the lanes by that
+-- time.
 --
--- Each line ends with a newline. It has the measured minus the charged time, the latest run time or 0, and the lane.
--- An estimate moves a quarter of the way to the latest run time.
+-- A lane is charged an estimate when its job is claimed. The worker then measures the job, and sends a correction with
+-- its next `take`. apply_reports applies those corrections to the accounts, in memory.
+--
+-- `reports` has one text line for each lane, ending with a newline: the measured minus the charged milliseconds, the
+-- latest run time or 0, and the lane. For example, `-950 50 acme` refunds 950 ms to `acme`, whose latest job took 50
+-- ms. The lane's estimate moves a quarter of the way to that run time.
+--
+-- Call this before first_in_line, while scores can still change without sorting the line again.
 --@use load_share
 --@use load_weights
 --@use fairness
@@ -31,7 +38,9 @@ local function apply_reports(base, share, reports)
   for i = 1, #names do
     local account, run_ms = share.accounts[names[i]], math.min(run_times[i], fairness.MAX_ESTIMATE_MS)
     local used = account.used + corrections[i] / weights[i]
+    -- A refund can exceed the account if the charge was made before the share last started again from zero.
     account.used = used > 0 and math.floor(used) or math.min(account.used, fairness.REFUND_FLOOR_US)
+    -- A *quiet* lane has been let to the front of the line for one job, and keeps that place.
     account.score = is_quiet(account) and account.score or account.used
     if run_ms > 0 then
       local gap = account.estimate > 0 and (account.estimate - run_ms) * fairness.OLD_ESTIMATE_WEIGHT or 0

@@ -1,14 +1,18 @@
--- Two structures list the lanes that can start a job. The *ring* is common to all implementations of the protocol, and
--- every script keeps it up to date. The share's *line* orders the same lanes by worker time, and only `take` knows it.
--- Two functions keep them in step: find_arrivals finds the lanes that have entered the ring, and plan_ring_removal
--- takes lanes off it.
+-- Part of `take`, the script with which workers fetch jobs. Two structures list the lanes (the ready jobs of one tenant
+-- each) that can start a job. The *ring* is a list that every script and every client implementation keeps up to date.
+-- The *line* orders the same lanes by the worker time they have used, and only `take` maintains it. When an enqueue
+-- puts a lane on the ring, the next `take` therefore has to notice that *arrival*, without reading the whole ring.
+--
+-- `share` holds the line and an *account* for each lane. An account's `position` is where the lane was last seen on the
+-- ring, or 0 if the lane is not in line. plan_ring_removal does the opposite job, and takes lanes off the ring.
 --@use load_share
 --@use fairness
 
 -- Return the accounts of the lanes that are on the ring but not yet in the share's line, in order of arrival.
 --
--- Other transitions and other clients only maintain the ring. They append to it, so if `known` lanes are in line, the
--- new ones normally follow the first `known` entries. See read_ring for `ring`.
+-- Other scripts append to the ring. If `known` lanes are in line, the new lanes therefore normally follow the first
+-- `known` entries. `ring` has the list's `key` and `length`, and the `reopened` lanes, which this claim is going to
+-- append because their rate limit or timed pause lets them start again.
 local function find_arrivals(share, ring, known, max_count)
   local arrivals, accounts = {}, share.accounts
 
@@ -32,7 +36,8 @@ local function find_arrivals(share, ring, known, max_count)
   end
 
   if ring.length > 0 then
-    -- A lane that another transition has taken off the ring is still in line. The new ones then begin earlier.
+    -- If another script has taken lanes off the ring, `known` is too high and the new lanes begin earlier. Step back
+    -- until the first lane read is already in line.
     local first, step = ring.length <= fairness.SHORT_RING and 1 or math.max(math.min(known, ring.length), 1), 1
     local last = math.min(first + max_count, ring.length)
     local names = read(first, last)
@@ -42,8 +47,9 @@ local function find_arrivals(share, ring, known, max_count)
     end
     note_positions(first, names)
 
-    -- The base protocol's claims rotate the ring, which can put a new lane anywhere. Sweep it quickly if the numbers
-    -- show that one is missing, and otherwise slowly.
+    -- Claims such as `gclaim` rotate the ring, which can put a new lane anywhere. Successive calls therefore also check
+    -- successive parts of the ring: a large part in every call if the lengths show that a lane is missing from the
+    -- line, and otherwise a small part now and then.
     local is_missing = known + #arrivals < last
     if first > 1 and (is_missing or share.takes % fairness.TAKES_PER_SLOW_SWEEP == 0) then
       local size = is_missing and fairness.FAST_SWEEP_SIZE or fairness.SLOW_SWEEP_SIZE

@@ -1,15 +1,18 @@
--- Wake more workers after a claim that has left jobs behind. Idle workers block on the list `wake`, whose entries say
--- how many jobs there are to claim. A worker that has popped `10` and claimed 4 passes on the other 6. It pushes them
--- as two halves, so that workers wake exponentially while the list stays short.
+-- Wake more workers after `take`, the script with which workers fetch jobs, has left jobs behind. Idle workers block on
+-- the list `wake`, whose entries (*wake-ups*) say how many jobs there are to claim. A worker that has popped `10` and
+-- claimed 4 passes on the other 6. It pushes `3` twice, so that workers wake exponentially while the list stays short.
+-- If the list still has entries, no worker is blocked, and nothing is pushed.
 --
--- `wakeups` is the popped entry, if any, and an invalid one counts as 1. It is `beat` if the worker's wait timed out.
--- The rest is then estimated: the flat set, one job per lane on the ring, and `plan.count_lane_jobs()` more in the
--- lanes just served.
+-- `wakeups` is the entry that the caller has popped, if any. An invalid entry counts as 1. `wakeups` is `beat` if the
+-- caller's wait timed out instead. The remaining jobs are then estimated: the jobs without a lane (`pending`), one job
+-- for each lane (a tenant's jobs) that can start one (`ring`), and `plan.count_lane_jobs()` more in the lanes just
+-- served.
 --@use parse_counter
 local function forward_wakeups(base, wakeups, plan)
   local wake_key, claimed = base .. 'wake', #plan.jobs
   if plan.has_reopened and claimed > 0 then
-    wakeups = 'beat' -- No wake-up has counted the jobs of those lanes.
+    -- A lane's rate limit or timed pause has just let it start again. No wake-up has counted its jobs, so estimate.
+    wakeups = 'beat'
   end
   if not wakeups or redis.call('LLEN', wake_key) > 0 then
     return

@@ -1,13 +1,21 @@
--- line_up adds the accounts of lanes that have just got jobs to the share's line. Call it before first_in_line.
+-- Part of `take`, the script with which workers fetch jobs. Lanes (the ready jobs of one tenant each) wait in a *line*,
+-- ordered by the worker time that each has `used`. line_up places the *arrivals*, the lanes that have just got jobs. It
+-- changes their *accounts* in memory. Call it before first_in_line.
 --
--- A lane's *debt* is how far its `used` is above the share's clock. An idle lane keeps its debt, but saves no credit.
+-- The share's *clock* is roughly the `used` of the lane at the front of the line. A lane's *debt* is how far its `used`
+-- is above the clock. An idle lane keeps its debt. It saves no credit, because an arrival below the clock is raised to
+-- the clock.
+--
 -- An arrival is *quiet*, and goes first for one job, if it has no debt, or if its `used` plus one job is at most the
--- front lane's `used` plus one job. Otherwise an occasional short job would wait for a whole round of long ones.
+-- front lane's `used` plus one job. Otherwise an occasional short job would wait for a whole round of long ones. A
+-- lane's `estimate` is the expected run time of a job, and is 0 for a new lane, for which no worker has reported a
+-- time.
 --@use load_share
 --@use load_weights
 --@use fairness
 
--- Return the first `count` stored accounts in line that are not quiet, and those that reports have changed, in order.
+-- Return the accounts at the front of the line that are not quiet, ordered by `used`. They come from the first `count`
+-- such entries of the stored line, and from `share.beyond`, the accounts that this call's reports have changed.
 local function read_front(share, count)
   local names = share.is_new and {} or redis.call('ZRANGE', share.line_key, '0', '+inf', 'BYSCORE', 'LIMIT', '0', count)
   load_accounts(share, names)
@@ -33,8 +41,9 @@ end
 
 -- Make the lanes at the front of the line quiet, up to and including the first lane that has an estimate.
 --
--- A new lane whose job a worker has released has used almost no time, and so is ahead of every lane with a backlog.
--- If only the front lane went first, a stream of released lanes would starve the lanes with a backlog.
+-- When a worker returns the job of a new lane without running it, the lane has used almost no time, and is ahead of
+-- every lane with a backlog. If only the front lane went first, a stream of such lanes would starve the lanes with a
+-- backlog.
 local function let_front_go_first(share)
   for _, account in ipairs(read_front(share, fairness.SPARE_READS)) do
     go_first(share, account)
@@ -68,7 +77,8 @@ local function line_up(base, share, arrivals)
   local front_after_job = front and front.used + charge_ms(front) * US_PER_MS / weights[#names] or 0
   for i, account in ipairs(arrivals) do
     if share.is_new and account.name == '' then
-      -- The flat set needs no share while it is alone. It may have been served all along, so it is not quiet.
+      -- The empty name is the *flat set*, the jobs without a lane. No time is recorded while only the flat set has
+      -- jobs, so it may have been served all along, and is not quiet.
       account.used, account.score = account.used + i, account.used + i
     elseif account.used <= share.clock or account.used == new_used then -- It has no debt.
       account.used = share.clock + i -- These microseconds keep equal lanes in their order of arrival.

@@ -1,12 +1,17 @@
--- Read and validate a job that a claim has found in a ready set. `group` is that set's lane, or false for the flat set,
--- and `name` is what the reply calls it.
+-- Read and validate a job whose id a claim has found in a *ready set*: a lane (the ready jobs of one tenant) or the
+-- flat set (the ready jobs without a lane). `group` is the lane's name, or false for the flat set. `name` is what the
+-- reply calls that set.
 --
--- Returns the reply entry `{id, payload or false, token, name}` and whether the job is fresh, that is, no attempt has
--- counted against its limit yet. Returns nil if it cannot be claimed. A job that is corrupt or belongs in another set
--- is then appended to `invalid` for plan_cleanup. The row's `unspent` is the number of attempts that did not count.
+-- Returns three values:
+--   1. The reply entry `{id, payload or false, token, name}`, where the fencing token is the new number of attempts.
+--   2. Whether the job is *fresh*: all its `attempts` so far are `unspent`, which means that they did not count.
+--   3. The size of the payload.
 --
--- The third result is the size of the payload. Copying payloads blocks the server, so a claim adds up their sizes, and
--- ends with the job that brings the sum to MAX_CLAIM_BYTES. A job of any size can therefore be claimed.
+-- Returns nil if the job cannot be claimed. If the job is corrupt, or its row names another set, it is also appended to
+-- `invalid`, which plan_cleanup clears away later. An id without a row is not appended.
+--
+-- Copying payloads blocks the server, so a claim adds up their sizes, and ends with the job that brings the sum to
+-- MAX_CLAIM_BYTES. That job is included, so a job of any size can be claimed.
 --@use parse_counter
 local MAX_CLAIM_BYTES = 4 * 1024 * 1024
 

@@ -1,5 +1,10 @@
--- The *share* records how much worker time each lane has used, for as long as jobs have to wait for workers. These
--- functions read it and change it in memory, and plan_share_writes saves it. See docs/protocol/claiming.md.
+-- Part of `take`, the script with which workers fetch jobs. While jobs have to wait for workers, `take` serves the lane
+-- (the ready jobs of one tenant) that has used the least worker time. The *share* records those times. These functions
+-- read the share and change it in memory, and plan_share_writes saves it. See docs/protocol/claiming.md.
+--
+-- The *flat set* holds the jobs without a lane. The *ring* is the list of lanes that can start a job, which all scripts
+-- maintain. A *quiet* lane has just got jobs and may go first for one job, for which it gets a negative score, its
+-- *ticket*. An *idle* lane is not waiting to be served.
 --
 -- Each lane, and the flat set under the empty name, has an *account*:
 --   used          its worker time in microseconds, divided by its weight
@@ -80,6 +85,7 @@ local function load_accounts(share, names)
   for i = 1, #names do
     local name = names[i]
     if not accounts[name] then
+      -- A record is `<used> <estimate> <position> <ticket>`. The ticket is 0 unless the lane is quiet.
       local used, estimate, position, ticket = match(records[i] or '', '^(%d+) (%d+) (%d+) (%-?%d+)$')
       if not used then
         used, estimate, position, ticket = share.clock, 0, 0, '0'
@@ -142,8 +148,8 @@ local function read_line(share, stop)
   for i = 1, #names do
     local account = share.accounts[names[i]]
     if not account.stored_score then
-      -- The lane is in line, but its record is lost or corrupt. If this call has taken it for an arrival, it has been
-      -- counted twice. Otherwise it needs some position, because 0 would mean idle.
+      -- The lane is in the stored line, but its record in the hash is lost or corrupt. If this call has already added
+      -- the lane as a new one, `waiting` counts it twice. Otherwise the lane needs some position, because 0 means idle.
       share.waiting = share.waiting - (account.is_listed and 1 or 0)
       account.stored_score, account.position = account.score, account.is_listed and account.position or 1
     end
@@ -225,7 +231,8 @@ local function plan_share_writes(share)
   local idle_count = (idle[1] or arrived[1]) and read_key('ZCARD', share.idle_key)
 
   return function()
-    -- A small hash or sorted set is searched from its start for every entry. A long value converts it for good.
+    -- The server stores a small hash or sorted set in a compact form, which it searches from the start for every entry.
+    -- Writing one long value, and then removing it, converts the key to the faster form for good.
     local filler = share.is_new and string.rep('----------------', FILLER_BYTES / 16)
     if filler then
       redis.call('HSET', share.key, '{state}', filler)

@@ -1,5 +1,6 @@
--- A claim chooses all its jobs before it removes any. A *cursor* records how far it has got in a lane or the flat set.
--- Its indexes count from 1, in the order of the sorted set.
+-- A script that claims jobs chooses all of them before it removes any. A *cursor* records how far the script has read
+-- one sorted set of ready jobs: a *lane* (one tenant's jobs) or the *flat set* (the jobs without a lane). Indexes count
+-- from 1. An id is *consumed* once the claim has chosen it or found it invalid.
 --
 --   lane             the lane (see new_lane), whose `depth` falls with each id that the claim consumes
 --   name             what the reply calls it, which is the empty string for the flat set
@@ -7,9 +8,9 @@
 --   size             the number of ids in the set before the claim
 --   ids, page_size   the ids read so far by their index, and how many to read next
 --   front            the index of the first id that has not been consumed
---   served           the number of jobs for which plan_shares has charged the lane
---   fresh_next       whether the last job was a retry, so that a fresh job must be next (see serve_lane)
---   was_fresh_next   the stored value of that
+--   served           the number of jobs that `take` has chosen here and counted toward the lane's worker time
+--   fresh_next       whether the last job was a retry, so that a job on its first attempt must be next
+--   was_fresh_next   the value of `fresh_next` before the claim, so that only a change is written
 local function new_cursor(lane, weight, fresh_next)
   return {
     lane = lane,

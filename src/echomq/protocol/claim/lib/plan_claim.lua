@@ -1,7 +1,14 @@
--- plan_claim chooses up to `capacity` jobs for `take` from any queue, and returns a plan (see take.lua). Only the
--- plan's `commit` writes. `reopened` comes from plan_reopen, and `reports` is the argument of `take`.
+-- plan_claim chooses up to `capacity` jobs for `take`, the script with which workers fetch jobs. It handles every case
+-- that the shortcut plan_uncontended does not. It returns a *plan* with the chosen `jobs`, and writes nothing until the
+-- caller runs the plan's `commit`.
 --
--- There are two choices for each job: plan_shares picks the lane, and serve_lane picks the job within it.
+-- A *lane* holds the ready jobs of one group, usually a tenant, and the *flat set* holds the ready jobs without a
+-- group. The *ring* lists the lanes that can start a job, and the key `share` has the worker time that each lane has
+-- used. A *cursor* records how far the claim has read one set. There are two choices for each job: plan_shares picks
+-- the lane, and serve_lane picks the job within that lane.
+--
+-- `reopened` lists the lanes whose rate limit or timed pause lets them return to the ring. `reports` has the run times
+-- that the worker has measured.
 --@use new_lane
 --@use new_cursor
 --@use serve_lane
@@ -10,7 +17,8 @@
 --@use read_key
 --@use fairness
 
--- The set `fresh_next` has the lanes that last served a retry, and so owe a fresh job next.
+-- Retries alternate with jobs on their first attempt. The set `fresh_next` remembers between calls which lanes last
+-- served a retry. A lane that has become empty leaves the set.
 local function save_fresh_next(base, cursor)
   if (cursor.fresh_next and cursor.lane.depth > 0) ~= cursor.was_fresh_next then
     redis.call(cursor.was_fresh_next and 'SREM' or 'SADD', base .. 'fresh_next', cursor.name)
@@ -44,6 +52,7 @@ local function plan_claim(base, capacity, lane_limits, reopened, reports)
   plan.has_backlog = flat.lane.depth + lanes_left > 0
 
   local cleanup
+  -- The claim has met jobs that are corrupt, or that are *misplaced*: their row names another lane.
   if #plan.invalid > 0 then
     --@use plan_cleanup
     cleanup = plan_cleanup(base, plan)
@@ -67,6 +76,8 @@ local function plan_claim(base, capacity, lane_limits, reopened, reports)
     end
   end
 
+  -- Count the jobs that the served lanes could still start, to estimate how many workers to wake. The caller already
+  -- counts one job for each lane on the ring, hence the - 1.
   function plan.count_lane_jobs()
     local sum = 0
     for _, cursor in ipairs(plan.visited) do

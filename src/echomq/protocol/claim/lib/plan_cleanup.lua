@@ -1,7 +1,12 @@
--- Prepare to clear away the jobs that a claim found in a ready set but could not claim (see load_candidate).
+-- A script that claims jobs can meet ids that it must not hand out, and collects them in `plan.invalid`. plan_cleanup
+-- checks the keys that are needed to clear those jobs away, and writes nothing yet.
 --
--- Misplaced jobs move to their own ready set and corrupt jobs go to `dead`. Returns a table with the `dead` ids,
--- `has_misplaced`, and a function `commit` that performs the writes. Call that after the ids have left their set.
+-- A *misplaced* job is in another ready set than its row's `group` names. It moves to that group's lane, or to
+-- `pending` if it has no group. A *corrupt* job has an invalid `attempts`, or a row that is not a hash, and is
+-- dead-lettered.
+--
+-- Returns a table with the `dead` ids, `has_misplaced`, and a function `commit` that performs the writes. Call `commit`
+-- after the ids have left the set in which they were found.
 --@use now_ms
 --@use bad_counter_message
 --@use mark_corrupt

@@ -1,5 +1,9 @@
--- A worker that has free slots left *parks*: it blocks until a wake-up arrives. Nothing pushes a wake-up when time
--- alone makes a job claimable, so these functions work out how long the worker may park. They only read.
+-- Part of `take`, the script with which workers fetch jobs. A worker that gets fewer jobs than it asked for *parks*: it
+-- blocks on a list until a script pushes a wake-up. Nothing pushes a wake-up when time alone makes a job claimable, so
+-- these functions work out how long the worker may park. They only read.
+--
+-- For example, a delayed job is due in 300 ms, and workers park for up to `request.park_ms`, 1000 ms. One worker is
+-- told to wait 300 ms, and the other workers wait 1000 ms.
 --@use read_key
 
 -- Return a table with `due_ms`, the next time that a lease expires or a job or schedule is due, and the value of the
@@ -13,6 +17,7 @@ local function read_timers(base, request, queue, will_lease)
   if will_lease then
     due_ms = math.min(due_ms, now + request.lease_ms)
   end
+  -- `schedule` has delayed jobs, and `schedules` and `repeat` recurring jobs. A plain queue has none of these keys.
   if
     queue.is_plain
     or redis.call('EXISTS', base .. 'schedule', base .. 'schedules', base .. 'repeat', base .. 'watch') == 0
@@ -28,7 +33,8 @@ local function read_timers(base, request, queue, will_lease)
 end
 
 -- Return when a rate limit or timed pause next lets a waiting job start, or infinity. Call this after the writes.
--- The limits of lanes only matter if the queue itself `has_room`.
+-- `queue.throttle` is the limit of the whole queue. The limits of single lanes (tenants) only matter if the queue
+-- itself `has_room`. The key `throttled` scores those lanes by the end of their wait.
 local function find_next_opening(base, queue, has_room)
   local throttle = queue.throttle
   if throttle and throttle.left == 0 then
@@ -53,7 +59,8 @@ local function plan_parking(request, timers, opening_ms, now)
   elseif not request.timekeeper then
     return { wait_ms = next_ms - now }
   end
-  -- A malformed or expired value means there is no timekeeper.
+  -- Park for the full time if another worker is already going to wake by `next_ms`. A malformed or expired value of
+  -- `watch` means that there is no timekeeper.
   local name, until_text = string.match(timers.watch or '', '^(%S+) (%d+)$')
   local until_ms = tonumber(until_text)
   if name and name ~= request.timekeeper and until_ms > now and until_ms <= next_ms then

@@ -1,7 +1,10 @@
--- Return up to 100 lanes that a rate limit or timed pause took off the ring, and whose wait is over. Call this before
--- loading any lane. `limits` is the result of load_lane_limits.
+-- A *lane* holds the ready jobs of one group, usually a tenant, and the *ring* lists the lanes that can start a job. A
+-- lane that a rate limit or timed pause holds back is in the sorted set `throttled` instead, scored by the end of its
+-- wait.
 --
--- A claim treats them as the end of the ring, and moves them there.
+-- Every claim from lanes calls this to get up to 100 lanes whose wait is over. Nothing is written here: the claim
+-- treats these lanes as the end of the ring, and moves them there later. Call this before loading any lane, because it
+-- marks them in `limits`, the result of load_lane_limits, which is nil if the queue's lanes have no such limits.
 local function plan_reopen(base, limits)
   if not (limits and limits.has_throttled) then
     return {}

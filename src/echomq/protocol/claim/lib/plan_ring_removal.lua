@@ -1,10 +1,14 @@
--- Prepare to take lanes off the ring, and return how many were on it and a function that does the writes.
+-- Part of `take`, the script with which workers fetch jobs. The *ring* is the list of the lanes (one tenant's ready
+-- jobs each) that can start a job. A lane that `take` has emptied, or brought to its limit, has to leave the ring. This
+-- prepares the removal, and returns how many of those lanes were on the ring and a function that does the writes.
 --
--- LREM would search the whole ring. Instead, the entry at the head replaces each lane, at the position that its account
--- had. This moves no other entry, so their positions stay valid. `leaving` has the `name` and `position` of each lane,
--- and `could_serve`. See read_ring for `ring`, whose reopened lanes have to be appended before these writes.
+-- LREM would search the whole ring. Instead, each lane's *account* in `share` remembers its `position` on the ring, and
+-- the entry at the head is written over that position. For example, to remove C from the ring A B C D, the script pops
+-- A and writes it over C, which leaves B A D. Positions include `share.popped`, the number of entries popped so far, so
+-- the positions of B and D stay valid.
 --
--- For example, to remove C from the ring A B C D, it pops A and writes it over C. That leaves B A D.
+-- `leaving` has the `name` and `position` of each lane, and `could_serve`, whether it had a claimable job.
+-- `ring.reopened` has lanes that the claim is about to append to the ring. Append them before running these writes.
 --@use fairness
 --@use load_share
 --@use read_ring
@@ -12,7 +16,8 @@ local function plan_ring_removal(share, ring, leaving)
   local SEARCH_WIDTHS = { 1, 16, fairness.MAX_STEP_BACK }
   local call = redis.call
 
-  -- A lane has moved toward the head if other transitions have removed entries.
+  -- Return a lane's index on the ring. The lane has moved toward the head if other scripts have removed entries, so
+  -- search ever wider ranges that end at its remembered position.
   local function locate(lane)
     local last = math.min((lane.position - share.popped - 1) % COUNTER_RANGE + 1, ring.length + #ring.reopened)
     for step = 1, last > 0 and #SEARCH_WIDTHS or 0 do
@@ -23,7 +28,8 @@ local function plan_ring_removal(share, ring, leaving)
         end
       end
     end
-    -- One that had no job to serve has usually been removed already. If not, find_arrivals finds it again.
+    -- LPOS is slow, and a lane that had no job to serve has usually been removed already. If such a lane is still on
+    -- the ring, a later `take` finds it again as a new lane.
     local index = lane.could_serve and call('LPOS', ring.key, lane.name)
     return index and index + 1
   end

@@ -1,10 +1,18 @@
--- plan_shares adds up to `capacity` jobs to a claim's plan, first from the quiet lanes (see line_up), and then from
--- the lane with the least worker time for its weight. The flat set `flat` counts as a lane. Nothing is written.
+-- Part of `take`, the script with which workers fetch jobs. When lanes compete for workers, plan_shares decides which
+-- lanes get the `capacity` slots, and adds their jobs to the claim's `plan`. Nothing is written.
 --
--- Read load_share first, for the terms *share*, *account*, *line* and *clock*. `flat` is a cursor (see new_cursor).
+-- A *lane* holds the ready jobs of one group, usually a tenant. The *flat set* holds the jobs without a group, and
+-- counts as a lane with the empty name. The *ring* lists the lanes that can start a job, and a *cursor*, such as
+-- `flat`, records how far the claim has read a lane.
 --
--- The cursor of each examined lane is added to the plan. Returns the number of lanes that stay on the ring,
--- and a function that writes the ring and the share. It sets `plan.charges`, unless the share ends with this call.
+-- The *share* has an *account* for each lane: the worker time it has `used`, divided by its weight, and an `estimate`
+-- of its run time. The *line* orders the waiting lanes by `used`. The first lane in line gets a turn, is *charged* its
+-- estimate for each job, and goes back in line. With equal weights, a lane of 100 ms jobs thus starts four jobs for
+-- each job of a lane of 400 ms jobs. A *quiet* lane has just got jobs and has used little time, and goes first for one
+-- job. The *clock* is the `used` with which new lanes start.
+--
+-- The cursor of each examined lane is added to the plan. Returns the number of lanes that stay on the ring, and a
+-- function that writes the ring and the share. It sets `plan.charges`, unless the share ends with this call.
 --@use load_share
 --@use find_arrivals
 --@use serve_lane
@@ -30,7 +38,8 @@ local function set_clock(share, account, lane, charge)
   local unconfirmed = account.estimate == 0 and lane.in_flight * charge or 0
   share.clock = math.max(account.used - unconfirmed, math.min(share.clock, account.used))
   share.has_set_clock = true
-  -- A lane without an estimate may be a new lane whose job a worker has released. The flat set is never a new lane.
+  -- `newcomers` counts the new lanes that have overtaken the established ones, so reset it when an established lane is
+  -- served. A lane without an estimate may itself be new. The flat set is never new.
   if account.estimate > 0 or account.name == '' then
     share.newcomers = 0
   end
@@ -60,7 +69,8 @@ end
 local function serve_line(base, share, flat, capacity, plan)
   local jobs, visited, min, max = plan.jobs, plan.visited, math.min, math.max
   local max_lanes = capacity + fairness.SPARE_READS
-  -- An account that has moved beyond the horizon may have an outdated entry in the stored line, which wastes a read.
+  -- `share.beyond` has accounts whose scores this call has changed. Their outdated entries in the stored line waste
+  -- reads.
   local max_reads = max_lanes + #share.beyond
   local leaving, batch = {}, nil
   while #jobs < capacity and plan.reads_left > 0 and #visited <= max_lanes do
@@ -143,7 +153,8 @@ local function plan_shares(base, ring, flat, capacity, plan, reports)
   end
   admit_arrivals(base, share, ring, flat, capacity)
 
-  -- The clock follows long jobs even if no slot is free, or a lane that arrives later would be owed all of their time.
+  -- A worker without a free slot still reports the time of its long jobs. The clock has to follow, or a lane that
+  -- arrives later would start far below the other lanes and be owed all of that time.
   local first = capacity == 0 and first_in_line(share, #share.beyond + 1)
   if first and not is_quiet(first) and first.estimate > 0 then
     share.clock = first.used

@@ -1,8 +1,13 @@
--- plan_uncontended is a shortcut for `take`, for the two cases in which nobody competes for the free slots: only the
--- flat set has jobs, or only lanes do and all their claimable jobs fit. No worker time has to be recorded then.
+-- A shortcut for `take`, the script with which workers fetch up to `capacity` jobs. A *lane* holds the ready jobs of
+-- one group, usually a tenant, and the *flat set* holds the ready jobs without a group. The *ring* lists the lanes that
+-- can start a job.
 --
--- It returns a plan (see take.lua). In any other case, and if it meets a retry or an inconsistency, it returns nil
--- without having written, and plan_claim chooses. Read that one for the rules.
+-- Lanes normally share worker time, which takes bookkeeping. That is unnecessary in two cases, because nobody competes
+-- for the free slots: only the flat set has jobs, or only lanes have jobs and all their claimable jobs fit.
+--
+-- Returns a *plan*: the chosen `jobs`, `has_backlog` if jobs are left, and a function `commit` that does the writes.
+-- Returns nil in any other case, and if it meets an inconsistency or a retry (a job that is not *fresh*), because
+-- retries have to alternate with fresh jobs. Nothing has been written then, and `take` falls back on plan_claim.
 --@use load_candidate
 --@use read_key
 
@@ -26,6 +31,8 @@ local function plan_flat_set(base, ids, capacity)
 end
 
 local function plan_uncontended(base, capacity, queue)
+  -- `share` exists while lanes compete, and `fresh_next` after a retry was served. A plain queue is known to have
+  -- neither.
   if not queue.is_plain and redis.call('EXISTS', base .. 'share', base .. 'fresh_next') > 0 then
     return nil -- The choice depends on earlier calls.
   end

@@ -1,5 +1,12 @@
--- The part of plan_uncontended for lanes: it chooses every claimable job of `groups`, which are the whole ring.
--- It returns nil if they exceed `capacity` or MAX_CLAIM_BYTES, or if it meets a retry or an inconsistency.
+-- A shortcut for `take`, the script with which workers fetch up to `capacity` jobs. A *lane* holds the ready jobs of
+-- one group, usually a tenant, and the *ring* lists the lanes that can start a job. `groups` has the names of all lanes
+-- on the ring.
+--
+-- If all the claimable jobs of those lanes fit into one call, there is nothing to share out fairly. This takes them
+-- all, one from each lane in turn, and returns them with a function `commit` that does the writes.
+--
+-- Returns nil without writing if the jobs exceed `capacity` or MAX_CLAIM_BYTES, or if it meets an inconsistency or a
+-- retry (a job that is not *fresh*). `take` then falls back on plan_claim, which handles every case.
 --@use load_candidate
 --@use adjust_in_flight
 --@use claimable_count
@@ -18,6 +25,7 @@ local function read_offers(base, groups, capacity, queue)
     local room = claimable_count(lane)
     local ids = read_key('ZRANGE', lane.key, '0', math.min(spare, room))
     local count, is_duplicate = math.min(#ids, room), batch.index_of[lane.group] ~= i
+    -- Give up if the jobs do not fit, or if the ring, the lane's count or the list of lanes (`lanes`) needs a repair.
     if count == 0 or count > spare or is_duplicate or lane.throttled or lane.in_flight < 0 or not registered[i] then
       return nil
     end
@@ -51,7 +59,8 @@ local function plan_whole_ring(base, groups, capacity, queue)
     end
   end
 
-  -- Every lane leaves the ring and stays registered, so this needs only a small part of flush_lanes.
+  -- Every lane is now empty or at a limit, so the whole ring is deleted. `gactive` counts each lane's active jobs. The
+  -- lanes stay in `lanes` because they have active jobs, so the general flush_lanes is not needed.
   local function commit()
     local counts = { nil, nil } -- Sized for one lane, which is the usual case.
     for i = 1, #offers do

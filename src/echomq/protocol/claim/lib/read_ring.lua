@@ -1,7 +1,9 @@
--- Return the entries of the ring from index `first` to `last`, counted from 1.
+-- Return the entries of the *ring* from index `first` to `last`, counted from 1. The ring is the list of the lanes (one
+-- tenant's ready jobs each) that can start a job. The scripts that claim jobs use this.
 --
--- `ring` has the list's `key`, its stored `length`, and the `reopened` lanes from plan_reopen. The claim is going to
--- append those, so they count as the ring's last entries.
+-- `ring` has the list's `key`, its stored `length`, and `reopened`: the lanes whose wait for a rate limit or timed
+-- pause is over. A claim reads before it writes, so it has not appended those lanes yet, but they count as the last
+-- entries.
 local function read_ring(ring, first, last)
   local names = redis.call('LRANGE', ring.key, first - 1, last - 1)
   for index = first + #names, last do

@@ -1,5 +1,9 @@
--- serve_lane adds up to `max_count` jobs of a lane to a claim's plan. Retries keep their ids, so they sort first and
--- could starve the *fresh* jobs, which have not used an attempt. It therefore alternates the two within a priority.
+-- Part of `take`, the script with which workers fetch jobs. serve_lane chooses up to `max_count` jobs from a *lane*,
+-- the sorted set of one tenant's ready jobs. It adds them to the claim's `plan` and writes nothing. The `cursor`
+-- records how far the claim has read the lane.
+--
+-- A lane is ordered by priority and then by id. Retries keep their ids, so they sort first and could starve the *fresh*
+-- jobs, which have not used an attempt. serve_lane therefore alternates the two kinds within a priority.
 --
 -- For example, a lane holds the retries R1 and R2, followed by the fresh jobs F1, F2 and F3. The order is R1 F1 R2 F2
 -- F3. serve_oldest serves R1, and stops at R2. find_run then looks for a *run* of consecutive fresh jobs, and finds F1.
@@ -18,7 +22,8 @@
 --@use serve_oldest
 --@use fairness
 
--- Corrupt counters count as 0. Missing and corrupt rows count as fresh, so that the run cleans them up.
+-- A job is fresh if all its `attempts` are `unspent`, which means that they did not count. Corrupt counters count as 0.
+-- Missing and corrupt rows count as fresh, so that the run cleans them up.
 local function is_fresh_id(base, id)
   local row = redis.pcall('HMGET', base .. 'job:' .. id, 'attempts', 'unspent')
   if row.err then
@@ -65,6 +70,7 @@ end
 
 -- Return the run's next job. Returns nil if there is none, or if the plan may read no more rows.
 local function next_in_run(base, cursor, plan)
+  -- Search only once for each priority.
   if cursor.front > (cursor.last or 0) then
     find_run(base, cursor)
   end
@@ -94,6 +100,7 @@ local function serve_deferred(cursor)
   return job
 end
 
+-- The front has reached the start of the run. Move the front past the jobs that the run has already consumed.
 local function skip_run(cursor)
   cursor.front, cursor.deferred = cursor.run, cursor.ended_by
   cursor.run_start, cursor.in_run = nil, false

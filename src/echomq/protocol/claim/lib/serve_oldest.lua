@@ -1,15 +1,18 @@
--- serve_oldest chooses the first jobs of a lane or the flat set for a claim, and returns how many. It writes nothing.
--- "Oldest" means first in the set, which is ordered by priority and then by id. A "fresh" job is one that is no retry.
+-- Every claim from lanes uses serve_oldest to choose up to `max_count` jobs from the front of one sorted set of ready
+-- jobs: a *lane* (one tenant's jobs) or the *flat set* (the jobs without a lane). "Oldest" means first in the set,
+-- which is ordered by priority and then by id. It adds the jobs to `plan` and returns how many. Nothing is written
+-- until the claim calls remove_consumed.
 --
--- See new_cursor for `cursor`. The fields of `plan` are:
+-- `cursor` records how far the claim has read the set: `cursor.front` is the next index. The fields of `plan` are:
 --   jobs          the jobs chosen so far
 --   invalid       misplaced and corrupt jobs (see load_candidate)
 --   reads_left    how many more rows may be read; the claim ends when it is 0
 --   bytes         the size of the payloads read so far
 --   interleave    whether retries alternate with fresh jobs
 --
--- It stops early at a retry that must yield to a fresh job, saving it as `cursor.deferred`, and at `cursor.run_start`.
--- serve_lane handles both cases.
+-- A *fresh* job is one that is not a retry. With `interleave`, serve_oldest stops at the second retry in a row, and
+-- saves that job as `cursor.deferred`. Its caller, serve_lane, then serves a *run* of fresh jobs from further back.
+-- serve_oldest also stops at `cursor.run_start`, where that run began, so that no job is chosen twice.
 --@use load_candidate
 
 -- Return the id at an index. Ids are read in pages that double in size.
