@@ -16,8 +16,13 @@
 --   `EMQSTALE`: the caller does not hold the job
 --   `WRONGTYPE`: a key has the wrong type
 --
--- A worker whose lease has expired can still complete the job, until another worker claims it. A flow parent receives
--- the result, or the job id if there is none.
+-- A worker calls this when a job's handler has returned. The *token* is the row's `attempts` after the claim. A later
+-- claim raises `attempts`, which makes the token stale. A worker whose lease has expired can therefore still complete
+-- the job, until another worker claims it.
+--
+-- The completion frees a slot of the queue and of the job's lane (its `group`, usually a tenant), and wakes a worker if
+-- another job can now start. If the job has a *flow parent*, a job that waits for its children, the parent receives the
+-- result, or the job id if there is none. `superseded` only affects the statistics, which then leave the job out.
 --@use load_attempt
 --@use stale_error
 --@use parse_int
@@ -38,6 +43,7 @@ local ttl_ms = 0
 if result_ttl_ms and result_ttl_ms ~= '' then
   ttl_ms = parse_int('result_ttl_ms', result_ttl_ms, 0)
 end
+-- A script cannot roll back, so read every key that could be corrupt before the first write.
 local metrics_key = base .. 'metrics:completed'
 load_counter(metrics_key, 'count') -- type check
 load_concurrency(base, active_key)

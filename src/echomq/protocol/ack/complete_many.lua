@@ -11,7 +11,12 @@
 -- Reply:
 --   `[status, ...]`: per job, "completed", "gone", "stale" or "broken" (a corrupt row or flow parent)
 --
+-- A worker calls this to acknowledge several successful attempts at once. Each job is deleted, and its result is stored
+-- if it has a TTL. A job is "stale" if the caller no longer holds it, for example because another worker has claimed
+-- it. A *flow parent* is a job that waits for its child jobs.
+--
 -- A corrupt job does not affect the others. A repeated id is "gone" the second time.
 --@use complete_jobs
 
+-- `more_args_at` is the index in ARGV of the first job. The parentheses keep only the first result, the statuses.
 return (complete_jobs('complete_many', base_key, active_key, more_args_at))

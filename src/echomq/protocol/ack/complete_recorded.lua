@@ -16,10 +16,12 @@
 -- Reply:
 --   `[status, ...]`: as for `complete_many`
 --
--- A completion deletes the job's row. A *receipt* is a short-lived note that lets `get_result` still confirm the
--- completion of a job that stores no result. The history only lists the jobs that this call has completed. An error
--- while writing the history or a receipt does not affect the completions. If the queue's `retention_policy` has limits
--- for the history, they replace the caller's.
+-- A worker calls this to acknowledge up to 1000 successful attempts. A completion deletes the job's row, so this script
+-- leaves two kinds of record. The *history* is a bounded list of recently completed jobs, for operators. A *receipt* is
+-- a short-lived note that lets `get_result` still confirm the completion of a job that stores no result.
+--
+-- The history only lists the jobs that this call has completed. An error while writing the history or a receipt does
+-- not affect the completions. If the queue's `retention_policy` has limits for the history, they replace the caller's.
 --@use parse_int
 --@use complete_jobs
 

@@ -21,6 +21,11 @@
 --   `EMQSTALE`: the caller does not hold the job
 --   `EMQKIND`: an id does not start with JOB
 --   `WRONGTYPE`: a key has the wrong type
+--
+-- A worker calls this to postpone a job without recording a failure, for example when the job snoozes itself or the
+-- worker does not know its task. The *token* is the row's `attempts` after the claim. A later claim raises `attempts`,
+-- which makes the token stale. Because `attempts` cannot decrease, the row's `unspent` counts the attempts that the
+-- attempt limit ignores.
 --@use load_open_attempt
 --@use stale_error
 --@use due_time
@@ -61,7 +66,7 @@ if not end_lease(active_key, base, id, group, lane) then
   return stale_error()
 end
 if unspent == '1' then
-  -- `unspent` counts the attempts that the limit ignores. `reap` may have added this one already, hence the cap.
+  -- If the lease has expired, `reap` may already have added this attempt to `unspent`, so cap that at `attempts`.
   redis.call('HSET', job_key, 'unspent', math.min(uncounted + 1, tonumber(job.attempts)))
   if unstarted == '1' then
     redis.call('HSET', job_key, 'unstarted_claims', format_int((parse_counter(job.unstarted_claims or '0') or 0) + 1))
@@ -73,6 +78,7 @@ end
 if unbatched == '1' then
   redis.call('HSET', job_key, 'unbatched', 1)
 end
+-- The row records why the job waits, with a detail. For an unknown task, the detail is `<deferrals> <cause>`.
 local detail = cause
 if deferrals then
   detail = format_int(deferrals) .. (cause and ' ' .. cause or '')

@@ -23,9 +23,10 @@
 -- A worker calls this for a job that it will not finish, for example in a shutdown. The row's `attempts` is also the
 -- fencing token and cannot decrease, so this increments `unspent`: the number of attempts that the limit ignores.
 --
--- An attempt that was cut off has to count if it has timed out, or if the job must not start twice. It is left to `reap`,
--- whose caller can run the job's hooks. A cancelled job is released regardless, because its next claim ends it.
--- The attempt of a `culprit` always counts.
+-- An attempt is *cut off* if its handler was called but will not be acknowledged. Such an attempt has to count if it
+-- has timed out, or if the job must not start twice. The script then only makes the lease expire, and leaves the job to
+-- `reap`, whose caller can run the job's hooks. A cancelled job is released even in these two cases, because its next
+-- claim ends it. The attempt of a `culprit`, a job that has itself crashed its process, always counts.
 --@use load_attempt
 --@use end_lease
 --@use parse_counter
@@ -75,7 +76,8 @@ if cut_off and cut_off ~= '' then
   if cut_off ~= 'shutdown' and cut_off ~= 'crash' and cut_off ~= 'culprit' and cut_off ~= 'timeout' then
     return redis.error_reply('ERR cut_off must be shutdown, crash, culprit or timeout')
   end
-  local is_cancelled = job.cancel and not is_undoing(job) -- A cancellation does not stop undos.
+  -- A job that is undoing its finished steps continues with that even if it is cancelled.
+  local is_cancelled = job.cancel and not is_undoing(job)
   if cut_off == 'culprit' or (not is_cancelled and (cut_off == 'timeout' or has_used_only_start(job))) then
     local suffix = crash_report and crash_report ~= '' and ' ' .. crash_report or ''
     -- `reap` does not count the attempt of a prefetched job. The deletion comes first, as it is allowed at maxmemory.
@@ -100,6 +102,7 @@ end
 if limited == '1' then
   redis.call('HSET', job_key, 'rate_limits', (parse_counter(job.rate_limits or '0') or 0) + 1)
 end
+-- The claim took a permit from the rate limits of the queue and of the job's lane (tenant). Give unused permits back.
 if throttle then
   return_permit(throttle, held)
   throttle.save()

@@ -22,12 +22,15 @@
 --   `EMQSTALE`: the caller does not hold the job
 --   `WRONGTYPE`: a key has the wrong type
 --
--- Repeating the final call returns EMQSTALE, even after `reprocess`, so a failure is counted and reported to a flow
--- parent only once.
+-- A worker calls this when a job's handler has failed. The worker chooses the delay, and the script decides whether an
+-- attempt is left. Repeating the call that dead-lettered a job returns EMQSTALE, even after `reprocess` has made the
+-- job ready again. A failure is therefore counted only once, and reported only once to a *flow parent*, a job that
+-- waits for its children.
 --
--- In two cases, a job without attempts left becomes ready instead of dead. If its durable steps have to be undone (the
--- row has `undo`), it runs again to do so, and `ending` keeps its error meanwhile. If it was cancelled but its workflow
--- has since been retried (the row has `resume`), it gets new attempts, unless it has begun to clean up.
+-- In two cases, a job without attempts left becomes ready instead of dead. First, a job with durable steps may have
+-- *undos*, functions that reverse its finished steps (the row has `undo`). The job runs again to call them, and
+-- `ending` keeps its error meanwhile. Second, the job was cancelled, but its workflow has since been retried (the row
+-- has `resume`). The job gets new attempts, unless it has begun to clean up.
 --@use load_open_attempt
 --@use stale_error
 --@use parse_int
@@ -64,7 +67,7 @@ local attempt_limit = parse_int('max_attempts', max_attempts, 0)
 local now = now_ms()
 
 local is_final, corruption = attempt_limit == 0, nil
--- Only the crash limit ends an undo that crashes.
+-- A crash during the undos is not checked against the attempt limit. Only the separate crash limit ends such a job.
 if not is_final and not (is_undoing(job) and crashed == '1') then
   is_final, corruption = attempts_exhausted(job_key, job.attempts, job.unspent, job.max_attempts, attempt_limit)
 end
@@ -83,6 +86,7 @@ if job.group then
   --@use load_lane
   lane = load_lane(base, job.group)
 end
+-- These are the two cases in which the job becomes ready. The stage `compensated` means that it has cleaned up.
 local resumes = is_final
   and job.resume
   and job.stage ~= 'compensated'
@@ -134,7 +138,8 @@ elseif is_final then
 else
   --@use defer_job
   if crashed == '1' then
-    -- The worker knows that this job caused the crash, so the job need not run alone to find that out.
+    -- After a crash of unknown cause, the jobs that were running are run alone to find the culprit. `known_crashes`
+    -- spares this job that, because the worker knows that it caused the crash.
     local crashes, known_crashes = unpack(redis.call('HMGET', job_key, 'crashes', 'known_crashes'))
     crashes, known_crashes = parse_counter(crashes or '0') or 0, parse_counter(known_crashes or '0') or 0
     redis.call('HSET', job_key, 'crashes', crashes + 1, 'known_crashes', known_crashes + 1)

@@ -1,8 +1,10 @@
--- Leave a receipt for each completed job that stores no result, so that a caller can tell it from a lost job.
--- `jobs` alternates their ids and attempts.
+-- Completing a job deletes its row, so a job that stores no result would look like a lost job to a client that waits
+-- for it. `complete_recorded` therefore leaves a *receipt* for `ttl_ms`. `jobs` is a flat list: id, attempts, id, and
+-- so on.
 --
--- Similar ids share a key: job `JOBaaaaaabbbbb` on attempt 2 appends `bbbbb:2,` to `receipts:JOBaaaaaa`. A key above 1
--- MiB keeps its expiry time, so that hand-made ids cannot make it grow forever.
+-- Ids have 14 characters, and those with the same first 9 share a key to save memory: job `JOBaaaaaabbbbb` on attempt 2
+-- appends `bbbbb:2,` to `receipts:JOBaaaaaa`. Each write renews the key's TTL, unless the key exceeds 1 MiB, so that
+-- hand-made ids cannot make it grow forever. Errors are ignored because the jobs have already completed.
 --@use format_int
 local function add_receipts(base, jobs, ttl_ms)
   local sub, by_prefix, prefixes = string.sub, {}, {}

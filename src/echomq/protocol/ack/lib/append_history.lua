@@ -1,9 +1,13 @@
--- Record a batch of completed jobs: store `records` in `history:<number>`, and add an entry (see parse_batch) to the
--- list `history`. Errors are ignored because the jobs have already completed.
+-- Add a batch of jobs to the queue's bounded history of completed jobs, for `complete_recorded`. `records`, the details
+-- of the jobs, goes into the key `history:<number>`. The list `history` gets one entry for the batch. Errors are
+-- ignored because the jobs have already completed.
 --
--- Entries hold running totals of jobs and bytes, so the size of the history is the difference between its two ends. To
--- save work, it is only trimmed when a total passes a multiple of its step, which is 1/64 of its limit. That trim makes
--- room for a whole step. A step has at most 250 jobs, so that it adds fewer batches than one trim can drop.
+-- The entry `7 120 9000 2 450 <id> <id> ` is batch 7, which brought the running totals to 120 jobs and 9000 bytes, and
+-- itself has 2 jobs and 450 bytes. The size of the history is thus the difference between the totals at its two ends.
+--
+-- To save work, the history is only trimmed when a total passes a multiple of its *step*, which is 1/64 of its limit.
+-- That trim makes room for a whole step. A step has at most 250 jobs, so that it adds fewer batches than one trim can
+-- drop.
 --@use format_int
 --@use parse_batch
 local function append_history(base, ids, records, max_jobs, max_bytes, max_age_ms)
@@ -27,6 +31,7 @@ local function append_history(base, ids, records, max_jobs, max_bytes, max_age_m
   pcall('SET', index_key .. ':' .. number, records, 'PX', ttl)
 
   local job_step, byte_step = math.min(math.ceil(max_jobs / 64), 250), math.ceil(max_bytes / 64)
+  -- The spare amounts are what can still be added until each total reaches the next multiple of its step.
   local spare_jobs, spare_bytes = -total_jobs % job_step, -total_bytes % byte_step
   if not last_number or spare_jobs + #ids >= job_step or spare_bytes + bytes >= byte_step then
     --@use trim_history

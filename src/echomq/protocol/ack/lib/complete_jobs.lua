@@ -1,7 +1,15 @@
--- Complete a batch of jobs. From index `jobs_at`, ARGV has four values for each: id, token, result TTL and result.
+-- Acknowledge a batch of successful attempts, for `complete_many` and `complete_recorded`. It reads and checks all jobs
+-- first, and then deletes the accepted jobs, stores their results and notifies the clients that wait for them
+-- (`watchers`). From index `jobs_at`, ARGV has four values for each job: id, fencing token, result TTL and result.
 --
--- Returns the reply ('completed', 'gone', 'stale' or 'broken' for each job), the ids of the completed jobs, and the
--- id and attempts of each that stores no result. The last value is the `history` field of the retention policy.
+-- A job's `group` names its *lane*, usually a tenant, whose active jobs are counted. A *flow parent* is a job that
+-- waits for its child jobs, and counts them in the key `<row>:dependencies`.
+--
+-- Returns four values:
+--   1. The reply: 'completed', 'gone', 'stale' (the caller has lost the job) or 'broken' (corrupt) for each job.
+--   2. The ids of the completed jobs.
+--   3. A flat list with the id and the attempts of each completed job that stores no result.
+--   4. The `history` field of the queue's retention policy.
 --@use check_token
 --@use parse_int
 --@use format_int
@@ -28,6 +36,7 @@ local function complete_jobs(script_name, base, active_key, jobs_at)
   -- Most queues have none of these keys, so one command rules them all out.
   local existing = call('EXISTS', base .. 'retention', base .. 'meta', unpack(flow_counters))
   local history_limits = existing > 0 and read_key('HGET', base .. 'retention', 'history')
+  -- If `history_limits` was found, `retention` accounts for one of the existing keys.
   local may_have_meta_or_flows = existing > (history_limits and 1 or 0)
   -- The *follow-ups* of a completion are freeing its lane's slot, reporting to its flow parent and waking workers. They
   -- are simple if all jobs are leased, none has a parent, and the queue has no concurrency limit.

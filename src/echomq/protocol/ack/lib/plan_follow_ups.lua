@@ -1,7 +1,10 @@
--- Handle the part of a batch of completions that concerns lanes, flow parents, ready sets and the concurrency limit.
+-- Handle what a batch of completed jobs changes besides their own rows: the counts of active jobs of their lanes
+-- (tenants), the free slots under the queue's concurrency limit, and their flow parents. A *flow parent* is a job that
+-- waits for its child jobs. complete_jobs uses this general path whenever its shortcuts do not apply.
 --
--- Returns two functions. `check` takes a job whose token is valid, with its row from complete_jobs, and returns its
--- status without writing. `apply` performs the writes for the completed jobs, after their rows have been deleted.
+-- A script cannot roll back, so this returns two functions. `check` takes a job whose fencing token is valid, and
+-- returns its status without writing: 'completed', 'stale', or 'broken' if the parent is corrupt. `apply` performs the
+-- writes for the completed jobs, after their rows have been deleted, and wakes workers for the freed slots.
 --@use list_groups
 --@use load_concurrency
 --@use load_lane
@@ -13,7 +16,8 @@
 local function plan_follow_ups(base, active_key, rows)
   load_concurrency(base, active_key)
   local batch = { groups = list_groups(rows) }
-  -- A job is late if it completes after its lease was reaped, and so is back in its ready set.
+  -- A job is *late* if its lease has expired and the job is ready again, but no other worker has claimed it yet. The
+  -- completion is accepted, and removes the job from its ready set.
   local late_jobs, children = {}, {}
   local function check(id, job_key, row, is_leased, result)
     local group, parent, corruption = row.group, nil, nil

@@ -1,9 +1,11 @@
--- Prepare to update the lanes of a batch of completed jobs. complete_jobs tries this before the slower plan_follow_ups
--- if all the jobs are active and have no parent, and the queue has no concurrency limit. It writes nothing.
+-- A shortcut for updating the lanes of a batch of completed jobs. A *lane* holds the jobs of one `group`, usually a
+-- tenant. The hash `gactive` counts each lane's active jobs, and the sorted set `lanes` lists the lanes that have
+-- waiting or active jobs. complete_jobs tries this shortcut if all the jobs are active and have no parent, and the
+-- queue has no concurrency limit.
 --
--- Returns a function that takes the jobs' statuses, lowers each lane's count of active jobs in `gactive`, and removes
--- empty lanes from `lanes`. Returns nil if more may have to change: if any lane has a limit, is paused or is
--- alternating retries with new jobs (`fresh_next`), or if a count or a key is not as expected.
+-- Writes nothing, and returns a function that takes the jobs' statuses, lowers the counts, and removes empty lanes from
+-- `lanes`. Returns nil if more may have to change: if any lane has a limit, is paused or is alternating retries with
+-- new jobs (`fresh_next`), or if a count or a key is not as expected. The caller then uses the slower plan_follow_ups.
 --@use parse_counter
 --@use list_groups
 local function plan_lane_counts(base, rows)
