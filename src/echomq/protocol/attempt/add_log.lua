@@ -12,9 +12,12 @@
 --   `-1`: the job does not exist
 --   `EMQSTALE`: the caller does not hold the job
 --   `WRONGTYPE`: the row is not a hash
+--
+-- A running job passes the fencing token from its claim, so that a worker that has lost the job cannot add lines.
 --@use check_optional_token
 --@use parse_int
 
+-- The rejection is the reply for a missing job, a stale token or a corrupt row.
 local rejection = check_optional_token(job_key, token)
 if rejection then
   return rejection

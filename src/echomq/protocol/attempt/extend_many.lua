@@ -9,6 +9,10 @@
 --   {token}   fencing token from the claim
 -- Reply:
 --   `[id, ...]`: jobs that were not renewed because they are stale, missing, not active or corrupt
+--
+-- A worker's heartbeat calls this for the jobs that it holds, so that `reap` does not return them to the queue. A job
+-- is *stale* if it has been claimed again, which changes its token. A job that is not renewed does not affect the
+-- others.
 --@use load_attempt
 --@use parse_int
 --@use now_ms
@@ -33,7 +37,8 @@ for pos = more_args_at, #ARGV, 2 do
   end
 end
 if #leases > 0 then
-  -- Without a ZREM first, ZADD would be rejected at maxmemory and every lease would expire.
+  -- At maxmemory, the server rejects a script whose first write can add data, but allows every later write. Remove one
+  -- id that is added again anyway, or every lease would expire on a full server.
   call('ZREM', active_key, leases[2])
   call_in_chunks('ZADD', active_key, leases)
 end

@@ -7,11 +7,14 @@
 -- Reply:
 --   `[entry, ...]`: `[unspent, checkpoint, cancel, unknown, started, unstarted_claims, crashes, failures]` or a status
 --
--- A worker calls this before it runs jobs that have been claimed before. The values come from the
--- [job's row](jobs.md#the-row), and `AttemptInfo` describes each of them.
+-- A claim only returns a job's payload and token. If the token shows that the job has been claimed before, the worker
+-- calls this before it runs the job, for example to get its checkpoint or learn that it was cancelled. The values come
+-- from the [job's row](jobs.md#the-row), and `AttemptInfo` describes each of them. `unspent` counts the attempts that
+-- the attempt limit ignores, and `unstarted_claims` the claims whose handler never started.
 --
--- The status is "gone" or "broken". `checkpoint`, `cancel` and `failures` may be null; missing counters are "0".
--- `unknown` is also "0" unless the previous attempt was deferred for an unknown task.
+-- The status is "gone" for a missing job, or "broken" for a corrupt row. `checkpoint`, `cancel` and `failures` may be
+-- null; missing counters are "0". `unknown` is how often in a row workers have deferred the job because they lack its
+-- task. It is "0" unless the previous attempt was deferred for that reason.
 --
 -- The fields `max_attempts`, `unbatched`, `steps`, `output`, `ending`, `known_crashes`, `rate_limits`, `lost`,
 -- `ending_cancelled`, `last_error` and `no_expiry` follow, up to the last one that the job has. `no_expiry` is also "1"
@@ -24,10 +27,13 @@
 --@use format_int
 --@use can_expire
 
+-- Return a stored counter, or "0" if it is missing or malformed.
 local function count(text)
   return text and parse_counter(text) and text or '0'
 end
 
+-- The row's `wait` says why an attempt postponed the job. The caller's claim has already raised `attempts`, so ask for
+-- the attempt before. For an unknown task, the detail is `<count>` or `<count> <cause>`.
 local function unknown_deferrals(job)
   local reason, times = read_wait(job, format_int((parse_counter(job.attempts) or 0) - 1))
   return count(reason == 'unknown' and (string.match(times, '^%d+$') or string.match(times, '^(%d+) %l')))

@@ -10,10 +10,12 @@
 -- Reply:
 --   `[id, ...]`: jobs that were not marked because they are stale, missing, not active or corrupt
 --
--- A job that was claimed with `prefetch` may wait inside the worker, and loses no attempt if the worker dies meanwhile.
--- This ends that exemption: it removes the row's field `prefetched` and copies `attempts` to `started`.
+-- A worker can claim jobs ahead of time, with the `prefetch` option of `take`. Such a job may wait inside the worker,
+-- and loses no attempt if the worker dies meanwhile. The worker calls this script to end that exemption for jobs that
+-- it starts. The script removes the row's field `prefetched`, and copies `attempts`, the current token, to `started`.
 --
--- `once` sets `max_attempts` to 1 in a row that has no limit, as when the producer did not know the task's options.
+-- If a job must not start twice, but the producer did not know the task's options, the row has no attempt limit. `once`
+-- then sets `max_attempts` to 1. An existing limit is not changed.
 --@use load_attempt
 
 if (#ARGV - more_args_at + 1) / more_args_width > 1000 then

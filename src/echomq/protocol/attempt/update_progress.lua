@@ -13,7 +13,9 @@
 --   `EMQSTALE`: the caller does not hold the job
 --   `WRONGTYPE`: the row is not a hash
 --
--- A failed publish is ignored, because the progress is already stored.
+-- A running job reports its progress with the fencing token from its claim, so that a worker that has lost the job
+-- cannot overwrite the value. The event goes to the queue's pub/sub channel `events`. A failed publish is ignored,
+-- because the progress is already stored.
 --@use check_optional_token
 --@use to_utf8
 

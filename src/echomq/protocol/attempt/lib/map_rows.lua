@@ -1,7 +1,9 @@
--- Build one reply entry for each job id in ARGV, starting at index `first`.
+-- Build one reply entry for each job id in ARGV, starting at index `first`. `get_attempt_info` uses this to read the
+-- *rows* (the hashes `job:<id>`) of many jobs. `name` is the script's name, for the error message.
 --
 -- `build` receives the row's `fields` and returns the entry and the number of bytes read. The fields must include
--- `attempts`. Missing jobs yield 'gone' and corrupt rows 'broken'. Stops after 4 MiB, with at least one entry.
+-- `attempts`, which every existing job has. Missing jobs yield 'gone' and corrupt rows 'broken'. A script blocks the
+-- server, so the reply ends with the entry that takes it over 4 MiB, and the client requests the rest again.
 --@use read_fields
 local function map_rows(name, base, first, fields, build)
   local replies, total_bytes = {}, 0
