@@ -14,7 +14,13 @@
 --   `EMQKIND`: an id does not start with JOB
 --   `WRONGTYPE`: a key has the wrong type
 --
--- Any error rejects the whole batch. The sets are written first, so an OOM error also leaves nothing behind.
+-- Producers call this to send a batch. A *lane* holds the ready jobs of one group, usually a tenant, and the *flat set*
+-- holds the ready jobs without a group. Each job gets a *row* (a hash) and an entry in one of these sets, and idle
+-- workers are woken. A job is "full" if the *backlog*, the number of waiting jobs, of its lane or of the queue is at
+-- its limit. A duplicate or "full" job does not affect the others.
+--
+-- Any error rejects the whole batch, because all checks come before the first write. The sets are written first, so an
+-- OOM error also leaves nothing behind.
 --@use is_wrong_type
 --@use corrupt_row_error
 --@use is_late_copy
@@ -38,6 +44,8 @@ local row_prefix = base_key .. 'job:'
 local replies, flat_entries, new_indexes, leftover_counts, seen = {}, {}, {}, {}, {}
 local groups, seen_groups = {}, {}
 local priorities, custom_options, default_options = nil, {}, { priority = 0 } -- by id; `priorities` on demand
+-- Each job has five arguments, at offsets 0 to 4: id, payload, max_attempts, group and options. Collect the groups
+-- first, so that their lanes can be read together.
 for pos = more_args_at + 3, #args, more_args_width do
   local group = args[pos]
   if group ~= '' and not seen_groups[group] then
@@ -107,6 +115,7 @@ if #flat_entries > 0 then
   load_wake_length(base_key)
 end
 
+-- The writes start here.
 if backlog then
   save_backlog(backlog)
 end

@@ -27,13 +27,18 @@
 --   `EMQKIND`: an id does not start with JOB
 --   `WRONGTYPE`: a key has the wrong type
 --
--- If a job holds the key, that *holder* is updated instead. It gets the higher of the two priorities and, until it has
--- been claimed, the earlier due time. With `debounce`, a holder that has not started gets the new payload and attempt
--- limit. If it is scheduled and was never claimed, it also gets the new due time.
+-- Producers call this for a task that must not be queued twice. Duplicates have the same deduplication id, whose key
+-- `de:<did>` names the job that last acquired it. That job is the *holder* for as long as `rule` and `period_ms` say.
+-- If there is no holder, the new job is created and acquires the key.
 --
--- A holder that is being cancelled, or has expired before its next start, does not count. If it may be running, the new
--- job *follows* it: it is created as scheduled, and `promote` does not make it ready while the other runs. With
--- `debounce`, a new job also follows one that has started and not finished.
+-- If there is a holder, no job is created, and the holder is updated instead. It gets the higher of the two priorities
+-- and, until it has been claimed, the earlier due time. With `debounce`, a holder that has not started gets the new
+-- payload and attempt limit. If that holder is scheduled and was never claimed, it also gets the new due time.
+--
+-- A holder that is being cancelled, or has expired before its next start, does not count, so the new job is created. If
+-- the old job may still be running, the new job *follows* it: the new job is created as scheduled, and `promote` does
+-- not make it ready while the old job runs. With `debounce`, a new job also follows a job that has started and not
+-- finished.
 --@use format_delay
 --@use now_ms
 --@use due_time
@@ -93,11 +98,13 @@ if holder then
   local is_active, reason, detail = holder_row.state == 'active', read_wait(holder_row)
   local is_running = is_active and holder_row.started == holder_row.attempts
   local has_expired = can_expire(holder_row) and (parse_counter(holder_row.expires_at or '') or math.huge) <= now
-  -- A holder that waits for its enqueue hooks cannot take a new payload, because they would overwrite it.
+  -- `replaces` means that the holder would get the new payload. A job that a schedule has created may still wait for a
+  -- worker to run its enqueue hooks. Such a holder does not count, because the hooks would overwrite the new payload.
   if holder_row.cancel or (replaces and reason == 'hooks' and holder_row.state == 'scheduled') then
     holder, predecessor = nil, holder
   elseif has_expired and not (replaces or is_running) then
-    -- A claimed holder may still start. If the holder follows another job, `detail` is that job's id.
+    -- An expired holder that has been claimed may still start, so the new job follows it. If the holder itself follows
+    -- a job, whose id is `detail`, the new job follows that job instead.
     holder, predecessor = nil, is_active and holder or reason == 'follow' and detail
   end
 end
@@ -122,7 +129,7 @@ if holder then
     else
       call('HDEL', holder_key, 'expires_at')
     end
-    -- A job that was claimed has had its delay. If it waits again, as at a gate, it keeps its place.
+    -- A job that was claimed has had its delay. If it waits again, as for its task's limit, it keeps its place.
     local old_due = holder_row.attempts == '0' and call('ZSCORE', schedule_key, holder)
     if old_due then
       local new_due = math.min(due or now, parse_counter(holder_row.debounce_until or '') or math.huge)

@@ -22,7 +22,12 @@
 --   `EMQKIND`: an id does not start with JOB
 --   `WRONGTYPE`: a key has the wrong type
 --
--- Without the `lanes` key, the lane is not registered and a worker is only woken if the lane enters the ring.
+-- Producers call this for a job that is ready now and has a group. A *lane* holds the ready jobs of one group, usually
+-- a tenant, and the *ring* lists the lanes that can start a job. The script stores the job, appends the lane to the
+-- ring if necessary, and wakes an idle worker. The *backlog* is the number of waiting jobs, which a queue can limit.
+--
+-- Without the `lanes` key, the script follows the base protocol: the lane is not added to that registry, and a worker
+-- is only woken if the lane enters the ring.
 --@use queue_base
 --@use count_enqueue_keys
 --@use create_job
@@ -30,6 +35,7 @@
 
 local call, base = redis.call, queue_base(job_key, id)
 local may_be_limited = count_enqueue_keys(base, job_key, base .. 'glimit', base .. 'paused') > 0
+-- `reply` is set if the job exists or is invalid. `fields` counts the fields of a partial row that has to be replaced.
 local reply, fields, job_options = check_new_job(job_key, id, max_attempts, options, base, may_be_limited)
 if reply then
   return reply
@@ -50,7 +56,9 @@ if lanes_key and not may_be_limited then
     read_key('ZCARD', base .. 'lanes') -- type check
   end
 
-  if depth == 0 then -- This is the first write. It goes through read_key, which saves a type check.
+  -- An empty lane enters the ring. As the first write, this goes through read_key, which reports a key of the wrong
+  -- type.
+  if depth == 0 then
     read_key('RPUSH', base .. 'ring', group)
   end
   local added = call('ZADD', set_key, 0 - job_options.priority, id)
@@ -58,6 +66,8 @@ if lanes_key and not may_be_limited then
   if is_idle then
     call('ZADD', base .. 'lanes', '0', group)
   end
+  -- Push a wake-up if the lane has entered the ring, or if `wake` is empty, since workers may then be blocked on it.
+  -- The list keeps at most 64 entries.
   if (depth == 0 or (added == 1 and wake_length == 0)) and call('LPUSH', base .. 'wake', '1') > 64 then
     call('LTRIM', base .. 'wake', '0', '63')
   end

@@ -7,6 +7,11 @@
 --   `["gone"]`: the job does not exist
 --   `ERR`: one of the lists has more than 10000 children
 --   `WRONGTYPE`: a key has the wrong type
+--
+-- A *flow parent* is a job that waits for its child jobs. Only other client implementations create flows, but echomq's
+-- workers run them, and a parent calls this to get the outcomes of its children. `remaining` counts the outstanding
+-- children. `results` has the results of completed children, `ignored` the errors of children whose failure the parent
+-- ignores, and `failed` the errors of children that have failed the parent.
 --@use read_row
 --@use parse_counter
 --@use byte_less
@@ -21,6 +26,7 @@ if not row.attempts then
 end
 local remaining = parse_counter(read_key('GET', job_key .. ':dependencies') or '0') or 0
 local reply = { row.state or '', math.max(remaining, 0) }
+-- These hashes, keyed by child id, become `results`, `ignored` and `failed`.
 for _, suffix in ipairs({ ':processed', ':unsuccessful', ':failed' }) do
   if read_key('HLEN', job_key .. suffix) > 10000 then
     return redis.error_reply('ERR get_children reads at most 10000 children')

@@ -20,6 +20,10 @@
 --   `EMQKIND`: an id does not start with JOB
 --   `WRONGTYPE`: the row is not a hash
 --
+-- Producers call this for a job with a delay or a start time. The job waits in `schedule` until a worker's `promote`
+-- moves it to its *lane* (the ready jobs of its group) or to the *flat set* (the ready jobs without a group). The
+-- *backlog* is the number of waiting jobs, which a queue can limit.
+--
 -- A time in the past is due immediately. If the job is now the earliest, one worker is woken to shorten its wait.
 --@use format_delay
 --@use due_time
@@ -31,6 +35,7 @@
 local due = due_time(mode, value)
 local base = string.sub(schedule_key, 1, -#'schedule' - 1)
 local may_be_limited = count_enqueue_keys(base, job_key) > 0
+-- `reply` is set if the job exists or is invalid. `fields` counts the fields of a partial row that has to be replaced.
 local reply, fields, job_options = check_new_job(job_key, id, max_attempts, options, base, may_be_limited)
 if reply then
   return reply
@@ -45,12 +50,13 @@ if may_be_limited then
   end
 end
 
--- This is the first write. It goes through read_key, which saves a type check.
+-- This is the first write. read_key names the key if it has the wrong type, so no separate check is needed.
 read_key('ZADD', schedule_key, due, id)
 create_job(job_key, fields, 'scheduled', payload, group ~= '' and group or nil, job_options)
 if last_error and last_error ~= '' then
   redis.call('HSET', job_key, 'last_error', last_error)
 end
+-- Keep the duration, so that `rewind_times` can correct the due time if the server's clock goes back.
 if mode == 'in' then
   redis.call('HSET', job_key, 'delays', format_delay(value, due))
 end

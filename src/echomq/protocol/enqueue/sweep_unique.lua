@@ -10,9 +10,12 @@
 -- Reply:
 --   `count`: keys checked; call again if it equals the limit
 --
--- A completed unique job leaves its key `de:<deduplication id>` behind, so workers call this periodically. It only
--- frees memory, since a key that no job holds never blocks an enqueue. The key of a dead debounced job stays, because
--- it shows `reprocess` that there has been no newer one.
+-- A unique job *holds* the key `de:<deduplication id>`, which names the job, to keep duplicates out. A completion does
+-- not delete that key, so workers call this periodically. It only frees memory, since a key that no job holds never
+-- blocks an enqueue.
+--
+-- The key of a dead debounced job stays. If an operator retries that job, the key shows `reprocess` that no newer job
+-- has replaced it. `checked_ms` guards against deleting keys early after a jump of the server's clock.
 --@use parse_int
 --@use parse_limit
 --@use is_check_outdated
