@@ -19,12 +19,17 @@
 --   `["stale"]`: the caller does not hold the job, or the job is cancelled and has no steps to clean up
 --   `WRONGTYPE`: a key has the wrong type
 --
--- A [gate](gates.md) enforces one limit, and a job has to pass up to two. A gate's *holders* are its running jobs and
--- the jobs with a *reservation*, which keeps a slot free for a few seconds. An ordered gate also has a *line* of jobs,
--- of which only the first may start.
+-- Claims ignore the limits of tasks, so a worker calls this between claiming and starting a job of a limited task. A
+-- [gate](gates.md) enforces one limit, such as five jobs at a time for each customer. A job has to pass up to two
+-- gates: the one that the task's code *declares*, and the one of a limit that an operator has set. A refused job is
+-- *blocked* until `advance_gates` finds room and *unblocks* it, and asks again after its next claim.
 --
--- A job that the operator's limit refuses keeps a reservation at its other gate, so that the two do not pass jobs back
--- and forth. One that is refused for a pause keeps nothing.
+-- A gate's *holders* are its running jobs and the jobs with a *reservation*, which keeps a slot free for an unblocked
+-- job for a few seconds. An ordered gate also has a *line* of jobs, of which only the first, the *head*, may start. A
+-- *quota* limits the jobs, or their total cost, in a period, and its *pace* spreads them over that period.
+--
+-- A job that the operator's limit refuses keeps a reservation at its declared gate, so that the two gates do not pass
+-- jobs back and forth. A job that is refused because its task is paused keeps no reservation.
 --
 -- `late` reports that the producer and the worker disagree. It is 1 if the job was enqueued without its ordered gate,
 -- and has only now joined the line. It is 2 if the job was enqueued for another gate, and either name has a key that
@@ -78,8 +83,9 @@ end
 local last_gate, last_wait = wait_gate(job)
 local unblocked_by = last_wait == 'unblocked' and last_gate
 
+-- Return whether the gate `each` lets the job start: it is the job's turn, and a slot and a rate permit are free.
 local function has_room(each)
-  -- A job that asks again keeps its place. So does one that was unblocked, however long its claim has taken.
+  -- A job that is already a holder keeps its place. So does an unblocked job, even if its reservation has run out.
   local expiry = forget_holder(each, id)
   local is_reserved = expiry ~= nil or unblocked_by == each.name or unblocked_by == task
   local is_next = is_reserved or not each.has_waiting
@@ -115,7 +121,7 @@ for _, each in ipairs({ declared or false, operator }) do
   refused_by = refused_by or (each and not has_room(each) and each)
 end
 
--- Clear the wait first: that is allowed at maxmemory, and so is every write after the first.
+-- Delete the row's reason for waiting first. A deletion is allowed at maxmemory, and so is every write after the first.
 set_wait(job_key)
 if declared then
   declare_rule(gate_rules_key, rule_name, rule, stored_rule, now)
@@ -131,6 +137,7 @@ if declared then
   end
 end
 -- Count the job at each gate. A holder's score is 0 if it runs, and otherwise the end of its reservation.
+-- If a rate or quota limits the gate and jobs are blocked, `advance_gates` has to schedule the next job right away.
 local needs_advance = false
 for _, each in ipairs({ declared or false, operator }) do
   if each then

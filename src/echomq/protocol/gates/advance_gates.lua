@@ -11,11 +11,14 @@
 --   `[released, due_in_ms, more, has_gates]`: `due_in_ms` is when a job that waits for a rate limit is due, or -1
 --   `WRONGTYPE`: a key of the queue has the wrong type
 --
--- A gate enforces a task's limit, and the jobs that it refuses are blocked. Acknowledgements do not unblock them, so a
--- worker calls this after it has acknowledged a job of a limited task. `released` counts the jobs that became ready.
+-- A *gate* enforces one limit of a task, such as five jobs at a time for each customer. A job that the gate refuses is
+-- *blocked*. Acknowledgements do not unblock jobs, so a worker calls this after it has acknowledged a job of a limited
+-- task. `released` counts the jobs that became ready, and `has_gates` is 1 while any gate of the queue has jobs.
 --
--- If `more` is 1, a gate has room for more jobs and is due for `sweep_gates`. Calling this at any time is harmless,
--- but each `used_ms` counts, so a worker does not send it again after a lost reply.
+-- Lanes (tenants) take turns at a gate. `group` and `used_ms` tell the gate how much time the lane's job has used.
+--
+-- If `more` is 1, a gate has room for more jobs, which the next `sweep_gates` unblocks. Calling this at any time is
+-- harmless, but each `used_ms` counts, so a worker does not send it again after a lost reply.
 --@use now_ms
 --@use parse_int
 --@use open_gates
@@ -26,6 +29,7 @@ if (#ARGV - more_args_at + 1) / more_args_width > 100 then
 end
 local names, ended = {}, {}
 
+-- Group the attempts by gate: `names` has each gate once, and `ended` maps it to its attempts.
 local function add_attempt(name, attempt)
   if name and ended[name] then
     table.insert(ended[name], attempt)
@@ -46,6 +50,7 @@ for pos = more_args_at, #ARGV, more_args_width do
   else
     --@use read_fields
     --@use wait_gate
+    -- The worker does not know the gate, as when the job died before its payload was decoded.
     local job = read_fields(base_key .. 'job:' .. id, 'gate', 'wait')
     local blocker = wait_gate(job)
     add_attempt(job.gate, attempt)
@@ -57,6 +62,7 @@ for i, name in ipairs(names) do
   gates[i] = load_gate(base_key, name, now)
   may_move_jobs = may_move_jobs or gates[i].has_waiting or gates[i].reserved > 0
 end
+-- Check the keys before the first write. If no job is blocked or has a slot reserved, the job sets are not written.
 if may_move_jobs then
   check_gate_keys(base_key)
 else

@@ -18,9 +18,12 @@
 --   `["gone"]`: the job does not exist
 --   `WRONGTYPE`: a key has the wrong type
 --
--- A worker calls this when `admit` has refused a job because of its task's limit. The job waits until `advance_gates`
--- finds room for it. If it was cancelled after `admit` and has no durable steps to clean up, it is due at once instead,
--- so that the next claim ends it.
+-- A *gate* enforces one limit of a task, such as five jobs at a time for each customer. A worker asks the gate with
+-- `admit` after it has claimed a job, and calls this if the job is refused. The job is then *blocked*: it is scheduled
+-- for a time that never comes, and listed in `waiting`, until `advance_gates` finds room for it.
+--
+-- If the job was cancelled after `admit` and has no durable steps to clean up, it is due at once instead, so that the
+-- next claim ends it.
 --@use load_attempt
 --@use end_lease
 --@use parse_counter
@@ -56,6 +59,7 @@ end
 local lane = job.group and load_lane(base_key, job.group)
 local held = parse_int('held_ms', held_ms, 0)
 local throttle = load_queue_throttle(base_key, read_key('HGET', base_key .. 'meta', 'rate'))
+-- The gates `mail:<key>` share the rule `mail:`. An operator's gate and its rule are both named after the task.
 local rule = read_key('HGET', base_key .. 'gate_rules', string.match(gate, '^[^:]*:?'))
 load_concurrency(base_key, active_key)
 for _, key in ipairs({ schedule_key, waiting_key, gates_key }) do
@@ -75,6 +79,7 @@ if throttle then
   return_permit(throttle, held)
   throttle.save()
 end
+-- `attempts` is the fencing token and cannot decrease, so `unspent` counts the attempts that the limit ignores.
 call(
   'HSET',
   job_key,
@@ -87,15 +92,18 @@ if is_due then
   defer_job(base_key, id, 0, job.attempts, 'delay')
 else
   defer_job(base_key, id, nil, job.attempts, 'blocked', gate)
+  -- Both modes, `block` and `skip`, mean that the gate runs its jobs in order.
   local mode = select(3, split_rule(rule))
   count_waiting(base_key, gate, add_waiting(base_key, gate, id, job, mode == 'block' or mode == 'skip'))
   if job.group then
     redis.pcall('ZADD', base_key .. 'gate_lanes', lane_score(job.group), id)
   end
 end
+-- The score 0 makes the next sweep check the gate, in case the worker dies before its `advance_gates`.
 call('ZADD', gates_key, 0, gate)
 flush_lanes(base_key)
--- A job can now start earlier than the idle workers expect. Forget their planned wake-up time (`watch`), and wake one.
+-- This job is due, or has returned a rate limit's permit, so a job can start earlier than the idle workers expect.
+-- Forget their planned wake-up time (`watch`), and wake one worker.
 if wakes_worker then
   call('DEL', base_key .. 'watch')
   push_wakeups(base_key, 0, 1)

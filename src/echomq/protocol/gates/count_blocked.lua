@@ -10,9 +10,14 @@
 --   `[]`: the lane has no blocked jobs
 --   `WRONGTYPE`: a key has the wrong type
 --
--- The count is exact. The rest judges by the gates and costs of up to 10 evenly spaced jobs. `wait_ms` is the time
--- until their quotas have had room for the lane's last job, if the lanes at a gate take equal turns. It is empty if
--- a gate waits for an operator, because it is paused or the head of its line is dead.
+-- Monitoring calls this to show why the jobs of a *lane* (a tenant) are waiting. A *gate* enforces one limit of a task,
+-- such as five jobs at a time for each customer. A job that the gate has refused is *blocked*. A gate's *quota* allows
+-- a number of jobs, or a total cost, in a period, and its *pace* spreads them over that period.
+--
+-- The count is exact, because `gate_lanes` scores each blocked job by a hash of its lane. The other values are
+-- estimated from the gates and costs of up to 10 evenly spaced jobs. `wait_ms` is the time until the quotas have had
+-- room for the lane's last job, assuming that the lanes at a gate take equal turns. `wait_ms` is empty if a gate waits
+-- for an operator: the gate is paused, or it runs jobs in order and its first job is dead.
 --@use band_of
 --@use format_int
 --@use lane_score
@@ -30,7 +35,8 @@ if count == 0 then
   return {}
 end
 
--- Return the time until a quota has let some jobs start, which may take many periods. `each` is what one is charged.
+-- Return the time until one quota, `window`, has let `jobs` jobs start, which may take many periods. Each job takes
+-- `each` from the quota.
 local function wait_for(quotas, window, jobs, each)
   local periods = math.max(math.ceil(jobs * each / window.count) - 1, 0)
   local rest = jobs * each - periods * window.count
@@ -38,7 +44,8 @@ local function wait_for(quotas, window, jobs, each)
   return math.max(quota_room_at(window, rest, now), pace_at) - now + periods * window.log.period
 end
 
--- Return how many jobs pass a gate up to the lane's last one.
+-- Return how many jobs pass a gate up to the lane's last job. In `waiting`, a lane's jobs score within 100 of the
+-- lane's *band*. `share` has one member for each lane and one extra, and `holders` has the jobs with a reserved slot.
 local function count_turns(name)
   local waiting_key, band = base_key .. 'gate:waiting:' .. name, band_of(score + 256)
   local own = read_key('ZCOUNT', waiting_key, format_int(band - 100), format_int(band + 100))

@@ -10,10 +10,17 @@
 --   `[]`: the job does not wait at a gate
 --   `WRONGTYPE`: a key has the wrong type
 --
+-- A job's status uses this to say what the job waits for. A *gate* enforces one limit of a task, such as five jobs at a
+-- time for each customer. A job that the gate has refused is *blocked*. When its turn comes, the job gets a
+-- *reservation* of a slot.
+--
 -- `slots` is the concurrency limit if that is reached, and `opens_at` is when the rate limit next allows a job. If the
--- gate runs its jobs in order, `head` is the job whose turn it is. `quota` is the last one to have room for this job
--- and those with a reservation, which it has no earlier than `fits_at`. If the job waits for the quota's
--- [pace](gates.md#pace), `paced_until` is the end of the period over which the rest of the quota is released.
+-- gate runs its jobs in order, `head` is the job whose turn it is, and `head_state` is the state of that job.
+--
+-- A *quota* allows a number of jobs, or a total cost, in a period. `quota` is the quota that takes longest to have room
+-- for this job and the jobs with a reservation, and `fits_at` is the earliest time for that. A quota may be spread over
+-- its period, which is its [pace](gates.md#pace). If the job waits for the pace, `paced_until` is the end of the period
+-- over which the rest of the quota is released.
 --@use read_row
 --@use now_ms
 --@use load_gate

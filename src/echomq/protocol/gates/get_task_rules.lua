@@ -5,8 +5,13 @@
 -- Reply:
 --   `[[name, concurrency, rate, mode, waiting], ...]`: the name of a declared rule ends with a colon
 --
--- A rule is stored as `<concurrency>|<rate>|<mode>`, and skipped if it is invalid. `waiting` is the number of jobs that
--- it blocks, which the field `#<name>` holds.
+-- A *rule* is the limit of one task, stored as `<concurrency>|<rate>|<mode>`, where each part may be empty. For
+-- example, `5||` allows five jobs at a time. The mode is `paused`, or `block` or `skip` if jobs run in order. An
+-- operator's rule has the name of the task, such as `mail`. A rule that is *declared* in the task's code has a name
+-- such as `mail:`.
+--
+-- `waiting` is the number of jobs that the rule holds back, which the field `#<name>` stores. Fields that are not valid
+-- rules, such as those counts, are skipped.
 --@use parse_counter
 --@use split_rule
 --@use read_key

@@ -16,9 +16,12 @@
 --   `ERR`: 200 other tasks have a rule
 --   `WRONGTYPE`: a key has the wrong type
 --
--- Operators use this at run time. The rule is stored as `<concurrency>|<rate>|<mode>`, such as `5||paused`, so `||`
--- means no rule. The names of all tasks with a rule are copied to `ruled_tasks` in `meta`, from where `take` reports
--- them.
+-- Operators use this at run time. The task's *rule* is stored as `<concurrency>|<rate>|<mode>`, such as `5||paused`, so
+-- `||` means no rule. `keep` leaves that part of the rule unchanged.
+--
+-- The names of all tasks with a rule are copied to `ruled_tasks` in `meta`. `take` returns that list with every fetch,
+-- which tells workers to ask `admit` before they start a job of those tasks. The jobs that have to wait do so at a
+-- *gate* named after the task.
 --@use split_rule
 --@use check_rule
 --@use read_key
@@ -29,6 +32,7 @@ if not string.find(task, '^[%w._-]+$') then
 end
 local stored = read_key('HGET', gate_rules_key, task)
 local parts = { split_rule(stored) }
+-- The three values are the new concurrency, rate and mode. Each replaces the stored part unless it is `keep`.
 for i, value in ipairs({ concurrency, rate, paused == '1' and 'paused' or paused == 'keep' and paused or '' }) do
   parts[i] = value ~= 'keep' and value or parts[i] or ''
 end
@@ -56,6 +60,7 @@ else
   call('HDEL', meta_key, 'ruled_tasks')
   call('HDEL', lua_only_key, 'ruled_tasks')
 end
+-- The score 0 makes the next sweep check whether the waiting jobs can start under the new rule.
 if has_gate then
   call('ZADD', gates_key, 0, task)
 end

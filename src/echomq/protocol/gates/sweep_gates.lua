@@ -11,10 +11,13 @@
 --   `[released, due_in_ms, more, has_gates]`: as for `advance_gates`
 --   `WRONGTYPE`: a key of the queue has the wrong type
 --
--- Workers call this every second while the queue has gates, in case one has died before its `advance_gates`. They pass
--- the limits that their code *declares*. A rule that no worker has declared for a minute is deleted, which frees the
--- jobs that it blocks. An *idle* gate, where no job runs or is about to, is checked after a declared rule has changed,
--- and otherwise every 5 minutes.
+-- A *gate* enforces one limit of a task, such as five jobs at a time for each customer. The jobs that it refuses are
+-- *blocked* until a worker calls `advance_gates`. A worker can die before that call, so workers also call this script
+-- every second while the queue has gates. It advances the gates whose check is due. An *idle* gate, where no job runs
+-- or is about to, is checked after a declared rule has changed, and otherwise every 5 minutes.
+--
+-- Workers pass the *rules*, the settings of the limits, that their code *declares*. A rule that no worker has declared
+-- for a minute is deleted, which frees the jobs that it blocks.
 --@use now_ms
 --@use check_rule
 --@use declare_rule
@@ -44,6 +47,8 @@ for i = 1, #stored, 2 do
   end
 end
 local names = call('ZRANGE', gates_key, '-inf', now, 'BYSCORE', 'LIMIT', 0, 100)
+-- Idle gates sort after all times, by their last check. Pick those last checked 5 minutes ago, or before a rule
+-- changed.
 local last_idle = format_int(idle_score(math.max(now - IDLE_CHECK_MS, changed_at - 1)))
 local idle = call('ZRANGE', gates_key, format_int(idle_score(0)), last_idle, 'BYSCORE', 'LIMIT', 0, 100 - #names)
 for _, name in ipairs(idle) do
@@ -51,6 +56,7 @@ for _, name in ipairs(idle) do
 end
 local gates = {}
 for i, name in ipairs(names) do
+  -- Use the rule that is about to be stored. The gates `mail:<key>` share the rule `mail:`.
   gates[i] = load_gate(base_key, name, now, new_rules[string.match(name, '^[^:]*:?')])
 end
 
@@ -62,7 +68,8 @@ for i = 1, #stored, 2 do
 end
 local released, due_in_ms, more, has_gates = unpack(open_gates(base_key, gates, {}, now))
 more = #names == 100 and 1 or more
-if has_gates == 0 then -- Without gates, only the rules are needed. This also corrects counts after a key was corrupt.
+-- No gate has jobs, so delete everything but the rules. This also resets counts that a corrupt key has left wrong.
+if has_gates == 0 then
   call('DEL', base_key .. 'gate_lanes')
   for i = 1, #stored, 2 do
     if string.sub(stored[i], 1, 1) == '#' then

@@ -1,4 +1,7 @@
--- These functions let lanes take turns at a gate, by their weights. See docs/protocol/gates.md.
+-- A *gate* enforces one limit of a task, such as five jobs at a time for each customer. The jobs that it refuses are
+-- *blocked*, and listed in its sorted set `waiting`. These functions let *lanes* (tenants) take turns at a gate, by
+-- their weights, so that one lane's backlog cannot hold up the others. At an *ordered* gate, jobs run in order instead.
+-- `block` and open_gates call them. See docs/protocol/gates.md.
 --
 --   add_waiting    a job is blocked, and its lane joins the others
 --   next_waiting   the lane that has been charged least has its *turn*: one job is unblocked, and the lane is charged
@@ -48,7 +51,7 @@ local function turn_charge(base, gate, id)
   return weighted_charge(base, read_fields(base .. 'job:' .. id, 'group').group, cost)
 end
 
--- Create `share` if another lane than that of `band` is waiting, and then return its clock.
+-- If the jobs in `waiting` belong to another band than `band`, create `share` and return its clock, 0.
 local function start_turns(waiting_key, share_key, band)
   local last_score = redis.call('ZRANGE', waiting_key, -1, -1, 'WITHSCORES')[2]
   local other = last_score and band_of(last_score)
@@ -78,7 +81,8 @@ local function add_waiting(base, name, id, job, is_ordered)
         corruption_message(gate) -- Raises any other error.
         gate = {}
       end
-      -- An overtaken job was charged for a turn and then refused, so its lane gets that charge back.
+      -- An *overtaken* job was unblocked, but then refused because other jobs had used up a quota. Its lane has paid
+      -- for a turn that it did not get, so the charge is returned.
       local charge, has_lost_turn = turn_charge(base, gate, id), select(2, read_cost(base, gate, id))
       score = score or clock + charge -- If new lanes started at the clock, a stream of them would starve the others.
       write_score(share_key, band, has_lost_turn and math.max(score - charge, clock) or score)
@@ -121,15 +125,17 @@ local function next_waiting(base, gate)
     end
 end
 
--- Return the least worker time that a job counts as. With a rate or a quota, that is the length at which jobs use up
--- the starts and the slots together, so that short jobs cannot take all the starts.
+-- Return the least worker time that a job counts as. With a rate or a quota, starts are scarce too, and a lane with
+-- very short jobs could take them all. A job therefore counts as at least the length at which starts and slots run out
+-- together. For example, with 5 slots and one start every 100 ms, that is 500 ms.
 local function min_job_ms(gate)
   local throttle = gate.throttle
   local rate_ms = throttle and throttle.rate and throttle.period / throttle.count or 0
   return math.max(gate.concurrency * math.max(rate_ms, gate.quotas and gate.quotas.ms_per_job() or 0), GATE_MIN_JOB_MS)
 end
 
--- Replace the charge for a turn with one for the time that its job has used.
+-- Replace the advance charge for a turn with a charge for the time that the job has used. This only applies to a gate
+-- that has a concurrency limit, is not ordered and has no quota of costs.
 local function settle_turn(base, gate, group, used_ms)
   local is_shared_by_time = gate.concurrency and not gate.is_ordered and not (gate.quotas and gate.quotas.max_cost)
   if not (is_shared_by_time and gate.has_waiting) then

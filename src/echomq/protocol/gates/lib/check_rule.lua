@@ -1,4 +1,10 @@
--- Validate an argument with the settings of a gate, or raise ERR. For example, `5||` allows five jobs at a time.
+-- Validate a *rule*, the settings of a task's limit, which a script has received as an argument. Raises ERR if it is
+-- invalid. The format is `<concurrency>|<rate><quotas>|<mode>`, and each part may be empty. `5||` allows five jobs at a
+-- time.
+--
+--   rate     `<count> <period_ms> <burst>` of a token bucket
+--   quotas   up to 8, where `,j500/60000` allows 500 jobs in any 60000 ms, and `,c9000/60000` a total cost of 9000
+--   mode     set if jobs run in order: a dead job holds up the later jobs (`block`), or does not (`skip`)
 --@use parse_counter
 --@use parse_rate
 local function check_rule(text)

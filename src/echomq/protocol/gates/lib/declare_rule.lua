@@ -1,8 +1,10 @@
--- Store the limit that a worker's code declares for a task (see split_rule), or delete it if `rule` is nil. `stored` is
--- the current value. Workers keep declaring their rules, so an unchanged one only gets a new timestamp every 10
--- seconds.
+-- A task's code can *declare* a limit, such as `5||` for five jobs at a time. Workers send that *rule* with `admit` and
+-- `sweep_gates`, and declare_rule stores it in the hash `rules_key` as `<rule>|<time of the declaration>`. The time
+-- lets sweep_gates delete a rule that no worker declares any more, by passing nil as `rule`. `stored` is the current
+-- value. To save writes, an unchanged rule only gets a new time every 10 seconds.
 --
--- The field '' has the time of the last change, which makes sweep_gates check the idle gates again.
+-- The field '' has the time of the last change to any rule. It makes sweep_gates check again whether the jobs that wait
+-- for a limit can start.
 --@use split_rule
 --@use format_int
 local function is_rule_changed(rule, stored)
@@ -19,6 +21,7 @@ local function declare_rule(rules_key, name, rule, stored, now)
     end
   end
   if is_changed then
+    -- The + 1 makes the change later than any check that has run in the same millisecond.
     redis.call('HSET', rules_key, '', format_int(now + 1))
   end
 end

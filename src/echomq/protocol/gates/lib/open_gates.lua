@@ -1,6 +1,13 @@
--- open_gates unblocks as many jobs as the given gates have room for, and returns the reply of advance_gates. Each such
--- job gets a reservation, unless its lane is paused or the gate has no rule. The reservation keeps its slot for a short
--- time, in which a worker can claim it. load_gate describes the fields of a gate.
+-- A *gate* enforces one limit of a task, such as five jobs at a time for each customer. The jobs that it refuses are
+-- *blocked*: they are in `schedule` with an infinite score, and in the gate's set `waiting`. open_gates unblocks as
+-- many jobs as the given gates have room for, and sets the time of each gate's next check. `advance_gates`,
+-- `sweep_gates` and `admit` call it. It returns the reply of `advance_gates`.
+--
+-- An unblocked job gets a *reservation*, which keeps a slot free for the few seconds in which a worker can claim the
+-- job. It gets none if its lane (tenant) is paused, or if the gate's *rule*, its stored limit, has been deleted. A
+-- gate's *holders* are its running jobs and its reservations. `gate.expiries` maps each holder to the end of its
+-- reservation, or to 0 if it runs. An ordered gate has a *line* of jobs, of which only the first, the *head*, may
+-- start. A *quota* limits the jobs, or their total cost, in a period. load_gate describes all fields of a gate.
 --
 -- `ended` maps a gate to its ended attempts: `id`, and `group` and `used_ms` if it ran. Call check_gate_keys and load
 -- the gates before the first write. At most 1000 entries of `waiting` are examined.
@@ -49,6 +56,8 @@ local function open_gates(base, gates, ended, now)
     due_at = math.min(due_at, start_at)
   end
 
+  -- Make a blocked job ready, or schedule it if `start_at` is in the future. A job that no longer waits here is
+  -- skipped.
   local function unblock(gate, id, start_at)
     local job_key = base .. 'job:' .. id
     local job = read_fields(job_key, 'attempts', 'wait', 'group')
@@ -71,6 +80,7 @@ local function open_gates(base, gates, ended, now)
     end
   end
 
+  -- Return how many more jobs may be unblocked. A gate without a rule always has room for another job.
   local function room(gate)
     if gate.has_no_rule then
       return 1
@@ -81,7 +91,7 @@ local function open_gates(base, gates, ended, now)
     return math.min(slots, gate.throttle and math.max(gate.throttle.left, 1) or slots) - gate.reserved
   end
 
-  -- Returns whether the gate has to be checked again at once.
+  -- Unblock the jobs that one gate has room for. Returns whether the gate has to be checked again at once.
   local function open(gate)
     local start_at = now
     if gate.throttle then
@@ -92,7 +102,8 @@ local function open_gates(base, gates, ended, now)
     if quotas then
       quotas.save()
     end
-    for id, expiry in pairs(gate.expiries) do -- The rate or a quota may have been raised or removed.
+    -- The rate or a quota may have been raised or removed, so move reserved future starts earlier where possible.
+    for id, expiry in pairs(gate.expiries) do
       local old_start, new_start = expiry - RESERVATION_MS, start_at
       if quotas and old_start > start_at then
         new_start = math.max(start_at, (quotas.opens_at(0, 0, (read_cost(base, gate, id)))))
@@ -101,7 +112,8 @@ local function open_gates(base, gates, ended, now)
         schedule_start(id, new_start)
         reserve(gate, id, new_start)
       end
-      if gate.has_no_rule and expiry > 0 then -- Its job will not call `admit`, so it would hold up a later rule.
+      -- Without a rule, the job will not call `admit`, so its reservation would stay and hold up a later rule.
+      if gate.has_no_rule and expiry > 0 then
         forget_holder(gate, id)
         call('ZREM', gate.holders, id)
       end
@@ -116,7 +128,8 @@ local function open_gates(base, gates, ended, now)
         id, charge_lane = next_waiting(base, gate)
       end
       if id ~= false then -- Otherwise next_waiting has only tidied up.
-        -- No job passes one that does not fit. That one is scheduled once those ahead of it have been charged.
+        -- If the next job does not fit the quota now, no later job may pass it. It stays blocked while other jobs have
+        -- reservations, because their use of the quota is not recorded yet. After that, it is scheduled for `fits_at`.
         local cost = id and read_cost(base, gate, id) or 0
         local fits_at = quotas and quotas.opens_at(gate.reserved, reserved_cost, cost) or now
         if not id or (fits_at > now and gate.reserved > 0) or not remove_waiting(base, gate.name, id) then
@@ -130,6 +143,7 @@ local function open_gates(base, gates, ended, now)
       end
       budget = budget - 1
     end
+    -- If the gate has become ordered, jobs that were blocked under the earlier rule still have to join the line.
     local first_missing = find_missing_from_line(gate)
     local id = first_missing
     while id and budget > 0 do
@@ -148,7 +162,8 @@ local function open_gates(base, gates, ended, now)
       return nil
     end
     local time = score_if_idle
-    if gate.has_waiting and gate.head then -- The head's worker may not know the limit, and then it is no holder.
+    -- A worker that does not know the limit may run the head without advancing the gate, so check soon afterwards.
+    if gate.has_waiting and gate.head then
       local runs_at = call('ZSCORE', base .. 'active', gate.head) and now
         or tonumber(call('ZSCORE', schedule_key, gate.head) or '')
       if runs_at and runs_at <= now + SOON_MS then
@@ -159,8 +174,10 @@ local function open_gates(base, gates, ended, now)
       if expiry > now and expiry <= now + SOON_MS then
         time = math.min(time, expiry)
       elseif expiry > now and gate.has_waiting then
-        -- The gate stays idle, so that it notices a new rule, but is backdated to be due when the reservation ends. A
-        -- date before the last change would make it due at every sweep.
+        -- The reservation ends in over a minute. The gate stays idle, because idle gates are checked when a rule
+        -- changes. An idle gate is also due IDLE_CHECK_MS after its last check, so backdate that check to make the gate
+        -- due when the reservation ends. A date before the last change of a rule would make the gate due at every
+        -- sweep.
         local checked_at = expiry - IDLE_CHECK_MS
         time = math.min(time, checked_at >= rules_changed_at and idle_score(checked_at) or now + SOON_MS)
       elseif expiry == 0 or (expiry <= now and not is_blocked(base, id)) then
