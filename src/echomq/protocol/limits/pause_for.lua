@@ -11,8 +11,12 @@
 --   `until`: the end of the pause in Unix ms, or 0
 --   `WRONGTYPE`: a key has the wrong type
 --
--- A pause is never shortened, except by a duration of 0. Pausing a lane also deletes up to 100 ended pauses.
--- The call that sets the end of a pause also sets its cause, `job_id`.
+-- No job is claimed from the paused queue, or from the paused *lane* (the ready jobs of one group), until the time is
+-- up. An operator can ask for that, and so can a job, for example after an API has told it to back off.
+--
+-- A pause is never shortened, except by a duration of 0. The call that sets the end of a pause also sets its cause,
+-- `job_id`. The queue's pause is stored in `meta`. The pauses of lanes are in `gpauses`, scored by their end, and their
+-- causes are in `gpaused_by`. Pausing a lane also deletes up to 100 ended pauses.
 --@use delete_at
 --@use format_delay
 --@use parse_int
@@ -32,14 +36,17 @@
 local call, base, now = redis.call, base_key, now_ms()
 local duration = parse_int('duration_ms', duration_ms, 0, 31536000000)
 
+-- Return the new end of the pause, given the stored end, or 0 to end the pause. An absurdly late stored end is ignored.
 local function extend_pause(stored)
   return duration > 0 and math.max(now + duration, stored and stored < 1e15 and math.floor(stored) or 0) or 0
 end
 
+-- Return the cause to store: `keep` if a longer pause stays in force, and otherwise the job id or nothing.
 local function cause_of(until_ms)
   return until_ms > now + duration and 'keep' or duration > 0 and job_id or ''
 end
 
+-- If this call sets the end, keep the duration, so that `rewind_times` can correct the end if the clock goes back.
 local function save_duration(until_ms)
   if until_ms == now + duration then
     local pause_key = base .. 'pause:' .. (group or '')
@@ -78,6 +85,7 @@ if duration > 0 then
   call('ZADD', pauses_key, format_int(until_ms), group)
 end
 save_duration(until_ms)
+-- Have both keys deleted a second after the last pause ends. delete_at avoids a TTL, which would allow eviction.
 local last = call('ZRANGE', pauses_key, -1, -1, 'WITHSCORES')[2]
 if last then
   local expiry = now + math.min(math.max(tonumber(last) - now, 0), 31536000000) + 1000
@@ -86,6 +94,7 @@ if last then
     delete_at(causes_key, expiry)
   end
 end
+-- Take the lane out of the workers' rotation or put it back, and record whether any lane still has such a limit.
 reload_lane_limits(base, lane)
 flush_lanes(base)
 mark_lane_limits(base)

@@ -12,9 +12,13 @@
 --   `nil`: neither the queue nor any of its lanes has a rate limit
 --   `WRONGTYPE`: a key has the wrong type
 --
--- A claim takes a permit from the token buckets of the queue and the lane. Jobs that then wait inside a worker could
--- start together and exceed the rate, so the worker exchanges their permits for current ones. An empty bucket is
--- overdrawn, so the job goes ahead of those that have not been claimed yet.
+-- A rate limit is a token bucket of *permits*, and a claim takes one permit from the queue's bucket and one from the
+-- bucket of the job's lane (its group). Claimed jobs that wait inside a worker could later start together and exceed
+-- the rate. A worker therefore calls this before it starts a job that has waited.
+--
+-- The script returns the old permit, less what the bucket has gained during `held_ms`, and takes a new permit. If the
+-- bucket is empty, it is overdrawn, and `wait_ms` is the time until that permit exists. The job thus goes ahead of jobs
+-- that have not been claimed yet.
 --@use load_attempt
 --@use parse_int
 --@use now_ms

@@ -9,6 +9,10 @@
 -- Reply:
 --   `1`: updated
 --   `WRONGTYPE`: a key has the wrong type
+--
+-- A *lane* holds the ready jobs of one group, usually a tenant. Its own limits replace the queue's defaults for lanes,
+-- and `keep` leaves a limit unchanged. The change applies at once: the lane enters or leaves the *ring*, the list of
+-- lanes that can start a job.
 --@use parse_int
 --@use format_int
 --@use parse_rate
@@ -28,7 +32,9 @@ end
 check_limit_keys(base, group)
 local lane = load_lane_for_setter(base, group)
 
-redis.call('HDEL', base .. 'glimit', '') -- A deletion first, so that this works at maxmemory.
+-- A deletion comes first, so that this works at maxmemory. The field '' marks that lanes have such limits, and
+-- mark_lane_limits sets it again below.
+redis.call('HDEL', base .. 'glimit', '')
 store_limit(base .. 'grate', group, rate)
 store_limit(base .. 'glimit', group, concurrency)
 if concurrency ~= 'keep' then

@@ -12,8 +12,12 @@
 --   `1`: updated; call `recheck_lanes`
 --   `WRONGTYPE`: a key has the wrong type
 --
--- Idle workers are woken if the queue's rate changes. Lanes that already wait for a default limit (`throttled`) can be
--- too many for one call, so this only sets the cursor `recheck`, from which `recheck_lanes` goes through them.
+-- A *lane* holds the ready jobs of one group, usually a tenant. `keep` leaves a limit unchanged. Idle workers are woken
+-- if the queue's rate changes.
+--
+-- Lanes that already wait for a limit are in `throttled`, and may be able to start earlier under new defaults. They can
+-- be too many for one call, so this script only sets the cursor `recheck` and replies 1. The client then calls
+-- `recheck_lanes` until that has gone through them. The reply is also 1 while an earlier pass is unfinished.
 --@use parse_int
 --@use format_int
 --@use parse_rate
@@ -41,7 +45,9 @@ end
 local waiting = differs(rate, old_rate) and not is_paused and estimate_claimable(base) or 0
 local restarts = has_throttled and (differs(lane_rate, old_lane_rate) or differs(lane_concurrency, old_concurrency))
 
-redis.call('HDEL', base .. 'glimit', '') -- A deletion first, so that this works at maxmemory.
+-- A deletion comes first, so that this works at maxmemory. The field '' marks that lanes have such limits, and
+-- mark_lane_limits sets it again below.
+redis.call('HDEL', base .. 'glimit', '')
 store_limit(meta_key, 'rate', rate)
 store_limit(defaults_key, 'rate', lane_rate)
 store_limit(defaults_key, 'concurrency', lane_concurrency)

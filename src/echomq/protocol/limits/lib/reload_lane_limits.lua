@@ -1,9 +1,12 @@
--- A script that changes a lane's limits reads them again afterwards, so that flush_lanes moves it on or off the ring.
+-- `set_lane_limits` and `pause_for` load a lane (one tenant's ready jobs) into memory, and then change its stored
+-- limits. reload_lane_limits applies the new limits to the loaded `lane`. At the end of the script, flush_lanes uses
+-- that table to move the lane on or off the *ring*, the list of lanes that can start a job.
 --@use load_lane_limits
 --@use mark_lane_limits
 --@use read_key
 
--- Call this before the first write. If the queue had no limits so far, load_lane has not read these keys.
+-- Fail if a key that reload_lane_limits reads has the wrong type. A script cannot roll back, so call this before the
+-- first write. If the queue had no limits so far, loading the lane has not checked these keys.
 local function check_limit_keys(base, group)
   read_key('HLEN', base .. 'gdefaults') -- type check
   read_key('HLEN', base .. 'grate') -- type check
@@ -13,6 +16,7 @@ local function check_limit_keys(base, group)
 end
 
 local function reload_lane_limits(base, lane)
+  -- load_lane_limits only reads the limits if a marker says that there are some, so update the marker first.
   mark_lane_limits(base)
   local is_setter = true
   lane.limits, lane.default_limit, lane.throttle = load_lane_limits(base, nil, is_setter), nil, nil
