@@ -11,7 +11,11 @@
 --   `count`: jobs deleted; call again if it equals the limit
 --   `WRONGTYPE`: a key has the wrong type
 --
--- Active jobs and the lane's settings are not affected. A flow parent treats a deleted child as failed.
+-- An operator calls this to empty a lane. A *lane* holds the ready jobs of one group, usually a tenant, and the *ring*
+-- lists the lanes that can start a job. A lane that becomes empty leaves the ring.
+--
+-- Active jobs and the lane's settings are not affected. If a deleted job has a *flow parent*, a job that waits for its
+-- children, the parent treats the job as failed.
 --@use discard_job
 --@use parse_limit
 --@use load_lane
@@ -26,5 +30,6 @@ lane.depth = lane.depth - #ids
 for i = 1, #ids do
   discard_job(base_key, ids[i], { reason = 'removed' })
 end
+-- flush_lanes updates the ring from the lane's new `depth`, its number of ready jobs.
 flush_lanes(base_key)
 return #ids

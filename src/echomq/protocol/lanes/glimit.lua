@@ -14,6 +14,10 @@
 --   `1`: updated
 --   `WRONGTYPE`: a key has the wrong type
 --
+-- A *lane* holds the ready jobs of one group, usually a tenant, and the *ring* lists the lanes that can start a job. A
+-- lane leaves the ring if the new limit is already reached. It returns, and a worker is woken, if the new limit leaves
+-- room for a waiting job.
+--
 -- Jobs that are already active keep running. HDEL comes first so that this works at maxmemory.
 --@use parse_int
 --@use load_lane_for_setter
@@ -28,6 +32,7 @@ redis.call('HDEL', glimit_key, group)
 if limit then
   redis.call('HSET', glimit_key, group, string.format('%.0f', limit))
 end
+-- flush_lanes updates the ring from the lane's new limit.
 lane.limit = limit
 flush_lanes(base)
 return 1

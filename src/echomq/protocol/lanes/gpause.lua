@@ -8,7 +8,11 @@
 -- Reply:
 --   `1`: paused
 --
--- Active jobs keep running. Takes time linear in the ring length. LREM comes first so that this works at maxmemory.
+-- A *lane* holds the ready jobs of one group, usually a tenant, and the *ring* lists the lanes that can start a job. A
+-- paused lane leaves the ring, so no worker claims its jobs until `gresume`. It also leaves `throttled`, from where
+-- lanes return to the ring when their rate limit or timed pause allows. Active jobs keep running.
+--
+-- Takes time linear in the ring length. LREM comes first so that this works at maxmemory.
 --@use read_key
 
 local throttled_key = string.sub(ring_key, 1, -#'ring' - 1) .. 'throttled'

@@ -12,6 +12,10 @@
 -- Reply:
 --   `1`: the lane is not paused
 --   `WRONGTYPE`: a key has the wrong type
+--
+-- This undoes `gpause`. A *lane* holds the ready jobs of one group, usually a tenant, and the *ring* lists the lanes
+-- that can start a job. If the lane has waiting jobs and its limits allow one to start, it returns to the ring and idle
+-- workers are woken.
 --@use load_lane
 --@use flush_lanes
 
@@ -19,6 +23,7 @@ local lane = load_lane(base, group)
 if lane.paused then
   redis.call('SREM', paused_key, group)
   lane.paused = false
+  -- flush_lanes updates the ring from the lane's new state, and wakes the workers.
   flush_lanes(base)
 end
 return 1

@@ -9,11 +9,16 @@
 -- Reply:
 --   `["lanes", cursor, [[group, depth, in_flight, limit, weight, paused, oldest id], ...]]`: an empty cursor is the end
 --
--- Unset values are empty strings and corrupt keys read as missing. No single key lists every lane. The *registered*
--- ones, which the key `lanes` lists as having jobs, come first, in byte order. Lanes found only in `paused`, `gactive`,
--- `glimit`, `gweight`, `grate`, `gbacklog` or `ring` follow, and may be missed or repeated if those keys change. At
--- most 1000 entries are examined, so a page can be empty before the end. The cursor `paused`, followed by a space,
--- skips the registered lanes. A registered lane without jobs or settings is left out.
+-- Monitoring tools call this page by page. A *lane* holds the ready jobs of one group, usually a tenant. `depth` counts
+-- its ready jobs and `in_flight` its active jobs. Unset values are empty strings, and corrupt keys read as missing.
+--
+-- No single key lists every lane, so the script goes through several *sources*. The *registered* lanes, which the key
+-- `lanes` lists as having jobs, come first, in byte order. A registered lane without jobs or settings is left out.
+-- Lanes found only in `paused`, `gactive`, `glimit`, `gweight`, `grate`, `gbacklog` or `ring` (the lanes that can start
+-- a job) follow, and may be missed or repeated if those keys change.
+--
+-- At most 1000 entries are examined, so a page can be empty before the end. The cursor `paused`, followed by a space,
+-- skips the registered lanes.
 --@use parse_limit
 --@use parse_counter
 --@use parse_setting
@@ -55,9 +60,13 @@ local function read_ring(_, from, count)
   return groups or {}, groups and #groups == count and string.format('%.0f', first + count) or nil
 end
 
--- SCAN can return more than COUNT, and its batches are not repeatable across COUNT values or rehashing. So halve COUNT
--- until the batch fits, or leave it for the next page. Only split a batch if it is an entire small key, whose order is
--- stable, or larger than a page. A third result of true ends the page, because the batch was left for the next one.
+-- Read a hash or a set. `from` is `<SCAN cursor> <offset>`, where the offset counts the entries of that batch that
+-- earlier pages have listed.
+--
+-- SCAN can return more entries than the page has room for, and repeating it with another COUNT, or after rehashing,
+-- gives another batch. So halve COUNT until the batch fits. If it never fits, leave the batch for the next page, and
+-- return true as a third result to end this page. A batch is only split if it is an entire small key, whose order is
+-- stable, or if it is larger than a whole page.
 local function scan_key(key, from, count)
   local scan, offset = string.match(from, '^(%d+) (%d+)$')
   scan, offset = scan or '0', tonumber(offset or '0')

@@ -9,13 +9,18 @@
 -- Reply:
 --   `["waiting", count, next, lanes, paused, since, [lane, ...], limited]`: pass `next` as `after` until it is empty
 --
--- `lanes` is the number examined, and `paused` the part of `count` that is in paused lanes. `since` is when the
--- longest-waiting job of the other lanes became ready, judging by the first 5 jobs of up to 5 priorities in each. It is
--- empty without `top`. `limited` is the part of `count` in the other lanes that exceeds their free concurrency, or
--- that their rate limits and timed pauses do not let start within a second.
+-- Monitoring and health checks call this batch by batch, and add up the replies. A *lane* holds the ready jobs of one
+-- group, usually a tenant. The key `lanes` lists the lanes that have jobs, in byte order.
 --
--- A lane is `[group, depth, in_flight, limit, weight, paused, oldest id, since]`, in byte order. Unset values are empty
--- strings and corrupt keys count as empty. If any lane's key has the wrong type, one such key is appended to the reply.
+-- `count` is the number of ready jobs in the examined lanes, and `lanes` is the number of those lanes. `paused` is the
+-- part of `count` that is in paused lanes. `limited` is the part of `count` in unpaused lanes that exceeds their free
+-- concurrency, or that their rate limits and timed pauses do not let start within a second. `since` is when the
+-- longest-waiting job of the unpaused lanes became ready, judging by the first 5 jobs of up to 5 priorities in each
+-- lane. `since` is empty without `top`.
+--
+-- A lane is `[group, depth, in_flight, limit, weight, paused, oldest id, since]`, in byte order, where `depth` counts
+-- its ready jobs and `in_flight` its active jobs. Unset values are empty strings and corrupt keys count as empty. If
+-- any lane's key has the wrong type, one such key is appended to the reply.
 --@use parse_limit
 --@use parse_counter
 --@use parse_setting
@@ -80,8 +85,9 @@ for i = 1, #groups do
   end
 end
 
--- Select the lanes with the lowest values of `sign * column`, and the first names among equals. Sorting plain numbers
--- is several times faster than sorting with a comparison function.
+-- Mark in `selected` the `top_count` lanes with the lowest values of `sign * column`, so a sign of -1 picks the
+-- largest. Among equal values, the first names win. Sorting plain numbers is several times faster than sorting with a
+-- comparison function, so this sorts only the values, to find the cutoff.
 local selected = {}
 local function select_lowest(column, sign)
   local sorted, count = {}, math.min(top_count, #groups)
