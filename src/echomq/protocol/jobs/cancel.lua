@@ -20,8 +20,12 @@
 --   `["gone"]`: the job does not exist
 --   `WRONGTYPE`: a key has the wrong type
 --
--- Only the worker can end an active job. A waiting job with durable steps may have to undo them, so it is left to a
--- worker too. A flow parent treats a deleted child as failed, or it would wait forever.
+-- An application or an operator calls this to cancel a job. A waiting job is deleted at once. It leaves a *tombstone*,
+-- a short-lived record that tells clients that the job was cancelled. If the job has a *flow parent*, a job that waits
+-- for its children, the parent treats it as failed, or the parent would wait forever.
+--
+-- Only the worker can end an active job, so the script stores a request and publishes it. A waiting job with durable
+-- steps may have to undo those steps, so it is left to a worker too.
 --@use read_row
 --@use plan_child_failure
 --@use unlist_job
@@ -67,8 +71,10 @@ if read_key('ZSCORE', active_key, id) then
   return { 'asked' }
 end
 if read_key('ZSCORE', dead_key, id) then
+  -- A job that is being moved to another queue is kept in `dead` meanwhile.
   return { is_moving_job(job) and 'locked' or 'dead' }
 end
+-- Other client implementations can lock a job. The callback says whether the job is leased, which it is not here.
 if is_locked(job_key, job.lock, function()
   return false
 end) then

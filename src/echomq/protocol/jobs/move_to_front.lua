@@ -14,8 +14,14 @@
 --   `["gone"]`: the job does not exist
 --   `WRONGTYPE`: a key has the wrong type
 --
--- The job gets a score below that of every other job and every [priority](jobs.md#priority). Its row is unchanged, so
--- it has its own priority again when it next becomes ready.
+-- An operator calls this to make one job jump the queue. A *lane* holds the ready jobs of one group, usually a tenant,
+-- and the *flat set* holds the ready jobs without a group. Both are sorted by negated [priority](jobs.md#priority), so
+-- the job gets a score below that of every other job and every priority. Its row is unchanged, so it has its own
+-- priority again when it next becomes ready.
+--
+-- A *gate* enforces one limit of a task, such as five jobs at a time for each customer. A worker checks the gates after
+-- the claim. If a gate would put the job behind other jobs anyway, the script changes nothing and replies with the
+-- reason.
 --@use read_row
 --@use now_ms
 --@use load_gate
@@ -28,7 +34,8 @@ local HIGHEST_PRIORITY_SCORE = -100
 local function find_obstacle(job)
   local now, declared = now_ms(), nil
   if job.gate then
-    -- A rule is only stored while workers declare it, but the order of a key also holds before they start.
+    -- A gate's rule (its limit) is only stored while workers run. Jobs with an ordered key have to keep their order
+    -- even before that, so assume the rule `1||block`: one job at a time, in order.
     local rule = redis.call('HGET', base_key .. 'gate_rules', string.match(job.gate, '^[^:]*:?'))
     declared = load_gate(base_key, job.gate, now, rule or job.ordered and '1||block' or nil)
   end
@@ -39,6 +46,7 @@ local function find_obstacle(job)
         return 'behind_ordered'
       end
     elseif gate and gate.has_waiting and not gate.has_no_rule then
+      -- A job that the gate has just unblocked is already ahead of the jobs that still wait there.
       local has_turn = last_wait == 'unblocked' and (last_gate == gate.name or last_gate == task)
       if not has_turn then
         return 'behind_blocked'

@@ -11,6 +11,10 @@
 --   `["not_scheduled"]`: the job is in another state
 --   `["gone"]`: the job does not exist
 --   `WRONGTYPE`: a key has the wrong type
+--
+-- An operator calls this to run a delayed job or a retry without waiting for its due time. The job moves from
+-- `schedule` to the ready jobs, and an idle worker is woken. A job that its task's limit has *blocked* is in `schedule`
+-- too. It also becomes ready, but has to pass that limit again after its next claim.
 --@use load_destination
 --@use make_ready
 --@use now_ms
@@ -33,8 +37,9 @@ if not read_key('ZSCORE', schedule_key, id) then
 end
 local group = job.group or nil
 local lane = load_destination(base_key, group)
--- A unique job must not overlap with an earlier one that had its key. If that is still in progress, `recheck_ms` is set
--- and this job stays scheduled. If it is only waiting, this job replaces it.
+-- A unique job must not overlap with its *predecessor*, an earlier job that had the same key. If the predecessor is
+-- still in progress, `recheck_ms` is set, and this job stays scheduled but becomes due. If the predecessor is only
+-- waiting, this job replaces it.
 local predecessor, recheck_ms = find_predecessor(base_key, job)
 
 -- ZREM first: it is allowed at maxmemory, and so is every write after the first.

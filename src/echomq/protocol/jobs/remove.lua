@@ -17,10 +17,14 @@
 --   `["changed"]`: the job has completed, or its row has another state than `state`
 --   `EMQLOCK`: the job is locked by another client, is being moved, holds back other jobs, or has a live [copy](steps.md#reruns)
 --
--- Deleting a running job does not stop its code. That is therefore refused if it would let another job start too early,
--- for example under a concurrency limit or with the same unique key.
+-- An operator or an application calls this to delete a job without a worker's help. A completed job has no row, but may
+-- have a stored result. A cancelled job may have a *tombstone*, a short-lived record of the cancellation. Corrupt and
+-- partial rows are deleted too. If the job has a *flow parent*, a job that waits for its children, the parent treats
+-- the job as failed.
 --
--- Also deletes corrupt and partial rows. A flow parent treats the job as failed.
+-- Deleting a running job does not stop its code. The deletion is therefore refused if it would let another job start
+-- too early, for example under a concurrency limit or with the same unique key. It is also refused for a dead job that
+-- was run again as a *copy*, while that copy exists, because applications signal the copy through the original's id.
 --@use read_fields
 --@use try_read
 --@use flush_lanes
@@ -60,7 +64,7 @@ elseif find_last_copy(base, job) then
 elseif has_row and is_locked(job_key, job.lock, leased) then
   return redis.error_reply('EMQLOCK a worker holds ' .. id)
 end
--- A lane only changes if the job is running or waits in it.
+-- The job's lane (its tenant's ready jobs and counts) only changes if the job is running or waits in that lane.
 local waits_in_lane = job.group and try_read('ZSCORE', base .. 'g:' .. job.group .. ':pending', id)
 local group = (leased_until or waits_in_lane) and job.group
 local lane
@@ -72,6 +76,7 @@ if leased_until then
   --@use load_concurrency
   --@use excludes_others
   load_concurrency(base, active_key)
+  -- `changes.capacity` is only set if the queue has a concurrency limit.
   local has_slot = job.state and (changes.capacity or (lane and (lane.limit or lane.default_limit)))
   if leased() and (has_slot or excludes_others(base, { id })) then
     return redis.error_reply('EMQLOCK ' .. id .. ' is running and holds back other jobs; cancel it instead')
@@ -80,7 +85,7 @@ end
 read_key('ZCARD', pending_key) -- type check
 read_key('ZCARD', dead_key) -- type check
 
--- This also removes ghosts.
+-- Remove the id from the sets even if the job has no row.
 unlist_job(base, id, group)
 call('ZREM', dead_key, id)
 if leased_until then
@@ -90,6 +95,7 @@ end
 flush_lanes(base)
 if not present then
   --@use delete_tombstone
+  -- Only a tombstone can be left, and that matches the state `dead`.
   return (not state or state == '' or state == 'dead') and delete_tombstone(base, id) and 1 or -1
 end
 if owns_dedup then

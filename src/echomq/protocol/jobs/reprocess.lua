@@ -16,6 +16,12 @@
 --   `["locked"]`: it is being [moved](moves.md)
 --   `EMQSTATE`: the job is not dead
 --   `WRONGTYPE`: a key has the wrong type
+--
+-- An operator calls this to retry a dead-lettered job. The job keeps its id, and its error is cleared.
+--
+-- A job with durable steps may have *undos*, functions that reverse its finished steps after a failure. Once those have
+-- run, the job is *compensated*, and is only retried with `force`. A *rerun* is a copy of the job that continues from
+-- one of its steps.
 --@use queue_base
 --@use parse_counter
 --@use bad_counter_message
@@ -45,7 +51,8 @@ if is_moving_job(job) then
 elseif job.rerun_as then -- Both would run the remaining steps, under different idempotency keys.
   return { 'duplicate' }
 end
--- A retry skips finished steps even if they have been undone. A job that died partway through its undos resumes those.
+-- A retry skips finished steps even if they have been undone, which is why a compensated job needs `force`. A job that
+-- died partway through its undos may be retried, and continues with the remaining undos.
 if job.stage == 'compensated' and not is_undo_incomplete(job) and force ~= '1' then
   return { 'compensated' }
 end
@@ -54,13 +61,15 @@ local lane = load_destination(base, group)
 if not parse_counter(job.attempts) then
   return redis.error_reply(bad_counter_message(job_key, 'attempts'))
 end
--- A dead unique job has to get its key back. While encryption is being turned on or off, that has two names: `a+b`.
+-- A unique job needs its key `de:<name>`, which may have been deleted or taken by another job since this job died.
+-- While encryption is being turned on or off, the key has two names, stored as `a+b`.
 local has_lost_key = false
 for name in string.gmatch(job.unique or '', '[^+]+') do
   has_lost_key = has_lost_key or read_key('GET', base .. 'de:' .. name) ~= id
 end
 local rule = job.unique_rule or 'finished'
 if has_lost_key then
+  -- A debounced job only loses its key to a newer job, whose payload must not be followed by the older one.
   if rule == 'debounce' or find_holder(base, job.unique, rule) then
     return { 'duplicate' }
   end

@@ -13,6 +13,9 @@
 --   `["not_scheduled"]`: the job is in another state
 --   `["gone"]`: the job does not exist
 --   `WRONGTYPE`: the row is not a hash
+--
+-- An operator or an application calls this for a job that is delayed or waits for a retry. If the job is now the
+-- earliest, one idle worker is woken to shorten its wait.
 --@use format_delay
 --@use due_time
 --@use wake_if_earliest
@@ -37,7 +40,9 @@ local wake_length = wake_key and read_key('LLEN', wake_key)
 -- ZREM first: it is allowed at maxmemory, and so is every write after the first.
 redis.call('ZREM', schedule_key, id)
 redis.call('ZADD', schedule_key, due, id)
+-- A job that waits for its task's limit is also in `schedule`. End that wait. The job asks again after its next claim.
 end_block(queue_base(job_key, id), id, job)
+-- Keep the duration, so that `rewind_times` can correct the due time if the server's clock goes back.
 if mode == 'in' then
   redis.call('HSET', job_key, 'delays', format_delay(value, due))
 end

@@ -10,6 +10,9 @@
 --   `-1`: the job does not exist
 --   `EMQSTALE`: the caller does not hold the job
 --   `WRONGTYPE`: the row is not a hash
+--
+-- The job may be in any state, and later claims return the new payload. A worker passes the fencing token from its
+-- claim, so that the update is rejected if the job has been claimed again.
 --@use check_optional_token
 
 local rejection = check_optional_token(job_key, token)
