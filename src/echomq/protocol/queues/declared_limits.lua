@@ -7,8 +7,9 @@
 -- Reply:
 --   `declaration`: the stored value, or empty
 --
--- The server does not interpret the value. Clients compare it with their own to find out which limits have changed in
--- the code, and leave the others as an operator has set them.
+-- A queue's limits can be set both in the application's code and by an operator. The server does not interpret this
+-- record. A client compares it with the limits in its own code, and only applies the limits that differ. An operator's
+-- change therefore survives a restart, until that limit is changed in the code.
 --@use read_key
 
 if declaration ~= '' then

@@ -5,7 +5,8 @@
 -- Reply:
 --   `value`: any string if paused, otherwise null
 --
--- Call this before `claim`. `take` checks the flag itself.
+-- The script `claim` ignores a pause, so a client calls this first. `take`, which echomq's workers use to fetch jobs,
+-- checks the flag itself.
 --@use read_key
 
 return read_key('HGET', meta_key, 'paused')

@@ -13,8 +13,13 @@
 --   `EMQSTATE not paused`: pause the queue first
 --   `EMQSTATE active jobs present`: wait, or use force; a running job that holds back others must be cancelled
 --
--- Each call empties the job sets first, so a job enqueued meanwhile is deleted entirely or not at all. SCAN then finds
--- the other keys. `meta` is deleted last, which keeps the queue paused until the end.
+-- An operator calls this repeatedly to delete a whole queue. Each call empties the job sets first, so a job enqueued
+-- meanwhile is deleted entirely or not at all. SCAN then finds the other keys, including the lanes
+-- (`g:<group>:pending`), which hold the ready jobs of one group each. `meta` is deleted last, which keeps the queue
+-- paused until the end.
+--
+-- Deleting a running job does not stop its code. Even `force` is therefore refused while a running job holds back other
+-- jobs, such as those with the same unique key.
 --@use try_read
 --@use now_ms
 --@use excludes_others
@@ -40,12 +45,14 @@ local from = parse_cursor(cursor)
 -- Fail before the first write if the server rejects the cursor.
 call('SCAN', from, 'COUNT', 1)
 local row_prefix, lanes = base_key .. 'job:', base_key .. 'g:'
+-- `last` has the keys that only the final call unlinks: `meta`, and then the four job sets at indexes 2 to 5.
 local sets, last = {}, { meta_key }
 for i, name in ipairs({ 'active', 'pending', 'schedule', 'dead' }) do
   sets[base_key .. name], last[i + 1] = true, base_key .. name
 end
 
--- Delete a set's jobs within the budget and return whether it is now empty. A corrupt set is unlinked later.
+-- Delete a set's jobs within the budget. Returns false if the budget is used up, and the caller then replies with the
+-- same cursor. A corrupt set is unlinked later.
 local function drain_set(set_key)
   local ids = redis.pcall('ZRANGE', set_key, 0, max_count - 1)
   if ids.err and is_wrong_type(ids) then

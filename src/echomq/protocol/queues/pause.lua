@@ -5,7 +5,7 @@
 -- Reply:
 --   `1`: paused
 --
--- Active jobs keep running.
+-- Workers fetch no jobs from the queue until `resume`. Active jobs keep running, and producers can still enqueue.
 --@use read_key
 
 read_key('HLEN', meta_key) -- type check

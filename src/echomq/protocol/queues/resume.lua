@@ -6,7 +6,8 @@
 -- Reply:
 --   `1`: the queue is not paused
 --
--- If `base` is given, parked workers are woken for the jobs that can now be claimed.
+-- Idle workers block until a script wakes them or their wait times out. If `base` is given, this script wakes workers
+-- for the jobs that can now be claimed, up to the queue's concurrency limit. Without `base`, it only clears the flag.
 --@use parse_setting
 --@use estimate_claimable
 --@use push_wakeups

@@ -8,8 +8,9 @@
 -- Reply:
 --   `1`: updated
 --
--- Jobs that are already active keep running. Unless the queue is paused, parked workers are woken for the free slots.
--- HDEL comes first so that this works at maxmemory.
+-- The limit applies to the active jobs of all workers together. Jobs that are already active keep running. Unless the
+-- queue is paused, idle workers are woken for the jobs that the new limit lets start. HDEL comes first so that this
+-- works at maxmemory.
 --@use parse_int
 --@use estimate_claimable
 --@use push_wakeups
