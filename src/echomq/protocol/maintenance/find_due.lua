@@ -5,6 +5,10 @@
 -- Reply:
 --   `[name, due_in_ms, ...]`: for those of "leases", "delayed", "schedules" and "workflows" that are due within an hour
 --
+-- Workers do a queue's maintenance, and use this read-only call to skip the steps that have nothing to do. "leases" is
+-- the next expiry of a lease, "delayed" the next delayed job or retry, and "schedules" the next run of a recurring job.
+-- For example, `["leases", 30000, "delayed", 0]` means that a delayed job is due now.
+--
 -- A key of the wrong type is due at once, so that the transition that uses it reports the error.
 --@use now_ms
 
@@ -16,6 +20,7 @@ local TIMED = {
   { 'workflows', 'workflows:due' },
   { 'schedules', 'repeat' },
 }
+-- These three keys have no due times. If one exists, workflows have work to do now.
 local keys = { base_key .. 'flow:outbox', base_key .. 'workflows:busy', base_key .. 'workflows:targets' }
 for _, entry in ipairs(TIMED) do
   local _, suffix = unpack(entry)
@@ -32,7 +37,8 @@ for _, entry in ipairs(TIMED) do
     due[name] = math.min(due[name] or math.huge, math.max(tonumber(first[2] or '0') - now, 0))
   end
 end
-if unread_keys > 0 then -- The remaining keys have work for `pump`.
+-- A key that has not been found yet must be one of the three without due times.
+if unread_keys > 0 then
   due.workflows = 0
 end
 

@@ -8,10 +8,16 @@
 -- Reply:
 --   `["indexed", cursor, changes]`: the number of lanes added or removed; an empty cursor is the end
 --
--- The registry is a sorted set of the lanes that have jobs. Statistics rely on it, but other implementations do not
--- maintain it. This adds the lanes with jobs that it finds in `ring`, `paused` and `gactive`, and removes those without
--- jobs. A pass can miss a lane that moves meanwhile. Monitoring tools call this too, so a read-only ACL user gets a
--- reply without changes instead of an error. Corrupt keys are left alone.
+-- A *lane* holds the ready jobs of one group, usually a tenant. The *registry* is a sorted set of the lanes that have
+-- waiting or active jobs. Statistics rely on it, but *base clients*, which only implement the base protocol, do not
+-- maintain it.
+--
+-- This script adds the lanes with jobs that it finds in `ring` (lanes that can start a job), `paused` and `gactive`
+-- (lanes with active jobs). It removes the lanes without jobs. A pass can miss a lane that moves between those keys
+-- meanwhile.
+--
+-- Monitoring tools call this too, so a read-only ACL user gets a reply without changes instead of an error. Corrupt
+-- keys are left alone.
 --@use parse_limit
 --@use parse_counter
 --@use try_read
@@ -44,10 +50,12 @@ for i, in_flight in ipairs(#groups > 0 and try_read('HMGET', base .. 'gactive', 
 end
 
 -- The first write removes nothing. It checks the permission, and lets ZADD succeed at maxmemory.
+-- `to_add` has a score and a name for each lane.
 local changes = #to_remove + #to_add / 2
 if changes > 0 and type(redis.pcall('ZREM', registry_key, '')) == 'number' then
   call_in_chunks('ZREM', registry_key, to_remove)
   call_in_chunks('ZADD', registry_key, to_add)
+  -- `fresh_next` has the lanes whose last job was a retry. An empty lane no longer needs that note.
   if (try_read('SCARD', base .. 'fresh_next') or 0) > 0 then
     call_in_chunks('SREM', base .. 'fresh_next', to_remove)
   end

@@ -6,7 +6,10 @@
 --   `[name, ...]`: any of "dead", "expiries", "gates", "lanes", "moves", "notices", "output", "schedules", "tags", "unique" and "workflows", which includes the flow outbox
 --
 -- A feature is in use if any of its keys exists. A queue that uses none costs a single EXISTS.
--- "expiries" is left out while it only lists current subscriptions to notices, which even an idle worker has.
+--
+-- The key `expiries` lists other keys by the time at which workers have to delete them. Even an idle worker keeps
+-- entries there, `subscribed:<kind>`, which say that it wants a kind of [notice](notices.md). "expiries" is left out
+-- while it only lists such entries and none of them is due.
 --@use now_ms
 --@use try_read
 
@@ -41,6 +44,7 @@ for _, keys in pairs(FEATURES) do
     all_keys[#all_keys + 1] = key
   end
 end
+-- Count the keys that exist, and stop checking features once all of those keys are accounted for.
 local unread_keys = redis.call('EXISTS', unpack(all_keys))
 if unread_keys > 0 and has_only_current_subscriptions() then
   unread_keys, FEATURES.expiries = unread_keys - 1, nil

@@ -9,9 +9,13 @@
 -- Reply:
 --   `count`: due ids; call again if it equals the limit
 --
--- Ghosts are dropped. Jobs with a corrupt row are dead-lettered. A unique job may have a *predecessor*, an
--- unfinished job that had the same key. It stays scheduled while that is in progress, and replaces (supersedes) one
--- that is only waiting; see [unique jobs](unique.md#following).
+-- Delayed jobs and retries wait in `schedule`, and workers call this when one is due. A job's *ready set* is its lane
+-- (the ready jobs of its group), or `pending` if it has no group. Idle workers are woken for the jobs. An id without a
+-- row is dropped, and a job with a corrupt row is dead-lettered.
+--
+-- A unique job may have a *predecessor*, an unfinished job that had the same key. While the predecessor is in progress,
+-- the new job stays scheduled and is checked again later. If the predecessor is only waiting, the new job replaces
+-- (supersedes) it. See [unique jobs](unique.md#following).
 --@use is_wrong_type
 --@use parse_limit
 --@use now_ms
@@ -45,6 +49,7 @@ for _, id in ipairs(due) do
       job.predecessor, job.recheck_ms = find_predecessor(base, job)
     end
     if job.predecessor and not job.recheck_ms then
+      -- The predecessor is going to be deleted. If it is due in this same batch, it must not be made ready.
       is_superseded[job.predecessor] = redis.pcall('HGET', row_prefix .. job.predecessor, 'state') == 'scheduled'
     end
     if group and not seen_groups[group] then

@@ -11,9 +11,15 @@
 -- Reply:
 --   `["purged", count, next]`: pass `next` as `after` until it is empty
 --
--- Without `died_at`, the id's timestamp is used. Ids are in mint order, so the first one that is too recent ends the
--- scan. A job with [outstanding undos](steps.md#undos) is kept until it is retried or removed, one that is being
--- moved until it has a copy, and one that was [run again](steps.md#reruns) as long as its copy.
+-- Workers call this periodically to enforce the retention period of dead-lettered jobs. A job's age counts from its
+-- `died_at`, or else from the creation time in its id. `dead` is sorted by id, and so by creation time. The first job
+-- that was created too recently therefore ends the scan. `checked_ms` guards against deleting jobs early after a jump
+-- of the server's clock.
+--
+-- Three kinds of job are kept longer. A job with [outstanding undos](steps.md#undos), which still has to reverse its
+-- finished steps, is kept until it is retried or removed. A job that is being moved to another queue is kept until it
+-- has a copy there. A job that was [run again](steps.md#reruns) from a step is kept as long as the copy that was made
+-- for that.
 --@use read_fields
 --@use read_failed_period
 --@use discard_job
@@ -50,7 +56,7 @@ for i = 1, #ids do
   local job = read_fields(row_prefix .. id, 'attempts', 'died_at', 'state', 'undo', 'moved_to', 'rerun_as')
   job = find_last_copy(base_key, job) or job
   local died = job.attempts and job.died_at and parse_counter(job.died_at) or minted
-  -- If the row is in another state, this entry is a ghost whose id was enqueued again. Keep the new job.
+  -- If the row is in another state, this entry is left from an earlier job with the same id. Keep the new job.
   local is_alive = job.attempts and job.state and job.state ~= '' and job.state ~= 'dead'
   if died <= cutoff and not is_alive and not job.undo and not is_moving_job(job) then
     old[#old + 1] = id
@@ -60,6 +66,7 @@ call_in_chunks('ZREM', dead_key, old)
 for i = 1, #old do
   discard_job(base_key, old[i], { reason = 'removed' })
 end
+-- Once in each pass, also remove outdated entries from the index of cancelled jobs.
 if after == '' then
   prune_cancelled(base_key)
 end

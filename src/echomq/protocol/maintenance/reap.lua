@@ -14,7 +14,10 @@
 --   `count`: ids removed from `active`
 --   `["reaped", count, [recovered ids], [dead ids], [ghost ids]]`: if `naming` is `ids`
 --
--- Each job returns to its ready set, or is dead-lettered if it has reached either limit.
+-- A job's lease expires if its worker has died or stalled, so workers call this periodically. Each such job becomes
+-- ready again, or is dead-lettered if it has reached the attempt limit or `max_crashes`. A *crash* is an attempt whose
+-- lease expired or whose process died, so that limit stops a job that keeps killing its worker. A *ghost* is an id
+-- whose job has no row, and is dropped.
 --@use parse_limit
 --@use parse_int
 --@use reap_expired

@@ -10,9 +10,13 @@
 --   `["skipped"]`: too many jobs are active
 --   `WRONGTYPE`: `active` or a key of a lane to correct has the wrong type
 --
--- Base clients leave `gactive` wrong when they delay, remove or reprocess a job in a lane. All active jobs are read in
--- one call, because a count taken in batches would miss concurrent claims. The work does not depend on the number of
--- lanes. A corrected lane enters or leaves the ring. Counts that are not integers are corrupt, and are left alone.
+-- A *lane* holds the jobs of one group, usually a tenant. The hash `gactive` counts each lane's active jobs, for its
+-- concurrency limit. Clients that only implement the base protocol leave that count wrong when they delay, remove or
+-- reprocess a job in a lane. A count that is too high can keep a lane at its limit forever.
+--
+-- All active jobs are read in one call, because a count taken in batches would miss concurrent claims. The work does
+-- not depend on the number of lanes. A corrected lane enters or leaves the *ring*, the list of lanes that can start a
+-- job. Counts that are not integers are corrupt, and are left alone.
 --@use parse_int
 --@use parse_counter
 --@use try_read
@@ -51,7 +55,8 @@ end
 for _, group in ipairs(groups) do
   compare(group, call('HGET', counts_key, group))
 end
--- Every other field is wrong and gets deleted, so a scan from the start makes progress without a cursor.
+-- Now find the counts of lanes that have no active job. Each such field is wrong and gets deleted, so the next call
+-- makes progress even though it scans from the start. The number of rounds is bounded.
 local cursor = '0'
 for _ = 1, 100 + #groups / 500 do
   local batch = call('HSCAN', counts_key, cursor, 'COUNT', 1000)
@@ -71,8 +76,8 @@ end
 if #wrong > 0 and dry_run ~= '1' then
   --@use load_lane
   --@use flush_lanes
-  -- load_lane infers a lane's place from the wrong count, so look it up if the ring is short. On a long ring, a lane
-  -- can enter twice, which the next claim corrects.
+  -- load_lane infers from the count whether a lane is on the ring, but the count is wrong. So look the lane up in the
+  -- first 1000 entries. On a longer ring, a lane can enter twice, which the next claim corrects.
   local ring, is_on_ring = read_key('LRANGE', base .. 'ring', 0, 999), {}
   for i = 1, #ring do
     is_on_ring[ring[i]] = true

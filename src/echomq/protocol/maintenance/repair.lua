@@ -8,10 +8,17 @@
 -- Reply:
 --   `["repaired", cursor, [id, ...]]`: cursor "0" is the end
 --
--- This also lists a blocked or ordered job at its gate again, if a key of that gate has been deleted.
+-- Every job has a *row*, the hash `job:<id>`, and its id should be in one sorted set: a set of ready jobs, `active`,
+-- `schedule` or `dead`. If such a set is lost, for example because an operator has deleted a corrupt key, its jobs
+-- would never run. An operator then calls this until the cursor is "0".
 --
--- Jobs go to `dead` if their row says so, otherwise to their ready set. Waiting flow parents, partial rows
--- and jobs in corrupt lanes are skipped. The ring and the `lanes` registry are corrected for every lane in the batch.
+-- A job that is in no set goes to `dead` if its row says so. Otherwise it becomes ready in its *lane* (the ready jobs
+-- of its group), or in `pending` if it has no group. Jobs that wait for child jobs are skipped, because they belong in
+-- no set. So are rows without `attempts` and jobs in corrupt lanes.
+--
+-- For every lane in the batch, the script also corrects the *ring* (the lanes that can start a job) and the `lanes`
+-- registry (the lanes that have jobs). If a job waits at a *gate*, which enforces its task's limit, and a key of that
+-- gate has been deleted, the job is listed there again.
 --@use read_fields
 --@use parse_limit
 --@use make_ready
@@ -61,7 +68,8 @@ for _, key in ipairs(keys) do
   end
 end
 
--- Replace the inferred ring and registry membership with the actual one. flush_lanes writes the difference.
+-- Loading a lane only infers whether it is on the ring and in the registry. Look both up, so that flush_lanes sees and
+-- corrects any difference from where the lane belongs.
 local lanes, ring_counts, duplicates = list_tracked_lanes(), {}, {}
 if #lanes > 0 then
   for _, group in ipairs(call('LRANGE', base .. 'ring', 0, -1)) do
@@ -78,6 +86,7 @@ for _, lane in ipairs(lanes) do
 end
 
 for _, entry in ipairs(duplicates) do
+  -- A negative count removes from the tail, so the lane keeps its first entry.
   call('LREM', base .. 'ring', 1 - entry.times, entry.group)
 end
 local ids = {}

@@ -10,6 +10,7 @@
 --
 -- A full server may evict any key that has a TTL. Keys that must not disappear early are therefore listed in the sorted
 -- set `expiries` by their deletion time, and workers call this periodically to delete those that are due.
+-- `checked_ms` guards against deleting keys early after a jump of the server's clock.
 --@use parse_limit
 --@use is_check_outdated
 --@use delete_expired

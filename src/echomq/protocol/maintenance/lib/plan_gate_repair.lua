@@ -1,7 +1,12 @@
--- A job that waits at a gate only continues if the gate's keys list it. Return a function that lists the job again
--- after one of them has been deleted, or nil if there is nothing to repair. A key that is still corrupt is skipped.
+-- Part of `repair`. A *gate* enforces one limit of a task, such as five jobs at a time for each customer. A job that
+-- the gate has refused is *blocked*, and only continues if the gate's keys list it. Those keys can be lost, for example
+-- when an operator deletes a corrupt one:
+--   gate:waiting:<gate>   the blocked jobs
+--   gate:line:<gate>      all unfinished jobs, if the gate runs its jobs in order
+--   gates                 the gates that workers check periodically
 --
--- `job` has the row's `attempts`, `state`, `wait`, `gate`, `ordered` and `cancelled`.
+-- Return a function that repairs these keys for one job, or nil if there is nothing to repair. A key that is still
+-- corrupt is skipped. `job` has the row's `attempts`, `state`, `wait`, `gate`, `ordered` and `cancelled`.
 --@use read_wait
 --@use is_blocked_score
 --@use join_line

@@ -1,4 +1,8 @@
--- Remove the jobs that a base client has retried or deleted from `dead:cancelled`. The clock selects 100 to check.
+-- A job that a worker has ended as cancelled is in `dead`, and also in the index `dead:cancelled`. Other client
+-- implementations do not know that index, so they leave an outdated entry when they retry or delete such a job.
+--
+-- `purge` calls this to remove those entries. Each call checks one page of 100 ids. The current time picks the page, so
+-- that repeated calls cover the index without a stored cursor.
 --@use try_read
 --@use read_fields
 --@use now_ms

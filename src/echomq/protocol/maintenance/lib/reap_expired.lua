@@ -1,15 +1,20 @@
--- reap_expired makes jobs with expired leases ready again, or dead-letters them if no attempts are left.
+-- The body of `reap` and `greap_group`. A job's lease expires if its worker has died or stalled. reap_expired makes up
+-- to `max_count` such jobs ready again, or dead-letters them if no attempts are left. Corrupt jobs go to `dead` too. A
+-- script cannot roll back, so every job is planned before the first write.
 --
--- `only_group` restricts it to one lane. Returns the number of ids removed from `active`, and the recovered, dead and
--- ghost ids. A *ghost* is an id without a row. Corrupt jobs go to `dead`.
+-- `only_group` restricts it to one lane, the jobs of one tenant. Returns the number of ids removed from `active`, and
+-- the recovered, dead and ghost ids. A *ghost* is an id without a row.
 --
 -- With `crash_limit`, expiries are also counted in the field `crashes`, and a job that reaches the limit is dead.
 --
--- A claim that is still marked as `prefetched` may never have started, and counts neither as an attempt nor as a crash.
--- An attempt that `release` has marked as `cut_off` by its timeout counts as an attempt, but not as a crash.
+-- A job that is still marked as `prefetched` was claimed ahead of time and may never have started. Its expiry counts
+-- neither as an attempt nor as a crash. A worker can also give up a running job with `release`, which stores the cause
+-- in `cut_off` and makes the lease expire. If that cause is a timeout, the expiry counts as an attempt, but not as a
+-- crash.
 --
--- A job with durable steps to undo is made ready for that instead of dying. With `crash_limit`, a crash during those
--- undos is only checked against that limit. A timeout is still checked against the attempt limit.
+-- A job with durable steps may have *undos*, functions that reverse its finished steps. Instead of dying, such a job is
+-- made ready to run them. With `crash_limit`, a crash during the undos is only checked against that limit. A timeout is
+-- still checked against the attempt limit.
 --@use begin_undo
 --@use final_error
 --@use read_fields
@@ -28,7 +33,7 @@
 --@use has_used_only_start
 --@use is_undoing
 --@use read_key
--- `attempts` counts the claims, so it identifies the current one. `unspent` of them do not count against the limit.
+-- `attempts` counts the claims, so it identifies the current claim. `prefetched` may be left from an earlier claim.
 local function is_provisional_claim(row)
   return row.prefetched == row.attempts
 end
@@ -46,6 +51,7 @@ local function read_cut_off(row)
   end
 end
 
+-- Decide what happens to one job, without writing. The row's `unspent` counts the attempts that the limit ignores.
 local function plan_recovery(base, id, row, default_limit, crash_limit, now)
   local job_key, group = base .. 'job:' .. id, row.group or nil
   local job = { id = id, key = job_key, group = group, row = row }
@@ -72,6 +78,7 @@ local function plan_recovery(base, id, row, default_limit, crash_limit, now)
   return job
 end
 
+-- Return the `last_error` for a job that has reached a limit.
 local function describe_failure(job)
   if job.has_timed_out then
     return final_error(job.row, TIMED_OUT)
