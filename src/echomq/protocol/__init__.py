@@ -16,8 +16,8 @@ Terms (see also `docs/architecture.md`):
 * Its *handle* is the function in `<family>/calls.py` that builds the `Call`. It is unrelated to `JobHandle`.
 * Its *body* is the code that executes it: a Lua script or a C command.
 * Its *verdict* is the decoded reply, such as `Completed` or `Stale`.
-* A *lane* is a partition of a queue. The wire protocol calls it a group, hence the `g` in `gclaim` and `gpause`.
-  The tests use two lanes, `RED` and `BLUE`.
+* A *lane* is a partition of a queue, such as the jobs of one tenant. The wire protocol calls it a group, hence the `g`
+  in `gclaim` and `gpause`. The tests use two lanes, `RED` and `BLUE`.
 * The *flat set* is the `pending` sorted set, which holds the ready jobs that have no lane.
 * `claim` leases one job from the flat set. `take`, which workers use, leases a batch from the lanes and the flat set.
 """

@@ -1,7 +1,12 @@
 """Transition declarations, calls and replies.
 
-A `Transition` names its keys and arguments once; its Lua script accesses them by those names. A `Call` is one
-invocation, which a connector sends to the server.
+A *transition* is one atomic server operation, such as `enqueue`. It runs as a Lua script, or as a *native command* if
+the server has echomq's C module. A `Transition` names its keys and arguments once, and the script accesses them by
+those names. A `Call` is one invocation. A connector sends the call to the server, and `Call.decode` turns the reply
+into a *verdict*, a typed value such as `Completed`.
+
+An application chooses a *durability level*. At the levels above "memory", the client *confirms* a call: before it
+returns the verdict, it waits until the write has reached the disk ("fsync") or the replicas ("replicated").
 """
 
 import re
@@ -60,13 +65,14 @@ Effect: TypeAlias = Literal["write", "claim", "read", "renewal", "report", "main
 
 Confirmed:
     write: Anything that is not listed below.
-    claim: Leases jobs. Only "replicated" confirms it, since a server at "fsync" syncs it before it replies.
+    claim: Leases jobs. Only "replicated" confirms a claim. At "fsync", the server syncs the claim before it replies.
 
 Exempt:
     read: Changes nothing.
     renewal: Keeps a lease or a registration alive. It has to work while replicas are missing.
     report: Describes work, but does not affect it.
-    maintenance: Follows from what is stored, so a worker does it again if a failure undoes it.
+    maintenance: Follows from what is stored, such as making a due job ready. If a failure undoes the change, a worker
+        makes it again.
 """
 
 _ERRORS_BY_CODE: dict[str, type[ServerError]] = {
@@ -83,7 +89,8 @@ _KEY_ATTRIBUTES: Final = {
     "gbacklog": "group_backlog",
 }
 
-# These have no code of their own. The wording of an ACL error in a script depends on the server version.
+# These errors only have the generic code ERR, so they are recognized by their text. The wording of an ACL error in a
+# script depends on the server version.
 _ERRORS_BY_TEXT: Final = (
     (re.compile(r"^ERR (ACL failure in script|The user executing the script can't)"), NoPermissionError),
     (re.compile(r"^ERR .* is not a valid (integer|rate)"), CorruptCounterError),
@@ -111,15 +118,17 @@ class Transition(Struct, frozen=True, kw_only=True):
         more_args: A trailing group of arguments that may repeat, starting at `ARGV[more_args_at]`.
         optional_args: How many of the last `args` may be omitted.
         optional_keys: How many of the last `keys` may be omitted.
-        wraps: The transitions that its script includes as functions.
+        wraps: Other transitions that this one's script includes as Lua functions.
         idempotent: Whether a call is safe to resend after a lost reply.
-        fails_fast: Whether a call fails during a failover or a slot migration, instead of being resent until it ends.
+        fails_fast: Whether a call fails during a failover or a slot migration. Otherwise the call is resent until the
+            failover or migration ends.
         retry: What the client does after a transient error. `resend` sends the call again. `resend_missing` first looks
             up the jobs of a call that may have run, because the server accepts an id again once its job has completed.
             `outside_cluster` resends on a single primary, but gives up quickly in a cluster, where other nodes work.
-        effect: What it changes. By default, a call waits for the application's durability level.
-        has_written: Returns whether a reply proves that the call wrote something. That saves the write of a barrier
-            (see `connector/durability.py`).
+        effect: What the transition changes, which decides whether a call is confirmed. See `Effect`.
+        has_written: Returns whether a reply proves that the call wrote something. A confirmation only covers the
+            connection's own writes, so without that proof the client first makes a dummy write, the *barrier* (see
+            `connector/durability.py`).
         is_empty: Returns whether a reply gives the caller nothing to act on, so that it needs no confirmation.
         registry: How a call relates to the queue registry. `adds` can create its queue, which the client then
             registers. `reads` and `changes` access the registry itself.
@@ -157,14 +166,17 @@ class Transition(Struct, frozen=True, kw_only=True):
         /,
         **given: bytes,
     ) -> "Call[T]":
-        """Return a call with the declared keys. Each is either `given` by name or the queue's key of that name."""
+        """Return a call with the declared keys.
+
+        A key that is not in `given` is the attribute of `keys` with that name, such as `keys.active` for `active`.
+        """
         found = [given.get(name) or getattr(keys, _KEY_ATTRIBUTES.get(name, name)) for name in self.keys]
         return Call(self, tuple(found), args, decoder, keys.queue if subject is None else subject)
 
     def for_job(
         self, keys: QueueKeys, job_id: JobId, args: Sequence[Arg], decoder: Callable[[Reply], T], /, **given: bytes
     ) -> "Call[T]":
-        """Like `for_queue`, for a call about one job, whose row is the key named `job`."""
+        """Like `for_queue`, for a call about one job. The key named `job` is the hash that stores the job."""
         return self.for_queue(keys, args, decoder, job_id, job=keys.job(job_id), **given)
 
     def name_args(self, args: Sequence[Arg]) -> tuple[dict[str, Any], list[dict[str, Any]]]:
@@ -191,8 +203,10 @@ class Call(Struct, Generic[Verdict_co], frozen=True, gc=False):
     Attributes:
         decoder: Converts the server's reply to a verdict, or raises `MalformedReplyError` or an `EchoMQError`.
         subject: The job or queue to name in error messages.
-        needs_script: Whether the transition's native command would get this call wrong without declining it.
-        is_exempt: Whether it skips the confirmation that its transition's effect requires, as when it only reads.
+        needs_script: Whether the call must run as a Lua script, because the native command would accept the call and
+            then get it wrong.
+        is_exempt: Whether to skip the confirmation that the transition's effect requires, for example because this call
+            only reads.
         needs_primary: Whether it is a read that a replaced primary must not answer. See `from_primary`.
     """
 
@@ -217,8 +231,9 @@ class Call(Struct, Generic[Verdict_co], frozen=True, gc=False):
     def from_primary(self) -> "Call[Verdict_co]":
         """Return a copy of a read that is confirmed at "replicated", like a claim.
 
-        Each connection follows a failover on its own. A job can therefore be claimed on the new primary while another
-        connection still reads the old one, which lacks the job's latest steps and inputs, and can confirm nothing.
+        Each connection follows a failover on its own. A worker can therefore claim a job on the new primary while
+        another of its connections still reads the old primary, which lacks the job's latest steps and inputs. The old
+        primary cannot confirm anything, so waiting for a confirmation keeps the worker from using the outdated reply.
         """
         return replace(self, needs_primary=True)
 

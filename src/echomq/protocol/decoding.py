@@ -1,6 +1,8 @@
 """Strict decoders for the parts of a reply.
 
-They raise `MalformedReplyError` on an unexpected shape, and `Call.decode` then reports the whole reply.
+The `calls.py` modules combine these functions to turn a script's reply into a *verdict*, a typed value such as
+`Updated`. A decoder raises `MalformedReplyError` on an unexpected shape, and `Call.decode` then reports the whole
+reply.
 """
 
 from collections.abc import Callable, Mapping, Sequence
@@ -116,7 +118,7 @@ def decode_id_cursor(reply: Reply) -> JobId | None:
 
 
 def decode_state(reply: Reply) -> StoredState:
-    """Decode a row's state. Unrecognized values become `StoredState.UNKNOWN`."""
+    """Decode a job's stored state. Unrecognized values become `StoredState.UNKNOWN`."""
     try:
         return StoredState(decode_text(reply))
     except ValueError:

@@ -1,4 +1,8 @@
-"""The messages on a queue's `events` and `cancels` channels. See docs/protocol/events.md."""
+"""The messages on a queue's `events` and `cancels` channels. See docs/protocol/events.md.
+
+A message is a JSON object of strings, such as `{"event":"started","job":"JOB0JZGkP8smrw","attempt":"1"}`. Other
+implementations of the protocol publish on the same pub/sub channels, so decoding tolerates their variations.
+"""
 
 import json
 from collections.abc import Mapping

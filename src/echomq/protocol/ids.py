@@ -1,11 +1,14 @@
 """Branded ids: parsing and minting. See docs/protocol/ids.md.
 
-An id is 14 bytes: a three-letter namespace and a 63-bit snowflake in base62. The snowflake holds 41 bits of
-milliseconds since 2024, a 10-bit node id and a 12-bit sequence, so ids sort in the order they were minted.
+To *mint* an id is to generate it in the client. An id such as `JOB0JZGkP8smrw` is 14 bytes: a three-letter namespace
+(the *brand*) and a 63-bit number (the *snowflake*) in base62. The snowflake holds 41 bits of milliseconds since 2024, a
+10-bit node id and a 12-bit sequence, so ids sort in the order they were minted. A *node id* identifies the minting
+process, and is unrelated to cluster nodes.
 
 Two processes with the same node id can mint the same job id, and the second job is then dropped as a duplicate. To
 prevent this, `echomq.engine.session.node_id_lease` leases each node id together with a high-water mark: the latest
-timestamp its holder may mint. The ranges of successive holders never overlap, regardless of clock skew.
+timestamp its holder may mint. The next holder starts after that mark, so the ranges of successive holders never
+overlap, regardless of clock skew.
 """
 
 import os
@@ -32,6 +35,7 @@ _DIGITS: Final = "0123456789ABCDEFGHIJKLMNOPQRSTUVWXYZabcdefghijklmnopqrstuvwxyz
 _PAIRS: Final = tuple(high + low for high in _DIGITS for low in _DIGITS)
 _VALUES: Final = {digit: value for value, digit in enumerate(_DIGITS)}
 _ID_PATTERN: Final = re.compile(r"[A-Z]{3}[0-9A-Za-z]{11}", re.DOTALL)
+# `MAX_SNOWFLAKE` in base62. The digits are in ASCII order, so comparing the strings compares the numbers.
 _MAX_DIGITS: Final = "AzL8n0Y58m7"
 _MS_SHIFT: Final = 22
 _SEQUENCE_BITS: Final = 12
@@ -50,7 +54,8 @@ def _encode_base62(snowflake: int) -> str:
     return f"{_DIGITS[first]}{pairs[p1]}{pairs[p2]}{pairs[p3]}{pairs[p4]}{pairs[p5]}"
 
 
-# The seconds that the digits at indexes 8, 9 and 10 of an id stand for. Later digits span less than 1 ms.
+# Lookup tables for `approximate_mint_time`. Each maps the byte at index 8, 9 or 10 of an id to the seconds that this
+# digit adds to the timestamp. Later digits span less than 1 ms.
 _SECONDS_8, _SECONDS_9, _SECONDS_10 = (
     tuple(_VALUES.get(chr(byte), 0) * 62**power / (1000 << _MS_SHIFT) for byte in range(256)) for power in (5, 4, 3)
 )
@@ -248,9 +253,11 @@ class Minter:
         self._lock = threading.RLock()
         self._node_bits = _node_bits(node)
         start_ms = clock.unix_ms()
+        # `_counter` holds the timestamp and the sequence of the last id, and must stay below `_limit`.
         self._counter = start_ms - EPOCH_MS << _SEQUENCE_BITS if EPOCH_MS <= start_ms <= MAX_ID_TIMESTAMP_MS else 0
         self._limit = _COUNTER_LIMIT
         self._pid = os.getpid()
+        # Caches the last id without its final two digits, as a number and as text.
         self._prefix_value, self._prefix = -1, ""
 
     @classmethod

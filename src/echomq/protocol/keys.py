@@ -1,12 +1,17 @@
 """Key names, and validation of the names that appear in them. See docs/protocol/keys.md.
 
-Every key of a queue starts with `emq:{<queue>}:`. The braces are a hash tag that keeps the queue in one cluster slot.
-The server does not validate names, and a brace in one would break the tag.
+Every key of a queue starts with `emq:{<queue>}:`, its *base*. The braces are a hash tag that keeps the queue in one
+cluster slot. The server does not validate names, and a brace in a name would break the tag.
 
-A namespace is part of the queue's name on the server, its wire name: `<namespace>..<queue>`. Other implementations of
-the protocol can use that as an ordinary queue name. Only this module knows the mapping.
+A namespace is part of the queue's name on the server, its *wire name*. For example, the queue `mail` in the namespace
+`shop` has the wire name `shop..mail`. Other implementations of the protocol can use that as an ordinary queue name.
+Only this module knows the mapping.
 
-Each shard of a queue is such an ordinary queue too. See docs/protocol/shards.md.
+A queue can be split into *shards*, so that it can use several cluster nodes. To the server, each shard is an ordinary
+queue with a wire name of its own. See docs/protocol/shards.md.
+
+A job's *row* is the hash that stores the job. A *lane*, or *group* on the wire, is a partition of a queue, such as the
+jobs of one tenant. A *gate* enforces a task's limit. The *base protocol* is the part that other implementations share.
 """
 
 import re
@@ -51,7 +56,7 @@ QUEUES_KEY: Final = b"{emq}:queues"
 """Sorted set of the wire names of all registered queues, scored by their last use."""
 
 BARRIER_KEY: Final = b"{emq}:barrier"
-"""Like a queue's `barrier`, for writes to the keys that all queues share."""
+"""Written and deleted at once, so that a following `WAIT` covers earlier writes to the keys that all queues share."""
 
 SLOT_COUNT: Final = 16_384
 """The number of hash slots in a cluster."""
@@ -145,7 +150,8 @@ def check_dedup_id(value: str) -> str:
 def check_lane(value: LaneName) -> bytes:
     """Return a valid lane name as bytes, or raise `InvalidNameError`.
 
-    The base protocol only allows branded ids. Other clients can serve lanes with other names, but cannot address them.
+    The base protocol only allows branded ids, which look like job ids, as lane names. Other clients can serve lanes
+    with other names, but cannot address them.
     """
     if type(value) is str and _LANE_PATTERN.fullmatch(value):
         return value.encode()
@@ -178,7 +184,11 @@ def check_gate(name: str) -> bytes:
 
 
 def split_pair(name: str) -> tuple[str, ...]:
-    """Return the one or two names in a gate or deduplication id, preferred first. See docs/protocol/encryption.md."""
+    """Return the one or two names in a gate or deduplication id, preferred first.
+
+    While encryption is being turned on or off, a key has both a plain digest and a keyed hash, written as
+    `<preferred>+<other>`. For example, `mail:ab+cd` gives `mail:ab` and `mail:cd`. See docs/protocol/encryption.md.
+    """
     pair = _PAIR_PATTERN.fullmatch(name) if "+" in name else None
     return (name,) if pair is None else (pair[1] + pair[2] + pair[4], pair[1] + pair[3] + pair[4])
 
@@ -333,6 +343,7 @@ class QueueKeys:
             raise InvalidNameError("queue key", key.decode(errors="replace"), "the prefix emq:{<queue>}:")
         wire_name = match[1].decode()
         shard = 0
+        # A name only counts as a shard if it has exactly the suffix that `_shard_name` would choose.
         parts = _SHARD_PATTERN.fullmatch(wire_name)
         if parts and int(parts[2]) < MAX_SHARDS and _shard_name(parts[1], int(parts[2])) == wire_name:
             wire_name, shard = parts[1], int(parts[2])
@@ -402,7 +413,10 @@ class QueueKeys:
         return b"%bworkflow:%b" % (self.base, workflow_id.encode())
 
     def move_receipt(self, copy_id: str) -> bytes:
-        """Return the key that shows that a move has stored this copy. Consecutive ids share one, to save memory."""
+        """Return the key that shows that a move from another queue has stored this copy of a job.
+
+        Ids that differ only in their last two characters share one key, to save memory.
+        """
         return b"%bmoved_in:%b" % (self.base, copy_id.encode()[:-2])
 
     def relay_marker(self, marker_id: str) -> bytes:
@@ -429,10 +443,14 @@ class QueueKeys:
 @lru_cache(maxsize=4096)
 def _shard_name(wire_name: str, shard: int) -> str:
     """Return the wire name of a shard other than 0. It does not depend on the number of shards or on the topology."""
-    # Consecutive shards go to different thirds of the range. Within a third, reversing the bits halves the largest gap.
+    # The slot range is cut into `MAX_SHARDS` segments. Each shard has a target segment at a fixed offset from that of
+    # shard 0, so that the first few shards already spread evenly over the nodes. Consecutive shards go to different
+    # thirds of the range. Within a third, reversing the bits gives the offsets 0, 32, 16, 48 and so on, each of which
+    # halves the largest gap.
     position, third = divmod(shard, 3)
     offset = third * (MAX_SHARDS // 3) + int(f"{position:06b}"[::-1], 2)
     target = (_segment(wire_name) + offset) % MAX_SHARDS
+    # Try numeric suffixes until the name hashes into the target segment.
     names = (f"{wire_name}.shard{shard}{_SEPARATOR}{salt}" for salt in count())
     return next(name for name in names if _segment(name) == target)  # Takes about 192 tries.
 

@@ -1,11 +1,12 @@
-"""The records that several families share. Each family has its own in its `records.py`.
+"""The records that several families of transitions share.
 
-Records are the immutable inputs and verdicts of transitions.
+A *transition* is one atomic server operation, and a *family* is a folder of related transitions, which has its own
+`records.py`. Records are the immutable inputs and verdicts of transitions.
 
-A verdict is a decoded reply. Expected outcomes such as `Stale` or `Gone` are verdicts rather than exceptions; handle
+A *verdict* is a decoded reply. Expected outcomes such as `Stale` or `Gone` are verdicts rather than exceptions; handle
 them with `match` and `assert_never`. Timestamps are Unix ms on the server clock unless stated otherwise.
 
-Records are msgspec structs, which are far cheaper to define and to construct than frozen dataclasses. Those that are
+Records are msgspec structs, which are far cheaper to define and to construct than frozen dataclasses. Records that are
 created once per job opt out of garbage collection, since they cannot form cycles.
 """
 
@@ -19,8 +20,8 @@ from echomq.protocol.ids import JobId
 class Token(int):
     """A fencing token: the number of a job's claim, starting at 1. The server rejects writes with an outdated one.
 
-    A failover can undo a claim, and the next one then has the same number. The token from `take` therefore also carries
-    the claim's random id, which the server checks too. It still compares equal to its number.
+    A failover can undo a claim, and the job's next claim then gets the same number. The token from `take` therefore
+    also carries the claim's random id, which the server checks too. The token still compares equal to its number.
 
     Args:
         number: The number of claims so far.
@@ -47,7 +48,7 @@ class Token(int):
 
 
 class Stale(Struct, frozen=True, gc=False):
-    """The caller no longer holds the job: it was reaped, acknowledged or claimed again."""
+    """The caller no longer holds the job: it was recovered after its lease expired, acknowledged or claimed again."""
 
     job_id: JobId
 
@@ -59,7 +60,7 @@ class Gone(Struct, frozen=True, gc=False):
 
 
 class Corrupt(Struct, frozen=True):
-    """The job's row, or a key of its flow parent, is corrupt. `remove` can still delete the job."""
+    """The job's hash, or a key of its flow parent, is corrupt. `remove` can still delete the job."""
 
     job_id: JobId
 

@@ -1,6 +1,7 @@
 """Assemble the Lua script of a transition.
 
-A script consists of:
+A *transition* is one atomic server operation. Valkey scripts cannot import each other, so this module builds each
+script from a *body* and the shared *fragments* of Lua that the body includes. A script consists of:
 
 1. A generated check of the key and argument counts, so that a missing one cannot abort it between two writes.
 2. Generated `local` variables for the keys and arguments, named as in the `Transition`.
@@ -12,17 +13,18 @@ A script consists of:
    `lib/`, unless it is already in scope. An indented directive is in scope until the end of its block.
 6. In place of `--@wrapped`, a function `wrapped.<name>(KEYS, ARGV)` for each transition that this one `wraps`.
 
-Lua creates a function each time that it reaches the definition, and five of them cost as much as a command. Rarely
-needed fragments are therefore included in the branch that uses them. A script can contain several
-copies of such a fragment, but only one of a fragment that has variables.
+Lua creates a function each time that it reaches the definition, and creating five functions costs as much as running
+a command. Rarely needed fragments are therefore included in the branch that uses them. A script can contain several
+copies of such a fragment, but only one copy of a fragment that has variables.
 
 Scripts do not roll back, so bodies read and validate before their first write. The first read of a key goes through
 `read_key`, which names the key if it has the wrong type. A read whose result is discarded, such as a bare `ZCARD`,
 is only there for that purpose, and is marked `-- type check`. At `maxmemory` the server only checks a script's first
 write, so bodies that must work there start with a deletion.
 
-The most frequent scripts first try a fast path for queues without limits, weights or retries. It only reads until it
-has validated everything, and leaves any irregularity to the general path, which includes its own fragments.
+The most frequent scripts first try a fast path for queues without limits, weights or retries. The fast path writes
+nothing until it has validated everything. If it finds anything irregular, it falls through to the general path, which
+includes its own fragments.
 """
 
 import hashlib
@@ -62,7 +64,10 @@ class Script(Struct, frozen=True):
 
 
 class _Excerpt(Struct, frozen=True):
-    """Consecutive lines of a file, each with its newline. Assembling line by line would delay a worker's first job."""
+    """Consecutive lines of a file, each with its newline, and the `file:line` that each came from.
+
+    Scripts are assembled from whole excerpts, because working line by line would delay a worker's first job.
+    """
 
     text: str
     origins: tuple[str, ...]
@@ -104,6 +109,7 @@ def _assemble(transition: Transition, *, standalone: bool) -> list[_Excerpt]:
     body: list[_Excerpt] = []
     _append_file(f"{transition.name}.lua", body, seen=set())
     for inner in transition.wraps:
+        # Insert the complete inner script as a function. The outer script has already made any check of the slot.
         at = [each.text for each in body].index(_WRAPPED)
         header = _generate(inner, f"function wrapped.{inner.name}(KEYS, ARGV)")
         body[at:at] = [header, *_assemble(inner, standalone=True), _generate(inner, "end")]
@@ -181,6 +187,7 @@ def _append_file(path: str, excerpts: list[_Excerpt], *, seen: set[str]) -> None
     seen.add(path)
     scopes = [(0, seen)]  # The indentation of each open block that has includes, and the files in scope there.
     for excerpt, indent, fragment in _parse(path):
+        # A line with less indentation ends a block, and the fragments included in that block go out of scope.
         while indent is not None and indent < scopes[-1][0]:
             scopes.pop()
         if fragment is None:

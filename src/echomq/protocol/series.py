@@ -36,14 +36,16 @@ class Columns(NamedTuple):
     buckets: slice
 
 
-# A record is a row of integers. Merging keeps the larger value in columns 0 and 1, and adds up the others.
+# A record is a row of integers, and these constants are its column numbers. Columns 0 and 1 hold the longest wait and
+# the longest run, so merging keeps the larger value there. Merging adds up all other columns.
 COMPLETED: Final = 2
 FAILED: Final = 3
 DEAD: Final = 4
 WAIT: Final = Columns(max=0, sum=5, buckets=slice(7, 30))
 RUN: Final = Columns(max=1, sum=6, buckets=slice(30, 53))
 CPU_TIME: Final = 53  # In microseconds.
-CPU_ATTEMPTS: Final = 54  # The attempts that were measured, which tells no CPU time from an unknown one.
+# The number of attempts whose CPU time was measured. It distinguishes a CPU time of 0 from an unknown CPU time.
+CPU_ATTEMPTS: Final = 54
 
 _WIDTH: Final = CPU_ATTEMPTS + 1
 _MAX_VALUE: Final = 10**15 - 1
@@ -81,6 +83,7 @@ def hour_period(minute: int) -> bytes:
 
 def covering_periods(first: int, current: int) -> list[bytes]:
     """Return the fewest periods that cover the minutes from `first` to the current one."""
+    # Round up to a full hour. Only the minutes before that hour have to be read one by one.
     first_hour = -(-first // 60) * 60
     minutes = range(first, min(first_hour, current + 1))
     return [*map(minute_period, minutes), *map(hour_period, range(first_hour, current + 1, 60))]

@@ -67,7 +67,8 @@ def split_batches(
 def select_batch_error(results: Sequence[object]) -> EchoMQError | None:
     """Return the error to report for a list of batch results, preferring one whose outcome is unknown."""
     errors = [result for result in results if isinstance(result, EchoMQError)]
-    errors.sort(key=lambda error: isinstance(error, QueueFullError))  # Waiting for capacity fixes nothing else.
+    # Report `QueueFullError` last. The caller may react to it by waiting for room, which would not fix another error.
+    errors.sort(key=lambda error: isinstance(error, QueueFullError))
     return next((error for error in errors if error.is_outcome_unknown), errors[0]) if errors else None
 
 

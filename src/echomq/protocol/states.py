@@ -15,7 +15,7 @@ class StoredState(StrEnum):
         SCHEDULED: Waiting for a due time: delayed, retrying, or suspended in a durable step.
         BLOCKED: Held back by a limit or a pause of its task or key.
         DEAD: Dead-lettered. It stays until it is reprocessed or deleted.
-        AWAITING_CHILDREN: A flow parent whose children have not finished.
+        AWAITING_CHILDREN: A parent job in a flow, whose child jobs have not finished.
         UNKNOWN: The job exists, but is in no set or has an unrecognized state.
         ABSENT: The job does not exist.
     """

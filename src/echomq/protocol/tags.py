@@ -15,10 +15,12 @@ MAX_TAGS: Final = 8
 MAX_TAG_LENGTH: Final = 128
 TAGS_FIELD: Final = "$tags"
 
-# JSON would escape some of these, and `read_tags` reads the tags without decoding the payload.
+# JSON would escape some of these characters, and `read_tags` reads the tags without decoding the payload.
 INVALID_TAG_CHARACTER: Final = re.compile(r'[\s"\\{}\x00-\x1f\x7f-\x9f\ud800-\udfff]')
 
-# The start of a payload, up to the end of a JSON string or of the header of a msgpack fixstr, str 8 or str 16.
+# Matches the start of a tagged payload. Two bytes precede the key: `{"` in JSON, or the map and string headers in
+# msgpack. In JSON, group 1 is the tags. In msgpack, the tags follow the match, and their length is in the header of a
+# fixstr (group 2) or of a str 8 or str 16 (group 3).
 _TAGS_PREFIX: Final = re.compile(rb'..\$tags(?:": ?"([^"]*)"|([\xa0-\xbf])|(\xd9.|\xda..))', re.DOTALL)
 _MAX_TAGS_BYTES: Final = MAX_TAGS * (4 * MAX_TAG_LENGTH + 1)
 

@@ -1,4 +1,8 @@
-"""Argument validation shared by the transition handles. Invalid values raise a `ValidationError` subclass."""
+"""Argument validation shared by the functions that build server calls, in each folder's `calls.py`.
+
+Invalid values raise a `ValidationError` subclass before anything is sent. Some checks also return the value as a script
+expects it, where an empty string means that the value is not set.
+"""
 
 import re
 from collections.abc import Sequence
@@ -166,7 +170,7 @@ def check_cursor(cursor: str | None) -> bytes:
 
 
 def check_timekeeper(name: str | None) -> bytes:
-    """Validate and encode a worker's optional timekeeper name."""
+    """Validate and encode the optional name under which an idle worker offers to wake up for the next due job."""
     if name is None:
         return b""
     if not isinstance(name, str) or _TIMEKEEPER_PATTERN.fullmatch(name) is None:
@@ -175,5 +179,9 @@ def check_timekeeper(name: str | None) -> bytes:
 
 
 def with_checked_time(args: Sequence[Arg], checked_ms: int | None) -> Sequence[Arg]:
-    """Add the time from `check_clock`, if any, to the arguments of a transition that deletes by age."""
+    """Add the time from `check_clock`, if any, to the arguments of a transition that deletes by age.
+
+    The script does nothing if that check is over 10 seconds old. Otherwise a jump of the server's clock since the check
+    could make it delete data too early.
+    """
     return args if checked_ms is None else (*args, check_number("checked_ms", checked_ms))

@@ -1,7 +1,8 @@
 """Why a job waits, which its row records in the field `wait`. See docs/protocol/jobs.md.
 
-The field is `<token> <kind> <detail>`, such as `3 sleep cooldown` for a job that sleeps in the step `cooldown`. It only
-applies while the token equals the row's `attempts`, so the next claim ends it without a write.
+A job's *row* is the hash that stores it. The field is `<token> <kind> <detail>`, such as `3 sleep cooldown` for a job
+that went to sleep in the step `cooldown` during its third claim. The field only applies while the token equals the
+row's `attempts`. The next claim increments `attempts`, and so makes the field obsolete without having to delete it.
 """
 
 from collections.abc import Mapping
@@ -12,7 +13,21 @@ from msgspec import Struct
 
 
 class WaitKind(StrEnum):
-    """What a job waits for. The protocol reference describes each kind and its detail."""
+    """What a job waits for.
+
+    Attributes:
+        DELAY: The delay of its enqueue, or a snooze. If a worker could not run the job, the detail says why.
+        RETRY: Its backoff after a failed attempt.
+        UNKNOWN_TASK: A worker that knows its task. The detail is the number of deferrals, and optionally their cause.
+        HOOKS: A worker to run the enqueue hooks, after a schedule has created the job.
+        FOLLOW: Its delay and an earlier job with the same unique key, whose id is the detail.
+        BLOCKED: Room under a limit of its task. The detail names the limiter.
+        UNBLOCKED: The start that this limiter has reserved for it.
+        SLEEP: The end of a durable sleep. For this kind and the following, the detail starts with the step's name.
+        BACKOFF: The retry of a durable step.
+        SIGNAL: A signal, or the timeout of that wait.
+        WORKFLOW: The end of a workflow that it has started.
+    """
 
     DELAY = "delay"
     RETRY = "retry"

@@ -1,6 +1,11 @@
 """Transitions that acknowledge an attempt: complete, retry, release and delay.
 
-Each checks the fencing token. `Stale` means that the caller no longer holds the job and should discard its outcome.
+Each *transition* is one atomic server script. The functions here do no I/O: they return a `Call`, which a client sends
+and then decodes into a *verdict*, the typed reply.
+
+A worker makes one of these calls to end an attempt. It passes the *fencing token* that it got with the claim, and the
+server rejects the call if that token is outdated. `Stale` means that the caller no longer holds the job and should
+discard its outcome.
 """
 
 from collections.abc import Callable, Sequence
@@ -53,7 +58,8 @@ def complete(
         token: The fencing token from the claim.
         result: The job's result. If it is None or empty, a flow parent receives the job id instead.
         result_ttl_ms: How long to store the result for `get_result`. None or 0 does not store it.
-        superseded: Whether the attempt has failed and another job retries it. `overview` then does not count the job.
+        superseded: Whether the attempt has failed and another job retries it. `overview` then does not count the job as
+            completed.
     """
     args: tuple[Arg, ...] = (job_id, check_token(token), keys.base)
     if result is not None or result_ttl_ms is not None or superseded:
@@ -124,6 +130,8 @@ def complete_recorded(
 ) -> Call[tuple[Completed | Gone | Stale | Corrupt, ...]]:
     """Like `complete_many`, and also write receipts and add the completed jobs to the history. Safe to retry.
 
+    A *receipt* proves for a while that a job has completed, even though the job stores no result.
+
     Args:
         keys: The queue's keys.
         items: The jobs to complete. Only their tokens are validated, since a worker builds them from its claims.
@@ -186,7 +194,8 @@ def retry(
         delay_ms: Time until the next attempt.
         max_attempts: The attempt limit, unless the job has its own. 0 always dead-letters the job.
         error: The error message, truncated to 16 KiB.
-        crashed: Whether the attempt crashed the process that ran it. This adds to the crash count that `reap` keeps.
+        crashed: Whether the attempt crashed the process that ran it. This adds to the job's crash count, which `reap`
+            also increments when a lease expires.
     """
     args: tuple[Arg, ...] = (
         job_id,
@@ -203,11 +212,14 @@ def retry(
 def bury(
     keys: QueueKeys, job_id: JobId, token: Token, *, error: str, cancelled: bool = False
 ) -> Call[Dead | Scheduled | Gone | Stale]:
-    """Dead-letter a job even if it has attempts left. One with outstanding undos is `Scheduled` to run those first.
+    """Dead-letter a job even if it has attempts left.
 
-    With `cancelled`, it ends as cancelled instead of failed.
+    If the job has finished durable steps that still have to be undone, the verdict is `Scheduled`, and the job runs
+    those undos first. With `cancelled`, the job ends as cancelled instead of failed.
+
     Safe to retry: the second call returns `Stale`.
     """
+    # This is a `retry` with no delay and an attempt limit of 0, which always dead-letters the job.
     args = (job_id, check_token(token), 0, 0, truncate_utf8("error", error, MAX_ERROR_BYTES), keys.base)
     return RETRY.for_job(keys, job_id, (*args, b"", b"1") if cancelled else args, partial(_decode_bury, job_id))
 
@@ -257,9 +269,13 @@ def release(
 ) -> Call[Released | Stale | Gone]:
     """Make an active job ready again without counting the attempt.
 
-    Set `unstarted` if the handler never ran, or `crashed` if it may have crashed its process. `get_attempt_info`
-    reports both to later attempts. With `held_ms`, the time since the claim, an unstarted job returns its rate limit
-    permits. `rate_limited` adds to the job's `rate_limits`. Safe to retry: the second call returns `Stale`.
+    Set `unstarted` if the handler never ran, or `crashed` if the handler may have crashed its process.
+    `get_attempt_info` reports both to later attempts.
+
+    `held_ms` is the time since the claim. If it is given for an unstarted job, the permits that the claim took go back
+    to the rate limits. `rate_limited` increments `rate_limits`, the job's count of `RateLimited` exceptions.
+
+    Safe to retry: the second call returns `Stale`.
     """
     held = check_number("held_ms", held_ms) if unstarted and held_ms is not None else b""
     flags = _optional_args(unstarted, crashed, held, rate_limited)
@@ -272,16 +288,17 @@ def release(
 
 
 CutOff = Literal["shutdown", "crash", "culprit", "timeout"]
-"""What kept a worker from acknowledging a handler that it had called. `culprit` is a crash that the job has caused."""
+"""Why a started handler was stopped before it had an outcome. `culprit` is a crash that this job has caused."""
 
 
 def release_cut_off(
     keys: QueueKeys, job_id: JobId, token: Token, cause: CutOff, *, crashed: bool = False, report: str = ""
 ) -> Call[Released | Abandoned | Stale | Gone]:
-    """Like `release`, for a handler that has ended without an acknowledgement, usually along with its process.
+    """Like `release`, for a handler that was stopped before it had an outcome, usually along with its process.
 
-    The attempt is `Abandoned` instead if it has timed out or caused a crash, or if the job must not start twice.
-    `report` then becomes part of its error. It is not encrypted, so it must not contain a job's data. Safe to retry.
+    If the attempt has timed out or caused a crash, or if the job must not start twice, the attempt counts and the
+    verdict is `Abandoned`. `report` then becomes part of the job's error. The report is not encrypted, so it must not
+    contain a job's data. Safe to retry.
     """
     crash_report = truncate_utf8("report", report, MAX_ERROR_BYTES)
     return RELEASE.for_job(
@@ -327,9 +344,10 @@ def delay(
         at_ms: Unix time at which the job is due.
         uncounted: Exclude this attempt from the attempt limit.
         unknown_deferrals: Consecutive deferrals because the task is unknown, including this one.
-        unstarted: The handler never started, so the attempt is not numbered either. Ignored unless `uncounted`.
+        unstarted: The handler never started, so the attempt number that the task sees does not advance either. Ignored
+            unless `uncounted`.
         unbatched: The job must run in a batch of its own from now on.
-        rate_limited: Add to the job's `rate_limits`.
+        rate_limited: Increment `rate_limits`, the job's count of `RateLimited` exceptions.
         cause: Why the worker cannot run the job: a code in lower case, optionally followed by a space and details.
     """
     mode, value = check_due(delay_ms=delay_ms, at_ms=at_ms)

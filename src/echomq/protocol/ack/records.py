@@ -1,4 +1,4 @@
-"""Records for acknowledging attempts."""
+"""The inputs and decoded replies of the calls with which a worker ends an attempt, such as `complete` and `retry`."""
 
 from msgspec import Struct
 
@@ -16,13 +16,13 @@ class Completion(Struct, frozen=True, gc=False):
 
 
 class Retention(Struct, frozen=True, kw_only=True):
-    """The limits that `complete_recorded` applies. Internal.
+    """The limits that `complete_recorded` applies to the history, which is the queue's log of completed jobs. Internal.
 
     Attributes:
         receipt_ttl_ms: How long `get_result` confirms the completion of a job that stores no result, or 0.
         max_jobs: The maximum number of jobs in the history.
         max_bytes: The maximum size of the history.
-        max_age_ms: How long the new batch is kept.
+        max_age_ms: How long the history keeps the jobs that this call adds.
     """
 
     receipt_ttl_ms: int
@@ -50,7 +50,10 @@ class Released(Struct, frozen=True):
 
 
 class Abandoned(Struct, frozen=True):
-    """The attempt counts, and its lease has expired, so that the next `reap` ends it. Internal."""
+    """The job was not released, and the attempt counts. Internal.
+
+    The server has made the job's lease expire, so the next `reap`, which recovers expired leases, ends the attempt.
+    """
 
     job_id: JobId
 

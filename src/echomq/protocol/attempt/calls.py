@@ -1,6 +1,11 @@
 """Transitions used during an attempt: lease renewal, progress and logs.
 
-After `Stale` or `Gone`, the caller no longer holds the job and should stop it without acknowledging.
+Each *transition* is one atomic server script. The functions here do no I/O: they return a `Call`, which a client sends
+and then decodes into a *verdict*, the typed reply.
+
+A worker holds a job for as long as it renews the job's *lease*. Its writes carry the *fencing token* from the claim,
+and the server rejects an outdated token. After `Stale` or `Gone`, the caller no longer holds the job and should stop it
+without acknowledging.
 """
 
 from collections.abc import Container, Sequence
@@ -82,8 +87,11 @@ def mark_started(
 ) -> Call[tuple[JobId, ...]]:
     """Record that attempts have started, and return the ids of the jobs that the caller no longer holds.
 
-    The lease expiry of a job that was claimed with `prefetch` only counts after this call. `once` names the jobs that
-    must not start twice, which get an attempt limit of 1 unless they have one. Safe to retry.
+    A job that was claimed with `prefetch` may wait in the worker before it starts. If its lease expires before this
+    call, that counts neither as an attempt nor as a crash.
+
+    `once` names the jobs that must not start twice. Each gets an attempt limit of 1, unless it has a limit of its own.
+    Safe to retry.
     """
     check_batch("jobs", jobs)
     args: list[Arg] = [keys.base]
@@ -98,7 +106,11 @@ HAS_DEPENDENTS = Transition(
 
 
 def has_dependents(keys: QueueKeys, job_ids: Sequence[JobId]) -> Call[bool]:
-    """Return whether a client, a parent, a limit or a unique key may be waiting for the jobs to complete. Read-only."""
+    """Return whether a client, a parent, a limit or a unique key may be waiting for the jobs to complete. Read-only.
+
+    A busy worker delays its acknowledgements briefly to send more at once, and first checks that nothing waits for
+    them.
+    """
     check_batch("jobs", job_ids)
     parsed_ids = tuple([JobId.parse(job_id) for job_id in job_ids])
     return HAS_DEPENDENTS.for_queue(keys, parsed_ids, fixed_decoder((0, False), (1, True)))
@@ -120,6 +132,7 @@ def get_attempt_info(keys: QueueKeys, job_ids: Sequence[JobId]) -> Call[tuple[At
     check_batch("jobs", job_ids)
     parsed_ids = tuple([JobId.parse(job_id) for job_id in job_ids])
     decode = partial(decode_per_job, _decode_attempt_entry, parsed_ids)
+    # `from_primary` keeps a replaced primary from answering with outdated state after a failover.
     return GET_ATTEMPT_INFO.for_queue(keys, parsed_ids, decode).from_primary()
 
 
@@ -130,6 +143,7 @@ def _decode_attempt_entry(job_id: JobId, entry: Reply) -> _AttemptInfoVerdict:
         case b"broken":
             return Corrupt(job_id)
         case [uncounted, checkpoint, cancel, unknown, started, unstarted_claims, crashes, failures, *optional]:
+            # The server omits the 11 optional fields after the last one that the job has.
             padded = [*optional, *[None] * 11]
             limit, unbatched, steps, output, ending, known_crashes, rate_limits, lost, ending_cancelled = padded[:9]
             last_error, no_expiry = padded[9:11]

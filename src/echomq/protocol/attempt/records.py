@@ -1,4 +1,4 @@
-"""Records for running attempts."""
+"""The decoded replies of the calls that a worker makes during an attempt, such as renewing its lease."""
 
 from msgspec import Struct
 
@@ -20,6 +20,9 @@ class NotExtended(Struct, frozen=True):
 class AttemptInfo(Struct, frozen=True):
     """The state that earlier attempts of a job left behind. Internal.
 
+    A worker reads this before it runs a job that has been claimed before. A *durable step* is a part of a task whose
+    result is stored, and its *undo* reverses the step if the job fails for good.
+
     Attributes:
         uncounted: Attempts that do not count against the attempt limit.
         checkpoint: The most recently saved checkpoint.
@@ -31,15 +34,17 @@ class AttemptInfo(Struct, frozen=True):
         crashes: Attempts that were running when their lease expired or their process crashed.
         max_attempts: The job's own attempt limit, if it has one.
         is_unbatched: Whether the job must run in a batch of its own.
-        has_steps: Whether it has begun any durable step.
-        output_parts: Which sections of its streamed output readers must discard if the code that wrote them reruns.
+        has_steps: Whether the job has begun any durable step.
+        output_parts: Which sections of the job's streamed output readers must discard if the code that wrote them runs
+            again.
         ending: The job's final error, if it has failed for good and only runs again to undo its durable steps.
-        known_crashes: Those among `crashes` that a worker has reported, because it knows that this job caused them.
-        rate_limits: How often it has raised `RateLimited` since its last durable step or manual retry.
+        known_crashes: How many of the `crashes` a worker has reported because it knew that this job caused them.
+        rate_limits: How often the job has raised `RateLimited` since its last durable step or manual retry.
         lost: The numbers of the latest attempts that a crash has cut off, separated by spaces.
         is_ending_cancelled: Whether `ending` is a cancellation.
         last_error: The error of the last failed attempt.
-        can_expire: False if it has finished a step, has outstanding undos, or was retried by hand after it expired.
+        can_expire: False if the job has finished a step, has undos that have yet to run, or was retried by hand after
+            it expired.
     """
 
     job_id: JobId

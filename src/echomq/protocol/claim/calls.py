@@ -1,7 +1,14 @@
 """Transitions that lease jobs. Workers use `take`; see docs/protocol/claiming.md.
 
+Each *transition* is one atomic server script. The functions here do no I/O: they return a `Call`, which a client sends
+and then decodes into a *verdict*, the typed reply.
+
+A *lane* is a partition of a queue, such as the jobs of one tenant. The wire protocol calls it a group, hence the `g` in
+`gclaim`. The *flat set* holds the ready jobs without a lane, and the *ring* lists the lanes that may start a job.
+`take` serves both. The other claims are those of the base protocol, and serve only one of the two.
+
 The caller must acknowledge each job or renew its lease within `lease_ms`. If the reply to a claim is lost, its jobs
-stay leased until they are reaped.
+stay leased until their leases expire and `reap` recovers them.
 
 A worker that finds no job *parks*: it blocks on the queue's `wake` list until a transition pushes a *wake-up*, which is
 the number of workers to wake. Nothing is pushed when a delayed job becomes due, so one parked worker, the *timekeeper*,
@@ -58,7 +65,7 @@ CLAIM = Transition(
 def claim(keys: QueueKeys, *, lease_ms: int) -> Call[Claimed | Empty]:
     """Lease the first job in the flat set.
 
-    This ignores a queue pause, so call `is_paused` first. If the first row is corrupt, the call raises
+    This ignores a queue pause, so call `is_paused` first. If the first job is corrupt, the call raises
     `WrongTypeError` and claims nothing. Not safe to retry.
     """
     return CLAIM.for_queue(keys, (check_lease(lease_ms),), _decode_claim)
@@ -166,7 +173,8 @@ def take(
 ) -> Call[Taken | Paused]:
     """Lease jobs from the lanes and the flat set, which share worker time by their weights.
 
-    Not safe to retry.
+    The server cannot know how long a job will take, so it charges the job's lane an estimate. The worker corrects the
+    estimate with the `reports` of a later call. Not safe to retry.
 
     Args:
         keys: The queue's keys.
@@ -179,8 +187,8 @@ def take(
         park_ms: The longest the caller is willing to wait when there are no jobs.
         prefetch: Whether the jobs may wait in the caller before they start. An expired lease then counts neither as an
             attempt nor as a crash, unless the caller has called `mark_started`.
-        claim_id: An id from `new_claim_id`, which the tokens carry. Without one, a token that a failover has undone
-            becomes valid again with the next claim.
+        claim_id: An id from `new_claim_id`, which the tokens carry. If a failover undoes a claim, the job's next claim
+            has the same token number. Without an id, the old token would then be valid again.
         reports: Corrections to the `charges_ms` of earlier calls, for up to 1000 lanes. A paused queue ignores them.
     """
     args: tuple[Arg, ...] = (
@@ -195,6 +203,7 @@ def take(
     if reports:
         args += (_encode_reports(reports),)
     key_names = (keys.ring, keys.pending, keys.active, keys.meta, keys.wake, keys.dead, keys.base)
+    # A call with a size of 0 only delivers reports, so it does not wait for the disk or the replicas.
     return Call(TAKE, key_names, args, partial(_decode_take, claim_id), keys.queue, is_exempt=size == 0)
 
 
@@ -204,7 +213,8 @@ def new_claim_id() -> str:
 
 
 def _encode_reports(reports: Sequence[TimeReport]) -> bytes:
-    # Another client can put a line break into a lane's name. That lane's estimates stand.
+    # Each report is one line. Another client can put a line break into a lane's name, so drop the report of such a
+    # lane. That lane stays charged with the server's estimate.
     lines = [f"{each.correction_ms:d} {each.run_ms:d} {each.lane or ''}" for each in reports]
     return "".join([line + "\n" for line in lines if "\n" not in line]).encode()
 
@@ -228,6 +238,8 @@ def _decode_take(claim_id: str, reply: Reply) -> Taken | Paused:
             )
         case [b"paused"]:
             return Paused()
+        # The reply can have two more items: the tasks that an operator has paused or limited, and then the charges.
+        # Each of the next two cases removes the last item and decodes the rest recursively.
         case [*rest, list(jobs), bytes(names)] if isinstance(taken := _decode_take(claim_id, [*rest, jobs]), Taken):
             return replace(taken, ruled_tasks=frozenset(decode_text(names).split()))
         case [*rest, bytes(names), list(charges)] if isinstance(taken := _decode_take(claim_id, [*rest, names]), Taken):

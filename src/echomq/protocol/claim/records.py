@@ -1,4 +1,9 @@
-"""Records for claiming jobs."""
+"""The inputs and decoded replies of the calls that lease jobs to a worker.
+
+A *lane* is a partition of a queue, such as the jobs of one tenant. The *flat set* holds the ready jobs without a lane.
+Lanes share worker time: the server charges a lane an estimate for each job that it hands out, and the worker later
+corrects the estimate with a `TimeReport`.
+"""
 
 from msgspec import Struct
 
@@ -31,7 +36,8 @@ class Taken(Struct, frozen=True):
     Attributes:
         jobs: The claimed jobs in the order in which to start them, possibly none. They share one lease deadline.
         more: More jobs can be claimed right away.
-        full: Nothing was claimed because the queue is at its concurrency limit.
+        full: Nothing was claimed because the queue is at its concurrency limit, or because its rate limit or timed
+            pause allows no job now.
         due: A job or schedule is due, or a lease has expired. Run maintenance.
         wait_ms: How long the caller may wait for a wake-up before it calls `take` again.
         corrupt: Corrupt jobs that were dead-lettered instead.
@@ -54,7 +60,8 @@ class TimeReport(Struct, frozen=True, gc=False):
 
     Attributes:
         lane: The lane, or None for the flat set.
-        correction_ms: How much more they have used than was charged or reported before. Negative for a refund.
+        correction_ms: How much more time the jobs have used than was charged or reported before. Negative if they have
+            used less.
         run_ms: The run time of the latest job, from which the server estimates the next. 0 if none has run.
     """
 

@@ -32,16 +32,19 @@ DECLARE = Transition(
 def declare(
     namespace: str | None, declared: Sequence[Declared], *, worker_id: str = "", ttl_ms: int | None = None
 ) -> Call[list[InEffect | None]]:
-    """Keep a worker's declarations alive, and return the one in effect for each subject, if any. Safe to retry.
+    """Keep a worker's declarations alive, and return the declaration in effect for each subject, if any.
+
+    Safe to retry.
 
     Args:
         namespace: The worker's namespace.
         declared: Everything that the worker declares, in an order that is the same for all workers with its code.
         worker_id: A name unique to this run of the worker, without spaces.
-        ttl_ms: How long the worker counts as live, at most an hour. 0 withdraws it, and None only reads.
+        ttl_ms: How long the worker counts as live, at most an hour. 0 withdraws the worker, and None only reads.
     """
     fields = [field.encode() for item in declared for field in (item.subject, item.version, item.location)]
     ttl = b"" if ttl_ms is None else check_number("ttl_ms", ttl_ms, maximum=3_600_000)
+    # The digest identifies the *release*: all workers that declare the same things.
     args = (digest(fields).encode(), worker_id.encode(), ttl, *fields)
     return Call(DECLARE, declaration_keys(namespace), args, partial(_decode_declare, len(declared)), _SUBJECT)
 

@@ -1,4 +1,8 @@
-"""Records for `declare`, which decides whose schedules and limits apply while old and new workers overlap."""
+"""Records for `declare`, which decides whose schedules and limits apply while old and new workers overlap.
+
+Each worker periodically tells the server what its code defines. The server answers with the version that all workers
+should write, so that two deployed versions of the code do not keep overwriting each other's settings.
+"""
 
 from msgspec import Struct
 

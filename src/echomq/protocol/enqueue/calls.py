@@ -1,7 +1,14 @@
 """Transitions that create jobs, including unique jobs.
 
+Each *transition* is one atomic server script. The functions here do no I/O: they return a `Call`, which a client sends
+and then decodes into a *verdict*, the typed reply. `enqueue_job` chooses the transition that fits a job's options.
+
 Enqueuing an existing id changes nothing and returns `Duplicate`. Once a job has completed, its id can be enqueued
 again. At a backlog limit, decoding the reply raises `QueueFullError`.
+
+A *unique job* holds a key that makes other jobs with that key duplicates. A *lane* is a partition of a queue, such as
+the jobs of one tenant. The wire protocol calls it a group, hence the `g` in `genqueue`. A *limiter*, or *gate* on the
+wire, enforces a task's limit.
 """
 
 from collections.abc import Sequence
@@ -55,7 +62,7 @@ def queue_full_error(transition: Transition, queue: str, subject: object, reply:
             raise MalformedReplyError
 
 
-# The transitions that create jobs are retried, confirmed and registered alike.
+# The settings that all transitions that create jobs share.
 _creating = partial(Transition, idempotent=True, retry="resend_missing", has_written=has_created, registry="adds")
 
 
@@ -141,17 +148,20 @@ def enqueue_job(keys: QueueKeys, job: NewJob) -> Call[Enqueued | Scheduled | Dup
     else:
         transition, call_keys = ENQUEUE, (row, keys.pending, keys.wake)
         args = (job_id, payload, max_attempts, options)
+    # Leave out the optional arguments at the end that are empty.
     omitted = 0
     while omitted < transition.optional_args and args[-1] == b"":
         args, omitted = args[:-1], omitted + 1
     decode = partial(_decode_enqueue, transition, keys.queue, job.job_id, Enqueued if is_ready else Scheduled)
+    # A line break in `options` means an option other than the priority, which the server's C module does not implement.
     return Call(transition, call_keys, args, decode, job.job_id, needs_script=b"\n" in options)
 
 
 def encode_options(payload: bytes, priority: int = 0, limiter: str | None = None, *, is_ordered: bool = False) -> bytes:
     """Return a job's priority, followed by a line `<name> <value>` for each other option. The defaults are empty.
 
-    Every transition that creates a job takes this argument. The native commands only implement the priority.
+    For example, a job with priority 5 and one tag has the lines `5` and `tags order:1`. Every transition that creates a
+    job takes this argument. The commands of the server's C module only implement the priority.
     """
     options = b"%d" % priority if check_priority(priority) else b""
     if has_tags(payload) and (tags := read_tags(payload)):
@@ -193,7 +203,7 @@ def _decode_enqueue(
     raise queue_full_error(transition, queue, job_id, reply)
 
 
-# The handles of the individual transitions, which narrow the verdict.
+# Shortcuts for `enqueue_job`, one for each way of enqueuing. They exist for their more precise return types.
 
 
 def enqueue(
@@ -206,7 +216,10 @@ def enqueue(
 def genqueue(
     keys: QueueKeys, job_id: JobId, payload: bytes, **options: Unpack[JobOptions]
 ) -> Call[Enqueued | Duplicate]:
-    """Like `enqueue`, but require a lane. A worker is woken if it is serviceable. Safe to retry until it completes."""
+    """Like `enqueue`, but require a lane.
+
+    A worker is woken if the lane may start a job. Safe to retry until the job completes.
+    """
     check_lane(cast("LaneName", options.get("lane")))
     return enqueue(keys, job_id, payload, **options)
 
@@ -256,6 +269,7 @@ def enqueue_many(keys: QueueKeys, jobs: Sequence[NewJob]) -> Call[tuple[Enqueued
         args += encode_job(job)
     job_ids = tuple([JobId.parse(job.job_id) for job in jobs])
     width = len(ENQUEUE_MANY.more_args)
+    # Each job has `width` arguments, of which the first is its id and the last is its options.
     args[::width] = map(str.encode, job_ids)
     decode = partial(decode_enqueue_many, keys.queue, job_ids)
     needs_script = b"\n" in b"".join(cast("list[bytes]", args[width - 1 :: width]))
@@ -277,11 +291,14 @@ def decode_enqueue_many(queue: str, job_ids: tuple[JobId, ...], reply: Reply) ->
     return tuple(filter(None, verdicts))
 
 
-# The functions below accept the calls of any transition with `retry="resend_missing"`.
+# If the reply to an enqueue is lost, sending the call again could repeat a job that has completed in the meantime. The
+# client therefore looks up the call's jobs, and only resends those that the server does not know. It uses the functions
+# below for that. They accept the calls of any transition with `retry="resend_missing"`.
 
 
 def jobs_in(call: Call[object]) -> list[tuple[JobId, bytes]]:
     """Return the id and payload of each job that a call enqueues."""
+    # The arguments of each job start with its id and its payload. A call for a single job has no repeated group.
     step = len(call.transition.more_args) or len(call.args)
     return list(zip(_job_ids(call.args[::step]), cast("Sequence[bytes]", call.args[1::step]), strict=True))
 
@@ -312,7 +329,12 @@ MARK_RESENT = Transition(name="mark_resent", keys=("resent",), args=(), more_arg
 
 
 def mark_resent(keys: QueueKeys, job_ids: Sequence[JobId]) -> Call[int]:
-    """Make ids stay duplicates after their jobs complete, for 10 minutes, and return their number. Safe to retry."""
+    """Mark the ids of jobs that are about to be sent a second time, and return their number.
+
+    The first request may only be stalled, and could arrive after the job has completed and its id is free again. For 10
+    minutes, the server therefore treats a marked id as a duplicate if its job is known to have completed. Safe to
+    retry.
+    """
     check_batch("job_ids", job_ids)
     return MARK_RESENT.for_queue(keys, tuple(job_ids), decode_count_reply)
 
@@ -330,7 +352,7 @@ SWEEP_UNIQUE = Transition(
 def sweep_unique(keys: QueueKeys, *, recheck_ms: int, limit: int = 100, checked_ms: int | None = None) -> Call[int]:
     """Check up to `limit` unique keys, delete those that no job holds, and return how many were checked.
 
-    The others are checked again after `recheck_ms`. Safe to retry.
+    A key that is still held is checked again after `recheck_ms`. Safe to retry.
     """
     args = (check_number("recheck_ms", recheck_ms, minimum=1, maximum=MAX_HOLD_MS), check_limit(limit))
     return SWEEP_UNIQUE.for_queue(keys, with_checked_time(args, checked_ms), decode_count_reply)
@@ -340,7 +362,7 @@ GET_CHILDREN = Transition(name="get_children", keys=("job",), args=(), idempoten
 
 
 def get_children(keys: QueueKeys, job_id: JobId) -> Call[Children | Gone]:
-    """Read the results and errors that a flow parent has received. Read-only."""
+    """Read the results and errors that the parent job of a flow has received from its children. Read-only."""
     return GET_CHILDREN.for_job(keys, job_id, (), partial(_decode_get_children, job_id))
 
 

@@ -1,4 +1,9 @@
-"""Records for enqueuing jobs and unique jobs, and for reading the children of a flow."""
+"""Records for enqueuing jobs and unique jobs, and for reading the children of a flow.
+
+A *unique job* holds a key, and other jobs with that key are dropped as duplicates. A *lane* is a partition of a queue,
+such as the jobs of one tenant. A *limiter* enforces a task's limit. To *route* a job is to choose its shard, if its
+queue is split over several cluster nodes. A *flow* is a parent job that waits for its child jobs.
+"""
 
 from enum import StrEnum
 from typing import TypedDict
@@ -10,7 +15,7 @@ from echomq.protocol.keys import LaneName
 
 
 class UniqueRule(StrEnum):
-    """How long a job holds its unique key."""
+    """How long a job holds its unique key: until the job has finished, or only until it has started."""
 
     FINISHED = "finished"
     STARTED = "started"
@@ -27,7 +32,8 @@ class UniqueKey(Struct, frozen=True, gc=False):
         period_ms: The key is also held for this long after the enqueue, unless its job is dead or was deleted.
         max_delay_ms: How long debouncing may postpone the job in total.
         expires_at_ms: The Unix time at which the job stops blocking duplicates unless it is running.
-        spans_limiters: Whether jobs with this key can have different limiters. It is not sent to the server.
+        spans_limiters: Whether jobs with this key can have different limiters. It only routes the job, and is not sent
+            to the server.
         plain_id: The name that the key has without encryption. It only routes the job, and defaults to `dedup_id`.
     """
 
@@ -60,7 +66,8 @@ class NewJob(Struct, frozen=True, gc=False):
         delay_ms: Schedule the job this long from now on the server clock.
         at_ms: Schedule the job for this Unix time instead. A past time is due immediately.
         unique: Drop the job if another one holds this key.
-        last_error: For a scheduled job that retries a failed one, that job's error. It is then listed as retrying.
+        last_error: If this scheduled job retries another job that has failed, the error of that job. The new job is
+            then listed as retrying.
         limiter: Its task's limiter. The jobs of a limiter are routed together.
         is_ordered: Whether that limiter runs its jobs one at a time, in the order in which they were enqueued.
         plain_limiter: The name that the limiter has without encryption. It only routes the job, and defaults to
@@ -88,7 +95,8 @@ class NewJob(Struct, frozen=True, gc=False):
     @property
     def order_key(self) -> str | None:
         """A name shared by the jobs that have to reach the server in order, or None if their ids order them."""
-        if self.unique is not None and self.unique.rule is UniqueRule.DEBOUNCE:  # The last arguments win.
+        # Debouncing keeps the arguments of the enqueue that arrives last.
+        if self.unique is not None and self.unique.rule is UniqueRule.DEBOUNCE:
             return self.unique.dedup_id
         return self.limiter if self.is_ordered else None
 
@@ -102,7 +110,8 @@ class Enqueued(Struct, frozen=True, gc=False):
 class Scheduled(Struct, frozen=True, gc=False):
     """The job is waiting for its due time, either as a new job or as a retry.
 
-    With `is_undoing`, it has failed for good, and is ready to run the undos of its steps before it is dead-lettered.
+    With `is_undoing`, the job has failed for good. It is ready to run once more, to undo its durable steps before it is
+    dead-lettered.
     """
 
     job_id: JobId
@@ -112,8 +121,8 @@ class Scheduled(Struct, frozen=True, gc=False):
 class Duplicate(Struct, frozen=True, gc=False):
     """A job with this id already exists and was left unchanged. After a retried enqueue, this means success.
 
-    For a unique job, `job_id` can also be the job that holds the key. From `reprocess`, it is a dead job that
-    a rerun or another job with the same key has replaced.
+    For a unique job, `job_id` can also be the job that holds the key. `reprocess` returns this for a dead job that has
+    been replaced, either by a copy that runs again from a step or by another job with the same key.
     """
 
     job_id: JobId

@@ -1,6 +1,14 @@
 """Transitions that erase the data of jobs. `features/admin/bulk/erasure/` decides their order.
 
-`tagged` stands for members of the key `tags:due`, each of which is a job's tags followed by its id.
+An erasure removes the data of some jobs from every place that has a copy: the job's *row* (the hash that stores it),
+its output and result, its node in a workflow, the *history* of completed jobs, the tag index and some lists. Where one
+value holds data of many jobs, the client reads the value, edits it, and has the server replace it if it is unchanged.
+
+Each *transition* is one atomic server script. The functions here do no I/O: they return a `Call`, which a client sends
+and then decodes into a *verdict*, the typed reply.
+
+`tagged` lists entries of the tag index to remove. Each is a member of the key `tags:due`: a job's tags followed by its
+id.
 """
 
 from collections.abc import Iterable
@@ -19,7 +27,11 @@ ERASE = Transition(name="erase", keys=("base",), args=("id", "state"), more_args
 
 
 def erase(keys: QueueKeys, job_id: JobId, state: StoredState | None = None, tagged: Iterable[bytes] = ()) -> Call[str]:
-    """Erase a job's row, output and result, and return `ERASED` or the reason for leaving them. Safe to retry."""
+    """Erase a job's row, output and result, and return `ERASED` or the reason for leaving them.
+
+    The reasons are "running", "undo" (the job has yet to undo its durable steps), "moved" (to another queue) and
+    "left_state" (the job is not in `state`). Safe to retry.
+    """
     return ERASE.for_queue(keys, (job_id, (state or "").encode(), *tagged), _decode_erase, job_id)
 
 
@@ -34,7 +46,11 @@ ERASE_NODE = Transition(name="erase_node", keys=("base",), args=("workflow", "id
 
 
 def erase_node(keys: QueueKeys, workflow_id: JobId, job_id: JobId, *, force: bool = False) -> Call[int]:
-    """Erase a job from its workflow. Without `force`, return 0 instead if its node is enqueued. Safe to retry."""
+    """Overwrite a job's payload and outcome in its workflow, and return 1.
+
+    While the job's node is enqueued, the job or its outcome may still be on the way. Without `force`, the call then
+    changes nothing and returns 0. Safe to retry.
+    """
     return ERASE_NODE.for_queue(keys, (workflow_id, job_id, b"1" if force else b""), decode_count_reply)
 
 
@@ -46,7 +62,11 @@ ERASE_RECORDS = Transition(
 def erase_records(
     keys: QueueKeys, tagged: Iterable[bytes], number: int = 0, old: bytes = b"", new: bytes = b""
 ) -> Call[int]:
-    """Remove tags and replace a batch of the history, or return 0 if that is no longer `old`. Safe to retry."""
+    """Replace batch `number` of the history with `new`, remove the tags, and return 1.
+
+    If the batch no longer equals `old`, the call returns 0, and the caller has to read the batch again. A `number` of 0
+    only removes the tags. Safe to retry.
+    """
     return ERASE_RECORDS.for_queue(keys, (number, old, new, *tagged), decode_count_reply)
 
 
@@ -54,7 +74,7 @@ ERASE_ENTRY = Transition(name="erase_entry", keys=("list",), args=("old", "new")
 
 
 def erase_entry(key: bytes, old: bytes, new: bytes) -> Call[int]:
-    """Replace an entry of a list, or return 0 if it is gone. Safe to retry."""
+    """Replace the entry `old` of a list with `new` and return 1, or return 0 if the entry is gone. Safe to retry."""
     subject = QueueKeys.from_key(key).queue if key.startswith(b"emq:") else "the audit log"
     return Call(ERASE_ENTRY, (key,), (old, new), decode_count_reply, subject)
 
@@ -63,7 +83,10 @@ ERASE_USAGE = Transition(name="erase_usage", keys=("base",), args=("group",), id
 
 
 def erase_usage(keys: QueueKeys, lane: str) -> Call[int]:
-    """Delete the usage of a lane, and return the number of periods that had any. Safe to retry."""
+    """Delete the statistics of a lane (a partition of the queue, such as a tenant).
+
+    The verdict is the number of minutes and hours that had any. Safe to retry.
+    """
     return ERASE_USAGE.for_queue(keys, (check_lane(lane),), decode_count_reply)
 
 
@@ -71,7 +94,11 @@ READ_STORED = Transition(name="read_stored", keys=("base",), args=("name", "star
 
 
 def read_stored(keys: QueueKeys, name: str, start: int = 0) -> Call[tuple[int, list[list[bytes]]]]:
-    """Return the next `start`, or 0 at the end, and a page of a key's items, which stay encrypted. Read-only."""
+    """Read one page of a key that holds data of many jobs, such as `history`, without decrypting it.
+
+    The verdict is the next `start`, or 0 at the end, and the items. `read_stored.lua` describes the items of each key.
+    Read-only.
+    """
     return READ_STORED.for_queue(keys, (name.encode(), start), _decode_page)
 
 
@@ -86,7 +113,11 @@ FIND_UNLISTED = Transition(name="find_unlisted", keys=("base",), args=("cursor",
 
 
 def find_unlisted(keys: QueueKeys, cursor: int = 0) -> Call[tuple[int, list[list[bytes]]]]:
-    """Return the next cursor, or 0 at the end, and batches of the history that have lost their entry. Read-only."""
+    """Scan for batches of the history that its index, the list `history`, no longer names.
+
+    The list can be evicted or expire before its batches. The verdict is the next cursor, or 0 at the end, and
+    `[number, records]` for each batch. Read-only.
+    """
     return FIND_UNLISTED.for_queue(keys, (b"%d" % cursor,), _decode_scan)
 
 
@@ -101,7 +132,10 @@ FIND_ROWS = Transition(name="find_rows", keys=("base",), args=("cursor", "group"
 
 
 def find_rows(keys: QueueKeys, cursor: int = 0, *, lane: str = "") -> Call[tuple[int, list[JobId]]]:
-    """Return the next cursor, or 0 at the end, and some of the jobs that have a row. Read-only."""
+    """Scan the server's keys for job rows, and return the next cursor (0 at the end) and the ids that were found.
+
+    A search of the sets can miss a job that changes its state meanwhile, but the job's row keeps its key. Read-only.
+    """
     return FIND_ROWS.for_queue(keys, (b"%d" % cursor, lane.encode(errors="replace")), _decode_rows)
 
 

@@ -1,8 +1,16 @@
 """Transitions that admit, block and unblock the jobs of limited tasks.
 
-After claiming such a job, a worker calls `admit`. If that refuses, the worker sets the job aside with `block`. After
-either outcome is acknowledged, `advance_gates` makes as many blocked jobs ready as there is room for. A *rule* holds a
-limit's settings. It is either *declared* in the task's code, or set at run time by an operator.
+A *limiter*, called a *gate* in keys and scripts, enforces the limit of one task or key, such as two running jobs for
+each customer. A *rule* holds a limit's settings. A rule is either *declared* in the task's code, or set at run time by
+an operator.
+
+Claims know nothing of limiters. After claiming a job of a limited task, a worker therefore calls `admit`. If `admit`
+refuses, the worker sets the job aside with `block`. Once the job has been blocked, or has run and been acknowledged,
+`advance_gates` makes as many blocked jobs ready as there is room for. `sweep_gates` catches up if a worker misses that
+call.
+
+Each *transition* is one atomic server script. The functions here do no I/O: they return a `Call`, which a client sends
+and then decodes into a *verdict*, the typed reply.
 """
 
 from collections.abc import Mapping, Sequence
@@ -82,6 +90,8 @@ def admit(
 
 
 def _encode_rule(rule: LimiterRule) -> bytes:
+    # The format is `<concurrency>|<rate>,<quota>,...|<mode>`. The quota `j500/60000` allows 500 jobs in any minute, and
+    # `c9000/60000` allows a total cost of 9,000.
     rates = b",".join([_encode_rate(rule.rate), *map(_encode_quota, rule.quotas)])
     return b"|".join([_encode_concurrency(rule.concurrency), rates, rule.mode.encode()])
 
@@ -154,12 +164,14 @@ ADVANCE_GATES = Transition(
 def advance_gates(
     keys: QueueKeys, limiters: Sequence[tuple[str | None, EndedAttempt | None]]
 ) -> Call[LimitersAdvanced]:
-    """Unblock the jobs that these limiters have room for. Safe to retry, although worker time then counts again.
+    """Unblock the jobs that these limiters have room for.
+
+    Safe to retry, although an attempt's `used_ms` is then charged to its lane a second time.
 
     Args:
         keys: The queue's keys.
-        limiters: Up to 100 limiters, each with the attempt that has ended there, if any. None stands for the
-            limiter that the job last asked or was enqueued for.
+        limiters: Up to 100 limiters, each with the attempt that has ended there, if any. If the name is None, the
+            server uses the limiter that the attempt's job last asked or was enqueued for.
     """
     if len(limiters) > MAX_LIMITERS_PER_CALL:
         raise InvalidOptionError("the number of limiters", len(limiters), f"at most {MAX_LIMITERS_PER_CALL}")
@@ -192,7 +204,8 @@ def sweep_gates(keys: QueueKeys, declared: Mapping[str, LimiterRule]) -> Call[Li
 
     Args:
         keys: The queue's keys.
-        declared: All limits of the caller's tasks, by name. Those that no caller lists for a minute are removed.
+        declared: All limits of the caller's tasks, by name. A declared rule is removed once no caller has listed it for
+            a minute.
     """
     args = [arg for name, rule in declared.items() for arg in (check_gate(f"{name}:"), _encode_rule(rule))]
     return SWEEP_GATES.for_queue(keys, args, _decode_advanced)
@@ -242,6 +255,7 @@ def _decode_rule(reply: Reply) -> StoredRule:
                 rule = LimiterRule(decode_optional_int(concurrency), bucket, LimiterMode(mode.decode()), quotas)
             except (ValueError, TypeError):
                 raise MalformedReplyError from None
+            # The server stores a declared rule under `<limit>:`, and an operator's rule under the plain task name.
             return StoredRule(decode_text(name).removesuffix(":"), name.endswith(b":"), rule, waiting)
     raise MalformedReplyError
 

@@ -1,4 +1,8 @@
-"""Records for limiters. A limiter enforces a task's `limit` for one key, or an operator's limit or pause of a task."""
+"""Records for limiters. A limiter enforces a task's `limit` for one key, or an operator's limit or pause of a task.
+
+A worker asks the limiter before it starts a job. A job that is refused is *blocked* until the limiter has room. A
+*permit* is one start that a rate limit allows. A *lane* is a partition of a queue, such as the jobs of one tenant.
+"""
 
 from enum import StrEnum
 from typing import Final
@@ -25,7 +29,10 @@ class LimiterMode(StrEnum):
 
 
 class Quota(Struct, frozen=True):
-    """At most `count` jobs start in any `period_ms`, or with `is_cost`, jobs whose costs add up to `count`."""
+    """A limit of `count` job starts in any `period_ms`.
+
+    With `is_cost`, the limit applies to the sum of those jobs' costs instead of their number.
+    """
 
     count: int
     period_ms: int
@@ -65,7 +72,8 @@ class Admitted(Struct, frozen=True):
     Attributes:
         needs_advance: Other jobs wait for the next permit: call `advance_gates`.
         joined_late: The job was enqueued without its ordered limiter, so it may be out of order.
-        has_other_hash: The job was enqueued for another limiter, and one of the two has a hashed key.
+        has_other_hash: The job was enqueued for a different limiter than the worker has computed, and one of the two
+            names has a key that encryption has hashed.
     """
 
     needs_advance: bool
@@ -107,14 +115,16 @@ class Blocker(Struct, frozen=True):
     """Why a limiter does not let a job start. A field is None unless it is one of the reasons.
 
     Attributes:
-        limiter: The name of the limiter. That of a declared limit contains a colon.
+        limiter: The name of the limiter. It contains a colon if the limit is declared in a task's code.
         concurrency: The concurrency limit.
         opens_at_ms: When the rate limit next has a permit.
-        head: The unfinished job that is first in the line of an ordered limiter.
+        head: For a limiter that runs its jobs in order, the unfinished job that has to go first.
         is_head_dead: Whether that job is dead.
-        quota: The quota that has no room for the job after those whose turn it is. Of several, the last to have room.
-        fits_at_ms: The earliest time at which it has.
-        paced_until_ms: If the job waits for that quota's pace, the end of the period over which it is released.
+        quota: The quota that has no room for the job, once the jobs whose turn it is are counted. If there are several
+            such quotas, the last one to have room.
+        fits_at_ms: The earliest time at which that quota has room.
+        paced_until_ms: When lanes can compete, a quota is released gradually over its period. If the job waits for that
+            release, this is the end of the period.
     """
 
     limiter: str
@@ -132,8 +142,8 @@ class BlockedJobs(Struct, frozen=True):
 
     Attributes:
         count: Their number.
-        first: The one with the lowest id.
-        wait_ms: About how long quotas hold back the last one. None if a limiter waits for an operator.
+        first: The job with the lowest id.
+        wait_ms: About how long quotas hold back the last job. None if a limiter waits for an operator.
         is_exhausted: Whether one of those quotas has no room now.
     """
 

@@ -1,4 +1,11 @@
-"""Transitions that manage existing jobs: cancel, remove, reprocess, reschedule and update."""
+"""Transitions that manage existing jobs: cancel, remove, reprocess, reschedule and update.
+
+Each *transition* is one atomic server script. The functions here do no I/O: they return a `Call`, which a client sends
+and then decodes into a *verdict*, the typed reply.
+
+A job's *row* is the hash that stores it. A *lane* is a partition of a queue, such as the jobs of one tenant. A *flow
+parent* is a job that waits for its child jobs. `Locked` and the other verdicts are described in `records.py`.
+"""
 
 from functools import partial
 from typing import Final
@@ -91,9 +98,12 @@ REMOVE = Transition(
 def remove(keys: QueueKeys, job_id: JobId, *, dedup_id: str | None = None) -> Call[Removed | Gone | Locked]:
     """Delete a job in any state, even a corrupt one, along with its log and stored result.
 
-    A running job that holds back others is `Locked`; use `cancel`. The worker of any other job gets `Gone` when it
-    acknowledges. `dedup_id` is released if it refers to this job. Safe to retry: the second call returns `Gone`.
+    If other jobs must not overlap with a running job, because of a limit or a unique key, the verdict is `Locked`; use
+    `cancel` instead. Any other running job is deleted, and its worker gets `Gone` when it acknowledges.
+
+    `dedup_id` is released if it refers to this job. Safe to retry: the second call returns `Gone`.
     """
+    # The script always takes this key, so the bare prefix is a placeholder when there is no deduplication id.
     dedup_key = keys.base + b"de:" if dedup_id is None else keys.dedup(dedup_id)
     return REMOVE.for_job(
         keys,
@@ -105,7 +115,7 @@ def remove(keys: QueueKeys, job_id: JobId, *, dedup_id: str | None = None) -> Ca
 
 
 def remove_in_state(keys: QueueKeys, job_id: JobId, state: StoredState) -> Call[Removed | Gone | Locked | StateChanged]:
-    """Like `remove`, but only if the job is still in `state`. A corrupt job is in any state. Safe to retry."""
+    """Like `remove`, but only if the job is still in `state`. A corrupt job matches every state. Safe to retry."""
     verdicts: StatusTable[Removed | Gone | Locked | StateChanged]
     verdicts = {1: Removed, -1: Gone, "EMQLOCK": Locked, b"changed": StateChanged}
     args = (job_id, b"", state.encode())
@@ -124,10 +134,15 @@ REPROCESS = Transition(
 def reprocess(
     keys: QueueKeys, job_id: JobId, *, reset_attempts: bool = False, force: bool = False
 ) -> Call[Reprocessed | Compensated | Duplicate | NotDead | Locked | Gone]:
-    """Make a dead job ready again, unless a rerun or a job with its unique key has replaced it: that is `Duplicate`.
+    """Make a dead job ready again.
 
-    Without `reset_attempts`, a job that had used all its attempts gets only one more. Without `force`, one that has
-    cleaned up returns `Compensated`. Safe to retry: the second call returns `NotDead`.
+    The verdict is `Duplicate` if the job has been replaced, either by a copy that runs again from a step or by a job
+    with the same unique key.
+
+    Without `reset_attempts`, a job that had used all its attempts gets only one more. Without `force`, a job that has
+    undone its durable steps stays dead, and the verdict is `Compensated`.
+
+    Safe to retry: the second call returns `NotDead`.
     """
     options = (b"1" if reset_attempts else b"", b"1") if force else (b"1",) if reset_attempts else ()
     return REPROCESS.for_job(
@@ -217,7 +232,11 @@ _FRONT_VERDICTS: Final[StatusTable[_FrontVerdict]] = {
 
 
 def move_to_front(keys: QueueKeys, job_id: JobId, *, task: str | None = None) -> Call[_FrontVerdict]:
-    """Put a pending job of `task` ahead of all others in its lane, for one claim. Safe to retry."""
+    """Put a pending job ahead of all others in its lane, until the job is next claimed.
+
+    With `task`, the name of the job's task, the server can check whether other jobs already wait for an operator's
+    limit on that task. Safe to retry.
+    """
     return MOVE_TO_FRONT.for_job(keys, job_id, (job_id, (task or "").encode()), status_decoder(job_id, _FRONT_VERDICTS))
 
 

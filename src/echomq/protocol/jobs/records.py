@@ -1,4 +1,7 @@
-"""Records for managing existing jobs."""
+"""The decoded replies of the calls that cancel, remove, retry or reorder an existing job.
+
+Expected outcomes, such as a job that is already dead, are returned as these values instead of being raised.
+"""
 
 from msgspec import Struct
 
@@ -18,7 +21,7 @@ class MovedToFront(Struct, frozen=True):
 
 
 class BehindOrdered(Struct, frozen=True):
-    """The job keeps its place, because an earlier job with its ordered key has to finish first."""
+    """The job keeps its place, because its limit is ordered and an earlier job with the same key has not finished."""
 
     job_id: JobId
 
@@ -67,7 +70,7 @@ class AlreadyDead(Struct, frozen=True):
 
 
 class Locked(Struct, frozen=True):
-    """The job is being moved, or another client implementation has locked it. Try again later.
+    """The job is being moved to another queue, or another client implementation has locked it. Try again later.
 
     `remove` also returns this for a running job that others must not overlap with. Use `cancel` instead.
     """
@@ -88,7 +91,10 @@ class Reprocessed(Struct, frozen=True):
 
 
 class Compensated(Struct, frozen=True):
-    """The job stays dead, because it has undone steps that a retry would skip as finished. `force=True` overrides."""
+    """The job stays dead, because it has already undone some of its durable steps.
+
+    A retry would skip those steps as finished. `force=True` retries the job anyway.
+    """
 
     job_id: JobId
 

@@ -1,4 +1,8 @@
-"""Records for inspecting and configuring lanes."""
+"""Records for inspecting and configuring lanes.
+
+A *lane* is a partition of a queue, such as the jobs of one tenant. These are the decoded replies of the calls in
+`calls.py`.
+"""
 
 from msgspec import Struct
 
@@ -39,7 +43,8 @@ class LaneInfo(Struct, frozen=True, kw_only=True):
         in_flight: The number of active jobs.
         limit: The maximum number of active jobs, or None for no limit.
         weight: Its share of worker time, relative to the other lanes.
-        oldest: The waiting job with the lowest id, among the lane's highest and four lowest priorities.
+        oldest: The waiting job with the lowest id. Only the highest and the four lowest priorities in the lane are
+            searched.
     """
 
     lane: str

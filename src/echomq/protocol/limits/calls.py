@@ -1,6 +1,14 @@
 """Transitions that set and read rate limits, default lane limits, backlog limits and timed pauses.
 
-The queue's concurrency limit is set with `queues.set_concurrency`.
+Each *transition* is one atomic server script. The functions here do no I/O: they return a `Call`, which a client sends
+and then decodes into a *verdict*, the typed reply.
+
+A *lane* is a partition of a queue, such as the jobs of one tenant. The wire protocol calls it a group. A queue has
+default limits for its lanes, which a lane's own limits replace. A rate limit is a token bucket, from which each claim
+takes one *permit* for each job. A *backlog limit* rejects enqueues while too many jobs are ready.
+
+An argument of `KEEP` leaves a stored limit unchanged. The queue's concurrency limit is set with
+`queues.set_concurrency`.
 """
 
 from collections.abc import Sequence
@@ -58,8 +66,8 @@ def set_limits(
 ) -> Call[LimitsUpdated]:
     """Set the queue's rate limit and the defaults for its lanes. None removes a limit. Safe to retry.
 
-    Stricter limits apply from the next claim. Lanes that already wait for a default only benefit from a looser one
-    after `recheck_lanes`, or when their wait ends. A changed rate starts with at least one permit.
+    Stricter limits apply from the next claim. If a default is loosened, a lane that already waits because of that
+    default only benefits after `recheck_lanes`, or when its wait ends. A changed rate starts with at least one permit.
 
     Args:
         keys: The queue's keys.
@@ -166,7 +174,10 @@ RESERVE_START = Transition(
 
 
 def reserve_start(keys: QueueKeys, job_id: JobId, token: Token, *, held_ms: int) -> Call[int | None]:
-    """Count a job that was claimed `held_ms` ago against the rate limits as of now instead.
+    """Return the permit that a job's claim took `held_ms` ago, and take a permit for starting now.
+
+    A worker calls this for a job that has waited in the worker since its claim. Otherwise jobs that were claimed at the
+    allowed rate could all start at once.
 
     The verdict is how many milliseconds the job must wait before it starts, or None if neither the queue nor any lane
     has a rate limit. Not safe to retry: a second call may take another permit.
@@ -263,7 +274,7 @@ SET_MAX_BACKLOG = Transition(
 def set_max_backlog(
     keys: QueueKeys, limit: int | Unlimited | None, *, lane: LaneName | None = None, each_lane: bool = False
 ) -> Call[None]:
-    """Set or remove the queue's backlog limit. Jobs beyond it stay. Safe to retry.
+    """Set or remove the queue's backlog limit. Existing jobs beyond the limit are kept. Safe to retry.
 
     Args:
         keys: The queue's keys.

@@ -1,4 +1,8 @@
-"""Records for rate limits, default lane limits, backlog limits and timed pauses."""
+"""Records for rate limits, default lane limits, backlog limits and timed pauses.
+
+A *lane* is a partition of a queue, such as the jobs of one tenant. A queue has default limits for its lanes, which a
+lane's own limits replace. A *backlog limit* rejects enqueues while too many jobs are ready.
+"""
 
 from collections.abc import Mapping
 from typing import Final, Literal, TypeAlias
@@ -26,8 +30,9 @@ _MAX_BUCKET_SIZE: Final = 5 * 10**14
 class RateLimit(Struct, frozen=True):
     """A token bucket that holds `burst` permits and gains `count` permits per `period_ms`. Each claimed job takes one.
 
-    At most `burst + t * count / period_ms` jobs start in any `t` milliseconds. A full bucket gains nothing, so with a
-    burst of 1 any delay in claiming a job is lost. To reach the rate, the burst must cover that delay.
+    At most `burst + t * count / period_ms` jobs start in any `t` milliseconds. A full bucket gains nothing. With a
+    burst of 1, the time that a worker needs to claim the next job is therefore never made up, and fewer jobs start
+    than the rate allows. To reach the rate, the burst must cover that time.
 
     Raises:
         InvalidOptionError: A value is not a positive integer, or is too large.
@@ -92,7 +97,8 @@ class QueueLimits(Struct, frozen=True, kw_only=True):
         paused_by: The job that has asked for that pause by raising `RateLimited`, or None if an operator has.
         limited_until_ms: When `rate` allows the next job, if it allows none now.
         throttled_lanes: The number of lanes whose jobs wait for a rate limit, a timed pause or `lane_concurrency`.
-        next_lane_ms: The earliest time at which a rate limit or timed pause reopens one of them. It may have passed.
+        next_lane_ms: The earliest time at which a rate limit or timed pause lets one of those lanes start a job. The
+            time may have passed.
         lanes: The requested lanes, in order.
     """
 

@@ -1,6 +1,15 @@
 """Maintenance transitions: promote due jobs, reap expired leases, purge dead jobs and repair a queue.
 
-Each call processes one batch.
+To *promote* a delayed job is to make it ready once it is due. To *reap* is to recover a job whose worker has stopped
+renewing its lease. To *purge* is to delete old dead jobs. Workers do these in the background, and each call processes
+one batch.
+
+Each *transition* is one atomic server script. The functions here do no I/O: they return a `Call`, which a client sends
+and then decodes into a *verdict*, the typed reply.
+
+A *lane* is a partition of a queue, such as the jobs of one tenant. The wire protocol calls it a group. *Base clients*
+are other implementations of the protocol, which do not maintain echomq's additional keys, such as its registry of
+lanes.
 """
 
 from functools import partial
@@ -67,8 +76,9 @@ def reap(
         keys: The queue's keys.
         limit: Maximum number of jobs.
         max_attempts: The attempt limit for jobs without their own. None is unlimited.
-        max_crashes: Dead-letter a job on this many crashes, even if it has attempts left. Each expiry is one crash,
-            unless the attempt was abandoned after its timeout. None does not count them.
+        max_crashes: Dead-letter a job on this many crashes, even if it has attempts left. Each expired lease counts as
+            one crash, unless a worker has made the lease expire because the attempt timed out. None does not count
+            crashes.
     """
     attempt_limit = b"" if max_attempts is None else check_number("max_attempts", max_attempts, minimum=1)
     args: tuple[Arg, ...] = (keys.base, check_limit(limit), attempt_limit, b"ids")
@@ -121,8 +131,11 @@ def purge(
 ) -> Call[Purged]:
     """Delete jobs that have been dead for the period of the queue's retention policy, or else for `age_ms`.
 
-    Jobs dead-lettered by other clients have no timestamp, so their id's is used. Pass the verdict's `after` to the next
-    call until it is None. Safe to retry.
+    Jobs dead-lettered by other clients have no time of death, so the timestamp in their id is used. Pass the verdict's
+    `after` to the next call until it is None. Safe to retry.
+
+    `checked_ms` is the server time from `check_clock`. If that check is over 10 seconds old, the call does nothing,
+    because the clock may have jumped since.
     """
     args = (check_number("age_ms", age_ms), check_limit(limit), b"" if after is None else JobId.parse(after))
     return PURGE.for_queue(keys, with_checked_time(args, checked_ms), _decode_purge)
@@ -234,7 +247,7 @@ LIST_FEATURES = Transition(name="list_features", keys=("base",), args=(), idempo
 def list_features(keys: QueueKeys) -> Call[tuple[str, ...]]:
     """Return the names of the features in use, such as `gates` or `lanes`. Safe to retry.
 
-    The periodic checks of any other feature would find nothing.
+    Workers use this to skip the periodic checks of the other features, which would find nothing.
     """
     return LIST_FEATURES.for_queue(keys, (), _decode_features)
 
@@ -256,7 +269,11 @@ SWEEP_EXPIRED = Transition(
 
 
 def sweep_expired(keys: QueueKeys, *, limit: int = 100, checked_ms: int | None = None) -> Call[int]:
-    """Delete up to `limit` keys whose time in `expiries` has passed, and return their number. Safe to retry."""
+    """Delete up to `limit` keys whose time in `expiries` has passed, and return their number. Safe to retry.
+
+    Some keys must not have a TTL, because the server could then evict them. The sorted set `expiries` lists those keys
+    by the time at which they expire.
+    """
     return SWEEP_EXPIRED.for_queue(keys, with_checked_time((check_limit(limit),), checked_ms), decode_count_reply)
 
 
@@ -279,7 +296,11 @@ LEAD_SWEEPS = Transition(name="lead_sweeps", keys=("leader",), args=("id", "ttl_
 
 
 def lead_sweeps(namespace: str | None, group: str, worker_id: str, *, ttl_ms: int) -> Call[int]:
-    """Return 1 if this worker does the maintenance for its `group` of workers for `ttl_ms`, else 0. Safe to retry."""
+    """Try to become or remain the one worker that does the periodic maintenance for a `group` of workers.
+
+    The verdict is 1 if this worker leads for the next `ttl_ms`, and otherwise 0. The group consists of interchangeable
+    workers, and is not a lane. Safe to retry.
+    """
     args = worker_id.encode(), check_number("ttl_ms", ttl_ms, maximum=3_600_000)
     return Call(
         LEAD_SWEEPS,

@@ -3,6 +3,10 @@
 The *registries* list the queues in use and the live workers, each of which sends a periodic status *report*. A worker's
 *desired state* is what an operator has asked of it, such as a pause. The *series* are job statistics per minute and
 hour, and a *mark* records the time of a deploy or of a loss of data.
+
+Each *transition* is one atomic server script. The functions here do no I/O: they return a `Call`, which a client sends
+and then decodes into a *verdict*, the typed reply. A queue's *wire name* is its name in the keys, which includes its
+namespace.
 """
 
 from collections.abc import Mapping, Sequence
@@ -66,6 +70,7 @@ def unregister_queue(keys: QueueKeys) -> Call[int]:
 
 
 def _registered_name(keys: QueueKeys) -> bytes:
+    # Leave out the shard, so that a sharded queue is registered once.
     return QueueKeys(keys.queue, keys.namespace).wire_name.encode()
 
 
@@ -169,7 +174,10 @@ SET_CONTROL = Transition(name="set_control", keys=("base", "control"), args=("id
 
 
 def set_control(keys: QueueKeys, control_id: str, field: ControlField, value: int) -> Call[int]:
-    """Set a field of a worker's desired state, given its first queue, and return 1. Safe to retry."""
+    """Set a field of a worker's desired state, and return 1.
+
+    The desired state is stored among the keys of the worker's first queue, so `keys` must be those. Safe to retry.
+    """
     args = (control_id.encode(), field.encode(), check_number("value", value))
     return SET_CONTROL.for_queue(keys, args, decode_count_reply, control=keys.control(control_id))
 
@@ -238,9 +246,9 @@ RECORD_USAGE = Transition(
 
 
 def record_usage(keys: QueueKeys, records: Mapping[str, bytes], *, since_ms: int, at_ms: int) -> Call[int]:
-    """Add what lanes have used between two times on the server clock, and return the number of records.
+    """Add the worker time that lanes (partitions of the queue, such as tenants) have used between two server times.
 
-    Not safe to retry: the time would be counted twice.
+    The verdict is the number of records. Not safe to retry: the time would be counted twice.
     """
     check_number("the number of records", len(records), maximum=MAX_LANES + 1)
     minute = check_number("at_ms", at_ms) // MINUTE_MS
@@ -282,7 +290,7 @@ APPEND_AUDIT = Transition(
 
 
 def append_audit(namespace: str | None, entry: bytes, *, keep: int) -> Call[int]:
-    """Add an entry, keep the newest `keep` and return how many are stored. Not safe to retry."""
+    """Add an entry to the audit log, keep the newest `keep` and return how many are stored. Not safe to retry."""
     args = (check_bytes("entry", entry), check_number("keep", keep, minimum=1))
     return Call(APPEND_AUDIT, (audit_key(namespace),), args, decode_count_reply, _SUBJECT)
 
@@ -291,7 +299,7 @@ READ_AUDIT = Transition(name="read_audit", keys=("audit",), args=("start", "coun
 
 
 def read_audit(namespace: str | None, *, start: int, count: int) -> Call[tuple[int, list[bytes]]]:
-    """Return the length of the log and up to `count` entries from index `start`, newest first. Safe to retry."""
+    """Return the audit log's length and up to `count` entries from index `start`, newest first. Safe to retry."""
     args = (check_number("start", start), check_number("count", count, minimum=1, maximum=MAX_BATCH_SIZE))
     return Call(READ_AUDIT, (audit_key(namespace),), args, _decode_read_audit, _SUBJECT)
 
@@ -349,6 +357,8 @@ def _decode_marks(reply: Reply) -> list[Mark]:
     marks = []
     for name, at_ms in _decode_pairs(reply).items():
         with suppress(ValueError):  # Anyone can add markers.
+            # A name is `deploy <time> <release>`, `clock <minute> <seconds>` or `loss <time> <lost from>`. The middle
+            # part only makes every worker that reports the same event choose the same name.
             kind, _, detail = name.split(" ", 2)
             if kind == "clock":
                 marks.append(Mark(int(at_ms), jump_ms=int(detail) * 1000))
@@ -358,12 +368,16 @@ def _decode_marks(reply: Reply) -> list[Mark]:
 
 
 def mark_deploy(namespace: str | None, release: str, *, previous_ms: int) -> Call[int]:
-    """Mark a deploy. Workers that name the same previous one add a single mark. Safe to retry."""
+    """Mark a deploy.
+
+    Workers that pass the same release and `previous_ms`, the time of the previous deploy, add a single mark. Safe to
+    retry.
+    """
     return add_markers(namespace, _MARKS, [f"deploy {previous_ms} {release}"], keep=_MAX_MARKS)
 
 
 def mark_jump(namespace: str | None, jump_ms: int, *, now_ms: int) -> Call[int]:
-    """Mark a jump of the clock. Those who notice it within the same minute add a single mark. Safe to retry."""
+    """Mark a jump of the clock. Callers that report it within the same minute add a single mark. Safe to retry."""
     return add_markers(namespace, _MARKS, [f"clock {now_ms // 60_000} {round(jump_ms / 1000)}"], keep=_MAX_MARKS)
 
 
@@ -386,7 +400,8 @@ CHECK_CONTINUITY = Transition(
 def check_continuity(namespace: str | None, seen_ms: int) -> Call[tuple[int, int | None]]:
     """Check whether the server has lost data since the call that returned `seen_ms`. Safe to retry.
 
-    The verdict is the next `seen_ms`, and the time after which writes were lost, or None.
+    Each call stores its time on the server. If the time of the caller's previous call is missing, a restart or a
+    failover has lost writes. The verdict is the next `seen_ms`, and the time after which writes were lost, or None.
     """
     keys = shared_key("continuity", namespace, "workers"), shared_key("markers", namespace, _MARKS)
     return Call(CHECK_CONTINUITY, keys, (check_number("seen_ms", seen_ms),), _decode_continuity, _WORKERS)

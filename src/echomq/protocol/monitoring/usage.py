@@ -1,8 +1,12 @@
 """The worker time that a queue's lanes have used, in bounded memory. See docs/protocol/monitoring.md.
 
+A *lane* is a partition of a queue, such as the jobs of one tenant. A queue can have far too many lanes to store
+statistics for each, so workers only keep the heaviest lanes of each minute and hour, along with the exact total.
+
 This is the Misra-Gries summary of frequent items. Each lane has a *score*, which grows with its time. When there are
-too many lanes, the same amount is deducted from every score, and the lanes with nothing left are dropped. Old lanes
-thus make room for one that becomes heavy later. Summaries are merged by adding them up.
+too many lanes, the same amount is deducted from every score, and the lanes with nothing left are dropped. For example,
+with room for two lanes, the scores 9, 5 and 2 become 7 and 3. Old lanes thus make room for a lane that becomes heavy
+later. Summaries are merged by adding them up.
 """
 
 from typing import Final, Self
@@ -24,7 +28,10 @@ _MAX_LANES_IN_MEMORY: Final = 1_000
 
 
 class UsageRecord(Struct, gc=False):
-    """What a lane has used since it was last added to a summary. The score of the total is the sum of deductions."""
+    """What a lane has used since it last entered a summary.
+
+    A summary's total is such a record too. There, `score_us` is the sum of all deductions.
+    """
 
     score_us: int = 0
     time_us: int = 0
@@ -75,6 +82,7 @@ class UsageSummary:
     def trim(self) -> None:
         """Keep up to `MAX_LANES` lanes, as `record_usage.lua` does, and drop the invalid names of other clients."""
         if len(self.lanes) > MAX_LANES:
+            # Deduct the score of the heaviest lane that does not fit, which drops that lane and all lighter ones.
             deduction = max(sorted([record.score_us for record in self.lanes.values()])[-MAX_LANES - 1], 1)
             self.total.score_us += deduction
             self.lanes = {lane: record for lane, record in self.lanes.items() if record.score_us > deduction}
@@ -83,7 +91,11 @@ class UsageSummary:
         self.lanes = {lane: record for lane, record in self.lanes.items() if is_lane_name(lane)}
 
     def max_uncounted_us(self, record: UsageRecord) -> int:
-        """Return how much more time a lane may have used: the deductions that were made without it."""
+        """Return how much more time a lane may have used than its record shows.
+
+        A lane may have been dropped before, and lost its record. It cannot have lost more than the deductions that were
+        made while its current record did not exist.
+        """
         return max(self.total.score_us - (record.time_us - record.score_us), 0)
 
     def encode(self) -> dict[str, bytes]:

@@ -1,4 +1,13 @@
-"""The steps of a move, and the queries that find unfinished moves and the copy of a moved job."""
+"""The steps of a move, and the queries that find unfinished moves and the copy of a moved job.
+
+A move takes a job to another queue, which may be on another cluster node, so one script cannot do it. It has three
+steps, each of which is safe to repeat after an interruption. `begin_move` makes the job dead, so that it cannot run,
+and returns a *copy* with a new id. `accept_move` stores the copy in the target queue, at most once. `finish_move`
+deletes the original.
+
+The functions here do no I/O: each returns a `Call` of an atomic server script, which a client sends. A job's *row* is
+the hash that stores it.
+"""
 
 from collections.abc import Sequence
 
@@ -36,7 +45,8 @@ class JobCopy(Struct, frozen=True):
     output: Sequence[bytes] = ()
 
 
-# Each step must be confirmed before the next one runs, or a failover could undo only one.
+# Each step must reach the application's durability level before the next step runs. Otherwise a failover could undo an
+# earlier step and keep a later one, which would lose or repeat the job.
 BEGIN_MOVE = Transition(
     name="begin_move",
     keys=("job", "base"),
@@ -57,7 +67,8 @@ def begin_move(
         keys: The queue's keys.
         job_id: The job to move.
         state: Pending, scheduled or dead.
-        to: The queue and the id of the copy. Without them, nothing is changed and `Movable` replaces a new copy.
+        to: The queue and the id of the copy. If None, the call only checks the job, and returns `Movable` where it
+            would have begun a move.
     """
     copy = (to[1], to[0].wire_name.encode()) if to else (b"", b"")
     return BEGIN_MOVE.for_job(keys, job_id, (job_id, state.encode(), *copy), _decode_begin_move)
@@ -74,6 +85,7 @@ def _decode_begin_move(reply: Reply) -> JobCopy | Movable | str:
 
 
 def _decode_copy(moved_to: Reply, fields: Sequence[bytes] = (), output: Sequence[bytes] = ()) -> JobCopy:
+    # `target` is the name that the target queue has in its keys.
     match decode_bytes(moved_to).split():
         case [target, job_id, state, due]:
             return JobCopy(QueueKeys.from_key(b"emq:{%b}:" % target), decode_job_id(job_id), state, due, fields, output)

@@ -1,4 +1,11 @@
-"""Transitions that lease node ids, which keep job ids unique across processes. See docs/protocol/ids.md."""
+"""Transitions that lease node ids, which keep job ids unique across processes. See docs/protocol/ids.md.
+
+Clients generate job ids themselves, from the time and a *node id* of 0 to 1023, which is unrelated to cluster nodes. A
+process leases its node id from the server together with a *high-water mark*, the latest time that it may put into an
+id. The next holder starts after that mark, so their ids differ even if their clocks disagree.
+
+The functions here do no I/O: each returns a `Call` of an atomic server script, which a client sends.
+"""
 
 from echomq._utils.validation import check_number
 from echomq.errors import InvalidOptionError

@@ -2,6 +2,13 @@
 
 The outbox is a table in the application's SQL database, and each row holds an encoded enqueue. Sending a row also sets
 a key on the server, its *marker*, which makes any later send of that row do nothing.
+
+Each *transition* is one atomic server script. The functions here do no I/O: they return a `Call`, which a client sends
+and then decodes into a *verdict*, the typed reply. The script `relay` includes the enqueue scripts, so it checks the
+marker, runs the stored call and sets the marker in one step.
+
+A marker cannot be kept forever. A client must therefore send a row within `SEND_WINDOW_MS` of reading it, and the
+marker only expires `MARKER_TTL_MS` after the table has recorded the row as done.
 """
 
 from collections.abc import Sequence
@@ -64,6 +71,7 @@ def relay(
         deadline_ms: The Unix time on the server clock after which the call is refused.
         mark: Which replies mean that the row has been sent.
     """
+    # The script always takes two marker keys. Without a previous row, it gets this row's marker twice.
     call_keys = (keys.relay_marker(marker_id), keys.relay_marker(previous or marker_id), *call.keys)
     args: tuple[Arg, ...] = (
         check_number("deadline_ms", deadline_ms),
@@ -76,6 +84,7 @@ def relay(
 
 def read_marker(keys: QueueKeys, job_id: JobId, marker_id: str) -> Call[Relayed | NotRelayed]:
     """Ask whether a row has been sent. Changes nothing."""
+    # A deadline of 0 has always passed, so the script only checks the marker and runs nothing.
     return relay(keys, job_id, StoredCall("none", [], []), marker_id=marker_id, deadline_ms=0, mark=MarkRule.NEVER)
 
 
@@ -108,7 +117,11 @@ FINISH_RELAY = Transition(
 def finish_relay(
     keys: QueueKeys, marker_ids: Sequence[str], *, caller_ms: int, ttl_ms: int = MARKER_TTL_MS
 ) -> Call[int]:
-    """Let the markers of rows expire that no client can read any more, and return how many exist. Safe to retry."""
+    """Let the markers of finished rows expire after `ttl_ms`, and return how many of the markers exist.
+
+    Call this once no client can read the rows from the table any more. `caller_ms` is the Unix time on the caller's
+    clock. The call also deletes expired keys, but only those that have expired on that clock too. Safe to retry.
+    """
     check_batch("marker_ids", marker_ids)
     args: tuple[Arg, ...] = (
         check_number("ttl_ms", ttl_ms, minimum=1),

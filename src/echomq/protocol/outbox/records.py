@@ -1,4 +1,8 @@
-"""Records for `relay`, which sends an enqueue that was stored as a row of an SQL table, the transactional outbox."""
+"""Records for `relay`, which sends an enqueue that was stored as a row of an SQL table, the transactional outbox.
+
+The application writes the row in its own database transaction. After the commit, one or more clients send the row to
+the server. The server *marks* the row as sent, so that sending it again does nothing.
+"""
 
 from enum import StrEnum
 
@@ -8,7 +12,7 @@ from echomq.protocol.ids import JobId
 
 
 class StoredCall(Struct, frozen=True, array_like=True):
-    """A call that has been encoded, so that any release can send it without knowing its options."""
+    """A call that has been encoded, so that any release of echomq can send it without knowing its options."""
 
     transition: str
     keys: list[bytes]
@@ -19,13 +23,13 @@ class MarkRule(StrEnum):
     """When `relay` marks a row as sent, after which sending it again does nothing."""
 
     NEVER = "never"
-    """Not after this call, because the row has further calls."""
+    """Do not mark the row yet, because it has further calls."""
     CREATED = "created"
-    """Unless the job's id exists. The id was generated, so that would be a collision with an unrelated job."""
+    """Mark the row unless the job's id exists. The id was generated, so a job with that id is an unrelated one."""
     EXISTS = "exists"
-    """Even if the job's id exists. The application chose the id, so that is the same job."""
+    """Mark the row even if the job's id exists. The application chose the id, so a job with that id is the same job."""
     CANCEL = "cancel"
-    """The row counts as sent without running the transition."""
+    """Mark the row without running its call, so that the job is never enqueued."""
 
 
 class Relayed(Struct, frozen=True):

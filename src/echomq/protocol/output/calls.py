@@ -2,6 +2,10 @@
 
 Output is what a running task streams to its callers. Each value or log line is one *chunk* in a Valkey stream, and its
 id there is the *cursor* from which a reader continues.
+
+Each *transition* is one atomic server script. The functions here do no I/O: they return a `Call`, which a client sends
+and then decodes into a *verdict*, the typed reply. A chunk is stored as `<type> <part> <data>`, which `records.py`
+explains.
 """
 
 import re
@@ -53,7 +57,23 @@ def append_output(
     force: bool = False,
     is_hook: bool = False,
 ) -> Call[Updated | Gone | Stale]:
-    """Append chunks from `pack_chunk`, which `writer` has numbered from `first`. Safe to retry."""
+    """Append chunks to a job's output.
+
+    Safe to retry: the chunks are numbered, so the server stores none of them twice.
+
+    Args:
+        keys: The queue's keys.
+        job_id: The running job.
+        token: The fencing token from the claim.
+        chunks: Values from `pack_chunk`.
+        writer: A random name for the attempt, in letters and digits.
+        first: The number of the first of these chunks. Each writer counts from 1.
+        keep_ms: How long the output outlives the job.
+        budget: The bytes of memory that the data of finished jobs may take, or 0 if that is not known.
+        parts: Opaque state that is stored with the job for its next attempt. Empty keeps the stored state.
+        force: Write even if the server is at `maxmemory`, unless that would start a new stream.
+        is_hook: Whether the chunks come from a hook that runs after the attempt, when the job may already be dead.
+    """
     check_batch("chunks", chunks)
     first, keep_ms = check_number("first", first, minimum=1), check_number("keep_ms", keep_ms)
     numbers = first, keep_ms, _MAX_STREAM_BYTES, check_number("budget", budget)
@@ -104,6 +124,7 @@ def _decode_page(reply: Reply) -> OutputPage:
 
 
 def _decode_chunk(cursor: Reply, packed: Reply) -> StoredChunk:
+    # Report a malformed chunk as lost, so that the reader can continue after it.
     if (header := _HEADER.match(stored := decode_bytes(packed))) is None:
         return StoredChunk(decode_text(cursor), GAP, 0, b"")
     return StoredChunk(decode_text(cursor), header[1].decode(), int(header[2]), stored[header.end() :])
@@ -120,6 +141,12 @@ SWEEP_OUTPUT = Transition(
 
 
 def sweep_output(keys: QueueKeys, *, limit: int = 100, checked_ms: int | None = None) -> Call[int]:
-    """Handle up to `limit` streams that have expired or are due for a check, and return their number. Safe to retry."""
+    """Check up to `limit` output streams, delete those that have expired, and return how many were handled.
+
+    Completing a job does not touch its output, so workers call this periodically. Safe to retry.
+
+    `checked_ms` is the server time from `check_clock`. If that check is over 10 seconds old, the call does nothing,
+    because the clock may have jumped since.
+    """
     args = (check_number("limit", limit, minimum=1, maximum=MAX_BATCH_SIZE),)
     return SWEEP_OUTPUT.for_queue(keys, with_checked_time(args, checked_ms), decode_count_reply)

@@ -52,9 +52,11 @@ class OutputPage(Struct, frozen=True):
     """The reply of `read_output`.
 
     Attributes:
-        state: Whether the job can still add chunks. If it is gone, neither it nor its output is in this queue.
+        state: "waiting" while the job can still add chunks, and then "ended". It is "gone" if neither the job nor its
+            output is in this queue.
         is_watched: Whether the job's end will be published on its output channel.
-        is_restarted: Whether the stream does not continue from the cursor, so that the chunks are its first ones.
+        is_restarted: Whether the stream does not continue from the cursor, for example because it was trimmed. The page
+            then starts at the stream's oldest chunk.
         is_missing: Whether chunks that came before these have been lost.
         chunks: Up to `MAX_BATCH_SIZE` chunks.
     """

@@ -1,4 +1,12 @@
-"""Read-only transitions for inspecting jobs and queues."""
+"""Read-only transitions for inspecting jobs and queues.
+
+Each *transition* is one atomic server script. The functions here do no I/O: they return a `Call`, which a client sends
+and then decodes into a *verdict*, the typed reply.
+
+A job's *row* is the hash that stores it, and its id is in one of the sorted sets `pending`, `active`, `schedule` and
+`dead`. A *lane* is a partition of a queue, such as the jobs of one tenant. Each lane has its own set of ready jobs, so
+`pending`, the *flat set*, only holds those without a lane.
+"""
 
 from collections.abc import Sequence
 from functools import partial
@@ -48,6 +56,7 @@ BROWSE = Transition(
     effect="read",
 )
 
+# The scores of these sets are not times: `pending` has the negated priority, and `dead` has 0.
 _UNTIMED_SETS: Final = (SetName.PENDING, SetName.DEAD)
 
 
@@ -147,7 +156,9 @@ def count_lanes_ahead(keys: QueueKeys, lane: LaneName) -> Call[int]:
 def _decode_lanes_ahead(reply: Reply) -> int:
     match reply:
         case [b"position", int(), score, int(lower)]:
-            return lower if (decode_score(score) or 0) > 0 else 0  # A quiet lane has a negative score.
+            # The score is the worker time that the lane has used. A lane that has used so little that it goes ahead of
+            # the others has a negative score instead.
+            return lower if (decode_score(score) or 0) > 0 else 0
         case [b"gone"]:
             return 0
     raise MalformedReplyError
@@ -161,7 +172,8 @@ _OVERVIEW_COUNTS: Final = 13
 def overview(keys: QueueKeys, *, exact: bool = False) -> Call[Overview]:
     """Read a queue's settings and sizes, and how much of its work is due. Read-only.
 
-    With `exact`, it does not count the cancelled jobs that the server has evicted, which takes longer.
+    The server may have evicted the records of some cancelled jobs. With `exact`, those jobs are not counted, which
+    takes longer.
     """
     return OVERVIEW.for_queue(keys, (1,) if exact else (), _decode_overview)
 
@@ -171,6 +183,7 @@ def _decode_overview(reply: Reply) -> Overview:
         case [b"overview", int(now), (0 | 1) as paused, limit, since, list(sizes), startable] if (
             len(sizes) == _OVERVIEW_COUNTS
         ):
+            # The counts in the reply are in the order of the fields of `Overview`, from `pending` to `cancellations`.
             found = Overview(
                 now, paused == 1, decode_optional_int(limit), decode_optional_int(since), *map(decode_int, sizes)
             )
@@ -249,6 +262,8 @@ def decode_row(job_id: JobId, fields: dict[bytes, bytes]) -> StoredJob:
     wait = read_wait(fields)
     fields.pop(b"wait", None)
     state = decode_state(fields.pop(b"state", b""))
+    # A job that waits for a limit of its task is stored as scheduled, and a cancelled job can be stored as dead. The
+    # field `cancelled` holds the number of the cancelled attempt, so it only counts if the job has not run since.
     if state is StoredState.SCHEDULED and wait is not None and wait.kind is WaitKind.BLOCKED:
         state = StoredState.BLOCKED
     is_cancelled = fields.pop(b"cancelled", None) == fields[b"attempts"] and state is StoredState.DEAD

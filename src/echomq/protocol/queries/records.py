@@ -1,4 +1,8 @@
-"""Records for inspecting jobs and queues."""
+"""The decoded replies of the read-only calls that inspect jobs and queues.
+
+A job's *row* is the hash that stores it. A *lane* is a partition of a queue, such as the jobs of one tenant. A
+*limiter* enforces a task's limit.
+"""
 
 from collections.abc import Mapping
 from dataclasses import dataclass, field
@@ -25,9 +29,9 @@ class StoredJob(Struct, frozen=True, kw_only=True):
         max_attempts: The job's own attempt limit, if it has one.
         priority: From -100 to 100. Higher runs first within the job's lane.
         uncounted: Attempts that do not count against the limit.
-        unstarted_claims: Those of them that were released before the handler started.
+        unstarted_claims: How many of the uncounted attempts were released before the handler started.
         died_at_ms: When the job was dead-lettered.
-        ready_at_ms: When the job was last promoted or reprocessed.
+        ready_at_ms: When the job last became ready after a delay, or after it was dead.
         schedule: The name of the schedule that created the job.
         tick_ms: The scheduled time that the job represents.
         is_manual: Whether the schedule was run on request, so that `tick_ms` is only the time of that request.
@@ -136,10 +140,14 @@ class Overview(Struct, frozen=True):
         pending: The number of pending jobs without a lane.
         expired: The part of `active` whose leases have expired.
         due: The part of `scheduled` that is due.
+        completed: The lifetime number of completed jobs, without failed jobs that another job retries.
+        failed: The lifetime number of dead-lettered jobs.
         lanes: The number of lanes with waiting or active jobs.
-        due_maintenance: The number of schedules, repeatable jobs and limiters that are due, and of the kinds of
-            undelivered messages of workflows.
+        due_maintenance: The number of schedules, repeatable jobs and limiters that are due, plus 1 for each of the
+            three keys in which workflows have work waiting.
         blocked: The number of jobs that wait at a limiter. They are not part of `scheduled`.
+        cancelled: The number of cancelled jobs that are still stored. They are not part of `dead`.
+        cancellations: The lifetime number of cancelled jobs.
         startable: The number of jobs that the queue's rate limit or timed pause lets start within a second. None
             if it has neither.
     """

@@ -1,4 +1,12 @@
-"""Transitions that control a whole queue: pause, resume, limit, shard, drain and obliterate."""
+"""Transitions that control a whole queue: pause, resume, limit, shard, drain and obliterate.
+
+Each *transition* is one atomic server script. The functions here do no I/O: they return a `Call`, which a client sends
+and then decodes into a *verdict*, the typed reply.
+
+To *drain* a queue is to delete its waiting jobs, and to *obliterate* it is to delete all of its keys. The *flat set*
+holds the ready jobs that are in no lane (a partition of the queue, such as a tenant). A *shard* is one part of a queue
+that is split over several cluster nodes.
+"""
 
 from functools import partial
 
@@ -73,9 +81,14 @@ DECLARED_LIMITS = Transition(name="declared_limits", keys=("meta",), args=("decl
 
 
 def declared_limits(keys: QueueKeys, declaration: bytes = b"") -> Call[bytes]:
-    """Return the declaration of limits last applied to a queue, after storing `declaration` if given. Safe to retry."""
+    """Store `declaration` if it is given, and return the queue's stored declaration.
+
+    The declaration records which limits the application's code last set. A client compares it with its own code and
+    only applies the limits that differ, so an operator's change survives a restart. Safe to retry.
+    """
     args = (check_bytes("declaration", declaration),)
     call = DECLARED_LIMITS.for_queue(keys, args, decode_bytes)
+    # A call that only reads does not have to wait for the disk or the replicas.
     return call if declaration else call.exempt()
 
 

@@ -1,4 +1,4 @@
-"""Records for controlling a queue."""
+"""The decoded replies of the calls that resume, limit, shard or obliterate (delete) a whole queue."""
 
 from msgspec import Struct
 
@@ -24,7 +24,8 @@ class NotPaused(Struct, frozen=True):
 class HasActiveJobs(Struct, frozen=True):
     """Nothing was deleted, because jobs are active. Wait for them, or pass `force=True`.
 
-    Force does not delete a running job that holds back others. Cancel it first.
+    Even `force=True` does not delete a running job that has a limit or a unique key, because other jobs must not
+    overlap with it. Cancel such a job first.
     """
 
 
@@ -35,7 +36,7 @@ class ConcurrencyUpdated(Struct, frozen=True):
 
 
 class ShardCount(Struct, frozen=True):
-    """What one shard knows about its queue.
+    """What one shard (one part of a queue that is split over cluster nodes) knows about its queue.
 
     Attributes:
         count: The number of shards, or None if none is stored.

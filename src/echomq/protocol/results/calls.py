@@ -1,4 +1,12 @@
-"""Transitions that read and watch job results, read the history and record failed attempts."""
+"""Transitions that read and watch job results, read the history and record failed attempts.
+
+Each *transition* is one atomic server script. The functions here do no I/O: they return a `Call`, which a client sends
+and then decodes into a *verdict*, the typed reply.
+
+A client that waits for results is a *listener*. It subscribes to a channel of its own and registers its name on the
+jobs, and the server publishes there when a job ends. The *history* is the queue's bounded log of completed jobs, which
+has one *batch* for the jobs that a worker has acknowledged together.
+"""
 
 import re
 from collections.abc import Sequence
@@ -73,6 +81,7 @@ def decode_notification(message: bytes) -> Finished | Failed | Gone | JobId | No
         The job's final state; only its id if the result or error was too large to include (call `get_result`); or None
         if the message is not a valid notification.
     """
+    # A message is a line of JSON, followed by the result or the error unless that is too large.
     head, separator, body = message.partition(b"\n")
     try:
         header = msgspec.json.decode(head, type=_NotificationHeader)
@@ -140,7 +149,7 @@ def read_history(
         keys: The queue's keys.
         limit: Stop once the batches contain this many jobs.
         before: The `before` value of the previous call.
-        job_ids: Only read batches that contain one of these jobs, of which there can be 1,000.
+        job_ids: Up to 1,000 jobs. If any are given, only the batches that contain one of them are read.
     """
     args: tuple[Arg, ...] = (check_limit(limit), b"" if before is None else check_number("before", before, minimum=1))
     if job_ids:

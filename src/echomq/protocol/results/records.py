@@ -1,4 +1,8 @@
-"""Records for job results and the history of completed jobs."""
+"""Records for job results and the history of completed jobs.
+
+The history is the queue's bounded log of completed jobs. It has one batch for the jobs that a worker has acknowledged
+together.
+"""
 
 from msgspec import Struct
 
@@ -33,7 +37,11 @@ class Waiting(Struct, frozen=True):
 
 
 class HistoryBatch(Struct, frozen=True):
-    """Jobs that were completed by one call. `records` may also describe jobs that were rejected; ignore those."""
+    """Jobs that were completed by one call.
+
+    The worker encodes `records` before it knows which completions the server accepts. Ignore the record of any job that
+    is not in `job_ids`.
+    """
 
     number: int
     job_ids: tuple[JobId, ...]

@@ -3,6 +3,9 @@
 *Records* are what finished jobs leave on the server, such as results, history and dead jobs.
 `features/history/budget.py` uses these calls to keep them within a memory *budget*. A *receipt* notes the completion
 of a job that stores no result.
+
+Each *transition* is one atomic server script. The functions here do no I/O: they return a `Call`, which a client sends
+and then decodes into a *verdict*, the typed reply.
 """
 
 import re
@@ -34,9 +37,11 @@ INDEX_RESULTS = Transition(
 
 
 def index_results(keys: QueueKeys, task: str, names: Iterable[str], *, size: int, ttl_ms: int) -> Call[int]:
-    """Index up to 250 results or receipts of `size` bytes, and return the task's total.
+    """Add up to 250 results or receipts to the index of their task, so that they can be measured and dropped.
 
-    Not safe to retry: they would be counted twice.
+    Completions do not list what they store, so workers report it here in batches. `size` is the bytes of this batch,
+    and the verdict is the bytes of all indexed results of the task. Not safe to retry: the batch would be counted
+    twice.
     """
     numbers = check_number("ttl_ms", ttl_ms), check_number("size", size, minimum=1)
     return INDEX_RESULTS.for_queue(keys, (task.encode(), *numbers, " ".join(names).encode()), decode_count_reply)
@@ -69,7 +74,10 @@ DROP_RECORDS = Transition(name="drop_records", keys=("base",), args=("kind", "ke
 
 
 def drop_records(keys: QueueKeys, kind: RetainedKind, *, keep_bytes: int, skip: int = 0) -> Call[Dropped]:
-    """Drop a batch of the oldest records of a kind other than `dead` that exceed `keep_bytes`. Safe to retry."""
+    """Drop a batch of the oldest records of a kind, if that kind takes more than `keep_bytes`.
+
+    Pass the verdict's `skip` to the next call. For the kind `dead`, use `drop_failures` instead. Safe to retry.
+    """
     if kind not in RETAINED_KINDS:
         raise InvalidOptionError("kind", kind, f"one of {', '.join(RETAINED_KINDS)}")
     args = (kind.encode(), check_number("keep_bytes", keep_bytes), check_number("skip", skip))
@@ -107,7 +115,10 @@ DROP_FAILURES = Transition(
 
 
 def drop_failures(keys: QueueKeys, failures: Iterable[Failure], *, keep_bytes: int) -> Call[DroppedFailures]:
-    """Drop the first of these failures, while those of the queue exceed `keep_bytes`. Safe to retry."""
+    """Drop these dead jobs and failed workflows in order, while the queue's failures take more than `keep_bytes`.
+
+    One call examines up to 100. Safe to retry.
+    """
     args: list[Arg] = [check_number("keep_bytes", keep_bytes)]
     for failure in failures:
         args += (failure.failed_at_ms, failure.source.encode(), failure.id)
@@ -142,6 +153,7 @@ RETENTION_POLICY = Transition(
 def retention_policy(keys: QueueKeys, policy: RetentionPolicy | None = None) -> Call[RetentionPolicy | None]:
     """Return the queue's stored policy, after replacing it if one is given. Safe to retry."""
     if policy is None:
+        # A call that only reads does not have to wait for the disk or the replicas.
         return RETENTION_POLICY.for_queue(keys, (), _decode_policy).exempt()
     return RETENTION_POLICY.for_queue(keys, policy.encode(), _decode_policy)
 

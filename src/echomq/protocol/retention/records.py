@@ -1,4 +1,8 @@
-"""The kinds of data that finished jobs leave on the server, which workers keep within a memory budget."""
+"""The kinds of data that finished jobs leave on the server, which workers keep within a memory budget.
+
+When such data exceeds the budget, workers drop the oldest *records*, such as results or entries of the history. A
+queue's *retention policy* can protect its failures and results from that.
+"""
 
 from typing import Final, Literal, NamedTuple, get_args
 
@@ -19,7 +23,8 @@ class QueueMemory(Struct, frozen=True):
         sizes: Bytes by kind: `history`, `charts`, `workflows`, `output`, `results` and `dead`. Failed workflows count
             as `dead`.
         results: The bytes of results by task. Each worker reports them in portions of about 128 KiB.
-        budget: The bytes that all queues on this one's server may take. None until a third of it is in use.
+        budget: The bytes that the finished work of all queues on this queue's server may take. None until a third of
+            that budget is in use.
         dropped: How many records of each kind have been dropped to free memory.
         failed_ms: How long the queue's stored retention policy keeps failures. None if it sets no period.
         keeps_results: Whether that policy keeps results for their whole `result_ttl`.
@@ -34,9 +39,10 @@ class QueueMemory(Struct, frozen=True):
 
 
 class Dropped(Struct, frozen=True):
-    """`count` records were deleted. Pass `skip`, the number of old ones that have to stay, to the next call.
+    """`count` records were deleted.
 
-    `ids` names up to 100 of their jobs or workflows, and `task` is set for results.
+    `skip` is the number of old records that are still needed. Pass it to the next call, which then starts after them.
+    `ids` names up to 100 jobs or workflows of the deleted records, and `task` is set if they were results.
     """
 
     count: int
@@ -54,7 +60,7 @@ class HistoryLimits(NamedTuple):
 
 
 class RetentionPolicy(Struct, frozen=True):
-    """What is stored with a queue. See `RetentionOptions`. None selects the default."""
+    """The retention settings that are stored with a queue. See `RetentionOptions`. None selects the default."""
 
     failed_ms: int | Literal["forever"] | None = None
     budget_bytes: int | None = None

@@ -1,9 +1,15 @@
 """Transitions that manage schedules and turn due ones into jobs.
 
-Cron ticks are computed on the client from `after_ms`, the caller's estimate of the server time. If that gives the wrong
-tick, the verdict is `StaleReferenceTime`; call again with its `now_ms`.
+A schedule's *trigger* is an interval or a cron expression. A *tick* is a time at which the schedule is due, and an
+*occurrence* is the job that is enqueued for a tick. There is no leader: workers call `due_schedules` and then
+`fire_schedule`, and the server lets only the first caller fire each tick. A worker *declares* the schedules that its
+code defines.
 
-A *tick* is a time at which a schedule is due, and an *occurrence* is the job that is enqueued for it.
+Scripts have no time zone data, so cron ticks are computed on the client from `after_ms`, the caller's estimate of the
+server time. If that gives the wrong tick, the verdict is `StaleReferenceTime`; call again with its `now_ms`.
+
+Each *transition* is one atomic server script. The functions here do no I/O: they return a `Call`, which a client sends
+and then decodes into a *verdict*, the typed reply.
 """
 
 import re
@@ -201,7 +207,11 @@ CONFIRM_SCHEDULES = Transition(
 
 
 def confirm_schedules(keys: QueueKeys, versions: Mapping[str, str]) -> Call[list[str]]:
-    """Record that a live worker declares these versions, by name, and return the names to register. Safe to retry."""
+    """Record that a live worker declares these schedules, given as versions by name.
+
+    The verdict lists the schedules that are missing or have another version, which the worker has to register. Safe to
+    retry.
+    """
     check_batch("schedules", list(versions))
     args = [arg for name, version in versions.items() for arg in (check_schedule(name), version.encode())]
     return CONFIRM_SCHEDULES.for_queue(keys, args, partial(decode_list, decode_text))
@@ -213,7 +223,11 @@ HAND_OVER_SCHEDULE = Transition(
 
 
 def hand_over_schedule(keys: QueueKeys, name: str, *, epoch: int) -> Call[bytes]:
-    """Delete a schedule that is now declared elsewhere, and return `ScheduleVersion.state`. Safe to retry."""
+    """Delete a schedule that a deploy has moved to another queue, shard or name, and return its state.
+
+    Pass the verdict as `ScheduleVersion.state` when registering the schedule in its new place, so that it continues
+    where it left off. Safe to retry.
+    """
     return _schedule_call(
         HAND_OVER_SCHEDULE,
         keys,
@@ -265,7 +279,10 @@ REWIND_SCHEDULE = Transition(
 
 
 def rewind_schedule(keys: QueueKeys, name: str, *, due_ms: int, next_ms: int) -> Call[int]:
-    """Change the next run to `next_ms` and return 1, or return 0 if it is no longer `due_ms`. Safe to retry."""
+    """Bring the next run forward to `next_ms` after the server's clock has gone back.
+
+    The verdict is 1, or 0 if the next run is no longer `due_ms`. Safe to retry.
+    """
     return _schedule_call(REWIND_SCHEDULE, keys, name, (due_ms, next_ms), decode_count_reply)
 
 
@@ -320,7 +337,10 @@ def list_schedules(keys: QueueKeys, *, limit: int = 100, after: ScheduleCursor |
 
 
 def list_unfired_schedules(keys: QueueKeys, *, limit: int = 100) -> Call[SchedulePage]:
-    """List the schedules whose latest tick got no job, those that have had none for longest first. Read-only."""
+    """List the schedules whose latest tick got no job.
+
+    The schedule that has gone without a job for the longest time comes first. Read-only.
+    """
     return LIST_SCHEDULES.for_queue(keys, (check_limit(limit), b"", b"", b"", 1), _decode_list_schedules)
 
 
@@ -539,6 +559,8 @@ def fire_repeats(keys: QueueKeys, job_ids: Sequence[JobId]) -> Call[RepeatsFired
     """Enqueue due repeatable jobs that other clients registered, using one new id for each.
 
     Missed runs collapse into one occurrence. Safe to retry: ids that are already in use are skipped.
+
+    Repeatable jobs are the base protocol's simpler form of schedules, which other implementations create.
     """
     check_batch("jobs", job_ids)
     return FIRE_REPEATS.for_queue(keys, [JobId.parse(job_id) for job_id in job_ids], _decode_fire_repeats)

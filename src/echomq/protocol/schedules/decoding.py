@@ -1,4 +1,9 @@
-"""Decoders for the fields of a stored schedule, which other implementations may have written."""
+"""Decoders for the fields of a stored schedule, which other implementations may have written.
+
+A schedule is stored as a hash, its *record*, and as a member of a sorted set whose score is its next run. The *trigger*
+is its interval or cron expression, and the *template* is the payload of its jobs. A corrupt record must not keep an
+operator from listing the schedules, so `decode_schedule` reports problems in `StoredSchedule.error`.
+"""
 
 import re
 
@@ -47,7 +52,8 @@ def decode_schedule(reply: Reply) -> StoredSchedule:
 
 
 def _build_schedule(name: str, next_at_ms: int | None, fields: dict[bytes, bytes]) -> StoredSchedule:
-    unfired_since = fields.pop(b"unfired_since", None)  # It is not part of the record.
+    # The script adds this field to the reply. Remove it, so that `fields` is empty if the record itself is missing.
+    unfired_since = fields.pop(b"unfired_since", None)
     misfire, misfire_error = _read_misfire_policy(fields)
     trigger, trigger_error = _read_trigger(fields)
     template_error = None if b"template" in fields else "the record has no template"

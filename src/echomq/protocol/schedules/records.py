@@ -1,6 +1,8 @@
-"""Records for schedules.
+"""The inputs and decoded replies of the calls that manage and fire schedules.
 
-A tick is a time at which a schedule is due. An occurrence is the job enqueued for a tick.
+A schedule's *trigger* is an interval or a cron expression. A *tick* is a time at which the schedule is due, and an
+*occurrence* is the job enqueued for a tick. The *misfire policy* decides which overdue ticks still get a job. A worker
+*declares* the schedules that its code defines, and confirms them every few seconds.
 """
 
 from enum import StrEnum
@@ -41,7 +43,8 @@ class NewSchedule(Struct, frozen=True, kw_only=True):
         source: The application that declares the schedule in code, if any: 1 to 128 printable ASCII characters without
             spaces.
         unique: The key of each occurrence. Ticks are skipped while a job holds it.
-        ordered_limiter: The limiter whose line each occurrence joins.
+        ordered_limiter: The limiter (a task's limit for one key) that runs the occurrences in order with its other
+            jobs.
         version: Set by workers for the schedules that they declare.
     """
 
@@ -55,7 +58,8 @@ class NewSchedule(Struct, frozen=True, kw_only=True):
     overlaps: bool = True
     source: str | None = None
     unique: UniqueKey | None = None
-    ordered_limiter: str | None = field(default=None, name="ordered_gate")  # Its name in a transactional outbox.
+    # `ordered_gate` is the name under which this field is stored in the rows of a transactional outbox.
+    ordered_limiter: str | None = field(default=None, name="ordered_gate")
     version: ScheduleVersion | None = None
 
     def __post_init__(self) -> None:

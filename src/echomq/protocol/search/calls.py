@@ -2,6 +2,9 @@
 
 A search scans the jobs in batches. The server only compares bytes in their payloads, so it returns candidates, which
 `features/admin/search/` decodes and filters exactly. Only tags, the labels given at an enqueue, have an index.
+
+Each *transition* is one atomic server script. The functions here do no I/O: they return a `Call`, which a client sends
+and then decodes into a *verdict*, the typed reply. A *lane* is a partition of a queue, such as the jobs of one tenant.
 """
 
 from collections.abc import Sequence
@@ -63,8 +66,9 @@ def scan_jobs(
         limit: The maximum number of jobs and lanes to examine.
         backwards: Use descending order within each set.
         after: The `after` of the previous batch, or the `position` of one of its jobs.
-        contains: Only return jobs whose payload contains one part of each pair, or may be compressed. An empty
-            first part skips the jobs whose arguments have the second as a key.
+        contains: Search terms, each as it appears in a JSON payload and in a binary payload. A job is only returned if
+            its payload contains one form of every term, or may be compressed. If the JSON form is empty, the binary
+            form is instead a key that the job's arguments must lack.
     """
     selection = (source.encode(), tag.encode(), lane.encode(errors="replace"))
     order = (check_limit(limit), b"1" if backwards else b"", *(after or ScanPosition()))
@@ -99,7 +103,7 @@ ESTIMATE_JOBS = Transition(name="estimate_jobs", keys=("base",), args=("group",)
 
 
 def estimate_jobs(keys: QueueKeys, *, lane: str = "") -> Call[JobEstimate]:
-    """Tell roughly how many jobs a scan has to examine. `lane` restricts the pending ones. Read-only."""
+    """Estimate how many jobs a scan has to examine. `lane` restricts only the pending jobs. Read-only."""
     return ESTIMATE_JOBS.for_queue(keys, (lane.encode(errors="replace"),), _decode_estimate_jobs)
 
 
@@ -115,7 +119,10 @@ COUNT_SCHEDULED = Transition(
 
 
 def count_scheduled(keys: QueueKeys, *, start: int = 0, count: int = 1000) -> Call[ScheduledCounts]:
-    """Tell what `count` scheduled jobs from index `start` are waiting for. Exact for up to 1,000. Read-only."""
+    """Count `count` scheduled jobs, from index `start`, by what they are waiting for.
+
+    The numbers are exact for up to 1,000 jobs. Read-only.
+    """
     args = (check_number("start", start), check_number("count", count, minimum=1))
     return COUNT_SCHEDULED.for_queue(keys, args, _decode_scheduled_counts)
 

@@ -1,4 +1,9 @@
-"""Records for scanning jobs."""
+"""The inputs and decoded replies of `scan_jobs` and the other calls behind a job search.
+
+A scan walks through a set of jobs in batches. The server only compares bytes, so it returns *candidates*, which the
+client filters exactly. A *lane* is a partition of a queue, such as the jobs of one tenant. A job's *row* is the hash
+that stores it, and a *tombstone* is what is left of a job that was cancelled while it waited.
+"""
 
 from enum import StrEnum
 from typing import NamedTuple
@@ -9,7 +14,7 @@ from echomq.protocol.ids import JobId
 
 
 class ScanSource(StrEnum):
-    """What `scan_jobs` walks through. Those from `RETRYING` to `DELAYED` are the parts of `SCHEDULE`."""
+    """What `scan_jobs` walks through. The members from `RETRYING` to `DELAYED` are the parts of `SCHEDULE`."""
 
     SCHEDULE = "schedule"
     RETRYING = "retrying"
@@ -73,7 +78,7 @@ class JobEstimate(NamedTuple):
 
 
 class ScheduledCounts(NamedTuple):
-    """The numbers of scheduled jobs by `JobState`. The others are delayed."""
+    """The numbers of scheduled jobs by `JobState`. Any other scheduled job is delayed."""
 
     retrying: int = 0
     sleeping: int = 0

@@ -2,6 +2,9 @@
 
 These implement `app.shared()`, and belong to no queue. A *marker* is a string that is stored with the time when it was
 added, such as the id of a revoked Celery task. An *election* chooses one process as the leader for a limited term.
+
+Each *transition* is one atomic server script. The functions here do no I/O: they return a `Call`, which a client sends
+and then decodes into a *verdict*, the typed reply.
 """
 
 from collections.abc import Sequence
@@ -87,7 +90,18 @@ CAMPAIGN = Transition(
 def campaign(
     namespace: str | None, name: str, candidate: str, *, ttl_ms: int, rank: int = 0, state: bytes | None = None
 ) -> Call[Election]:
-    """Become or remain the leader. Not safe to retry: a second call does not report that the leader is new."""
+    """Become or remain the leader.
+
+    Not safe to retry: a second call does not report that the leader is new.
+
+    Args:
+        namespace: The application's namespace.
+        name: The name of the election.
+        candidate: A name unique to the calling process.
+        ttl_ms: The length of the term, at most an hour. 0 ends the caller's term.
+        rank: A candidate with a higher rank than the leader's takes over before the term ends.
+        state: Replaces the stored state, if the caller was already the leader.
+    """
     if not isinstance(candidate, str) or not candidate:
         raise InvalidOptionError("candidate", candidate, "a non-empty string")
     args: tuple[Arg, ...] = (

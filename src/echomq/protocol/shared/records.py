@@ -1,4 +1,4 @@
-"""Records for elections."""
+"""The decoded reply of an election, which chooses one of an application's processes as leader for a limited term."""
 
 from msgspec import Struct
 

@@ -2,6 +2,13 @@
 
 A job's *journal* stores the outcome of each call such as `ctx.step` or `ctx.sleep`, so that a later attempt does not
 repeat it. It also stores *signals*, the messages that are sent to the job. See docs/protocol/steps.md.
+
+Each *transition* is one atomic server script. The functions here do no I/O: they return a `Call`, which a client sends
+and then decodes into a *verdict*, the typed reply.
+
+When a task has to wait, its worker *suspends* the job: the attempt ends, and a later attempt runs the task again from
+the start, with the finished calls answered from the journal. An *undo* reverses a finished step if the job fails for
+good.
 """
 
 import hashlib
@@ -48,7 +55,7 @@ from echomq.protocol.validation import (
 )
 
 MAX_SIGNAL_BYTES: Final = 64 * 1024
-"""Keeps a single signal from using up the space of all."""
+"""Keeps a single signal from using up the space that all signals of a job share."""
 
 _MAX_SENDER_LENGTH: Final = 150
 
@@ -76,9 +83,11 @@ def save_step(
 ) -> Call[SaveResult]:
     """Add a step to the job's journal or replace an unfinished one, and return a journal with only that step.
 
-    A checkpoint or a stage returns `Updated`. `max_bytes` is raised to at least `MIN_STEP_BYTES`. Safe to retry.
+    A record of the kind `CHECKPOINT` or `STAGE` is stored in a field of its own, and the verdict is then `Updated`.
+    `max_bytes` limits the values of all steps of the job, and is raised to at least `MIN_STEP_BYTES`. Safe to retry.
     """
     value = check_checkpoint(record.value) if record.kind is RecordKind.CHECKPOINT else record.value
+    # A record never has both a due time and a revival number, so one stored field holds either.
     due = check_due(
         delay_ms=record.delay_ms, at_ms=record.due_ms or record.revival if record.delay_ms is None else None
     )
@@ -96,13 +105,17 @@ def save_step(
 
 
 def encode_after(record: NewRecord) -> bytes:
-    """Return the argument that names the outcome on which a record depends."""
+    """Return the argument that names the last outcome that the attempt stored before this record.
+
+    If a failover has lost that outcome, the server rejects the record, so that the journal never has a gap.
+    """
     return b"" if record.after is None else f"{record.after.kind} {record.after.name}".encode()
 
 
 def decode_save_step(job_id: JobId, sent: NewRecord, reply: Reply) -> SaveResult:
     """Decode the reply to the write of a step."""
     match reply:
+        # The server only returns the start of the stored record, because the caller already has the value.
         case [b"saved", bytes(header)] if record := parse_record(sent.name, header + sent.value, sent.place):
             return Journal(record.saved_at_ms, (record,))
         case [b"saved"]:
@@ -150,7 +163,7 @@ def suspend(
 ) -> Call[Delayed | Gone | Stale]:
     """End an attempt without counting it, and run the job again once its wait is over.
 
-    `error` is that of a step which will be retried.
+    If the job waits to retry a failed step, `error` is the error of that step.
 
     Safe to retry: the second call returns `Stale`.
     """
@@ -203,6 +216,9 @@ def send_signal(
     """Store a signal of at most 64 KiB, and wake the job if it is waiting for it.
 
     Safe to retry: the same name and key return `Duplicate`. Without a key, the call gets a random one.
+
+    `due_ms` is the timeout of a wait. If that time has passed, the signal is dated back to it, so that the wait still
+    receives the signal.
     """
     check_signal(name, value, key)
     key = key or SYSTEM_RANDOM.token_hex(16)
@@ -249,10 +265,12 @@ def rerun_job(
     original_id: JobId,
     dead: tuple[int, Journal] | None = None,
 ) -> Call[Enqueued | Duplicate | StateChanged]:
-    """Add a ready job that starts with these steps and signals of another.
+    """Run an ended job again from a step, by adding a ready copy that starts with some of its steps and signals.
 
-    `dead` has the attempts and the journal of a dead original as they were read. If it has changed since, the verdict
-    is `StateChanged`. Safe to retry: for a completed original, the second call returns `Duplicate`.
+    If the original is dead, `dead` has its number of attempts and its journal as the caller read them. If the original
+    has changed since, the verdict is `StateChanged`.
+
+    Safe to retry: for a completed original, the second call returns `Duplicate`.
     """
     key = copy.unique or UniqueKey("")
     seen = "" if dead is None else f"{dead[0]} {dead[1].signal_count} {dead[1].rerun_as}"

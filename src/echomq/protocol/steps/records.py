@@ -1,11 +1,12 @@
-"""The records of a job's journal, and the verdicts of its transitions.
+"""The records of a job's journal, and the decoded replies of the server calls that write them.
 
-The *journal* has a record for each call such as `ctx.step` or `ctx.sleep`, so that a later attempt does not repeat it,
-and for each *signal*, a message sent to the job. A record is a field of the job's row, such as `step:charge`, with the
-value `<number> <kind> <saved at> <due>[+<duration>] <value>`.
+The *journal* has a record for each call such as `ctx.step` or `ctx.sleep`, so that a later attempt does not repeat the
+call. It also has a record for each *signal*, a message sent to the job. A record is a field of the job's hash (its
+*row*), such as `step:charge`, with the value `<number> <kind> <saved at> <due>[+<duration>] <value>`.
 
-An *undo* is a function that reverses a finished step if the job fails for good or is cancelled. It is *outstanding*
-until it has run, after which the job is *compensated*. A *revival* is a retry of a dead job.
+An *undo* is a function that reverses a finished step if the job fails for good or is cancelled. The undo is
+*outstanding* until it has run, after which the job is *compensated*. An *irreversible* step drops the undos of the
+steps that finished before it. A *revival* is a retry of a dead job.
 """
 
 import re
@@ -29,10 +30,10 @@ SMALL_VALUE_BYTES: Final = 256
 """A value of this size is stored even beyond that limit."""
 
 IN_BRANCH: Final = "branch"
-"""The place of a step that runs beside the task's own function."""
+"""The `Record.place` of a step that runs in another thread or asyncio task than the task's own function."""
 
 INSIDE: Final = "in "
-"""The place of a step inside another step or an iteration, followed by the name of the outermost one."""
+"""The `Record.place` of a step inside another step or an iteration, followed by the name of the outermost one."""
 
 
 class RecordKind(StrEnum):
@@ -80,7 +81,7 @@ class RecordKind(StrEnum):
 
     @property
     def is_outcome(self) -> bool:
-        """Whether later steps can depend on such a record, which keeps its kind for the attempt. Internal."""
+        """Whether such a record keeps its kind for the rest of the attempt, so later steps can rely on it. Internal."""
         return self in _OUTCOMES
 
     @property
@@ -107,10 +108,10 @@ class UndoChange(StrEnum):
     Attributes:
         NONE: Nothing.
         BEGIN: The step's function is about to be called, so its outcome is unsettled.
-        UNDOABLE: It has returned, so its undo is outstanding.
-        IRREVERSIBLE: It has returned, so the undos of the finished steps are dropped.
-        FAILED: It has raised, so there is nothing to undo.
-        UNDONE: Its undo has returned, and the job is compensated.
+        UNDOABLE: The function has returned, so its undo is outstanding.
+        IRREVERSIBLE: The function of an irreversible step has returned, so the undos of the finished steps are dropped.
+        FAILED: The function has raised, so there is nothing to undo.
+        UNDONE: The step's undo has returned, and the job is compensated.
     """
 
     NONE = ""
@@ -139,8 +140,9 @@ class NewRecord(Struct, frozen=True):
         revival: See `Record`. A record with a due time has none.
         duration_ms: How long a new step has taken.
         is_progress: Whether the job has advanced, so that its earlier attempts stop counting against its limit.
-        submission: The submission id that starts the draft workflow whose id is the value.
-        undo: What changes along with the record.
+        submission: For a step that starts a workflow, the submission id under which the workflow was uploaded. `value`
+            is then the workflow's id.
+        undo: How the same write changes the job's outstanding undos.
         place: See `Record`.
         after: The last outcome that this attempt has stored. If a failover has lost it, this record is rejected.
     """
@@ -168,15 +170,16 @@ class Record(Struct, frozen=True, array_like=True):
     """A stored step or signal.
 
     Attributes:
-        name: The step's name, or the signal's name and id with a space between them. After a tab, the keys of an
-            iteration add their number, an undo adds `undo`, and a rejection adds nothing.
+        name: The step's name, or the signal's name and id with a space between them. Auxiliary records add a tab and a
+            suffix: a number for the keys of an iteration, `undo` for an undo, and nothing for a rejected signal.
         number: Counts the job's steps, or its signals, from 1.
         kind: What the record stands for.
         saved_at_ms: When it was last written.
         due_ms: When a sleep, a wait or a backoff ends, or 0.
         value: The undecoded value.
         duration_ms: The time from the start of the step to its last write.
-        revival: If the step has ended the job, the number of the explicit retry at which it runs again. Otherwise 0.
+        revival: If this step's failure has ended the job, the value of `Journal.revivals` at which the step runs again.
+            Otherwise 0.
         sender: Who has sent a signal.
         place: Where the step was called: `branch`, `in <outer step>`, or empty for the task's own function.
     """
@@ -259,10 +262,11 @@ class Suspension(Struct, frozen=True):
         step: The name of a step that waits.
         due_ms: When the wait ends.
         signals: The names of the signals that end it earlier.
-        seen_signals: The `signal_count` of the journal in which the step has looked for them.
+        seen_signals: The `signal_count` of the journal that the step has searched. If another signal has arrived since,
+            the server makes the job ready at once.
         workflows: The ids of the workflows that end it earlier.
         is_backoff: Whether the step has failed, and waits for its retry.
-        is_cleanup: Whether the attempt knows that the job is ending.
+        is_cleanup: Whether the job is already cleaning up before it ends, so that a cancellation does not end the wait.
     """
 
     step: str
@@ -275,7 +279,12 @@ class Suspension(Struct, frozen=True):
 
     @classmethod
     def merge(cls, waits: Sequence[Self]) -> Self:
-        """Return the wait that ends with the first of several. All but one of them are the backoffs of steps."""
+        """Combine the waits of concurrent steps into one wait, which ends at the earliest due time.
+
+        All but one of the waits are the backoffs of steps.
+        """
+        # The job's row can name only one wait. Prefer a wait that a signal or a workflow can end, because the server
+        # has to know about it. Next prefer a backoff, and then the earliest wait.
         shown = max(waits, key=lambda wait: (bool(wait.signals or wait.workflows), wait.is_backoff, -wait.due_ms))
         return replace(shown, due_ms=min(wait.due_ms for wait in waits))
 
@@ -345,6 +354,7 @@ def parse_record(name: str, stored: bytes, place: str = "") -> Record | None:
     kind, value, sender = _KINDS[kind_name], stored[header.end() :], b""
     if kind is RecordKind.SIGNAL:
         value, _, sender = value.partition(b"\0")
+    # For the kinds that have no due time, the `<due>` field holds the revival number instead.
     due_ms, revival = (int(due), 0) if kind in _TIMED else (0, int(due))
     sent_by = sender.decode(errors="replace")
     return Record(name, int(number), kind, int(saved_at), due_ms, value, int(duration), revival, sent_by, place)
@@ -370,6 +380,8 @@ def parse_journal(fields: Mapping[bytes, bytes], now_ms: int = 0) -> Journal:
     counts = count(b"signals", rb"(\d{1,15}) \d+"), count(b"revivals", rb"(\d{1,15})")
     steps = records(b"step:")
     names = {step.number: step.subject for step in steps if step.is_undo}
+    # The field `undo` lists the numbers of undo records, such as `2 5 7?`. A `?` marks a step that was called and has
+    # no outcome yet.
     listed = [(int(number), mark) for number, mark in re.findall(rb"(\d{1,15})(\??)", fields.get(b"undo", b""))]
     outstanding = tuple(names[number] for number, mark in listed if number in names and not mark)
     unsettled = tuple(names[number] for number, mark in listed if number in names and mark)

@@ -6,6 +6,10 @@ the offset changes, wall times are either skipped (a gap) or repeated (a fold).
 `cronsim` only evaluates naive wall times for us, and `CronRule` converts them to timestamps. Its own time zone support
 mishandles offset changes of less than an hour and returns past times during a fold; see
 tests/unit/protocol/timing/test_cronsim.py.
+
+A *tick* is a timestamp at which the expression matches. For example, when Berlin's clocks go from 02:00 to 03:00,
+`30 2 * * *` falls into the gap. When they go back from 03:00 to 02:00, it matches twice. The `Cron` trigger of a
+schedule uses this module to find its ticks.
 """
 
 from collections import deque
@@ -107,6 +111,8 @@ def describe_day_conflict(expression: str) -> str | None:
     minute, hour, day, month, weekday = expression.split()
     if day.startswith("*") or weekday.startswith("*"):
         return None
+    # The rest builds the expression to suggest. If the days are whole weeks of the month, `#` can require both fields.
+    # For example, `1-7` and `MON` become `MON#1`.
     parsed = cronsim.CronSim(expression, _EPOCH)
     weekdays = sorted({each % 7 for each in parsed.weekdays if isinstance(each, int)})
     weeks = [number for number, days in _WEEKS.items() if days <= parsed.days]
@@ -208,6 +214,7 @@ class CronRule(Struct, frozen=True):
 
     def after(self, after_s: int) -> Iterator[int]:
         """Yield the ticks after a timestamp, in ascending order."""
+        # `low` is the time up to which the search has come, and `offset` is the UTC offset at that time.
         low, offset = after_s, offset_at(self.zone, after_s)
         wall_times = wall_times_after(self.expression, low + offset)
         while (wall := next(wall_times, None)) is not None:
@@ -236,8 +243,8 @@ class CronRule(Struct, frozen=True):
     def _search_start(self, until_s: int, count: int) -> int:
         """Return a timestamp at least `count` ticks before `until_s`.
 
-        A gap can swallow up to a day of ticks. The two extra wall times cover that for sparse expressions, and the
-        extra days for dense ones.
+        A gap can remove up to a day of ticks. For an expression with few ticks, going back two extra matches covers
+        that. For an expression with many ticks, going back three extra days does.
         """
         offset = offset_at(self.zone, until_s)
         wall_times = list(islice(wall_times_before(self.expression, until_s + offset + 1), count + 2))

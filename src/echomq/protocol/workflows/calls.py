@@ -1,9 +1,16 @@
 """Transitions that store, advance and read workflows. See docs/protocol/workflows.md.
 
-A workflow is a graph of *nodes*. Each is a job, or a *join* that only waits for other nodes. A client uploads it in
-batches as a *draft*, and then commits it. A finished job leaves its outcome in its queue's *flow outbox*, from which
-`pump` enqueues the next nodes. A script can only write to one queue, so `pump` returns *instructions* for the others,
-which the client passes to `deliver`.
+A workflow is a graph of *nodes*, which is stored on one queue, its *home*. Each node is a job, or a *join* that only
+waits for other nodes. The *roots* are the nodes without dependencies. A client uploads the workflow in batches as a
+*draft*, and then commits it.
+
+A finished job leaves its outcome in a list of its queue, the *flow outbox*. Workers call `pump`, which reads that list
+and enqueues the next nodes. A script can only write to one queue, so `pump` returns *instructions* for the other
+queues, which the client passes to `deliver`. Instructions are numbered, so the target ignores any that it receives
+twice.
+
+Each *transition* is one atomic server script. The functions here do no I/O: they return a `Call`, which a client sends
+and then decodes into a *verdict*, the typed reply.
 """
 
 from collections.abc import Callable, Sequence
@@ -61,7 +68,10 @@ PUMP_BATCH_SIZE: Final = 500
 """The default number of flow outbox entries per `pump`."""
 
 SEAL_SEPARATOR: Final = b"\xff"
-"""Precedes the seal at the end of a node's definition or a workflow's output. It cannot occur in UTF-8."""
+"""Precedes the *seal* at the end of a node's definition or a workflow's output. This byte cannot occur in UTF-8.
+
+With encryption, the seal is a ciphertext which proves that the data belongs to this workflow.
+"""
 
 _INDEX_WIDTH: Final = 6
 _MAX_NAME_BYTES: Final = 512
@@ -115,6 +125,7 @@ def draft_workflow(
     Raises:
         ValidationError: A node or an option is invalid.
     """
+    # This only validates the id.
     keys.job(workflow_id)
     dependents, roots = _invert(workflow_id, nodes)
     encoded = [_encode_node(node, dependents[index], route) for index, node in enumerate(nodes)]
@@ -131,6 +142,7 @@ def draft_workflow(
             first,
             *counts,
             retention,
+            # Only the first batch carries the name, the output and the roots.
             *(header if first == 0 else [b""] * 3),
         ]
         args += [part for parts in batch for part in parts]
@@ -147,6 +159,7 @@ def _invert(workflow_id: JobId, nodes: Sequence[NewNode]) -> tuple[list[list[int
     ids = {workflow_id}
     for index, node in enumerate(nodes):
         for earlier in node.dependencies:
+            # If the last dependent of `earlier` is already this node, the node has listed that dependency twice.
             if type(earlier) is not int or not 0 <= earlier < index or dependents[earlier][-1:] == [index]:
                 raise InvalidOptionError(f"a dependency of node {index}", earlier, "a distinct earlier node's index")
             dependents[earlier].append(index)
@@ -281,10 +294,10 @@ def sweep_workflows(keys: QueueKeys, *, limit: int = 100, checked_ms: int | None
 
 
 def _has_no_instructions(reply: Reply) -> bool:
-    """Return whether a reply of `pump` has no instructions for other queues, and so needs no confirmation.
+    """Return whether a reply of `pump` has no instructions for other queues.
 
-    If a failover undid an instruction after its delivery, its job would be enqueued again, or its number would be
-    reused and ignored.
+    Only a reply with instructions has to wait for the disk or the replicas. If a failover undid an instruction after
+    its delivery, the instruction's job would be enqueued again, or its number would be reused and then ignored.
     """
     return isinstance(reply, list) and reply[-1:] == [[]]
 
@@ -304,8 +317,8 @@ def pump(
 ) -> Call[FlowsAdvanced]:
     """Deliver one batch of a queue's flow outbox and advance its workflows. Safe to retry and to run concurrently.
 
-    Pass each batch of the verdict to `deliver`, and then to the next `pump` as `delivered`. Until then it is returned
-    again.
+    Pass each of the verdict's `batches` to `deliver`, and then to the next `pump` as `delivered`. Until then, every
+    `pump` returns the batch again.
     """
     args: list[Arg] = [check_limit(limit)]
     for batch in delivered:
@@ -339,7 +352,10 @@ DELIVER = Transition(
 
 
 def deliver(keys: QueueKeys, source: QueueKeys, batch: InstructionBatch) -> Call[int]:
-    """Apply the instructions of `source` to their target. Returns the length of its flow outbox. Safe to retry."""
+    """Apply a batch of instructions from the queue `source` to its target queue, `keys`.
+
+    The verdict is the length of the target's flow outbox. Safe to retry.
+    """
     args: tuple[Arg, ...] = (source.wire_name.encode(), batch.sequence, *batch.instructions)
     return DELIVER.for_queue(keys, args, decode_count_reply)
 
@@ -434,7 +450,7 @@ def _decode_node(index: int, reply: Reply) -> NodeInfo | None:
     queue, shard, name = _decode_task(rest)
     payload, payload_size = _decode_payload(extra[0]) if extra else (None, 0)
     value = None if value is None else decode_bytes(value)
-    # A job without a result reports its own id.
+    # A job without a result reports its own id in place of one, so turn that back into an empty result.
     result = None if value is None or state is not NodeState.COMPLETED else b"" if value == job_id else value
     return NodeInfo(
         index,
@@ -469,6 +485,7 @@ def _decode_trigger(trigger: bytes) -> Trigger:
 
 @lru_cache(maxsize=64)
 def _decode_status(status: bytes) -> tuple[NodeState, int | None]:
+    # The stored form is `<state> <unfinished dependencies> <index of the node that caused a failure, or -1>`.
     state, _, cause = status.split(b" ")
     return NodeState(state.decode()), None if cause == b"-1" else int(cause)
 

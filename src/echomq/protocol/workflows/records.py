@@ -2,6 +2,9 @@
 
 A workflow is a graph of *nodes*. Each is a job, or a *join* that only waits for other nodes. An *instruction* is what a
 workflow asks of another queue, such as to enqueue a node's job.
+
+A client uploads a workflow as a *draft* and then commits it. Workers advance it by calling `pump`, which enqueues the
+jobs of the nodes whose dependencies have finished.
 """
 
 from enum import Enum, StrEnum, auto
@@ -48,7 +51,7 @@ class NodeState(StrEnum):
 
 
 class WorkflowState(StrEnum):
-    """The state of a workflow. When every node has finished, it is completed if its last node is."""
+    """The state of a workflow. Once every node has finished, the workflow is completed if its last node is."""
 
     RUNNING = "running"
     COMPLETED = "completed"
@@ -57,7 +60,11 @@ class WorkflowState(StrEnum):
 
 
 class NodeJob(Struct, frozen=True, gc=False):
-    """The job of a node. Its delay, and its place in the order of `ordered_limiter`, count from its enqueue."""
+    """The job of a node.
+
+    The job is only enqueued once the node's dependencies have finished. Its delay counts from then, and so does its
+    place among the jobs that `ordered_limiter` runs in order.
+    """
 
     job_id: JobId
     queue: str
@@ -90,12 +97,13 @@ class NodeInfo(Struct, frozen=True, gc=False):
     Attributes:
         result: The job's result, if it completed.
         error: The job's last error, if it failed or was cancelled on its own.
-        cause: The index of the node whose failure keeps this one from completing, which can be its own. A
-            completed `ALWAYS` node keeps that of its dependencies.
+        cause: The index of the node whose failure keeps this node from completing, which can be this node itself. An
+            `ALWAYS` node that has completed keeps the cause of its dependencies.
         seal: With encryption, a ciphertext which proves that the job is this node of this workflow.
         shard: The shard of `queue` on which the job runs.
         payload: The job's payload, if it was requested, is small enough and has not been erased.
-        payload_size: The size of a requested payload in bytes. If it is too large to return, the job's settings count.
+        payload_size: The size of a requested payload in bytes. If the payload is too large to return, the size also
+            includes the job's stored settings.
     """
 
     index: int
@@ -120,7 +128,8 @@ class WorkflowInfo(Struct, frozen=True, kw_only=True):
     Attributes:
         size: The number of nodes, including joins.
         counts: The number of nodes in each state, without joins.
-        failed_node: The index of a node that failed, if any did. For a failed workflow, the one that caused that.
+        failed_node: The index of a node that failed, if any did. For a failed workflow, this is the node that made the
+            workflow fail.
         output: The bytes that were passed to `submit`.
         cancel_reason: Set from the moment that the workflow is cancelled as a whole.
     """
