@@ -6,8 +6,9 @@
     valkey+cluster://[user[:password]@]host[:port],...
     valkey+sentinel://[user[:password]@]host[:port],.../service[/db]
 
-The last two have the same aliases and TLS forms as the first, and `valkey+` is optional. Their credentials are those of
-the data nodes; parameters that start with `sentinel_` configure the connections to the sentinels.
+The cluster and Sentinel forms accept the same aliases and TLS variants as the first form, and `valkey+` is optional.
+The credentials in such a URL are for the servers that store data. Parameters that start with `sentinel_` configure the
+connections to the sentinels.
 
 The query string accepts the parameters of redis-py and Celery.
 
@@ -49,6 +50,7 @@ _UNIX_SCHEMES: Final = frozenset({"unix", "socket", "redis+socket", "valkey+sock
 _MULTI_HOST_URL: Final = re.compile(
     r"(?:(valkeys?|rediss?)\+)?(sentinel|cluster)(s?)://(.*)", re.IGNORECASE | re.DOTALL
 )
+# Matches a list of hosts under a single-server scheme, such as redis://host1,host2, which is an error.
 _PLAIN_HOST_LIST: Final = re.compile(r"(?:valkey|redis)s?://(?:[^/?#]*@)?[^@/?#]*,[^@]*", re.IGNORECASE)
 _DEFAULT_PORT: Final = 6379
 _DEFAULT_SENTINEL_PORT: Final = 26379
@@ -56,6 +58,7 @@ _MAX_PORT: Final = 65_535
 _MAX_DATABASE: Final = 999_999_999
 _HOST: Final = re.compile(r"[\w.-]+|[\da-fA-F:.]+(%[\w.-]+)?")
 _MISPLACED_PARAMETER: Final = re.compile(r"[&;,]\s*\w+=")
+# The parameters whose values may contain an @. In any other parameter, an @ suggests a password with an unencoded ?.
 _FREE_TEXT_PARAMETER: Final = re.compile(r"\w*(name|password|file|certs|path|data|ciphers)")
 _ENCODING_HINT: Final = (
     "Percent-encode special characters in the username and password, such as %2F for / and %40 for @"
@@ -224,7 +227,10 @@ def apply_url(options: ConnectionOptions) -> tuple[Endpoint, ConnectionOptions]:
 
 
 class _Query:
-    """The query parameters that have not been read yet. As in redis-py, blank ones are ignored and the first wins."""
+    """The query parameters of a URL. Tracks which have been read, so that `reject_unread` can report the rest.
+
+    As in redis-py, blank parameters are ignored, and the first value of a repeated parameter wins.
+    """
 
     def __init__(self, text: str) -> None:
         self._pairs = parse_qsl(text, keep_blank_values=True)
@@ -267,6 +273,7 @@ def _convert(name: str, text: str, converter: Callable[[str], T], expected: str)
 
 
 def _parse_url(url: str) -> tuple[Endpoint, dict[str, Any]]:
+    """Return the endpoint, and the values of `ConnectionOptions` that the URL overrides."""
     if not isinstance(url, str):
         raise InvalidUrlError(f"expected a string, got {type(url).__name__}")
     if not url.strip():
@@ -282,7 +289,8 @@ def _parse_url(url: str) -> tuple[Endpoint, dict[str, Any]]:
     path = "" if is_unix else unquote(parts.path).strip("/")
     service, path = _parse_service(path, query) if kind == "sentinel" else (None, path)
     username, password = query.get("username"), query.get("password")
-    database = _parse_int("the database", path or "0", _MAX_DATABASE)  # Also if a parameter overrides it.
+    # The path is validated even if a parameter overrides it, because it may be a piece of the password.
+    database = _parse_int("the database", path or "0", _MAX_DATABASE)
     if (override := query.get("db", "virtual_host")) is not None:
         database = _parse_int("the database", override, _MAX_DATABASE)
     template = replace(
@@ -294,6 +302,7 @@ def _parse_url(url: str) -> tuple[Endpoint, dict[str, Any]]:
     seed, default_port = template, _DEFAULT_PORT
     if service is not None:
         seed, default_port = _parse_sentinel_settings(query, template), _DEFAULT_SENTINEL_PORT
+    # This list is empty for a single-server URL, whose only seed is the template.
     seeds = [replace(seed, host=_parse_host(each.hostname), port=each.port or default_port) for each in urls if kind]
     overrides = _parse_overrides(query)
     query.reject_unread(has_tls=template.tls is not None)
@@ -325,7 +334,7 @@ def _check_url(url: str) -> SplitResult:
         )
     if "@" in parts.fragment or ("@" in parts.path and (parts.netloc or parts.scheme not in _UNIX_SCHEMES)):
         raise InvalidUrlError(f"it has an @ after the host. {_ENCODING_HINT}")
-    # This includes parameters that are ignored or overridden, which nothing else validates.
+    # Check every parameter, because nothing else validates those that are ignored or overridden.
     for parameter in parts.query.split("&"):
         if "@" in parameter and not _FREE_TEXT_PARAMETER.fullmatch(parameter.partition("=")[0]):
             raise InvalidUrlError(f"it has an @ after the host. {_ENCODING_HINT}")

@@ -1,4 +1,9 @@
-"""Raw commands and other helpers shared by both connectors."""
+"""Raw commands and other helpers that the asyncio connector and the synchronous connector share.
+
+Connectors send `Call` objects, which normally name a Lua script (a *transition*) with its keys and arguments. A *raw
+command* is an ordinary Valkey command, such as `INFO`. `command_call` wraps one in a `Call`, so that it is routed and
+its errors are reported in the same way.
+"""
 
 from typing import Final, TypeVar
 
@@ -27,6 +32,7 @@ def command_call(parts: tuple[CommandArg, ...], key: bytes | None = None) -> Cal
 
 def _reject_error(reply: Reply) -> Reply:
     if isinstance(reply, ErrorReply):
+        # `Call.decode` catches this, and raises the exception that fits the error reply.
         raise MalformedReplyError
     return reply
 

@@ -1,6 +1,8 @@
 """Credentials that come from a callback, such as the short-lived access tokens of a cloud provider.
 
-Neither a callback's return value nor the message of its exception is ever logged or quoted.
+The application passes the callback as `credentials`, or names it in `ECHOMQ_CREDENTIALS`. A connection calls it before
+the handshake, and again every `reauth_interval`. Neither a callback's return value nor the message of its exception is
+ever logged or quoted, because both may contain secrets.
 """
 
 import inspect
@@ -69,8 +71,8 @@ def select_callback(value: CredentialsCallback | str | None, environ: Mapping[st
 def fetch_credentials(callback: CredentialsCallback, *, catch: type[BaseException] = Exception) -> Credentials:
     """Call the callback, which may block. Raises `CredentialsError` if it fails or returns something else.
 
-    In a thread of its own, where nothing like Ctrl-C arrives, `catch` everything. A `SystemExit` would otherwise end
-    the event loop that waits for it.
+    A caller that runs this in a separate thread should pass `catch=BaseException`. Ctrl-C never arrives in such a
+    thread, and a `SystemExit` from the callback would otherwise end the event loop that waits for the thread.
     """
     try:
         result = cast("object", callback())
@@ -85,7 +87,7 @@ def fetch_credentials(callback: CredentialsCallback, *, catch: type[BaseExceptio
         problem = f"returned {type(result).__name__} instead of a password or a (username, password) pair of strings"
         if inspect.iscoroutine(result):
             result.close()
-    # Raised outside of the handler, so that the original exception is not attached.
+    # Raised outside of the `except` block, so that the callback's exception, which may hold secrets, is not attached.
     raise CredentialsError(f"The credentials callback {problem}.")
 
 

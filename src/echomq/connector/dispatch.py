@@ -1,9 +1,14 @@
 """Encode calls as native `EMQ.*` commands or Lua scripts. No I/O.
 
-Each connection has its own dispatcher, because the available commands and scripts can change between connections.
+A *transition* is an atomic operation on the server, such as `enqueue` or `claim`, and a *call* is a transition with its
+keys and arguments. Every transition is a Lua script. The most frequent transitions are also *native commands* of
+echomq's optional C module. A connection asks its *dispatcher* which bytes to send for a call, and what to send instead
+after an error reply. Each connection has its own dispatcher, because the available commands and scripts can change
+between connections.
 
-If the server lacks a command or script, or the module declines a call, nothing was executed, so the call is resent as a
-script. It goes to the end of the pipeline, which is why batches do not guarantee an execution order.
+The server may lack a command or a script. The module may also *decline* a call, for example one that needs a feature
+which only the script has. In all these cases nothing was executed, so the call is resent as a script. The resent call
+goes to the end of the pipeline, which is why batches do not guarantee an execution order.
 """
 
 import hashlib
@@ -83,7 +88,7 @@ def pack_large(name: Sequence[bytes], keys: Sequence[bytes], args: Sequence[Arg]
     """Encode a command with many arguments, about a third faster than hiredis."""
     try:
         return _join_bulks([*name, *keys, *cast("Sequence[bytes]", args)])
-    except TypeError:  # The largest calls hold only bytes, so the others pay for the conversion.
+    except TypeError:  # Some arguments are not bytes. The largest calls hold only bytes, so they skip the conversion.
         return _join_bulks([*name, *keys, *encode_args(args)])
 
 
@@ -101,11 +106,16 @@ def _pack_call(name: Sequence[bytes], keys: Sequence[bytes], args: Sequence[Arg]
 
 
 MAX_RESENDS: Final = 16
-"""A call that is resent this often takes the script's source along, so that it cannot miss the script again."""
+"""A call that has been resent this many times is sent as EVAL, which cannot fail with NOSCRIPT again."""
 
 
 class _Resends:
-    """Decides which of a pipeline's resent calls carry the source of their script: the first one of each round."""
+    """Decides which resent calls of one transition carry the script's source.
+
+    If 100 pipelined calls get NOSCRIPT, the first is resent as EVAL, which caches the script, and the other 99 follow
+    as EVALSHA. That is round 1. If the script is flushed again, the first call that fails for the second time starts
+    round 2, and is also resent as EVAL.
+    """
 
     __slots__ = ("_counts", "_round")
 
@@ -122,7 +132,8 @@ class _Resends:
 
 
 _MAX_SCRIPT_ARGS: Final = MAX_REQUEST_ARGS - 3  # After the command, the script and the number of keys.
-# Reverses `_join_args`. It has no line break, so that errors keep their line numbers.
+# Lua code that goes in front of a script, and restores ARGV from the result of `_join_args`. The code has no line
+# break, so that errors in the script keep their line numbers.
 _SPLIT_ARGS: Final = (
     b"do local count = 0 for _, joined in ipairs({ unpack(ARGV) }) do local at = 1 while at <= #joined do"
     b" local size, first = string.match(joined, '^(%d+):()', at)"
@@ -131,7 +142,10 @@ _SPLIT_ARGS: Final = (
 
 
 def _join_args(args: Sequence[Arg]) -> list[bytes]:
-    """Fit an atomic call, which cannot be split into batches, in one request. Each argument gets a length prefix."""
+    """Merge the arguments of a call that has too many for one request, and is atomic, so it cannot be split.
+
+    Each argument gets a length prefix. For example, `ab` and `cde` become `2:ab3:cde`.
+    """
     prefixed = [b"%d:%b" % (len(arg), arg) for arg in encode_args(args)]
     step = math.ceil(len(args) / MAX_BATCH_SIZE)  # A single string could exceed the server's size limit.
     return [b"".join(prefixed[start : start + step]) for start in range(0, len(args), step)]
@@ -159,10 +173,15 @@ class LuaDispatcher:
         self._loaded: dict[int, Transition] = {}
         self._scripts: dict[int, tuple[Transition, Script]] = {}
         self._is_standalone = False
-        self.resends: dict[str, _Resends] = {}  # By transition, until its next SCRIPT LOAD.
+        # By transition name. An entry is removed by the reply to that transition's next SCRIPT LOAD.
+        self.resends: dict[str, _Resends] = {}
 
     def on_handshake(self, info: ServerInfo) -> None:
-        """Choose the variant of the scripts. Only a server that is known to be standalone cannot migrate slots."""
+        """Choose the variant of the scripts.
+
+        The standalone variant does not allow for slot migration, so it is only used if the server is known to be
+        standalone.
+        """
         self._is_standalone = info.is_standalone
 
     def prepare(self, transition: Transition) -> bytes | None:
@@ -233,8 +252,9 @@ _reported_versions: Final[dict[int, object]] = {}
 class ModuleDispatcher:
     """Uses native commands if HELLO listed the module, and Lua otherwise.
 
-    A command that is unloaded or forbidden by an ACL falls back to Lua for the rest of the connection. One that
-    declines a call does so for a minute and only for that queue, which saves most calls a second round trip.
+    If a native command has been unloaded or is forbidden by an ACL, its transition uses Lua for the rest of the
+    connection. If a native command declines a call, its transition uses Lua for a minute, and only on that call's
+    queue. Without this pause, each further call that is declined would take two round trips.
     """
 
     __slots__ = ("_declined", "_lua", "_native")
@@ -252,7 +272,10 @@ class ModuleDispatcher:
             _warn_of_module_version(info.module_version)
 
     def prepare(self, transition: Transition) -> bytes | None:
-        """Return SCRIPT LOAD if the transition runs in Lua, or has just missed its script, and is not loaded."""
+        """Return SCRIPT LOAD if the call may need a script that was not loaded on this connection.
+
+        A transition with a native command only needs its script loaded after a call of it had to be resent.
+        """
         if transition.name in self._native and transition.name not in self._lua.resends:
             return None
         return self._lua.prepare(transition)
@@ -310,5 +333,5 @@ def _warn_of_module_version(version: int) -> None:
 
 
 def _decline_scope(call: AnyCall) -> tuple[str, bytes]:
-    """Identify a call's transition and queue."""
+    """Identify a call's transition and queue. All keys of a queue are the same up to the end of their hash tag."""
     return call.transition.name, call.keys[0].partition(b"}")[0]

@@ -1,18 +1,21 @@
 """Implement `EchoMQ(durability=...)`: confirm that a write has reached the disk or the replicas. No I/O.
 
-`WAIT` and `WAITAOF` cover the earlier writes of the connection that sends them, and block that connection. Durable
-writes therefore use connections of their own, which hold back each reply until one of those commands, called a
-wait here, has confirmed it:
+At the level "replicated", `WAIT` confirms that the replicas have a write. At the level "fsync", `WAITAOF` confirms that
+the write is on disk. This file calls either command a *wait*. A wait covers the earlier writes of the connection that
+sends it, and blocks that connection. Durable writes therefore use connections of their own (`aio/durable.py` and
+`sync/durable.py`), which hold back the reply to each call until a wait has confirmed the call. Each such connection
+asks its `Confirmer` which commands to send:
 
 1. Before the first write, and again after a failed wait, a wait checks that the server can provide the level. For
    "fsync", the `appendfsync` policy is checked too, because with `everysec` many servers reply to `WAITAOF` too early.
-2. The calls run. A wait is only sent once they have their final replies, so it also covers a call that was resent after
-   `NOSCRIPT`.
-3. A call can find that its work is already done and write nothing. Another connection may have done that work,
-   which a wait does not cover since Redis 7.2. Unless the reply proves a write, the connection therefore writes a key,
-   the barrier, before the wait. Writes are persisted and replicated in order, so that confirms all earlier ones.
+2. The calls run. A wait is only sent once the calls have their final replies, so the wait also covers a call that was
+   resent after `NOSCRIPT`.
+3. A call may write nothing because its work is already done, such as an enqueue that is retried on a new connection.
+   Since Redis 7.2, a wait does not cover the write that another connection made. Unless the reply proves that the call
+   wrote something, the connection therefore writes a dummy key, the *barrier*, before the wait. Writes are persisted
+   and replicated in order, so confirming the barrier confirms all earlier writes.
 
-`Call.is_confirmed_at` decides which calls use such a connection. `replicas.py` explains how many replicas it waits for.
+`Call.is_confirmed_at` decides which calls use such a connection. `replicas.py` explains how many replicas to wait for.
 """
 
 import re
@@ -36,15 +39,18 @@ T = TypeVar("T")
 Steps: TypeAlias = Generator[list[Call[object]], list[Reply], T]
 """Yields raw commands to pipeline and receives their replies, until it returns a result."""
 
-# With the default timeout, this outlasts the five to seven seconds that it takes to declare a replica down.
+# The most waits for one write while only some replicas respond. With the default timeout of two seconds, they outlast
+# the five to seven seconds that it takes to declare a replica down.
 _MAX_WAITS: Final = 5
-# How long a replica that seems to be loading gets to show that it is not. That takes one round trip from the primary.
+# A replica that has just reconnected looks as if it were loading a copy of the data, until it acknowledges a write.
+# This is how long the replica gets to do so. It only needs one round trip from the primary.
 _LOADING_PROBE_MS: Final = 200
 _DEVELOPMENT_ADVICE: Final = 'For development without replicas, use durability="memory"'
 
-# Replies 1 if the policy may be read. Unlike trying it, this leaves no denial in the ACL log.
+# Replies 1 if the user may run `CONFIG GET appendfsync`. Just trying that command could leave a denial in the ACL log.
 _MAY_READ_POLICY: Final = command_call((b"EVAL", b"return redis.acl_check_cmd('CONFIG', 'GET', 'appendfsync')", 0))
-# A full server lets a script write once it has deleted, so jobs can still be completed and removed there.
+# At `maxmemory`, the server only lets a script run SET if the script has already written, which the first DEL provides.
+# Without that DEL, jobs could not be completed or removed on a full server.
 _WRITE_BARRIER: Final = (
     b"redis.call('DEL', KEYS[1]) local reply = redis.call('SET', KEYS[1], 1) redis.call('DEL', KEYS[1]) return reply"
 )
@@ -61,8 +67,8 @@ class DurableOptions(ConnectionOptions):
     Attributes:
         durability: The level.
         is_embedded: Whether the server is echomq's own, which may be reconfigured.
-        needs_replica: Whether "replicated" refuses a primary without replicas. If not, it waits for those that exist,
-            as far as the server and the sentinels reveal them.
+        needs_replica: Whether "replicated" refuses a primary without replicas. If False, a call only waits for the
+            replicas that the server and the sentinels reveal, which may be none.
     """
 
     durability: Durability
@@ -93,7 +99,10 @@ class Confirmation(NamedTuple):
     barrier_reply: Reply
 
     def applies_to(self, call: Call[object], reply: Reply) -> bool:
-        """Return False if the call needs a barrier that this successful wait lacked, so that it must wait again."""
+        """Return whether this wait decides a call's outcome. If not, the call needs another wait.
+
+        That happens if the call needs a barrier, but the wait succeeded without one.
+        """
         return self.problem is not None or self.barrier_reply is not None or not _needs_barrier(call, reply)
 
     def error_for(self, call: Call[object], reply: Reply) -> OutcomeUnknownError | None:
@@ -149,12 +158,13 @@ class Confirmer:
         return error
 
     def confirm(self, writes: Iterable[tuple[Call[object], Reply]]) -> Steps[Confirmation]:
-        """Wait for calls that have their final replies.
+        """Confirm calls that have their final replies.
 
-        If only some replicas respond, the wait is repeated, because the others may soon be declared down. Sending the
-        calls again instead would change their replies: a second cancellation finds no job.
+        If only some replicas respond, the wait is repeated, because the silent replicas may soon be declared down.
+        Sending the calls again instead would change their replies: for example, a second cancellation finds no job.
         """
         no_ops = [call for call, reply in writes if _needs_barrier(call, reply)]
+        # One barrier covers all of the calls.
         before = [*map(_barrier_call, no_ops[-1:])]
         repeats = _MAX_WAITS - 1 if self._durability.replicas is None else 0
         try:
@@ -172,7 +182,8 @@ class Confirmer:
     def _wait(self, before: list[Call[object]], *, has_written: bool = True) -> Steps[tuple[list[Reply], Reply, int]]:
         """Send commands and a wait. Return the commands' replies, the wait's reply and the replicas required.
 
-        The replicas are counted again afterwards, because one may have been declared down or have joined meanwhile.
+        The replicas are counted again after the wait, because a replica may have been declared down or have joined
+        meanwhile. If the wait succeeded but more replicas are required by then, it is repeated with the new number.
 
         Raises:
             DurabilityError: The number of replicas is not known.
@@ -185,7 +196,10 @@ class Confirmer:
         except DurabilityError:
             requested = 0  # `Steps` must send a command. If the error persists, the count below raises it.
         if self._reads_info and not self._recent_replicas.count():
-            requested = min(requested, 1)  # A listed replica may be copying, which only the primary's reply will show.
+            # The primary has reported no up-to-date replica so far. A replica that the sentinels or the cluster list
+            # may still be copying the data, and could not respond. Only the INFO that follows the wait shows that, so
+            # ask for at most one replica at first.
+            requested = min(requested, 1)
         while True:
             *replies, reply = yield from self._wait_for_replicas(before, requested, self._durability.timeout_ms)
             if has_written and isinstance(reply, int):
@@ -204,8 +218,8 @@ class Confirmer:
     def _probe_loading_replicas(self, confirmations: int) -> Steps[Reply]:
         """Wait briefly, once, for each replica that seems to be loading. Return the reply to the latest `WAIT`.
 
-        A replica that has only reconnected replies, and counts from then on. The connection must have written, or
-        `WAIT` would not ask the replicas.
+        A replica that has merely reconnected acknowledges at once, and is counted from then on. The connection must
+        have written before, or `WAIT` would not ask the replicas.
         """
         recent = self._recent_replicas
         unprobed = recent.loading - self._probed_replicas
@@ -226,7 +240,8 @@ class Confirmer:
             self._recent_replicas.update(info)
         elif _is_blocked(info):
             self._reads_info = False
-            self._recent_replicas.update(b"")  # A replica that was copying must not be left out forever.
+            # INFO is forbidden from now on. Forget which replicas were copying, or they would never count again.
+            self._recent_replicas.update(b"")
         elif isinstance(replies[-1], int):
             replies[-1] = info  # The connection or the server has failed since the wait.
         return replies
@@ -268,13 +283,15 @@ def needs_wait(call: Call[object], reply: Reply | EchoMQError) -> bool:
 def _needs_barrier(call: Call[object], reply: Reply) -> bool:
     """Return whether a call may have written nothing, and may depend on an earlier write."""
     transition = call.transition
-    if transition.effect in ("claim", "report"):  # A claim has written, and a report only shares a write's pipeline.
+    # A claim that needs a wait has written. A report needs no confirmation, and is only on this connection because it
+    # shares a pipeline with a write.
+    if transition.effect in ("claim", "report"):
         return False
     return transition.has_written is None or not transition.has_written(reply)
 
 
 def _barrier_call(call: Call[object]) -> Call[object]:
-    """Return a raw command that writes to the slot of `call`."""
+    """Return a raw command that writes the barrier key in the hash slot of `call`."""
     key = call.keys[0]
     barrier = BARRIER_KEY if key.startswith(b"{emq}") else QueueKeys.from_key(key).barrier
     return command_call((b"EVAL", _WRITE_BARRIER, 1, barrier))
@@ -310,6 +327,7 @@ def _check_confirmed(durability: Durability, reply: Reply, replicas: int) -> str
     match reply:
         case int(count) if count < replicas:
             return f"only {count} of {replicas} required replicas responded {within}"
+        # WAITAOF replies with a pair, whose first item is 1 if the local file was synced. WAIT replies with a count.
         case [0, _]:
             return f"the server did not sync its append-only file {within}"
         case int() | [1, _]:

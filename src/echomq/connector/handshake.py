@@ -1,7 +1,13 @@
 """The connection handshake: protocol negotiation, authentication, database selection and version check. No I/O.
 
-The server stores two versions. The *protocol version* is shared with other implementations. The *data version* covers
-echomq's extensions, and is stored as a list of the versions that have connected, such as `1 2`.
+`RespProtocol` runs `handshake` on every new connection, before any other command. The handshake also checks two
+versions that the server stores in keys, so that a client never uses data which it does not understand:
+
+- The *protocol version*, such as `echomq:3.0.0`, is shared with other implementations of the queue's protocol.
+- The *data version* covers echomq's extensions to that protocol. Its key lists the versions that have connected, such
+  as `1 2`. Only adjacent data versions can share a server.
+
+In a `HandshakeError`, the step "fence" stands for these two checks.
 """
 
 import os
@@ -120,6 +126,7 @@ def handshake(settings: HandshakeSettings) -> Handshake:
     protocol, data = cast("list[Reply]", (yield [(b"GET", VERSION_KEY), (b"GET", DATA_VERSION_KEY)]))
     stored = yield from _check_version(settings.options, protocol)
     yield from _check_data_version(data)
+    # In a cluster, only one node has the version key. Any other node replies with a cluster error such as MOVED.
     version, is_redirected = (None, True) if isinstance(stored, ErrorReply) else (stored, False)
     if hello is None:
         return ServerInfo(resp=2, version=version, is_cluster=is_redirected)
@@ -134,7 +141,7 @@ def handshake(settings: HandshakeSettings) -> Handshake:
 
 
 def auth_error(settings: HandshakeSettings, reply: ErrorReply) -> HandshakeError | CredentialsError:
-    """Return the error for rejected credentials. It is only fatal if they cannot change."""
+    """Return the error for rejected credentials. It is fatal unless a callback may supply new ones."""
     if not settings.uses_callback:
         return HandshakeError("auth", _auth_message(reply.text))
     # Only the code is quoted, because a provider's message may repeat part of the access token.
@@ -199,7 +206,9 @@ def _check_data_version(stored: Reply) -> Step:
 
     A client that cannot write is checked but not recorded. See docs/protocol/connections.md.
     """
-    for is_last in (False, False, True):  # The value changes at most twice: it is created, and gains a version.
+    # Other clients may change the value between the read and the write, which causes a retry. Three rounds are enough,
+    # because the value changes at most twice: it is created, and it gains a version.
+    for is_last in (False, False, True):
         if isinstance(stored, ErrorReply) and stored.code in CLUSTER_CODES:
             return
         _raise_if_error("fence", stored)
@@ -210,15 +219,22 @@ def _check_data_version(stored: Reply) -> Step:
             reply = yield (b"SET", DATA_VERSION_KEY, wanted, b"NX")
         else:
             reply = yield (b"EVAL", _COMPARE_AND_SET, 1, DATA_VERSION_KEY, found, wanted)
-        if isinstance(reply, ErrorReply):  # Servers report a missing permission in a script with different codes.
+        # An error is taken to mean that this client may not write, unless it is transient or about authentication. No
+        # single code identifies that case, because servers differ in how a script reports a missing permission.
+        if isinstance(reply, ErrorReply):
             _raise_if_rejected(reply)
+        # Both writes reply with nil if another client has changed the value first.
         if reply is not None:
             return
         stored = yield (b"GET", DATA_VERSION_KEY)
 
 
 def _add_data_version(stored: bytes | None) -> bytes:
-    """Return the stored data versions with this release's, or raise `ProtocolVersionError` unless all are adjacent."""
+    """Return the list of data versions to store, which includes this release's version.
+
+    Raises:
+        ProtocolVersionError: The stored value is malformed, or two of the versions would differ by more than one.
+    """
     if stored is not None and not re.fullmatch(rb"\d{1,9}( \d{1,9})?", stored):
         advice = "Install the echomq release that wrote this value."
     elif (versions := sorted({DATA_VERSION, *map(int, (stored or b"").split())}))[-1] - versions[0] <= 1:
@@ -241,10 +257,11 @@ def _add_data_version(stored: bytes | None) -> bytes:
 
 
 def _check_version(options: ConnectionOptions, stored: Reply) -> Generator[Command, Reply, bytes | ErrorReply | None]:
-    """Check the stored protocol version, setting it if it is missing.
+    """Check the stored protocol version, and set it if it is missing.
 
-    The check passes without a version if the key cannot be written (the next writer will set it). If this cluster node
-    does not serve the key, return its reply.
+    Returns:
+        The stored version. None if it is missing and cannot be written, in which case the next client that can write
+            will set it. The error reply if this is a cluster node that does not serve the key.
     """
     if stored is None:
         set_reply = yield (b"SET", VERSION_KEY, select_version(options, os.environ).encode(), b"NX")
@@ -254,6 +271,7 @@ def _check_version(options: ConnectionOptions, stored: Reply) -> Generator[Comma
         stored = yield (b"GET", VERSION_KEY)
     if isinstance(stored, ErrorReply) and stored.code in CLUSTER_CODES:
         return stored
+    # A sentinel has no GET command. With RESP2, this is the first sign that the server is a sentinel.
     if isinstance(stored, ErrorReply) and stored.text.startswith("ERR unknown command"):
         raise _sentinel_error()
     _raise_if_error("fence", stored)

@@ -1,7 +1,8 @@
 """Keep tests away from real servers.
 
-If a test overrides the wrong `EchoMQ` instance, the code under test would enqueue jobs on the real server. So while any
-application is overridden, connections to other servers are rejected. The state is process-wide because jobs can be
+A test *overrides* an application (an `EchoMQ` instance) to point it at a test server. If the test overrides the wrong
+instance, the code under test would enqueue jobs on the real server. So while any application is overridden,
+`check_server_allowed` rejects every server that is not a test server. The state is process-wide, because jobs can be
 enqueued from any thread.
 """
 
@@ -31,7 +32,7 @@ def block_real_servers() -> Iterator[None]:
 
 
 def block_real_servers_when(is_under_test: Callable[[], bool]) -> None:
-    """Also reject them whenever a framework reports that its tests are running."""
+    """Also reject real servers whenever `is_under_test` reports that a framework, such as Django, is running tests."""
     TEST_DETECTORS.add(is_under_test)
 
 

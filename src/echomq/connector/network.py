@@ -1,4 +1,12 @@
-"""Resolve host names and open sockets, on networks where a host or a connection can vanish without a sign."""
+"""Resolve host names and open sockets, on networks where a host or a connection can vanish without a sign.
+
+Both connectors open their TCP sockets with these helpers, which handle three problems:
+
+- A managed service fails over by pointing its host name at another server. `HostName` notices the new IP address.
+- A name can have several IP addresses, of which some do not respond. `share_time` gives each a part of the timeout.
+- A firewall can drop an idle connection without telling either side. TCP keepalive and an idle check guard against
+  that.
+"""
 
 import ipaddress
 import socket
@@ -18,8 +26,8 @@ MAX_UNCHECKED_IDLE_S: Final = 5.0
 IDLE_CHECK_SHARE: Final = 0.2
 """The share of the reply timeout that this PING may take. The rest is left for a new connection and the call."""
 
-# The probes keep a firewall from forgetting an idle connection, and reveal a dead one after 15 seconds. They cost no
-# command. macOS calls the first option TCP_KEEPALIVE.
+# Keepalive probes keep a firewall from forgetting an idle connection, and reveal a dead connection after 15 seconds.
+# Unlike PING, they cost the server no command. TCP_KEEPALIVE is the name of TCP_KEEPIDLE on macOS.
 _TCP_OPTIONS: Final = {"TCP_KEEPIDLE": 10, "TCP_KEEPALIVE": 10, "TCP_KEEPINTVL": 1, "TCP_KEEPCNT": 5, "TCP_NODELAY": 1}
 
 
@@ -62,8 +70,9 @@ class _LookupTimeoutError(socket.gaierror):
 class HostName:
     """The addresses of a name that a failover can move. All connections use the same lookup. Thread-safe.
 
-    A lookup has no timeout of its own. It runs in a short-lived thread, so that a silent name server cannot hold up
-    the calls of a working connection.
+    The system's resolver has no timeout parameter. Each lookup therefore runs in a short-lived thread, so that a silent
+    name server cannot hold up the calls of a working connection. `on_change` is called from that thread when an IP
+    address has disappeared from the result.
 
     Attributes:
         ips: The result of the last successful lookup. A connection to any other IP address must be closed.
@@ -83,7 +92,10 @@ class HostName:
         self.candidates = ()
 
     def look_up(self, timeout_s: float) -> Sequence[Candidate]:
-        """Start a lookup or join the current one, whose result also applies if it comes late. Raises `OSError`."""
+        """Start a lookup or join the running one, and return the addresses. Raises `OSError`.
+
+        A lookup that outlasts `timeout_s` keeps running, and still updates the attributes when it finishes.
+        """
         thread = self._thread
         if thread is None or not thread.is_alive():
             thread = threading.Thread(target=self._update, name="echomq-lookup", daemon=True)
@@ -113,7 +125,7 @@ class HostName:
 
 
 def share_time(candidates: Sequence[Candidate], timeout_s: float) -> Iterator[tuple[Candidate, float]]:
-    """Yield each address with its share of the remaining time. Those that have failed come last."""
+    """Yield each address with an equal share of the remaining time. Addresses that failed recently come last."""
     deadline = SYSTEM_CLOCK.monotonic() + timeout_s
     ranks = {candidate: rank for rank, candidate in enumerate(_recent_failures.copy())}
     for index, candidate in enumerate(sorted(candidates, key=lambda each: ranks.get(each, -1))):
@@ -137,7 +149,7 @@ def new_tcp_socket(candidate: Candidate) -> Iterator[socket.socket]:
 
 
 def connect_socket(address: Address, deadline: float, name: HostName | None = None) -> tuple[socket.socket, Peer]:
-    """Return a blocking socket that times out at `deadline`, and what `SyncConnector.is_current` needs to know.
+    """Return a connected blocking socket that times out at `deadline`, and its `Peer`.
 
     Raises:
         OSError: The error of the last address that was tried.
@@ -171,7 +183,7 @@ def _resolve_within(address: Address, timeout_s: float) -> Sequence[Candidate]:
 
 @lru_cache(maxsize=256)
 def _shared_name(host: str, port: int) -> HostName:
-    """Let attempts join a lookup that hangs, instead of starting a thread each."""
+    """Return one `HostName` per host, so that retries join a hanging lookup instead of each starting a thread."""
     return HostName(Address(host=host, port=port), on_change=lambda: None)
 
 

@@ -1,4 +1,8 @@
-"""Connection and durability settings."""
+"""Connection and durability settings.
+
+Users pass `ConnectionOptions` and `Durability` to `EchoMQ`. The `select_*` functions apply the environment variables
+that supply defaults.
+"""
 
 import os
 from collections.abc import Mapping
@@ -154,15 +158,17 @@ class Durability:
     """When a write succeeds. `EchoMQ(durability="fsync")` is short for `Durability("fsync")`.
 
     Attributes:
-        level: With "memory", once the primary has it. With "fsync", once it is on the primary's disk. With
-            "replicated", once the replicas have it, and a job only starts when they have its claim. Lease renewals,
-            reports and the workers' maintenance do not wait.
-        replicas: Exactly how many replicas to wait for at the "replicated" level. By default, it is every replica that
-            is not known to be down, and at least one. Leave it out with Sentinel or Cluster. Behind a single address,
-            a promoted replica looks like a dead one, so set it to the number of replicas if there are several.
-        timeout: Limit for one wait for the confirmation, in seconds or as a timedelta. After that an enqueue is
-            retried, until `enqueue_retry_timeout`, and another write raises `OutcomeUnknownError`. If `replicas` is not
-            set and only some replicas respond, a write first waits up to five times, for the rest to be declared down.
+        level: With "memory", a write succeeds once the primary has it. With "fsync", once it is on the primary's disk.
+            With "replicated", once the replicas have it. At that level, a job also only starts once the replicas have
+            recorded that a worker claimed it. Lease renewals, reports and the workers' maintenance do not wait.
+        replicas: Exactly how many replicas to wait for at the "replicated" level. The default is every replica that is
+            not known to be down, and at least one. Leave this option out with Sentinel or Cluster. If the URL has a
+            single address and there are several replicas, set it to their number, because echomq cannot tell a promoted
+            replica from a dead one there.
+        timeout: Limit for one wait for the confirmation, in seconds or as a timedelta. When it expires, an enqueue is
+            retried until `enqueue_retry_timeout`, and any other write raises `OutcomeUnknownError`. If `replicas` is
+            not set and only some replicas respond, a write first waits up to five times, so that the silent replicas
+            can be declared down.
 
     Raises:
         InvalidOptionError: A value is invalid.

@@ -1,19 +1,24 @@
 """Decide how many replicas must have a write, so that a failover cannot undo it. No I/O.
 
-Any replica may be promoted, so all of them must have the write. `WAIT` only takes a number, and counts every replica
-that replies. A replica with priority 0 is therefore waited for too, or it would stand in for one that can be promoted.
+With `durability="replicated"`, `WAIT <number>` follows the writes. Unless the user has set that number, `durability.py`
+works it out as described here.
 
-A primary cannot tell a promoted replica from a dead one. If the number fell as soon as a replica disconnected, the
-others would go on confirming a primary that has been replaced. The number is the larger of two counts:
+A failover may promote any replica, so all replicas must have the write. That includes a replica with priority 0,
+although it is never promoted. `WAIT` counts every replica that replies, so the reply of that replica could otherwise
+hide that a promotable replica lacks the write.
 
-- The replicas that the sentinels or the cluster list, and have not declared down. They include a promoted one, even for
-  a process that has only just started. A single address has no such list.
-- The replicas that the primary has heard from in the last few seconds. They include one that has just been added or
-  has come back, which the sentinels or the cluster may not know yet.
+The number must not fall as soon as a replica disconnects, because a primary cannot tell a promoted replica from a dead
+one. Suppose that primary A has the replicas B and C, and that B is promoted. If the number fell to 1, C would go on
+confirming writes to A that the failover discards. The number is therefore the larger of two counts:
 
-Neither count includes a replica that the primary reports as copying its data. That replica can confirm nothing, and its
-connection shows that it has not been promoted. The primary is asked after each `WAIT`, so a replica whose reply was
-counted is never left out of the number that is required.
+- The replicas that the sentinels or the cluster list, and have not declared down. This count includes a promoted
+  replica, even in a process that has only just started. With a URL for a single server, there is no such list.
+- The replicas that the primary has heard from in the last few seconds, which `RecentReplicas` tracks. This count
+  includes a replica that has just been added or has come back, which the sentinels or the cluster may not know yet.
+
+Neither count includes a replica that the primary reports as still copying the data. That replica can confirm nothing,
+and its connection to the primary shows that it has not been promoted. The primary is asked for its replicas after each
+`WAIT`, so a replica whose reply `WAIT` counted is always part of the required number.
 """
 
 import re
@@ -64,10 +69,10 @@ class RecentReplicas:
     """Counts the replicas that one primary has recently heard from.
 
     Attributes:
-        connected: The `host:port` of those that were connected and had their copy at the last update.
-        copying: The `host:port` of those that were receiving or loading their copy.
-        loading: The `host:port` of those that were loading it. A replica that reconnects and needs no copy looks the
-            same until its first acknowledgement.
+        connected: The `host:port` of each replica that was connected and had its copy of the data at the last update.
+        copying: The `host:port` of each replica that was receiving or loading its copy.
+        loading: The part of `copying` that had received its copy and was loading it. A replica that reconnects and
+            needs no copy looks the same until its first acknowledgement.
     """
 
     def __init__(self, clock: Callable[[], float]) -> None:
@@ -75,7 +80,9 @@ class RecentReplicas:
         self.copying: set[bytes] = set()
         self.loading: set[bytes] = set()
         self._clock = clock
-        # Item n is the last time at which more than n replicas were alive. Their addresses need not be distinct.
+        # Item n is the last time at which more than n replicas were alive. For example, [100, 97] means that one
+        # replica was alive at time 100, and two at time 97. Replicas are not tracked by address, because several
+        # replicas can be reported with the same address.
         self._alive_at: list[float] = []
 
     def update(self, info: bytes) -> None:

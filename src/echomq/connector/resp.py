@@ -3,7 +3,9 @@
     HANDSHAKE --> READY --close()--> CLOSING
     any state --abort() or protocol error--> DEAD
 
-Every command is queued with an opaque entry supplied by the caller. Invariants:
+RESP is the wire protocol of Valkey and Redis. `AsyncConnection` and `SyncConnection` own the sockets: they write the
+bytes from `data_to_send`, and pass the bytes that they read to `receive`. They queue every command with an *entry*, an
+object of their choice that `receive` hands back with the command's reply. Invariants:
 
 - Replies arrive in command order, so each reply belongs to the oldest entry.
 - An entry is unsent until `data_to_send` returns its bytes. Only unsent entries are known not to have executed.
@@ -101,9 +103,9 @@ class RespProtocol(Generic[Entry]):
         self.has_replied = False
         self._in_flight: deque[Entry] = deque()
         self._max_in_flight = settings.options.max_in_flight
-        self._unsent = 0
-        self._last_flushed = 0
-        self._confirmations = 0
+        self._unsent = 0  # How many entries at the end of `_in_flight` are unsent.
+        self._last_flushed = 0  # How many entries the last write covered, for `mark_unsent`.
+        self._confirmations = 0  # How many channels of the current SUBSCRIBE the server has yet to confirm.
         self._reader = hiredis.Reader(replyError=ErrorReply, notEnoughData=_INCOMPLETE, errors=None)
         self._handshake = handshake(settings)
         self._handshake_replies: list[Reply] = []
@@ -215,7 +217,7 @@ class RespProtocol(Generic[Entry]):
         return data
 
     def mark_unsent(self) -> None:
-        """Record that none of the last `data_to_send` was written. The connection must be aborted next."""
+        """Record that none of the bytes from the last `data_to_send` were written. The caller must `abort` next."""
         self._unsent += self._last_flushed
         self._last_flushed = 0
 

@@ -1,12 +1,20 @@
 """A single pipelined asyncio connection.
 
-Calls submitted in the same event loop iteration are sent in one write. While the transport is paused, calls stay queued
-here, so that they can still be reported as not sent if the connection is lost.
+`ReconnectingConnection` opens an `AsyncConnection`, and replaces it when it fails. The connector submits *calls*, which
+are echomq's atomic server operations with their keys and arguments. The connection's *dispatcher* encodes each call as
+EVALSHA or as a command of echomq's C module. A *raw* call is an ordinary Valkey command, and bypasses the dispatcher.
+Every command in the pipeline has a `Pending*` object that receives its reply.
+
+Calls submitted in the same event loop iteration are sent in one write. If the connection is lost, a call that was not
+written is safe to resend, while a call that was written has an unknown outcome. Calls therefore stay queued here in two
+cases:
+
+- The transport is paused, because its buffer is full.
+- The connection has been idle, so a firewall may have dropped it. The server must first reply to a PING, which is
+  called the *idle check*.
 
 One timer, set to the earliest deadline, covers all calls. A timeout aborts the whole connection: replies arrive in
 order, so every later call is stuck as well.
-
-A firewall may have forgotten an idle connection. Calls then stay queued until the server has replied to a PING.
 """
 
 import asyncio
@@ -50,7 +58,7 @@ class PendingCall:
 
 
 class PendingBatch:
-    """Several calls that share one future. With `asking`, each one is preceded by ASKING."""
+    """Several calls that share one future. With `asking`, each call follows an ASKING, as after an ASK redirect."""
 
     __slots__ = ("_remaining", "asking", "future", "is_raw", "results")
 
@@ -119,9 +127,11 @@ Pending = PendingCall | PendingBatchItem | PendingInternal
 
 _PING: Final = pack((b"PING",))
 
-# If the timer fires this late, the event loop was blocked. Replies may be unread, and calls only just sent.
+# If the timer fires this late, the event loop was blocked. Replies may be waiting unread, and calls may only just have
+# been sent, so the connection gets a grace period before it times out.
 _LOOP_LAG_S: Final = 0.05
 
+# For how many event loop iterations `_flush` defers a write, so that the loop can read the socket first.
 _READ_ITERATIONS: Final = 2
 _NEVER: Final = float("inf")
 
@@ -288,7 +298,8 @@ class AsyncConnection(asyncio.Protocol):
             return
         self._last_read_at = self._loop.time()
         self._in_grace_period = False
-        # The check only counts if a call is waiting for it. After a routine PING, the connection is still idle.
+        # Data only passes the idle check if a call is waiting for that check. The reply to a routine PING does not,
+        # because the next call may come much later.
         if self._needs_idle_check and protocol.has_output:
             self._needs_idle_check = False
         self._deliver(protocol.receive(data))
@@ -360,7 +371,8 @@ class AsyncConnection(asyncio.Protocol):
         if data:
             transport.write(data)
             if self._poll is not None and transport.is_closing():
-                # Nothing was written. A partial write would have been buffered and would fail later.
+                # The write failed at once, so no byte has left and the calls can be resent. After a partial write, the
+                # transport would have buffered the rest, and would only fail later.
                 protocol.mark_unsent()
 
     def _ping(self, timeout_s: float) -> None:
@@ -375,6 +387,7 @@ class AsyncConnection(asyncio.Protocol):
         self._set_timer(min(ping.deadline, self._timer_at))
 
     def _prepare(self, pending: PendingCall | PendingBatchItem) -> tuple[Pending, bytes] | None:
+        """Return the SCRIPT LOAD that must precede a call, with its pipeline entry, or None if the call needs none."""
         transition = pending.call.transition
         command = self._dispatcher.prepare(transition)
         if command is None:

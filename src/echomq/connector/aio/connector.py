@@ -1,4 +1,15 @@
-"""The entry point for running calls from asyncio."""
+"""The entry point for running calls from asyncio.
+
+A *connector* is echomq's own client for Valkey. A *call* is one of echomq's atomic server operations, such as an
+enqueue, with its keys and arguments. The call's *verdict* is its decoded reply. The connector does the I/O for three
+helpers:
+
+- `Router` knows which node owns a key, and `AsyncDiscovery` refreshes the router in the background.
+- `Delivery` decides where and when to resend a call that a node did not execute. Each of its steps is a *hop*.
+
+All calls to a node use one *shared* connection. A subscription or a long poll (a worker's BLPOP) would block that
+connection, so each gets a *dedicated* connection, which follows its key to another node after a failover.
+"""
 
 import asyncio
 import os
@@ -39,8 +50,9 @@ class AsyncConnector:
     Connectors that are given the same `router` follow a failover together.
 
     Attributes:
-        disconnects: How often a shared connection was lost. Its server may then have lost data.
-        on_reconnect: Called when a shared connection is opened after a disconnect. It may lead to another primary.
+        disconnects: How often a shared connection was lost. After a disconnect, the server may have lost data.
+        on_reconnect: Called when a shared connection is opened after a disconnect. The new connection may lead to
+            another primary.
     """
 
     def __init__(
@@ -65,7 +77,9 @@ class AsyncConnector:
         self._discovery = self._new_discovery()
         self._applied_changes = 0
         self._nodes: dict[Address, ReconnectingConnection] = {}
+        # Connections to former primaries, kept until their sockets have closed.
         self._retired: list[ReconnectingConnection] = []
+        # The node of the last call, which saves the next call a lookup.
         self._recent: tuple[Address, ReconnectingConnection] | None = None
         self._loop: asyncio.AbstractEventLoop | None = None
         self._pid = os.getpid()
@@ -190,7 +204,7 @@ class AsyncConnector:
         return pubsub
 
     def long_poll(self, key: bytes) -> LongPollConnection:
-        """Return a dedicated connection that waits for wake-ups in the list `key`."""
+        """Return a dedicated connection on which an idle worker waits with BLPOP for an item in the list `key`."""
         self._bind()
         connection = LongPollConnection(
             partial(self._follow, key), self._options, key, on_close=self._forget, commands=self
@@ -224,7 +238,8 @@ class AsyncConnector:
             try:
                 return await self._node(router.endpoint.seeds[0]).connect()
             except NotSentError:
-                pass  # It is a cluster node.
+                # The URL names a single server, but the handshake showed a cluster node. Discover the cluster below.
+                pass
         await self._discovery.wait_until_known(None)
         for address in router.primaries_by_health():
             try:
@@ -260,6 +275,7 @@ class AsyncConnector:
             await asyncio.gather(*[self._deliver(delivery, [hop], deadline, is_raw=is_raw) for hop in hops])
 
     async def _execute(self, delivery: Delivery, hop: Hop, deadline: float, *, is_raw: bool) -> list[Hop]:
+        """Execute one hop, and return the hops that follow from it. A hop without a node waits and routes again."""
         loop = asyncio.get_running_loop()
         try:
             self._check_open()
@@ -287,7 +303,9 @@ class AsyncConnector:
             return recent[1]
         node = self._nodes.get(address)
         if node is None or node.is_retired:
-            self._apply_topology()  # The disconnect from a former primary must be counted before `_report_connect`.
+            # Retire any former primary first. That counts its disconnect, without which `_report_connect` would not
+            # call `on_reconnect` for the new connection.
+            self._apply_topology()
             node = self._nodes[address] = self._new_data_connection(
                 address, on_connect=self._report_connect, on_disconnect=self._count_disconnect
             )
@@ -322,7 +340,9 @@ class AsyncConnector:
         return address
 
     def _new_data_connection(self, address: Address, **options: Any) -> ReconnectingConnection:
-        self._discovery.start()  # Another connector may have found that the server is a cluster node.
+        # A single IP address needs no discovery task at first. But another connector that shares the router may have
+        # found since then that the server is a cluster node.
+        self._discovery.start()
         return self._new_connection(address, router=self._router, on_report=self._discovery.wake, **options)
 
     def _new_connection(self, address: Address, **options: Any) -> ReconnectingConnection:
@@ -340,7 +360,8 @@ class AsyncConnector:
         self._applied_changes = router.changes
         for address, node in list(self._nodes.items()):
             if router.is_member(address):
-                node.relocate(address)  # Its name may have moved.
+                # This only reconnects if the same address may lead to another server now, as after a DNS change.
+                node.relocate(address)
             else:
                 self._nodes.pop(address).retire()
                 self._retired.append(node)

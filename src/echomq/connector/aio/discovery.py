@@ -1,4 +1,13 @@
-"""Refresh the router in the background, so that calls follow a failover."""
+"""Refresh the router in the background, so that calls follow a failover.
+
+The *router* knows which node owns which keys, and all connectors (clients) of an application share it. A *refresh* asks
+the *sources*, which are sentinels or cluster nodes, for the current primaries. For a single host name, a refresh looks
+the name up again. The router decides what to ask and when, and this file does the I/O.
+
+Each `AsyncConnector` has an `AsyncDiscovery` with its own task. To keep the tasks from repeating each other's queries,
+the task that ran the last refresh also runs the next. Another task takes over if that refresh is late, or if its own
+connector wakes it, as after an error.
+"""
 
 import asyncio
 import contextvars
@@ -19,7 +28,7 @@ from echomq.errors import ClosedError, DisconnectedError, EchoMQError
 from echomq.protocol.call import Reply
 
 _TAKEOVER_DELAY_S: Final = 0.2
-"""The connector that ran the last refresh also runs the next. Another takes over when it is overdue by this long."""
+"""How long a refresh must be overdue before a task takes over from the task that ran the last one."""
 
 _MAX_SLEEP_S: Final = 1.5
 """The longest that an idle connector takes to apply a change that another connector has found."""
@@ -28,7 +37,8 @@ _MAX_SLEEP_S: Final = 1.5
 class AsyncDiscovery:
     """Refreshes a router from a background task. A fixed address needs none, so none is started.
 
-    The queries have their own connections, because their short timeout would drop one that is shared with calls.
+    Queries use connections of their own. They have a short timeout, and a timeout closes the connection, which would
+    also fail any calls on it.
 
     Args:
         router: The router to refresh.
@@ -37,8 +47,9 @@ class AsyncDiscovery:
         timeout_s: The longest that a query may take.
 
     Attributes:
-        current_until: The event loop time after which calls must await `catch_up`. It only passes if the task has not
-            been running, as in a new or frozen loop.
+        current_until: The event loop time until which calls may trust the router. After it, calls must await
+            `catch_up`. The task keeps moving this time forward, so it is only reached if the task has not been running,
+            as in a new or frozen loop.
     """
 
     def __init__(
@@ -73,7 +84,10 @@ class AsyncDiscovery:
         self.start()
 
     async def catch_up(self) -> None:
-        """Wait briefly for a refresh that the task has missed, because a replaced primary may still accept calls."""
+        """If the task has missed a refresh, wait briefly for that refresh.
+
+        A failover may have happened meanwhile, and the replaced primary may still accept calls without any error.
+        """
         loop, router = asyncio.get_running_loop(), self._router
         if loop.time() > self.current_until and router.is_known and router.seconds_until_refresh() <= 0:
             self.wake()
@@ -121,6 +135,7 @@ class AsyncDiscovery:
                 self._error = await self._refresh()
             if is_due or router.is_known:
                 self._on_refresh()
+                # Wake the current waiters. Later waiters get a new event, so that they wait for the next round.
                 refreshed, self._refreshed = self._refreshed, asyncio.Event()
                 refreshed.set()
             if is_due and self._error is not None and not self._error.is_unreachable:

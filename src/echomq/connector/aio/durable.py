@@ -1,4 +1,16 @@
-"""An asyncio connection for the "fsync" and "replicated" levels. `connector/durability.py` describes the steps."""
+"""An asyncio connection for the durability levels "fsync" and "replicated".
+
+At these levels, a write only succeeds once it is on disk or on the replicas. A *wait*, which is `WAITAOF` or `WAIT`,
+confirms that for all earlier writes of the connection. A call goes through three stages:
+
+1. On a new connection or after a failed wait, the call stays in `_unsent` while the server is checked for whether it
+   can provide the level.
+2. The call is sent. Its reply is kept in `_held`, instead of going to the caller.
+3. One wait confirms all held calls, whose callers then get their replies or an error.
+
+`Confirmer` (`connector/durability.py`) chooses the commands of stages 1 and 3, and this file sends them. A *raw* call
+is an ordinary Valkey command, whose reply is never held.
+"""
 
 from collections.abc import Callable
 from functools import partial
@@ -99,9 +111,15 @@ class AsyncDurableConnection(AsyncConnection):
         self._flush_soon()
 
     def _release(self, confirmation: Confirmation) -> None:
-        """Resolve or fail the held calls. Their replies came before that of the wait, so they ran before it did."""
+        """Resolve or fail the held calls after a wait.
+
+        A reply that arrived before the wait's reply belongs to a call that ran before the wait. The wait therefore also
+        covers calls that were added to `_held` after the wait was sent.
+        """
         held, self._held = self._held, []
         for write, reply in held:
+            # A call that may have written nothing needs a dummy write before its wait. If this wait had none, the call
+            # is held for the next wait.
             if not confirmation.applies_to(write.call, reply):
                 self._held.append((write, reply))
             elif (error := confirmation.error_for(write.call, reply)) is None:

@@ -1,13 +1,16 @@
 """A dedicated connection on which an idle worker waits for jobs.
 
-A script that makes a job ready pushes an item, called a *wake-up*, to a list of its queue. There are two ways to wait:
+A script that makes a job ready pushes an item, called a *wake-up*, to a list of the job's queue. A worker that has
+found no job blocks on that list with BLPOP, instead of polling. There are two ways to wait:
 
-- `park` waits for a wake-up with BLPOP. The server checks blocking timeouts only about ten times per second, so
-  the timeout is enforced locally and the BLPOP may outlive it. The next `park` reuses that BLPOP. A wake-up that
-  arrives in between is buffered and reported through a callback.
-- `run_blocking` pipelines a call behind the BLPOP, so the server runs it at the end of the wait. Its reply may contain
-  claimed jobs, so the wait is never abandoned. `wake` makes the server reply early. It pushes to a private list that
-  each BLPOP also waits for, which needs no rights over other clients.
+- `park` only waits for a wake-up, after which the worker claims jobs on another connection. The server checks blocking
+  timeouts only about ten times per second, so `park` enforces its timeout locally and may return while the BLPOP is
+  still outstanding. The next `park` reuses that BLPOP. A wake-up that arrives between two calls of `park` is buffered
+  and reported through a callback.
+- `run_blocking` pipelines a call, such as a claim, behind the BLPOP. The server runs that call as soon as the BLPOP
+  ends, which saves a round trip. The reply may contain claimed jobs, so the worker must not stop waiting for it.
+  Instead, `wake` makes the server reply early: each BLPOP also waits on a private list, and `wake` pushes to that list
+  from another connection. Unlike `CLIENT UNBLOCK`, this needs no permission to control other clients.
 """
 
 import asyncio
@@ -44,9 +47,11 @@ class CommandRunner(Protocol):
 
 
 _CLOSE_TIMEOUT_S: Final = 0.5
-# An interrupt can overtake the blocking call, so it is retried with exponential backoff.
+# The push that interrupts a BLPOP uses another connection, so it can reach the server before the BLPOP does. The push
+# is therefore retried with exponential backoff, starting at this delay.
 _UNBLOCK_RETRY_S: Final = 0.005
-# The server measures timeouts from a cached time. This margin lets the local timeout expire first.
+# Added to the timeout of a BLPOP, so that the local timeout expires first. The server measures timeouts from a cached
+# time, so a BLPOP can end slightly early.
 _SLACK_MS: Final = 10
 _REDIRECT_PAUSE_S: Final = 0.2
 
@@ -98,7 +103,8 @@ class LongPollConnection:
     def watch(self, keys: Collection[bytes]) -> None:
         """Make `park` wait on these lists, which must be on one standalone server. Not for use with `run_blocking`.
 
-        An outstanding BLPOP is replaced if it lacks one of them, but may still return a wake-up from any other.
+        If the outstanding BLPOP lacks one of the lists, it is replaced. A BLPOP that also waits on other lists is kept,
+        so `park` may still return a wake-up from a list that is no longer in `keys`.
         """
         self._keys = tuple(keys)
         if self._interrupt_task is None and self._lacks_keys():
@@ -153,7 +159,7 @@ class LongPollConnection:
         """Run a call after a BLPOP of up to `block_ms`. `take_wakeup` then returns the wake-up, if any.
 
         Returns:
-            The verdict, or None if the node is not serving the queue.
+            The decoded reply, or None if this cluster node is not serving the queue.
 
         Raises:
             ConnectionFailedError: The call was not sent.
@@ -307,6 +313,7 @@ async def _interrupt_call(
         async with asyncio.timeout(_CLOSE_TIMEOUT_S):
             while not reply.done():
                 if await unblock():
+                    # The BLPOP has taken the item, so the reply is on its way. Do not push again.
                     delay_s = _CLOSE_TIMEOUT_S
                 await asyncio.wait([reply], timeout=delay_s)
                 delay_s *= 2
@@ -315,7 +322,7 @@ async def _interrupt_call(
 
 
 async def _half_close(connection: AsyncConnection) -> None:
-    """Send EOF and keep reading until the server closes its side."""
+    """Send EOF, which makes the server drop a blocked client, and keep reading until the server closes its side."""
     if connection.transport is None or connection.transport.is_closing():
         return
     connection.write_eof()

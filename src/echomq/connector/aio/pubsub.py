@@ -1,4 +1,9 @@
-"""Callback-based pub/sub for asyncio."""
+"""Callback-based pub/sub for asyncio.
+
+`AsyncConnector.pubsub` creates an `AsyncPubSub`, for example so that a caller can wait for a job's result. One
+connection serves any number of channels and handlers. The connection reopens by itself after a disconnect or a
+failover, but the owner has to subscribe again, and to check for what it has missed.
+"""
 
 import asyncio
 from collections.abc import Callable
@@ -75,7 +80,8 @@ class AsyncPubSub:
         Connects if necessary. Sends nothing if all channels are already subscribed.
 
         Returns:
-            The connection generation, starting at 1. If it has changed, messages may have been missed.
+            A number that starts at 1 and grows with each new connection. If it differs from the result of the previous
+            call, messages may have been missed.
 
         Raises:
             ConnectionFailedError: No connection could be established within the reply timeout.
@@ -140,14 +146,16 @@ class AsyncPubSub:
         try:
             await asyncio.wait([confirmed, connection.closed], return_when=asyncio.FIRST_COMPLETED)
         except asyncio.CancelledError:
-            # The outstanding confirmations would be attributed to the next SUBSCRIBE.
+            # Drop the connection, or the confirmations of this SUBSCRIBE would be taken for those of the next one.
             connection.abort(DisconnectedError("SUBSCRIBE was cancelled"))
             raise
         if not confirmed.done():
             return False
         reply = confirmed.result()
         if isinstance(reply, ErrorReply):
-            if reply.code == "CROSSSLOT" and len(channels) > 1:  # Some managed servers shard all channels.
+            # Some managed servers assign every channel to a hash slot, and reject a SUBSCRIBE that spans slots.
+            # Subscribe to one channel at a time there.
+            if reply.code == "CROSSSLOT" and len(channels) > 1:
                 return not connection.protocol.is_dead and await self._subscribe_in_batches(connection, channels, 1)
             raise ServerError(reply.text, operation="SUBSCRIBE")
         self._subscribed.update(channels)

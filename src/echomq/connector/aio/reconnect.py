@@ -1,4 +1,17 @@
-"""Connection establishment and automatic reconnection for asyncio."""
+"""Connection establishment and automatic reconnection for asyncio.
+
+`AsyncConnector` has one `ReconnectingConnection` for each node, and one for each subscription or long poll (a worker's
+BLPOP). Callers get the current `AsyncConnection` from `wait_connected`. When that connection is lost, a background task
+opens the next one. Failures are reported to the *router*, which tracks the primaries, because a failure may be the
+first sign of a failover.
+
+The background task stops at a *fatal error*, which waiting callers then get at once:
+
+- The server has rejected the handshake, for example because of a wrong password.
+- The object has been *retired*, because its node is no longer a primary or has turned out to be a cluster node. The
+  error is `NotSentError`, which makes the connector route the call again.
+- The object has been closed.
+"""
 
 import asyncio
 import logging
@@ -119,8 +132,9 @@ class ReconnectingConnection:
     async def wait_connected(self, deadline: float | None) -> AsyncConnection:
         """Wait for a usable connection. Raises `DisconnectedError` at `deadline`, or a fatal error immediately.
 
-        A rejected handshake is tried again after `max_reconnect_delay`. For example, a promoted replica may have been
-        given the user since.
+        After the server has rejected a handshake, callers get that error for `max_reconnect_delay`. The next caller
+        causes a new attempt, because the server may have been reconfigured. For example, an operator may have created
+        the missing ACL user on a promoted replica.
         """
         if self.loop.time() >= self._rejected_at + self._options.max_reconnect_delay_s:
             self._set_fatal_error(None)
@@ -142,12 +156,16 @@ class ReconnectingConnection:
         self._wake()
 
     def relocate(self, address: Address) -> None:
-        """Reconnect if `address` is another node or may lead to one now, without waiting for the current one."""
+        """Move to `address` after the router has been refreshed, without waiting for the current connection to close.
+
+        Does nothing if the address is the same, unless it may lead to another server now, as after a DNS change.
+        """
         connection, router = self.connection, self._router
         has_moved = connection is not None and router is not None and router.has_left(connection.peer)
         if (has_moved or address != self.address) and self._fatal_error is None:
             is_in_use = connection is not None or self._connecting is not None
-            # The same address may still lead to the same healthy server, so its calls keep their full time.
+            # After `has_moved`, the old connection may still lead to a healthy primary, so the calls that were sent on
+            # it get their full reply timeout.
             self._abandon_node(self._options.reply_timeout_s if has_moved else _RETIRE_GRACE_S)
             self.address = address
             self._backoff.reset()
@@ -231,6 +249,7 @@ class ReconnectingConnection:
             if _is_fatal(error):
                 self._set_fatal_error(error, rejected_at=self.loop.time())
             elif isinstance(error, NotSentError) and self._locate is None:
+                # The server turned out to be a cluster node, so calls must be routed again.
                 self._set_fatal_error(error)
             else:
                 self._report_failure()
@@ -331,6 +350,7 @@ class ReconnectingConnection:
             return
         self.connection = None
         self._last_error = connection.protocol.error
+        # Keep backing off from a server that completes handshakes but then drops the connection.
         if connection.has_replied:
             self._backoff.reset()
         if self._fatal_error is None:
@@ -363,9 +383,9 @@ async def _with_current_credentials(settings: HandshakeSettings) -> HandshakeSet
 
 
 async def _renew_credentials(connection: AsyncConnection, settings: HandshakeSettings, address: Address) -> None:
-    """Send the callback's credentials whenever they change, because some servers disconnect when the old ones expire.
+    """Send AUTH whenever the callback returns new credentials, because some servers disconnect when old ones expire.
 
-    After a failure, the old ones stay in effect. Runs until it is cancelled.
+    After a failure, the old credentials stay in effect. Runs until it is cancelled.
     """
     loop, options = asyncio.get_running_loop(), settings.options
     while True:
@@ -373,7 +393,7 @@ async def _renew_credentials(connection: AsyncConnection, settings: HandshakeSet
         try:
             current = await _with_current_credentials(settings)
             if current != settings and connection.protocol.is_ready:
-                # The reply may have to wait for that of a long poll.
+                # AUTH may be queued behind a BLPOP, so its timeout starts at the latest deadline in the pipeline.
                 latest = max([loop.time(), *(pending.deadline for pending in connection.protocol.pending)])
                 replies: asyncio.Queue[Reply] = asyncio.Queue()
                 deadline = latest + options.reply_timeout_s
@@ -386,9 +406,9 @@ async def _renew_credentials(connection: AsyncConnection, settings: HandshakeSet
 
 
 async def _open_tcp_socket(address: Address, name: HostName | None, timeout_s: float) -> tuple[socket.socket, Peer]:
-    """The counterpart of `connect_socket`.
+    """Connect to the first of the host's IP addresses that responds. The asyncio counterpart of `connect_socket`.
 
-    asyncio would resolve the hostname in the default executor, which the application may have saturated.
+    This does its own lookup, because asyncio would use the default executor, which the application may have saturated.
     """
     loop = asyncio.get_running_loop()
     deadline = loop.time() + timeout_s

@@ -1,4 +1,15 @@
-"""A single blocking connection."""
+"""A single blocking connection.
+
+`SyncConnector` and `SyncPubSub` use this class to talk to one server. An *exchange* writes some calls in one pipeline
+and reads all of their replies. A *call* is one of echomq's atomic server operations (a *transition*) with its keys and
+arguments. The connection's *dispatcher* encodes each call as EVALSHA or as a command of echomq's C module, and supplies
+the command to resend after an error such as NOSCRIPT. A *raw* call is an ordinary Valkey command, and bypasses the
+dispatcher.
+
+No thread watches the socket between exchanges, so the owner calls `is_usable` before each exchange. If the connection
+fails before anything was written, `StaleConnectionError` tells the owner that it can resend the calls. After that
+point, an unanswered call gets `OutcomeUnknownError`.
+"""
 
 import logging
 import math
@@ -28,13 +39,16 @@ _READ_BYTES: Final = 16384
 _READY: Final = ConnectionState.READY
 _PING: Final = pack((b"PING",))
 
-# The index of a call in the current exchange, or the transition whose script is being loaded. None for ASKING.
+# What a reply belongs to: the index of a call in the current exchange, or the transition whose script is being loaded.
+# None stands for ASKING, and for a pub/sub push.
 _Entry = int | Transition | None
 # The entry for PING, AUTH and SUBSCRIBE.
 _INTERNAL: Final = -1
 
+# How often `is_replaced` is called while the server is silent.
 _CHECK_INTERVAL_S: Final = 0.5
 
+# A timeout that the kernel enforces (see `_set_timeout`) raises BlockingIOError.
 _TIMEOUT_ERRORS: Final = (TimeoutError, BlockingIOError, ssl.SSLWantReadError)
 
 
@@ -81,6 +95,7 @@ class SyncConnection:
         self._is_replaced = is_replaced
         self._asking = False
         self.is_clean = True
+        # The error replies of the last exchange. The connector checks them for signs of a failover.
         self.error_replies: list[ErrorReply] = []
         self._options = options
         self._dispatcher = dispatcher
@@ -93,8 +108,9 @@ class SyncConnection:
         self._timeout_s = 0.0
         deadline = SYSTEM_CLOCK.monotonic() + options.connect_timeout_s
         self._socket = self._open_socket(deadline, tls)
-        # The sockets of TLS, gevent and eventlet do their own waiting, so they ignore the kernel's timeouts.
-        # On Windows, such a timeout leaves the socket unusable. On macOS, setting one fails after a connection reset.
+        # Kernel timeouts (SO_RCVTIMEO and SO_SNDTIMEO) are faster than those of Python, but only work for a plain
+        # socket on Linux. The sockets of TLS, gevent and eventlet do their own waiting, and ignore them. On Windows, a
+        # kernel timeout leaves the socket unusable. On macOS, setting one fails after a connection reset.
         self._uses_kernel_timeouts = sys.platform == "linux" and type(self._socket).__module__ == "socket"
         self._poll = _create_poller(self._socket)
         try:
@@ -260,7 +276,8 @@ class SyncConnection:
                 f"{self._tls_hint()}"
             ) from error
         except DisconnectedError as error:
-            self._raise_if_replaced()  # That explains the silence better than the hint.
+            # If the node has been replaced, report that instead of guessing at a TLS problem.
+            self._raise_if_replaced()
             if hint := self._tls_hint():
                 raise DisconnectedError(f"{error}{hint}") from error
             raise
@@ -321,7 +338,7 @@ class SyncConnection:
         fallback = self._dispatcher.fallback(call, reply)
         if fallback is not None:
             self._send_call(index, fallback)
-            return None
+            return None  # A placeholder, until the reply to the resent call arrives.
         self.error_replies.append(reply)
         return self._dispatcher.annotate_error(call, reply)
 
@@ -367,7 +384,8 @@ class SyncConnection:
         except _TIMEOUT_ERRORS:
             if self._is_replaced is None or not self._uses_kernel_timeouts:
                 raise self._reply_timeout_error() from None
-        # The socket's timeout was only the check interval. Unlike polling first, that costs a prompt reply nothing.
+        # The kernel's timeout was only the check interval, so check for a failover and wait for the rest of the time.
+        # Polling before every read would be simpler, but would add a system call to every prompt reply.
         self._raise_if_replaced()
         self._wait_readable(self._timeout_s - _CHECK_INTERVAL_S)
         return self._receive()

@@ -1,4 +1,12 @@
-"""The entry point for running calls from synchronous code."""
+"""The entry point for running calls from synchronous code.
+
+A *connector* is echomq's own client for Valkey. A *call* is one of echomq's atomic server operations, such as an
+enqueue, with its keys and arguments. The call's *verdict* is its decoded reply. The connector does the I/O for three
+helpers:
+
+- `Router` knows which node owns a key. `SyncDiscovery` refreshes the router during calls, whenever that is due.
+- `Delivery` decides where and when to resend a call that a node did not execute. Each of its steps is a *hop*.
+"""
 
 import math
 import os
@@ -36,7 +44,8 @@ from echomq.protocol.call import Call, Reply
 
 T = TypeVar("T")
 
-# The effects that can be confirmed. Threads group such calls into one round trip, so that they share one wait.
+# The kinds of call that may have to wait for the disk or the replicas. Such calls from several threads are sent as one
+# group, so that they share a round trip and any `WAIT` or `WAITAOF`.
 _GROUPED: Final = ("write", "claim")
 
 
@@ -141,7 +150,8 @@ class SyncConnector:
         The batch is not atomic, and its calls may execute out of order. Nodes are called one after another, each with
         the full timeout. Raises only if nothing was executed.
         """
-        # A batch for several nodes would make the others in its group wait for each of them.
+        # Only a batch for one node joins a group. Nodes are called in turn, so a batch for several nodes would make the
+        # other threads of its group wait for all of those nodes.
         is_for_one_node = len(calls) == 1 or (calls and self._router.is_single_node)
         if is_for_one_node and reply_timeout_ms is None and calls[0].transition.effect in _GROUPED:
             return self._group_for(calls[0]).run_all(calls)
@@ -153,6 +163,7 @@ class SyncConnector:
         return self._groups.get(address) or self._groups.setdefault(address, GroupCommit(self._send_group))
 
     def _send_group(self, calls: Sequence[Call[T]], waited_s: float) -> list[T | EchoMQError]:
+        """Send the calls that `GroupCommit` has collected. `waited_s` is deducted from their timeout."""
         if len(calls) > 1:
             return self._pipeline(calls, None, waited_s)
         try:
@@ -257,7 +268,8 @@ class SyncConnector:
         router, errors = self._router, []
         if not router.is_dynamic:
             node = self._node(router.endpoint.seeds[0])
-            with suppress(NotSentError):  # It is a cluster node.
+            # This error means that the handshake showed a cluster node. In that case, discover the cluster below.
+            with suppress(NotSentError):
                 node.connection = self._open_node(node.address)
                 return
         self._discovery.ensure_known(math.inf)
@@ -279,6 +291,7 @@ class SyncConnector:
             self.command("PING")
 
     def _prepare(self) -> None:
+        """Before a call, recover from a fork, and refresh the router if that is due."""
         if self._pid != os.getpid():
             self._reset_after_fork()
         if self._router.can_change and self._router.seconds_until_refresh() <= 0:
@@ -325,6 +338,7 @@ class SyncConnector:
                 queue += delivery.fail(hop, error, remaining_s=deadline - SYSTEM_CLOCK.monotonic())
 
     def _execute(self, delivery: Delivery, hop: Hop, deadline: float, *, is_raw: bool) -> list[Hop]:
+        """Execute one hop, and return the hops that follow from it. A hop without a node waits and routes again."""
         if hop.node is None:
             if hop.delay_s:
                 self._sleep(hop.delay_s)
@@ -402,7 +416,11 @@ class SyncConnector:
         )
 
     def _reconnect(self, node: _Node, deadline: float) -> SyncConnection:
-        """Connect to a node. A standalone server is retried until the deadline; otherwise the call is routed again."""
+        """Open a new connection to a node.
+
+        A standalone server is retried until the deadline. With Sentinel or Cluster, the first error is raised, so that
+        the call is routed again.
+        """
         self._check_open()
         node.disconnect()
         while True:
@@ -415,7 +433,9 @@ class SyncConnector:
                     raise
                 self._back_off(node, deadline, error)
             else:
-                self._apply_topology()  # Another connector may have done the refresh.
+                # Drop the connections to former primaries here too, because the refresh that found the new primary may
+                # have been run by another connector.
+                self._apply_topology()
                 self.on_reconnect()
                 return connection
 
@@ -436,7 +456,8 @@ class SyncConnector:
         """Open a dedicated connection to the owner of `key`. It fails when the key moves."""
         while True:
             address = self._locate(key)
-            with suppress(NotSentError):  # It is a cluster node.
+            # This error means that the handshake showed a cluster node. In that case, locate the key again.
+            with suppress(NotSentError):
                 return self._open_node(address, is_replaced=partial(self._has_moved, key, address))
 
     def _has_moved(self, key: bytes, address: Address) -> bool:
@@ -444,6 +465,7 @@ class SyncConnector:
         return not self._router.is_routed_to(address, key)
 
     def _is_replaced(self, address: Address) -> bool:
+        """Return whether a failover has replaced a node. A connection calls this while the node is silent."""
         self._router.report_failure(address)
         self._discovery.refresh_if_due()
         return not self._router.is_member(address)

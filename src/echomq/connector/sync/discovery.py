@@ -1,4 +1,12 @@
-"""Refresh the router during calls, instead of in a background thread."""
+"""Refresh the router during calls, instead of in a background thread.
+
+The *router* knows which node owns which keys. A *refresh* asks the *sources*, which are sentinels or cluster nodes, for
+the current primaries, so that calls follow a failover. For a single host name, a refresh looks the name up again. The
+router decides what to ask and when, and this file does the I/O.
+
+`SyncConnector` calls `refresh_if_due` before it sends a call, and while it waits for a silent node. One thread runs the
+refresh, and the other threads normally go on with the last known primaries.
+"""
 
 import math
 import threading
@@ -56,7 +64,11 @@ class SyncDiscovery:
             raise DisconnectedError(f"Timed out connecting to {self._router.endpoint}")
 
     def refresh_if_due(self) -> None:
-        """Refresh a known topology if that is due. Only wait for another thread's refresh if it is long overdue."""
+        """Refresh a known topology if that is due.
+
+        If another thread is already refreshing, only wait for it if the refresh is long overdue. The process has then
+        been idle or frozen, and may have missed a failover.
+        """
         router = self._router
         overdue_s = -router.seconds_until_refresh()
         if overdue_s < 0 or not (router.can_change and router.is_known) or self._lock.is_owned():

@@ -1,6 +1,11 @@
 """A synchronous connection for the "fsync" and "replicated" levels, and batching that lets threads share a round trip.
 
-An *exchange* sends some calls and reads their replies. `connector/durability.py` explains how they are confirmed.
+An *exchange* sends some calls in one pipeline and reads their replies. At these two durability levels, a write only
+succeeds once `WAITAOF` or `WAIT` has confirmed that it is on disk or on the replicas. `SyncDurableConnection` sends the
+commands that its `Confirmer` (`connector/durability.py`) chooses for that.
+
+`SyncConnector` uses `GroupCommit` for writes at every level. If ten threads enqueue while one exchange is in progress,
+their ten calls become the next exchange, and share one round trip and one confirmation.
 """
 
 import threading
@@ -34,12 +39,14 @@ class SyncDurableConnection(SyncConnection):
             return super().exchange(calls, deadline, timeout_s, is_raw=True, asking=asking)
         if not self._confirmer.is_available:
             unavailable_error, last_reply = self._run_steps(self._confirmer.check(), timeout_s)
+            # The connection failed during the check. No call has been sent, so the connector can retry on a new one.
             if isinstance(last_reply, EchoMQError):
                 raise StaleConnectionError(DisconnectedError(describe_cause(last_reply)))
             if unavailable_error is not None:
                 return [unavailable_error] * len(calls)
         results = super().exchange(calls, deadline, timeout_s, is_raw=False, asking=asking)
         if ran := [index for index, result in enumerate(results) if needs_wait(calls[index], result)]:
+            # The confirmation is another exchange, which resets `error_replies`. The connector needs both sets.
             error_replies = list(self.error_replies)
             confirmation, _ = self._run_steps(self._confirmer.confirm((calls[i], results[i]) for i in ran), timeout_s)
             self.error_replies = error_replies + [reply for reply in self.error_replies if reply not in error_replies]
@@ -92,8 +99,9 @@ class GroupCommit:
     Every lock is taken by a `with` statement, so an exception from a signal handler cannot strand the other threads.
 
     Args:
-        run_all: Sends calls, given the seconds to deduct from their timeout. That is how long they have waited if the
-            previous exchange failed, so that an outage does not cost them two timeouts, and otherwise 0.
+        run_all: Sends calls. Its second argument is the number of seconds to deduct from their timeout, which is
+            normally 0. If the previous exchange failed, it is the time that the calls have waited for that exchange, so
+            that an outage does not cost them two timeouts.
     """
 
     def __init__(self, run_all: Callable[[Sequence[AnyCall], float], list[Any]]) -> None:
@@ -105,12 +113,14 @@ class GroupCommit:
         self._thread = _ThreadState()
 
     def run_all(self, calls: Sequence[Call[T]]) -> list[T | EchoMQError]:
-        """Return a verdict or an exception for each call, in order. Raises if none of the group was executed."""
+        """Return a decoded reply or an exception for each call, in order. Raises if none of the group was executed."""
+        # The guard raises if a signal handler makes a call while its thread is in here, which would deadlock.
         with self._thread.guard:
             with self._open_lock:
                 group, start = self._open, len(self._open.calls)
                 group.calls += calls
                 group.opened_at = group.opened_at or SYSTEM_CLOCK.monotonic()
+            # The first thread to get this lock sends the group. The other threads wait here until it has finished.
             with group.lock:
                 if group is self._open:
                     self._send(group)
@@ -125,6 +135,7 @@ class GroupCommit:
         return group.results[start : start + len(calls)]
 
     def _send(self, group: _Group) -> None:
+        # While this thread waits for the previous exchange, the group stays open and other threads add their calls.
         with self._send_lock:
             with self._open_lock:
                 self._open = _Group()

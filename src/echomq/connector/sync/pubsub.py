@@ -1,4 +1,9 @@
-"""Pub/sub for synchronous code."""
+"""Pub/sub for synchronous code.
+
+`SyncConnector.subscribe` creates a `SyncPubSub`. There is no background thread, so all the work happens while the
+caller waits in `get`: reading messages, checking the connection, and subscribing again after a disconnect or a
+failover.
+"""
 
 from collections import deque
 from collections.abc import Callable, Iterator
@@ -23,8 +28,9 @@ class SyncPubSub:
     """A subscription on a dedicated connection, read by one thread at a time.
 
     Entering it, or the first `get`, connects and waits for the server to confirm the channels. That can raise
-    `ConnectionFailedError`, `RequiresResp3Error`, or `ServerError` for a rejected channel. Later disconnects are
-    handled by resubscribing, and so is a connection for which `is_current` returns False.
+    `ConnectionFailedError`, `RequiresResp3Error`, or `ServerError` for a rejected channel. After a later disconnect,
+    `get` reconnects and subscribes again. It does the same if `is_current` returns False, which means that the
+    connection no longer leads to the right primary.
 
     Attributes:
         reconnects: The number of reconnects so far. Messages may have been lost during each.
@@ -162,7 +168,9 @@ class SyncPubSub:
             if isinstance(reply, ErrorReply):
                 if reply.code != "CROSSSLOT" or len(batch) == 1:
                     raise ServerError(reply.text, operation="SUBSCRIBE")
-                self._subscribe_on(connection, batch, 1)  # Some managed servers shard all channels.
+                # Some managed servers assign every channel to a hash slot, and reject a SUBSCRIBE that spans slots.
+                # Subscribe to one channel at a time there.
+                self._subscribe_on(connection, batch, 1)
 
     def _buffer(self, pushes: list[object]) -> bool:
         for push in pushes:

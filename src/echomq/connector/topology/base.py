@@ -1,4 +1,9 @@
-"""The topology interface and its standalone implementation."""
+"""The topology interface and its standalone implementation.
+
+A *topology* says which primary owns which keys. `Router` holds one, and consults it to route calls. `Standalone` is one
+fixed address. The dynamic topologies, `Sentinel` and `Cluster`, are read from *sources*, which are the sentinels or the
+cluster's nodes. `sources.py` decides which sources to ask and which to believe.
+"""
 
 from abc import ABC, abstractmethod
 from collections.abc import Hashable, Sequence
@@ -28,11 +33,13 @@ class Topology:
         return node in self.primaries
 
     def count_replicas(self, primary: Address, recent: RecentReplicas) -> int:
-        """Return how many replicas of a node are listed and not declared down, including one that has replaced it.
+        """Return how many replicas of a primary must confirm a write, according to the sentinels or the cluster.
+
+        That is every listed replica that has not been declared down, including a replica that has just been promoted.
 
         Args:
-            primary: The node.
-            recent: The replicas that it hears from. Those that are copying its data are left out.
+            primary: The primary that receives the write.
+            recent: The replicas that the primary reports. A replica that is still copying the data is not counted.
 
         Raises:
             DurabilityError: The number is not known, or the node is no longer a primary.
@@ -59,7 +66,7 @@ class DynamicTopology(Topology, ABC):
         refresh_interval_s: How long a reply is trusted if nothing fails.
         sources: The nodes to send `command` to.
         voters: The sources that decide on a failover.
-        majority: How many sources must have replied recently.
+        majority: How many sources must have replied recently, so that a failover does not go unnoticed.
         source_name: What error messages call a source.
     """
 
@@ -73,7 +80,11 @@ class DynamicTopology(Topology, ABC):
 
     @abstractmethod
     def parse_owners(self, source: Address, reply: Reply) -> Hashable:
-        """Return a value that is equal for replies to `command` that route alike. Raises `ConnectionFailedError`."""
+        """Reduce a reply to `command` to a value that is equal for any two replies that route all keys the same way.
+
+        Raises:
+            ConnectionFailedError: The reply is an error or is invalid.
+        """
 
     @abstractmethod
     def parse_epoch(self, source: Address, reply: Reply) -> int:

@@ -1,4 +1,9 @@
-"""The slot map of a Valkey or Redis cluster."""
+"""The slot map of a Valkey or Redis cluster.
+
+A cluster divides its keys into 16,384 hash slots, each owned by one primary. `Router` uses this map to find the node
+for a key. It replaces the map about once a second with the `CLUSTER SLOTS` reply of a node, called the *source*.
+Between those refreshes, MOVED and ASK replies correct single slots. No I/O.
+"""
 
 import re
 from collections.abc import Hashable
@@ -15,8 +20,9 @@ from echomq.protocol.call import ErrorReply, Reply
 from echomq.protocol.keys import SLOT_COUNT, key_slot
 
 _REPAIR_ADVICE: Final = "Run `valkey-cli --cluster check` on one of its nodes."
-# A majority of a large cluster would take too many connections. A primary that is cut off also fails its calls, and
-# the router then moves on to other sources.
+# A refresh wants recent replies from a majority of the primaries, because a node that is cut off from the rest reports
+# an outdated map. In a large cluster that would take too many connections, so the number is capped. The cap is safe
+# because a primary that is cut off also fails its calls, which makes the router ask other sources.
 _MAX_MAJORITY: Final = 3
 
 
@@ -34,6 +40,7 @@ class Cluster(DynamicTopology):
         self._seeds = endpoint.seeds
         self._template = endpoint.template
         self._owners: list[Address | None] = [None] * SLOT_COUNT
+        # The node that each migrating slot is moving to, learned from ASK replies.
         self._importers: dict[int, Address] = {}
         self._nodes: dict[tuple[str, int], Address] = {}
         self._replicas: dict[Address, list[_Node]] = {}
@@ -49,14 +56,15 @@ class Cluster(DynamicTopology):
     def count_replicas(self, primary: Address, recent: RecentReplicas) -> int:
         """Count the replicas in the slot map, which omits those that a majority of the primaries has declared down.
 
-        A replica that copies the data again stays in the map for as long as it has its old data.
+        A replica that is copying the data again stays in the map for as long as it has its old data. It can confirm no
+        write, so it is not counted.
         """
         if not (listed := self._replicas.get(primary)):
             return super().count_replicas(primary, recent)
         return sum(recent.copying.isdisjoint(replica.names) for replica in listed)
 
     def parse_owners(self, source: Address, reply: Reply) -> Hashable:
-        """Return the slot ranges with their primaries."""
+        """Return each slot range with the host and port of its primary."""
         return frozenset((slots, members[0][:2]) for slots, members in _parse_ranges(source, reply))
 
     def parse_epoch(self, source: Address, reply: Reply) -> int:
@@ -80,6 +88,7 @@ class Cluster(DynamicTopology):
             owners[slots.start : slots.stop] = [primary] * len(slots)
         # A redirect does not include the hostname that a TLS connection may need, so prefer the listed address.
         importers = [(slot, nodes.get((node.host, node.port), node)) for slot, node in list(self._importers.items())]
+        # A migration has ended once the importing node owns the slot.
         self._importers = {slot: node for slot, node in importers if owners[slot] != node}
         self._owners, self._nodes, self.primaries = owners, nodes, tuple(primaries)
         self._replicas = primaries
@@ -88,6 +97,7 @@ class Cluster(DynamicTopology):
 
     def redirect(self, source: Address, reply: ErrorReply) -> Address | None:
         """Record a MOVED or ASK reply and return the node that it names, or None if its address is unknown."""
+        # The reply looks like `MOVED 3999 10.0.0.1:6381`. An empty host means the node that replied.
         _, _, rest = reply.text.partition(" ")
         slot, _, target = rest.partition(" ")
         host, _, port = target.rpartition(":")
@@ -148,6 +158,7 @@ def _parse_ranges(source: Address, reply: Reply) -> list[tuple[range, list[_Node
 
 def _parse_node(source: Address, node: Reply) -> _Node:
     match node:
+        # A node is [endpoint, port, node id, map of further addresses]. Older servers send fewer items.
         case [bytes() | None as endpoint, int(port), *rest]:
             extra = as_map(rest[1]) if len(rest) > 1 else None
             details = extra if isinstance(extra, dict) else {}

@@ -1,6 +1,11 @@
 """Split calls by node, and decide where and when to resend those that a node did not execute.
 
-A call is only resent if it is known not to have run, so this is safe for calls that are not idempotent.
+A connector creates a `Delivery` for a batch of calls, and executes the *hops* that the delivery returns. A hop either
+sends some of the calls to one node, or waits and routes them again. The connector reports each outcome with `record`,
+which returns the next hops. For example, a call that node A answers with MOVED gets a hop without a node, which `split`
+turns into a hop to the slot's new owner.
+
+A call is only resent if it is known not to have run, so resending is safe even for calls that are not idempotent.
 """
 
 from collections.abc import Sequence
@@ -21,9 +26,11 @@ from echomq.protocol.call import CLUSTER_CODES, ErrorReply, Reply
 _RETRY_CODES: Final = CLUSTER_CODES | UNAVAILABLE_CODES
 _INITIAL_DELAY_MS: Final = 5
 _MAX_DELAY_MS: Final = 100
-# A reply timeout drops the shared connection, so no call is resent with less than this share of its time left.
+# A call that times out closes the connection that it shares with other calls. So with Sentinel or Cluster, a call is
+# not resent once less than this share of its timeout is left.
 _RESERVED_SHARE: Final = 0.2
-# The limit for calls that do not wait out an outage. Enough to follow a redirect or replace a stale connection.
+# The most resends of a call whose transition is marked `fails_fast`, which means that it must not wait for a failover
+# to end. Two are enough to follow a redirect or to replace a stale connection.
 _MAX_FAIL_FAST_RESENDS: Final = 2
 
 
@@ -53,7 +60,7 @@ class Delivery:
         calls: The calls to deliver.
         timeout_s: The reply timeout of the calls.
         rng: Source of jitter.
-        node: The only node to use. Its replies are final.
+        node: If given, all calls go to this node, and its redirects and other error replies are not followed up.
     """
 
     def __init__(
@@ -92,7 +99,9 @@ class Delivery:
 
     def record(self, hop: Hop, results: Sequence[Reply | EchoMQError], *, remaining_s: float) -> list[Hop]:
         """Store the outcome of a hop, and return the hops that follow from it."""
+        # The calls to resend, by the target of their ASK redirect. Calls under None are routed again.
         follow_ups: dict[Address | None, list[int]] = {}
+        # The first resend is immediate, unless an error reply other than a redirect caused it.
         should_wait = hop.attempt > 0
         for index, result in zip(hop.indexes, results, strict=True):
             self._results[index] = result
@@ -100,6 +109,7 @@ class Delivery:
                 continue
             if isinstance(result, ErrorReply) and self._should_resend(result):
                 assert hop.node is not None
+                # This error is the result if no time is left for a resend.
                 self._results[index] = self._undelivered_error(self.calls[index], hop.node, result)
                 follow_ups.setdefault(self._follow(hop, result), []).append(index)
                 should_wait |= result.code not in ("MOVED", "ASK")

@@ -1,8 +1,13 @@
 """Track which server has which keys (the *topology*), from the sentinels, the cluster's nodes or the server's name.
 
-Errors alone cannot keep a topology current. A frozen or partitioned primary sends none, and neither does one that has
-just been replaced. The topology is therefore refreshed periodically, and more often while a node is failing. If that
-fails, the last known topology stays in use.
+A *connector*, which is echomq's client for the server, asks the `Router` which node should get each call. The connector
+also reports handshakes, error replies and failed connections to the router.
+
+Errors alone cannot keep a topology current. A frozen or partitioned primary sends no errors, and neither does a primary
+that has just been replaced. The topology is therefore *refreshed* periodically, and more often while a node is failing.
+With Sentinel or Cluster, a refresh queries *sources*, which are the sentinels or the cluster's nodes. With a single
+host name, a refresh looks the name up again. The router decides when a refresh is due, and the connector runs it. If a
+refresh fails, the last known topology stays in use.
 """
 
 import logging
@@ -37,8 +42,11 @@ MAX_OVERDUE_S: Final = 2.0
 
 _MIN_REFRESH_INTERVAL_S: Final = 0.1
 _LOOKUP_INTERVAL_S: Final = 5.0
-_RECONNECT_INTERVAL_S: Final = 8.0  # A replica that has died is no longer waited for by then.
-# While no source responds, routine refreshes take about a tenth of the time.
+# How long a single address may lack replicas before its connections are replaced. If the cause was a replica that died,
+# writes have stopped waiting for that replica by then.
+_RECONNECT_INTERVAL_S: Final = 8.0
+# After a failed refresh, pause for ten times as long as the refresh took, up to `RETRY_INTERVAL_S`. While no source
+# responds, routine refreshes then take about a tenth of the time.
 _FAILED_REFRESH_PAUSE_FACTOR: Final = 10
 
 
@@ -49,19 +57,19 @@ class NotSentError(DisconnectedError):
 class Router:
     """Maps keys to nodes, and tracks their health from handshakes, error replies and connection failures.
 
-    All connectors of an application share one router, across threads and event loops. Whichever finds a refresh due
-    runs it, and the others follow with their next call.
+    All connectors of an application share one router, across threads and event loops. The first connector to find a
+    refresh due runs it, and the other connectors use the result from their next call on.
 
     Attributes:
         topology: The current topology. A standalone one becomes a cluster if its server turns out to be a cluster node.
         name: The host name of a standalone server, if a failover could move it. `refresh_name` keeps it current.
         is_dynamic: Whether the topology has to be discovered. `discover` keeps it current.
-        can_change: Whether either kind of refresh is needed.
+        can_change: Whether the router needs refreshing, by `refresh_name` or by `discover`.
         is_cluster: Whether it is a cluster.
         is_known: Whether keys can be routed. If not, run `discover`.
-        changes: How often open connections may have become the wrong ones.
-        refresher_id: The `id` of the `AsyncDiscovery` that ran the last refresh, to which the others leave the next
-            one. A reference would keep the sockets of an abandoned event loop open.
+        changes: Counts the events after which an open connection may lead to the wrong server, such as a failover.
+        refresher_id: The `id` of the `AsyncDiscovery` that ran the last refresh, and is expected to run the next. A
+            reference to the object would keep the sockets of an abandoned event loop open.
     """
 
     def __init__(self, endpoint: Endpoint, *, rng: RandomSource, clock: Callable[[], float] | None = None) -> None:
@@ -132,7 +140,11 @@ class Router:
         return self.is_member(node) if owner is None else node == owner
 
     def has_left(self, peer: Peer) -> bool:
-        """Return whether a single address may lead to another server now than when a connection was opened."""
+        """Return whether a connection should be replaced, because the URL's address may lead to another server by now.
+
+        This only applies to a single-server URL. Either its name no longer resolves to the connection's IP address, or
+        the router has asked for all connections to be replaced since this one was opened.
+        """
         name = self.name
         return peer.connected_at < self._reconnected_at or (name is not None and peer.ip not in name.ips)
 
@@ -172,14 +184,17 @@ class Router:
         if (name := self.name) is not None:
             name.expire()
         self._sources.record_failure(node)
-        self._sources.start_at(int(self._clock()))  # While failures continue, another source joins in every second.
+        # The sources in use may be cut off together with the failing node. Using the clock as the position shifts the
+        # choice by one source per second, for as long as failures continue.
+        self._sources.start_at(int(self._clock()))
         self.mark_stale()
 
     def report_missing_replicas(self, node: Address) -> None:
         """Record that a node cannot take writes for lack of replicas, as happens to a primary that was replaced.
 
-        A load balancer or a virtual IP address can leave open connections with the old primary, and no lookup shows
-        that. While the problem lasts, all connections to a single address are therefore replaced from time to time.
+        After a failover, a load balancer or a virtual IP address can leave open connections with the old primary, and
+        no DNS lookup shows that. While replicas are missing, all connections to a single-server URL are therefore
+        replaced every `_RECONNECT_INTERVAL_S`.
         """
         self.report_failure(node)
         now = self._clock()
@@ -188,7 +203,11 @@ class Router:
             self._reconnect_all()
 
     def report_confirmation(self, connected_at: float) -> None:
-        """Record that a connection can get writes confirmed. If it took a new one, the others must follow it."""
+        """Record that the connection which was opened at `connected_at` can get its writes confirmed by replicas.
+
+        If that connection was opened after the replicas went missing, it has probably reached a new primary. The older
+        connections may still lead to the old primary, so they are replaced.
+        """
         if connected_at > self._lacks_replicas_since:
             self._reconnect_all()
         self._lacks_replicas_since = math.inf
@@ -254,7 +273,11 @@ class Router:
         _log.info("The primaries of %s are now %s", self.endpoint, ", ".join(map(str, primaries)))
 
     def _join_cluster(self, cluster: Cluster) -> Queries[None]:
-        """Check the protocol version, which only one node stores, and choose random sources to spread the load."""
+        """Finish the first discovery of a cluster.
+
+        Only one node stores the protocol version, so connect to that node to have the version checked. Then choose the
+        sources at random, so that clients do not all query the same nodes.
+        """
         owner = cluster.owner(VERSION_KEY)
         if owner is not None and not self._sources.has_replied(owner):
             result = yield Query(owner, (b"PING",), QUICK_TIMEOUT_S)  # The handshake checks the version.
@@ -265,6 +288,7 @@ class Router:
         self._sources.start_at(int(self._rng.fraction() * len(cluster.primaries)))
 
     def _switch_to_cluster(self) -> None:
+        """Start over with a cluster topology, because the server of a single-server URL is a cluster node."""
         with self._switch_lock:
             if not self.is_dynamic:
                 self.is_known = False

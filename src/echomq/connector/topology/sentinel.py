@@ -1,4 +1,11 @@
-"""Find the primary of a service that is monitored by Sentinel, and count its replicas."""
+"""Find the primary of a service that is monitored by Sentinel, and count its replicas.
+
+`Router` uses this topology for a `valkey+sentinel://` URL. It asks the sentinels for the primary's address twice per
+second. This file supplies the commands and parses the replies, without I/O. A *source* is the sentinel that replied.
+
+With `durability="replicated"`, a write must be confirmed by every replica that is not down. Unless the user has set
+that number, each refresh also runs a *survey*, which asks the sentinels which replicas exist and which are down.
+"""
 
 from collections import Counter
 from collections.abc import Collection, Generator, Sequence
@@ -78,9 +85,12 @@ class Sentinel(DynamicTopology):
     def count_replicas(self, primary: Address, recent: RecentReplicas) -> int:
         """Count the replicas of the last survey.
 
-        A replica that the primary still hears from counts even if the sentinels cannot reach it. Otherwise its
-        confirmation would pass for that of the replica which they promote. They can take ten seconds to notice that a
-        replica is copying the data again.
+        A replica that the primary still hears from counts even if the sentinels have declared it down. `WAIT` counts
+        that replica's confirmation, which could otherwise hide that the replica which the sentinels promote lacks the
+        write.
+
+        A replica that the primary reports as copying the data does not count. The sentinels can take ten seconds to
+        notice that a replica is copying again.
         """
         super().count_replicas(primary, recent)
         if (survey := self._survey) is not None and survey.primary == primary:
@@ -92,8 +102,9 @@ class Sentinel(DynamicTopology):
     def survey_replicas(self, source: Address, others: Sequence[Address]) -> Generator[Address, Reply, None]:
         """Yield the sentinels to send `replicas_command` to, and receive their replies or errors.
 
-        A sentinel that is cut off with the old primary sees the promoted replica as down. So a replica keeps counting
-        until half of the sentinels agree. The `others` are only asked while that is undecided.
+        A sentinel that is cut off together with the old primary sees the promoted replica as down. A replica is
+        therefore only declared down once half of the sentinels say so. `source` is asked first. The `others` are only
+        asked while some replica that `source` reports as down has too few votes.
         """
         primary, last = self.primaries[0], self._survey
         reply = yield source
@@ -101,13 +112,15 @@ class Sentinel(DynamicTopology):
         if (replicas := _parse_replicas(reply, primary)) is None:
             return
         down = {name for name, is_up in replicas.items() if not is_up}
+        # A replica that an earlier survey declared down, and that is still down, needs no new vote.
         declared_down = down & last.declared_down if last is not None and last.primary == primary else set()
         votes, quorum = Counter(down - declared_down), len(self.sources) / 2
         for other in others:
             if all(count >= quorum for count in votes.values()):
                 break
             if (view := _parse_replicas((yield other), primary)) is not None:
-                # A sentinel that started after a replica died has never heard of it.
+                # A sentinel that does not list the replica also votes for "down". If it started after the replica died,
+                # it has never heard of that replica.
                 votes.update([name for name in votes if not view.get(name)])
         declared_down.update(name for name, count in votes.items() if count >= quorum)
         self._survey = _Survey(primary, replicas, declared_down)
@@ -130,7 +143,9 @@ def _parse_replicas(reply: Reply, primary: Address) -> dict[bytes, bool] | None:
                 return None
         if name.decode(errors="replace") != f"{primary.host}:{primary.port}":
             replicas[name] = link == b"ok" and b"s_down" not in flags
-        elif b"promoted" not in flags:  # The leader of a failover lists the new primary until the failover ends.
+        # A sentinel that lists our primary as a replica believes in another primary. The exception is the leader of a
+        # failover, which lists the new primary as a "promoted" replica until the failover ends.
+        elif b"promoted" not in flags:
             return None
     return replicas
 

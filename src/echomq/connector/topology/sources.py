@@ -1,11 +1,18 @@
 """Decide which sentinels or cluster nodes (the *sources*) to query for the topology, and which to believe. No I/O.
 
-A source that is cut off with the old primary keeps naming it, and no error reveals that. Two rules make this harmless:
+The *topology* says which primary owns which keys. `Router` refreshes it once or twice per second by calling
+`Sources.refresh`, a generator that yields queries for the connector to send. The *owners* are the primaries that a
+source reports, with their hash slots in a cluster. A *supporter* is a source that has reported the owners now in use.
 
-- A majority of the sources has replied in the last few seconds. A failover needs a majority too, so one of them knows
-  about it. They take turns, which makes a routine refresh a single query.
-- If sources disagree, the higher *epoch* wins. Sentinels and clusters increment that number with every failover.
-  Sources that are set up again start from 0, so a remembered epoch is checked before a reply is rejected for it.
+In a network partition, a source that is cut off together with the old primary keeps reporting that primary, and no
+error reveals this. Two rules make that harmless:
+
+- A refresh makes sure that a majority of the sources has replied in the last few seconds, if they can be reached. A
+  failover needs a majority too, so at least one of these sources knows about it. The sources take turns, so a routine
+  refresh is a single query.
+- If sources disagree, the source with the higher *epoch* wins. Sentinels and clusters increment the epoch with every
+  failover. However, a deployment that is set up again starts from epoch 0. So a source with a low epoch is only ignored
+  if the owners have just changed, or if another source contradicts it.
 """
 
 import math
@@ -29,7 +36,7 @@ QUICK_TIMEOUT_S: Final = 0.5
 """The first timeout of a query, which keeps a silent source from delaying a refresh much."""
 
 RETRY_INTERVAL_S: Final = 10.0
-"""The longest that failed sources are left alone while a majority is missing."""
+"""The longest time until a source that failed is queried again, while fewer than a majority of the sources reply."""
 
 MAX_SOURCE_IDLE_S: Final = 10.0
 """How long the connection to a source that is no longer queried stays open."""
@@ -42,7 +49,10 @@ _MAX_BALANCED_PEERS: Final = 9  # Each connection through a load balancer may le
 
 
 class Query(Struct, frozen=True):
-    """A command for the connector to run on a discovery connection, which is a new one if it `reconnects`."""
+    """A command for the connector to send to a source, on a connection that is only used for such queries.
+
+    With `reconnects`, the connector must open a new connection first.
+    """
 
     node: Address
     command: tuple[bytes, ...]
@@ -69,7 +79,7 @@ class Sources:
         self._changed_at = -math.inf
 
     def rank(self, node: Address) -> tuple[float, float]:
-        """Return a sort key that puts the node which replied last first, and the one which failed last at the end."""
+        """Return a sort key. Nodes without a failure come first, latest reply first. The latest failure comes last."""
         return self._last_failure(node), -self._last_reply(node)
 
     def has_replied(self, node: Address) -> bool:
@@ -85,13 +95,15 @@ class Sources:
         self._failed_at.pop(node, None)
 
     def start_at(self, turn: int) -> None:
-        """Take the majority from this position in the list of voters, which wraps around."""
+        """Choose which sources form the majority: those from position `turn` in `topology.voters`, wrapping around."""
         self._turn = turn
 
     def refresh(self, topology: DynamicTopology, full_timeout_s: float, deadline: float) -> Queries[Address | None]:
         """Update the topology. Return a source that reports it, or None if all replies were outdated.
 
-        No further source is tried after `deadline`. The next refresh starts with those that were left out.
+        Sources get a short timeout at first. If none of them replies, sources that timed out are tried again with
+        `full_timeout_s`. No further source is tried after `deadline`, and the next refresh starts with the sources that
+        were left out.
 
         Raises:
             EchoMQError: No source responded.
@@ -107,7 +119,9 @@ class Sources:
                 break
             sources = [node for node in sources if isinstance(errors[node], ConnectTimeoutError | OutcomeUnknownError)]
             if topology.primaries:
-                del sources[1:]  # Waiting for each one would hide a source that comes back meanwhile.
+                # A topology is already in use, so only one source gets the full timeout. Waiting that long for each
+                # source would delay noticing a source that comes back meanwhile.
+                del sources[1:]
         raise _discovery_error(topology.source_name, list(errors.values()))
 
     def survey_replicas(self, sentinel: Sentinel, source: Address, timeout_s: float) -> Queries[None]:
@@ -123,7 +137,11 @@ class Sources:
                 node = survey.send(result)
 
     def _in_order(self, topology: DynamicTopology) -> list[Address]:
-        """Start with a working majority, oldest reply first. End with failed sources, oldest failure first."""
+        """Return the sources in the order in which to query them.
+
+        A majority of working sources comes first, oldest reply first, which makes them take turns. Sources that have
+        failed come last, oldest failure first.
+        """
         voters = topology.voters
         start = self._turn % len(voters) if voters else 0
         sources = sorted(dict.fromkeys([*voters[start:], *voters[:start], *topology.sources]), key=self._last_failure)
@@ -141,6 +159,7 @@ class Sources:
         """Query until one source confirms the topology and a majority has recently replied. Return who replied."""
         replied: list[Address] = []
         for source in sources:
+            # Once a supporter has replied in this refresh, further queries only serve to complete the majority.
             if not self._supporters.isdisjoint(replied):
                 if sum(map(self.has_replied, sources)) >= topology.majority:
                     break
@@ -163,7 +182,8 @@ class Sources:
         reply = yield from _send(Query(source, topology.command, timeout_s, self._should_reconnect(topology, source)))
         if topology.parse_owners(source, reply) != self._owners:
             epoch = topology.parse_epoch(source, (yield from _send(Query(source, topology.epoch_command, timeout_s))))
-            # The source may have learned of a failover in between. Its old owners must not get the new epoch.
+            # Read the owners again, because the source may have learned of a failover between the two queries. The
+            # owners from the first reply would then be stored with the epoch of the new owners.
             reply = yield from _send(Query(source, topology.command, timeout_s))
             if (owners := topology.parse_owners(source, reply)) != self._owners:
                 if (yield from self._is_outdated(topology, source, epoch)):
@@ -177,7 +197,11 @@ class Sources:
         self.record_success(source)
 
     def _should_reconnect(self, topology: DynamicTopology, source: Address) -> bool:
-        """A URL's only sentinel is usually a load balancer's name, where a new connection can reach another one."""
+        """Return whether to send the next query on a new connection.
+
+        If the URL names only one sentinel, that name is usually a load balancer in front of several. Reconnecting every
+        few seconds lets the queries reach more than one of them.
+        """
         if not source.is_sentinel or len(topology.sources) > 1 or is_ip_address(source.host):
             return False
         if source in self._supporters and self._clock() < self._reconnect_at:
@@ -188,13 +212,15 @@ class Sources:
     def _is_outdated(self, topology: DynamicTopology, source: Address, epoch: int) -> Queries[bool]:
         """Return whether to ignore a source that reports other owners.
 
-        Within one epoch, only a source that has changed its own reply is believed at once. Otherwise two sentinels that
-        know the primary by different addresses would make every refresh look like a failover.
+        A source with a higher epoch is believed at once. With the same epoch, only a supporter is believed at once,
+        because it has changed its own reply. Otherwise two sentinels that know the primary by different addresses would
+        make every refresh look like a failover. Any other source is believed only if no other source contradicts it.
         """
         if self._owners is None or epoch > self._epoch or (epoch == self._epoch and source in self._supporters):
             return False
         changed_at = self._changed_at
-        # An only source may have no peer that could contradict it, so the remembered epoch counts for longer.
+        # Just after the owners have changed, this source may not have heard of the failover yet. If the URL has only
+        # one source, there may be no peer to contradict it, so it is ignored for longer.
         if self._clock() - changed_at < (_PROPAGATION_S if len(topology.sources) > 1 else _MAX_REPLY_AGE_S):
             return True
         is_contradicted = yield from self._is_contradicted(topology, source, epoch)
@@ -204,6 +230,7 @@ class Sources:
         """Return whether another source has a higher epoch now, or has the same one and reports the current owners."""
         peers = [peer for peer in topology.sources if peer != source]
         peers.sort(key=lambda peer: (peer not in self._supporters, self.rank(peer)))
+        # Without peers, reconnect to the only source several times, to reach the sentinels behind a load balancer.
         for peer in peers[:_MAX_PEERS] or [source] * _MAX_BALANCED_PEERS:
             try:
                 reply = yield from _send(Query(peer, topology.epoch_command, QUICK_TIMEOUT_S, reconnects=not peers))
@@ -215,7 +242,9 @@ class Sources:
                         return True
             except EchoMQError:
                 if peer in self._supporters and self.has_replied(peer):
-                    return True  # A short outage must not lead back to a replaced primary.
+                    # This peer reported the current owners moments ago. Its short outage must not send calls back to a
+                    # primary that has been replaced.
+                    return True
         return False
 
     def _forget_former_sources(self, topology: DynamicTopology) -> None:
