@@ -1,7 +1,11 @@
 """The client side of the embedded server.
 
-A client first takes a shared lock on `clients.lock`, which prevents shutdown. It then starts the daemon if there is
-none, and waits until the server responds.
+An application without a URL uses the *embedded server*, a private Valkey that runs for as long as some process needs
+it. A detached *daemon* (`daemon.py`) starts and stops that server. Processes find each other through lock files in a
+*state directory*, which also holds the data.
+
+`acquire` first takes a shared lock on `clients.lock`, which keeps the daemon from stopping the server. It then starts
+the daemon if there is none, and waits until the server responds.
 """
 
 import json
@@ -65,7 +69,7 @@ class EmbeddedServer:
         if clients_lock is None:
             return
         try:
-            clients_lock.touch()
+            clients_lock.touch()  # The daemon takes a new mtime as a sign of use, and restarts the linger time.
             _replace_dead_daemon(self._paths, self._linger_ms)
         finally:
             clients_lock.close()
@@ -154,7 +158,7 @@ def _start_once(paths: ServerPaths, deadline: float, linger_ms: int) -> None:
 
 
 def _replace_dead_daemon(paths: ServerPaths, linger_ms: int) -> None:
-    # Without a daemon, the server would keep running forever after its last client.
+    # If the daemon was killed, start another. Otherwise the server would keep running forever after its last client.
     try:
         if not is_held(paths.daemon_lock) and server_status(paths.socket) is not ServerStatus.ABSENT:
             _start_once(paths, time.monotonic() + _CLOSE_TIMEOUT_MS / 1000, linger_ms)
@@ -191,6 +195,7 @@ def _start_daemon(paths: ServerPaths, *, deadline: float, linger_ms: int) -> Non
         )
     report = json.loads(line)
     match report["outcome"]:
+        # "taken" means that another daemon is already running, which serves this client just as well.
         case "ready" | "taken":
             return
         case _:

@@ -1,14 +1,18 @@
 """The detached process that supervises the embedded server.
 
-The daemon restarts the server with backoff if it crashes, and stops it when it is unused. Once per linger interval it
-tries to lock `clients.lock` exclusively. The server is unused if that succeeds twice in a row, the file's mtime did not
-change in between, and nothing else is connected. The daemon holds the lock during shutdown, so a new client never
-attaches to a stopping server.
+The *embedded server* is the private Valkey that echomq uses when no URL is configured. The first process that needs it
+starts this daemon (see `attach.py`). The daemon restarts the server with backoff if it crashes, and stops it when it is
+unused.
+
+Every client process holds a shared lock on `clients.lock`, and updates the file's mtime when it attaches or detaches.
+Every `linger_ms`, the daemon tries to lock that file exclusively. The server is unused if that succeeds twice in a row,
+the mtime did not change in between, and nothing else is connected. The daemon holds the lock during shutdown, so a new
+client never attaches to a stopping server.
 
 If the daemon is killed, the next client to attach or detach starts another, which adopts the running server.
 
-At startup the daemon writes one JSON line to standard output. Its outcome is `ready`, `taken` (another daemon is
-running), `unavailable` or `failed`.
+At startup the daemon writes one JSON line to standard output, for the client that started it. The outcome in that line
+is `ready`, `taken` (another daemon is running) or `failed`.
 """
 
 import argparse
@@ -38,7 +42,8 @@ HEALTHY_MS = 60_000
 INITIAL_RESTART_DELAY_MS = 50
 MAX_RESTART_DELAY_MS = 5_000
 
-_LOCK_WAIT_MS = 5_000  # clients briefly take the lock to check for a daemon
+# How long a new daemon waits for `daemon.lock`. Clients take that lock briefly to check whether a daemon is running.
+_LOCK_WAIT_MS = 5_000
 
 
 class WakeReason(enum.Enum):
@@ -149,6 +154,7 @@ class Daemon:
 
     def _tick(self, server: RunningServer) -> RunningServer | None:
         logs.rotate(self._paths.server_log)
+        # `daemon.lock` has been deleted or replaced.
         if not self._lock.is_current():
             self._log("state directory was removed")
             return self._try_stop(server)
@@ -174,7 +180,7 @@ class Daemon:
             self._log("server is idle")
             still_running = self._try_stop(server)
             if still_running is None:
-                # Release this first, so that the next client sees that there is no daemon.
+                # Release `daemon.lock` before `clients.lock`, so that the next client sees that there is no daemon.
                 self._lock.release()
             return still_running
         finally:
@@ -198,6 +204,7 @@ def _has_clients(server: RunningServer) -> bool:
         info = server.connection.call("INFO", "clients", "replication")
     except OSError:
         return True
+    # The daemon's own connection counts as one.
     return sum(int(info_field(info, name) or 0) for name in ("connected_clients", "connected_slaves")) > 1
 
 
@@ -208,7 +215,8 @@ def main(arguments: Sequence[str] | None = None) -> int:
     parser.add_argument("--linger-ms", type=int, required=True)
     options = parser.parse_args(arguments)
     if os.fork() > 0:
-        # The client reaps this process, so the daemon never becomes its zombie.
+        # The client reaps the parent, which exits here. The child becomes the daemon, and is never a zombie of the
+        # client.
         os._exit(0)
     os.setsid()
     os.umask(0o077)

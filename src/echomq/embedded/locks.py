@@ -1,5 +1,8 @@
 """File locks based on `flock`.
 
+The processes that share the embedded server, echomq's private local Valkey, coordinate through these locks. For
+example, each client holds a shared lock, and the server is only stopped as unused once nobody holds that lock.
+
 A lock belongs to the open file, so forked children inherit it and the kernel releases it when the last holder exits.
 Locks therefore never go stale. Network file systems may not provide these guarantees.
 
@@ -22,7 +25,8 @@ if sys.platform != "win32":
 POLL_MS = 10
 """Polling interval; `flock` has no timeout."""
 
-_FIRST_FD = 3  # descriptors 0 to 2 are overwritten in child processes
+# A lock must not use descriptors 0 to 2, which are overwritten when a child process gets its standard streams.
+_FIRST_FD = 3
 
 
 class FileLock:
@@ -104,7 +108,8 @@ def is_held(path: Path) -> bool:
     lock = FileLock.try_acquire(path, shared=True)
     if lock is None:
         return True
-    # A signal handler could raise on entry to `close()` and leak the shared lock.
+    # Close the descriptor directly. A signal handler could raise on entry to `FileLock.close`, which would leak the
+    # lock.
     os.close(lock._fd)  # noqa: SLF001
     return False
 

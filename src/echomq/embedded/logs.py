@@ -1,4 +1,9 @@
-"""Write and rotate the embedded server's logs, and use them to explain startup failures."""
+"""Write and rotate the embedded server's logs, and use them to explain startup failures.
+
+The embedded server is the private Valkey that echomq starts when no URL is configured. The server and the daemon that
+supervises it run in the background, and each has a log file. If either fails to start, the end of its log goes into the
+error that the application sees.
+"""
 
 import contextlib
 import os

@@ -1,4 +1,10 @@
-"""The location, layout and permissions of the embedded server's state directory."""
+"""The location, layout and permissions of the embedded server's state directory.
+
+The embedded server is the private Valkey that echomq starts when no URL is configured. Its *state directory* holds its
+data, socket, logs and lock files. *Clients* are the processes that use the server, and the *daemon* is the background
+process that starts and stops it. `echomq server` uses the same layout. The server has no password, so the permissions
+of these files are what keeps other users away from its socket and its data.
+"""
 
 import hashlib
 import os
@@ -15,6 +21,7 @@ from echomq.errors import EmbeddedServerError
 MAX_SOCKET_PATH_BYTES = 100
 """Linux allows 107 bytes and macOS 103; the rest is left for temporary names."""
 
+# Where the socket goes if the state directory's path is too long for a Unix socket.
 _SHORT_SOCKET_ROOT = Path("/tmp")  # noqa: S108 - TMPDIR can differ between processes of the same user
 
 

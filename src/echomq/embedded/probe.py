@@ -1,4 +1,8 @@
-"""A minimal synchronous client for health checks and shutdown, independent of the connector."""
+"""A minimal synchronous client for health checks and shutdown, independent of the connector.
+
+The code that starts and stops the embedded server (echomq's private local Valkey) uses this client to send PING, INFO
+and SHUTDOWN. Unlike the *connector*, echomq's regular client, it has no handshake, no retries and no reconnection.
+"""
 
 import contextlib
 import enum
@@ -54,6 +58,7 @@ class ProbeConnection:
         deadline = time.monotonic() + timeout_ms / 1000
         self._socket.settimeout(timeout_ms / 1000)
         self._socket.sendall(hiredis.pack_command(args))  # type: ignore[arg-type] # the stub only accepts 1-tuples
+        # hiredis returns False until a reply is complete.
         while (reply := self._parse_reply()) is False:
             self._socket.settimeout(max(0.001, deadline - time.monotonic()))
             received = self._socket.recv(65536)

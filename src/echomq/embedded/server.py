@@ -1,5 +1,9 @@
 """Configure, start, adopt and stop the valkey-server process.
 
+The daemon of the embedded server (echomq's private local Valkey) and the `echomq server` command both use this file. If
+such a supervisor is killed, its server keeps running. The next supervisor then *adopts* the server: it connects to the
+server and watches it, although the server is not its child process.
+
 A data directory must have only one writer. `server.lock` is acquired before the server starts and inherited by it, so
 the lock is released exactly when the server exits, even if every other process was killed.
 """
@@ -60,7 +64,7 @@ def server_arguments(binary: Path, paths: ServerPaths, config: ServerConfig) -> 
         "save": [""],
         "maxmemory": ["0"],
         "maxmemory-policy": ["noeviction"],
-        "hash-max-listpack-value": ["1024"],  # Keeps job rows in the compact encoding.
+        "hash-max-listpack-value": ["1024"],  # Keeps the hash of each job in the compact encoding.
         "timeout": ["0"],
         "daemonize": ["no"],
         "pidfile": [str(paths.pid_file)],
@@ -157,11 +161,11 @@ def shut_down(server: RunningServer, paths: ServerPaths) -> str | None:
         reply = server.connection.call("SHUTDOWN", timeout_ms=SHUTDOWN_TIMEOUT_MS)
     except TimeoutError:
         return f"SHUTDOWN timed out after {SHUTDOWN_TIMEOUT_MS} ms"
-    except OSError:
+    except OSError:  # A successful SHUTDOWN has no reply. The server just closes the connection.
         reply = None
     if reply is not None:
         return str(reply)
-    # Wait on the lock, which also works for an adopted server.
+    # The lock becomes free when the server exits. Unlike waiting for the child, this also works for an adopted server.
     deadline = time.monotonic() + SHUTDOWN_TIMEOUT_MS / 1000
     while (lock := FileLock.try_acquire(paths.server_lock, shared=False)) is None:
         if time.monotonic() >= deadline:
@@ -190,7 +194,7 @@ def _raise_if_unresponsive(deadline: float, paths: ServerPaths) -> None:
 
 
 class _EarlyExitError(EmbeddedServerError):
-    """The server exited before its first reply, which is when it loads modules."""
+    """The server exited before its first reply. It loads modules during that time, so a module may be the cause."""
 
 
 def _start_with_fallback(
