@@ -1,7 +1,11 @@
 """Connects the durable steps of an attempt to its job, to its output and to the server.
 
-`Context` gets a step runner (`aio.py`) from here whenever a task makes a durable call. The runners of an attempt share
-one `Replay`, their state in memory, and read and write the job's *journal*, the stored outcomes of its steps.
+`Context` gets a step runner (`aio.py`) from a `StepBackend` whenever a task makes a durable call, such as `ctx.step`.
+The runners read and write the job's *journal*, the outcomes of its steps that the server stores as *records*. All
+runners of an attempt share one `Replay`, which is their state in memory.
+
+`ctx.emit` passes through here too, because a retry must replace only the output of the code that runs again. Each chunk
+of output therefore has an *owner*: the running step, the current item of `ctx.iterate`, or else the task.
 """
 
 import logging
@@ -47,7 +51,11 @@ _log: Final = logging.getLogger("echomq.worker")
 
 
 class _StepState(RecordedSteps):
-    """The steps of one attempt. Only the process that runs the handler has the `replay`."""
+    """The steps of one attempt, attached to its job so that the worker calls the methods below.
+
+    A handler can run in a *task process*, a child that reaches the server through its worker process. In that case,
+    only the task process has the `replay`, and the worker process only sees the records.
+    """
 
     replay: Replay | None = None
     last_outcome: Record | None = None
@@ -68,14 +76,19 @@ class _StepState(RecordedSteps):
                 await write()
             except EchoMQError as error:
                 _log.debug("Failed to store the step %r before its job's acknowledgement: %s", name, error)
-                if error.is_transient:  # Any other error could hold the job forever, because its lease is renewed.
+                # Only a transient error postpones the acknowledgement. A permanent error could hold the job forever,
+                # because the worker keeps renewing the job's lease.
+                if error.is_transient:
                     return False
             else:
                 self.pending_writes.pop(name, None)
         return True
 
     def resists_cancellation(self) -> bool:
-        """Return whether a cancellation has to wait for a step. A task process that uses steps may always be in one."""
+        """Return whether a cancellation has to wait for a running step.
+
+        The worker process cannot see whether a task process is in a step. It assumes so once the job has used steps.
+        """
         return self.records is not None if self.replay is None else bool(self.replay.branches.running)
 
     def needs_cleanup(self) -> bool:
@@ -85,6 +98,7 @@ class _StepState(RecordedSteps):
         return self.replay is not None
 
     def check_return(self, job: ActiveJob) -> None:
+        # The task has returned. If it has swallowed the exception that was to end the attempt, raise that again.
         if self.replay is not None and self.replay.interruption is not None and job.is_leased:
             raise self.replay.interruption
 
@@ -133,7 +147,10 @@ class StepBackend(ABC):
         self._end_checkpoint(job, record, owner)
 
     def _begin_checkpoint(self, job: ActiveJob, data: bytes) -> tuple[NewRecord, str]:
-        """Return the record, and the owner whose output it makes final. A `Replay` would slow down a short job."""
+        """Return the checkpoint's record, and the owner whose output becomes final once the record is stored.
+
+        This avoids creating a `Replay` where possible, because that would slow down a short job.
+        """
         if self._workflow_backend.middleware.transactions.list_open():
             self._replay(job).check_committed("checkpoint")
         record, replay = build_checkpoint(job, data), _find_replay(job)
@@ -160,13 +177,17 @@ class StepBackend(ABC):
             return state
 
     def _record_journal(self, job: ActiveJob, written: NewRecord | None, reply: JournalReply) -> None:
-        """Keep the records of a reply on the job. After progress, earlier attempts no longer count toward its limit."""
+        """Keep the records of a reply on the job, and update the job's counters as the server has.
+
+        After a write that is progress, the job's earlier attempts no longer count toward `max_attempts`.
+        """
         if not isinstance(reply, Journal):
             return
         if written is not None and written.is_progress and job.retries:
             job.earlier = job.earlier._replace(uncounted=job.token - 1)
         if written is not None and written.kind is RecordKind.CHECKPOINT:
-            job.checkpoint_data = written.value  # The history notes it, also for a job in a task process.
+            # The history shows whether a job had a checkpoint, so the worker process needs this for a task process too.
+            job.checkpoint_data = written.value
         else:
             if written is not None and written.is_progress and job.earlier.rate_limits:
                 job.earlier = job.earlier._replace(rate_limits=0)
@@ -213,7 +234,7 @@ class StepBackend(ABC):
 
 
 class LocalStepBackend(StepBackend):
-    """For jobs in the worker process. Their output passes through here, because a chunk belongs to the running step."""
+    """The backend for handlers that run in the worker process, which sends their requests straight to the server."""
 
     def __init__(
         self, queue: QueueResources, output: OutputChannel, workflow_backend: WorkflowBackend, backoff: Backoff
@@ -243,17 +264,19 @@ class LocalStepBackend(StepBackend):
                 await writer.amake_room()
 
     def _change_output(self, job: ActiveJob, change: OutputChange) -> None:
-        if job.attachments or isinstance(job, ActiveBatch):  # Any other job has no output to change.
+        if job.attachments or isinstance(job, ActiveBatch):  # A job without attachments has no `OutputWriter`.
             self._output.apply(job, change)
 
     def request_journal(self, job: ActiveJob, record: NewRecord | None) -> JournalReply:
         """Store a record, or load the journal if given None."""
         queue = self._queue
         reply: JournalReply = "lost"
-        for member in job.members:  # The checkpoint of a batch is that of each of its jobs.
+        # A batch stores its checkpoint in each of its jobs. Any other job is its own only member.
+        for member in job.members:
             with self._track_write(member, record):
                 if record is not None and (output := member.find(OutputWriter)):
-                    output.flush(partial(_is_stopped, member))  # A stored step never emits its output again.
+                    # Store the output first, because a stored step never runs again to emit it.
+                    output.flush(partial(_is_stopped, member))
                 request = _after_last_outcome(member, record)
                 reply = sync_steps.request_journal(
                     queue.sync_runner, queue.keys, member, request, max_bytes=queue.max_payload_bytes
@@ -282,9 +305,11 @@ class LocalStepBackend(StepBackend):
 
     @contextmanager
     def _track_write(self, job: ActiveJob, record: NewRecord | None) -> Iterator[None]:
-        """Leave the write of a success to `_StepState.before_ack`, unless the block gets a reply.
+        """Remember the write of a successful step until the block gets a reply.
 
-        The write is noted first, because a concurrent branch may still be in the block when the job is acknowledged.
+        If the attempt ends without a reply, `_StepState.before_ack` repeats the write. The write is noted before the
+        block starts, because a concurrent thread or asyncio task may still be in the block when the job is
+        acknowledged.
         """
         if record is None or record.kind not in _SUCCESSES or not record.is_progress:
             yield
@@ -301,6 +326,7 @@ class LocalStepBackend(StepBackend):
             await output.aflush(partial(_is_stopped, job))
         request = replace(record, after=self._state(job).last_outcome)
         call = save_step(queue.keys, job.job_id, job.token, request, queue.max_payload_bytes)
+        # An exempt call does not wait for the disk or the replicas.
         verdict = await queue.runner.run(call.exempt())
         if isinstance(verdict, Journal):
             self._record_journal(job, record, verdict)
@@ -310,6 +336,9 @@ class LocalStepBackend(StepBackend):
 
 async def end_steps(queue: QueueResources, workflows: AsyncWorkflows, job: ActiveJob) -> bool:
     """Cancel the workflows of a job that is ending, and return whether it has undos to run.
+
+    The worker calls this before the attempt of a job that has failed for good or was cancelled. The workflows are those
+    that the job has started with `ctx.wait_for`. An undo is a function that reverses a finished step.
 
     Raises:
         EndAttempt: The job has to wait until a workflow has stopped.
@@ -321,7 +350,7 @@ async def end_steps(queue: QueueResources, workflows: AsyncWorkflows, job: Activ
         workflow_id = JobId.from_server(step.value)
         if (info := await workflows.get(workflow_id)) is not None and info.state is WorkflowState.RUNNING:
             mark = NewRecord(step.name, step.kind, step.value, revival=journal.revivals + 1, is_progress=False)
-            # A retry continues the workflow.
+            # Mark the step, so that an explicit retry of this job continues the cancelled workflow.
             await queue.run(save_step, job.job_id, job.token, mark, queue.max_payload_bytes)
             await workflows.cancel(workflow_id)
             due_ms = journal.now_ms + MAX_WORKFLOW_WAIT_MS
@@ -331,7 +360,10 @@ async def end_steps(queue: QueueResources, workflows: AsyncWorkflows, job: Activ
 
 
 def _after_last_outcome(job: ActiveJob, record: NewRecord | None) -> NewRecord | None:
-    """Make a write depend on the last stored outcome. That covers the earlier ones, which replicate first."""
+    """Make the server reject this write if a failover has lost the last outcome that the attempt stored.
+
+    Checking the last outcome is enough, because the earlier outcomes were replicated before it.
+    """
     if record is None or (state := job.find(_StepState)) is None:
         return record
     return replace(record, after=state.last_outcome)

@@ -1,7 +1,8 @@
 """The concurrent branches of a durable task: the asyncio tasks and threads from which it calls steps. No I/O.
 
-For example, `asyncio.gather` over two `ctx.astep` calls makes two branches. A job waits by ending its attempt, which
-would interrupt the other branch. So a step that has to wait stays in the worker, *parked*, until no other is running.
+For example, `asyncio.gather` over two `ctx.astep` calls makes two branches. Suppose that one step fails and has to wait
+for its retry. A job normally waits by ending its attempt, but that would interrupt the other branch. The waiting step
+therefore stays in the worker, *parked*, until no other step is running.
 """
 
 import asyncio
@@ -21,7 +22,7 @@ class Branches:
 
     Attributes:
         running: The names of the steps that are in progress and not parked.
-        calling: Those among them whose function has been called, and whose outcome has yet to be stored, with
+        calling: The running steps whose function has been called, and whose outcome has yet to be stored, with
             their asyncio tasks.
         parked: What each parked step waits for.
     """
@@ -60,7 +61,10 @@ class Branches:
                     task.get_loop().call_soon_threadsafe(task.cancel)
 
     def pass_on_cancellation(self, message: str | None) -> None:
-        """Cancel an async task's own function along with the caller's branch, which a `TaskGroup` would ignore."""
+        """Cancel an async task's own function, once, because the caller's branch is being cancelled.
+
+        A `TaskGroup` ignores a child that ends with `CancelledError`, so the task would otherwise carry on.
+        """
         main, was_cancelled = self._job.asyncio_task, self._is_main_cancelled
         self._is_main_cancelled = True
         if main is not None and not (was_cancelled or self.is_main or main.cancelling()):

@@ -1,6 +1,11 @@
 """Store the exception of a durable step, and rebuild it in a later attempt.
 
-Stored names only select among the exception classes that the process has loaded, and no `__init__` is called.
+A step that has failed for good is not called again. Instead, every attempt raises a copy of its exception, so that the
+task's `except` clauses take the same path each time. The copy has the class, the arguments and the attributes of the
+original, as far as they can be stored.
+
+The stored data is not trusted. A stored class name only selects among the exception classes that the process has
+already loaded, and only the `__init__` of a built-in base class is called.
 """
 
 from collections.abc import Callable
@@ -66,8 +71,8 @@ class FailedCalls(Struct):
 
     Attributes:
         calls: How many calls have failed.
-        earlier_steps: The number of steps that the job had before the first of them.
-        error: The exception of the last one.
+        earlier_steps: The number of steps that the job had before the first failed call.
+        error: The exception of the last failed call.
     """
 
     calls: int = 0
@@ -114,7 +119,7 @@ def _to_stored(error: Exception, codec: ValueCodec, depth: int = 0) -> _StoredEx
     stored = _StoredException([name for name in dict.fromkeys(names) if name], _message(error))
     if isinstance(error, ExceptionGroup):
         stored.members = [_to_stored(member, codec, depth) for member in error.exceptions[:_MAX_MEMBERS]]
-    # Unlike `args`, this includes the file name of an `OSError`.
+    # `__reduce__` gives the constructor's arguments. Unlike `error.args`, they include the file name of an `OSError`.
     stored.args = encode(_builtin_base(type(error)).__reduce__(error)[1]) or encode((stored.message,))
     for name, value in list(vars(error).items()):
         if issubclass(type(value), Exception) and max(depth, len(stored.errors)) < _MAX_NESTED_ERRORS:
@@ -136,16 +141,20 @@ def _from_stored(
     args: Any = (stored.message,)
     with suppress(InvalidValueError):
         args = codec.decode(stored.args)
+    # An `ExceptionGroup` takes a message and its members. The stored message ends in " (2 sub-exceptions)" or similar,
+    # which the group appends again.
     if stored.members:
         args = (
             stored.message.rpartition(" (")[0],
             [_from_stored(member, codec, subclasses) for member in stored.members],
         )
     loaded: dict[str, type[Exception]] = {_name(Exception): Exception}
-    # Bases come first, so each class is a direct subclass of one in `loaded`.
+    # Find the classes by walking down from `Exception`. Bases come first, so each class is a direct subclass of a class
+    # that is already in `loaded`.
     for name in reversed(stored.classes[-_MAX_CLASSES:]):
         found = [cls for base in loaded.values() if (cls := subclasses(base).get(name)) is not None]
         loaded.update((name, cls) for cls in found)
+    # Try the most specific class first.
     for cls in reversed(loaded.values()):
         with suppress(Exception):  # A class of an extension module may need other arguments.
             error = _instantiate(cls, args)
@@ -160,7 +169,8 @@ def _from_stored(
         with suppress(InvalidValueError):
             vars(error)[name] = codec.decode(raw)
     vars(error).update({name: _from_stored(each, codec, subclasses) for name, each in stored.errors.items()})
-    # Its `__str__` may need something that was dropped.
+    # The copy's `__str__` may need an attribute that was dropped. If the message differs, use a substitute class that
+    # shows the stored message.
     if stored.message and not stored.members and _message(error) != stored.message:
         with suppress(Exception):
             cls = type(error)
@@ -183,7 +193,8 @@ def _message(error: Exception) -> str:
 
 
 def _name(cls: type) -> str:
-    with suppress(Exception):  # Any loaded class is asked, and its metaclass can make these attributes raise.
+    # This is called for arbitrary loaded classes, whose metaclass can make these attributes raise.
+    with suppress(Exception):
         return f"{cls.__module__}.{cls.__qualname__}"
     return ""
 

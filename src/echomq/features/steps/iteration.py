@@ -1,8 +1,13 @@
 """Find the items of `Context.iterate` that no attempt has finished. No I/O, and Django is not imported.
 
-Progress is stored among the job's steps. The loop's `CURSOR` record holds the last finished key if the items come in
-key order. Otherwise it holds the word `keys`, and `KEYS` records hold a hash of each finished key, 256 to a record. All
-of them are emptied when the loop ends.
+`ctx.iterate` is a loop that a later attempt of the job resumes. Its progress is stored in records among the job's
+steps, in one of two ways:
+
+If the items come in key order, the loop's `CURSOR` record holds the last finished key. For example, a loop over a
+QuerySet that has finished primary key 41 resumes with `pk__gt=41`.
+
+Otherwise the `CURSOR` record holds the word `keys`, and `KEYS` records hold a hash of each finished key, 256 to a
+record. The loop resumes by skipping the items with those hashes. All of a loop's records are emptied when it ends.
 """
 
 import hashlib
@@ -64,7 +69,10 @@ class Iteration(ABC):
 
 
 class _ByPosition(Iteration):
-    """A range, or a QuerySet in the order of its primary key. Unlike an offset, a key survives deleted rows."""
+    """Iterates over a range, or a QuerySet in the order of its primary key.
+
+    The position is the last finished key. Unlike an offset, a key stays correct when rows are deleted.
+    """
 
     def __init__(self, name: str, items: Any, replay: Replay) -> None:
         super().__init__(name, items, replay)
@@ -91,20 +99,24 @@ class _ByPosition(Iteration):
         self._has_ended = not rows
         read_key = int if isinstance(rows, range) else _pk_reader(self._items)
         for row in rows:
-            self._last = read_key(row)  # Read it now, since Django clears it if the loop deletes the row.
+            # Read the key before the loop's body runs, because Django clears it if the body deletes the row.
+            self._last = read_key(row)
             position = self._replay.encode(self._name, self._codec, self._last)
             yield row, NewRecord(self._name, RecordKind.CURSOR, position)
 
 
 class _ByKey(Iteration):
-    """A sequence, or a QuerySet with an order of its own, whose primary keys are read first."""
+    """Iterates over a sequence, or a QuerySet with an order of its own.
+
+    For a QuerySet, the first query reads all primary keys, and each later query reads one page of unfinished rows.
+    """
 
     def __init__(self, name: str, items: Any, key: _KeyFunction | None, replay: Replay) -> None:
         super().__init__(name, items, replay)
         self._key = key or _default_key
         self._finished = bytearray()
         self._pages: list[dict[object, bytes]] | None = None
-        """The hashes of the unfinished rows by primary key, once those have been read."""
+        """The pages still to read, each with the hashes of its rows by primary key. None before the first query."""
 
     def start(self) -> NewRecord:
         return NewRecord(self._name, RecordKind.CURSOR, _KEYED, is_progress=False)
@@ -120,7 +132,7 @@ class _ByKey(Iteration):
         if self._pages is not None:
             return self._items.filter(pk__in=list(self._pages[0])) if self._pages else None
         if isinstance(self._items, Sequence):
-            return tuple(self._items)  # The loop may change a list.
+            return tuple(self._items)  # A copy, because the loop's body may change a list.
         return self._items.values_list("pk", flat=True)[: _MAX_KEYED_ITEMS + 1]
 
     def select(self, rows: Sequence[Any]) -> _Selection:
@@ -136,6 +148,7 @@ class _ByKey(Iteration):
             pairs = self._unfinished(pks, pks)
             self._pages = [dict(pairs[start : start + _PAGE_SIZE]) for start in range(0, len(pairs), _PAGE_SIZE)]
         for item, hashed in unfinished:
+            # Each item rewrites the last `KEYS` record with one more hash, or starts a new record if that is full.
             offset = len(self._finished) // _RECORD_BYTES * _RECORD_BYTES
             self._finished += hashed
             yield item, NewRecord(self._record_name(offset), RecordKind.KEYS, bytes(self._finished[offset:]))
@@ -181,7 +194,9 @@ def check_iterable(items: Any, key: _KeyFunction | None) -> None:
         return
     if isinstance(items, Sequence):
         _check_length(items)
-        for item in islice(items, 1):  # The others are checked as they are hashed, which precedes the first item too.
+        # Check only the first key. The other keys are checked when they are hashed, which also happens before the first
+        # item is yielded.
+        for item in islice(items, 1):
             _format_key((key or _default_key)(item))
         return
     if not (hasattr(items, "order_by") and hasattr(items, "query")):
@@ -217,7 +232,10 @@ def _format_key(key: object) -> str:
 
 
 def _pk_reader(queryset: Any) -> Callable[[Any], object]:
-    """Return a function that reads the primary key of a row, or raise `InvalidOptionError` if that is no position."""
+    """Return a function that reads the primary key of a row, whether that is a model, a dict, a tuple or a value.
+
+    Raises `InvalidOptionError` if the rows lack the primary key, or if several rows can have the same key.
+    """
     selected, meta = queryset._fields, queryset.model._meta  # noqa: SLF001 - Django has no public way to ask
     if selected is None:
         return attrgetter("pk")

@@ -67,7 +67,7 @@ class OutputOwners:
         self._switch(outer)
 
     def pass_step(self) -> None:
-        """Begin the next part of the caller's owner."""
+        """Note that the caller has passed a step, so that its owner's next chunk begins a new part."""
         self._step_callers.add(_caller())
         self._positions[self._current] += 1
 
@@ -93,36 +93,41 @@ class OutputOwners:
 
     @property
     def _current(self) -> str:
-        """The owner in the caller's context. A thread inherits none, so it gets that of the task's own function."""
+        """The owner in the caller's context. A thread inherits no context, and gets the task function's owner."""
         owners, owner = _OWNER.get()
         if owners is self._positions:
             return owner
         return "" if running_task() is not None and self._branches.has_context else self._main
 
     def _switch(self, owner: str) -> None:
-        _OWNER.set((self._positions, owner))  # The counter identifies this attempt without keeping its job alive.
+        # `_positions` only serves to identify this attempt. Unlike `self`, it does not keep the job alive.
+        _OWNER.set((self._positions, owner))
         if self._branches.is_main:
             self._main = owner
 
     def _find_owners(self) -> list[str]:
         """Return the owners that the caller may be working for.
 
-        A branch, which runs again in the next attempt, works for the owner in its context. Any other caller is a
-        helper, such as a pool's thread or a task that forwards a queue, and works for the innermost running steps.
+        A branch runs again in the next attempt, so it works for the owner in its context. Any other caller is a helper,
+        such as a pool's thread, or an asyncio task that emits what it reads from an `asyncio.Queue`. A helper works for
+        the innermost running steps. If there are several such steps, the owner is ambiguous.
         """
         branches, current = self._branches, self._current
         if branches.is_main or _caller() in self._step_callers:
             return [current]
         running = self._running.copy()
         has_context = _OWNER.get()[0] is self._positions or branches.has_context
+        # If the caller has inherited an owner that is still running, only the steps inside that owner are candidates.
         scope = current if has_context and current in running else ""
         steps = {name: each for name, each in running.items() if each.is_step and (not scope or scope in each.outer)}
-        # While the task's own function is in a step, it is not waiting for a branch.
+        # A caller with the task's context may be a branch that has not called a step yet. It only counts as a helper
+        # while the task's own function is in a step, because that function is then not waiting for a branch.
         if has_context and not any(each.is_main for each in steps.values()):
             return [current]
         enclosing = {name for each in steps.values() for name in each.outer}
         innermost = [name for name in steps if name not in enclosing]
-        is_inside = current in running and set(innermost) <= set(running[current].outer)  # An item of the step.
+        # The caller's owner, such as an item of a loop, may itself be inside all of those steps.
+        is_inside = current in running and set(innermost) <= set(running[current].outer)
         return [current] if is_inside or not innermost else innermost
 
 

@@ -1,10 +1,17 @@
 """What one attempt knows of its job's journal, and the rules for matching steps against it. No I/O.
 
-The *journal* holds the stored outcomes of a job's steps. A task that waits ends its attempt to free its slot, and later
-runs again from the top, while the journal answers the calls that it has made before. That is a *replay*.
+The *journal* holds the stored outcomes of a job's steps, such as `ctx.step` and `ctx.sleep`. A task that waits ends its
+attempt to free its slot, and later runs again from the top, while the journal answers the calls that it has made
+before. That is a *replay*. The step runner in `aio.py` does the I/O, and asks `Replay` for each decision.
 
 A step that has failed for good raises the same error in every replay. If that error kills the job, the step is
-*marked*, so that an explicit retry of the dead job (a *revival*) *reopens* it and calls its function again.
+*marked*, so that an explicit retry of the dead job (a *revival*) *reopens* the step and calls its function again.
+
+An *undo* is a function that reverses a finished step. After a job has failed for good or was cancelled, one more
+attempt replays the task until it has *reached* each step that has an undo, and then runs the undos.
+
+A *branch* is an asyncio task or thread that calls steps. A branch that waits while other branches work is *parked*. A
+*rerun* is an operator's copy of a job, which *keeps* the results of the steps before a chosen step.
 """
 
 import asyncio
@@ -66,7 +73,10 @@ from echomq.serialization.tags import TypeRegistry
 from echomq.serialization.values import ValueCodec
 
 JournalReply = Journal | Literal["full", "lost", "missing"]
-"""The result of reading or writing the journal, in a form that can be sent to a task process."""
+"""The result of reading or writing the journal, in a form that can be sent to a task process.
+"full" means that the record does not fit, "lost" that the job was removed or claimed again, and "missing" that a
+failover has lost an earlier record of this attempt.
+"""
 
 _MAX_CHECKPOINT_RESETS: Final = 1_000
 """A new checkpoint resets a job's count of attempts, but only during this many claims, so that retries end."""
@@ -123,7 +133,7 @@ class Replay:
         places: Where each step of this attempt was called, as in `Record.place`.
         signals: The stored signals by the names of their records, oldest first.
         journal: The journal as it was last loaded, or None if it has yet to be.
-        loader: The step that is loading it for the first time.
+        loader: The step that is loading the journal for the first time.
         interruption: The exception that has ended the attempt. It stands even if the task catches it.
         has_saved_call: Whether any call has had its outcome stored.
     """
@@ -224,7 +234,8 @@ class Replay:
         self.places[name], self._claimed_at = self._find_place(), SYSTEM_CLOCK.monotonic()
         if (enclosing := self.enclosing_step) is not None:
             enclosing.nested.append(name)
-            self._claims[name] = 0  # It follows whatever its enclosing step follows.
+            # A nested step began with its enclosing step, so `_find_later_steps` must not count it separately.
+            self._claims[name] = 0
         elif kind is RecordKind.CURSOR and not self.branches.is_main:
             self._has_concurrent_loop = True
             self._check_undos_reachable(name)
@@ -285,7 +296,10 @@ class Replay:
         return True
 
     def is_due(self, retry: Record) -> bool:
-        """Return whether to retry a failed step now. If the job was woken early, the step that is due first counts."""
+        """Return whether to retry a failed step now.
+
+        If the job was woken early, as by an operator, the step with the earliest due time counts as due.
+        """
         assert self.journal is not None
         return retry.due_ms <= max(self.now_ms, min(step.due_ms for step in self.journal.steps if step.due_ms))
 
@@ -303,8 +317,9 @@ class Replay:
     ) -> NewRecord:
         """Return the record for a call that has raised, or raise if the exception is not the step's failure.
 
-        Only a call that `is_first` in its attempt has had the whole timeout. Another is repeated in the next attempt,
-        unless the job must not start twice.
+        `is_first` says that no call has been stored in this attempt yet. Only such a call has had the job's whole
+        timeout, so only for such a call is a timeout the step's failure. A later call that times out is repeated in the
+        next attempt, unless the job must not start twice.
         """
         event, message = self.attempt.stop_event, self.attempt.stop_message
         if error is self.interruption:
@@ -314,7 +329,8 @@ class Replay:
                 raise self.interrupt(Snooze(0))
             error = JobTimeoutError(message).with_traceback(error.__traceback__)
         elif event is not None and (step.has_seen_stop or event is not Event.CANCEL):
-            raise self.interrupt(asyncio.CancelledError(message))  # The stop is the likely cause.
+            # The request to stop has probably caused the exception, so the call does not count as failed.
+            raise self.interrupt(asyncio.CancelledError(message))
         if not isinstance(error, Exception | JobTimeoutError) and find_control_flow(error) is None:
             raise error
         calls = step.retries + 1
@@ -327,6 +343,7 @@ class Replay:
         if isinstance(decision, Fail) or step.is_last_attempt:
             return NewRecord(step.name, RecordKind.FAILED, value)
         self._originals[step.name] = error
+        # The retry calls the nested steps again, so free their names.
         for name in step.nested:
             del self._claims[name]
         assert policy.backoff is not None
@@ -334,7 +351,7 @@ class Replay:
         return NewRecord(step.name, RecordKind.RETRYING, value, delay_ms)
 
     def log_retry(self, name: str) -> None:
-        """Report a failure that is retried within the attempt, because other branches have kept that running."""
+        """Report a failure that is retried within the attempt, which other branches have kept running."""
         if (error := self._originals.pop(name, None)) is not None:
             _log.warning("Job %s: retrying a step after %s", self.attempt.job_id, type(error).__name__)
 
@@ -346,7 +363,7 @@ class Replay:
         return copy
 
     def is_reopened(self, record: Record) -> bool:
-        """Return whether a step has ended the job, which someone has since retried."""
+        """Return whether a step has to run again, because it ended the job and someone has since retried the job."""
         is_open = not self.is_undoing or record.is_undo
         return is_open and self.journal is not None and 0 < record.revival <= self.journal.revivals
 
@@ -372,7 +389,10 @@ class Replay:
         return self.interrupt(error)
 
     def _refuse(self, name: str, problem: str) -> BaseException:
-        """Like `fail`, for a call that a replay may repeat while another branch is already running the undos."""
+        """Like `fail`, but a call that is only replayed to reach the undos does not interrupt the attempt.
+
+        Another branch may already be running the undos, and must not be interrupted.
+        """
         is_replayed = self.is_undoing and not self.enclosing_step
         return Fail(f"Step {name!r} {problem}.") if is_replayed else self.fail(name, problem)
 
@@ -393,19 +413,20 @@ class Replay:
             raise self.interrupt(Snooze(0) if self.has_saved_call else asyncio.CancelledError(message))
 
     def check_waiting(self) -> None:
-        """Like `check_stop`, for a branch that waits, and that the task may have left behind."""
+        """Like `check_stop`, for a waiting branch. Also raises if the attempt has ended and left the branch behind."""
         if not self.attempt.is_leased:
             self.interrupt(asyncio.CancelledError(self.attempt.stop_message))
         self.check_stop()
 
     def suspend(self, wait: Suspension, error_of: str | None = None) -> BaseException:
-        """End the attempt until a wait is over. `error_of` names the record whose retry it includes, if any."""
+        """End the attempt until a wait is over. If the wait is for a retry, `error_of` names the failed record."""
         return self.interrupt(Suspend(wait, self._replied_at_ms, self._originals.get(error_of or "")))
 
     def respect_backoff(self, interruption: BaseException) -> BaseException:
-        """Suspend the job if it was to continue at once, as in a shutdown, but a concurrent step waits for its retry.
+        """Turn a snooze into a suspension if a concurrent step is still waiting for its retry.
 
-        The next attempt would otherwise take its early start for an operator's request, and retry that step at once.
+        A job that snoozes, as in a shutdown, may continue at once. The next attempt would take its early start for an
+        operator's request, and would retry that step before its backoff has passed.
         """
         retries = [record for record in self.steps.values() if record.kind is RecordKind.RETRYING]
         first = min(retries, key=lambda record: record.due_ms, default=None)
@@ -415,20 +436,29 @@ class Replay:
         return Suspend(wait, self._replied_at_ms, self._originals.get(first.name))
 
     def check_parked(self) -> None:
-        """Suspend the job unless a step is in progress. The waits of all parked steps count."""
+        """Suspend the job until the first wait of its parked steps is over, unless another step is in progress."""
         if self.attempt.is_leased and (self.attempt.stop_message is not None or not self.branches.running):
             waits = list(self.branches.parked.values())
             self.suspend(Suspension.merge(waits), next((w.step for w in waits if w.step in self._originals), None))
         self.check_waiting()
 
     def conclude(self, error: BaseException) -> tuple[BaseException, list[NewRecord]]:
-        """Return the exception that decides the outcome of an attempt that has raised, and the writes to make."""
+        """Return the exception that decides the outcome of an attempt that has raised, and the writes to make.
+
+        If the error of a step that has failed for good has caused `error`, a retry would only raise it again. The job
+        is therefore dead-lettered, and the step is marked. If later steps began after that failure, they may have
+        cleaned up, so a job that is dead-lettered here is recorded as *compensated*.
+        """
         failed = [] if isinstance(find_control_flow(error), Snooze) else self._find_failed(error, follows_context=True)
+        # `failed` also has the steps whose errors the task was handling when it raised. `causes` only has the steps
+        # whose errors the task has let through, or has chained with `raise ... from`.
         causes = self._find_failed(error, follows_context=False)
         later = [name for step in failed for name in self._find_later_steps(step)]
         if not failed or (later and not (causes or isinstance(error, Fail) or self.attempt.is_last_attempt)):
-            return error, []  # The failure stays final, and leads a retry to the same steps.
-        for name, original in list(self._originals.items()):  # Reports show where the function has raised.
+            # An ordinary failure of the job. Any failed step stays final, so a retry takes the same path.
+            return error, []
+        # The task got copies of the errors. Use the original tracebacks, which show where each function has raised.
+        for name, original in list(self._originals.items()):
             if error is (copy := self._failures.get(name)):
                 error = original
             elif copy is not None:
@@ -440,7 +470,7 @@ class Replay:
         return DeadLetter(_describe_failure(causes[0]), error) if causes else error, marks
 
     def take_errors(self) -> list[BaseException]:
-        """After the task has exited, return and forget its exceptions. Also forget its undos, which hold variables."""
+        """After the task has exited, return and forget its exceptions. Also drop its undos and their closures."""
         errors = [*self._originals.values(), *self._failures.values()]
         self._originals, self._failures, self.undos = {}, {}, Undos()
         if self.interruption is not None:
@@ -449,7 +479,7 @@ class Replay:
         return errors
 
     def expects_undos(self, before: float) -> bool:
-        """Return whether another branch may yet reach a missing undo whose record precedes a number."""
+        """Return whether another branch may yet reach a missing undo whose record number is less than `before`."""
         assert self.journal is not None
         return self.undos.expects_any(self.journal, self.steps, before=before, is_main=self.branches.is_main)
 
@@ -489,7 +519,9 @@ class Replay:
             if id(each := unvisited.pop()) in seen:
                 continue
             seen.add(id(each))
-            if id(each) not in names:  # If a step has failed while it handled a failure, that one stands.
+            # Stop at a step's error. If that step failed while it handled an earlier step's failure, the earlier
+            # failure stays final.
+            if id(each) not in names:
                 sources = each.__cause__, each.__context__ if follows_context else None
                 unvisited += [source for source in sources if source is not None]
                 unvisited += each.exceptions if isinstance(each, BaseExceptionGroup) else ()
@@ -506,7 +538,10 @@ class Replay:
         ]
 
     def _to_reopen(self, failed: Sequence[Record], *, has_cleaned_up: bool) -> list[Record]:
-        """Add the steps that have failed alongside, whose exceptions `asyncio.gather` and thread pools discard."""
+        """Return the steps that an explicit retry should run again: those in `failed`, and any that failed beside them.
+
+        `asyncio.gather` and thread pools raise only one exception, so `failed` lacks the other concurrent failures.
+        """
         starts = [FailedCalls.parse(step.value).earlier_steps for step in failed if step.kind is RecordKind.FAILED]
         alongside = [
             step
@@ -549,14 +584,15 @@ class Replay:
     ) -> Record | None:
         """Reserve the oldest valid signal that arrived in time for a wait, and that no other wait has received.
 
-        Of the invalid signals that it passes, the last of each name is added to `rejections`.
+        Signals with an invalid value are skipped. The last such signal of each name is added to `rejections`.
         """
         for signal in list(self.signals.values()):
             if signal.signal_name not in names or signal.saved_at_ms > wait.due_ms or signal.name in self._taken:
                 continue
             try:
                 codec.decode(signal.value)
-            except InvalidValueError as error:  # A typing error in the sender must not dead-letter the job.
+            # A sender that passes the wrong type must not dead-letter the job.
+            except InvalidValueError as error:
                 name, _, signal_id = signal.name.partition(" ")
                 value = f"{signal_id} {error.describe()}".encode(errors="replace")[:SMALL_VALUE_BYTES]
                 rejections[name] = NewRecord(f"{name}\t", RecordKind.REJECTED, value, is_progress=False)

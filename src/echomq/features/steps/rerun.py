@@ -1,10 +1,15 @@
 """Decide which of a job's steps a copy keeps, if the job is run again from one of them. No I/O.
 
-Records are numbered by their first write. A step with a lower number than the chosen one has therefore begun before the
-chosen one had a result, and cannot depend on it. The copy keeps those steps. See docs/protocol/steps.md.
+An operator runs a job again with `echomq job rerun --from-step`. That creates a *copy* of the job, with a part of the
+original's *journal*, the stored records of its steps and signals. For example, if a job has run `charge`, `render` and
+`send`, a rerun from `render` *keeps* the result of `charge` and *repeats* the other two steps.
 
-A copy finds a kept step by its name. If the task computes another name in the copy, for example from the date, the step
-would run a second time. `OriginalSteps` lets the copy notice that, and stop first.
+Records are numbered by their first write. A step with a lower number than the chosen step has therefore begun before
+the chosen step had a result, and cannot depend on it. The copy keeps those steps. See docs/protocol/steps.md.
+
+The copy *replays* a kept step: it runs the task from the top, and finds the stored result by the step's name. If the
+task computes another name in the copy, for example from the date, the step would run a second time. `OriginalSteps`
+lets the copy notice that, and stop first.
 """
 
 import hashlib
@@ -51,7 +56,7 @@ class OriginalSteps(NamedTuple):
 
     Attributes:
         kept_count: How many steps the copy has kept. They are the first records of its journal.
-        repeated: A hash of the name of each other step.
+        repeated: A hash of the name of each step that the copy has not kept.
     """
 
     kept_count: int
@@ -172,6 +177,8 @@ def plan_rerun(
     accepts a concurrent step that would be repeated. If the job is a copy that has stopped before `from_step`, as its
     `error` shows, `allow_ambiguous` accepts that step too, although the journal has no record of it.
     """
+    # The results cannot be kept if the job has cleaned up after a failure (`stage`), or has undos, the functions that
+    # reverse finished steps, that have run or have yet to run.
     if journal.stage:
         return Refusal("undone")
     if journal.outstanding or journal.unsettled:
@@ -179,6 +186,7 @@ def plan_rerun(
     if _has_run_undo(journal):
         return Refusal("undone")
     numbers = [step.number for step in journal.steps if step.kind is not RecordKind.CHECKPOINT]
+    # A gap in the numbers means that records are missing.
     if sorted(numbers) != list(range(1, len(numbers) + 1)):
         return Refusal("steps_not_kept")
     steps = sorted((step for step in journal.steps if step.kind.is_listed), key=lambda step: step.number)
@@ -189,7 +197,8 @@ def plan_rerun(
     if chosen.enclosing_step is not None:
         return Refusal("inner_step", [chosen.enclosing_step])
     earlier = {step.name for step in steps if step.number < chosen.number}
-    # A step inside another is stored first, but is only called along with the outer one.
+    # A nested step is stored before the step around it, but is only called along with that outer step. Keep a nested
+    # step only if its outer step is kept.
     kept = [step for step in steps if step.name in earlier and (step.enclosing_step or step.name) in earlier]
     kept_names = {step.name for step in kept}
     repeated = [step for step in steps if step.name not in kept_names]
@@ -211,6 +220,7 @@ def _check_kept(kept: Sequence[Record], signals: Sequence[Record], job_id: str) 
         if (record.kind in _WITH_VALUE and not record.value) or _received_signal(record) not in signal_names:
             return Refusal("steps_not_kept", [record.subject])
     for step in kept:
+        # A child workflow belongs to the original job, and a name that contains the job id would differ in the copy.
         if step.kind is RecordKind.WORKFLOW or job_id in step.name:
             return Refusal("bound_step", [step.enclosing_step or step.name])
         if step.enclosing_step is None and not _has_finished(step):
@@ -228,7 +238,10 @@ def _check_concurrent(chosen: Record, repeated: Sequence[Record]) -> Refusal | N
 
 
 def _has_run_undo(journal: Journal) -> bool:
-    """A forced retry clears the stage, and the history has none, but the outcome of each undo stays in the journal."""
+    """Return whether any step has been undone, or its undo has been tried.
+
+    `journal.stage` is not enough, because a forced retry clears it, and a journal from the history lacks it.
+    """
     return any(step.is_undo and step.kind is not RecordKind.DECLARED for step in journal.steps)
 
 

@@ -1,4 +1,8 @@
-"""Describe a job's steps and signals for the dashboard and the CLI, with secrets hidden."""
+"""Describe a job's steps and signals for the dashboard and the CLI, with secrets hidden.
+
+The input is the job's *journal*, which has a stored record for each durable call, such as `ctx.step` or `ctx.sleep`,
+and for each signal that was sent to the job. A step's *undo*, the function that reverses it, has a record of its own.
+"""
 
 from contextlib import suppress
 from datetime import UTC, datetime
@@ -26,7 +30,7 @@ class TimelineEntry(Struct, frozen=True):
     """A step or a signal.
 
     Attributes:
-        kind: Which of the two it is.
+        kind: Whether the entry is a step or a signal.
         name: Its name.
         summary: What it has done or is doing, such as `sleeps`.
         at: When that was recorded.
@@ -90,7 +94,8 @@ def describe_journal(status: JobStatus, redactor: Redactor | None) -> tuple[list
             expects=record.value.decode(errors="replace") if record.kind is RecordKind.WAIT and record.value else None,
         )
 
-    # Within a millisecond, a signal precedes the wait that has received it.
+    # The sort is stable and signals are listed first. Within a millisecond, a signal therefore precedes the wait that
+    # has received it.
     steps = [step for step in journal.steps if step.kind.is_listed]
     records = sorted([*journal.signals, *steps], key=lambda record: record.saved_at_ms)
     return [describe(record) for record in records[-MAX_SHOWN_STEPS:]], max(len(records) - MAX_SHOWN_STEPS, 0)
@@ -100,7 +105,8 @@ def _is_waiting(record: Record, status: JobStatus) -> bool:
     """Return whether the job waits for this step. The status names only one such step, so check due times too."""
     if status.waiting_step is None or record.kind is RecordKind.SIGNAL:
         return False
-    if record.is_undo or record.name in status.journal.outstanding:  # They share the name in the status.
+    # The status names a step and its undo alike, so only the due time shows which of the two is waiting.
+    if record.is_undo or record.name in status.journal.outstanding:
         return record.due_ms > 0
     return record.name == status.waiting_step or (record.due_ms > 0 and status.cancel_reason is None)
 
@@ -132,6 +138,7 @@ def _show_value(name: str, stored: bytes, task: str | None, redactor: Redactor |
             value = decode_stored_result(stored)
             if value is None or redactor is None:
                 return value
-            # The name can mark the value as a secret, and a hook that hides results must hide it too.
+            # Redact twice: the step's name can mark the value as a secret, and a hook that hides job results must hide
+            # step results too.
             return redactor.value(task, "result", redactor.value(task, name, value))
     return f"<{len(stored):,} bytes>"

@@ -1,8 +1,12 @@
 """What an attempt knows of the undos that it has to run, after its job has failed for good or was cancelled. No I/O.
 
-An undo is the function in `ctx.step(..., undo=refund)`. It is *outstanding* from when its step finishes until it has
-run. Functions cannot be stored, so one more attempt runs the task again, with stored results, until it has *reached*
-each such step and so has its undo. A step is *unsettled* if it was called but has no stored outcome.
+An undo is the function in `ctx.step(..., undo=refund)`. It is *outstanding* from when its step finishes until the undo
+has run. A step with `irreversible=True` drops the outstanding undos when it finishes. A step is *unsettled* if it was
+called but has no stored outcome, for example because its worker died. The job's *journal* on the server lists the
+outstanding and the unsettled steps.
+
+Functions cannot be stored. To get the undos, one more attempt *replays* the task: it runs the task again with the
+stored results, until it has *reached* each of those steps.
 """
 
 import threading
@@ -21,7 +25,7 @@ REACH_TIMEOUT_S: Final = 30.0
 
 
 class StepCall(NamedTuple):
-    """The function of a step or of an undo, with its options. Without a codec, its result is discarded."""
+    """The function of a step or of an undo, with its options. An undo has no codec, as its result is discarded."""
 
     name: str
     function: Callable[[], Any]
@@ -46,8 +50,11 @@ class StepCall(NamedTuple):
         return self.undo(result)
 
     def change_for(self, outcome: RecordKind, *, is_undoing: bool) -> UndoChange:
-        """Return what an outcome does to the outstanding undos. While undoing, a step stays unsettled until final."""
-        if self.codec is None:
+        """Return what an outcome of this call does to the job's outstanding undos.
+
+        In the attempt that runs the undos, an unsettled step stays unsettled until it has a final outcome.
+        """
+        if self.codec is None:  # The call is an undo.
             return UndoChange.UNDONE if outcome is RecordKind.RESULT else UndoChange.NONE
         if not self.affects_undos or (is_undoing and outcome is RecordKind.RETRYING):
             return UndoChange.NONE
@@ -81,7 +88,8 @@ class Undos:
     def find_unbound(self, undo: Callable[[Any], object]) -> str | None:
         """Return a variable that this undo or an earlier one has captured, and that has changed or has no value yet.
 
-        All undos are called from within the last step that has one, where a loop variable has its last value.
+        All undos are called from within the last step that has an undo. By then, a loop variable has its last value.
+        For example, `undo=lambda _: release(item)` in a loop would release the last item each time.
         """
         if isinstance(undo, FunctionType):
             for name, cell in zip(undo.__code__.co_freevars, undo.__closure__ or (), strict=True):
@@ -94,7 +102,7 @@ class Undos:
         )
 
     def find_missing(self, journal: Journal) -> list[str]:
-        """Return the steps that the undos depend on, and that the task has not declared yet."""
+        """Return the steps that the undos depend on, and that the replay has not reached yet."""
         reached = self.reached
         missing = [name for name in journal.outstanding if name not in reached or reached[name].undo is None]
         return missing + [name for name in journal.unsettled if name not in reached]
