@@ -1,4 +1,9 @@
-"""Loads the inputs of a job that is a node of a workflow."""
+"""Loads the inputs of a job that is a node of a workflow.
+
+In `chain(a.node(), b.node())`, the payload of `b` is written before `a` has a result. The payload therefore has a
+`NodeLink`, which says which results of other nodes belong in which arguments. The worker attaches a `NodeAttempt` to
+each job that has such a link, and calls `before_decode` before it decodes the arguments.
+"""
 
 from collections.abc import Callable
 

@@ -1,4 +1,9 @@
-"""Connect workflows and their handles, which do no I/O themselves, to the current session."""
+"""Connect workflows and their handles, which do no I/O themselves, to the current session.
+
+`Workflow.enqueue`, `WorkflowHandle` and `ctx.wait_for` call the application's `ClientWorkflowBackend`, which passes
+each request to the synchronous or the asyncio client. If the middleware's hooks may block the event loop (`in_thread`),
+an async submission runs the synchronous client in a thread instead.
+"""
 
 from collections.abc import AsyncGenerator, Callable, Generator
 from functools import cache, partial

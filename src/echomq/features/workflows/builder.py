@@ -1,10 +1,12 @@
 """`Workflow`, and the functions that combine workflows.
 
-A workflow is an immutable tree of chains, groups and nodes, which `enqueue` turns into a graph. A vertex is a job, or a
-*join* that only waits for other vertices. Each part has *entries*, which wait for whatever precedes it in a chain, and
-one *exit*, which completes if it succeeds. In `group(a, b)`, the entries are `a` and `b`, and the exit is their join.
+A workflow is an immutable tree of chains, groups and nodes, which `enqueue` turns into a graph. A vertex of the graph
+is a job, or a *join* that runs nothing and only waits for other vertices. Each part of the tree has *entries*, which
+wait for whatever precedes the part in a chain, and one *exit*, the vertex that completes if the part succeeds. In
+`group(a, b)`, the entries are `a` and `b`, and the exit is their join.
 
-A `Node` that is used in several places is one vertex. An argument is *open* if another node's result will fill it.
+A `Node` that is used in several places is one vertex. An argument is *open* if another node's result will fill it. For
+example, in `chain(fetch.node(url), parse.node())`, the first argument of `parse` is open.
 """
 
 # ruff: noqa: SLF001 - the members are hidden from users, not from this module
@@ -42,7 +44,7 @@ _MAX_REPR_PARTS: Final = 10
 _MAX_REPR_DEPTH: Final = 4
 
 _MAX_TUPLE_LENGTH: Final = 16
-"""The result of a group up to this size is checked position by position."""
+"""The result of a group up to this size is type-checked like a tuple, and that of a larger group like a list."""
 
 
 class Workflow(Generic[R_co]):
@@ -82,7 +84,8 @@ class Workflow(Generic[R_co]):
                 if not left._matches(right) or len(left.parts) != len(right.parts):
                     return False
                 pairs += zip(left.parts, right.parts, strict=True)
-        # A node that is used twice is one job, whereas two equal nodes are two.
+        # A node that is used twice is one job, whereas two equal nodes are two jobs. The nodes of the two workflows
+        # must therefore have been paired one to one.
         nodes = {id(node) for node in self.nodes}
         return sum(left in nodes for left, _ in visited) == len(nodes) == len(other.nodes)
 
@@ -201,11 +204,11 @@ class Workflow(Generic[R_co]):
         """Add the vertices and edges that this workflow contributes to those of its parts."""
 
     def _receive(self, builder: "_GraphBuilder", previous: Vertex, result: "_Result") -> None:
-        """As an entry, wait for the vertex that precedes it."""
+        """As an entry, wait for the vertex `previous`, and take `result` if an argument is missing."""
         builder.add(self._exit, previous)
 
     def _check_previous(self, result: "_Result") -> None:
-        """As an entry, check the result that precedes it."""
+        """As an entry, raise `ValidationError` if the preceding result does not fit an open argument."""
 
 
 class _Result:
@@ -409,7 +412,11 @@ class _Chain(Workflow[Any]):
 
 
 class _Optional(Workflow[Any]):
-    """Implements `optional`. Its exit also waits for what precedes it in a chain, whose failure is not excused."""
+    """Implements `optional`, with a join that completes however the inner work ends.
+
+    Only a failure of the inner work is excused. This workflow is also one of its own entries, so that its exit waits
+    for whatever precedes it in a chain, and a failure there still skips the dependents.
+    """
 
     __slots__ = ("_finished",)
 
@@ -428,6 +435,8 @@ class _Optional(Workflow[Any]):
 
 
 class _Guarded(Workflow[Any]):
+    """Implements `on_error`. The callback waits for a join that is triggered by the failure of the inner work."""
+
     __slots__ = ("_failed", "_failure")
 
     def __init__(self, inner: Workflow[Any], callback: Workflow[Any]) -> None:
@@ -442,7 +451,8 @@ class _Guarded(Workflow[Any]):
         return f"{_format_value(self._parts[0], depth)}.on_error({_format_value(self._parts[1], depth)})"
 
     def _connect(self, builder: "_GraphBuilder") -> None:
-        # Uses of one callback share a join. With one each, it would run only if all the guarded work failed.
+        # All uses of one callback share a join. If each use had its own join, the callback would wait for all of them,
+        # and would run only if all the guarded work failed.
         callback = self._parts[1]
         first = builder.guards.setdefault(id(callback), self)
         builder.add(first._failed, self._exit)
@@ -452,6 +462,8 @@ class _Guarded(Workflow[Any]):
 
 
 class _WithCleanup(Workflow[Any]):
+    """Implements `always`. Its exit is a join of the inner work and the cleanup node."""
+
     __slots__ = ("_cleanup",)
 
     def __init__(self, inner: Workflow[Any], cleanup: Node[Any]) -> None:
@@ -567,6 +579,7 @@ def build_graph(workflow: Workflow[Any]) -> Graph:
 def _check_secret_inputs(definition: TaskDefinition, inputs: Iterable[OpenArgument]) -> None:
     paths = definition.secret_paths
     for argument in inputs:
+        # A key such as `*2` is a position in `*args`, which the secret paths write as `*.2`, or as `*` for all.
         stored = (f"*.{argument.key[1:]}", "*") if argument.key.startswith("*") else (argument.key,)
         if any(path in paths for path in (*stored, ALL_ARGUMENTS)):
             raise invalid_workflow_error(

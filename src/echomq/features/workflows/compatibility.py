@@ -1,5 +1,9 @@
 """Check that a node's return annotation fits the parameter that receives its result.
 
+This runs while a workflow is built. For example, a chain that passes a `str` result to an `int` parameter is rejected
+before anything is enqueued. Results are serialized on the way, so types with the same stored form fit each other: a
+list fits a tuple, and a dict fits a dataclass.
+
 Only a definite mismatch is reported. An annotation that is missing or not understood here is accepted, and the worker
 validates the value itself.
 """
@@ -47,12 +51,14 @@ def _members(hint: Any) -> list[Any]:
 def _class_of(hint: Any) -> type | None:
     cls = typing.get_origin(hint) or hint
     if isinstance(cls, type):
-        cls = getattr(cls, "__supertype__", cls)  # See `alias_frozen_date_classes`.
+        # A test that freezes time replaces `date` and `datetime`. `alias_frozen_date_classes` points the replacements
+        # at the real classes.
+        cls = getattr(cls, "__supertype__", cls)
     return cls if isinstance(cls, type) and cls not in (Any, object) and not is_undefined(cls) else None
 
 
 def _find_unrestorable(result: Any, parameter: Any, registry: TypeRegistry) -> Iterator[type]:
-    """Yield the classes that need an annotation and are at a position where the parameter has none."""
+    """Yield the classes in `result` that can only be decoded with an annotation, which the parameter lacks for them."""
     targets = _members(parameter)
     is_untyped = Any in targets or object in targets
     for source in _members(result):
@@ -73,7 +79,7 @@ def _find_unrestorable(result: Any, parameter: Any, registry: TypeRegistry) -> I
 
 
 def _is_standard(container: Any) -> bool:
-    """Unlike a typed dict or a named tuple, such a container has no item types but its type arguments."""
+    """Return whether a container's type arguments give all its item types, unlike in a typed dict or a named tuple."""
     return (typing.get_origin(container) or container).__module__ in ("builtins", collections.abc.__name__)
 
 
@@ -90,7 +96,8 @@ def _member_fits(source: Any, target: Any) -> bool:
         return _items_fit(source, target)
     if _is_mapping(source_class) and _is_mapping(target_class):
         return all(map(_fits, typing.get_args(source), typing.get_args(target)))
-    if _is_mapping(source_class) or _is_mapping(target_class):  # Both are stored as objects.
+    # A mapping and a record, such as a dataclass, are both stored as objects, so either fits the other.
+    if _is_mapping(source_class) or _is_mapping(target_class):
         return _is_record(source_class) or _is_record(target_class)
     if source_class is int and target_class is float:
         return True

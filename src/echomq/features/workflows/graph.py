@@ -1,7 +1,8 @@
 """The dependency graph of a workflow, and its conversion to the nodes that the server stores.
 
 `builder.py` supplies the vertices when a workflow is enqueued. The server stores a list of nodes, which refer to each
-other by index. A node is a job, or a *join* that runs nothing and only waits for others, such as the end of a group.
+other by index. A node is a job, or a *join* that runs nothing and only waits for other nodes. For example,
+`group(a, b)` becomes node 0 for `a`, node 1 for `b`, and node 2, a join that waits for nodes 0 and 1.
 """
 
 from collections.abc import Collection, Sequence
@@ -68,6 +69,8 @@ class Graph:
         self._described: dict[int, NodeInput] = {}
         for vertex in _sort(dependencies):
             self._add(vertex, dependencies[vertex])
+        # The server takes the workflow's outcome from its last node. If another node, such as an error callback, comes
+        # last, add a join that repeats the outcome of `last`.
         if self._indexes[last] != len(self._nodes) - 1:
             self._nodes.append((Vertex(), (self._indexes[last],)))
         if len(self._nodes) > MAX_NODES:
@@ -145,7 +148,11 @@ class Graph:
             self._nodes.append((vertex, indexes))
 
     def _check_ordered_nodes(self) -> None:
-        """Reject nodes that could wait behind a dead node of this workflow, which would then never end."""
+        """Reject parallel nodes that share the key of an ordered limit with `on_dead="block"`.
+
+        Under such a limit, a dead job blocks the later jobs with its key. A parallel node could wait behind a dead node
+        of this workflow, and the workflow would never end.
+        """
         latest: dict[str, int] = {}
         for index, (vertex, _) in enumerate(self._nodes):
             if (message := vertex.message) is None or (limit := message.definition.limit) is None:
@@ -178,6 +185,7 @@ class Graph:
 
     def _describe_list(self, sources: list[Source]) -> NodeInput:
         indexes = [self._indexes[item] for item in sources if isinstance(item, Vertex) and item.message is not None]
+        # Evenly spaced jobs, as in a large group, are written as a range to keep the payload small.
         if len(indexes) == len(sources) >= _MIN_RANGE and (stride := indexes[1] - indexes[0]) > 0:
             span = (indexes[0], indexes[-1] + 1, stride)
             if indexes == list(range(*span)):
@@ -186,7 +194,7 @@ class Graph:
 
 
 def _sort(dependencies: dict[Vertex, list[Vertex]]) -> list[Vertex]:
-    """Return the vertices in topological order. Keeps the order in which they were written if that is one."""
+    """Return the vertices in topological order. Keeps the written order if that is already topological."""
     seen: set[Vertex] = set()
     for vertex, required in dependencies.items():
         if not seen.issuperset(required):

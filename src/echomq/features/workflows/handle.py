@@ -1,4 +1,8 @@
-"""`WorkflowHandle`: wait for, inspect, cancel or retry a submitted workflow."""
+"""`WorkflowHandle`: wait for, inspect, cancel or retry a submitted workflow.
+
+A handle does no I/O itself, and passes each request to its backend. The protocols at the end of this file describe the
+backends, so that this module does not have to import the clients.
+"""
 
 from collections.abc import AsyncGenerator, Awaitable, Callable, Generator, Mapping
 from dataclasses import dataclass, field
@@ -169,7 +173,7 @@ class WorkflowHandle(Generic[R_co]):
         revoke = AttributeHint("`handle.cancel()` or `await handle.acancel()`")
 
     def __deepcopy__(self, memo: object) -> Self:
-        return self  # It only refers to the workflow, and connections cannot be copied.
+        return self  # A handle only refers to the workflow, and connections cannot be copied.
 
     @blocking_wait
     def result(self, timeout: Duration | None = None) -> R_co:

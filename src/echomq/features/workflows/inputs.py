@@ -101,7 +101,9 @@ def bind_inputs(payload: bytes, nodes: Mapping[int, NodeInfo], failures: Mapping
 
 def decode_output(output: bytes) -> NodeInput:
     """Decode the description of a workflow's result, or raise `DecodeError`."""
-    output = check_decrypted(None, output, "result").partition(SEAL_SEPARATOR)[0]  # Without keys, the seal remains.
+    # With encryption, the description ends with a *seal*, a ciphertext that authenticates it. A client without keys
+    # receives the seal too, so cut it off.
+    output = check_decrypted(None, output, "result").partition(SEAL_SEPARATOR)[0]
     try:
         return msgspec.json.decode(output or b'{"items":[]}', type=NodeInput)
     except (msgspec.DecodeError, RecursionError) as error:
@@ -109,7 +111,7 @@ def decode_output(output: bytes) -> NodeInput:
 
 
 def _count_uses(inputs: Iterable[NodeInput]) -> Counter[int]:
-    """Count how often each node's result is used. Raises `DecodeError` above the size of the largest workflow."""
+    """Count how often each node's result is used. Raises `DecodeError` for more than `MAX_NODES` uses in total."""
     uses, total = Counter[int](), 0
     for part in _walk(inputs):
         single = () if part.node is None else (part.node,)
@@ -131,7 +133,8 @@ def _encode_result(task: str, node: NodeInfo | None, encoding: Encoding) -> Raw 
         raise DecodeError(
             task, "its inputs were stored in a workflow that has expired or was deleted. Enqueue a new one"
         )
-    if node.state in (NodeState.WAITING, NodeState.ENQUEUED):  # None would claim that the node has failed.
+    # Do not pass None for an unfinished node, because the task would conclude that the node has failed.
+    if node.state in (NodeState.WAITING, NodeState.ENQUEUED):
         raise DecodeError(task, f"it needs the result of {node.name}, which has not finished. Retry the workflow")
     if node.state is not NodeState.COMPLETED or not node.result:
         return None

@@ -1,6 +1,7 @@
 """A summary of a workflow's graph that stays small however many nodes it has.
 
-The dashboard and the CLI show it. A group of 1,000 `resize` jobs followed by one `publish` job has two *stages*.
+The dashboard and the CLI show it. Nodes that run the same task after the same work form one *stage*. For example, a
+group of 1,000 `resize` jobs followed by one `publish` job has two stages.
 """
 
 from collections import Counter
@@ -62,7 +63,11 @@ class WorkflowOutline(Struct, frozen=True):
 
 
 class OutlineBuilder:
-    """Groups nodes into stages. A node without a job, such as the end of a group, passes its edges on to dependents."""
+    """Groups nodes into stages. The caller adds the nodes in order, each after its dependencies.
+
+    A *join* is a node without a job, such as the end of a group. A join is not shown, and the nodes that wait for it
+    get edges to the stages that the join waits for.
+    """
 
     def __init__(self, info: WorkflowInfo) -> None:
         self._is_grouped = sum(info.counts.values()) > _MAX_SEPARATE_NODES

@@ -1,9 +1,12 @@
 """Keeps the workflows and flows of one queue moving.
 
 A finished node only leaves its outcome in a list on the server. The nodes that follow are enqueued when a client
-processes that list, which is called *advancing*. A worker does so as soon as it has acknowledged a node, and within a
-second of any other job, which may be the child of a flow. If it dies first, another worker's maintenance does it. A
-periodic *sweep* frees expired workflows, and fails the nodes whose jobs have disappeared.
+processes that list, which is called *advancing*. Advancing also serves *flows*, in which a parent job waits for its
+child jobs.
+
+A worker advances as soon as it has acknowledged a node. It also advances within a second of acknowledging any other
+job, because that job may be the child of a flow. If the worker dies first, another worker's maintenance advances
+instead. A periodic *sweep* frees expired workflows, and fails the nodes whose jobs have disappeared.
 """
 
 import asyncio
@@ -27,7 +30,9 @@ from echomq.protocol.clock.calls import ClockState
 
 _BUSY_INTERVAL_MS: Final = 1_000
 _BACKLOG_DELAY_S: Final = 0.05
-"""While jobs are waiting anyway, outcomes are collected for this long, unless a slot is held for a successor."""
+"""While the queue has a backlog, an advance is delayed this long, so that one call handles several outcomes.
+The delay is skipped if the worker keeps a slot free for a following node. See `wait_for_successors`.
+"""
 _ACTIVITY_WINDOW_S: Final = 60
 """For this long after it has advanced a workflow, a worker checks for more periodically."""
 _MAY_WAIT: Final = (DeferAction, RetryAction)
@@ -85,12 +90,12 @@ class WorkflowServices(Feature):
         return self._is_urgent or self._fetch.ack_batches != self._advanced_ack_batches
 
     def sweep(self, in_use: Collection[str]) -> None:
-        """Advance and sweep if the queue has workflows."""
+        """Advance and sweep if the periodic report of the features in use says that the queue has workflows."""
         if "workflows" in in_use:
             self._advance_and_sweep()
 
     def work_due(self, name: str, delay_ms: int) -> None:
-        """Advance and sweep if that is due now."""
+        """Advance and sweep if the server reports that work on workflows is due now."""
         if name == "workflows" and not delay_ms:
             self._advance_and_sweep()
 
@@ -106,13 +111,13 @@ class WorkflowServices(Feature):
             self._advance_soon()
 
     async def wait_for_successors(self) -> None:
-        """Advance without collecting further outcomes, and wait for that."""
+        """Start any delayed advance now, and wait until it has finished."""
         if self._is_urgent:
             self._advance_service.trigger()
         await self._advance_service.wait_for_batches()
 
     def job_reaped(self, job: ActiveJob) -> None:
-        """Advance workflows soon, since the job may be part of one."""
+        """Advance soon, because this job, which was dead-lettered after its worker died, may be a node."""
         self._advance_soon()
 
     def _advance_soon(self) -> None:
@@ -140,7 +145,9 @@ class WorkflowServices(Feature):
         return self._record(work)
 
     async def _sweep(self) -> BatchResult:
-        clock = await self._check_clock()  # Once a jump is recorded, the sweep deletes nothing.
+        # If the server's clock has jumped, workflows could seem expired. This check records such a jump, and the sweep
+        # then deletes nothing.
+        clock = await self._check_clock()
         return self._record(await self._workflows.sweep(clock.now_ms))
 
     def _cancel_timer(self) -> None:
