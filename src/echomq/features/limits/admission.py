@@ -1,8 +1,11 @@
-"""Asks the server whether the jobs of limited tasks may start, and unblocks others when they have ended.
+"""Asks the server whether the jobs of limited tasks may start, and unblocks waiting jobs when they have ended.
 
-A limiter is the server's record of the running and blocked jobs of one task or key. To *advance* it is to unblock the
-jobs that now fit, which a worker does after each of its limited jobs. If it dies first, another worker's periodic
-*sweep* does so a few seconds later. See docs/protocol/gates.md.
+A *limiter*, which the protocol calls a *gate*, is the server's record of the running and blocked jobs of one task or
+key. For example, under `Limit(concurrency=2)`, a worker that claims a third job is refused, and blocks that job. A
+limit comes from the task's code, or from a *rule* that an operator has set for the task.
+
+To *advance* a limiter is to unblock the jobs that now fit, which a worker does after each of its limited jobs. If the
+worker dies first, another worker's periodic *sweep* does so a few seconds later. See docs/protocol/gates.md.
 """
 
 import logging
@@ -68,7 +71,8 @@ class LimiterClient:
         limited = [(task.definition, task.definition.limit) for task in registry]
         self._rules = {limit.name or task.name: rule_of(limit) for task, limit in limited if limit is not None}
         self._limited_names = {name for task, limit in limited if limit is not None for name in task.names}
-        # An ordered set of the limiters to advance, each with the attempt that has ended, if any.
+        # An ordered set of the limiters to advance, each with the attempt that has ended, if any. If the limiter is
+        # None, the server looks it up from the attempt's job.
         self._due: dict[tuple[str | None, EndedAttempt | None], None] = {}
         self._requests = 0
         self._late_log = LogThrottle(initial=60, maximum=3600)
@@ -83,7 +87,11 @@ class LimiterClient:
         return bool(self._due or self._requests)
 
     def watch(self, on_due: Callable[[], None], on_scheduled: Callable[[int], None]) -> None:
-        """Register what to call when `advance` has work, and with the delay of a job that waits for a permit."""
+        """Register the worker's callbacks.
+
+        `on_due` is called when `advance` has work. `on_scheduled` is called with a delay in milliseconds when a job has
+        been scheduled for the next permit of a rate limit.
+        """
         self._on_due, self._on_scheduled = on_due, on_scheduled
 
     def may_block(self, payload: bytes | None) -> bool:
@@ -100,7 +108,8 @@ class LimiterClient:
         if definition.limit is not None:
             try:
                 own = definition.limiter(request.codec, request.arguments, lane)
-            except InvalidArgumentsError:  # Jobs from before the limit may lack its key. They share a limiter.
+            except InvalidArgumentsError:
+                # A job that was enqueued before the limit was added may lack its key. Such jobs share one limiter.
                 own = limiter_name(definition.limit, definition.name, lane, b"")
             own = hash_limiter(definition.get_keyring(), own)
         task = next((name for name in definition.names if name in ruled), None)
@@ -160,7 +169,10 @@ class LimiterClient:
         self._on_due()
 
     async def advance(self) -> bool:
-        """Advance a batch of the limiters that were marked, and return whether more are. The sweep covers a failure."""
+        """Advance a batch of the limiters that were marked, and return whether more limiters are marked.
+
+        A failed request is not repeated, because the sweep advances those limiters later.
+        """
         if not (batch := list(islice(self._due, MAX_LIMITERS_PER_CALL))):
             return False
         for entry in batch:

@@ -1,8 +1,11 @@
 """Enforces `limit` and `unique` on a claimed job.
 
-Before a limited job starts, the worker asks the server for admission, and blocks the job if that is refused. Uniqueness
-is enforced by the enqueue, so this only detects producers that bypassed it: those that used `task_by_name`, which does
-not know the task's options, and those that hash keys with other encryption settings.
+Before the job of a limited task starts, the worker asks the server for admission. The server decides with the job's
+*limiters*, its records of the running and waiting jobs of a task or key. If the server refuses, the worker *blocks* the
+job, which then waits on the server without holding a slot.
+
+Uniqueness is enforced by the enqueue, so this module only detects producers that bypassed it. One kind used
+`task_by_name`, which does not know the task's options. The other kind hashes keys with other encryption settings.
 """
 
 from collections.abc import Callable
@@ -31,7 +34,8 @@ from echomq.protocol.queries.calls import get_job
 from echomq.protocol.queries.records import StoredJob
 
 _HASH_CHECK_INTERVAL_S: Final = 10
-# A deferred job keeps its place in the line of an ordered limit.
+# If a key of the limiter is corrupt, the job is deferred until an operator repairs the key. A deferred job keeps its
+# place in the line of an ordered limit.
 _AWAIT_CURE: Final = DeferAction(5_000, cause=DeferCause(DeferReason.CORRUPT_LIMIT))
 
 
@@ -79,17 +83,18 @@ class LimitedAttempt(Attachment):
         self._checker = checker
         self._request = request
         self._declared_cost: int | ValidationError
-        try:  # It can be a property, so read it in the thread that has decoded the job.
+        # Reading the cost can run a property of the user's argument, so do it here, in the thread that decoded the job.
+        try:
             self._declared_cost = request.definition.cost(request.codec, request.arguments)
         except ValidationError as error:
             self._declared_cost = error
 
     async def after_decode(self, job: ActiveJob) -> None:
-        """Sample the unique key."""
+        """Check, for a sample of jobs, that the producer has hashed the unique key as this worker would."""
         await self._checker.check_unique_key(job, self._request)
 
     async def before_start(self, job: ActiveJob, *, may_have_run: bool) -> None:
-        """Dead-letter a job that bypassed its task's options by name, and block one whose limiter is full."""
+        """Dead-letter a job that bypassed its task's options through `task_by_name`. Block a job over its limit."""
         task, is_by_name = self._request.definition, self._request.envelope.by_name
         if is_by_name and not may_have_run and not self._checker.accepts_by_name(task, job.queue):
             raise EndAttempt(BuryAction(f"{BY_NAME_ERROR} {BY_NAME_HINT} Retry this job to run it regardless."))
@@ -100,8 +105,12 @@ class LimitedAttempt(Attachment):
                 raise EndAttempt(BlockAction(verdict.limiter) if isinstance(verdict, Refused) else ReleaseAction())
 
     def _cost(self, job: ActiveJob) -> int:
-        """Return the job's cost, or dead-letter it. Its producer may not have known the cost or the current quota."""
-        if job.earlier.ending is not None:  # It only runs its undos.
+        """Return what the job counts against a cost quota, or dead-letter the job if that cost is invalid.
+
+        The worker has to check this, because the producer may not have known the cost or the current quota.
+        """
+        # The job has already failed or was cancelled, and this attempt only undoes its finished steps.
+        if job.earlier.ending is not None:
             return 0
         if isinstance(cost := self._declared_cost, ValidationError):
             raise EndAttempt(BuryAction(str(cost)), cost)

@@ -1,4 +1,11 @@
-"""Validate the limits of queues, lanes and tasks, and detect enqueues that would bypass a `limit` or `unique`."""
+"""Validate the limits of queues, lanes and tasks, and detect enqueues that would bypass a `limit` or `unique`.
+
+The limits come from `app.limits()` and from operators. A *lane* is a sub-queue, such as the jobs of one tenant. A
+sharded queue consists of several *shards*, each of which enforces limits on its own.
+
+A producer that uses `task_by_name` does not know a task's `limit` or `unique`. Workers therefore *declare* their
+limited tasks on the server, where such a producer can look them up.
+"""
 
 import json
 import re
@@ -45,7 +52,10 @@ def check_placement(message: Message[Any], shards: int) -> None:
 
 
 def declare_limited_task(name: str, by_name_queue: str = "") -> Declared:
-    """Return what workers tell producers about a limited or unique task: the queue, if any, that takes it by name."""
+    """Return the declaration that tells producers that a task is limited or unique.
+
+    `by_name_queue` is the queue on which `task_by_name` may still enqueue the task, or empty if there is none.
+    """
     return Declared(f"limited {name}", digest([by_name_queue]), by_name_queue)
 
 
@@ -200,7 +210,8 @@ class DeclaredLimits(Struct, frozen=True):
         if not isinstance(lanes, Mapping | None) or not all(isinstance(own, Mapping) for own in (lanes or {}).values()):
             raise InvalidOptionError("lanes", lanes, "a mapping such as {'acme': {'rate': '100/m'}}")
         for lane, own in (lanes or {}).items():
-            if None in own.values():  # It could mean either the default or no limit.
+            # For a lane, None could mean either the queue's default or no limit, so reject it.
+            if None in own.values():
                 hint = "Omit a limit to use the default."
                 raise InvalidOptionError(f"lanes[{lane!r}]", own, f"a mapping to limits or {UNLIMITED!r}", hint=hint)
         return cls(

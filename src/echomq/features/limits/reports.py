@@ -1,4 +1,10 @@
-"""The limits that clients report, and how a limit of a whole queue is divided among its shards."""
+"""The limits that clients report, and how a limit of a whole queue is divided among its shards.
+
+A sharded queue consists of several *shards*, each of which enforces its own share of a limit. For example,
+`concurrency=10` on three shards is stored as 3, 3 and 4. `share_of` divides a limit for writing, and the `merge_*`
+functions add the shares up again for reading. A *lane* is a sub-queue, such as the jobs of one tenant. A lane is on a
+single shard, so its limits are not divided.
+"""
 
 from collections.abc import Mapping, Sequence
 from functools import lru_cache
@@ -128,7 +134,7 @@ class TaskLimitInfo(Struct, frozen=True, kw_only=True):
 
 @lru_cache(maxsize=1024)
 def rule_of(limit: Limit) -> LimiterRule:
-    """Return the rule of a declared limit. It is not divided, since each limiter is on one shard."""
+    """Return the rule of a declared limit. It is not divided, since all jobs of one key are on one shard."""
     rate = None if limit.rate is None else _bucket(Rate.parse(limit.rate), 0, 1)
     if limit.ordered:
         return LimiterRule(1, rate, LimiterMode(limit.on_dead), limit.quotas)
@@ -170,8 +176,10 @@ def _bucket(rate: Rate, shard: int, shard_count: int) -> RateLimit:
     period_ms = rate.period_ms * shard_count
     if rate.burst is not None:
         return RateLimit(rate.count, period_ms, max((rate.burst + shard) // shard_count, 1))
-    # A full bucket gains nothing, so a bucket of one would lose the time that each claim takes. At high rates, about
-    # 2.5% of the count moves from the refill into the bucket, which keeps every period at or below the count.
+    # Without `burst`, the bucket would hold one token. A full bucket stops refilling, so the time until a worker claims
+    # the next job would be lost, and a high rate would never be reached. About 2.5% of the count (the slack) therefore
+    # moves from the refill into the bucket's size, which keeps every period at or below the count. For example, 1000/s
+    # becomes a refill of 975 per second and a bucket of 26.
     slack = min((rate.count + 20) // 40, rate.count * _MAX_SLACK_MS // rate.period_ms)
     slack = slack if rate.count >= _MIN_COUNT_WITH_SLACK else 0
     return RateLimit(rate.count - slack, period_ms, 1 + (slack + shard) // shard_count)
@@ -185,6 +193,7 @@ def _rate_of(shares: Sequence[RateLimit | None]) -> Rate | None:
     period_ms = min(max(buckets[0].period_ms // len(buckets), 1), MAX_RATE_PERIOD_MS)
     count = max(round(sum(bucket.count * period_ms / bucket.period_ms for bucket in buckets)), 1)
     burst = sum(bucket.burst for bucket in buckets)
+    # First assume a rate without `burst`, and add its slack back. If that gives other buckets, report a `burst`.
     rate = Rate(min(count + burst - len(buckets), MAX_RATE_COUNT), period_ms / 1000)
     if buckets == [_bucket(rate, shard, len(buckets)) for shard in range(len(buckets))]:
         return rate

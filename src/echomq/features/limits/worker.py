@@ -1,4 +1,8 @@
-"""A worker's background work for the limits of one queue: unblocking jobs, and storing the declared limits."""
+"""A worker's background work for the limits of one queue: unblocking jobs, and storing the declared limits.
+
+A *limiter* is the server's record of the running and blocked jobs of one task or key. The worker calls the methods of a
+`Feature` as things happen, such as `ack_sent` after it has reported the outcome of a job.
+"""
 
 import asyncio
 from collections.abc import Awaitable, Callable, Collection
@@ -24,7 +28,8 @@ from echomq.protocol.queues.calls import declared_limits
 class LimiterServices(Feature):
     """Unblocks the jobs that wait for a task's `limit`, which is called advancing its limiter.
 
-    The worker that ends a job does that. In case it dies first, a sweep every `interval_ms` advances any that are due.
+    The worker that ends a job advances the job's limiter. In case that worker dies first, a sweep every `interval_ms`
+    advances all limiters that are due.
 
     Attributes:
         advancer: Advances the limiters of this worker's jobs. It only runs when it is triggered.
@@ -92,7 +97,7 @@ class StoredLimits(Feature):
 
     @property
     def is_met(self) -> bool:
-        """Whether the connection has lasted since the limits were stored."""
+        """Whether the limits were stored, with no disconnect since. A disconnect may mean that the server restarted."""
         return self._stored_on is not None and self._stored_on.disconnects == self._disconnects
 
     async def establish(self) -> None:
@@ -103,7 +108,7 @@ class StoredLimits(Feature):
         self._stored_on, self._disconnects = connector, disconnects
 
     def invalidate(self) -> None:
-        """Have them stored again."""
+        """Have the limits stored again before the next fetch."""
         self._stored_on = None
 
 
