@@ -1,8 +1,13 @@
 """Keeps a schedule from `@app.cron` or `@app.every` registered, unless other workers' version of it has precedence.
 
-During a deploy, old and new workers can disagree about a schedule. Each declares its version under some names, called
-*subjects*, and the server chooses the version that is *in effect* for each. An *epoch* rises whenever that choice
-changes. `wiring/declarations.py` renews the declarations periodically, and calls `update` and `reconcile_schedules`.
+During a deploy, old and new workers can disagree about a schedule. Each worker declares its version under some names,
+called *subjects*, and the server chooses the version that is *in effect* for each subject. An *epoch* is a number that
+rises whenever that choice changes. A worker only registers the schedule while its own version is in effect.
+
+A schedule's *location* is `<queue>/<shard>/<name>`. If a deploy changes the location, the new worker deletes the old
+schedule, and takes over its next run and pause state.
+
+`wiring/declarations.py` renews the declarations periodically, and calls `update` and `reconcile_schedules`.
 """
 
 import asyncio
@@ -71,7 +76,8 @@ class DeclaredSchedule(Struct):
         queue, name, previous = self.keys.queue, self.new.name, self.rival
         self.rival = next((item for item in found if item.version != self.version), None)
         self.in_effect = () if self.rival else found
-        # Either release may fire a schedule that has stayed in place, so that a rollback leaves no gap.
+        # This worker keeps firing the schedule even if other code's version is in effect, so that a rollback leaves no
+        # gap. It only stops if that version has moved the schedule to another location.
         names = schedule_filter.declared
         (names.discard if self.is_elsewhere else names.add)(name)
         if self.rival is not None and previous is None:
@@ -86,16 +92,20 @@ class DeclaredSchedule(Struct):
     async def register(
         self, client: AsyncSchedules, session: Session, schedule_filter: ScheduleFilter, *, is_outdated: bool
     ) -> bool:
-        """Register it if necessary, and once at startup in case the rules of its time zone have changed.
+        """Register the schedule if this version is in effect, and either the epoch is new or the server's copy differs.
+
+        `is_outdated` says that the server's copy is missing or has another version. A worker also registers once at
+        startup, in case the rules of the schedule's time zone have changed.
 
         Returns:
-            Whether the server has refused it, because a later declaration is in effect.
+            Whether the server has refused the schedule, because a later declaration is in effect.
         """
         if not self.in_effect or (self._epoch == self.registered_epoch and not is_outdated):
             return False
         queue, name, epoch, state = self.keys.queue, self.new.name, self._epoch, b""
         await router_of(client).check_count()
-        # A new worker that finds its version in place has nothing to take over.
+        # In a new epoch, take the schedule over from any previous location. Skip that in a worker that has just started
+        # and finds its version already stored.
         if epoch != self.registered_epoch and (is_outdated or self.registered_epoch):
             for found in sorted(self.in_effect, key=lambda found: found.epoch):
                 if found.previous_location not in ("", found.location):
@@ -126,7 +136,8 @@ class DeclaredSchedule(Struct):
         keys = QueueKeys(queue, self.keys.namespace, int(index))
         try:
             return await session.aio.run(hand_over_schedule(keys, name, epoch=epoch))
-        except (NoPermissionError, WrongTypeError) as error:  # Its workers stop firing it when they next renew.
+        # The old schedule can stay, because its workers stop firing it when they next renew their declarations.
+        except (NoPermissionError, WrongTypeError) as error:
             LOG.warning("Queue %s: cannot take over the next run and pause of schedule %s: %s", queue, name, error)
             return b""
 
@@ -144,7 +155,8 @@ def declare_schedule(
 ) -> DeclaredSchedule:
     """Declare a schedule by queue and name, and also by task, so that it is recognized after a change of queue."""
     location = f"{keys.queue}/{keys.shard}/{new.name}"
-    # A digest of the plain arguments would let anyone test a guess, and would not change with the encryption key.
+    # Digest the encrypted arguments. A digest of the plain arguments would let anyone test a guess at them, and would
+    # not change with the encryption key.
     version = digest([location, *encrypt_call(keyring, register_schedule(keys, new)).args])
     subjects = [f"schedule {keys.queue} {new.name}", *(f"task {task} {name}" for task, name in identities)]
     return DeclaredSchedule(new, keys, [Declared(subject, version, location) for subject in subjects])
@@ -157,14 +169,19 @@ async def reconcile_schedules(
     schedule_filter: ScheduleFilter,
     renewal: PeriodicService,
 ) -> None:
-    """Register those of a client's schedules that are missing or outdated. `renewal` finds out which are in effect."""
+    """Register the declared schedules that are missing or outdated on the server.
+
+    `renewal` is the service that renews the worker's declarations, and so finds out which of them are in effect.
+    """
     versions = [(schedule.new.name, schedule.version) for schedule in schedules if schedule.in_effect]
     outdated: set[str] = set()
     for start in range(0, len(versions), MAX_BATCH_SIZE):
         call = confirm_schedules(client.keys, dict(versions[start : start + MAX_BATCH_SIZE]))
         outdated.update(await session.aio.run(call))
     if any(schedule.registered_epoch and schedule.new.name in outdated for schedule in schedules):
-        await renewal.run_batch_now()  # Other code may have taken over since the last renewal.
+        # A schedule that this worker has registered has since changed or gone. Workers with other code may have taken
+        # it over, so renew first to find out.
+        await renewal.run_batch_now()
 
     async def register(schedule: DeclaredSchedule) -> None:
         if await schedule.register(client, session, schedule_filter, is_outdated=schedule.new.name in outdated):

@@ -1,6 +1,7 @@
 """Periodic tasks declared with `@app.cron` and `@app.every`.
 
-This module only records the declarations. Workers keep them registered on the server.
+This module only validates and records the declarations, at import time. Workers keep them registered on the server. A
+*tick* is a time at which a schedule is due to enqueue a job.
 """
 
 import dataclasses
@@ -182,7 +183,9 @@ class PeriodicRegistry:
                     " Rename one of them with `name=`.",
                 )
         try:
-            if periodic.task.definition.schema.check():  # Otherwise `check` does this, once the types are defined.
+            # The task's annotations may name types that are not defined yet. In that case, `self.check` validates the
+            # schedule once all modules are imported.
+            if periodic.task.definition.schema.check():
                 self.validate(periodic)
         except InvalidArgumentsError as error:
             reason = f"{error.reason} (pass a schedule's arguments with `args=` and `kwargs=`)"
@@ -190,7 +193,11 @@ class PeriodicRegistry:
         self._entries[periodic.queue, periodic.name] = periodic
 
     def replace_task(self, declaration: Declaration, old: Task[..., Any], new: Task[..., Any]) -> None:
-        """Drop the schedules that were declared together with a redefined task, and pass the others on to `new`."""
+        """Update the schedules of a task that has been defined again, such as by a reload of its module.
+
+        Schedules that were declared by the same code as the old task (`declaration`) are dropped. Schedules that were
+        declared elsewhere pass to `new`.
+        """
         for key, periodic in list(self._entries.items()):
             if periodic.task.definition.is_same_task(old.definition):
                 del self._entries[key]
@@ -284,7 +291,8 @@ def build_schedule(
     _check_message(message)
     check_schedule(name)
     check_placement(message, shards)
-    template = replace(message, options=replace(message.options, unique=None))  # Ticks are not debounced.
+    # The jobs of ticks are not debounced, so build the payload without `unique`. The unique key is stored below.
+    template = replace(message, options=replace(message.options, unique=None))
     return NewSchedule(
         name=name,
         trigger=trigger,

@@ -1,7 +1,8 @@
 """Enqueues the jobs of schedules when they are due.
 
-Every worker runs a scheduler; there is no leader. A tick is still fired only once, because the server rejects the call
-if the schedule's due time has changed since the worker read it.
+Every worker runs a scheduler; there is no leader. A *tick* is a time at which a schedule is due, and to *fire* the tick
+is to enqueue its job. A tick is fired only once, because the server rejects the call if the schedule's due time has
+changed since the worker read it.
 """
 
 from collections import Counter, defaultdict
@@ -35,10 +36,11 @@ _LATE_AFTER_MS: Final = 100
 class ScheduleFilter:
     """Selects the schedules that this worker fires in one queue.
 
-    A schedule from code is fired only by workers that declare it, and any other only by workers that can run its task.
+    A schedule from `@app.cron` or `@app.every` is fired only by workers whose code declares it. A schedule that was
+    registered at run time is fired only by workers that can run its task.
 
-    Skipped schedules stay due and accumulate at the head of the due list, so the scheduler starts reading at `cursor`,
-    just past them. The cursor is reset periodically in case one of them has changed.
+    Skipped schedules stay due and accumulate at the head of the server's list of due schedules, so the scheduler starts
+    reading at `cursor`, just past them. The cursor is reset periodically, in case a skipped schedule has changed.
 
     Args:
         queue: The queue name, for logging.
@@ -63,6 +65,7 @@ class ScheduleFilter:
 
     def accepts(self, schedule: StoredSchedule) -> bool:
         """Return whether to fire a due schedule."""
+        # Only a schedule from code has a `source`, the module that declares it.
         if schedule.source is not None:
             is_accepted = schedule.name in self.declared
             self.changes += is_accepted
@@ -76,8 +79,8 @@ class ScheduleFilter:
     def is_tick_late(self) -> bool:
         """Return whether an idle worker should look at its schedules.
 
-        The server wakes only one idle worker for a tick. That one may not declare the schedule, so the others check
-        shortly after the tick was due.
+        The server wakes only one idle worker for a tick. That worker may not declare the schedule, so the other workers
+        check shortly after the tick was due.
         """
         return bool(self.declared) and SYSTEM_CLOCK.monotonic() >= self._late_at
 
@@ -89,7 +92,8 @@ class ScheduleFilter:
     def advance(self, result: FireDueResult, *, changes_before: int) -> None:
         """Move past the schedules that the last batch skipped. `changes_before` is `changes` at its start."""
         cursor, now_ms = result.cursor, result.now_ms
-        # The result lacks the next run of a schedule that was registered meanwhile, or that another caller fired first.
+        # If a declared schedule was registered or found due during the batch, the result may lack its next run, for
+        # example because another worker fired it first. In that case, check again soon.
         next_ms = (result.next_at_ms or inf) - now_ms if self.changes == changes_before else 0
         self._late_at = SYSTEM_CLOCK.monotonic() + (next_ms + _LATE_AFTER_MS) / 1000
         self._skipped_count = len(self._skipped) + (0 if self.cursor is None else self._skipped_count)
@@ -98,13 +102,15 @@ class ScheduleFilter:
         if self.cursor is None:
             self._scan_started_ms = now_ms
         self.cursor = cursor or self.cursor
-        # Scaling the interval keeps the average cost of rescans constant.
+        # Reading from the start again costs more with each skipped schedule. Wait longer in proportion, so that the
+        # average cost stays constant.
         rescan_ms = max(_MIN_RESCAN_INTERVAL_MS, _RESCAN_MS_PER_SCHEDULE * self._skipped_count)
         if not 0 <= now_ms - self._scan_started_ms < rescan_ms:
             self.cursor = None
 
     def _log_skipped(self, schedule: StoredSchedule, now_ms: int) -> None:
         queue, name = self._queue, schedule.name
+        # Warn once for each schedule. Skipping a schedule from code is normal while another live worker declares it.
         if name in self._logged or not (schedule.source is None or schedule.is_undeclared(now_ms)):
             return
         self._logged.add(name)
