@@ -1,4 +1,7 @@
-"""Serialize the chunks of a job's output."""
+"""Serialize the chunks of a job's output, which are the values from `ctx.emit` and `ctx.log`.
+
+A value is stored as JSON, with *tags* that name the types which JSON lacks, so that a reader can restore them.
+"""
 
 from typing import Any
 

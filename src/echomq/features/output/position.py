@@ -30,9 +30,12 @@ class OutputPosition:
     def advance(self, page: OutputPage) -> list[Chunk]:
         """Return the chunks of a page that was read from `cursor`."""
         chunks = []
+        # The server's stream does not continue from the cursor, so the page starts at the beginning. A `RESET` without
+        # a part withdraws everything that the reader has.
         if page.is_restarted:
             self.cursor, self._is_in_gap = START, False
             chunks.append(Chunk(RESET, None, None, START))
+        # Until the cursor moves, each read reports the same lost chunks. Yield only one `GAP` for them.
         if page.is_missing and not self._is_in_gap:
             self._is_in_gap = True
             chunks.append(Chunk(GAP, None, 0, self.cursor))

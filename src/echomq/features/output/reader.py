@@ -1,7 +1,8 @@
 """The readers behind `JobHandle.output`.
 
-A reader alternates between reading the new chunks and waiting on the job's pub/sub channel, where the server announces
-more output and the end of the job. A message only causes the next read, and polling covers lost ones.
+A job emits *chunks* with `ctx.emit` and `ctx.log`. A reader alternates between reading the new chunks and waiting on
+the job's pub/sub channel, where the server announces more output and the end of the job. A message carries no chunks,
+and only causes the next read. The reader also polls, in case a message is lost or pub/sub is unavailable.
 """
 
 import asyncio
@@ -26,6 +27,7 @@ from echomq.protocol.keys import QueueKeys
 _POLL_INTERVAL_S: Final = 0.5
 _SUBSCRIBED_POLL_INTERVAL_S: Final = 5.0
 
+# Keeps the subscribing tasks alive, because the event loop only holds weak references to them.
 _SUBSCRIBING: Final[set[asyncio.Task[Any]]] = set()
 
 
@@ -61,19 +63,20 @@ def follow_output(
             if reader.position.has_more:
                 continue
             wait_s = min(_POLL_INTERVAL_S, keepalive.remaining_s)
+            # Subscribe once the job's queue is known, and again if the job turns out to be in another queue.
             if reader.keys is not None and (channel := reader.keys.done(str(reader.job_id))) != subscribed:
                 stack.close()
                 pubsub, subscribed = None, channel
                 try:
                     pubsub = stack.enter_context(closing(sessions.current.sync.connector().subscribe(channel)))
                     pubsub.__enter__()
-                    continue  # Something may have happened before the subscription.
+                    continue  # Read again, in case a message was published before the subscription.
                 except EchoMQError:
                     pubsub = None
             if pubsub is not None:
                 if reader.is_watching and pubsub.is_connected:
                     wait_s = min(_SUBSCRIBED_POLL_INTERVAL_S, keepalive.remaining_s)
-                with suppress(EchoMQError):  # The next read reports an error that does not pass.
+                with suppress(EchoMQError):  # The next read reports any permanent error.
                     pubsub.get(timeout_ms=math.ceil(limit_wait(wait_s) * 1000), return_on_reconnect=True)
                     while pubsub.has_messages:
                         pubsub.get(timeout_ms=0)
@@ -125,7 +128,8 @@ class _Listener:
             pubsub.add_handler(channel, self._handle_message)
             pubsub.add_disconnect_handler(self._handle_disconnect)
         if not self._is_subscribed and self._request is None:
-            # It outlives the reader, because cancelling a subscription would drop the connection of all the others.
+            # Subscribe in a task that outlives this reader. Cancelling a subscription in progress would drop the
+            # pub/sub connection, which other readers share.
             self._request = asyncio.create_task(self._subscribe(self._pubsub, channel))
             _SUBSCRIBING.add(self._request)
             self._request.add_done_callback(_SUBSCRIBING.discard)
@@ -141,7 +145,9 @@ class _Listener:
         try:
             await pubsub.subscribe()
         except EchoMQError as error:
-            if error.is_transient:  # Otherwise pub/sub is unavailable, and the reader keeps polling.
+            # After a transient error, let `listen` try again. After any other error, pub/sub is unavailable, and the
+            # reader keeps polling.
+            if error.is_transient:
                 self._request = None
         else:
             if (pubsub, channel) == (self._pubsub, self._channel):

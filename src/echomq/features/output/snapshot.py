@@ -1,7 +1,8 @@
 """The output that a job has at one moment, as the dashboard and the CLI show it. No I/O.
 
-Each chunk belongs to a numbered *part*. When a retry repeats some code, a `RESET` chunk supersedes what that code's
-part has so far. A `GAP` chunk stands for chunks that were lost.
+A *chunk* is a value from `ctx.emit` or `ctx.log`. Each chunk belongs to a numbered *part*, such as the output of one
+step. When a retry repeats that step, a `RESET` chunk supersedes the chunks that the part has so far. A `GAP` chunk
+stands for chunks that were lost.
 """
 
 from collections.abc import Callable, Iterable, Iterator, Sequence
@@ -16,7 +17,9 @@ from echomq.serialization.tags import TypeRegistry
 
 _MISSING: Final = "[gap]"
 _NO_TYPES: Final = TypeRegistry()  # A redactor cannot look into the application's objects.
-_CUT_MARGIN: Final = 8 * 1024  # Read but never shown, because a secret that is cut in two would not be redacted.
+# If long text is cut, a secret that is cut in two would not be redacted. This many characters after the cut are
+# therefore read and passed to the redactor, but never shown.
+_CUT_MARGIN: Final = 8 * 1024
 
 
 class StoredOutput:
@@ -39,6 +42,7 @@ class StoredOutput:
             else:
                 parts.setdefault(chunk.part, []).append((chunk, gaps_by_type.get(chunk.type, 0) < gaps))
                 gaps_by_type[chunk.type] = gaps
+        # The encoded values by type, in the order of their parts. None marks a gap.
         self._data: dict[str, list[bytes | None]] = {}
         for part in parts.values():
             for chunk, follows_gap in part:
@@ -75,7 +79,10 @@ class StoredOutput:
 
 
 def _join_backwards(stored: Sequence[bytes | None], max_length: int) -> Iterator[tuple[object, bool]]:
-    """Yield the values from the last to the first, and whether a string was cut to `max_length`, which ends them."""
+    """Yield the values from the last to the first, with consecutive strings joined, and whether each was cut.
+
+    A string that exceeds `max_length` is cut to its end, and is the last value to be yielded.
+    """
     strings, length = list[str](), 0
     for value in map(_decode, reversed(stored)):
         if not isinstance(value, str):

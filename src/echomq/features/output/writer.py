@@ -1,11 +1,15 @@
 """Buffers the chunks from an attempt's `ctx.emit` and `ctx.log`, and sends them in batches.
 
-A retry emits some chunks again. Each therefore has an *owner*, the code that is repeated as a whole (the task, a step
-or an item of `ctx.iterate`), and belongs to a numbered *part* of that owner's output. When an owner runs again, a
-`RESET` chunk tells readers to discard each of its parts. Once its work is stored, its parts are *final*.
+A retry emits some chunks again. Each chunk therefore has an *owner*, the code that is repeated as a whole (the task, a
+step or an item of `ctx.iterate`), and belongs to a numbered *part* of that owner's output. For example, if a task emits
+A, calls a step that emits B, and emits C, then A and C are two parts of the task, and B is a part of the step.
 
-A background task sends the buffer. So does a caller that has to wait for it, which may be blocking the event loop.
-Concurrent sends are safe, because chunks are numbered and the server skips the numbers that it already has.
+When an owner runs again, a `RESET` chunk tells readers to discard each of its parts. A part is *open* while that can
+still happen. Once the owner's work is stored, as a step's result or a checkpoint, its parts are *final*.
+
+A background task sends the buffer. A caller that has to wait for the buffer sends it too, because that caller may be
+blocking the event loop. Concurrent sends are safe, because chunks are numbered and the server skips the numbers that it
+already has.
 """
 
 import asyncio
@@ -33,7 +37,7 @@ from echomq.protocol.sizes import MAX_BATCH_SIZE
 
 _MAX_BUFFERED_BYTES: Final = 128 * 1024
 _MAX_OUTAGE_S: Final = 30.0
-"""How long a full buffer holds up its task before it is dropped."""
+"""How long an outage may last before a full buffer is dropped, so that its task can continue."""
 _SEND_INTERVAL_S: Final = 0.005
 _RETRY_DELAY_S: Final = 0.1
 _MAX_OPEN_PARTS: Final = 5_000
@@ -74,7 +78,7 @@ class OutputChannel:
 
     Attributes:
         progress: Counts and logs the chunks that are given up.
-        retention: Keeps the output within the retention budget, unless this is a test's drain.
+        retention: Keeps the output within the retention budget, or is None when a test runs the jobs.
         senders: The background tasks.
     """
 
@@ -98,7 +102,8 @@ class OutputChannel:
                 writer = writer or self._attach(member)
                 writers.append(writer)
                 writer.is_hook = member.started_at is None or member.phase is Phase.FINISHED
-                # The hook of an attempt that this process has not run does not know its parts.
+                # A hook can emit for an attempt that this process has not run, such as after a worker's crash. The
+                # job's parts are unknown here, so such chunks are final.
                 writer.apply(change, is_final=member.started_at is None)
         return writers
 
@@ -145,13 +150,16 @@ class OutputWriter(Attachment):
         self._channel = channel
         self._loop = loop
         self._keep_ms = (job.request and job.request.definition.result_ttl_ms) or DEFAULT_RESULT_TTL_MS
-        # A copy, because a reference cycle would leave every job that logs to the garbage collector.
+        # Keep a copy of the job. The job refers to this writer, so a reference back would form a cycle, and every job
+        # that logs would have to wait for the garbage collector.
         self._job = ActiveJob(job.job_id, job.token, None, job.lane, job.queue, job.lease)
         self._job.task_name, self._job.earlier = job.task_name, job.earlier
-        self._name = SYSTEM_RANDOM.token_hex(6)  # The hooks of a reaped job have no claim id to serve as a name.
+        # The server tracks chunk numbers by the writer's name. The name is random, because a hook that runs after a
+        # worker's crash has no claim whose id could serve as a name.
+        self._name = SYSTEM_RANDOM.token_hex(6)
         self._lock = threading.Lock()
         self._chunks: list[bytes] = []  # Unconfirmed chunks. An empty one only forces a request.
-        self._first = 1  # The number of the first of them.
+        self._first = 1  # The number of the first chunk in `_chunks`.
         self._bytes = 0
         self._unreported_bytes = _STREAM_BYTES
         self._parts = _Parts()
@@ -167,6 +175,8 @@ class OutputWriter(Attachment):
 
     def resume(self, stored: bytes, checkpoint: bytes | None) -> None:
         """Take over the parts of earlier attempts, and reset those of the task's own function."""
+        # An earlier attempt may have announced a checkpoint, and ended before it could make the owner's parts final. If
+        # the job has that checkpoint, the write succeeded, so make them final now.
         with contextlib.suppress(msgspec.MsgspecError):
             self._parts = parts = msgspec.json.decode(stored, type=_Parts)
             if parts.checkpoint is not None and checkpoint is not None and parts.checkpoint[1] == _digest(checkpoint):
@@ -182,6 +192,7 @@ class OutputWriter(Attachment):
             parts, number = self._parts, self._first + len(self._chunks)
             has_chunks = owner in parts.open and owner not in self._emptied
             if change.action == "emit":
+                # Part 0 belongs to no owner, so a retry does not reset it.
                 part = 0 if is_final or change.type == LOG else self._find_part(owner, change.position, number)
                 self._add(pack_chunk(change.type, part, change.data))
             elif change.action == "restart":
@@ -193,6 +204,7 @@ class OutputWriter(Attachment):
                     del parts.open[owner]
                     parts.checkpoint, self._parts_changed_at = None, number
             elif has_chunks or self._parts_changed_at == number:
+                # A checkpoint is about to be written. Announce it in `_parts`, for `resume` in a later attempt.
                 parts.checkpoint = (owner, _digest(change.data)) if has_chunks else None
                 self._parts_changed_at = number
                 self._add(b"")
@@ -215,7 +227,10 @@ class OutputWriter(Attachment):
                 await asyncio.sleep(_RETRY_DELAY_S)
 
     def flush(self, should_stop: Callable[[], object]) -> None:
-        """Store the chunks so far, or the gap that they leave. Raises the error of an outage if `should_stop`."""
+        """Wait until the server has the chunks so far, or has recorded a gap in place of dropped chunks.
+
+        During an outage this keeps trying, and raises the error once `should_stop` returns true.
+        """
         end = self._first + len(self._chunks)
         while self._is_unsent(end):
             if (error := self._send()) is not None:
@@ -235,7 +250,8 @@ class OutputWriter(Attachment):
     async def before_ack(self) -> bool:
         """Flush, because readers stop at the end of a job. Return False if an outage outlasts the lease.
 
-        This always sends a request, which reveals what a failover has lost.
+        If the attempt has had output, this sends a request even with an empty buffer. From the chunk number in that
+        request, the server finds out whether a failover has lost earlier chunks.
         """
         with self._lock:
             if not self._chunks and self._first > 1:
@@ -250,19 +266,22 @@ class OutputWriter(Attachment):
         return self._lease.is_lost(SYSTEM_CLOCK.monotonic_ms())
 
     def _is_unsent(self, end: int) -> bool:
-        """Return whether the chunks before a number are unconfirmed, or the gap in their place is."""
+        """Return whether the server has yet to confirm the chunks numbered below `end`, or the gap in their place."""
         with self._lock:
             return bool(self._chunks) and (self._first < end or not self._chunks[0])
 
     def _find_part(self, owner: str, position: int, number: int) -> int:
+        """Return the part for an owner's position, and open one if needed. `number` is that of the chunk to add."""
         self._emptied.discard(owner)
         parts = self._parts
         known = parts.open.get(owner, {})
         if (part := known.get(position)) is None:
-            # An earlier attempt has emitted further on, but not here. A new part would be shown behind that one.
+            # An earlier attempt has emitted at a later position, but not at this one. Readers would show a new part
+            # after the later part, which is the wrong order, so use the later part.
             if later := [each for each in known if each > position]:
                 return known[min(later)]
             if len(parts.open) >= _MAX_OPEN_PARTS:
+                # Make the oldest owner's parts final, but never those of the task itself, whose name is empty.
                 del parts.open[next(filter(None, parts.open))]
             parts.count = part = parts.open.setdefault(owner, {})[position] = parts.count + 1
             self._parts_changed_at = number
@@ -352,8 +371,9 @@ class OutputWriter(Attachment):
     def _handle_error(self, end: int | None, error: EchoMQError) -> EchoMQError | None:
         """Return the error if the request should be repeated. Otherwise drop the buffered values, leaving a gap.
 
-        An outage is waited out until the buffer is full and either 30 seconds have passed or the lease is lost. A full
-        server is not, because only jobs that finish make room on it.
+        During an outage, the request is repeated until the buffer is full and either 30 seconds have passed or the
+        lease is lost. If the server is out of memory, the values are dropped at once, because only jobs that finish
+        free its memory.
         """
         now = SYSTEM_CLOCK.monotonic()
         max_outage_s = 0 if self._has_lost_lease() else _MAX_OUTAGE_S
@@ -365,7 +385,8 @@ class OutputWriter(Attachment):
             count = sum(map(_has_value, self._chunks))
             if is_outage and not (count and self.is_full and now - since >= max_outage_s):
                 return error
-            # The server turns the skipped numbers into a gap. Without the resets, readers would keep stale chunks.
+            # Skip the numbers of the dropped chunks, which the server turns into a gap. Keep the `RESET` chunks,
+            # because readers would otherwise keep superseded output.
             resets = dict.fromkeys(chunk for chunk in self._chunks if chunk.startswith(_RESET_PREFIX))
             self._first += len(self._chunks)
             self._chunks = [b"", *resets] if count else []
