@@ -1,4 +1,9 @@
-"""What a bulk action selects, and its progress."""
+"""The request of a bulk action, the rules for which jobs it may change, and its progress. No I/O.
+
+A *bulk action* retries, cancels, moves or otherwise changes all jobs that match a filter or a list of ids. `Bulk` and
+the dashboard turn their input into a `BulkRequest`, and report a `BulkProgress`. A matching job that cannot be changed
+is counted under a short *reason*, which `_SKIP_REASONS` explains to the operator.
+"""
 
 from collections import Counter
 from collections.abc import Callable, Iterable, Mapping, Sequence
@@ -57,8 +62,8 @@ _STATES: Final = {
     BulkAction.REMOVE: (*_UNFINISHED, JobState.DEAD, JobState.CANCELLED),
     BulkAction.MOVE: (*SCHEDULED_STATES, JobState.BLOCKED, JobState.PENDING, JobState.DEAD, JobState.CANCELLED),
 }
-# Reordering pending jobs, retrying cancelled ones and deleting unfinished ones have to be asked for.
-# A move reports the jobs that it leaves.
+# The states that a filter selects if it names none. To reorder pending jobs, retry cancelled jobs or delete unfinished
+# jobs, the filter has to name that state. A move also reads active jobs, so that it can report them as skipped.
 _DEFAULT_STATES: Final = {
     **_STATES,
     BulkAction.RUN: SCHEDULED_STATES,
@@ -66,7 +71,8 @@ _DEFAULT_STATES: Final = {
     BulkAction.REMOVE: (JobState.DEAD,),
     BulkAction.MOVE: _STATES[BulkAction.REMOVE],
 }
-# Only a rerun from a step takes dead jobs, since any other would repeat all of their finished steps.
+# The states that a rerun from a step accepts. An ordinary rerun does not accept dead jobs, because it would repeat all
+# of their finished steps.
 _ENDED: Final = (JobState.DEAD, JobState.CANCELLED, JobState.COMPLETED)
 _PAST_TENSE: Final = dict(
     zip(BulkAction, ("Brought forward", "Retried", "Cancelled", "Deleted", "Moved", "Reran", "Erased"), strict=True)
@@ -208,8 +214,8 @@ class BulkOptions(TypedDict, total=False):
     """The options of every bulk action.
 
     Attributes:
-        limit: Select at most this many jobs. Within a state and a queue, the oldest come first, or the newest
-            of completed jobs.
+        limit: Select at most this many jobs. Within a state and a queue, the oldest jobs are selected first. Of
+            completed jobs, the newest are selected first.
         dry_run: Only count the jobs.
         confirm: Called once before the first change, unless nothing is selected. Return False to change nothing.
         on_progress: Called after each batch. Raise an exception from it, or cancel the call, to stop.
@@ -247,7 +253,7 @@ class BulkRequest:
     Attributes:
         before: Leave alone the jobs that were enqueued or dead-lettered after this time.
         seen: For jobs that are given by id, what the operator saw. A job that has changed since then is skipped.
-        redactor: Hides values from the filter.
+        redactor: Decides which values of a job are secret. The filter cannot match those values.
     """
 
     action: BulkAction
@@ -284,7 +290,7 @@ class BulkRequest:
 
     @property
     def stored_text(self) -> str:
-        """What may be stored of `text`."""
+        """`text` as it may be stored. For an erasure, the values are masked, because they are the data to be erased."""
         return mask_filter(self.text) if self.action is BulkAction.ERASE else self.text
 
     @property
@@ -310,6 +316,7 @@ class BulkRequest:
         return None
 
     def _retry_skip_reason(self, job: ListedJob, wanted: JobFilter) -> str | None:
+        """Return why a filter does not retry a dead job. Jobs that are given by id are not checked here."""
         error = job.record.error or ""
         if copy_of(job.record):
             return "replaced"
@@ -329,7 +336,10 @@ class BulkRequest:
 
 
 def row_state(job: JobRecord) -> StoredState:
-    """Return the state that the job's row must still have when it is changed."""
+    """Return the state that the job's hash (its *row*) must still have when the job is changed.
+
+    The server stores fewer states than users see. For example, a cancelled job is stored as dead.
+    """
     if has_due_time(job) or job.state is JobState.BLOCKED:
         return StoredState.SCHEDULED
     if job.state is JobState.CANCELLED:
@@ -338,12 +348,18 @@ def row_state(job: JobRecord) -> StoredState:
 
 
 def suitable_actions(job_filter: JobFilter) -> list[BulkAction]:
-    """Return the actions to offer for a filter. Without dead jobs, retrying is running and deleting is cancelling."""
+    """Return the actions that the dashboard offers for a filter.
+
+    Retrying and deleting are only offered if the filter can select dead or cancelled jobs. For other jobs, they would
+    be the same as running and cancelling.
+    """
     states = {*(job_filter.states or LISTED_STATES)}
     redundant = [] if states & {JobState.DEAD, JobState.CANCELLED} else [BulkAction.RETRY, BulkAction.REMOVE]
-    redundant += [] if states == {JobState.COMPLETED} else [BulkAction.RERUN]  # It has to be asked for.
+    # A rerun is only offered if the filter asks for completed jobs alone.
+    redundant += [] if states == {JobState.COMPLETED} else [BulkAction.RERUN]
+    # If the filter selects all pending jobs of a queue or lane, moving them to the front overtakes nothing.
     if states.isdisjoint(SCHEDULED_STATES) and replace(job_filter, queues=(), states=(), lane=None) == JobFilter():
-        redundant.append(BulkAction.RUN)  # All the jobs of a lane have no others to overtake.
+        redundant.append(BulkAction.RUN)
     return [action for action in BulkAction if action not in redundant and not states.isdisjoint(action.states)]
 
 

@@ -1,4 +1,8 @@
-"""Distinguishes jobs that no worker can run from those that have only met the wrong worker during a deploy. No I/O.
+"""Distinguishes jobs that no worker can run from jobs that have only met the wrong worker during a deploy. No I/O.
+
+A worker that cannot run a job, for example because it does not know the task, *defers* the job: it puts the job back
+with a delay. That is normal while old and new workers overlap, but a problem if no worker will ever run the job. The
+health check of a queue uses this module to tell which is the case.
 
 Workers report what they have deferred, with a few job ids. A report only counts while one of those jobs still waits.
 """
@@ -16,7 +20,7 @@ _MAX_CAUSES: Final = 20
 _MAX_EXAMPLES: Final = 6
 _JUST_DEFERRED_MS: Final = 10_000
 _MAX_OVERLAP_DEFERRALS: Final = 20
-"""A job reaches this count after about ten minutes, which is no longer a short overlap."""
+"""A job has been deferred this often after about ten minutes, which is too long for the overlap of a deploy."""
 
 
 class DeferredTask(NamedTuple):
@@ -46,7 +50,8 @@ def group_deferrals(queue: str, workers: Sequence[WorkerInfo]) -> list[DeferredT
 
 def is_still_deferred(deferred: DeferredTask, job: StoredJob) -> bool:
     """Return whether a job still waits for the reported reason."""
-    if job.state is StoredState.ACTIVE:  # It is active for a moment before each deferral, which must not end an alert.
+    # A job is active for a moment before each deferral, which must not end an alert.
+    if job.state is StoredState.ACTIVE:
         return deferred.age_ms < _JUST_DEFERRED_MS
     if job.state is StoredState.DEAD or job.wait is None:
         return False
@@ -56,9 +61,12 @@ def is_still_deferred(deferred: DeferredTask, job: StoredJob) -> bool:
 
 def is_stuck(deferred: DeferredTask, job: StoredJob, workers: Sequence[WorkerInfo]) -> bool:
     """Return whether someone has to act, because none of the queue's workers can be expected to run the job."""
-    if deferred.cause.reason is DeferReason.CRASH_SUSPECT:  # Each claim waits longer for the worker's other jobs.
+    # A job that may have crashed a worker has to run alone. That needs no help, because each claim of the job waits
+    # longer for the worker's other jobs to end.
+    if deferred.cause.reason is DeferReason.CRASH_SUSPECT:
         return False
-    if deferred.cause.reason is DeferReason.CORRUPT_LIMIT:  # Every worker needs the same key.
+    # The key of the job's limit is corrupt, and every worker needs the same key.
+    if deferred.cause.reason is DeferReason.CORRUPT_LIMIT:
         return True
     if job.wait is not None and job.wait.deferrals >= _MAX_OVERLAP_DEFERRALS:
         return True
@@ -71,11 +79,14 @@ def knows_task(worker: WorkerInfo, task: str) -> bool:
 
 
 def _may_run(worker: WorkerInfo, deferred: DeferredTask) -> bool:
+    """Return whether a worker differs from the workers that have deferred the jobs, so that it may succeed."""
     if worker.state != "running" or not knows_task(worker, deferred.task):
         return False
-    if deferred.cause.reason is DeferReason.NO_PROCESS:  # This depends on the machine, and not on what is deployed.
+    # Whether a worker has a process for the job depends on its machine, and not on what is deployed.
+    if deferred.cause.reason is DeferReason.NO_PROCESS:
         return all(worker.id != other.id for other in deferred.workers)
-    # A fingerprint does not cover types, so without a release, any worker that has started later may have new ones.
+    # Workers with equal fingerprints run the same tasks and release, but a fingerprint does not cover the registered
+    # argument types. Without a release label, any worker that has started later may therefore know the missing type.
     is_newer = all(worker.started_at > other.started_at for other in deferred.workers)
     if deferred.cause.reason is DeferReason.UNKNOWN_TYPE and worker.release is None and is_newer:
         return True

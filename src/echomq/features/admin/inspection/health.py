@@ -1,4 +1,13 @@
-"""Judges the health of a queue, for the dashboard, `top`, `doctor` and the metrics alike. No I/O."""
+"""Judges the health of a queue, for the dashboard, `top`, `doctor` and the metrics alike. No I/O.
+
+The inspector collects `QueueFacts`, and `assess` turns them into *findings*, such as "Jobs are ready, but no worker
+consumes the queue". A finding is a *problem* if someone has to act. Other findings, such as a pause, may well be
+intended.
+
+A *lane* is a sub-queue, typically for one tenant. A *tick* is a time at which a schedule should create a job. A worker
+*defers* a job that it cannot run, by putting it back with a delay. A *mark* is the stored time of a deploy, of a loss
+of data, or of a jump of the server's clock.
+"""
 
 from collections.abc import Iterable, Iterator, Mapping, Sequence
 from datetime import UTC, datetime
@@ -159,11 +168,13 @@ def assess_schedule(
 ) -> HealthFinding | None:
     """Return why a schedule creates no jobs, or None if it works normally or has been paused.
 
-    One rule decides whether that is a problem, whatever the cause: a tick has had no job for too long, and neither has
-    a later one. The cause only selects the code and the cure. The queue's `workers` can make those more specific.
+    One rule decides whether that is a problem, whatever the cause: a tick has had no job for too long, and no later
+    tick has had a job either. The cause only selects the finding's code and hint. The queue's `workers` can make the
+    finding more specific.
     """
     if schedule.paused:
         return None
+    # `unfired_ms` is the first of the ticks that have been skipped since the schedule last created a job.
     due_ms, unfired_ms = schedule.next_at_ms, schedule.unfired_since_ms
     is_stopped = due_ms is None or now_ms - due_ms > _OVERDUE_AFTER_S * 1000
     # Skipped ticks only become a problem after ten minutes, because `overlaps=False` is meant to absorb a slow job.
@@ -262,7 +273,7 @@ def _check_outliers(facts: QueueFacts) -> Iterator[HealthFinding]:
         is_running = worker.state == "running"
         if not is_running:
             hint = f"It is {worker.state}. See"
-        elif worker.id in find_shared(facts.workers or ()):  # A pause would also stop its healthy siblings.
+        elif worker.id in find_shared(facts.workers or ()):  # A pause would also stop the worker's other processes.
             hint = f"Replace this process with `kill {worker.pid}` on its host, or pause its whole worker, and see"
         else:
             hint = "Pause it, and see"
@@ -284,7 +295,8 @@ def _check_workers(facts: QueueFacts) -> Iterator[HealthFinding]:
     if workers is None:
         return
     if not workers and facts.backlog.runnable and not facts.is_paused:
-        # Other implementations are not listed, and an autoscaler takes a while.
+        # This only becomes a problem after a long wait. Workers of other implementations of the protocol are not
+        # listed, and an autoscaler takes a while to start a worker.
         is_late = (facts.backlog.oldest_wait or 0) > MAX_WAIT_S
         hint = f"Start one with `--queues {info.name}`, or move the jobs."
         yield HealthFinding("no_workers", "Jobs are ready, but no worker consumes the queue.", hint, is_late)
@@ -329,7 +341,8 @@ def _check_deferrals(facts: QueueFacts) -> Iterator[HealthFinding]:
 def _check_schedules(facts: QueueFacts, now_ms: int) -> Iterator[HealthFinding]:
     queue = facts.info.name
     for finding in assess_schedules(queue, facts.schedules, now_ms, facts.workers or ()):
-        if facts.info.paused and finding.code != "schedule_corrupt":  # Its jobs cannot end, or no worker is started.
+        # A paused queue can be the cause: the schedule's previous job cannot finish, or nobody starts a worker.
+        if facts.info.paused and finding.code != "schedule_corrupt":
             hint = f"The queue is paused, so run `echomq queue resume {queue}` or pause the schedule. {finding.hint}"
             yield replace(finding, hint=hint)
         else:
@@ -339,6 +352,7 @@ def _check_schedules(facts: QueueFacts, now_ms: int) -> Iterator[HealthFinding]:
 def _check_jobs(facts: QueueFacts) -> Iterator[HealthFinding]:
     info = facts.info
     for job, worker in long_jobs(info, facts.workers or ()):
+        # A job counts as hung after twice its task's longest run. If no run of the task is known, it is merely long.
         if (age_s := _age_s(job.started_at, info)) > 2 * facts.longest_runs.get(job.task, 0):
             message = f"Job {job.job_id} has run for {format_rough_duration(age_s)}"
             is_unusual = job.task in facts.longest_runs
@@ -357,6 +371,7 @@ def _check_jobs(facts: QueueFacts) -> Iterator[HealthFinding]:
         )
     if (wait_s := facts.backlog.oldest_wait or 0) > MAX_WAIT_S and not facts.is_paused:
         message = f"A job has been ready for {format_rough_duration(int(wait_s))}."
+        # A long wait is expected while jobs complete under a rate limit.
         is_paced = completed and (facts.limits.rate or facts.limits.lane_rate)
         hint = "Ask `echomq job why` about a pending job, then add workers or raise the limit that it names."
         yield HealthFinding("long_wait", message, hint, not is_paced)
@@ -396,7 +411,8 @@ def _check_clock(marks: Sequence[Mark], now_ms: int) -> Iterator[HealthFinding]:
     for mark in reversed(jumps):
         if not mark.jump_ms or not 0 <= (age_s := (now_ms - mark.at_ms) // 1000) < _LOSS_IS_SHOWN_S:
             continue
-        # A jump that was taken back is marked with the false time, and must not be reported again when that comes.
+        # A forward jump is marked with the false, future time. If the clock was then set back, the jump must not be
+        # reported again when the real time reaches that mark.
         if mark.jump_ms > 0 and any(0 < mark.at_ms - back.at_ms <= -(back.jump_ms or 0) for back in jumps):
             continue
         message = f"By {from_unix_ms(mark.at_ms):%H:%M} UTC, {describe_jump(mark.jump_ms)}."

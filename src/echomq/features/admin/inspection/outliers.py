@@ -1,4 +1,9 @@
-"""Finds the workers that fail far more often than their peers on the same tasks. No I/O."""
+"""Finds the workers that fail far more often than their peers on the same tasks. No I/O.
+
+The health check of a queue reports such an *outlier*, because the cause is probably the worker's machine and not the
+jobs. An outlier has recently failed at least ten attempts, at least half of its attempts, and at least four times as
+many as its peers would have.
+"""
 
 from collections import defaultdict
 from collections.abc import Sequence
@@ -13,7 +18,10 @@ _MIN_RATIO: Final = 4
 
 
 class Outlier(NamedTuple):
-    """A worker's recent attempts of a task, or of several if that is empty, and its peers' rate of failure on them."""
+    """A worker's recent attempts of a task, and the share of such attempts that its peers fail.
+
+    `task` is empty if the figures cover several tasks.
+    """
 
     worker: WorkerInfo
     task: str
@@ -43,13 +51,18 @@ def find_outliers(workers: Sequence[WorkerInfo], queue: str) -> list[Outlier]:
 
 
 def _pool_better_half(tallies: Sequence[_Tally]) -> _Tally:
-    """Broken workers fail quickly and so make most of the attempts. In a total, two of them would hide each other."""
-    ranked = sorted(tallies, key=lambda tally: (tally.failed + 1) / (tally.attempts + 2))  # Favors larger samples.
+    """Add up the attempts of the half of the workers that fail least. These workers are the peers.
+
+    Broken workers fail quickly and so make most of the attempts. In a total of all workers, two broken workers would
+    hide each other.
+    """
+    # The added 1 and 2 favor larger samples, so that 0 failures in 100 attempts rank before 0 in 1.
+    ranked = sorted(tallies, key=lambda tally: (tally.failed + 1) / (tally.attempts + 2))
     return _add(ranked[: len(ranked) // 2])
 
 
 def _compare(worker: WorkerInfo, own: dict[str, _Tally], peers: dict[str, _Tally]) -> Outlier | None:
-    """Compare all shared tasks together, and then each alone."""
+    """Compare a worker with its peers on all tasks that both have run, and then on each of those tasks alone."""
     shared = [task for task in own if task in peers]
     for tasks in (shared, *([task] for task in shared)):
         failed, attempts = _add([own[task] for task in tasks])

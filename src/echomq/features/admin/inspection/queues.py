@@ -1,4 +1,9 @@
-"""The records that the inspector returns about queues, lanes and jobs. Times are in UTC and durations in seconds."""
+"""The records that the inspector returns about queues, lanes and jobs, and the functions that build them. No I/O.
+
+Times are in UTC and durations in seconds. A *lane* is a sub-queue, typically for one tenant. A *shard* is one of the
+parts in which a queue is stored. The server keeps delayed, retrying, sleeping and awaiting jobs in one set, and these
+are together called *scheduled*.
+"""
 
 from collections.abc import Iterable, Sequence
 from contextlib import suppress
@@ -68,7 +73,7 @@ class QueueInfo(QueueBasics, frozen=True, kw_only=True):
         sleeping: The number of jobs in `Context.sleep`.
         awaiting_signal: The number of jobs in `Context.wait_for_signal`.
         awaiting_children: The number of jobs in `Context.wait_for`.
-        due: The part of those five whose time has come. It stays above 0 only if no worker promotes them.
+        due: How many jobs of those five states are due. It stays above 0 only if no worker makes them pending.
         blocked: The number of jobs that wait because their task is paused or at a limit.
         dead: The number of dead jobs.
         cancelled: The number of cancelled jobs that are still stored.
@@ -222,6 +227,8 @@ def _free_slots(worker: WorkerInfo, queue: str) -> int:
 def describe_job(record: JobRecord, status: JobStatus, workers: Sequence[WorkerInfo]) -> JobDetails:
     """Combine a job's record and status with the reports of its queue's workers."""
     if workers and (status.state is JobState.PENDING or is_scheduled(status)):
+        # `workers` has an entry for each process, but the processes of one `echomq worker` command share their slots.
+        # They are therefore merged before workers and slots are counted.
         able = [w for w in workers if status.task is None or w.is_raw or status.task in (*w.tasks, *w.aliases)]
         able, count = merge_processes(able), len(group_processes(workers))
         status = replace(status, workers_with_task=len(able))
@@ -261,7 +268,8 @@ def lane_stats(lane: WaitingLane, now_ms: int) -> LaneStats:
     )
 
 
-# It gives no number, because the line also has the jobs without a lane, and lanes that have just been emptied.
+# The message gives no number of lanes that go first. The server's count would also include the jobs without a lane, and
+# lanes that have just been emptied.
 LANE_SHARE: Final = WaitReason("lane_share", "the lane has had its share of worker time for now, so others go first")
 
 

@@ -1,4 +1,9 @@
-"""Build the status of a job from what the server reports."""
+"""Build the status of a job from what the server reports. No I/O.
+
+A `JobStatus` tells a user where a job is and why it is not running. `status_aio.py` reads the job's *row* (its hash)
+and calls `status_from_row`. It then adds the job's position, and the limits of the job's queue and *lane* (a sub-queue,
+typically for one tenant).
+"""
 
 from dataclasses import replace
 from typing import Final
@@ -12,7 +17,7 @@ from echomq.protocol.steps.records import Suspension, parse_journal
 from echomq.protocol.waits import Wait, WaitKind
 from echomq.serialization.envelope import peek_task_name
 
-# A running worker would have promoted a job that has been due for this long.
+# If a worker were running, it would have made a job pending that has been due for this long.
 _OVERDUE_MS: Final = 3_000
 
 
@@ -74,6 +79,7 @@ def status_from_row(queue: str, row: StoredJob, stored: StoredState) -> JobStatu
 
 
 def _add_wait(status: JobStatus, wait: Wait, stored: StoredState) -> JobStatus:
+    """Add what the job waits for, such as a signal in a durable step, or a worker that knows its task."""
     match wait.kind, stored:
         case WaitKind.FOLLOW, StoredState.SCHEDULED:
             return replace(status, follows=wait.detail)

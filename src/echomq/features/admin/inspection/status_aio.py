@@ -1,4 +1,9 @@
-"""Build a `JobStatus` from several queries."""
+"""Build a `JobStatus` from several queries, for `JobHandle.status` and the inspector.
+
+The status says where a job is and why it is not running. It starts from the job's *row* (its hash). For a waiting job,
+further queries find the pauses and limits of its task, its queue and its *lane* (a sub-queue, typically for one
+tenant). A job without a row is looked up in the stored results, and in the *history* of completed jobs.
+"""
 
 from collections.abc import Awaitable, Callable, Sequence
 from dataclasses import replace
@@ -45,6 +50,7 @@ class AsyncStatusReader:
         Raises:
             ValidationError: The job is for a task that is not in `names`. Undetectable once it has completed.
         """
+        # Find the shard (the part of the queue) that has the job, and send the following queries only there.
         jobs = pin(searched, [await router_of(searched).locate_job(job_id)])
         state = await jobs.get_state(job_id)
         row = Absent(job_id) if state is StoredState.ABSENT else await jobs.get_job(job_id)
@@ -54,6 +60,7 @@ class AsyncStatusReader:
             check_task(row.payload, job_id, names)
         status = status_from_row(jobs.queue, row, state)
         if state in (StoredState.PENDING, StoredState.SCHEDULED, StoredState.BLOCKED):
+            # Only a job that has been blocked by a limit or pause of its task can have a blocker to look up.
             has_waited = row.wait is not None and row.wait.kind in (WaitKind.BLOCKED, WaitKind.UNBLOCKED)
             status = await self._add_task_state(jobs.keys, status, has_waited=has_waited)
         if state in (StoredState.PENDING, StoredState.SCHEDULED, StoredState.ACTIVE):
@@ -74,9 +81,10 @@ class AsyncStatusReader:
         return replace(status, workflow=await self._runner.run(get_workflow(keys, status.job_id)))
 
     async def _terminal_status(self, jobs: AsyncJobs, job_id: JobId) -> JobStatus:
+        """Return the status of a job that has no row."""
         match await jobs.get_result(job_id):
             case Finished(attempts=attempts):
-                # A result counts every claim. Only the history knows how many of them started.
+                # A result counts every claim by a worker. Only the history knows how many claims started the task.
                 if attempts > 1 and (record := await find_completed(jobs, job_id)) is not None:
                     attempts = record.attempt_count
                 return JobStatus(job_id=job_id, state=JobState.COMPLETED, attempts=attempts)
@@ -123,7 +131,8 @@ class AsyncStatusReader:
         if not is_ready or status.is_paused:
             return status
         workers = await self._count_workers(keys)
-        # The lane may only seem full because its count is wrong. Recounting is slow, so only do it if that is likely.
+        # The lane may only seem to be at its concurrency limit, because its count of active jobs is wrong. Recounting
+        # is slow, so only recount if no worker is running, or if the lane's count exceeds that of the whole queue.
         if status.lane_limit is not None and (not workers or active_in_lane > queue.active):
             miscounts = await find_miscounts(self._runner, [keys])
             if any(each.lane == lane and each.actual < status.lane_limit for each in miscounts):

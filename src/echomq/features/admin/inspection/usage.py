@@ -1,4 +1,8 @@
-"""The records that the inspector returns about the worker time that lanes have used. Durations are in seconds."""
+"""The records that `Inspector.lane_usage` returns about the worker time that lanes have used. No I/O.
+
+A *lane* is a sub-queue, typically for one tenant. The server stores a `UsageSummary` for each minute or hour, which
+names only the 100 heaviest lanes. A lane's figures can therefore lack some *uncounted* time. Durations are in seconds.
+"""
 
 from collections.abc import Sequence
 from datetime import datetime
@@ -68,7 +72,11 @@ def describe_usage(
     since: datetime,
     now_ms: int,
 ) -> LaneUsageReport:
-    """Describe some lanes of a summary. `recent` has the latest minutes, newest first, or none to estimate nothing."""
+    """Build the report for some lanes of a summary.
+
+    `recent` has the summaries of the latest minutes, newest first, from which `clears_in` is estimated. If `recent` is
+    empty, `clears_in` is None.
+    """
     listed, total, rows = UsageRecord(), summary.total, []
     for info, blocked in lanes:
         listed.add(record := summary.lanes[info.lane])
@@ -107,11 +115,17 @@ def _seconds_to_clear(
 
 
 def seconds_per_job(lane: str, recent: Sequence[UsageSummary], now_ms: int) -> float | None:
-    """Return the time between a lane's completions in the last two minutes, or in as many as it took for ten jobs."""
+    """Return the average time between a lane's completions, which is its *pace*.
+
+    This covers the last two minutes, or as many minutes as the lane took for ten jobs. Returns None if the lane has
+    been idle lately, or if too much of its time may be uncounted.
+    """
     if not any(lane in minute.lanes for minute in recent[:_MAX_IDLE_MINUTES]):
         return None
     counted, since_ms, uncounted_us = UsageRecord(), now_ms, 0
-    in_gap_us = 0  # A minute without the lane only counts if an earlier one has it.
+    # A minute that does not name the lane may hide some of its time. That possible error is collected here, and only
+    # counts once an earlier minute names the lane, because the measured period then includes the gap.
+    in_gap_us = 0
     for age, minute in enumerate(recent):
         record = minute.lanes.get(lane, UsageRecord())
         in_gap_us += minute.max_uncounted_us(record)

@@ -44,7 +44,7 @@ class RemoteControl(Service):
         reporter: Confirms each change.
         stacks: Reads the stacks of the running jobs.
         initial: The control id, and the state that the worker starts with.
-        apply: Receives each new state, in either thread.
+        apply: Receives each new state, on the event loop or in the heartbeat thread.
 
     Attributes:
         channel: Where the control id is published after a change.
@@ -92,8 +92,10 @@ class RemoteControl(Service):
     async def serve_while_blocked(self, connector: AsyncConnector) -> None:
         """Do one round of this service's work and of the reporter's, in the heartbeat thread."""
         await self._synchronize(connector, is_blocked=True)
-        with suppress(RuntimeError):  # The loop has been closed.
-            self._loop.call_soon_threadsafe(self.refresh)  # If it resumed meanwhile, it may have read a newer state.
+        # If the event loop has resumed meanwhile, it may have read a newer state that this thread has overwritten, so
+        # have the loop read again. `RuntimeError` means that the loop has been closed.
+        with suppress(RuntimeError):
+            self._loop.call_soon_threadsafe(self.refresh)
 
     async def _serve(self) -> None:
         while True:
@@ -112,6 +114,7 @@ class RemoteControl(Service):
             state = self._state = previous.updated(await runner.run(read_control(self._keys, self._id)))
             if state != previous:
                 self._apply(state)
+            # Each request for the stacks of the running jobs stores a new number in `stacks`.
             if state.stacks != self._reporter.control.applied.stacks:
                 dump = msgspec.json.encode(await self._stacks.dump())
                 await runner.run(store_stacks(self._keys, self._reporter.id, dump))

@@ -1,7 +1,13 @@
-"""Reports a worker to the worker registry, and adds its metrics to the per-minute series.
+"""The background services with which a worker tells the server about itself, for the CLI and the dashboard.
 
-Nothing here may affect jobs, so errors are only logged. The registry and each queue's series can be on different
-cluster nodes. Each has its own loop, so that a failed node does not hold up the others.
+- `StatusReporter` stores the worker's state and running jobs in the *worker registry*, the list of live workers.
+- `SeriesWriter` adds one queue's metrics to its *series*, the statistics for each minute. It also adds the worker time
+  that each *lane* (a sub-queue, typically for one tenant) has used.
+- `MarkWriter` records deploys and losses of data.
+
+Each service wakes once per `report_interval`, which is called an *interval* here. Nothing here may affect jobs, so
+errors are only logged. The registry and each queue's series can be on different cluster nodes. Each service has its own
+loop, so that a failed node does not hold up the other services.
 """
 
 import asyncio
@@ -79,10 +85,12 @@ from echomq.serialization.encryption import Keyring
 
 T = TypeVar("T")
 
+# A worker drops out of the registry after this many intervals without a report.
 _MISSED_REPORTS: Final = 10
 _INTERVALS_PER_REGISTRATION: Final = 10
 _INTERVALS_PER_UNCHANGED_REPORT: Final = 4
 _INTERVALS_PER_CONTINUITY_CHECK: Final = 5
+# A worker writes the series of about this many queues per interval. With 12 queues, each is written every third one.
 _SERIES_PER_INTERVAL: Final = 4
 _MAX_REPORTED_JOBS: Final = 100
 _MAX_REPORTED_TASKS: Final = 50
@@ -156,7 +164,10 @@ class Relays(Protocol):
 
 
 class RecentOutcomes:
-    """Derives `WorkerInfo.recent` from a worker's totals, of which it keeps a copy every minute."""
+    """Counts the completed and failed attempts of about the last ten minutes, for `WorkerInfo.recent`.
+
+    It keeps a copy of the worker's totals every minute, and subtracts the oldest copy from the current totals.
+    """
 
     def __init__(self, metrics: Sequence[QueueMetrics], now_ms: int) -> None:
         self._metrics = metrics
@@ -209,7 +220,7 @@ class StatusReporter(Reporter):
         publishes_events: Whether the worker publishes life-cycle events.
         consumers: Provides the jobs, and whether the worker is draining. None for `report_slow_start`.
         metrics: Provide the outcomes of each task.
-        keyring: Counts the plain data that was read.
+        keyring: Counts the unencrypted values that the worker has read although it expects encryption.
         readiness_error: Provides `WorkerInfo.readiness_error`. It may be called from another thread.
         job_table: Shows whether the worker's replacement has failed, if the worker has a supervisor.
         outbox: Provides the state of the transactional outbox.
@@ -259,14 +270,20 @@ class StatusReporter(Reporter):
         aliases = sorted(alias for task in tasks for alias in task.aliases)
         self._task_list = msgspec.json.encode([[task.name for task in tasks], aliases])
         self._digest = hashlib.sha256(self._task_list).hexdigest()[:24]
+        # The health check compares fingerprints, to tell whether another worker may run a job that this worker cannot.
         deployed = [__version__, options.release, self._digest, sorted(keyring.key_ids), *map(_describe_task, tasks)]
         self._fingerprint = hashlib.sha256(msgspec.json.encode(deployed)).hexdigest()[:16]
 
     async def confirm(self, runner: CallRunner, control: ReportedControl, *, is_blocked: bool) -> None:
-        """Send a report at once if the applied state is unconfirmed, or from another thread if the loop is blocked."""
+        """Send a report at once, to confirm to an operator that the worker has applied a request such as a pause.
+
+        Nothing is sent if an earlier report has confirmed `control`. While the event loop is blocked, the heartbeat
+        thread calls this with `is_blocked`, and every call sends a report.
+        """
         if (control != self.control or is_blocked or not self._is_confirmed) and not self.is_stopping:
             self.control, self._is_confirmed = control, False
             await self._store(self._build_report(is_blocked=is_blocked), runner)
+            # This report lists a blocked worker as unresponsive, so another report is due once the loop resumes.
             self._is_confirmed = not is_blocked
 
     @asynccontextmanager
@@ -287,7 +304,9 @@ class StatusReporter(Reporter):
             has_failed = False
         finally:
             has_ended.set()
-            if not reporting.cancel():  # Wait for a report that is under way, so that it cannot arrive last.
+            # The future cannot be cancelled once the thread has begun to report. Wait for the thread in that case, so
+            # that its last report cannot overwrite a later report or undo the removal.
+            if not reporting.cancel():
                 self._run.was_listed_as_starting = True
                 await asyncio.wait([asyncio.wrap_future(reporting)], timeout=_STOP_TIMEOUT_MS / 1000)
                 if has_failed:
@@ -301,7 +320,7 @@ class StatusReporter(Reporter):
             return
         while not has_ended.is_set():
             try:
-                # The application's own connection would stay open for as long as the worker runs.
+                # Use a connection of our own, because the application's would stay open for as long as the worker runs.
                 with closing(self._session.sync.create_connector()) as connector:
                     while not has_ended.is_set() and not is_stopping():
                         self._store_sync(self._build_report(), connector)
@@ -334,7 +353,9 @@ class StatusReporter(Reporter):
             report.jobs,
         )
         if report.jobs or activity != self._last_activity or self._intervals >= self._next_repeat:
-            self._last_activity = None  # The server may store this report even if the call fails.
+            # The server may store this report even if the call fails, so forget the previous report. After a failure,
+            # the next interval then reports again.
+            self._last_activity = None
             await self._store(report, self._session.aio)
             self._last_activity, self._next_repeat = activity, self._intervals + _INTERVALS_PER_UNCHANGED_REPORT
 
@@ -366,6 +387,7 @@ class StatusReporter(Reporter):
     def _build_report(self, *, is_blocked: bool = False) -> WorkerReport:
         consumers, now = self._consumers, SYSTEM_CLOCK.monotonic()
         running, collected = ((), ()) if consumers is None else (consumers.running_jobs(), consumers.collected_jobs())
+        # Jobs have their start times on the monotonic clock. Adding `origin` converts those to Unix times.
         origin, configured = SYSTEM_CLOCK.time() - now, self._options.concurrency
         concurrency = self.control.applied.concurrency or configured
         held = [*(member for job in running for member in job.members), *collected]
@@ -432,7 +454,10 @@ class MarkWriter(Reporter):
             self._unmarked_release = None
 
     async def _mark_deploy(self, release: str) -> None:
-        """Record a deploy, unless this release is the latest one or has workers from before the latest deploy."""
+        """Record a deploy, unless this release is the latest one or has workers from before the latest deploy.
+
+        A worker of the old release that restarts during a rollout must not be recorded as a rollback.
+        """
         namespace, run = self._namespace, self._session.aio.run
         deploys = [mark for mark in await run(list_marks(namespace)) if mark.release is not None]
         previous_ms = deploys[-1].at_ms if deploys else 0
@@ -468,7 +493,8 @@ class SeriesWriter(Reporter):
         self._usage_since = SYSTEM_CLOCK.monotonic()
         self._skipped_intervals = (queue_count - 1) // _SERIES_PER_INTERVAL
         self._intervals_to_skip = 0
-        self._totals = {task.task: _to_row(task) for task in metrics.snapshot()}  # From an earlier `Worker.run`.
+        # The metrics may have counts from an earlier `Worker.run`, which must not be sent again.
+        self._totals = {task.task: _to_row(task) for task in metrics.snapshot()}
         self._unsent: dict[str, bytes] = {}
 
     async def _send(self) -> None:
@@ -514,6 +540,7 @@ class SeriesWriter(Reporter):
         self._unsent = {}
 
     def _collect(self) -> None:
+        """Add to `_unsent` what each task's totals have gained since the previous call."""
         for task in self._metrics.snapshot():
             totals, previous = _to_row(task), self._totals.get(task.task)
             if totals == previous:
@@ -521,7 +548,7 @@ class SeriesWriter(Reporter):
             self._totals[task.task] = totals
             row = list(totals) if previous is None else list(map(sub, totals, previous))
             row[WAIT.max], row[RUN.max] = map(_to_microseconds, self._metrics.take_peaks(task.task))
-            # A job of an unknown task can have any name.
+            # A job of an unknown task can have any name, even the name that is reserved for the total of all tasks.
             name = OTHER_TASKS if task.task == ALL_TASKS else task.task
             self._unsent[name] = encode_record(merge_records([encode_record(row), self._unsent.get(name, b"")]))
 
@@ -550,6 +577,7 @@ def _describe_job(job: ActiveJob, started_at: float) -> ReportedJob:
 
 
 def _to_row(task: TaskMetrics) -> list[int]:
+    """Return a task's totals as the list of integers that the series stores."""
     row = merge_records(())
     row[COMPLETED], row[FAILED], row[DEAD] = task.completed, task.failed, task.dead
     row[CPU_TIME], row[CPU_ATTEMPTS] = _to_microseconds(task.cpu_time or 0.0), task.cpu_attempts

@@ -1,4 +1,9 @@
-"""Reads the stacks of a worker's running jobs, for its log and for operators."""
+"""Reads the stacks of a worker's running jobs, so that an operator can see where a job hangs.
+
+`dump` answers `echomq workers stacks`, and `log` writes the stacks to the worker's log. A job runs in a thread, in an
+asyncio task, or in a *task process*, which is a child process from the worker's `ProcessPool`. A task process has to be
+asked for its own stack.
+"""
 
 import asyncio
 import contextlib
@@ -36,7 +41,7 @@ class StackReader:
         for job in jobs:
             if (stack := self._format(job)) is not None:
                 log_stack(job, stack)
-        for pid in () if self._pool is None else self._pool.pids:  # Each logs its own job.
+        for pid in () if self._pool is None else self._pool.pids:  # On this signal, a task process logs its own stack.
             with contextlib.suppress(ProcessLookupError):
                 os.kill(pid, signal.SIGUSR1)
 
@@ -58,11 +63,14 @@ class StackReader:
             )
             for job in jobs
         )
+        # Running in another thread means that the event loop is blocked. If no job is the cause, add the loop's own
+        # stack to show what blocks it.
         is_unexplained = threading.get_ident() != self._loop_thread_id and not any(job.blocks_loop for job in stacks)
         loop_stack = format_thread_stack(self._loop_thread_id) if is_unexplained else ""
         return StackDump(taken_at=SYSTEM_CLOCK.now(), jobs=stacks, loop_stack=loop_stack)
 
     def _is_on_loop(self, job: ActiveJob) -> bool:
+        """Return whether the job's code is executing on the event loop at this moment."""
         # A task process can be running the job before the coroutine that has sent it there is suspended.
         task = job.asyncio_task if job.process is None else None
         return task is not None and task is asyncio.current_task(self._loop)

@@ -1,4 +1,9 @@
-"""`JobFilter`, which selects jobs for listing, counting and bulk actions, and its text form."""
+"""`JobFilter`, which selects jobs for listing, counting and bulk actions, and its text form.
+
+An example of the text is `queue:mail state:dead order_id=12345`. `FilterMatcher` applies a filter to each job that a
+scan has read. A `Redactor` hides secrets in jobs from operators. The matcher does not match hidden values, so that
+nobody can guess a secret by searching for it.
+"""
 
 import json
 import math
@@ -31,8 +36,10 @@ T = TypeVar("T")
 
 _EXAMPLE: Final = 'state:retrying task:shop.charge tag:order:12345 order_id=12345 error:"timed out"'
 _QUOTED: Final = r'"(?:[^"\\]|\\.)*+"'
+# A word is one condition of a filter. It only contains spaces inside a quoted value, as in `error:"timed out"`.
 _WORD: Final = re.compile(rf"[^\s\"]*+{_QUOTED}(?!\S)|\S+")
 _TERM: Final = re.compile(rf'(?P<name>[^:=]+)(?P<operator>[:=])(?P<value>{_QUOTED}|[^"].*)')
+# A condition whose value is data of a job. The group is the part that `mask_filter` keeps.
 _DATA_TERM: Final = re.compile(r"^((?:tag|contains|error):|[^:=]+=).*", re.DOTALL)
 _SAFE_TEXT: Final = re.compile(r"[A-Za-z0-9_]+")  # No encoder escapes these.
 # Values such as floats and dates, which a payload may spell differently, so that a substring search could miss them.
@@ -118,7 +125,8 @@ class JobFilter:
         store("states", tuple(state for state in LISTED_STATES if state in states))
         store("tags", check_tags(self.tags))
         store("args", _check_arguments(self.args))
-        if self.lane is not None and type(self.lane) is not str:  # Other implementations allow more names.
+        # A string is not validated, because other implementations of the protocol allow more lane names.
+        if self.lane is not None and type(self.lane) is not str:
             store("lane", lane_name(self.lane))
         for name in _TEXTS:
             if (value := getattr(self, name)) is not None and not (isinstance(value, str) and value):
@@ -296,7 +304,8 @@ class FilterMatcher:
 
     Attributes:
         needles: Substrings with which the server rules out uncompressed payloads without decoding them. Each pair is a
-            value's JSON and msgpack spelling, of which a match contains one. `(b"", text)` means that it lacks `text`.
+            value's JSON and msgpack spelling, and a matching payload contains at least one spelling of every pair.
+            The pair `(b"", text)` instead means that a matching payload lacks `text`.
     """
 
     def __init__(self, job_filter: JobFilter, *, now_ms: int, redactor: Redactor) -> None:
@@ -316,9 +325,10 @@ class FilterMatcher:
             self.needles.append((b"", f'"{job_filter.without}":'.encode()))
 
     def may_match(self, task: str, payload: bytes | None) -> bool:
-        """Rule out a completed job without decoding it. Its payload may not have been recorded."""
+        """Return False if a completed job can be ruled out without decoding. The history may lack its payload."""
         if task and self.filter.task not in (None, task):
             return False
+        # A payload that mentions zlib may be compressed, which would hide the needles.
         return not payload or b"zlib" in payload or all(a in payload or b in payload for a, b in self.needles)
 
     def matches(self, job: JobRecord) -> bool:
@@ -344,11 +354,13 @@ class FilterMatcher:
         )
 
     def _contains(self, job: JobRecord, text: str) -> bool:
+        """Search the raw values first, which rules out most jobs, and then only what the redactor shows of them."""
         arguments, headers, results = job.display_arguments or {}, job.headers, _decode_results(job)
         errors = [job.error, *(attempt.error for attempt in job.attempts)]
         found = [piece for piece in _list_texts([arguments, headers, results, errors]) if text in piece]
         if not found:
             return False
+        # An erasure has to find the jobs that contain a secret too, but only if the filter has whole words of it.
         if self._redactor.matches_hidden_words and any(_has_whole_words(piece, text) for piece in found):
             return True
         redactor, task = redactor_for(job.payload, self._redactor), job.task
@@ -358,7 +370,7 @@ class FilterMatcher:
         return any(text in piece for piece in _list_texts(shown))
 
     def _has_tags(self, job: JobRecord) -> bool:
-        # Without a payload, only the tag that led to the job is known.
+        # Tags are stored in the payload. Without a payload, only the first tag is known, whose index led to the job.
         return {*self.filter.tags} <= {*(self.filter.tags[:1] if job.payload is None else job.tags)}
 
     def _has_error(self, job: JobRecord, text: str) -> bool:
@@ -409,7 +421,10 @@ def _list_texts(value: object) -> Iterator[str]:
 
 
 def _has_whole_words(whole: str, text: str) -> bool:
-    """Reject parts of words, with which a key could be guessed letter by letter. Quoted text has escaped newlines."""
+    """Return whether `text` occurs in `whole` as whole words. With parts, a secret could be guessed letter by letter.
+
+    In quoted text, a newline or tab is written as a backslash and a letter, so a word can also start after that.
+    """
     return re.search(rf"(?:(?<![\w-])|(?<=\\[nrt])){re.escape(text)}(?![\w-])", whole, re.ASCII) is not None
 
 
@@ -418,6 +433,7 @@ def _has_run_on(job: JobRecord, worker: str) -> bool:
 
 
 def _find_needles(text: str) -> list[tuple[bytes, bytes]]:
+    """Return the substrings that a payload with this value must contain, for `FilterMatcher.needles`."""
     if _RESPELLED.fullmatch(text):
         return []
     if re.fullmatch("-?[0-9]+", text):

@@ -1,4 +1,9 @@
-"""The results of a search for jobs, and the parts of a scan that need no I/O."""
+"""The results of a search for jobs, and the parts of a scan that need no I/O.
+
+The first half has the public results, and groups failed jobs by their error. The second half, from `ScanCursor`, serves
+the scanner in `aio.py`. A queue can be split into *shards*, and the scanner reads a batch from each. `MergedScan` puts
+those jobs in one order, and remembers where to continue in each shard.
+"""
 
 import base64
 import heapq
@@ -23,6 +28,7 @@ _MAX_REPORTED_GROUPS: Final = 100
 _MAX_TRACKED_GROUPS: Final = 2_000
 _MAX_SAMPLE_IDS: Final = 5
 _SCORE: Final = re.compile(rb"(-?(inf|[0-9]{1,20}(\.[0-9]+)?(e[+-]?[0-9]{1,3})?))?")
+# A table for `bytes.translate` that reverses the sort order of job ids.
 _INVERTED: Final = bytes(reversed(range(256)))
 
 
@@ -163,7 +169,11 @@ class ErrorGrouper:
 
 
 class ScanCursor(Struct, frozen=True, array_like=True):
-    """Where a scan continues. `source` numbers the set being read, and `positions` has each unfinished shard."""
+    """Where a scan continues. Users get it as an opaque string.
+
+    `source` is the index of the set that is being read, such as the dead jobs. `positions` has the position in each
+    shard of `queue` that is not finished, by shard number.
+    """
 
     source: Annotated[int, Meta(ge=0)] = 0
     queue: str = ""
@@ -189,7 +199,7 @@ SortKey = tuple[bytes, float, bytes]
 
 
 def sort_key(position: ScanPosition, *, backwards: bool) -> SortKey:
-    """Return a key that orders the positions of all shards as a scan visits those of one."""
+    """Return a key that sorts positions from any shard in the order of a scan: by lane, score and job id."""
     if not position.score:
         return position.lane, float("-inf"), b""
     if backwards:
@@ -198,7 +208,11 @@ def sort_key(position: ScanPosition, *, backwards: bool) -> SortKey:
 
 
 class Candidate(NamedTuple):
-    """A job that may match, and the number examined up to it. `load` decodes it, and returns None unless it matches."""
+    """A job that the server could not rule out.
+
+    `examined` is the number of jobs that the request had examined up to this job. `load` decodes the job, and returns
+    None unless it matches.
+    """
 
     key: SortKey
     position: ScanPosition
@@ -233,7 +247,9 @@ class MergedScan:
     def merge(self, batches: dict[QueueKeys, CandidateBatch], limit: float) -> tuple[list[ListedJob], int]:
         """Return up to `limit` matches in order and the number of jobs examined, and advance the positions.
 
-        A candidate beyond the point at which another shard has stopped may be out of order, so it is read again later.
+        Suppose that the batch of shard 0 ends at score 50 and that of shard 1 at score 80. Shard 0 may have an unread
+        job at 60, so 50 is the *bound*. The candidates of shard 1 beyond the bound could be out of order, and are read
+        again later.
         """
         bound = min((batch.end[0] for batch in batches.values() if batch.end), default=None)
         streams = [[(candidate, shard) for candidate in batch.candidates] for shard, batch in batches.items()]
@@ -242,7 +258,8 @@ class MergedScan:
         jobs: list[ListedJob] = []
         stopped = {shard for shard, batch in batches.items() if batch.end and batch.end[0] == bound}
         for candidate, shard in heapq.merge(*streams, key=lambda item: item[0].key):
-            # The history is only roughly sorted, so first finish the shards that set the bound, to ensure progress.
+            # The history of completed jobs is only roughly sorted, so a shard can have candidates beyond its own end.
+            # To ensure progress, do not stop before the shards that set the bound are used up.
             is_beyond = bound is not None and candidate.key > bound and not any(map(unread.get, stopped))
             if len(jobs) >= limit or is_beyond:
                 break

@@ -1,4 +1,9 @@
-"""Records of what workers are doing and have done, and their stored form. Nothing here performs I/O."""
+"""Records of what workers are doing and have done, and their stored form. Nothing here performs I/O.
+
+Each worker process regularly stores a `WorkerReport` as JSON, which the inspector returns to users as a `WorkerInfo`.
+Workers also add to statistics for each minute. These are stored as *records*, which merge into a *row* of integers:
+counts, sums and histogram buckets. `minute_stats` and `task_stats` turn such records into public summaries.
+"""
 
 from collections.abc import Iterable, Sequence
 from datetime import UTC, datetime
@@ -77,7 +82,7 @@ class WorkerInfo(Struct, frozen=True, kw_only=True):
             respond.
         started_at: When the worker started, on its own clock.
         last_seen_at: When the server received this report.
-        unencrypted: Plain jobs, results, steps and signals that it has read although it expects encryption.
+        unencrypted: How many unencrypted jobs, results, steps and signals it has read although it expects encryption.
         rss_bytes: The resident memory of the process and its task processes.
         readiness_error: Why it cannot work although it is running, and what to do about it. None if it can.
         replacement_has_failed: Whether it still runs an old release, because the process with the new one cannot start.
@@ -93,8 +98,8 @@ class WorkerInfo(Struct, frozen=True, kw_only=True):
         durability: The level of its writes, as in `ECHOMQ_DURABILITY`.
         jobs: Up to 100 of the running jobs, oldest first.
         outbox: The state of the transactional outbox, if its application has one.
-        control_id: Names its desired state, and is the same for all processes of one `echomq worker` command. None if
-            it runs a release without remote control.
+        control_id: The id under which operators' requests to it, such as a pause, are stored. It is the same for all
+            processes of one `echomq worker` command. None if it runs a release without remote control.
     """
 
     id: str
@@ -323,6 +328,7 @@ def worker_info(
 
 
 def _worker_state(report: WorkerReport) -> WorkerState:
+    """Combine the state that a worker reports with the operators' requests that it has applied."""
     applied = DesiredState() if report.control is None else report.control.applied
     if report.blocked:
         return "unresponsive"
@@ -365,7 +371,8 @@ def _timing(row: Sequence[int], columns: Columns) -> Timing | None:
     if not (count := sum(buckets)):
         return None
     total, longest = row[columns.sum] / 1e6, row[columns.max] / 1e6
-    # No duration is shorter than this, which makes the estimates exact for a single value or for equal ones.
+    # Even if all other durations equal the longest, the remaining duration is this long. That lower bound makes the
+    # estimates exact for a single value or for equal values.
     shortest = total - (count - 1) * longest
     p50, p95 = (_estimate(buckets, count * share, shortest, longest) for share in (0.5, 0.95))
     return Timing(count=count, mean=total / count, p50=p50, p95=p95, max=longest)

@@ -1,4 +1,9 @@
-"""Records of what operators have asked of a worker, and of its answers. Nothing here performs I/O."""
+"""Records of what operators have asked of a worker, and of its answers. Nothing here performs I/O.
+
+A request such as a pause sets a field of the worker's `DesiredState` on the server. The worker reads and applies that
+state, and confirms it as the `ReportedControl` in its next status report. To a request for stacks, the worker also
+responds by storing a `StackDump`.
+"""
 
 from collections.abc import Mapping
 from datetime import datetime

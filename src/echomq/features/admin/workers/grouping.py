@@ -1,7 +1,9 @@
 """Groups the entries of the worker registry, which are processes, into workers. Nothing here performs I/O.
 
-The processes of one `echomq worker` command are one *worker*. They have the same control id, and each reports the
-slots and the caps that they share.
+The processes of one `echomq worker` command are one *worker*, and have the same control id. They share the worker's
+*slots* (the number of jobs that it runs at a time) and its *caps* (the most slots that a queue may use). Each process
+reports the shared numbers, so four processes that each report 10 slots have 10 in total. The CLI, the dashboard and the
+inspector use these functions to count each worker once.
 """
 
 from collections import Counter, defaultdict
@@ -30,7 +32,7 @@ def with_siblings(selected: Sequence[WorkerInfo], running: Iterable[WorkerInfo])
 
 
 def find_shared(processes: Iterable[WorkerInfo]) -> dict[str, list[WorkerInfo]]:
-    """Return all processes of a worker by the id of each, for the workers that have several."""
+    """For the workers that have several processes, map the id of each process to all processes of its worker."""
     return {process.id: group for group in group_processes(processes) if len(group) > 1 for process in group}
 
 
@@ -40,12 +42,14 @@ def merge_processes(processes: Iterable[WorkerInfo]) -> list[WorkerInfo]:
 
 
 def _merge(processes: Sequence[WorkerInfo]) -> WorkerInfo:
-    serving = [each for each in processes if each.state != "stopping"] or processes  # A replaced one has no slots.
+    # A process that has been replaced is stopping, and no longer has slots.
+    serving = [each for each in processes if each.state != "stopping"] or processes
+    # Take the other fields from the newest report, preferably that of a process that has started and responds.
     latest = max(serving, key=lambda each: (each.state != "starting", each.state != "unresponsive", each.last_seen_at))
     by_queue = Counter[str]()
     for process in serving:
         by_queue.update({queue: busy for queue, busy, _ in process.capped_queues})
-    # The reports were sent at different times, so a slot that has moved can be in two of them.
+    # The reports were sent at different times, so two processes can both report the same slot as busy.
     return replace(
         latest,
         active=min(sum(each.active for each in serving), latest.concurrency),

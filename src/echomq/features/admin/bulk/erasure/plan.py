@@ -1,4 +1,12 @@
-"""What an erasure has found, and how it rewrites the values that several jobs share."""
+"""What an erasure has found, and how it rewrites the audit log. No I/O.
+
+An *erasure* (`Bulk.erase`) deletes the data of some jobs wherever it is stored. A read-only survey first fills an
+`ErasurePlan`, so that the operator can confirm it, and `erase_planned` then carries it out. The plan also counts
+*gaps*: data that the erasure cannot reach, and reports in notes.
+
+A queue is stored in one or more *shards*. The *history* stores a shard's completed jobs in numbered batches. The *tag
+index* has a member `<tags> <job id>` for each tagged job.
+"""
 
 from collections import Counter, defaultdict
 from collections.abc import Sequence
@@ -20,6 +28,7 @@ from echomq.protocol.states import StoredState
 from echomq.serialization.encryption import NO_OWNER, Keyring
 from echomq.serialization.secrets import list_parts
 
+# The audit log cuts values to this length, so it cannot contain a longer value in full.
 _MAX_AUDITED_LENGTH: Final = 150
 _GAPS: Final = {
     "unreadable": "The arguments of {jobs} could not be searched, because they are not recorded, too large or encrypted"
@@ -52,7 +61,11 @@ class Target(NamedTuple):
 
 
 class Node(NamedTuple):
-    """The place of a job in a workflow. It `goes_first` unless a repeated erasure would need it to find the job."""
+    """The place of a job in a workflow, which has a copy of the job's payload and outcome.
+
+    `home` is the shard that stores the workflow. With `goes_first`, the node is erased before its job. That is the
+    rule, unless the node is the only way to find the job again after an interruption.
+    """
 
     home: QueueKeys
     workflow_id: JobId
@@ -64,14 +77,15 @@ class ErasurePlan:
     """Everything that one erasure changes or reports.
 
     Attributes:
-        shards: Those of the queues that it covers.
+        shards: The shards of the queues that the erasure covers.
         tagged: The members of the tag index, by shard and job.
         values: The tags and short arguments of the jobs, which an operator may have typed into a filter.
         orphans: The other members of the tag index whose jobs are gone, except perhaps from the history. Nothing
             tells whether a removed or moved job would have matched, so the tags of all of them are erased.
-        entries: The key of a list, an entry, and its replacement.
-        last_entries: The same, for the entries through which a job was found.
-        unlisted: The shard, number and records of each batch that the history has lost. No search shows those.
+        entries: The list entries to overwrite, each as the list's key, the entry and its replacement.
+        last_entries: Like `entries`, but overwritten last, because each is the only way to find its job.
+        unlisted: The shard, number and records of each batch that the history's index has lost, for example through
+            eviction. No search shows these batches, so they are emptied.
         gaps: The number of items out of reach, by their key in `_GAPS`.
         schedules: The names of the schedules that would create matching jobs again.
     """
@@ -89,7 +103,7 @@ class ErasurePlan:
     schedules: list[str] = field(default_factory=list)
 
     def add(self, job: JobRecord, target: Target) -> None:
-        """Select a job."""
+        """Select a job, and note its tags and argument values, which can also be stored outside the job."""
         self.jobs[job.job_id] = target
         self.gaps["celery"] += job.external_id is not None
         texts = map(to_text, list_parts([tags := job.tags, job.display_arguments or {}]))
@@ -98,7 +112,7 @@ class ErasurePlan:
             self.tagged[keys, job.job_id].add(" ".join([*tags, str(job.job_id)]).encode())
 
     def is_quoted_in(self, filter_text: str) -> bool:
-        """Return whether a filter has one of the `values`."""
+        """Return whether the text of a filter searches for a tag or an argument of the selected jobs."""
         with suppress(ValidationError):
             return not self.values.isdisjoint(searched_values(JobFilter.parse(filter_text)))
         return False
@@ -131,7 +145,12 @@ def searched_values(wanted: JobFilter | None) -> list[str]:
 def clean_audit_entry(
     stored: bytes, entry: AuditEntry, plan: ErasurePlan, wanted: JobFilter | None, keyring: Keyring
 ) -> bytes:
-    """Drop the free text from an entry that concerns the erased jobs. `entry` is `stored`, decrypted."""
+    """Return an audit entry without the free text that concerns the erased jobs. `entry` is `stored`, decrypted.
+
+    An entry concerns the jobs if it names one of their ids, their lane, or a value that the erasure searches for. A
+    single field also does if it quotes one of `plan.values`. Such a `reason` or `key` is deleted. Such a filter
+    (`jobs`, or the dashboard's `q`) is masked, so that `email=a@example.com` becomes `email=…`.
+    """
     text, fields = " ".join(entry.target.values()), msgspec.json.decode(stored)
     lane = f"lane:{wanted.lane}" if wanted and wanted.lane else None
     is_related = any(word == lane or JobId.from_server(word.encode()) in plan.jobs for word in text.split())
