@@ -1,4 +1,8 @@
-"""The entries of the audit log, and who is acting in the current context. Nothing here contacts the server."""
+"""The entries of the audit log, and who is acting in the current context. Nothing here contacts the server.
+
+The audit log records *actions*, such as pausing a queue. The CLI and the dashboard name the operator with `acting_as`,
+so that the client methods which they call can attribute each entry without taking a user as an argument.
+"""
 
 import getpass
 import logging
@@ -42,6 +46,7 @@ Source = Literal["dashboard", "cli", "python"]
 
 LOG: Final = logging.getLogger("echomq.audit")
 
+# The replies with which the server says that it has changed nothing.
 _REFUSALS: Final = (
     Duplicate,
     JournalFull,
@@ -99,7 +104,10 @@ class AuditAction(Struct):
 
 
 def set_outcome(action: AuditAction, verdict: object) -> None:
-    """Take the outcome from what a client method returned. Only the last batch is recorded."""
+    """Take the outcome from what a client method returned.
+
+    Obliterating a queue takes one call for each batch of keys, and only the last call writes an entry.
+    """
     if isinstance(verdict, MoreToObliterate):
         action.outcome = None
     elif verdict is False or isinstance(verdict, _REFUSALS):
@@ -174,7 +182,11 @@ def create_entry(action: str, target: Mapping[str, object], outcome: Outcome, me
 
 
 def log_entry(entry: AuditEntry, namespace: str | None) -> None:
-    """Pass an entry to the `echomq.audit` logger. Other callers than the dashboard report failures themselves."""
+    """Pass an entry to the `echomq.audit` logger.
+
+    Only a failure in the dashboard is logged as a warning, because the CLI and Python callers report their failures
+    themselves.
+    """
     is_problem = entry.source == "dashboard" and entry.outcome not in ("done", "no effect")
     LOG.log(
         logging.WARNING if is_problem else logging.INFO,
