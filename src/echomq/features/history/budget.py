@@ -1,7 +1,11 @@
 """Decide how much of the server's memory the records of finished work may take, and which have to go. No I/O.
 
-Workers use this to keep the history, results, dead jobs and other kinds of record within a *budget* of bytes per
-server. Kinds shrink in the order of `_RESERVED_SHARES`, and within a kind the largest queues shrink first.
+Finished jobs leave several *kinds* of record, such as results, dead jobs and the history of completed jobs. Workers
+keep these records within a *budget* of bytes per server. Kinds shrink in the order of `_RESERVED_SHARES`, each at most
+down to its share, until the excess is gone. Within a kind, the largest queues shrink first.
+
+For example, with a budget of 100 MB and records of 130 MB, a history of 25 MB shrinks to its share of 10 MB. The later
+kinds give up the other 15 MB.
 """
 
 import re
@@ -56,13 +60,17 @@ def plan_for_budget(queues: Sequence[QueueMemory], budget: int) -> dict[Retained
 
 
 def plan_for_full_server(queues: Sequence[QueueMemory]) -> dict[RetainedKind, int]:
-    """Like `plan_for_budget`, but free half of the records. Failures stay, because nobody has been warned."""
+    """Like `plan_for_budget`, but free half of the records, because the server has just rejected a write.
+
+    Dead jobs and failed workflows stay, because no operator has been warned that they may be dropped.
+    """
     reserved: dict[RetainedKind, int] = {kind: 0 for kind in RETAINED_KINDS if kind != "dead"}
     total = sum(queue.sizes[kind] for queue in queues for kind in reserved)
     return _plan(queues, total // 2, reserved) if total >= _MIN_WORTH_FREEING else {}
 
 
 def _plan(queues: Sequence[QueueMemory], excess: int, reserved: Mapping[RetainedKind, int]) -> dict[RetainedKind, int]:
+    """Free `excess` bytes kind by kind, leaving each kind its `reserved` bytes, and return the caps per queue."""
     caps = {}
     for kind, minimum in reserved.items():
         sizes = [queue.sizes[kind] for queue in queues]

@@ -1,4 +1,9 @@
-"""The retention policies that an application declares for its queues. No I/O."""
+"""The retention policies that an application declares for its queues. No I/O.
+
+A policy says how long a queue keeps its dead jobs and its history of completed jobs, and how much memory finished work
+may take. This module validates an option such as `retention={"*": {"history_jobs": 500}, "payments": {"failed":
+"forever"}}`. The options under `*` are the defaults for every queue.
+"""
 
 from collections.abc import Mapping
 from typing import Final, Literal, TypedDict
@@ -19,11 +24,11 @@ class RetentionOptions(TypedDict, total=False):
     """The retention policy of a queue. Its workers store it on the server, where it binds every process.
 
     Attributes:
-        failed: How long to keep dead jobs and failed workflows: seconds, a timedelta or "forever". They are then never
-            dropped to free memory, so enqueues fail if they fill the server. Without it, they are kept for 90 days
-            unless they exceed the budget.
+        failed: How long to keep dead jobs and failed workflows: seconds, a timedelta or "forever". With this option,
+            they are never dropped to free memory, so enqueues fail if they fill the server. Without this option, they
+            are kept for 90 days unless they exceed the budget.
         budget_bytes: How much of a server's memory the finished work of all queues may take, at least 1 MiB. Defaults
-            to a third of it. If the queues on a server differ, the largest value applies.
+            to a third of the memory. If the queues on a server have different values, the largest value applies.
         keep_results: Whether results last for their whole `result_ttl` even when memory is short, so that enqueues fail
             if they fill the server. Defaults to False.
         history_jobs: The maximum number of completed jobs in the history. Defaults to 10,000.
@@ -83,5 +88,8 @@ def _check_failed(name: str, options: RetentionOptions) -> int | Literal["foreve
 
 
 def declare_policy(queue: str, policy: RetentionPolicy) -> Declared:
-    """Return what a worker with this policy declares to the server."""
+    """Return what a worker with this policy declares to the server.
+
+    During a deploy, old and new workers can have different policies. Their declarations decide which policy is stored.
+    """
     return Declared(f"retention {queue}", digest(policy.encode()))

@@ -1,4 +1,12 @@
-"""The records of the job history that users read."""
+"""`JobRecord`, which describes a job in any state to users, and the functions that build and summarize one. No I/O.
+
+A record is built from one of three sources: the *row* (hash) of a job that has not completed, an entry in the *history*
+of completed jobs, or just a stored result. The job's payload is an *envelope* with its task name, arguments, headers
+and tags, and the record's properties decode it on demand.
+
+This module also groups errors. For example, "ValueError: no user 17" and "ValueError: no user 42" both have the pattern
+"no user …".
+"""
 
 import re
 from collections.abc import Callable, Mapping, Sequence
@@ -34,7 +42,8 @@ from echomq.serialization.values import decode_stored_arguments
 
 T = TypeVar("T")
 
-_MAX_EARLIER_ATTEMPTS: Final = 1_000_000  # Django's results have a list item for each attempt.
+# Caps the `earlier-attempts` header, because Django's task results have a list item for each attempt.
+_MAX_EARLIER_ATTEMPTS: Final = 1_000_000
 _MAX_PATTERN_LENGTH: Final = 300
 _VARIABLE_TEXT: Final = re.compile(
     r"""
@@ -157,6 +166,7 @@ class JobRecord:
     def external_id(self) -> str | None:
         """The id under which another system knows the job. Only the jobs of Celery tasks have one: the task id."""
         payload = self.payload or b""
+        # Only decode a payload that mentions the id, or that may be compressed.
         return _read_arguments(payload, read_celery_id) if b"celery_id" in payload or b"zlib" in payload else None
 
     @property
@@ -186,7 +196,10 @@ class JobRecord:
 
 
 def has_due_time(job: JobRecord) -> bool:
-    """Return whether the protocol stores a job as `scheduled`, and not as the waiting parent of a flow, for example."""
+    """Return whether a job waits in the server's set of `scheduled` jobs.
+
+    The state alone does not show this, because a parent that awaits its child jobs in a flow is stored differently.
+    """
     return is_stored_as_scheduled(job.state, is_flow_parent=job._is_flow_parent)  # noqa: SLF001 - hidden from users
 
 
@@ -234,7 +247,7 @@ def has_cancel_request(job: JobRecord) -> bool:
 
 
 def copy_of(job: JobRecord) -> str:
-    """Return the id of the copy of a dead job that was run again from a step, or an empty string."""
+    """If a dead job was run again from one of its steps, return the id of the new job. Otherwise return ''."""
     return job._rerun_as  # noqa: SLF001 - hidden from users
 
 
@@ -319,6 +332,7 @@ def _read_arguments(
 
 
 def _earlier_attempts(payload: bytes | None) -> int:
+    """Return the attempts made before this job was enqueued, as when a Celery task retries as a new job."""
     if payload and EARLIER_ATTEMPTS_HEADER.encode() in payload:
         with suppress(DecodeError, ValueError):
             count = int((decode_envelope(payload)[0].headers or {}).get(EARLIER_ATTEMPTS_HEADER, 0))
@@ -327,6 +341,7 @@ def _earlier_attempts(payload: bytes | None) -> int:
 
 
 def _lost_attempts(stored: Sequence[StoredAttempt], earlier: int) -> tuple[int, ...]:
+    """Return the numbers of the attempts whose worker crashed or lost the lease. Those are stored without a worker."""
     return tuple(sorted(earlier + attempt.number for attempt in stored if not attempt.worker))
 
 
@@ -337,6 +352,7 @@ def _to_attempts(stored: Sequence[StoredAttempt], enqueued_at: datetime | None, 
     for number, origin, started_s, finished_s, error in stored:
         if not origin:
             continue
+        # `origin` is `<host>:<pid>`, optionally followed by a space and the release, and by a tab and the name.
         process, _, name = origin.partition("\t")
         worker, _, release = process.partition(" ")
         started_at = max(finished_at, _from_unix_seconds(started_s) or _EPOCH)

@@ -1,8 +1,12 @@
 """Keeps the records of finished work within the retention budget, in every queue of the namespace.
 
-The budget is the memory that these records may take on a server (see `budget.py`). A worker checks it every ten
-minutes, and whenever it has itself written about a sixteenth of it, so more data causes more checks. It also adds the
-results that it stores to an index on the server, through which they can be measured and dropped.
+Finished jobs leave records on the server, such as results, streamed output, dead jobs and the history of completed
+jobs. The *budget* is the memory that these records may take on a server (see `budget.py`). A worker checks the budget
+every ten minutes, and whenever the worker itself has written about a sixteenth of the budget. More data therefore
+causes more checks.
+
+The worker also adds the results that it stores to an index on the server, through which the results can be measured and
+dropped.
 """
 
 import asyncio
@@ -30,7 +34,8 @@ from echomq.protocol.sizes import verdicts_or_raise
 from echomq.serialization.encryption import Keyring
 
 _INTERVAL_MS: Final = 600_000
-_FIRST_CHECK_DELAY_S: Final = 120  # A worker that is soon replaced only checks if it has written enough.
+# Timed checks start after this delay, so a short-lived worker only checks if it has written enough.
+_FIRST_CHECK_DELAY_S: Final = 120
 _CHECKS_PER_BUDGET: Final = 16
 _MIN_FINAL_INDEX_BYTES: Final = 16 * 1024
 _STOP_TIMEOUT_MS: Final = 2_000
@@ -46,14 +51,18 @@ def create_history_writer(
     *,
     is_enabled: bool,
 ) -> HistoryWriter:
-    """Return the writer for a queue. It sends the default limits, which the server replaces with the stored ones."""
+    """Return the writer that records a queue's completed jobs in the history.
+
+    The writer sends the default limits. The server uses the limits of the queue's stored policy instead, if there are
+    any.
+    """
     retention = Retention(receipt_ttl_ms=DEFAULT_RESULT_TTL_MS, **HistoryLimits()._asdict())
     limits = policy.history if policy and policy.history else HistoryLimits()
     return HistoryWriter(retention, clock, keyring, release, name, limits=limits, is_enabled=is_enabled)
 
 
 async def warn_about_undeclared_policy(session: Session, keys: QueueKeys) -> None:
-    """Warn if a queue for which the code declares no retention policy still has that of another release."""
+    """Warn if the code declares no retention policy for a queue, but the policy of another release is still stored."""
     with suppress(EchoMQError):
         if (stored := await session.aio.run(retention_policy(keys))) not in (None, RetentionPolicy()):
             message = "Queue %s: %s is no longer declared but still applies; retention={%r: {}} restores the defaults"
@@ -114,12 +123,14 @@ class RetentionKeeper:
         return BatchResult(moved=False, more=False)
 
     async def _check(self) -> BatchResult:
+        # An infinite threshold keeps writes from triggering another check while this check runs.
         started_at_bytes, self.meter.check_at_bytes, budgets = self.meter.written_bytes, math.inf, list[int]()
         with self._tolerate_errors():
             for node in await self._connections.primaries():
                 with self._tolerate_errors():
                     budgets.append(await self._check_server(node))
-        # With exponential intervals, workers that have started together do not all wait equally long.
+        # The next check is due after a random number of written bytes, so that workers that have started together do
+        # not all wait equally long. The distribution is exponential, and 0.95 cuts it off at three times `mean`.
         mean = min(budgets) / _CHECKS_PER_BUDGET if budgets else INDEX_AFTER_BYTES
         self.meter.check_at_bytes = started_at_bytes - mean * math.log(1 - 0.95 * self._rng.fraction())
         return BatchResult(moved=False, more=self.meter.written_bytes > self.meter.check_at_bytes)
@@ -136,10 +147,12 @@ class RetentionKeeper:
     async def _check_server(self, node: Address) -> int:
         """Apply the budget of one server, and return it."""
         server = await self._retention.read_server(node)
-        # This worker's own setting can only spare it the check. What is dropped depends on the stored policies alone.
+        # This worker's own setting only decides whether the check can be skipped: it can if the whole server uses too
+        # little memory even for a warning. What is dropped depends on the stored policies alone.
         budget = self._declared_budget or server.default_budget
         has_room = 0 < server.used < budget * WARNING_SHARE
-        if has_room or not self.budget:  # Output could fill the server while the stored policies are being read.
+        # Output writers need a budget at once, because output could fill the server while the stored policies are read.
+        if has_room or not self.budget:
             self.budget = max(budget, server.default_budget)
         if has_room:
             return budget
