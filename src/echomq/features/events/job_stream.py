@@ -1,4 +1,9 @@
-"""The event stream behind `JobHandle.events`."""
+"""The event stream behind `JobHandle.events`, which follows one job until it finishes.
+
+The stream has two sources. Progress reports arrive through pub/sub, on the events channel of the job's queue. Changes
+of state are found by polling twice a second. The async version also waits for the job's result, and so notices the end
+without waiting for the next poll.
+"""
 
 import asyncio
 import logging
@@ -25,7 +30,7 @@ from echomq.protocol.keys import QueueKeys
 
 _log: Final = logging.getLogger("echomq.results")
 
-# Claims are not published, so state changes are detected by polling.
+# No event is published when a worker claims a job, so changes of state are detected by polling.
 _POLL_INTERVAL_S: Final = 0.5
 # Further events are dropped, with a warning, until the consumer catches up.
 _MAX_BUFFERED_EVENTS: Final = 10_000
@@ -46,7 +51,7 @@ def stream_events(
     last: JobStatus | None = None
     last_phase = None
     with closing(Subscription(sessions, list_keys, [handle.queue], types=None, on_gap=lambda _: None)) as subscription:
-        _receive(subscription, buffer, 0)
+        _receive(subscription, buffer, 0)  # Subscribe before the first poll.
         while True:
             status = None
             with _tolerate_outage():
@@ -78,7 +83,9 @@ async def astream_events(
         last: JobStatus | None = None
         status: JobStatus | None = None
         last_phase = None
-        # A job that is gone may have been moved or be in the outbox, which only its status shows.
+        # Loop until the waiter has the job's outcome, which the `else` turns into the final status. If the waiter
+        # reports `Gone`, the job may have been moved or still be in the transactional outbox. Only the job's status
+        # shows that, so keep polling until the status is terminal.
         while not (is_gone := finished.done()) or isinstance(finished.result(), Gone):
             buffer.changed.clear()
             status = None

@@ -1,6 +1,10 @@
-"""Subscriptions to the life-cycle events of queues.
+"""Subscriptions to the life-cycle events of queues, such as `completed`, as returned by `EchoMQ.events`.
 
-A cluster broadcasts published messages to all of its nodes, so one connection serves every queue.
+Events are sent through pub/sub and are not stored. A subscriber that is disconnected or too slow therefore misses some,
+and is told so with an `EventGap`.
+
+A queue has a channel for each *shard*, which is a part of the queue that can be on its own cluster node. A cluster
+broadcasts published messages to all of its nodes, so one connection serves every queue.
 """
 
 import asyncio
@@ -30,7 +34,7 @@ from echomq.protocol.keys import QueueKeys
 _log: Final = logging.getLogger("echomq.events")
 
 _RETRY_INTERVAL_S: Final = 0.1
-# How often an idle subscription checks its connection. A sync one only notices a failover between two reads.
+# How often an idle subscription checks its connection. A sync subscription only notices a failover between two reads.
 _CHECK_INTERVAL_S: Final = 0.5
 _NOT_OPEN: Final = "The subscription is not open. Use it in a `with` or `async with` block."
 
@@ -190,6 +194,7 @@ class AsyncSubscription(_Subscription):
 
     def _receive(self, queue: str, message: bytes) -> None:
         if (event := self._decode(queue, message)) is not None:
+            # If the buffer is full, appending drops its oldest event.
             self._dropped += len(self._buffer) == self._buffer.maxlen
             self._buffer.append(event)
             self._changed.set()
@@ -203,7 +208,10 @@ class AsyncSubscription(_Subscription):
             self._report(EventGap("overflow", dropped))
 
     async def _stay_subscribed(self, pubsub: AsyncPubSub, generation: int) -> EchoMQError:
-        """Resubscribe after each disconnect, even while the reader is busy. Returns the error that ends this."""
+        """Resubscribe after each disconnect, even while the reader is busy. Returns the error that ends this.
+
+        `generation` numbers the connections, so a new value means that events may have been missed.
+        """
         disconnected = asyncio.Event()
         pubsub.add_disconnect_handler(disconnected.set)
         while True:
