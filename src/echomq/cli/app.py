@@ -1,4 +1,7 @@
-"""The root Typer application."""
+"""The root Typer application, which `echomq.cli.main` creates for each command line.
+
+Importing every command is slow, so `echomq job list`, for example, imports only the `job` group.
+"""
 
 from importlib import import_module
 from typing import Annotated, Final
@@ -7,7 +10,8 @@ import typer
 
 from echomq.cli.base import command, format_examples, run_command
 
-# The module in `echomq.cli.commands` of each command. It has `EXAMPLES` and a function with the command's name.
+# Maps each top-level command to its module in `echomq.cli.commands`. The module must define `EXAMPLES` and a function
+# with the command's name.
 _COMMANDS: Final = {
     "worker": "run.worker",
     "top": "monitor",
@@ -20,7 +24,7 @@ _COMMANDS: Final = {
     "tour": "run.tour",
     "acl": "acl",
 }
-# Each of these has a module of the same name, with a `group` of subcommands.
+# The commands that have subcommands. Each has a module of the same name, which defines a Typer `group`.
 _GROUPS: Final = ("workers", "queue", "job", "lane", "task", "schedule", "workflow", "outbox", "celery", "module")
 
 
@@ -41,7 +45,8 @@ def create_app(first_argument: str | None = None) -> typer.Typer:
         names = [first_argument]
     elif first_argument == "--version":
         names = []
-    else:  # The help lists all commands, and a typo gets a suggestion.
+    else:
+        # Load everything, so that the help can list all commands and a typo can get a suggestion.
         names = [*_COMMANDS, *_GROUPS]
     for name in names:
         module = import_module(f"echomq.cli.commands.{_COMMANDS.get(name, name)}")

@@ -1,4 +1,7 @@
-"""The arguments that select jobs: an optional queue and state, followed by the conditions of a `JobFilter`."""
+"""The arguments that select jobs: an optional queue and state, followed by the conditions of a `JobFilter`.
+
+For example, `mail dead max_age:2h` becomes the filter `queue:mail state:dead max_age:2h`.
+"""
 
 import json
 import re
@@ -31,12 +34,17 @@ def is_condition(word: str) -> bool:
 
 def parse_filter(words: Sequence[str] | None) -> JobFilter:
     """Convert the words of a command line to a filter, or raise `ValidationError`."""
+    # The first word that is not a condition is the queue, and the second is the state.
     bare_names = iter(("queue:", "state:"))
     terms = [_quote(word) if is_condition(word) else next(bare_names, "") + word for word in words or ()]
     return JobFilter.parse(" ".join(terms))
 
 
 def _quote(word: str) -> str:
-    """Restore the quotes that the shell has removed from free text. Any other word may be a whole filter."""
+    """Restore the quotes that the shell has removed from a free-text value, as in `error:"timed out"`.
+
+    Only `error:`, `contains:` and `ARGUMENT=` take free text. Any other word is left alone, because its spaces may
+    separate the conditions of a whole filter that the user passed as one argument.
+    """
     term = re.fullmatch(r'(error:|contains:|[^\s:=]+=)([^"].*)', word, re.DOTALL)
     return word if term is None else term[1] + json.dumps(term[2])

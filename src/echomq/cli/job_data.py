@@ -1,4 +1,9 @@
-"""Represent stored payloads, results and progress reports as output fields, with their secrets hidden."""
+"""Represent stored payloads, results and progress reports as output fields, with their secrets hidden.
+
+Commands such as `echomq job show` print these fields. A `Redactor` hides secrets, and is None if the user passed
+`--reveal`. The payload of a task is an *envelope* with the task's name, arguments and headers. Any other payload is
+*raw*.
+"""
 
 from collections.abc import Mapping
 from contextlib import suppress
@@ -24,7 +29,11 @@ _MAX_DEPTH: Final = 100
 
 
 def payload_fields(payload: bytes | None, redactor: Redactor | None) -> Record:
-    """Represent a payload like `bytes_fields`, as JSON if anything in it is hidden. No redactor reveals everything."""
+    """Return the output fields for a payload.
+
+    If nothing needs hiding, the payload is shown as it is stored, but decompressed. Otherwise it is replaced by a JSON
+    object with the task's name and its redacted arguments and headers. If `redactor` is None, nothing is hidden.
+    """
     if redactor is None:
         return bytes_fields("payload", decompress_payload(payload))
     if find_undecrypted(payload):
@@ -42,7 +51,8 @@ def payload_fields(payload: bytes | None, redactor: Redactor | None) -> Record:
         "args": redactor.arguments(envelope.task, arguments),
         "headers": headers and redactor(envelope.task, headers),
     }
-    # The link to a workflow can contain the result of the previous node.
+    # Show the stored payload only if the redactor changed nothing. In a workflow, the payload can also contain the
+    # result of the previous job, which the redactor has not seen, so do not show such a payload either.
     if shown == {"args": arguments, "headers": headers} and not (envelope.workflow and envelope.workflow.previous):
         return bytes_fields("payload", redact(decompress_payload(payload)))
     return {"payload": to_json({"task": envelope.task} | {name: part for name, part in shown.items() if part})}
@@ -60,10 +70,11 @@ def value_fields(name: str, data: bytes | None, task: str | None, redactor: Reda
         value = decode_stored_result(data)
     except DecodeError:
         value = data.decode(errors="surrogateescape")
-        if data[0] in (*range(0x80, 0x90), 0xDE, 0xDF):  # A msgpack map, whose names the text rules cannot find.
+        # These first bytes start a msgpack map. Decode it, because the rules for text cannot find its field names.
+        if data[0] in (*range(0x80, 0x90), 0xDE, 0xDF):
             with suppress(msgspec.MsgspecError, ValueError, RecursionError):
                 value = decode_stored_value(data, "msgpack")
-        elif data[0] == 0xC1:  # A msgpack result that cannot be decoded.
+        elif data[0] == 0xC1:  # echomq's prefix for a msgpack result. Undecoded, it cannot be searched for secrets.
             return {name: REDACTED}
     if (shown := redactor.value(task, name, value)) == value:
         return bytes_fields(name, data)

@@ -1,4 +1,4 @@
-"""The options and output that the commands for the limits of queues and lanes share."""
+"""Parse and print the limits and timed pauses of queues, lanes and tasks, for the commands that manage them."""
 
 import shlex
 from collections.abc import Mapping

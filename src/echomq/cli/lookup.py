@@ -1,6 +1,7 @@
-"""The application that commands use, and warnings about queue and lane names that may be mistyped.
+"""Connect commands to the server, and warn about queue and lane names that may be mistyped.
 
-Queues and lanes are created implicitly, so a command on a mistyped name succeeds without affecting the intended target.
+A *lane* is a named part of a queue, such as the jobs of one customer. Queues and lanes are created implicitly, so a
+command on a mistyped name succeeds without affecting the intended target.
 """
 
 import os
@@ -28,14 +29,18 @@ _MAX_COMPARED_LANES: Final = 5_000  # Reading and comparing this many takes abou
 def open_app(
     url: str | None, namespace: str | None, *, adds_jobs: bool = False, only_reads: bool = False
 ) -> Iterator[EchoMQ]:
-    """Connect to the server as an operator.
+    """Connect to the server as an operator, whose actions the audit log attributes to the CLI.
 
-    Commands have no application, so they adopt the stored shard counts. Unless `ECHOMQ_DURABILITY` is set, those that
-    write also adopt the workers' durability level, so that a failover does not undo an operator's cancellation.
+    Commands do not import the user's application, so they take two of its settings from the server. The first is the
+    number of shards into which each queue is split. The second is the durability level of the running workers, which
+    says whether a write waits for the disk or for replicas. Without that level, a failover could undo an operator's
+    cancellation. The level is not adopted if the command `only_reads`, or if `ECHOMQ_DURABILITY` is set.
 
-    Only a command that adds jobs warns about falling back to the embedded server, where no worker may see them. The
-    others name the server when they do not find their target.
+    Without a URL, a command falls back to the local embedded server. Only a command that `adds_jobs` warns about that,
+    because the workers may use another server and never see the jobs. Other commands name the server when they do not
+    find their target.
     """
+    # ECHOMQ_EMBEDDED=1 turns off the warning about the embedded server.
     environ = os.environ if adds_jobs else {"ECHOMQ_EMBEDDED": "1", **os.environ}
     create_app = partial(EchoMQ, url, namespace=namespace, shards="stored", environ=environ)
     with ExitStack() as stack:
@@ -48,10 +53,14 @@ def open_app(
 
 
 def select_app(target: str | None, url: str | None, namespace: str | None) -> EchoMQ:
-    """Return the application of a command with an optional APP, without connecting, as the server may be down."""
+    """Return the application that the optional APP argument names, or else a new one for the URL and namespace.
+
+    This does not connect, because the server may be down.
+    """
     if target is None:
         return EchoMQ(url, namespace=namespace)
     for option, value, variable in (("--url", url, "ECHOMQ_URL"), ("--namespace", namespace, "ECHOMQ_NAMESPACE")):
+        # Typer also fills these options from the environment. Only a value from the command line is a conflict.
         if value and value != os.environ.get(variable):
             raise ValidationError(f"{option} cannot be combined with APP, which has its own")
     from echomq.supervisor.worker_process.loader import load_app  # noqa: PLC0415 - most commands load no application
@@ -62,7 +71,8 @@ def select_app(target: str | None, url: str | None, namespace: str | None) -> Ec
 def _find_workers_durability(app: EchoMQ) -> Durability:
     """Return the highest level that a running worker reports, or "memory" if that is not known."""
     levels = [Durability("memory")]
-    with suppress(EchoMQError):  # The command may not need the reports, or the cluster node that has them.
+    # If the workers' reports cannot be read, go on. The command itself may not need them, or their cluster node.
+    with suppress(EchoMQError):
         levels += [select_durability({DURABILITY_VARIABLE: each.durability}) for each in app.inspector().workers()]
     return max(levels, key=lambda each: (get_args(DurabilityLevel).index(each.level), each.replicas or 0))
 
@@ -80,10 +90,11 @@ def warn_if_queue_unknown(app: EchoMQ, queue: str) -> bool:
         return False
     try:
         names = inspector.queues()
-    except EchoMQError:  # In a cluster, the registry is on another node.
+    except EchoMQError:  # In a cluster, the list of queues can be on another node, which may be down.
         names = []
     if queue in names:
         return False
+    # In `echomq job list dead`, for example, `dead` is parsed as a queue name.
     hint = f"; to select a state, write state:{queue}" if queue in LISTED_STATES else suggestion(queue, names)
     notice(f"queue {queue} has no data on {app.server}{hint}")
     return True

@@ -1,4 +1,8 @@
-"""The entry point of the `echomq` command."""
+"""The entry point of the `echomq` command.
+
+This module imports little at the top. For `echomq worker`, it starts the first worker process before it imports the
+command line libraries, so that both processes do their imports in parallel.
+"""
 
 import contextlib
 import io
@@ -22,7 +26,9 @@ def run() -> None:
     if IS_WINDOWS:
         _use_utf8_output()
     if os.environ.get("ECHOMQ_CREDENTIALS"):
-        sys.path.append(str(Path.cwd()))  # The callback is usually part of the application.
+        # The variable names a function that supplies the server's credentials. That function is usually part of the
+        # application, so make the working directory importable.
+        sys.path.append(str(Path.cwd()))
     try:
         with _prepare_worker() if sys.argv[1:2] == ["worker"] else contextlib.nullcontext() as launcher:
             _dispatch(launcher)
@@ -34,15 +40,17 @@ def _dispatch(launcher: object) -> None:
     from echomq.cli.app import create_app  # noqa: PLC0415 - has to follow `_prepare_worker`
     from echomq.cli.output import notice, output_failure  # noqa: PLC0415 - likewise
 
+    # Catch a URL with a password that is not the value of --url. Typer's usage error would print the password.
     if any(_SERVER_URL.match(argument) and option != "--url" for option, argument in pairwise(sys.argv)):
-        notice("pass the server URL with --url or ECHOMQ_URL")  # A usage error would quote it, with its password.
+        notice("pass the server URL with --url or ECHOMQ_URL")
         sys.exit(ExitCode.USAGE)
     if hint := _find_celery_hint(sys.argv[1:]):
         notice(hint)
         sys.exit(ExitCode.USAGE)
     try:
         app = create_app(*sys.argv[1:2])
-        app(obj=launcher, windows_expand_args=False)  # Click would expand `*`, `~` and variables in JSON and filters.
+        # On Windows, Click would by default expand `*`, `~` and variables, even in JSON arguments and filters.
+        app(obj=launcher, windows_expand_args=False)
     except OSError as error:  # Printing the help failed. Commands handle their own errors.
         failure = output_failure(error)
         notice(str(failure))
@@ -52,15 +60,18 @@ def _dispatch(launcher: object) -> None:
 @contextlib.contextmanager
 def _prepare_worker() -> Iterator[object]:
     """Start the first worker process, so that it imports echomq while this process parses the command line."""
-    # A worker acts on an early signal once it has its handlers. As PID 1, it would otherwise never see it.
+    # Hold back signals until the worker has installed its handlers. As PID 1 in a container, a process would otherwise
+    # lose a SIGTERM that arrives before then.
     with block_signals(), contextlib.ExitStack() as stack:
         from echomq.supervisor.launcher import Launcher  # noqa: PLC0415 - no other command needs it
 
         launcher = None
-        # Only a guess, so that no debugger attaches to an unused process. The command decides, and ends such a process.
+        # With --single-process, the early process is not needed, and a debugger might attach to it. The options are not
+        # parsed yet, so this is only a guess. The command ends the process if it turns out to be unused.
         is_unused = IS_WINDOWS or "--single-process" in sys.argv or "ECHOMQ_SINGLE_PROCESS" in os.environ
-        if not is_unused and None not in (sys.stdin, sys.stdout, sys.stderr):  # A socket would replace a closed stream.
-            with contextlib.suppress(OSError):  # The command reports a deleted working directory.
+        # If a standard stream is closed, the socket to the new process would get that stream's file descriptor.
+        if not is_unused and None not in (sys.stdin, sys.stdout, sys.stderr):
+            with contextlib.suppress(OSError):  # If the working directory is deleted, the command reports that.
                 launcher = stack.enter_context(contextlib.closing(Launcher(reload=False)))
                 launcher.start_early()
         yield launcher

@@ -1,4 +1,9 @@
-"""The entry point of a supervisor that serves metrics. It must not import the command line libraries."""
+"""The entry point of the supervisor process when `echomq worker` is run with `--metrics-port`.
+
+The supervisor manages the worker processes and collects their metrics. This module gives it a function that renders
+those metrics for Prometheus. The supervisor starts in a fresh interpreter to free the memory of the command line
+libraries, so this module must not import them.
+"""
 
 import os
 from pathlib import Path

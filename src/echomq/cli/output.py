@@ -63,9 +63,10 @@ def confirm(action: str, *, yes: bool) -> None:
 
 @contextlib.contextmanager
 def progress_bar(label: str) -> Iterator[Callable[[int, int], None]]:
-    """Provide a function that reports work done and total work.
+    """Provide a function `report(done, total)` that updates a progress bar.
 
-    A bar appears once an operation has needed more than one batch, and only if stderr is a terminal.
+    The bar appears at the first report with work left, so an operation that needs only one batch shows no bar. It only
+    appears if stderr is a terminal.
     """
     bar: Progress | None = None
 
@@ -207,7 +208,7 @@ def _format_value(value: JsonValue) -> str:
 
 
 def escape(text: str) -> str:
-    """Escape all non-printable characters. Unlike `escape_controls`, this also shows invisible ones in a value."""
+    """Escape all non-printable characters, including invisible ones such as a zero-width space."""
     return "".join(char if char.isprintable() else ascii(char)[1:-1] for char in text)
 
 

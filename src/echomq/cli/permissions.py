@@ -2,6 +2,8 @@
 
 The server checks the commands inside a script against the caller's permissions, so a role needs every command that its
 scripts can run. tests/contract/test_acl.py compares the lists below with the scripts and the clients.
+
+*Core* commands are the server's own. *Native* commands, `EMQ.*`, come from echomq's optional server module.
 """
 
 import re
@@ -38,10 +40,12 @@ _ADDED_COMMANDS: Final = {
         xadd <key> * x x; xlen <key>; xrange <key> - +; xrevrange <key> + -; xtrim <key> minid 0
         copy <key> <key>; decr <key>; del <key>; exists <key>; pexpireat <key> 1
     """,
+    # `WORKER_COMMANDS` maps the commands that only the scripts of workers need to sample arguments after the key.
     Role.WORKER: "blpop <key> 0;"
     + ";".join(" ".join([name.lower(), "<key>", *arguments]) for name, arguments in WORKER_COMMANDS.items()),
     Role.ADMIN: "scan 0; unlink <key>; acl whoami; cluster nodes",
 }
+# ACL rules name the subcommands of these commands, as in `script|load`.
 _CONTAINER_COMMANDS: Final = frozenset({"acl", "client", "cluster", "pubsub", "script"})
 _PRODUCER_NATIVE_COMMANDS: Final = frozenset({"enqueue", "enqueue_many", "genqueue"})
 
@@ -63,7 +67,7 @@ SENTINEL_RULES: Final = (
     "+sentinel|master",
     "+sentinel|ckquorum",
 )
-"""The rules for the user on the sentinels, which is the same for all roles. The last one is for the doctor."""
+"""The rules for the user on the sentinels, whatever its role. Only `echomq doctor` needs `ckquorum`."""
 
 
 def _parse_samples(text: str) -> dict[str, tuple[str, ...]]:

@@ -1,4 +1,8 @@
-"""Parse timestamps, and describe schedules."""
+"""Parse timestamps and describe schedules, for `echomq schedule show`.
+
+A *tick* is a time at which a schedule is due, and a *misfire* is a missed tick. A daylight saving time (DST) change
+either skips some local times, which is a *gap*, or repeats them, which is a *fold*.
+"""
 
 from collections.abc import Sequence
 from datetime import UTC, datetime
@@ -66,6 +70,7 @@ def _describe_clock_change(zone: ZoneInfo, start_ms: int, end_ms: int) -> str:
     change = next_offset_change(zone, start_ms // 1000, end_ms // 1000)
     if change is None:
         return ""
+    # Adding the UTC offset and formatting as UTC gives the local time of the change, by the old and the new offset.
     before = datetime.fromtimestamp(change + offset_at(zone, change - 1), UTC)
     after = datetime.fromtimestamp(change + offset_at(zone, change), UTC)
     return f"{'forward' if after > before else 'back'} from {before:%H:%M} to {after:%H:%M} on {before:%Y-%m-%d}"

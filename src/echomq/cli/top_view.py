@@ -16,6 +16,7 @@ Tables = Mapping[str, Sequence[Record]]
 
 _UNLIMITED_WIDTH: Final = 1000
 _STATE_STYLES: Final = {"ok": "green", "running": "green"}
+# These columns hold quantities as text, such as `3m 20s`, and are right-aligned like numbers.
 _DURATION_COLUMNS: Final = frozenset({"oldest", "time", "memory", "busy"})
 _NAME_COLUMNS: Final = frozenset({"queue", "queues", "task", "lane", "worker"})
 
@@ -39,14 +40,19 @@ def live_view() -> Iterator[Callable[[str, Tables, Sequence[str]], None]]:
 
 
 def _render(title: str, tables: Tables, errors: Sequence[str], height: int | None) -> Group:
+    """Lay out the view. `height` is the number of lines on the live screen, or None to include every row."""
     is_live = height is not None
     parts: list[RenderableType] = [Text(escape(title), "bold", no_wrap=is_live, overflow="ellipsis")]
-    if height is not None:  # A problem ends with its cure, so wrap it, but leave half of the screen to the tables.
+    if height is not None:
+        # An error ends with advice on how to fix it, so wrap it instead of cutting it off. Errors get at most half of
+        # the screen.
         width = Console().width
         errors = [line for error in errors for line in textwrap.wrap(escape(error), width)][: height // 2]
     parts += (Text(escape(error), "red", no_wrap=is_live, overflow="ellipsis") for error in errors)
     lines = {name: len(rows) for name, rows in tables.items()}
-    if height is not None:  # Each table has a blank line and a header. Short tables leave their share to the others.
+    if height is not None:
+        # Divide the remaining lines among the tables, each of which also needs a blank line and a header. Start with
+        # the shortest table, so that the lines that it does not need go to the longer tables.
         free = height - len(parts) - 2 * len(tables)
         for index, name in enumerate(sorted(lines, key=lines.__getitem__)):
             lines[name] = min(lines[name], max(free // (len(tables) - index), 2))

@@ -1,4 +1,7 @@
-"""The `echomq celery` commands. They import Celery only when they run."""
+"""The `echomq celery` commands, for teams that move a Celery application to echomq or back.
+
+Celery is an optional dependency, so each command imports it only when the command runs.
+"""
 
 import sys
 from collections import Counter
@@ -59,6 +62,7 @@ def check(
     require_extra("celery")
     from echomq.contrib.celery.settings import check_command  # noqa: PLC0415
 
+    # The check imports the application. Keep whatever the application prints out of this command's output.
     with redirect_stdout(sys.stderr):
         problems = check_command(command_line)
     if json:
@@ -185,6 +189,11 @@ def _refuse_if_running(workers: list[str]) -> None:
 
 
 def _move(scan: Callable[[], Iterator["Move"]], destination: str, *, dry_run: bool, yes: bool, json: bool) -> None:
+    """Count the messages that `scan` finds, ask for confirmation, and then scan again to move them.
+
+    A message whose `run` is None has to stay at its source, and is counted as `left`.
+    """
+
     def classify(move: "Move") -> tuple[str, str]:
         return move.queue, "left" if move.run is None else "delayed" if move.is_delayed else "waiting"
 

@@ -1,4 +1,8 @@
-"""The `echomq doctor` command."""
+"""The `echomq doctor` command, which runs the checks in `echomq.cli.doctor` and prints their findings.
+
+The servers are checked first. Workers and queues are only checked if those first findings show that the data is
+reachable and that the user may read it.
+"""
 
 import contextlib
 import textwrap
@@ -65,11 +69,13 @@ def doctor(
     with contextlib.closing(select_app(target, url, namespace)) as selected:
         server = selected.server
         findings = _run_checks(selected, queue, role)
+        # If one of the following checks fails with an error, still print the findings collected so far.
         if can_read_workers(findings):
             with contextlib.suppress(EchoMQError):
                 findings += check_readiness(selected, queue)
                 findings += check_silent_workers(selected)
         if can_read_queues(findings):
+            # A queue can be split into shards. Use the shard counts on the server, whatever the application declares.
             app = with_stored_shards(selected)
             with contextlib.suppress(EchoMQError):
                 findings += check_keys(app, queue)
@@ -91,6 +97,7 @@ def doctor(
 
 
 def _run_checks(app: EchoMQ, queue: str | None, role: Role) -> list[Finding]:
+    """Check every server. A failure to connect is returned as a finding instead of being raised."""
     session, server = state_of(app).session, app.server
     is_embedded = session.address.url is None
     try:

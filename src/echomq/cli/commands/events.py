@@ -22,8 +22,10 @@ EXAMPLES: Final = (
     "echomq events mail --json | jq -r .job",
 )
 
+# While no event arrives, check this often whether the connection is lost.
 _CHECK_INTERVAL_S: Final = 0.5
 _MAX_VALUE_LENGTH: Final = 200
+# Event fields that hold no job data, and are therefore printed without hiding secrets.
 _IDENTIFIERS: Final = frozenset({"task", "lane", "state", "attempt", "delay_ms", "schedule"})
 _HOW_TO_ENABLE: Final = "set ECHOMQ_EVENTS=1 or pass `events=True` to EchoMQ() in workers and producers"
 
@@ -70,7 +72,8 @@ def _explain_silence(app: EchoMQ, queues: Sequence[str]) -> None:
     for queue in queues:
         try:
             workers = merge_processes(app.inspector().workers(queue))
-        except EchoMQError as error:  # The registry's cluster node may be down while the queue's is up.
+        except EchoMQError as error:
+            # In a cluster, the node that lists the workers may be down while the queue's node is up.
             notice(f"cannot check whether workers publish events ({error}); to enable them, {_HOW_TO_ENABLE}")
             return
         silent = sum(not worker.publishes_events for worker in workers)

@@ -1,4 +1,12 @@
-"""The `echomq lane` commands, and what the `echomq queue` commands do with `--lane`."""
+"""The `echomq lane` commands, and what the `echomq queue` commands do with `--lane`.
+
+A *lane* is a named part of a queue, such as the jobs of one customer. Each lane can be paused, and can have its own
+limits and a *weight*, which is its relative share of worker time. A lane's `depth` is its number of pending jobs, and
+`in_flight` is its number of active jobs. A *blocked* job is held back by a limit or pause of its task.
+
+`pause`, `resume`, `set_limits` and `purge` are not commands themselves. `echomq queue pause mail --lane acme`, for
+example, calls `pause`.
+"""
 
 from collections.abc import Iterator, Sequence
 from contextlib import contextmanager
@@ -87,6 +95,8 @@ def _print_lanes(
     app: EchoMQ, queue: str, sort: _SortOrder, limit: int, *, paused: bool, limited: bool, json: bool
 ) -> None:
     lanes = app.lanes(queue)
+    # A queue with a single shard (one that is not split over several sets of keys) lists its lanes in the default order
+    # already, so the scan can stop at `limit`. Any other order, or a filter, needs to read all lanes first.
     is_in_order = sort is _SortOrder.NAME and len(lanes.shards()) == 1
     scan_limit = limit if is_in_order and not (paused or limited) else _MAX_SCANNED_LANES
     scanned = list(islice(lanes.list_all(limit=min(scan_limit + 1, MAX_BATCH_SIZE)), scan_limit + 1))
@@ -96,6 +106,7 @@ def _print_lanes(
         limits = _read_limits(app, queue, scanned)
         own = {lane for lane, found in limits.items() if found.own}
         timed = {lane for lane, found in limits.items() if found.paused_until_ms}
+        # `info` lacks timed pauses and all limits except concurrency, so those come from `limits`.
         matches = [info for info in matches if not paused or info.paused or info.lane in timed]
         matches = [info for info in matches if not limited or info.limit is not None or info.lane in own]
     if sort is _SortOrder.DEPTH:
@@ -152,6 +163,7 @@ def why(
             is_empty = reasons[0].code == "lane_empty"
             if queues and is_empty:
                 warn_if_lane_unknown(app, name, info)
+            # Always report a queue that the user has named. When searching, skip the queues that lack this lane.
             if queues or not is_empty or is_lane_known(app, name, info):
                 found.append((name, inspector.lane(name, lane).oldest_wait, reasons))
         if not found:
@@ -194,6 +206,7 @@ def set_limits(
     """Change a lane's limits and weight, and print its job counts and settings."""
     check_lane_limits(lane, changes)
     weight = None if weight_text is None else parse_optional_int("--weight", weight_text)
+    # Build the command that removes the new settings, which is suggested if the lane name looks mistyped.
     added = {name: "default" for name, value in changes.items() if value is not None}
     added |= {} if weight is None else {"weight": "none"}
     undo = f"echomq queue limit {queue} --lane {lane} {to_options(added)}" if added else None
@@ -218,7 +231,9 @@ def purge(app: EchoMQ, queue: str, lane: str, *, yes: bool, json: bool) -> None:
     else:
         warn_if_lane_unknown(app, queue, lanes.get(lane))
     with app.audit_log().action("purge_lane", queue=queue, lane=lane) as action:
-        purged = lanes.purge(lane) if count else 0  # With no jobs, the user was not asked.
+        # If there were no jobs, the user has not confirmed, so do not delete jobs that have arrived since.
+        purged = lanes.purge(lane) if count else 0
+        # Wait until the writes are durable. An earlier run may have deleted the jobs without getting that confirmation.
         state_of(app).backend.sync.bulk_runner().confirm_queues([queue])
         action.message = f"Deleted {pluralize(purged, 'job')}."
     print_record({"queue": queue, "lane": lane, "purged": purged}, json=json)
@@ -226,7 +241,10 @@ def purge(app: EchoMQ, queue: str, lane: str, *, yes: bool, json: bool) -> None:
 
 @contextmanager
 def _change_setting(app: EchoMQ, queue: str, lane: str, *, undo: str | None) -> Iterator[Lanes]:
-    """Warn if the lane is unknown. `undo` is None when the change restores a default."""
+    """Wrap a change to a lane's settings, and warn if the lane is unknown.
+
+    `undo` is the command that reverses the change, or None if the change only restores a default.
+    """
     # An unknown lane is not an error, because a lane can be configured before its first job arrives.
     lanes = app.lanes(queue)
     is_unknown = warn_if_lane_unknown(app, queue, lanes.get(lane))
@@ -282,7 +300,10 @@ def _print_setting(lanes: Lanes, lane: str, setting: Record, *, json: bool) -> N
 
 
 def _read_limits(app: EchoMQ, queue: str, infos: Sequence[LaneInfo]) -> dict[str, LaneLimitInfo]:
-    """Return the limits of lanes, except those that other implementations have given names that cannot be addressed."""
+    """Return the limits of lanes by name.
+
+    Another client implementation can create a lane whose name echomq does not accept. Such a lane is left out.
+    """
     names = [info.lane for info in infos if is_lane_name(info.lane)]
     return state_of(app).backend.sync.merged_queue(queue).lane_limits(names)
 

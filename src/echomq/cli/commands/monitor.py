@@ -1,4 +1,8 @@
-"""The `echomq top` command."""
+"""The `echomq top` command, a live view of queues, workers and running jobs.
+
+`_read` queries the server for a `_Snapshot`, and `echomq.cli.top_view` draws it. A *finding* is a result of a queue's
+health checks, and is either a problem or only a note. A *slot* is a worker's capacity to run one job.
+"""
 
 import contextlib
 from collections.abc import Sequence
@@ -32,7 +36,9 @@ from echomq.features.admin.workers.grouping import count_slots, count_workers, m
 EXAMPLES: Final = ["echomq top", "echomq top mail reports --once"]
 
 _MAX_PROBLEMS: Final = 5
-_REST_FACTOR: Final = 3  # Reading a queue with very many lanes takes at most a quarter of the time.
+# Reading a queue with very many lanes (sub-queues) is slow. Sleep at least this many times as long as the last read
+# took, so that reading takes at most a quarter of the time.
+_REST_FACTOR: Final = 3
 
 
 def top(
@@ -79,7 +85,8 @@ class _Snapshot:
 
     @property
     def problems(self) -> list[str]:
-        # Deferred jobs have a `reason`, and are shown even while they are only a note.
+        # Each pair is a finding and the queues that have it. Notes are left out, except those about jobs that workers
+        # defer, for example because the task is unknown. Only those findings have a `reason`.
         shown = [pair for pair in group_findings(self.findings).items() if pair[0].is_problem or pair[0].reason]
         grouped = sorted(shown, key=lambda pair: not pair[0].is_problem)[:_MAX_PROBLEMS]
         return [f"{ellipsize(', '.join(queues), 40)}: {finding.message} {finding.hint}" for finding, queues in grouped]
@@ -146,7 +153,7 @@ def _read(app: EchoMQ, queues: Sequence[str]) -> _Snapshot:
             rows.append(row)
         except ValidationError:
             raise
-        except EchoMQError as error:  # One failed cluster node should not hide the queues of the others.
+        except EchoMQError as error:  # If one cluster node is down, still show the queues on the other nodes.
             errors.append(f"queue {queue}: {error}")
     jobs = [(job, worker) for worker in found for job in worker.jobs if not queues or job.queue in queues]
     jobs.sort(key=lambda pair: pair[0].started_at)
@@ -155,6 +162,7 @@ def _read(app: EchoMQ, queues: Sequence[str]) -> _Snapshot:
 
 def _read_queue(app: EchoMQ, queue: str, found: Sequence[WorkerInfo]) -> tuple[Record, list[HealthFinding]]:
     inspector = app.inspector()
+    # The series has one entry of job counts for each minute on the clock.
     info, (previous, current) = inspector.queue_info(queue), inspector.series(queue, minutes=2)
     backlog = inspector.backlog(queue)
     findings = state_of(app).backend.sync.assess(info, backlog, found)

@@ -1,4 +1,11 @@
-"""The `echomq outbox` commands. They import the application, because only that knows the database."""
+"""The `echomq outbox` commands.
+
+The *outbox* is a table in the application's SQL database, to which a job is written in the same transaction as the
+application's data. A *relay*, which normally runs in each worker, sends the table's rows to the Valkey server. A
+*failed* job is a row that the server has rejected.
+
+These commands import the application, because only the application knows how to connect to its database.
+"""
 
 from collections.abc import Iterator
 from contextlib import ExitStack, closing, contextmanager
@@ -60,7 +67,7 @@ def retry(ids: _IdsArgument = None, *, app: _AppOption, json: JsonOption = False
     """Send failed jobs now. Workers try each of them at least once a minute. Exits with code 1 if any fails again."""
     job_ids = [str(JobId.parse(job_id)) for job_id in ids or ()]
     with _open_relays(app) as relays:
-        _count_failed(relays, job_ids)
+        _count_failed(relays, job_ids)  # Raises if ids were given but none of them is a failed job.
         sent = sum(relay.retry(job_ids) for relay in relays)
         remaining = sum(relay.count_failed(job_ids) for relay in relays)
     print_record({"sent": sent, "failed": remaining}, json=json)
@@ -106,6 +113,6 @@ def _open_relays(target: str) -> Iterator[list[Relay]]:
             yield relays
         except (CommandError, EchoMQError):
             raise
-        except Exception as error:  # Each driver has its own exceptions.
+        except Exception as error:  # Each database driver has its own exception classes.
             reason = redact(str(error)).partition("\n")[0]
             raise CommandError(f"cannot use the outbox table: {reason}", ExitCode.FAILED) from error

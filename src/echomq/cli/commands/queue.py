@@ -1,4 +1,11 @@
-"""The `echomq queue` commands."""
+"""The `echomq queue` commands.
+
+A *lane* is a named part of a queue, such as the jobs of one customer. With `--lane` or `--task`, a command only
+validates its options here, and `lane.py` or `task.py` does the work.
+
+Queues are created implicitly, so a command on an unknown queue is not an error. It warns that the name may be mistyped,
+and says how to undo a pause or limit that it has set.
+"""
 
 from collections.abc import Mapping
 from itertools import islice
@@ -47,7 +54,8 @@ _LaneOption = Annotated[str | None, typer.Option(metavar="NAME", help="Only this
 _TaskOption = Annotated[str | None, typer.Option(metavar="NAME", help="Only this task, such as shop.send_invoice.")]
 
 _JOB_SETS: Final = (CountName.PENDING, CountName.ACTIVE, CountName.SCHEDULE, CountName.DEAD)
-_RARE_COLUMNS: Final = ("paused", *SUSPENDED_STATES)  # The table of queues has these only if a queue needs them.
+# `echomq queue list` hides each of these columns unless some queue has a value in it.
+_RARE_COLUMNS: Final = ("paused", *SUSPENDED_STATES)
 _MAX_COUNTED_LANES: Final = 100_000
 
 
@@ -109,12 +117,14 @@ def memory(
                 try:
                     app.jobs(name).free_memory(free)
                 except ValidationError as error:
+                    # The queue's retention policy keeps these records. That is only fatal if the user named the queue.
                     if queue is not None:
                         raise
                     notice(str(error))
             left = sum(inspector.memory(name).sizes[free] for name in names)
             notice(f"deleted about {format_bytes(max(total - left, 0))} of {free} records")
         found = {name: inspector.memory(name) for name in names}
+    # One entry for each queue and kind of record, except that results get one entry for each task.
     sizes = [
         (size, name, kind, task)
         for name, each in found.items()
@@ -327,7 +337,10 @@ def purge(
         else:
             warn_if_queue_unknown(app, queue)
         with app.audit_log().action("purge_queue", queue=queue, scheduled=not_due) as action:
-            purged = jobs.purge(scheduled=not_due) if total else 0  # With no jobs, the user was not asked.
+            # If there were no jobs, the user has not confirmed, so do not delete jobs that have arrived since.
+            purged = jobs.purge(scheduled=not_due) if total else 0
+            # Wait until the writes are durable. An earlier run may have deleted the jobs without getting that
+            # confirmation.
             state_of(app).backend.sync.bulk_runner().confirm_queues([queue])
             action.message = f"Deleted {pluralize(purged, 'job')}."
         print_record({"queue": queue, "purged": purged}, json=json)
@@ -361,6 +374,7 @@ def obliterate(
         confirm(f"delete queue {queue} with {pluralize(total, 'job')}{detail} and all results and counters", yes=yes)
 
         with app.audit_log().action("obliterate_queue", queue=queue, force=force) as action:
+            # The server only deletes a paused queue, and deletes one batch of keys in each call.
             jobs.pause()
             verdict = jobs.obliterate(force=force)
             while isinstance(verdict, MoreToObliterate):

@@ -1,4 +1,8 @@
-"""The `echomq schedule` commands."""
+"""The `echomq schedule` commands.
+
+A *schedule* is stored in a queue on the server, and enqueues a job whenever its *trigger*, a cron expression or an
+interval, is due. Each due time is a *tick*. A *misfire* is a tick that was missed, such as while no worker was running.
+"""
 
 from itertools import islice
 from typing import Annotated, Final, NoReturn
@@ -71,6 +75,7 @@ def list_schedules(
     is_complete = True
     with open_app(url, namespace, only_reads=True) as app:
         for name in app.inspector().queues() if queue is None else [queue]:
+            # `room` is how many more rows fit. Reading one more than that shows whether the list is cut off.
             client, room = app.schedules(name), limit - len(rows)
             now_ms = _server_time_ms(client)
             schedules = list(islice(client.list_all(limit=min(room + 1, MAX_BATCH_SIZE)), room + 1))
@@ -220,6 +225,7 @@ def add(
         open_app(url, namespace, adds_jobs=True) as app,
         app.audit_log().action("add_schedule", queue=queue, name=name),
     ):
+        # If the payload names a task, reject it if enqueueing by name would bypass the task's `limit` or `unique`.
         state_of(app).backend.sync.references.check_payload(schedule.payload, queue)
         (verdict,) = register_schedules(app.schedules(queue), [schedule])
     next_at = format_timestamp(verdict.next_at_ms)
@@ -229,6 +235,7 @@ def add(
 
 
 def _build_payload(task: str | None, args: str | None, payload: str | None) -> bytes:
+    """Return the payload of the schedule's jobs: either `--payload` as it is, or a call of `--task` with `--args`."""
     if task is None:
         if args is not None:
             raise ValidationError("--args requires --task")
@@ -237,10 +244,13 @@ def _build_payload(task: str | None, args: str | None, payload: str | None) -> b
         raise ValidationError("--payload cannot be combined with --task")
     try:
         arguments = msgspec.json.decode(args or "{}", type=dict[str, msgspec.Raw])
+        # The envelope is the JSON object from which a worker reads a task call. `by_name` says that the task's options
+        # were not known here, and `scheduled` says that the payload belongs to a schedule.
         envelope = msgspec.json.encode({"task": task, "by_name": True, "args": arguments, "scheduled": True})
     except (msgspec.DecodeError, UnicodeError):
         raise InvalidOptionError("--args", args, 'a JSON object such as {"user": 7}') from None
     try:
+        # Decode the envelope as a worker would, which validates the task name.
         decode_envelope(envelope)
     except DecodeError:
         raise InvalidOptionError("--task", task, "a task name of 1 to 128 characters") from None
@@ -344,6 +354,7 @@ def _raise_not_found(app: EchoMQ, queue: str, name: str) -> NoReturn:
 
 
 def _server_time_ms(client: Schedules) -> int:
+    """Return the time on the server's clock, which is part of every page of schedules."""
     return client.list(limit=1).now_ms
 
 

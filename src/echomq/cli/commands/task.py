@@ -1,4 +1,8 @@
-"""`echomq task list`, and what the `echomq queue` commands do with `--task`."""
+"""`echomq task list`, and what the `echomq queue` commands do with `--task`.
+
+`pause`, `resume` and `set_limits` are not commands themselves. `echomq queue pause mail --task shop.send`, for example,
+calls `pause`. A task's limits are either *declared* in its code or set by an operator, and both kinds apply.
+"""
 
 from typing import Annotated, Any
 
@@ -71,7 +75,10 @@ def set_limits(app: EchoMQ, queue: str, task: str, changes: dict[str, Any], *, j
 
 
 def _warn_if_task_unknown(app: EchoMQ, queue: str, task: str) -> bool:
-    """Print a warning and return True if the queue is unknown, or has workers but none with the task."""
+    """Print a warning and return True if the task name or the queue name may be mistyped.
+
+    Running workers report the tasks that they know. If the queue has no such reports, only its own name can be checked.
+    """
     names = {name for worker in app.inspector().workers(queue) for name in (*worker.tasks, *worker.aliases)}
     if not names:
         return warn_if_queue_unknown(app, queue)
@@ -81,6 +88,7 @@ def _warn_if_task_unknown(app: EchoMQ, queue: str, task: str) -> bool:
 
 
 def _print_rule(app: EchoMQ, queue: str, task: str, *, json: bool) -> None:
+    """Print the pause and limits that an operator has set for a task, without those declared in code."""
     rules = [info for info in app.jobs(queue).get_task_limits() if info.task == task and not info.is_declared]
     print_record(_row(queue, rules[0] if rules else TaskLimitInfo(task=task), json=json), json=json)
 
@@ -99,6 +107,7 @@ def _statistics_row(stats: TaskStats, *, json: bool) -> Record:
     elif stats.cpu_time is None:
         row["cpu_time"] = "not measured"
     elif stats.run and stats.cpu_attempts < stats.run.count:
+        # The CPU time was only measured for some of the attempts.
         row["cpu_time"] = f"at least {row['cpu_time']}"
     return row
 

@@ -1,4 +1,12 @@
-"""The `echomq workers` commands."""
+"""The `echomq workers` commands, which list and control running workers through the server.
+
+Each worker process regularly reports its state to the server, and is one `WorkerInfo` here. The processes that one
+`echomq worker` command has started share its *slots*, the number of jobs that may run at once. A request such as
+`pause` applies to all of those processes. The command waits for each process to confirm, and exits with code 1 unless
+all have applied the request.
+
+`echomq top` reuses the formatting functions at the end of this module.
+"""
 
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from contextlib import contextmanager
@@ -34,6 +42,7 @@ from echomq.features.admin.workers.control_sync import find_workers
 from echomq.features.admin.workers.grouping import count_workers, describe_outcomes, find_shared
 
 
+# Makes `echomq workers` and `echomq workers --json` run the `list` subcommand.
 class _ListByDefault(TyperGroup):
     def parse_args(self, ctx: Any, args: list[str]) -> list[str]:
         has_verb = bool(args) and (args[0] in ctx.help_option_names or not args[0].startswith("-"))
@@ -104,6 +113,8 @@ def resume(
 
 
 def _add_shutdown_command(verb: str, request: Callable[..., dict[str, ControlOutcome]], help_text: str) -> None:
+    """Register `drain` or `stop`, which differ only in their request and their help text."""
+
     def shut_down(
         names: _Names = None,
         *,
@@ -189,6 +200,7 @@ def _select(
     url: str | None, namespace: str | None, names: Sequence[str] | None, queue: str | None, *, everyone: bool
 ) -> Iterator[tuple[EchoMQ, list[WorkerInfo]]]:
     """Connect, and find the workers that a command's arguments select."""
+    # Require either --all or a selection by name or queue, but not both.
     if everyone == bool(names or queue):
         message = "name the workers, as in `web-1:4242` or `--queue mail`, or else pass --all"
         raise CommandError(message, ExitCode.USAGE)

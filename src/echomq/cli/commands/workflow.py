@@ -1,4 +1,9 @@
-"""The `echomq workflow` commands."""
+"""The `echomq workflow` commands.
+
+A *workflow* is a graph of jobs, called *nodes*, in which a node starts after the nodes that it depends on. A node's
+`Trigger` says which outcome of a dependency it needs. A *stage* is one row of `echomq workflow show`, and can stand for
+many nodes: 1,000 `resize` jobs followed by one `publish` job are two stages.
+"""
 
 from typing import Annotated, Final
 
@@ -76,6 +81,7 @@ def show(
     """
     with open_app(url, namespace, only_reads=True) as app:
         info = _find(app, workflow_id, queue)
+        # The scan yields a summary of the nodes read so far after each batch. Keep the last, complete summary.
         *_, outline = (so_far for so_far, _ in scan_workflow(app.workflows(info.queue), info))
         failed = app.workflows(info.queue).nodes(info.workflow_id, info.reported_failures)
     record: Record = {

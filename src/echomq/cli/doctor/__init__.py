@@ -1,5 +1,6 @@
-"""Server diagnostics for `echomq doctor`.
+"""The checks of `echomq doctor`.
 
-`collect` queries the server and returns a `ServerSnapshot`. The `*_checks` modules are pure functions from a snapshot
-to a `Finding`, and `diagnose` runs them in display order.
+`collect` queries one server and returns a `ServerSnapshot`, and `deployment` does so for every node. Most `*_checks`
+modules hold pure functions from a snapshot to a `Finding`, which `diagnose` runs in display order. The exceptions are
+`key_checks` and `queue_checks`, which query the server themselves and are called directly by the command.
 """

@@ -1,4 +1,12 @@
-"""Checks for the connected user's ACL permissions."""
+"""The checks of `echomq doctor` for the connected user's ACL permissions.
+
+`collect.py` has already asked the server which commands and keys the user may use. These functions compare the answers
+with what the user's *role* (producer, worker or admin) needs. A command is *denied* if the ACL forbids it, and *absent*
+if the server does not have it. A gap that stops jobs is reported as a problem, and any other gap as a note.
+
+Key permissions are checked for one queue. Without `--queue`, that is a *sample queue* with a made-up name. The
+*deployment* keys, `{emq}:*`, are shared by all queues.
+"""
 
 from collections.abc import Sequence
 from typing import Final
@@ -30,9 +38,12 @@ _OPTIONAL_COMMANDS: Final = {
 }
 _CHANNEL_COMMANDS: Final = frozenset({"publish", "subscribe"})
 _CLUSTER_COMMANDS: Final = frozenset({"cluster|slots", "cluster|info", "asking"})
+# Commands that are not reported when they are denied or absent.
 _HARMLESS: Final = {
-    Permission.DENIED: ("select", "client|setname"),  # The handshake succeeded without them.
-    Permission.ABSENT: (*NEWER_COMMANDS, "wait"),  # Clients report a durability level that the server cannot provide.
+    # Only the handshake uses these commands, and the doctor's own handshake has succeeded without them.
+    Permission.DENIED: ("select", "client|setname"),
+    # A supported server may lack these commands. If a client's durability level needs one, the client reports that.
+    Permission.ABSENT: (*NEWER_COMMANDS, "wait"),
 }
 _DIAGNOSTIC_ONLY: Final = frozenset({"info", "cluster|nodes", "acl|whoami"})
 _MAX_LISTED_KEYS: Final = 4
@@ -76,6 +87,7 @@ def check_permissions(snapshot: ServerSnapshot) -> Finding:
         actions.append(f"ACL SETUSER {user} {' '.join(rules)}")
         if blockers:
             actions.append(_PARTIAL_WRITE_WARNING)
+    # The worker role is the default. If only worker commands are denied, the user may be meant as a producer.
     if acl.role is Role.WORKER and blockers and denied and set(denied).isdisjoint(role_commands(Role.PRODUCER)):
         actions.append("If this user only enqueues jobs, run `echomq doctor --role producer` instead")
     if _is_inconclusive(acl):
@@ -94,7 +106,7 @@ def _is_inconclusive(acl: AclPermissions) -> bool:
 
 
 def _needed_commands(snapshot: ServerSnapshot, permission: Permission) -> list[str]:
-    """Return the commands with this permission, except those that the user does not need."""
+    """Return the commands that the user needs and whose check gave `permission`, which is `DENIED` or `ABSENT`."""
     acl = snapshot.permissions
     ignored = {*_HARMLESS[permission], *_DIAGNOSTIC_ONLY}
     if snapshot.hello.get("mode") != "cluster":
@@ -112,7 +124,8 @@ def _missing_rules(acl: AclPermissions, denied: Sequence[str]) -> list[str]:
     if acl.deployment is Permission.DENIED:
         rules.append(f"~{DEPLOYMENT_PATTERN}")
     if not _CHANNEL_COMMANDS.isdisjoint(denied):
-        rules += [f"&{pattern}" for pattern in patterns]  # Either the command or the channel may be denied.
+        # The check cannot tell whether the command or its channel was denied, so grant both.
+        rules += [f"&{pattern}" for pattern in patterns]
     return rules + [f"+{name}" for name in denied]
 
 

@@ -1,6 +1,10 @@
-"""Collect a `ServerSnapshot` using read-only commands.
+"""Collect the `ServerSnapshot` that the checks of `echomq doctor` examine, using read-only commands.
 
 No administrator permissions are required. If the server rejects a command, its data is left out of the snapshot.
+
+The first half of the module reads HELLO, INFO, CONFIG and the like. The second half finds out what the user's ACL
+allows. It passes *samples*, which are complete command lines such as `hget <key> x`, to the server's permission check
+without running them.
 """
 
 import platform
@@ -64,7 +68,7 @@ class _Prober:
 
     def send(self, command: str, *args: bytes | str | int) -> Reply:
         if self.permissions and self.permissions.for_command(command.lower().replace(" ", "|")) is Permission.DENIED:
-            # Sending it would add an entry to the ACL log, which operators alert on.
+            # The command is known to be denied. Sending it would add an entry to the ACL log, which operators alert on.
             self.errors[command] = NoPermissionError("NOPERM", operation=command)
             return None
         try:
@@ -121,7 +125,9 @@ def collect_snapshot(
         script_restrictions=_script_restrictions(sender, permissions),
         rejected_commands=tuple(prober.errors),
     )
-    if snapshot.count_copying_replicas():  # A healthy replica looks the same until it has reported its first write.
+    # A healthy replica looks as if it were still copying the data until it has reported its first write. Wait for its
+    # next report, and read INFO again.
+    if snapshot.count_copying_replicas():
         SYSTEM_CLOCK.sleep(_REPLICA_REPORT_WAIT_S)
         snapshot = replace(snapshot, info=_read_info(prober))
     return snapshot
@@ -170,7 +176,11 @@ def _migrating_slots(prober: _Prober) -> tuple[int, ...]:
 
 
 def _script_restrictions(sender: CommandSender, permissions: AclPermissions) -> tuple[str, ...]:
-    """Return the commands that the server forbids in scripts. A cluster node without the `{emq}` slot reports none."""
+    """Return the commands that the server forbids in scripts although the ACL allows them.
+
+    The test script uses a `{emq}` key. It fails on a cluster node that does not own that key's slot, so such a node
+    reports no restrictions.
+    """
     if Permission.DENIED in (permissions.deployment, permissions.for_command("eval")):
         return ()
     try:
@@ -234,7 +244,9 @@ end
 return results
 """
 
-# The GET reads an undeclared key. A slot migration also makes that fail, but with a known message.
+# Tries three things that echomq's scripts need and that some servers forbid: TIME, SCAN, and reading a key that is not
+# declared in KEYS (the GET). Commands that the ACL denies are skipped. The GET also fails during a slot migration, with
+# "non local key", which is not a restriction.
 _RESTRICTIONS_SCRIPT: Final = """
 local refused = {}
 for _, command in ipairs({ { 'TIME' }, { 'SCAN', '0', 'COUNT', '1' }, { 'GET', ARGV[1] } }) do
@@ -249,6 +261,7 @@ return refused
 
 _KEY, _CHANNEL = "<key>", "<channel>"
 
+# A sample for each command of echomq's optional server module, with the right number of keys and arguments.
 _MODULE_SAMPLES: Final = {
     f"emq.{transition.name}": (
         f"emq.{transition.name}",
@@ -259,9 +272,11 @@ _MODULE_SAMPLES: Final = {
     if transition.name in NATIVE_COMMANDS
 }
 
-_CONFIG_SAMPLE: Final = {"config|get": ("config", "get", "x")}  # In no role, because it can read passwords.
+# No role includes CONFIG GET, because it can read passwords. The doctor uses it if it is allowed.
+_CONFIG_SAMPLE: Final = {"config|get": ("config", "get", "x")}
 _WRITES: Final = tuple(SAMPLE_INVOCATIONS[name] for name in ("set", "hset", "zadd", "lpush", "sadd", "del", "unlink"))
 _READS: Final = tuple(SAMPLE_INVOCATIONS[name] for name in ("get", "hget", "hgetall", "zrange", "zscore", "lrange"))
+# The `_access_level` of a key that the user can both read and write.
 _FULL_ACCESS: Final = 2
 _SAMPLE_QUEUE: Final = "doctor"
 
@@ -318,6 +333,7 @@ def _probe_permissions(prober: _Prober, queue: str | None, namespace: str | None
     if results is None:
         return unknown
 
+    # `results` has one run of `size` answers for each key, in the order of `targets`.
     size = len(samples)
     access = {pattern: _access_level(results[i * size : (i + 1) * size]) for i, pattern in enumerate(targets)}
     best = max(targets, key=lambda pattern: access[pattern])
@@ -339,7 +355,7 @@ def _probe_commands(prober: _Prober, keys: QueueKeys, accessible_key: bytes | No
     results = _acl_check(prober, [_fill_in(sample, accessible_key or keys.wake, keys) for sample in samples.values()])
     commands = dict(zip(samples, results or [], strict=False))
     if accessible_key is None:
-        # A denial may be caused by the key rather than by the command.
+        # The user can access none of the keys, so a denial may be caused by the key rather than by the command.
         keyed = [name for name in commands if _KEY in samples[name]]
         commands |= {name: Permission.UNKNOWN for name in keyed if commands[name] is Permission.DENIED}
     return commands
@@ -352,11 +368,12 @@ def _fill_in(sample: Sequence[str], key: bytes, keys: QueueKeys) -> list[str]:
 
 def _access_level(results: Sequence[Permission]) -> int:
     """Score a key with one point for write access and one for read access."""
-    # One granted command is proof enough: the others may be denied regardless of the key.
+    # One granted command proves access to the key. The other commands may be denied whatever their key is.
     return (Permission.GRANTED in results[: len(_WRITES)]) + (Permission.GRANTED in results[len(_WRITES) :])
 
 
 def _acl_check(prober: _Prober, commands: Sequence[Sequence[str]]) -> list[Permission] | None:
+    """Ask the server whether the user may run each command. Return None if the server cannot say."""
     results: list[Permission] = []
     for batch in split_batches(commands, len, args_per_item=1 + max(map(len, commands))):
         args = [word for command in batch for word in (str(len(command)), *command)]

@@ -1,4 +1,8 @@
-"""Collect a `DeploymentSnapshot` from every primary and sentinel."""
+"""Collect a `DeploymentSnapshot` from every primary and sentinel, for the checks of `echomq doctor`.
+
+A standalone server counts as one primary. A node that does not reply is recorded in the snapshot, so that the doctor
+can still report on the other nodes.
+"""
 
 from collections.abc import Callable
 from contextlib import closing
@@ -47,6 +51,7 @@ def collect_deployment(
     primaries: dict[str, ServerSnapshot] = {}
     unreachable: dict[str, EchoMQError] = {}
     for node in nodes:
+        # A single server keeps the name under which the user knows it. Other nodes are named by their addresses.
         name = location.name if node == location.address and len(nodes) == 1 else str(node)
         try:
             primaries[node.location] = collect(_NodeSender(connector, node), replace(location, name=name, address=node))
@@ -75,7 +80,7 @@ def _probe_sentinel(node: Address, service: str) -> SentinelSnapshot:
         details = quorum = replicas = stale.error
     except EchoMQError as error:
         details = quorum = replicas = error
-    # Finding the primary needs none of these commands, so a sentinel that denies them is healthy.
+    # NOPERM does not count as a failure, because clients need none of these three commands to find the primary.
     if isinstance(details, EchoMQError) or (isinstance(details, ErrorReply) and details.code != "NOPERM"):
         reason = details.text if isinstance(details, ErrorReply) else str(details)
         return SentinelSnapshot(name=node.location, error=reason.rstrip("."))

@@ -1,4 +1,8 @@
-"""Run all checks against a deployment snapshot."""
+"""Run the checks of `echomq doctor` against the data collected from the servers. No I/O.
+
+A topology check looks at all nodes together, and a server check runs once for each primary. Each check returns a
+`Finding` (ok, a note or a problem), or None if it has nothing to say.
+"""
 
 from collections.abc import Callable, Iterator, Mapping
 from dataclasses import replace
@@ -42,6 +46,7 @@ def diagnose(deployment: DeploymentSnapshot) -> list[Finding]:
     findings = [finding for check in _TOPOLOGY_CHECKS if (finding := check(deployment)) is not None]
     findings += [server_checks.connection_failure(name, error) for name, error in deployment.unreachable.items()]
     for server_check in _SERVER_CHECKS:
+        # Only one primary of a cluster stores the protocol version, so `check_version` skips the other primaries.
         by_node = {
             name: finding
             for name, snapshot in deployment.primaries.items()
@@ -53,7 +58,11 @@ def diagnose(deployment: DeploymentSnapshot) -> list[Finding]:
 
 
 def _merge(by_node: Mapping[str, Finding], primaries: int) -> Iterator[Finding]:
-    """Report each distinct note or problem once, with its nodes. If there is none, report one node's result."""
+    """Combine the findings of one check on all primaries of a cluster.
+
+    Each distinct note or problem is reported once. The message is prefixed with the affected nodes, unless all
+    primaries are affected or the message already names the node. If every finding is ok, only one of them is reported.
+    """
     groups: dict[tuple[str, tuple[str, ...]], list[str]] = {}
     flagged = {name: finding for name, finding in by_node.items() if finding.level is not Level.OK}
     for name, finding in (flagged or by_node).items():

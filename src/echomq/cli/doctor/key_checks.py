@@ -1,6 +1,14 @@
-"""Find the corrupt keys that make calls fail, and say how to cure each.
+"""Find the corrupt keys that make calls fail, and say how to cure each. `echomq doctor` calls `check_keys`.
 
-The keys of single jobs are left out, because a corrupt job is dead-lettered and holds up no other.
+A key is corrupt if it has the wrong type, or if it is a hash with a malformed setting or counter. For example, if
+another application runs `SET emq:{mail}:pending x`, every call that needs this sorted set fails. The keys of single
+jobs are not checked, because a corrupt job is dead-lettered and holds up no other job.
+
+The keys of a queue share a *prefix*, such as `emq:{mail}:`. A queue that is split into *shards* has one prefix for each
+shard, and global keys have the prefix `{emq}:`. Keys with fixed names are checked directly. SCAN finds the other keys,
+such as those of *lanes* (sub-queues, often one for each customer) and *gates* (which enforce the limits of tasks).
+
+An *entry* is the name under which the tables below list a key. The entry of `emq:{mail}:g:acme:pending` is `g:`.
 """
 
 import re
@@ -29,7 +37,8 @@ def _by_name(**names_by_type: str) -> dict[str, str]:
     return {name: key_type for key_type, names in names_by_type.items() for name in names.split()}
 
 
-# A name that ends with a colon stands for all keys that start with it. A test compares these with the reference.
+# The expected type of each key, by its name after the prefix. A name that ends with a colon stands for all keys that
+# start with that name. A test compares both tables with the documented keys.
 QUEUE_KEY_TYPES: Final = _by_name(
     zset="""
         pending active schedule dead dead:cancelled cancelled g: lanes share:line share:idle gpauses throttled
@@ -58,18 +67,21 @@ GLOBAL_KEY_TYPES: Final = _by_name(
     list="audit audit:",
     string="worker: tasks: bucket:",
 )
+# For each type, a read command that fails with WRONGTYPE on a key of any other type.
 _TYPE_CHECKS: Final = {"zset": "ZCARD", "hash": "HLEN", "list": "LLEN", "set": "SCARD", "string": "GET"}
 
 _COUNTER: Final = rb"0|[1-9]\d{0,14}|-[1-9]\d{0,13}"
 _CONCURRENCY: Final = rb"-?\d+"
+# For example, `600 60000 5` allows 600 starts in 60,000 ms, with a burst of 5.
 _RATE: Final = rb"(?P<count>[1-9]\d*) (?P<period_ms>[1-9]\d*) (?P<burst>[1-9]\d*)|unlimited"
 _MAX_BACKLOG: Final = rb"-?\d+|unlimited"
 _MAX_RATE_COUNT: Final = 1e12
 _MAX_BURST_TIMES_PERIOD: Final = 5e14
-# The values that the scripts accept, by hash and field. None stands for the field of any lane.
+# The values that echomq's Lua scripts accept, by hash and field. The hashes that have one field for each lane use None,
+# which matches any field.
 _FORMATS: Final[Mapping[str, Mapping[bytes | None, bytes]]] = {
     "gactive": {None: _COUNTER},
-    "glimit": {None: _CONCURRENCY, b"": rb".*"},  # The empty field is only a marker.
+    "glimit": {None: _CONCURRENCY, b"": rb".*"},  # The empty field only marks that lanes have other limits.
     "grate": {None: _RATE},
     "gbacklog": {None: _MAX_BACKLOG},
     "backlog": {b"max": _MAX_BACKLOG, b"lane_max": _MAX_BACKLOG},
@@ -80,9 +92,12 @@ _FORMATS: Final[Mapping[str, Mapping[bytes | None, bytes]]] = {
     },
 }
 
+# Keys that can hold limits which the application declares in code, and which a worker can store again.
 _DECLARED: Final = "meta glimit gweight gdefaults grate backlog gbacklog"
+# Keys that hold jobs back. Deleting one would let those jobs start, so the queue is paused during the cure.
 _NEEDS_PAUSE: Final = "paused glimit gdefaults grate gpauses gate_rules gate:line:"
-# The steps of all cures in the order to do them, each with the keys that need it, or None for every key.
+# The steps of all cures, in the order in which the operator should do them. Each step is a pair: the entries whose cure
+# includes the step (None for every key), and the instruction to print.
 _STEPS: Final = (
     (_NEEDS_PAUSE, "Keep jobs from starting until the cure is complete: echomq queue pause {queue}"),
     ("meta", "Keep jobs from starting until the cure is complete: echomq workers pause --queue {queue}"),
@@ -118,15 +133,16 @@ _STEPS: Final = (
     ("meta", "Let jobs start again: echomq workers resume --queue {queue}"),
 )
 
-# The pattern leaves out the keys that start with `job:`, which are the most numerous.
-# Only the admin role has SCAN. Trying it without permission would add an entry to the ACL log.
+# Returns one page of SCAN, or nil if the user may not run SCAN, which only echomq's admin role may. The script asks
+# first, because a denied command would add an entry to the ACL log. The pattern leaves out the keys whose name after
+# the prefix starts with `job:`, which are the most numerous.
 _SCAN_SCRIPT: Final = """
 if not redis.acl_check_cmd('SCAN', '0') then return false end
 return redis.call('SCAN', ARGV[1], 'MATCH', '*}:[^j]*', 'COUNT', ARGV[2])
 """
 
-# ARGV has a read command for each key, since no role has TYPE. The reply lists the keys of a wrong type, and then the
-# hashes whose fields can be checked.
+# Tests the type of KEYS[i] by running the read command ARGV[i], because echomq's ACL roles do not include TYPE. The
+# reply has two lists: the keys of a wrong type, and the non-empty hashes whose fields the user may scan.
 _CHECK_SCRIPT: Final = """
 local wrong, hashes = {}, {}
 for i, key in ipairs(KEYS) do
@@ -145,6 +161,7 @@ _FIELDS_SCRIPT: Final = "return redis.call('HSCAN', KEYS[1], ARGV[1], 'COUNT', A
 
 def check_keys(app: EchoMQ, queue: str | None) -> Iterator[Finding]:
     """Report corrupt global keys, and those of one queue or of every registered queue."""
+    # Maps each prefix to the name of its queue, or to None for the global keys.
     queues = {_GLOBAL_PREFIX: None, **_list_prefixes(app, queue)}
     by_server = defaultdict[Address, dict[bytes, str | None]](dict)
     for prefix, name in queues.items():
@@ -162,7 +179,11 @@ def find_entry(key: bytes, types: Mapping[str, str]) -> str | None:
 
 
 def _list_prefixes(app: EchoMQ, queue: str | None) -> dict[bytes, str]:
-    """Map the key prefix of each shard to its queue. The keys that list queues and shards may be corrupt too."""
+    """Map the key prefix of each shard to its queue.
+
+    The keys that list the queues and their shards may be corrupt too. Without the list of queues, no queue is checked.
+    Without a queue's shard count, the queue is treated as unsharded.
+    """
     try:
         names = app.inspector().queues() if queue is None else [queue]
     except WrongTypeError:
@@ -181,11 +202,12 @@ def _check_server(app: EchoMQ, queues: Mapping[bytes, str | None], *, is_bounded
     """Check the keys with fixed names, and then scan for the others, such as those of lanes and gates."""
     fixed = {prefix + name.encode() for prefix in queues for name in _types_of(prefix) if not name.endswith(":")}
     yield from _check_batch(app, queues, fixed)
+    # `route` is any prefix on this server. Passing it as a key sends the script to the right cluster node.
     connections, route, cursor, scanned = state_of(app).session.sync, next(iter(queues)), b"0", 0
     while not is_bounded or scanned < _MAX_SCANNED_KEYS:
         try:
             reply = connections.command("EVAL", _SCAN_SCRIPT, 1, route, cursor, _KEYS_PER_SCAN, key=route)
-        except ServerError:  # The check `scripts` reports a server that forbids SCAN.
+        except ServerError:  # If the server forbids SCAN in scripts, `check_scripts` reports that.
             return
         if reply is None:
             message = "This user may not run SCAN, so the keys of single lanes, limits and workflows were not checked."
@@ -205,7 +227,8 @@ def _incomplete(message: str, *actions: str) -> Finding:
 
 
 def _check_batch(app: EchoMQ, queues: Mapping[bytes, str | None], keys: Iterable[bytes]) -> Iterator[Finding]:
-    entries = defaultdict[bytes, dict[bytes, str]](dict)  # A script can only read the keys of one prefix.
+    # Group the keys by prefix, because in a cluster all keys of one script call must be in the same slot.
+    entries = defaultdict[bytes, dict[bytes, str]](dict)
     for key in sorted(keys):
         prefix = key.partition(b"}:")[0] + b"}:"
         if prefix in queues and (entry := find_entry(key, _types_of(prefix))):
@@ -248,6 +271,7 @@ def _types_of(prefix: bytes) -> Mapping[str, str]:
 
 
 def _describe(found: Sequence[bytes], entry: str, key_type: str, queue: str | None) -> Finding:
+    """Create the finding for `[key]`, which has the wrong type, or for `[key, field]`, whose value is malformed."""
     key, *fields = (part.decode(errors="backslashreplace") for part in found)
     damage = f"The field {fields[0]} of {key} is malformed" if fields else f"The key {key} is not a {key_type}"
     values = {

@@ -1,4 +1,10 @@
-"""Checks for the native module: whether clients use it, and how to install it."""
+"""The checks of `echomq doctor` for the native module: whether clients use it, and how to install it.
+
+The *native module* is an optional Valkey module, `emq.so`, whose `EMQ.*` commands replace some of echomq's Lua scripts
+and take less server time. *Dispatch* is a client's choice between the two. The *loaded* module is the one in the
+server, and the *bundled* module is the file that comes with this Python package. A missing module is only a note,
+because all features work without it.
+"""
 
 import re
 import shlex
@@ -26,7 +32,10 @@ _ACL_WARNING: Final = (
 
 
 def advise_build() -> str:
-    """Return how to get the module if this installation lacks it. It cannot be built on Windows."""
+    """Return advice on how to get the module if this installation lacks it.
+
+    The module cannot be built on Windows, so there the advice is to build it on the server host.
+    """
     if IS_WINDOWS:
         return _BUILD_STEP
     return (
@@ -68,6 +77,7 @@ def check_dispatch(snapshot: ServerSnapshot) -> Finding:
 
     missing, denied = _commands_with(snapshot, Permission.ABSENT), _commands_with(snapshot, Permission.DENIED)
     available = len(NATIVE_COMMANDS) - len(missing) - len(denied)
+    # Only report the denied commands that the role needs. A producer, for example, only needs those that enqueue.
     denied = [name for name in denied if name.lower() in native_commands(snapshot.permissions.role)]
     facts |= {
         "dispatch": "module" if available else "scripts",
@@ -140,6 +150,8 @@ def check_module(snapshot: ServerSnapshot) -> Finding | None:
 
 
 def _unstable_path_finding(snapshot: ServerSnapshot, path: Path, facts: Facts) -> Finding | None:
+    # If the server binary is itself installed in a Python environment, it would be removed together with the module, so
+    # copying the module elsewhere would not help.
     if snapshot.location.is_embedded or _is_in_python_env(Path(snapshot.info.get("executable", ""))):
         return None  # The server binary would be removed together with the module.
     if _is_in_python_env(path):
@@ -203,7 +215,8 @@ def _valkey_cli(snapshot: ServerSnapshot) -> str:
     address = snapshot.location.address
     if address.unix_path is not None:
         return f"valkey-cli -s {shlex.quote(address.unix_path)}"
-    if snapshot.hello.get("mode") == "cluster":  # The same advice for every node is reported only once.
+    # Use placeholders in a cluster. The advice is then the same for every node, and is printed only once.
+    if snapshot.hello.get("mode") == "cluster":
         return " ".join(["valkey-cli -h HOST -p PORT", *([] if address.tls is None else ["--tls"])])
     host = [] if snapshot.config.get("enable-module-command") == "local" else ["-h", shlex.quote(address.host)]
     tls = [] if address.tls is None else ["--tls"]

@@ -1,4 +1,12 @@
-"""Checks of the data in queues."""
+"""The checks of `echomq doctor` that read the state of workers and queues.
+
+Unlike the server checks, these functions query the server themselves. The command runs them last, and only if
+`can_read_workers` or `can_read_queues` says, from the findings so far, that the queries can succeed.
+
+The *worker registry* holds the status reports that workers write periodically. A *lane* is a named part of a queue,
+such as the jobs of one customer. The *outbox* is a table in the application's SQL database, whose jobs the workers
+*relay* to the server. The *retention budget* is the memory that the records of finished work may take on one server.
+"""
 
 from collections import defaultdict
 from collections.abc import Iterator, Mapping, Sequence
@@ -23,6 +31,7 @@ _CURES: Final[dict[RetainedKind, str]] = {
     "results": "Shorten the task's `result_ttl`, or return less",
     "dead": "Retry or remove them",
 }
+# `check_health` skips these health codes, because `check_outbox` and `check_readiness` report them in more detail.
 _CHECKED_IN_DETAIL: Final = ("outbox_stalled", "worker_not_ready")
 _MAX_NAMED_WORKERS: Final = 10
 _SILENT_WORKER_SHOWN_MS: Final = 3_600_000
@@ -30,7 +39,8 @@ _SILENT_WORKER_SHOWN_MS: Final = 3_600_000
 
 def can_read_workers(findings: Sequence[Finding]) -> bool:
     """Return whether the worker registry can be read without waiting for a failed node or adding to the ACL log."""
-    is_reachable = any(finding.check == "version" for finding in findings)  # The version's node has the registry.
+    # The registry is on the same node as the protocol version. There is a `version` finding only if that node replied.
+    is_reachable = any(finding.check == "version" for finding in findings)
     failed = {finding.check for finding in findings if finding.level is Level.PROBLEM}
     has_keys = all(
         finding.facts["keys"] == Permission.GRANTED for finding in findings if finding.check == "permissions"
@@ -39,13 +49,13 @@ def can_read_workers(findings: Sequence[Finding]) -> bool:
 
 
 def can_read_queues(findings: Sequence[Finding]) -> bool:
-    """Return whether queues can be read too, which may be on any node."""
+    """Return whether queues can be read too. A queue may be on any node, so every node must be reachable."""
     has_failed_node = any(finding.check == "connection" and finding.level is Level.PROBLEM for finding in findings)
     return can_read_workers(findings) and not has_failed_node
 
 
 def check_readiness(app: EchoMQ, queue: str | None) -> Iterator[Finding]:
-    """Report the workers that say that they cannot work, of one queue or of all."""
+    """Report the workers whose status report says that they cannot run jobs, for one queue or for all queues."""
     workers = [worker for worker in app.inspector().workers(queue) if worker.readiness_error]
     for worker in workers[:_MAX_NAMED_WORKERS]:
         found = describe_unready(worker, len(workers))
@@ -53,9 +63,13 @@ def check_readiness(app: EchoMQ, queue: str | None) -> Iterator[Finding]:
 
 
 def check_silent_workers(app: EchoMQ) -> Iterator[Finding]:
-    """Report the workers whose report has expired. One that cannot write at all leaves no other trace."""
+    """Report the workers whose status report has expired in the last hour.
+
+    A worker that cannot write to the server cannot report an error, so its expired report is the only evidence.
+    """
     state, key = state_of(app), workers_key(app.namespace)
     now_ms = state.backend.sessions.now_ms()
+    # The score of each worker id is the time at which its report expires.
     latest = (now_ms, now_ms - _SILENT_WORKER_SHOWN_MS, "BYSCORE", "REV", "LIMIT", 0, _MAX_NAMED_WORKERS)
     reply = state.session.sync.command("ZRANGE", key, *latest, key=key)
     if isinstance(reply, list) and reply:
@@ -106,9 +120,10 @@ def check_retention(app: EchoMQ, queue: str | None, findings: Sequence[Finding])
     for name in inspector.queues() if queue is None else [queue]:
         for keys in state_of(app).backend.sync.merged_queue(name).list_keys():
             by_server[connections.node_for(keys.base)][name].append(connections.run(measure_records(keys)))
+    # The default budget is a share of `maxmemory`, which the memory check has already read.
     limits = (finding.facts.get("maxmemory_bytes") for finding in findings)
     default = next((ServerMemory(limit).default_budget for limit in limits if isinstance(limit, int) and limit), 0)
-    for queues in by_server.values():  # Each has a budget of its own.
+    for queues in by_server.values():  # Each server has a budget of its own.
         yield from _check_budget({name: merge_memory(found) for name, found in queues.items()}, default)
 
 
@@ -133,7 +148,10 @@ def _check_budget(found: Mapping[str, QueueMemory], default: int) -> Iterator[Fi
 
 
 def check_outbox(app: EchoMQ) -> Iterator[Finding]:
-    """Report the transactional outbox as the workers have read it, or that none does although it is in use."""
+    """Report the state of the outbox, as the workers that relay it have reported it.
+
+    If no worker relays the outbox, report that instead, provided that the outbox has been used recently.
+    """
     if not (statuses := [worker.outbox for worker in app.inspector().workers() if worker.outbox is not None]):
         yield from _check_unrelayed_outbox(app)
         return
@@ -153,9 +171,11 @@ def check_outbox(app: EchoMQ) -> Iterator[Finding]:
 
 
 def _check_unrelayed_outbox(app: EchoMQ) -> Iterator[Finding]:
+    # Producers that use the outbox renew this marker on the server, so its age shows when the outbox was last used.
     age_s = app.shared().get_markers(USE_MARKER, [USE_MARKER]).get(USE_MARKER)
     if age_s is not None and age_s < _OUTBOX_UNUSED_AFTER_S:
-        report = problem if age_s < _OUTBOX_IDLE_AFTER_S else note  # It may have been turned off since.
+        # If the last use was long ago, the application may have turned the outbox off since, so only give a note.
+        report = problem if age_s < _OUTBOX_IDLE_AFTER_S else note
         yield report(
             "outbox",
             f"The outbox was in use {format_rough_duration(int(age_s))} ago, but no live worker relays it. Its table"

@@ -1,4 +1,9 @@
-"""Checks for connectivity, compatibility, durability and capacity."""
+"""The checks of `echomq doctor` for one server's connectivity, compatibility, durability and capacity.
+
+Each `check_*` function examines a `ServerSnapshot` without any I/O, and returns a `Finding`: ok, a note, or a problem
+if jobs can be lost or rejected. It returns None if it has nothing to report, usually because the server did not provide
+the data. The `facts` of a finding appear in the `--json` output.
+"""
 
 import re
 from typing import Final
@@ -72,6 +77,7 @@ def check_server(snapshot: ServerSnapshot) -> Finding:
         action = f"Upgrade the server. echomq is tested with {join_words(TESTED_SERVERS)}"
         return problem("server", message, action, **facts)
     remarks: list[str] = []
+    # The trailing dots make "Valkey 8.1" match 8.1.3, but not 8.10.
     if not any(f"{name} {version}.".startswith(f"{tested}.") for tested in TESTED_SERVERS):
         remarks.append(f"echomq is only tested with {join_words(TESTED_SERVERS)}.")
     if snapshot.resp == 2:
@@ -176,7 +182,7 @@ def _eviction_finding(policy: str, facts: Facts, *, has_limit: bool, evicted: in
 
 
 def check_encoding(snapshot: ServerSnapshot) -> Finding | None:
-    """Check that job rows with ordinary payloads stay in the server's compact hash encoding."""
+    """Check that the hash of a job with an ordinary payload stays in the server's compact encoding."""
     limit = snapshot.config_int("hash-max-listpack-value")
     if limit is None:
         return None
@@ -253,9 +259,11 @@ def _primary_finding(snapshot: ServerSnapshot) -> Finding:
     message = "Primary" if replicas is None else f"Primary with {pluralize(replicas, 'replica')}"
     if "INFO" in snapshot.rejected_commands and required != 0:
         return ok("role", f"{message}. Could not check whether writes require replicas.", **facts)
-    if in_sync is None or required == 0:  # The server only reports `in_sync` if it requires replicas.
+    # INFO only has `min_slaves_good_slaves` if the server requires replicas for writes.
+    if in_sync is None or required == 0:
         return ok("role", f"{message}, accepting writes.", **facts)
     message += f", {in_sync:,} in sync (min-replicas-to-write {required or 'unknown'})."
+    # `required` is None if CONFIG GET was rejected. The server then requires at least one replica.
     if in_sync < (required or 1):
         message += " All writes fail with NOREPLICAS, so jobs cannot be enqueued or run."
         return problem("role", message, "Restore the replicas, or lower min-replicas-to-write", **facts)

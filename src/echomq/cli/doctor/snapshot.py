@@ -1,4 +1,8 @@
-"""The input and output of the doctor's checks: a server snapshot and findings."""
+"""The input and output of the checks of `echomq doctor`.
+
+A *snapshot* holds what the doctor has read from a server, a sentinel or all nodes together. A check examines a snapshot
+and returns a `Finding`, which the command prints. The *native module* is echomq's optional Valkey module.
+"""
 
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, field
@@ -93,7 +97,7 @@ class ServerSnapshot:
     resp: int
     version: bytes | None  # The protocol version stored on the server.
     accepted_versions: tuple[str, ...]
-    is_accepted: bool
+    is_accepted: bool  # Whether `version` is among the protocol versions that this client accepts.
     round_trip_ms: float
     clock_ahead_ms: int | None  # Server clock minus local clock.
     hello: Mapping[str, str]
@@ -101,9 +105,9 @@ class ServerSnapshot:
     bundled_module: BundledModule
     info: Mapping[str, str]
     config: Mapping[str, str]
-    cluster: Mapping[str, str]
+    cluster: Mapping[str, str]  # The fields of CLUSTER INFO. Empty outside a cluster.
     permissions: AclPermissions
-    rejected_commands: tuple[str, ...]
+    rejected_commands: tuple[str, ...]  # The doctor's own queries that failed or were denied, such as "CONFIG GET".
     migrating_slots: tuple[int, ...] = ()
     script_restrictions: tuple[str, ...] = ()  # Commands that the ACL allows, but that fail in a script.
 
@@ -112,7 +116,7 @@ class ServerSnapshot:
         return _parse_int(self.info.get(name, ""))
 
     def count_copying_replicas(self) -> int:
-        """Return how many of the connected replicas are receiving or loading their copy."""
+        """Return how many of the connected replicas are still receiving or loading the primary's data."""
         info = "\n".join(f"{name}:{value}" for name, value in self.info.items())
         return sum(replica.is_copying for replica in parse_replication_info(info.encode()))
 

@@ -1,4 +1,8 @@
-"""Checks for Sentinel and Cluster deployments as a whole."""
+"""The checks of `echomq doctor` that look at all nodes together: Sentinel, Cluster and replication.
+
+Each `check_*` function examines a `DeploymentSnapshot` without any I/O. It returns a `Finding` (ok, a note or a
+problem), or None if the check does not apply or has nothing to report.
+"""
 
 from typing import Final
 
@@ -8,7 +12,9 @@ from echomq.connector.options import DURABILITY_VARIABLE
 from echomq.protocol.keys import SLOT_COUNT
 
 _MIN_VOTERS: Final = 3  # The smallest group that keeps a majority after losing one member.
-_MAX_DETECTION_MS: Final = 15_000  # Leaves 5 of the 20 seconds of enqueue retries for the election and promotion.
+# By default, a client retries an enqueue for 20 seconds. Detecting a failure in 15 leaves 5 seconds for the sentinels
+# to elect a leader and promote a replica.
+_MAX_DETECTION_MS: Final = 15_000
 
 
 def check_cluster(deployment: DeploymentSnapshot) -> Finding | None:
@@ -68,7 +74,10 @@ def check_replicas(deployment: DeploymentSnapshot) -> Finding | None:
 
 
 def check_durability(deployment: DeploymentSnapshot) -> Finding | None:
-    """Check that clients at the "replicated" level have enough replicas, and can find out which may be promoted."""
+    """Check that the deployment can support `durability="replicated"`, where writes wait for replicas.
+
+    There must be enough replicas, and clients must be able to find out which replicas a failover may promote.
+    """
     durability = deployment.durability
     required = (durability.replicas or 1) if durability.level == "replicated" else 0
     counts = {name: _count_ready_replicas(snapshot) for name, snapshot in deployment.primaries.items()}
@@ -83,6 +92,8 @@ def check_durability(deployment: DeploymentSnapshot) -> Finding | None:
         message = f'With durability="replicated", writes fail: SENTINEL REPLICAS is denied on {join_words(names)}.'
         action = "Grant +sentinel|replicas to the sentinels' user, as `echomq acl sentinel` does"
         return note("durability", message, action, sentinels=names)
+    # Without Sentinel or Cluster, a client cannot find out which replica is promoted. With two or more replicas, a
+    # write is therefore only safe if it waits for all of them.
     replicas = max(snapshot.info_int("connected_slaves") or 0 for snapshot in deployment.primaries.values())
     if deployment.is_cluster or deployment.sentinels or replicas < 2 or durability.replicas == replicas:
         return None
@@ -137,7 +148,10 @@ def check_sentinels(deployment: DeploymentSnapshot) -> Finding | None:
 
 
 def check_failover_time(deployment: DeploymentSnapshot) -> Finding | None:
-    """Check that the sentinels replace a primary before enqueues give up, which they do not by default."""
+    """Check that the sentinels replace a failed primary before clients give up on their enqueues.
+
+    Sentinel's default `down-after-milliseconds` of 30 seconds is too long for that.
+    """
     down_after_ms = max((sentinel.down_after_ms or 0 for sentinel in deployment.sentinels), default=0)
     if down_after_ms <= _MAX_DETECTION_MS:
         return None

@@ -1,4 +1,13 @@
-"""The `echomq job` commands that change one job, several, or all that match a filter."""
+"""The `echomq job` commands that change one job, several, or all that match a filter.
+
+Most command lines go through `_apply`, which finds the jobs, asks for confirmation and then changes them. When `retry`,
+`cancel` or `remove` is given a single job id, a `_*_one` function handles it instead, and explains exactly why the job
+could not be changed.
+
+A *verdict* is the server's decoded reply to a change, such as `Cancelled` or `Gone`. A *lane* is a named part of a
+queue, such as the jobs of one customer. A *durable step* is a part of a task whose result is recorded so that a retry
+skips it, and an *undo* reverses such a step.
+"""
 
 from collections.abc import Sequence
 from contextlib import ExitStack
@@ -255,6 +264,7 @@ def _is_id(text: str) -> bool:
 
 
 def _is_one_job(arguments: Sequence[str]) -> bool:
+    """Return whether the arguments are `ID` or `QUEUE ID`."""
     return [*map(_is_id, arguments)] in ([True], [False, True]) and not is_condition(arguments[0])
 
 
@@ -268,7 +278,9 @@ def _select(
     queue = [] if _is_id(arguments[0]) or is_condition(arguments[0]) else [arguments[0]]
     if [*queue, *ids] != list(arguments):
         raise ValidationError("specify either job ids or a filter, such as `mail dead task:shop.welcome`")
-    if action is BulkAction.ERASE:  # A deleted job can have left data, and the retries of a Celery task share its id.
+    # An erasure does not look the ids up, because a job that is already deleted can have left data behind.
+    if action is BulkAction.ERASE:
+        # Each retry of a Celery task is another job with the same Celery id, so use a filter that finds them all.
         if len(ids) == 1 and is_celery_id(ids[0]):
             return JobFilter(queues=queue, external_id=ids[0])
         return parse_selection(action, ids)
@@ -296,6 +308,7 @@ def _apply(
         def ask(found: BulkProgress) -> bool:
             nonlocal report
             bar.close()
+            # Changing one job by its id needs no prompt, unless it is an erasure or there are notes to read first.
             is_routine = _is_one_job(arguments) and action is not BulkAction.ERASE and not found.notes
             confirm(_describe(request, found), yes=yes or is_routine)
             report = bar.enter_context(progress_bar("Changing jobs"))
@@ -305,7 +318,8 @@ def _apply(
     _print_result(app, request, result, dry_run=dry_run, json=json)
     if action is BulkAction.RUN and result.changed and _is_one_job(arguments):
         job = result.samples[0].record
-        if details := app.inspector().job(job.job_id, queue=job.queue):  # A pause or a limit may still hold it back.
+        # A pause or a limit may still keep the job from running. If so, tell the user why.
+        if details := app.inspector().job(job.job_id, queue=job.queue):
             for reason in redact_errors(details, Redactor()).reasons:
                 notice(reason.message)
 
@@ -325,9 +339,12 @@ def _print_result(app: EchoMQ, request: BulkRequest, result: BulkProgress, *, dr
     print_record(record | {"skipped": result.skipped if json else skipped or None}, json=json)
     if result.window:
         notice(f"ages move with the clock; to act on the period that was counted, replace them with `{result.window}`")
+    # If the user named jobs by id, a skipped job fails the command. With a filter, skipped jobs are expected. The
+    # exceptions are any job that an erasure has left, and a job that this command could not decrypt.
     is_incomplete = bool(result.skipped) if erases else "encrypted" in result.skipped
     if not isinstance(request.jobs, JobFilter) or (is_incomplete and not dry_run):
-        if result.skipped.keys() - {"same_queue"}:  # Such a job is where it should be.
+        # A job that is already in the target queue of a move is not a failure.
+        if result.skipped.keys() - {"same_queue"}:
             raise CommandError(f"not every job could be changed: {skipped}")
     elif not result.selected:
         for queue in request.jobs.queues:
@@ -405,7 +422,8 @@ def _remove_one(app: EchoMQ, jobs: Jobs, job_id: JobId, *, yes: bool, json: bool
         raise CommandError(f"job {job_id} is running and is locked by its worker; stop it with `echomq job cancel`")
     if isinstance(verdict, Locked):
         raise _job_locked(job_id)
-    apply_change(state_of(app).backend.sync.runner, keys, 1)  # A workflow may have lost a node.
+    # If the job was part of a workflow, let that workflow react to the removal now.
+    apply_change(state_of(app).backend.sync.runner, keys, 1)
     print_record({"queue": jobs.queue, "job_id": str(job_id), "removed": True}, json=json)
     if job_state == JobState.ACTIVE:
         notice(
@@ -426,6 +444,7 @@ def _move_to_lane(app: EchoMQ, jobs: Jobs, job_id: JobId, lane: str, *, json: bo
 
 
 def _has_stored_result(jobs: Jobs, job_id: JobId) -> bool:
+    """Return whether a completed job has a result to delete. Without one, `Finished.completed_at_ms` is 0."""
     result = jobs.get_result(job_id)
     return isinstance(result, Finished) and result.completed_at_ms > 0
 

@@ -1,4 +1,4 @@
-"""`echomq job add`."""
+"""`echomq job add`, which enqueues one job without importing the application."""
 
 from typing import Annotated
 
@@ -52,7 +52,9 @@ def add(
     delay_ms = None if delay is None else parse_duration_ms("--delay", delay)
     with open_app(url, namespace, adds_jobs=True) as app:
         jobs, data = app.jobs(queue), read_payload(payload)
+        # If the payload names a task, reject it if enqueueing by name would bypass the task's `limit` or `unique`.
         state_of(app).backend.sync.references.check_payload(data, queue)
+        # Generate the id before sending, so that the user can be told the id if the reply is lost.
         job_id = jobs.mint() if raw_id is None else JobId.parse(raw_id)
         verdict: Enqueued | Scheduled | Duplicate
         with suggest_idempotent_retry(job_id), app.audit_log().action("add_job", queue=queue, job_id=job_id, lane=lane):

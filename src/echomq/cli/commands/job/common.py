@@ -1,4 +1,11 @@
-"""The `echomq job` group, and how its commands find the job that they are given."""
+"""The `echomq job` group, and how its commands find the job that the user names.
+
+A job is named as `[QUEUE] ID`. The id is an echomq id such as `JOB0NgWefAEJfs`, or the id of a Celery task. Without a
+queue, all registered queues are searched.
+
+An unfinished or dead job has a *row*, the hash that stores it. A completed job has no row, but can have a stored result
+or a record in the queue's *history* of completed jobs.
+"""
 
 from collections.abc import Sequence
 
@@ -29,10 +36,13 @@ def duration_s(attempt: Attempt) -> float:
 def get_state(jobs: Jobs, job_id: JobId) -> JobState:
     """Return a job's state, even if its row is corrupt."""
     stored = jobs.get_state(job_id)
+    # A job that the server reports as absent may have completed, or may have been cancelled while it was waiting.
     if stored is StoredState.ABSENT and has_completed(jobs, job_id):
         return JobState.COMPLETED
     if stored is StoredState.ABSENT and isinstance(ending := jobs.get_result(job_id), Failed) and ending.is_cancelled:
         return JobState.CANCELLED
+    # Two stored states need the row to be told apart further: a scheduled job can be delayed or retrying, for example,
+    # and a dead job can be a cancelled one.
     row = jobs.get_jobs([job_id])[0] if stored in (StoredState.SCHEDULED, StoredState.DEAD) else None
     if isinstance(row, StoredJob):
         return to_job_state(stored, row.wait, is_cancelled=row.is_cancelled)
@@ -51,7 +61,8 @@ def resolve_target(app: EchoMQ, target: Sequence[str]) -> tuple[str | None, JobI
     queue, text = target[0] if len(target) > 1 else None, target[-1]
     if text and not text.startswith("JOB"):
         wanted = JobFilter(queues=[queue] if queue else [], external_id=text)
-        if found := app.inspector().jobs(wanted, limit=1).jobs:  # An unfinished job, or else the most recent.
+        # Several jobs can share a Celery id. The search returns an unfinished job, or else the most recent job.
+        if found := app.inspector().jobs(wanted, limit=1).jobs:
             return found[0].record.queue, found[0].record.job_id
         if is_celery_id(text):
             raise job_not_found(app, queue, text)
@@ -59,7 +70,7 @@ def resolve_target(app: EchoMQ, target: Sequence[str]) -> tuple[str | None, JobI
 
 
 def locate(app: EchoMQ, target: Sequence[str]) -> tuple[Jobs, JobId]:
-    """Return the queue and the id of the job to change."""
+    """Return the client for the queue of the job that `[QUEUE] ID` names, and the job's id."""
     queue, job_id = resolve_target(app, target)
     return app.jobs(queue or find_job(app, None, job_id).record.queue), job_id
 

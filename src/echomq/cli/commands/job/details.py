@@ -1,4 +1,8 @@
-"""The `echomq job` commands that read one job."""
+"""`echomq job show` and `echomq job why`, which read one job.
+
+Unless the user passes `--reveal`, a *redactor* hides the secrets in the job's arguments, result, errors and output. A
+*durable step* is a part of a task whose outcome is recorded in the job's *journal*, so that a retry can skip it.
+"""
 
 from collections.abc import Iterator
 from dataclasses import asdict
@@ -67,7 +71,8 @@ def show(
             record["celery_id"] = celery_id
         if celery_id is None or redactor is None:
             payload = payload_fields(found.payload, redactor)
-        else:  # Its payload may contain what `argsrepr` hides.
+        else:
+            # Do not show the raw payload of a Celery task, which may contain values that its `argsrepr` hides.
             payload = {"arguments": _format_arguments(found, redactor)}
         if found.state is JobState.COMPLETED:
             record |= {
@@ -87,11 +92,12 @@ def show(
             record |= {
                 "attempts": found.attempt_count,
                 "max_attempts": job.max_attempts,
+                # Attempts that do not count toward `max_attempts`, apart from those in which the task never started.
                 "uncounted_attempts": job.uncounted - job.unstarted_claims or None,
                 "lane": job.lane,
                 "priority": job.priority if json else job.priority or None,
                 "unique": job.unique_rule,
-                # It is a hash of the arguments, from which a short secret can be guessed.
+                # The deduplication id is a hash of the arguments, from which a short secret could be guessed.
                 "dedup_id": REDACTED if job.dedup_id and redactor and redactor.secret_paths else job.dedup_id,
                 "duplicates": job.duplicates if job.dedup_id else None,
                 "cancel_requested": is_cancelling if json else is_cancelling or None,
@@ -114,7 +120,7 @@ def _print_job(record: Record, found: JobRecord, steps: list[Record], *, json: b
         print_json({**record, "attempt_log": attempt_log, **({"steps": steps} if steps else {})})
         return
     if found.attempts and record.get("last_error") == found.attempts[-1].error:
-        record["last_error"] = None  # It is printed with the attempt.
+        record["last_error"] = None  # The same error is printed below, with the last attempt.
     print_record(record, json=False, multiline=["last_error"])
     print_lines(_describe_attempts(found))
     if steps:
@@ -195,7 +201,7 @@ def why(
 
 
 def _print_logs(app: EchoMQ, queue: str | None, job_id: JobId, *, limit: int, reveal: bool, json: bool) -> None:
-    """Print a job's most recent log lines, oldest first, and then those of each type that it has emitted."""
+    """Print a job's last `limit` log lines, and then the last `limit` lines of each type of output that it emitted."""
     queue = queue or find_job(app, None, job_id).record.queue
     output = state_of(app).backend.sync.stored_output(queue, job_id)
     lines, task, redactor = output.log_lines(), None, None

@@ -1,4 +1,10 @@
-"""The implementation of `echomq job debug`. It needs much of a worker, unlike the other job commands."""
+"""The implementation of `echomq job debug`, which runs a stored job's task in the foreground.
+
+A developer uses the command to reproduce a failure under a debugger. The stored job is only read, but the task's side
+effects are real, so the user has to confirm. The result, output and traceback are printed with secrets hidden.
+
+This code imports much of the worker. It is separate from `debug.py` so that other job commands start quickly.
+"""
 
 import faulthandler
 import traceback
@@ -29,6 +35,7 @@ def debug_job(target: list[str], app_target: str, *, post_mortem: bool, yes: boo
     """Load the application, run the job's task and print the outcome."""
     configure_logging(LogFormat.TEXT, "info", log_completed=False)
     faulthandler.enable(file=2)
+    # The application may read `ECHOMQ_PROCESS_INDEX`, which a worker would have set.
     export_process_index()
     if is_celery_app(loaded := import_target(app_target)):
         _report(*_run_celery_task(loaded, target, yes=yes), post_mortem=post_mortem)
@@ -60,6 +67,7 @@ def _select_job(app: EchoMQ, target: list[str], *, is_celery: bool, yes: bool) -
         raise undecrypted
     if app.registry.keyring.expects_encryption and is_unauthenticated(job.payload):
         raise CommandError(f"job {job.job_id} is not encrypted, so it may be forged; to run it, add `none` to the keys")
+    # Only the job of a Celery task has an external id. The kind of application must match the kind of job.
     if is_celery != (job.external_id is not None):
         kind = "EchoMQ" if is_celery else "Celery"
         raise CommandError(f"job {job.job_id} needs its {kind} application as --app", ExitCode.USAGE)
@@ -80,7 +88,11 @@ def _print_output(task: str | None, type_name: str, value: object, secrets: Secr
 def _redact(
     task: str | None, name: str, value: object, secrets: SecretValues, *, to_text: Callable[[object], str]
 ) -> str:
-    """Format what may be shown of a value. The hook sees it as data, and only its text shows what objects contain."""
+    """Format a value as text with its secrets hidden.
+
+    The redactor and its hook get the original value, so that they can hide fields by name. The text is searched for
+    secrets again afterwards, because `str` or `repr` can reveal what an object contains.
+    """
     return redact(secrets.hide(to_text(Redactor().with_secrets((), secrets).value(task, name, value))))
 
 
@@ -91,6 +103,8 @@ def _report(task: str | None, outcome: Outcome, *, post_mortem: bool) -> None:
     error = unwrap_step_error(outcome.error) or outcome.error
     if isinstance(error, KeyboardInterrupt | BdbQuit):
         raise KeyboardInterrupt
+    # The task has not failed, but wants to continue later. `Suspend` is the kind of `Snooze` that a waiting step
+    # raises.
     if isinstance(error, Snooze):
         reason = "has asked to run later"
         if isinstance(error, Suspend):

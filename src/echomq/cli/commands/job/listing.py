@@ -1,4 +1,7 @@
-"""The `echomq job` commands that list, count and group the jobs that a filter selects."""
+"""`echomq job list` and `echomq job errors`, which list, count and group the jobs that a filter selects.
+
+A search reads the jobs in batches, and shows a progress bar if it needs more than one batch.
+"""
 
 from collections.abc import Iterator
 from dataclasses import replace
@@ -73,7 +76,7 @@ def list_jobs(
         if count:
             _print_count(app, wanted, json=json)
             return ExitCode.OK
-        # One more than the limit shows whether the list is cut off.
+        # Ask for one job more than the limit, to find out whether the list is cut off.
         scan = app.inspector().scan(wanted, limit=limit + 1, newest_first=newest_first, redactor=redactor)
         rows: list[Record] = []
         is_complete, code = False, ExitCode.OK
@@ -121,6 +124,7 @@ def errors(
     """
     wanted = parse_filter(terms)
     with open_app(url, namespace, only_reads=True) as app:
+        # The scan yields a partial summary after each batch. Only the last summary is complete.
         (summary,) = (found for found in _with_progress(app.inspector().scan_errors(wanted)) if found.is_complete)
         groups = summary.groups[:limit]
         rows = [_group_row(found, json=json) for found in groups]
@@ -139,6 +143,7 @@ def _with_progress(scan: Iterator[T]) -> Iterator[T]:
 
 
 def _explain_no_jobs(app: EchoMQ, wanted: JobFilter) -> None:
+    """Say that nothing matched, and warn if a lane or queue name in the filter may be mistyped."""
     queues, lane = wanted.queues, str(wanted.lane or "")
     is_waiting = wanted.states == (JobState.PENDING,) and len(queues) == 1 and is_lane_name(lane)
     if is_waiting and warn_if_lane_unknown(app, queues[0], app.lanes(queues[0]).get(lane)):
@@ -173,7 +178,8 @@ def _job_row(listed: ListedJob, redactor: Redactor, *, json: bool) -> Record:
         "died_at": None if is_completed else format_datetime(job.finished_at),
         "completed_at": format_datetime(job.finished_at) if is_completed else None,
         "seconds": duration_s(job.attempts[-1]) if is_completed else None,
-        "attempts": None if job.payload is None and not is_completed else job.attempt_count,  # Unknown if corrupt.
+        # An unfinished job without a payload is corrupt, so its number of attempts is unknown.
+        "attempts": None if job.payload is None and not is_completed else job.attempt_count,
         "worker": job.attempts[-1].worker if is_completed else None,
         "arguments": arguments,
         "error": redactor.text(job.task, "error", error),
@@ -185,7 +191,7 @@ def _job_row(listed: ListedJob, redactor: Redactor, *, json: bool) -> Record:
 
 
 def _drop_columns(rows: list[Record], wanted: JobFilter) -> list[Record]:
-    """Leave out the columns that are empty, or that the filter determines."""
+    """Leave out the empty columns, and the queue or state column if the filter allows only one value for it."""
     known = {name for name, values in [("queue", wanted.queues), ("state", wanted.states)] if len(values) == 1}
     names = [name for name in (rows[0] if rows else ()) if name not in known and any(row[name] for row in rows)]
     return [{name: row[name] for name in names} for row in rows]
@@ -194,6 +200,6 @@ def _drop_columns(rows: list[Record], wanted: JobFilter) -> list[Record]:
 def _group_row(found: ErrorGroup, *, json: bool) -> Record:
     row: Record = {"group": found.key, "jobs": found.count, "state": str(found.state)}
     row |= {"queue": found.queue, "task": found.task}
-    if json:  # A table leaves the space to the error.
+    if json:  # A table omits these fields, to leave room for the error.
         row |= {"last_failed_at": format_datetime(found.last_failed_at), "example": str(found.sample_ids[0])}
     return row | {"error": ": ".join(filter(None, (found.error_type, found.message)))}

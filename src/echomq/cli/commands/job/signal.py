@@ -1,4 +1,7 @@
-"""`echomq job signal`."""
+"""`echomq job signal`, which sends a named message to a job, such as an approval that its task waits for.
+
+These signals are stored with the job on the server, and are unrelated to operating system signals.
+"""
 
 from typing import Annotated, Final
 
@@ -57,6 +60,7 @@ def signal(
             raise CommandError(f"the signal was not sent: job {job_id} {refusal}")
         status = "duplicate" if isinstance(verdict, Duplicate) else "sent"
         record: Record = {"queue": queue, "job_id": str(job_id), "signal": name, "status": status}
+        # If the job is waiting for signals with other names, the user may have mistyped the name.
         awaited = verdict.awaited_instead if isinstance(verdict, SignalSent) else ()
         print_record({**record, "awaited_instead": list(awaited)} if json else record, json=json)
         if awaited:

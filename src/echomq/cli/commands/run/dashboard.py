@@ -18,6 +18,7 @@ from echomq.errors import InvalidOptionError, ValidationError
 EXAMPLES: Final = ("echomq dashboard", "echomq dashboard shop.tasks:app --read-only --port 9000")
 
 _PASSWORD_VARIABLE: Final = "ECHOMQ_DASHBOARD_PASSWORD"  # noqa: S105 - its name
+# A URL path such as /tools/echomq, in which no segment starts with a dot.
 _PREFIX: Final = re.compile(r"(/[\w~-][\w.~-]*)*", re.ASCII)
 
 
@@ -67,6 +68,8 @@ def dashboard(
 
     with closing(select_app(target, url, namespace)) as app, server.listen(host, port) as listener:
         is_loopback = server.is_loopback(listener)
+        # Without a password, only this machine may connect. --allowed-host suggests a proxy that lets other machines
+        # in, even if the dashboard listens on loopback.
         if password is None and not no_auth and (allowed_host or not is_loopback):
             option = "--allowed-host" if is_loopback else f"--host {host}"
             raise ValidationError(
@@ -78,8 +81,12 @@ def dashboard(
             auth="none" if password is None else BasicAuth(username, password),
             read_only=read_only,
             redact=None if redact is None else import_hook("--redact", redact),
+            # `()` accepts only localhost and IP addresses in the Host header. None selects the default, which accepts
+            # every name if there is a password.
             allowed_hosts=allowed_host or (() if is_loopback else None),
-            trusted_proxies=[*(trusted_proxy or ()), proxies.WEB_SERVER],  # This server reports the real peer.
+            # `WEB_SERVER` trusts the peer address that the web server reports. The server started below reports the
+            # real peer, and never an address from a header.
+            trusted_proxies=[*(trusted_proxy or ()), proxies.WEB_SERVER],
         )
         _configure_logging()
 

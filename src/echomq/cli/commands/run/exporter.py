@@ -53,7 +53,8 @@ def exporter(
 
     if queues is None and not discover:
         raise ValidationError("--no-discover requires --queues")
-    names = [] if queues is None else list(parse_queues(queues))  # Accepts the worker's list, with its weights.
+    # Parse the list as `echomq worker --queues` does, so that the same value works. Weights are ignored.
+    names = [] if queues is None else list(parse_queues(queues))
     logging.basicConfig(format="%(asctime)s %(levelname)s %(name)s %(message)s", level=logging.INFO)
     with (
         closing(EchoMQ(url, namespace=namespace)) as app,

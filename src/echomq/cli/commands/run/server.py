@@ -1,4 +1,13 @@
-"""The `echomq server` command, which runs the embedded server in the foreground."""
+"""The `echomq server` command, which runs the embedded server in the foreground.
+
+The *embedded server* is the local Valkey server that applications use when they have no URL. Normally the first client
+starts a background *daemon*, which runs that server and stops it once it is unused. This command takes the daemon's
+place, and keeps the server running until it gets a stop signal.
+
+Two file locks coordinate the processes. Whoever runs the server holds the *daemon lock* exclusively, and each client
+holds the *clients lock* in shared mode. If a daemon is already running, the command waits for it to stop, but gives up
+if the server still has clients.
+"""
 
 import contextlib
 import os
@@ -22,8 +31,9 @@ EXAMPLES: Final = ("echomq server", "echomq server --port 6379 --data-dir /var/l
 _DEFAULT_BIND: Final = "127.0.0.1"
 _MAX_PORT: Final = 65_535
 _LOCK_TIMEOUT_S: Final = 1.0  # Clients hold the daemon lock briefly to test it.
-_BUSY_TIMEOUT_S: Final = 1.0  # Long enough for a short CLI command to finish.
-_IDLE_TIMEOUT_S: Final = 15.0  # An embedded server stops two to three linger periods after its last client.
+_BUSY_TIMEOUT_S: Final = 1.0  # How long to wait for clients to leave. A short CLI command finishes in this time.
+# A daemon checks for clients periodically, and stops two to three periods after the last client has left.
+_IDLE_TIMEOUT_S: Final = 15.0
 _LOCK_POLL_INTERVAL_MS: Final = 50
 
 
@@ -107,7 +117,11 @@ def _wait_for_daemon_exit(paths: ServerPaths, stop: StopSignal) -> FileLock | No
 
 
 def _has_clients(paths: ServerPaths) -> bool:
-    """Check for shared holders of the clients lock. An exclusive holder is a daemon that is shutting down."""
+    """Return whether any client holds the clients lock.
+
+    If the lock can be taken exclusively, nobody holds it. If it can only be shared, clients hold it. If it cannot be
+    taken at all, a daemon holds it exclusively while shutting down, so there are no clients.
+    """
     if exclusive := FileLock.try_acquire(paths.clients_lock, shared=False):
         exclusive.close()
         return False
@@ -131,6 +145,7 @@ def _serve(executable: Path, paths: ServerPaths, config: ServerConfig, stop: Sto
             if running is None:
                 raise EmbeddedServerError("the server exited unexpectedly; see its log")
 
+    # Ask before the shutdown, while the server can still answer.
     loses_writes = has_unsaved_writes(running)
     if error := shut_down(running, paths):
         raise EmbeddedServerError(f"the server failed to shut down and is still running: {error}")
@@ -143,7 +158,8 @@ def _start(executable: Path, paths: ServerPaths, config: ServerConfig, stop: Sto
     running = start_or_adopt(executable, paths, config, is_stopping=lambda: stop.is_set, log_fd=log_fd)
     if running is None or running.child is not None:
         return running
-    # This server was orphaned when its parent was killed. Restart it, because its settings may differ.
+    # The server is not a child of this process: it was left running when its parent was killed. Restart the server,
+    # because its settings may differ from the requested ones.
     if error := shut_down(running, paths):
         raise EmbeddedServerError(f"cannot stop the orphaned server on {paths.socket}: {error}")
     return start_or_adopt(executable, paths, config, is_stopping=lambda: stop.is_set, log_fd=log_fd)
@@ -152,6 +168,7 @@ def _start(executable: Path, paths: ServerPaths, config: ServerConfig, stop: Sto
 def _print_urls(paths: ServerPaths, config: ServerConfig) -> None:
     urls = [socket_url(paths.socket)]
     if config.port:
+        # In Valkey's `bind` setting, a leading `-` marks an address that may be unavailable.
         host = config.bind[0].lstrip("-")
         if host == "*":
             host = _DEFAULT_BIND

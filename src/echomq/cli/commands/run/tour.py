@@ -1,4 +1,7 @@
-"""The `echomq tour` command."""
+"""The `echomq tour` command, which serves an interactive tutorial about the protocol.
+
+A *transition* is one atomic operation on the server, such as enqueueing or claiming a job.
+"""
 
 import os
 import sys
@@ -59,5 +62,5 @@ def tour(
 
 
 def _has_desktop() -> bool:
-    """Without a desktop, `webbrowser` would start a console browser that takes over the terminal."""
+    """Return whether to open a browser. Without a desktop, a console browser would take over the terminal."""
     return sys.platform in ("darwin", "win32") or any(map(os.environ.get, ("BROWSER", "DISPLAY", "WAYLAND_DISPLAY")))

@@ -1,4 +1,12 @@
-"""The `echomq worker` command. It builds a `RuntimeConfig` and hands it to `echomq.supervisor`."""
+"""The `echomq worker` command, which turns its options into a `RuntimeConfig` and starts the worker.
+
+Normally this process becomes the *supervisor*, which starts and replaces the *worker processes* that run the jobs. A
+worker process can in turn start *task processes*, for tasks with `executor="process"`. With `--single-process`, and on
+Windows, there is no supervisor and the jobs run in this process.
+
+To save startup time, `echomq.cli.main` may already have started the first worker process. The `Launcher` that owns that
+process arrives in `context.obj`.
+"""
 
 import os
 from typing import Annotated, Final, NoReturn
@@ -46,7 +54,11 @@ def _reject_namespace(namespace: str | None) -> None:
 
 
 def _read_variables(context: typer.Context) -> dict[str, str | None]:
-    """Return the environment variables of the options that the command line leaves out."""
+    """Return the current values of the environment variables for all options that are not on the command line.
+
+    The worker later checks that loading the application has not changed these variables, for example with
+    `load_dotenv()`. Such a change would come too late to have any effect.
+    """
     variables = {}
     for option in context.command.params:
         source = context.get_parameter_source(option.name or "")
@@ -346,7 +358,9 @@ def worker(
         )
     launcher: Launcher | None = context.obj
     if launcher is not None and (config.single_process or config.reload):
-        launcher.close()  # With --reload, worker processes need another environment.
+        # End the worker process that was started early. --single-process does not need it, and with --reload, worker
+        # processes need a different environment.
+        launcher.close()
     if config.single_process:
         from echomq.supervisor.worker_process.single_process import run_single_process  # noqa: PLC0415 - slow import
 
@@ -357,10 +371,12 @@ def worker(
 def run_supervisor(config: RuntimeConfig, launcher: Launcher | None = None) -> NoReturn:
     """Turn this process into the supervisor.
 
-    It starts over in a fresh interpreter, which frees the command line libraries and whatever `manage.py` has imported.
-    If `launcher` has already started a worker process, the supervisor takes it over.
+    The process replaces itself (`exec`) with a fresh interpreter. That frees the memory of the command line libraries,
+    and of whatever Django's `manage.py` has imported. If `launcher` has already started a worker process, the
+    supervisor takes that process over.
     """
-    require_directory()  # The launcher needs it, and cannot report errors.
+    # Check here that the working directory still exists. The launcher needs it, but cannot report errors.
+    require_directory()
     supervisor = "echomq.supervisor.main:main"
     if config.metrics_port is not None:
         require_extra("prometheus", needed_by="--metrics-port")
