@@ -1,10 +1,12 @@
 """Decorators for the sync methods that contact the server, which give a clear error if one is awaited by mistake.
 
-They also keep a job's timeout from interrupting the method (see `interrupts.py`).
+A user may write `await task.enqueue()` instead of `await task.aenqueue()`. Python's own error would only name the type
+of the return value, which can be anything. Making that value awaitable is no option, because frameworks await whatever
+`inspect.isawaitable` accepts. Instead, the wrapper checks whether its caller's next bytecode instruction is an `await`.
+If the caller stores the value and awaits it later, Python raises its own `TypeError`.
 
-For `await task.enqueue()`, Python's own error only names the type of the return value, which can be anything.
-Making it awaitable is no option either, because frameworks await whatever `inspect.isawaitable` accepts. So the method
-looks at its caller's next instruction. An `await` elsewhere, of a stored value, raises Python's own `TypeError`.
+A task may also call these methods. The decorators *shield* the call: if the job times out meanwhile, the exception that
+stops the task cannot cut the method short at an arbitrary point (see `interrupts.py`).
 """
 
 import functools
@@ -47,7 +49,10 @@ class BlockingCallGuard:
 
 
 def blocking(method: F) -> F:
-    """Mark a method such as `enqueue`, whose async version is `aenqueue`. If awaited, it runs and then raises."""
+    """Mark a sync method such as `enqueue`, whose async version is `aenqueue`.
+
+    If the method is awaited by mistake, it runs and then raises `TypeError`.
+    """
     return _reject_await(method, f"Use `await a{method.__name__}(...)` instead.", runs=True)
 
 
@@ -57,7 +62,11 @@ def blocking_wait(method: F) -> F:
 
 
 def blocking_client(client: type, async_client: type, factory: str, *, runs: bool = True) -> None:
-    """Apply `blocking` to each method that is a coroutine in `async_client`, which `app.<factory>` returns."""
+    """Apply `blocking` to each method of the sync class `client` that is a coroutine in `async_client`.
+
+    `factory` is the method of `EchoMQ` that returns the async client, such as "ajobs". The error message recommends it.
+    With `runs=False`, an awaited method raises without running.
+    """
     for name in (name for name in dir(async_client) if not name.startswith("_")):
         method = getattr(async_client, name)
         if inspect.iscoroutinefunction(method) and hasattr(client, name):
@@ -86,6 +95,7 @@ def _reject_await(method: F, advice: str, *, runs: bool) -> F:
 
 
 def _is_about_to_await(frame: FrameType) -> bool:
+    # Each instruction takes two bytes. The call may be followed by CACHE entries, which are not real instructions.
     code, offset = frame.f_code.co_code, frame.f_lasti + 2
     while offset < len(code) and code[offset] == _CACHE:
         offset += 2

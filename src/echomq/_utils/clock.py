@@ -88,7 +88,8 @@ class _SystemClock:
 
     def use(self, source: TimeSource) -> None:
         self.source = source
-        # Read several times per job, so it is not wrapped in a method. Do not keep a reference to it at import time.
+        # `monotonic` is called several times per job, so it is an attribute and not a wrapper method. Other modules
+        # must not store `SYSTEM_CLOCK.monotonic` at import time, or they would miss a later change of the source.
         self.monotonic = source.monotonic
 
     def monotonic_ms(self) -> int:

@@ -1,7 +1,9 @@
-"""Decide whether registering a name twice, such as that of a task or a type, is a reload or a conflict.
+"""Decide whether registering a name twice, such as a task name or a type name, is a reload or a conflict.
 
-A notebook cell or a reloaded module that runs again replaces what it has registered before. A duplicate from the same
-run, or from another module, does not.
+When a notebook cell or a reloaded module runs again, it registers the same tasks again. The new registrations replace
+the old ones. A duplicate from the same run of the module, or from another module, replaces nothing.
+
+To tell these cases apart, each registration is stored with a `Declaration`, which records the code that made it.
 """
 
 import inspect
@@ -17,7 +19,8 @@ class Declaration(NamedTuple):
     Attributes:
         subject: The qualified name of the function or class, or another key.
         module: The innermost module whose top-level code was running, or "" if there was none.
-        code: That code. Reloading a module or running a cell creates a new code object, even if the source is the same.
+        code: The code object of that top-level code. Reloading a module or running a cell creates a new code object,
+            even if the source is the same.
     """
 
     subject: str
@@ -39,6 +42,6 @@ class Declaration(NamedTuple):
         return (self.subject, self.module) == (earlier.subject, earlier.module) and self.code is not earlier.code
 
     def add_to(self, items: "list[tuple[T, Declaration]]", value: T) -> "list[tuple[T, Declaration]]":
-        """Return the items with `value` in place of the first one that this replaces, or else at the end."""
+        """Return the items with `value` in place of the first item that this declaration replaces, or else last."""
         index = next((index for index, (_, earlier) in enumerate(items) if self.replaces(earlier)), len(items))
         return [*items[:index], (value, self), *items[index + 1 :]]

@@ -1,4 +1,8 @@
-"""Keeps the exceptions of tracers, error trackers and log exporters away from the work that they observe."""
+"""Keeps the exceptions of tracers, error trackers and log exporters away from the work that they observe.
+
+echomq calls such libraries around the user's work. If one of them raises, the work must go on, so `ErrorGuard` logs the
+exception and suppresses it.
+"""
 
 import functools
 import logging
@@ -16,7 +20,8 @@ P = ParamSpec("P")
 REPORTED_ATTRIBUTE: Final = "__echomq_reported__"
 """Set on an exception for which the worker must send no Sentry event, because other code reports the exception."""
 
-# This logger hides the secrets of the running job, which a chained exception of its task may contain.
+# A library's exception may be chained to the task's exception, which may contain secrets. Use the worker's logger,
+# because it hides the secrets of the running job.
 _log: Final = logging.getLogger("echomq.worker")
 
 
@@ -40,7 +45,8 @@ class ErrorGuard:
         if not isinstance(error, Exception):
             return False
         if self._throttles[type(error).__name__].should_log(now=int(SYSTEM_CLOCK.monotonic())):
-            with suppress(Exception):  # The same library may handle log records.
+            # The failing library may also be a log handler, in which case logging raises too.
+            with suppress(Exception):
                 _log.warning("Ignoring an exception from %s, so telemetry may be missing", self._source, exc_info=error)
         return True
 
@@ -76,4 +82,5 @@ class _IsolatedManager:
             with self._guard:
                 self._entered.__exit__(error_type, error, trace)
         if error is not None:
-            error.with_traceback(trace)  # A generator that has failed leaves its frames there.
+            # A generator-based manager can add its own frames to the block's exception. Restore the traceback.
+            error.with_traceback(trace)

@@ -1,6 +1,10 @@
-"""The start of a stored error, which scripts and tools read: a cause such as `expired:`, and an exception class.
+"""Parse and escape the start of a failed job's stored error, which scripts and tools read.
 
-A task can put any text in its error, often that of its own users. Pass such text through `escape_error`.
+A stored error can begin with a *cause*, which echomq adds to say why the job ended, and then with an exception class.
+In `compensated: ValueError: no such order`, the cause is `compensated:` and the class is `ValueError`.
+
+A task can put any text in its error, often text from its own users. Pass such text through `escape_error`, so that a
+message such as `expired: your card` is not mistaken for a cause. It is stored as `failed: expired: your card`.
 """
 
 import re
@@ -13,9 +17,11 @@ CIPHERTEXT_TAG: Final = '{"$echomq":"encrypted"'
 
 _CAUSES: Final = (CANCELLED, COMPENSATED, DEADLOCK, EXPIRED, UNDO_INCOMPLETE, UNFINISHED_MOVE, "interrupted", "refused")
 _CAUSE: Final = re.compile(rf"(?:{'|'.join(_CAUSES)})(?:: ?|$)", re.MULTILINE)
+# A dotted name such as `shop.Declined`, or a bare name that ends like an exception class, such as `KeyError`.
 _ERROR_TYPE: Final = re.compile(
     r"((?:[\w<>]+\.)+\w+|[A-Z]\w*(?:Error|Exception|Group|Exit|Interrupt|Iteration))(?::|$)", re.MULTILINE
 )
+# These causes are put in front of the task's own error, and several can occur in a row.
 _CAUSES_BEFORE_TYPE: Final = re.compile(rf"(?:(?:{COMPENSATED}|{UNDO_INCOMPLETE}|{DEADLOCK}): )*")
 
 
@@ -26,7 +32,10 @@ def split_cause(error: str) -> tuple[str, str]:
 
 
 def is_deadlock(error: str) -> bool:
-    """Return whether a stored error is that of a deadlocked lane, also if the job has cleaned up since."""
+    """Return whether a stored error says that the job has deadlocked its lane (its partition of the queue).
+
+    If the job has cleaned up since, another cause comes first, as in `compensated: deadlock: ...`.
+    """
     return f"{DEADLOCK}: " in _CAUSES_BEFORE_TYPE.match(error)[0]  # type: ignore[index]  # It can match nothing.
 
 
@@ -37,11 +46,14 @@ def error_type(error: str | None) -> str | None:
 
 
 def escape_error(text: str, *, names_class: bool = True) -> str:
-    """Keep the application's text from being read as a cause or, unless it `names_class`, as an exception class."""
+    """Prefix the application's text with `failed: ` if its start would be read as a cause.
+
+    Pass `names_class=False` for a bare message, whose start must not be read as an exception class either.
+    """
     is_ambiguous = _CAUSE.match(text) or (not names_class and _ERROR_TYPE.match(text))
     return escape_ciphertexts(f"failed: {text}" if is_ambiguous else text)
 
 
 def escape_ciphertexts(text: str) -> str:
-    """Keep any part of the application's text from being read as an encrypted value."""
+    """Insert a space into each `CIPHERTEXT_TAG` in the application's text, so that it is not read as encrypted."""
     return text.replace(CIPHERTEXT_TAG, "{ " + CIPHERTEXT_TAG[1:])

@@ -1,6 +1,6 @@
-"""Subclasses that only echomq's own code tells apart, and errors that several modules raise.
+"""Internal exception classes, and functions that build the errors that several modules raise.
 
-Applications catch the base classes in `echomq.errors`.
+Applications catch the base classes in `echomq.errors`. Only echomq's own code tells these subclasses apart.
 """
 
 import re
@@ -23,7 +23,7 @@ from echomq.errors import (
 
 
 class InvalidIdError(ValidationError):
-    """The value is not a branded id, or belongs to the wrong namespace."""
+    """The value is not a branded id (one with a three-letter prefix such as `JOB`), or has the wrong prefix."""
 
     def __init__(self, value: object, reason: str) -> None:
         super().__init__(f"{value!r:.200} is not a valid id: {reason}")
@@ -135,7 +135,7 @@ CorruptKeyError = WrongTypeError | CorruptCounterError
 
 
 def names_job_key(reply: str) -> bool:
-    """Return whether an error reply is about a job's row or one of its subkeys, which the doctor does not check."""
+    """Return whether an error reply is about a job's hash or its subkeys, which `echomq doctor` does not check."""
     return re.match(r"WRONGTYPE the row of |[^}]*\}:job:", reply) is not None
 
 
@@ -146,7 +146,10 @@ def _advise_on_corruption(reply: str) -> str:
 
 
 def _strip_location(reply: str) -> str:
-    """Remove the script's line from a reply that names the key. For any other reply, the line is the only clue."""
+    """Remove the script's line number from an error reply that names the corrupt key.
+
+    Any other reply keeps the line number, because that is the only clue to the key.
+    """
     return re.sub(r"^(\w+ the .*) script: .*on @user_script:.*", r"\1", reply)
 
 
@@ -218,7 +221,7 @@ class RequiresResp3Error(ConnectionFailedError):
 
 
 class UnexpectedReplyError(ProtocolError):
-    """The reply is valid RESP, but not a valid reply to this transition."""
+    """The reply is valid RESP, but not a valid reply to this transition (an atomic operation on a queue)."""
 
     def __init__(self, operation: str, reply: object) -> None:
         super().__init__(
@@ -245,7 +248,8 @@ class DeadlockError(UsageError):
     """A task is waiting for a job that cannot start, because waiting tasks hold what that job needs.
 
     Attributes:
-        is_lane: They hold the slots of their lane. The job is not retried, because it would meet the same limit.
+        is_lane: Whether the waiting tasks have used up the concurrency limit of their lane (a partition of the queue).
+            In that case the waiting job is not retried, because a retry would meet the same limit.
     """
 
     def __init__(self, job_id: str, resource: str, *, is_lane: bool = False) -> None:
@@ -265,7 +269,7 @@ class DeadlockError(UsageError):
 
 
 class DrainLimitError(UsageError):
-    """A drain reached its `limit` while jobs were still ready.
+    """A test's `drain()` reached its `limit` while jobs were still ready.
 
     Attributes:
         attempts: The number of attempts that were run.
@@ -297,7 +301,10 @@ def already_running_error(queue: str) -> UsageError:
 
 
 class NodeLeaseExpiredError(EchoMQError):
-    """The minter's node id lease has expired, so new ids could collide with those of another process."""
+    """This process's lease on its node id has expired, so new ids could collide with those of another process.
+
+    Every job id contains a node id, which identifies the process that generated it.
+    """
 
     def __init__(self) -> None:
         super().__init__(

@@ -71,17 +71,19 @@ def run_coroutine(coroutine: Coroutine[Any, Any, T], name: str) -> T:
     if _get_running_loop() is not None:
         coroutine.close()
         raise UsageError(f"Cannot call `{name}` from a running event loop. Use `await a{name}(...)` instead.")
-    with asyncio.Runner(loop_factory=asyncio.new_event_loop) as runner:  # A factory keeps the thread's current loop.
+    # Without a loop factory, `Runner` would replace the thread's current event loop.
+    with asyncio.Runner(loop_factory=asyncio.new_event_loop) as runner:
         return runner.run(coroutine)
 
 
 async def run_in_thread(function: Callable[[], T], *, defer_cancel: bool = False) -> T:
     """Run a blocking function in a new thread, or inline if no thread can be started.
 
-    `asyncio.to_thread` uses the default executor. If the application filled it with jobs that are waiting for the
-    server, reconnecting through it would deadlock.
+    `asyncio.to_thread` is avoided because it uses the loop's default executor. The application may have filled that
+    executor with jobs that are waiting for the server. A reconnect that needed the same executor would deadlock.
 
-    Cancellation does not stop the function. With `defer_cancel`, it is not propagated until the function has returned.
+    Cancellation does not stop the function. With `defer_cancel`, the caller only gets `CancelledError` once the
+    function has returned.
     """
     future: Future[T] = Future()
     future.set_running_or_notify_cancel()  # Prevents cancellation before the thread has started.
@@ -122,7 +124,12 @@ async def _wait_deferring_cancel(completion: "asyncio.Future[T]") -> T:
 
 @contextlib.asynccontextmanager
 async def enter_in_thread(manager: contextlib.AbstractContextManager[T], name: str) -> AsyncIterator[T]:
-    """Enter and exit a blocking context manager in one new thread. A cancellation waits until it has been exited."""
+    """Enter and exit a blocking context manager, both in the same new thread.
+
+    If the caller is cancelled, the cancellation is delayed until the manager has exited.
+    """
+    # The thread passes the result of `__enter__` to the caller in `entered`, and then waits for `block_error`, which
+    # the caller sets when its block ends. `final_error` is whatever leaves the `with` statement in the thread.
     entered: Future[T] = Future()
     block_error: Future[BaseException | None] = Future()
     final_error: Future[BaseException | None] = Future()
@@ -226,7 +233,11 @@ class LoopThread:
             raise
 
     def submit(self, coroutine: Coroutine[Any, Any, T]) -> "Future[T]":
-        """Run a coroutine on the loop, without the caller's context variables, which its tasks would keep alive."""
+        """Run a coroutine on the loop, in an empty context.
+
+        With the caller's context, any background task that the coroutine starts would keep the caller's context
+        variables alive.
+        """
         return Context().run(lambda: asyncio.run_coroutine_threadsafe(coroutine, self._loop))
 
     def stop(self, timeout_s: float | None = None) -> None:

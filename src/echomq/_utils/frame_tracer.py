@@ -1,12 +1,16 @@
-"""Calls a function in a running thread, before each instruction of chosen frames. That function may raise.
+"""Call a function in a running thread, before each bytecode instruction of chosen frames. That function may raise.
 
-Python 3.12 has `sys.monitoring` for this. Python 3.11 has no public way to trace a thread that is already running, so
-its tracer uses the C API, as debuggers do. Neither slows a thread down until `watch` is called.
+`interrupts.py` uses this to stop a sync task that has timed out or was cancelled. Its callback runs in the task's
+thread, and raises an exception once the thread is at an instruction where that is safe.
 
-`sys.monitoring` cannot trace a single thread. It turns events on for a function, and other jobs that run the same
-function would become 20 times slower. So each traced frame *expects* only the instructions that it can execute next.
-When another job reaches an instruction that no frame expects, the event of that instruction is turned off. The events
-are turned on again when a traced frame comes to expect such an instruction.
+There are two implementations. Python 3.12 and later have `sys.monitoring`. Python 3.11 has no public way to trace a
+thread that is already running, so its tracer uses the C API, as debuggers do. Neither slows a thread down until `watch`
+is called.
+
+`sys.monitoring` cannot trace a single thread. It turns events on for a whole function, so other jobs that run the same
+function would become 20 times slower. To avoid that, each traced frame *expects* only the instructions that it can
+execute next, which `site_of` looks up. When another job reaches an instruction that no frame expects, the event of that
+instruction is turned off. The events are turned on again when a traced frame comes to expect such an instruction.
 """
 
 import functools
@@ -48,9 +52,11 @@ def stack_of(thread_id: int) -> list[FrameType]:
 
 
 if sys.version_info >= (3, 12):
+    # The tool ids of `sys.monitoring`, in order of preference.
     _TOOL_IDS: Final = (4, 3, 5, 2, 1, 0)  # The first two are not reserved for a kind of tool.
     _TRACERS: Final[dict[FrameType, "FrameTracer"]] = {}
-    _FUNCTIONS: Final[dict[int, "_TracedFunction"]] = {}  # By the id of the code, because copies of code are equal.
+    # Keyed by the `id` of the code object, because two copies of a code object compare equal.
+    _FUNCTIONS: Final[dict[int, "_TracedFunction"]] = {}
 
     class _TracedFunction:
         """The events of one function, which all threads share.
@@ -90,6 +96,8 @@ if sys.version_info >= (3, 12):
             self._lock = threading.RLock()
             self._callbacks: dict[FrameType, Callable[[FrameType], None]] = {}
             self._traced: set[FrameType] = set()  # The watched frames, and those in which a blocked thread will resume.
+            # The innermost frame and its instruction at the last `refresh`. If two calls in a row find the same
+            # position, the thread counts as blocked.
             self._position: tuple[FrameType, int] | None = None
 
         def watch(self, frames: Iterable[FrameType], callback: Callable[[FrameType], None]) -> None:
@@ -111,7 +119,8 @@ if sys.version_info >= (3, 12):
                 self._trace(self._callbacks.keys() | exits.keys())
                 for frame, offsets in exits.items():
                     _expect(frame, offsets)
-                if exits and self._read_position() and self._position == previous:  # It has not left in the meantime.
+                # Read the position once more, in case the thread has moved on while the exits were being set up.
+                if exits and self._read_position() and self._position == previous:
                     for frame in self._traced - exits.keys():
                         _expect(frame, frozenset())
                 else:
@@ -179,11 +188,13 @@ if sys.version_info >= (3, 12):
         return tool_id
 
     def _on_instruction(code: CodeType, offset: int) -> object:
+        """Handle an instruction event of any thread, and turn the event off if no traced frame expects it."""
         frame, key = sys._getframe(1), id(code)  # noqa: SLF001 - documented
         if (tracer := _TRACERS.get(frame)) is not None:
             tracer.advance(frame)
             return None
-        # Make no call from here on. A call could switch to a thread that then comes to expect this instruction.
+        # This frame belongs to a job that is not being stopped. Make no call from here on: during a call, Python could
+        # switch to a thread that starts to expect this instruction, and its event would then be turned off.
         try:
             function = _FUNCTIONS[key]
         except KeyError:
@@ -233,9 +244,11 @@ else:
                 try:
                     callback(frame)
                 except BaseException:
-                    # Python now turns tracing off, and then drops `f_trace`. That is the moment to turn it on again.
+                    # When a trace function raises, Python turns tracing off and then drops `f_trace`. The task may
+                    # swallow the exception, so a finalizer on `f_trace` turns tracing on again.
                     weakref.finalize(frame.f_trace, self._resume, frame, callback)
-                    _LOCK.acquire()  # Turning it off sets a tracer too. `_resume` releases the lock.
+                    # Turning tracing off also sets a tracer, which needs the lock. `_resume` releases it.
+                    _LOCK.acquire()
                     raise
 
         def _resume(self, frame: FrameType, callback: Callable[[FrameType], None]) -> None:

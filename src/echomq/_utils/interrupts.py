@@ -1,13 +1,19 @@
-"""Stops a sync job by raising an exception in its thread, at a point where that harms no other job.
+"""Stop a sync job by raising an exception in its thread, at a point where that harms no other job.
 
-The thread raises the exception itself. Once a stop is requested, `frame_tracer.py` has it check its position before
-each instruction, until it reaches one that `safe_points.py` accepts. Some code is marked, and has no such points:
+The worker needs this when a sync task times out or is cancelled. Python cannot kill a thread, and an exception at an
+arbitrary instruction could leave a lock or a connection pool broken for the other jobs in the process.
 
-- An `interruptible` function belongs to the application: a task, or the function of a step.
-- A `shielded` function is echomq code that a task calls. If it can wait for long, it calls `limit_wait`, which raises.
-- An import, and a commit that `protect_commits` has named, are never cut short, not even in `limit_wait`.
+The worker runs the task inside an `Interrupt` block, and calls `request` to stop it. From then on, `frame_tracer.py`
+has the thread check its position before each instruction. The thread raises the exception itself at the next *safe
+point*. `safe_points.py` defines those points. Usually it is the next call that the application's code makes.
 
-Outside an `Interrupt` block, none of these has any effect.
+Three kinds of code are marked. Outside an `Interrupt` block, the marks have no effect.
+
+- An `interruptible` function belongs to the application: a task, or the function of one of its durable steps. The
+  exception can be raised in it.
+- A `shielded` function is echomq code that a task calls, and has no safe points. If it can wait for long, it calls
+  `limit_wait`, which raises the exception.
+- An import, and a database commit that `protect_commits` has named, are never cut short, not even in `limit_wait`.
 
 On a Python that is newer than `safe_points.py` knows, no thread is traced. The exception is then raised only by
 `limit_wait`, by `interruptible` and by a signal handler. A thread that reaches none of them runs into its hard timeout.
@@ -34,11 +40,11 @@ F = TypeVar("F", bound=Callable[..., Any])
 T = TypeVar("T")
 
 _OVERDUE_WAIT_S: Final = 0.01
-"""How long `limit_wait` allows between the deadline and the request, which comes from another thread or process."""
+"""How long `limit_wait` lets a wait last after the deadline, until another thread or process requests the stop."""
 _MAX_WAIT_S: Final = 0.25
 """How long a shielded wait can take to notice a request that has no deadline, such as a cancellation."""
 _MAX_LIBRARY_WAIT_S: Final = 0.5
-"""How long a library's function gets to return. It gets at most a quarter of the time that the job has to exit."""
+"""How long a library's function gets to return before it can be interrupted. `request` may shorten this time."""
 _SAMPLES_PER_WAIT: Final = 10
 _MIN_POLL_INTERVAL_S: Final = 0.005
 
@@ -107,8 +113,9 @@ class Interrupt:
     def request(self, error: BaseException, grace_s: float | None = None) -> None:
         """Have `error` raised at the thread's next safe point. Later requests are ignored.
 
-        A signal handler in that thread needs no safe point, and ends a blocking call. It is for a task process, which
-        has no other jobs and is replaced afterwards.
+        If a signal handler calls this in the job's own thread, the error is raised without waiting for a safe point,
+        which also ends a blocking call. Only a task process (a child process that runs one job at a time) should do
+        that, because it has no other jobs and is replaced afterwards.
 
         Args:
             error: The exception.
@@ -142,7 +149,8 @@ class Interrupt:
         finally:
             self._is_allowed = was_allowed
             if is_interruptible and self._state is _State.RAISED:
-                self._finish()  # A step turns the exception into another one on purpose.
+                # A step turns the exception into another one on purpose, so do not raise it a second time.
+                self._finish()
             elif was_allowed and self._state is _State.DUE:
                 self._sample()
 
@@ -171,26 +179,32 @@ class Interrupt:
             self._tracer.close()
 
     def _on_instruction(self, frame: FrameType) -> None:
+        """Raise the exception if this is a safe point. The tracer calls this in the job's thread."""
         __tracebackhide__ = True
         if self._state is _State.RAISED:
             site = site_of(frame)
             if site.ends_handler and sys.exception() is self._error:
                 self._finish()  # The application has caught it, and may take its time to clean up.
             elif site.is_safe_point and site.region is Region.BODY:
+                # The task is back in its normal code, so a library has swallowed or replaced the exception.
                 self._state = _State.DUE
         if self._state is _State.DUE and self._is_allowed and self._finder is not None:
             job_stack = _inside_job(stack_from(frame))
             stack = [*takewhile(lambda each: each.f_code is not _BOUNDARY, job_stack)]
-            if self._finder.is_safe(stack, keeps_result=len(stack) < len(job_stack)):  # A step has its own boundary.
+            # A step runs in a nested `Interrupt.call`, so `stack` is shorter than `job_stack` inside a step. The result
+            # of a step is still wanted after a stop.
+            if self._finder.is_safe(stack, keeps_result=len(stack) < len(job_stack)):
                 self.raise_if_due()
 
     def _start_sampling(self, interval_s: float) -> None:
+        # A separate thread samples the job's stack, to find out which library calls are taking too long.
         def keep_sampling() -> None:
             sampled_at = SYSTEM_CLOCK.monotonic()
             while self._state is not _State.DONE:
                 SYSTEM_CLOCK.sleep(interval_s)
                 previous, sampled_at = sampled_at, SYSTEM_CLOCK.monotonic()
-                # If the whole process was held up, the thread has not had that time.
+                # If the whole process was held up, the job's thread could not run either. Limit the time that counts
+                # against its library calls.
                 self._sample(min(sampled_at - previous, interval_s * _SAMPLES_PER_WAIT / 2))
 
         with suppress(RuntimeError):  # No thread is available. The first sample already covers the application's code.
@@ -207,7 +221,7 @@ class Interrupt:
                 self._tracer.refresh()  # The cleanup can block too.
 
     def _note_position(self, error: BaseException) -> None:
-        """Name the call that is taking the time, because the traceback will show the one after it."""
+        """Note on the error where the task is now, because the traceback will show the safe point that comes later."""
         for frame in _inside_job(stack_of(self._thread_id)):
             if is_application(frame, self._package):
                 place = f'"{frame.f_code.co_filename}", line {frame.f_lineno}, in {frame.f_code.co_name}'
@@ -215,6 +229,7 @@ class Interrupt:
                 return
 
 
+# A frame of `Interrupt.call` marks where a task, a step or a shielded function begins on the stack.
 _BOUNDARY: Final = Interrupt.call.__code__
 
 
@@ -244,7 +259,11 @@ def wait_for_commits(timeout_s: float) -> bool:
 
 
 def block_if_exiting() -> None:
-    """Keep a job from starting more database work after `wait_for_commits`. Daemons, such as log threads, go on."""
+    """Block the calling thread forever if `wait_for_commits` has been called, so that it starts no new database work.
+
+    The Django and SQLAlchemy integrations call this. Daemon threads, such as log threads, and a thread that is already
+    committing are not blocked.
+    """
     if _IS_EXITING.is_set() and not threading.current_thread().daemon and not _is_committing(threading.get_ident()):
         threading.Event().wait()
 
@@ -256,7 +275,8 @@ def _is_committing(thread_id: int) -> bool:
 def interruptible(function: F, *, keeps_result: bool = False) -> F:
     """Wrap a function of the application, so that its job can be interrupted in it.
 
-    A stop that has found no safe point is raised on its return. With `keeps_result`, it waits for a later one instead.
+    If a stop was requested but the function returns without reaching a safe point, the wrapper raises the exception.
+    With `keeps_result`, the wrapper returns the result instead, and the stop waits for a later safe point.
     """
 
     def wrapper(*args: Any, **kwargs: Any) -> Any:
@@ -302,7 +322,10 @@ def shielded_iterator(function: F) -> F:
 
 
 def limit_wait(seconds: float) -> float:
-    """Raise the exception if it is due, or else shorten a wait so that it is noticed in time. Call this in a loop."""
+    """Raise the job's exception if a stop is due. Otherwise return how many of the `seconds` the caller may wait.
+
+    A shielded function calls this in a loop, so that it notices a stop in time.
+    """
     if (interrupt := _BY_THREAD.get(threading.get_ident())) is None or interrupt.has_raised:
         return seconds
     interrupt.raise_if_due()
@@ -320,13 +343,15 @@ def _iterate_shielded(items: Iterator[T]) -> Generator[T, None, None]:
 
 
 def _trim_traceback(error: BaseException) -> None:
-    """Drop the tracer's frames from a traceback, and the local variables of the others.
+    """Drop the tracer's frames from a traceback, and clear the local variables of the remaining frames.
 
     Those variables may hold a pooled connection, or a suspended generator with a lock, until they are freed.
     """
     traceback.clear_frames(trace := error.__traceback__)
     while trace is not None:
-        trace.tb_frame.f_locals  # noqa: B018 - before Python 3.13, this refreshes the copy of an error tracker
+        # Before Python 3.13, `f_locals` is a copy that keeps the variables alive if an error tracker has read it.
+        # Reading it again refreshes that copy.
+        trace.tb_frame.f_locals  # noqa: B018 - read for its side effect
         if trace.tb_next is not None and trace.tb_next.tb_frame.f_globals.get("__name__") == FrameTracer.__module__:
             trace.tb_next = None
         trace = trace.tb_next

@@ -21,7 +21,11 @@ else:
 
 
 def find_loaded_class(module: str, qualname: str) -> type | None:
-    """Return a class by name if this process has loaded it. Without its module, try the built-in classes."""
+    """Return a class by name if this process has already loaded it, without importing anything.
+
+    If the module is not loaded, look among the built-in classes.
+    """
+    # In a child process, `multiprocessing` calls the main module `__mp_main__`.
     target: object = sys.modules.get("__main__" if module == "__mp_main__" else module, builtins)
     for name in qualname.split("."):  # `getattr` could run the lazy import of a module.
         target = getattr(target, "__dict__", {}).get(name)

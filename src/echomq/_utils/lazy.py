@@ -1,4 +1,4 @@
-"""Deferred imports and attributes, for what a process does not need in order to define tasks.
+"""Deferred imports and attributes, so that a process that only defines tasks does not load the rest of echomq.
 
 A child that is forked while another thread is importing a module waits forever for that module's import lock. So a
 process completes its deferred imports before it forks, which also lets the children of a preforking server share them.
@@ -26,8 +26,8 @@ def _import_deferred() -> None:
         import_module(name)  # Waits if another thread is importing it.
 
 
-# These hooks run in reverse order of registration. The one of `logging` takes a lock that imports need, so `logging`
-# must be imported first.
+# Hooks that precede a fork run in reverse order of registration. The hook of `logging` takes a lock that imports need,
+# so our hook must run before it. Importing `logging` above ensures that its hook is registered first.
 register_at_fork(before=_import_deferred)
 
 

@@ -2,9 +2,9 @@
 
 A signal handler or `__del__` method can run while its thread holds a lock. This causes two problems:
 
-- If it takes the same lock, it deadlocks. These locks raise `UsageError` instead.
-- If it raises, the lock could stay held. Python runs handlers on entry to a Python function and after a C call returns.
-  So `__exit__` must be a C function, and `acquire` must be called inside a `try`.
+- If the handler takes the same lock, the thread deadlocks. These locks raise `UsageError` instead.
+- If the handler raises, the lock could stay held. Python runs handlers on entry to a Python function, so `__exit__`
+  must be a C function. Python also runs them after a C call returns, so `acquire` must be called inside a `try`.
 """
 
 import os

@@ -6,6 +6,7 @@ from typing import Final
 
 from echomq.errors import InvalidOptionError
 
+# The name `*` stands for the list of positional arguments that have no name.
 _PATH: Final = re.compile(r"(\*|[\w-]+)(\.[\w-]+){0,15}")
 
 

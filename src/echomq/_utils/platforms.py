@@ -1,7 +1,7 @@
-"""What Windows lacks, apart from signals, which are in `signals.py`. See docs/reference/platforms.md.
+"""Helpers for features that Windows lacks. For signals, see `signals.py`. See also docs/reference/platforms.md.
 
-Every module must be importable there. Code that only a supervisor, a task process or the embedded server runs may use
-POSIX freely inside its functions, because echomq does not start those on Windows.
+Every module must be importable on Windows. Code that only a supervisor, a task process or the embedded server runs may
+use POSIX freely inside its functions, because echomq does not start those on Windows.
 """
 
 import os

@@ -1,9 +1,16 @@
 """Hide secrets in the job data that people see: in the dashboard, the CLI and the worker's log.
 
-A secret is either *declared*, with a `Secret[...]` annotation, or recognized by its name or its form.
+Stored data is never changed. A secret is found in one of two ways:
 
-Stored data is never changed. The input is untrusted, so every pattern takes linear time: it either consumes what it
-has scanned, or cannot start again inside it.
+- It is *declared*: the task's parameter has a `Secret[...]` annotation. `SecretValues` then also finds the argument's
+  value in other text, such as an error message that quotes it.
+- `redact` recognizes it by its name, as in `password=hunter2`, or by its form, as with a token that starts with `ghp_`.
+  In text, a name with its separator, such as `password=`, is called a *label*.
+
+`Redactor` combines both ways with the application's own hook.
+
+The input is untrusted, so every pattern takes linear time: it either consumes what it has scanned, or cannot start
+again inside it.
 """
 
 import copy
@@ -35,7 +42,7 @@ NOT_SEARCHED: Final = f"{REDACTED} (too large to search for secrets)"
 """Shown in place of text that may contain a declared secret, if finding out would cost too much."""
 
 MAX_SECRET_VALUES: Final = 20_000
-"""How many strings and other single values are searched for. A worker counts each as stored and as decoded."""
+"""The most strings and other single values to search for. A worker counts each twice: as stored and as decoded."""
 
 UNREAD_SECRET: Final = object()
 """Stands for the values of a secret that is too large to decode."""
@@ -59,14 +66,16 @@ _FRAGMENT_LENGTH: Final = 12
 _MAX_FRAGMENTS: Final = 100_000  # About 10 MB.
 _MAX_COMPARISONS: Final = 2_000_000  # Each character is compared once for each length of a fragment.
 _COMPARISONS_PER_TEXT: Final = 10
+# A declared secret of up to this many characters is only hidden where it is a whole word.
 _MAX_WORD_LENGTH: Final = 3
+# Splits a name in any style into words: `apiKey`, `API_KEY` and `api-key` all have the same two.
 _WORD: Final = re.compile(r"[A-Z]{2,}+s(?![a-z])|[A-Z]+(?![a-z])|[A-Z]?[a-z]+")
 # These parts mark a secret anywhere in a name, whatever separates its words.
 _SENSITIVE_PART: Final = re.compile(
     r"passw(or)?d|passphrase|passcode|secret(?!ar)|credential|authorization|cookie|mnemonic|seedphrase|accesssignature"
     r"|(api|access|private|signing|encryption)key|cardnumber|(token|jwt|sessionid|sessionkey)$"
 )
-# These only do as its last words, so that `passenger`, `pin_id` and `token_count` stay visible.
+# These mark a secret only at the end of a name, so that `passenger`, `pin_id` and `token_count` stay visible.
 _SENSITIVE_ENDING: Final = re.compile(
     r"""
     (?:^|_)
@@ -79,22 +88,24 @@ _SENSITIVE_ENDING: Final = re.compile(
     """,
     re.VERBOSE,
 )
-# These are secrets unless the value is a number, or the name says that it is one.
+# Names such as `sig` and `tokens` mark a secret, unless the value is a number or the name is a count (`max_tokens`).
 _SECRET_OR_NUMBER: Final = re.compile(r"(?:^|_)sig$|tokens$")
 _COUNT: Final = re.compile(r"(?:^|_)(?:max|min|n|num|total|input|output|prompt|completion)_(?:[a-z]+_)?tokens$")
 _NUMBER: Final = re.compile(r"\d{1,9}(?![\w%+/=-]|\.\w)")
 _CIPHERTEXT: Final = re.compile(r'\{"\$echomq":"encrypted","value":"[^"]*+(?:"\}?)?')  # It may have been cut short.
 _SENSITIVE_IN_QUERY: Final = re.compile(r"key|sig|pass|.*signature", re.IGNORECASE)
 
-# Searching for `_SECRET` or `_LABEL` tries them at every position. These patterns find a part that each of their
-# matches contains. They are many times faster, as long as every alternative begins with a literal character.
+# `_SECRET` and `_LABEL` are slow, because a search tries them at every position. So the text is first searched for a
+# *marker*, a short piece that each of their matches contains. That search is many times faster, as long as every
+# alternative of the marker begins with a literal character.
 _SECRET_MARKER: Final = re.compile(
     r"@|Bearer |bearer |Basic |/services/|/webhooks/|A[KS]IA|gh._|github_pat_|glpat-|xox|xapp-|k_live_|k_test_|whsec_"
     r"|shp|AIza|ya29|GOCSPX|pypi-|sk-|hf_|npm_|SG\.|eyJ|-----BEGIN"
 )
 _LABEL_MARKER: Final = re.compile(r"""=|--|:(?<!\):)(?!//)|,(?<=["'],) ?[b\\"']""")
 
-# Secrets that are recognized by their form. The group that matches is kept. Each form needs a `_SECRET_MARKER`.
+# Secrets that are recognized by their form. A captured prefix, such as `Bearer `, stays visible. When you add a form,
+# add a piece of it to `_SECRET_MARKER`, or the form is never searched for.
 _SECRET: Final = re.compile(
     r"""
     (://[^\s:/"\[]*+:) (?!\d{1,5}[/?\#]) (?:(?!://)[^\s"])+ (?=@)   # The password of a URL, but not a port.
@@ -116,7 +127,8 @@ _SECRET: Final = re.compile(
     """,
     re.VERBOSE,
 )
-# What precedes a value in text.
+# A label, which precedes a value in text. In order, the alternatives match `name=` (also `name = ` and `name=>`),
+# `"name": ` as in JSON, `"name", ` as in a pair, `name: ` as in a header, and `--name `. Quotes may be escaped.
 _LABEL: Final = re.compile(
     r"""
     (?<![\w-]) (?P<name>[\w-]++)
@@ -167,8 +179,8 @@ def is_sensitive(name: object, *, is_number: bool = False) -> bool:
 class SecretValues:
     """Finds the values of a job's `Secret` arguments in text, even if they are quoted or URL-encoded. Internal.
 
-    Messages are often cut short, so any 12 consecutive characters of a secret count. One of up to three characters only
-    counts as a whole word.
+    Messages are often cut short, so any 12 consecutive characters of a secret (a *fragment*) are hidden. A secret of
+    up to three characters is only hidden where it is a whole word.
 
     The cost is bounded. If the secrets are too large to index, or a value is too large to search, `hide` returns
     `NOT_SEARCHED` instead.
@@ -231,6 +243,7 @@ class _SecretSearch:
                     length > _MAX_WORD_LENGTH or _is_whole_word(text, start, start + length)
                 ):
                     is_hidden[start : start + length] = b"\1" * length
+        # Keep each run of unmarked characters, and replace each run of marked characters with one `REDACTED`.
         runs = re.finditer(rb"(\0+)|\x01+", is_hidden)
         return "".join(text[run.start() : run.end()] if run[1] else REDACTED for run in runs)
 
@@ -248,6 +261,7 @@ def _index_fragments(values: Iterable[object]) -> dict[int, set[str]] | None:
             seen.add(text)
             length = min(len(text), _FRAGMENT_LENGTH)
             last = len(text) - length
+            # Index a fragment at every position. For a very long secret, save memory by not overlapping them.
             starts = range(0, last, 1 if len(text) <= _MAX_SECRET_LENGTH else length)
             if (fragment_count := fragment_count + len(starts) + 1) > _MAX_FRAGMENTS:
                 return None
@@ -266,8 +280,9 @@ def select_secrets(arguments: Mapping[str, object], paths: Iterable[str]) -> lis
 class Redactor:
     """Applies the application's hook and then `redact`. If the hook fails, every value is hidden. Internal.
 
-    It only hides declared secrets once `redactor_for` has bound it to a job. `find_declared` returns their paths by
-    task name, for jobs whose producer did not list them.
+    A redactor only hides declared secrets once `redactor_for` has bound it to a job. A job's producer normally lists
+    the paths of the secret arguments in the payload. For a job without that list, `find_declared` returns the paths
+    by task name.
 
     The hook defaults to the function that `ECHOMQ_REDACT` names. An invalid one raises `InvalidOptionError`.
     """
@@ -290,7 +305,10 @@ class Redactor:
         return bound
 
     def for_erasure(self) -> Self:
-        """Return a copy with which `contains:` also finds whole words in what is hidden. It shows nothing more."""
+        """Return a copy for the search that selects the jobs to erase.
+
+        With this copy, the filter `contains:` also matches whole words in hidden values. Nothing more is shown.
+        """
         wider = copy.copy(self)
         wider.matches_hidden_words = True
         return wider
@@ -319,14 +337,15 @@ class Redactor:
         except KeyboardInterrupt:
             raise
         except BaseException as error:
-            # The message could quote the data.
+            # Log only the exception's class, because its message could quote the data.
             _log.error("Hiding all data of a job of task %r: redaction raised %s", task, type(error).__name__)
             return dict.fromkeys(values, REDACTED)
 
     def value(self, task: str | None, name: str, value: object) -> object:
         """Return what may be shown of a single value, such as the "result".
 
-        The hook receives `{name: value}`. It first receives a dict by itself, so that rules for arguments apply to it.
+        The hook receives `{name: value}`. If the value is a dict, the hook is first called with that dict alone, so
+        that its rules for arguments also apply to the dict's keys.
         """
         if self._hook is not None and isinstance(value, Mapping):
             value = self(task, value)
@@ -435,6 +454,7 @@ def _redact(value: Any, depth: int) -> Any:
     if depth >= _MAX_DEPTH:
         return REDACTED
     if isinstance(value, Mapping):
+        # In a record such as `{"name": "password", "value": "..."}`, the sensitive name is in a field of its own.
         hides_value = any(_is_label(value.get(field)) for field in ("name", "key", "$echomq"))
         return {
             _redact(key, depth + 1): (
@@ -447,7 +467,7 @@ def _redact(value: Any, depth: int) -> Any:
     items, is_secret = [], False
     for item in value:
         items.append(REDACTED if is_secret else _redact(item, depth + 1))
-        # The name in a pair, as in a list of headers, or an option in a command line.
+        # Hide the next item if this item is a sensitive name, as in `("Cookie", "...")` or `["--password", "..."]`.
         is_secret = (len(value) == 2 or (isinstance(item, str) and item.startswith("--"))) and _is_label(item)
     return next(cls for cls in (list, tuple, set, frozenset) if isinstance(value, cls))(items)
 
@@ -457,7 +477,8 @@ def _is_label(item: object) -> bool:
     text = item.decode("latin-1") if isinstance(item, bytes) else item
     if not (isinstance(text, str) and re.fullmatch(r"[\w-]+", text)):
         return False
-    return _is_sensitive.__wrapped__(text[-_MAX_NAME_LENGTH:], is_number=False)  # Not cached: it may be a secret.
+    # Bypass the cache, because the item may itself be a secret, which must not stay in memory.
+    return _is_sensitive.__wrapped__(text[-_MAX_NAME_LENGTH:], is_number=False)
 
 
 def _redact_text(text: str) -> str:
@@ -486,6 +507,8 @@ def _find_secret(text: str, label: re.Match[str]) -> tuple[int, int]:
     before = text[max(label.start() - 10, 0) : label.start()]
     is_query = before.endswith(("?", "&")) and label[0].endswith("=")
     is_number = _NUMBER.match(text, start) is not None
+    # Show the value if the name is harmless, if the name is a list item that does not begin a pair, or if the name is
+    # an exception class, as in `InvalidToken: expired`.
     if (
         not (_is_sensitive(name, is_number=is_number) or (is_query and _SENSITIVE_IN_QUERY.fullmatch(name)))
         or (label["pair"] and not name.startswith("--") and not _PAIR_START.search(before))

@@ -2,6 +2,9 @@
 
 Hooks, log handlers and error trackers run in the worker and expect a real exception. The copy has the original's class,
 message, simple attributes, notes, cause and stack, but no local variables.
+
+The process that ran the task calls `capture_exception` and sends the `ExceptionInfo`. The worker passes that to
+`rebuild_exception`.
 """
 
 import contextlib
@@ -127,6 +130,7 @@ def _instantiate(info: ExceptionInfo) -> BaseException:
     """Use the original class if that reproduces the message, or else a substitute based on the closest base class."""
     args = (info.message,) if info.args is None else tuple(info.args)
     if info.members:
+        # `str()` of an exception group ends with a count, such as " (2 sub-exceptions)". Remove that count.
         args = (info.message.rpartition(" (")[0], [rebuild_exception(member) for member in info.members])
     for index, names in enumerate(info.classes):
         if (base := find_loaded_class(*names)) is None or not issubclass(base, BaseException):
@@ -150,7 +154,11 @@ def _new(cls: type[BaseException], args: tuple[object, ...], info: ExceptionInfo
 
 @lru_cache(maxsize=256)
 def substitute_class(base: type[BaseException], module: str, qualname: str) -> type[BaseException]:
-    """Return a subclass whose `str` is `MESSAGE_ATTRIBUTE`. Only such classes define that attribute themselves."""
+    """Return a subclass of `base` that has the name of the original exception's class.
+
+    `str()` of an instance returns its `MESSAGE_ATTRIBUTE`. Only substitute classes define that attribute on the class
+    itself, which is how they can be recognized.
+    """
     namespace = {
         "__module__": module,
         "__qualname__": qualname,

@@ -1,16 +1,23 @@
-"""Decides where the exception that stops a job may be raised in its thread.
+"""Decide where the exception that stops a sync job may be raised in the job's thread.
+
+When a sync task times out or is cancelled, `interrupts.py` traces its thread, and asks `SafePointFinder.is_safe` before
+each bytecode instruction whether to raise the exception there. A wrong choice could leave a lock or a connection pool
+broken for other jobs. *Application* means the user's own code here, and *library* means all other code.
 
 Code expects that a call can fail, but not that any instruction can. So **the exception takes the place of the next call
-that the application makes**, outside its cleanup code. A library's function therefore runs to its end, and leaves its
-locks and pools in order. `find_sites` finds those *safe points* in a function's bytecode.
+that the application makes**, outside its cleanup code (`except`, `finally` and `__exit__`). If a task runs `fetch(url);
+save()` and times out during `fetch`, the exception is raised instead of calling `save`. A library's function therefore
+runs to its end, and leaves its locks and pools in order. The start of a loop iteration (a *turn*) counts like a call.
+`find_sites` finds these *safe points* in a function's bytecode.
 
-A library can also compute or poll for minutes, and waiting for it would cost the process. `SafePointFinder` therefore
-samples the thread's stack, and after a while also accepts the safe points of the functions that have not returned. The
-short calls that such a function makes still run to their end.
+A library can also compute or poll for minutes. Waiting that long would force the worker to replace its process.
+`SafePointFinder` therefore samples the thread's stack. After a while, it also accepts the safe points inside the
+library functions that have not returned. The short calls that such a function makes still run to their end.
 
 The end of a `try` or `with` block is a safe point too, so that the block can see a stop that came during its last call.
-That call may have acquired something, though, as in a helper with `try: return pool.get()`. The end of a block is
-therefore skipped if the code that follows, in this function or in its callers, is about to take care of the result.
+That call may have acquired something, though, as in a helper with `try: return pool.get()`. Raising there would leak
+the connection. The end of a block is therefore skipped if the code that follows, in this function or in its callers, is
+about to take ownership of the result.
 """
 
 import bisect
@@ -99,12 +106,14 @@ def find_sites(code: CodeType) -> list[Site]:
     listing = _Listing(code)
     regions, loop_starts = listing.find_regions(), listing.find_loop_starts()
     calls, loop_tests = listing.find_calls(), {index for index in loop_starts if listing.is_condition(index)}
-    # A stop that is due gets no further than these. It lets cleanup code run, and lets a loop test its condition.
+    # A pending stop is raised at the next of these instructions at the latest, so the searches below end there. Calls
+    # in cleanup code and the conditions of loops are left out, because a stop lets those run.
     barriers = {index for index in calls if regions[index] is Region.BODY} | (loop_starts - loop_tests)
     stores = listing.find_stores_for_cleanup(regions)
     before_return = listing.find_leading_to(lambda _, after: listing.names[after] in _RETURNS, barriers)
     before_owner = listing.find_leading_to(lambda at, after: after in stores or listing.enters(at, after), barriers)
-    # A block that leads straight into another is left out, because the second may release what the first acquired.
+    # The end of a block is not a safe point if another block follows without a call in between. The second block may be
+    # the one that releases what the first acquired.
     block_ends = listing.find_block_ends() - stores - listing.find_leading_to(listing.enters, calls | barriers)
     sites = [
         Site(
@@ -122,6 +131,7 @@ def find_sites(code: CodeType) -> list[Site]:
         )
         for index, each in enumerate(listing.instructions)
     ]
+    # A frame can also be at a filler. Give each the region FINALLY, in which the exception is never raised.
     fillers = [
         Site(offset, Region.FINALLY, next_offsets=frozenset(each.offset for each in sites[index : index + 1]))
         for offset, index in listing.fillers.items()
@@ -154,7 +164,9 @@ class _Listing:
         sources = [(each.positions, self._role(index)) for index, each in enumerate(self.instructions)]
         depths = defaultdict[object, set[int]](set)
         for index, source in enumerate(sources):
-            # Each block has two handlers. The first runs the clauses, and the second covers the first.
+            # Each block has two handlers. The first runs the clauses, and begins with PUSH_EXC_INFO. The second covers
+            # the first, and begins with COPY. An instruction in the block's body is under both, and an instruction in
+            # a clause only under the second. So the difference counts the clauses around the instruction.
             depths[source].add(len(self._enclosing(index, "COPY")) - len(self._blocks(index)))
         return [
             Region.BODY if found == {0} else Region.EXCEPT if len(found) == 1 else Region.FINALLY
@@ -277,13 +289,15 @@ def is_application(frame: FrameType, package: str) -> bool:
 
 
 class _History:
-    """What the samples have shown of one call. A recursive call, such as a retry of urllib3, continues the outer one.
+    """What the samples of the stack have shown about one call of a function.
+
+    A recursive call, such as a retry of urllib3, inherits the age of the outer call of the same function.
 
     Attributes:
         age_s: For how long it has been on the stack.
         busy_s: For how much of that time the thread was running Python code, and not waiting in one place.
         offsets: The instructions at which it was seen.
-        has_looped: Whether it has gone back to before one of them.
+        has_looped: Whether the overdue call has jumped back to an instruction before one of the `offsets`.
         tested_loops: The loops that have been allowed to test their condition, each as its first instruction.
     """
 
@@ -352,7 +366,8 @@ class SafePointFinder:
             return False
         if site.region is Region.BODY and is_application(frame, self._package):
             return is_overdue or not _is_cleaning_up(stack)
-        # A call that was merely blocked is left to finish, because it is probably about to.
+        # This is a library's function or an `except` clause. Interrupt it only if it keeps repeating or computing. A
+        # call that was merely blocked is left to finish, because it is probably about to.
         return (is_overdue and history.is_repeating(site.offset)) or history.busy_s >= self._max_wait_s
 
     def _is_candidate(self, frame: FrameType) -> bool:
@@ -360,6 +375,7 @@ class SafePointFinder:
         return is_overdue or is_application(frame, self._package) or self._is_last_chance(frame)
 
     def _may_replace_return(self, stack: Sequence[FrameType], *, keeps_result: bool) -> bool:
+        """Return whether to raise instead of returning, because the caller's next safe point would come too late."""
         if len(stack) < 2 or not self._is_last_chance(stack[0]) or _is_cleaning_up(stack[1:]):
             return False
         return self._loops_natively(stack[1]) or not self._is_handing_over(stack[1:], keeps_result=keeps_result)

@@ -1,4 +1,8 @@
-"""The signals that control a worker, and how its processes start without being killed by an early one."""
+"""The signals that control a worker, and helpers to install, block and restore their handlers.
+
+A signal that reaches a new process before its handlers are installed would kill it. A parent therefore starts its child
+inside `block_signals`, and the child calls `unblock_signals` once it is ready.
+"""
 
 import contextlib
 import math
@@ -19,6 +23,7 @@ def find_signals(*names: str) -> tuple[signal.Signals, ...]:
 
 
 STOP_SIGNALS: Final = find_signals("SIGTERM", "SIGINT", "SIGHUP", "SIGQUIT", "SIGBREAK")
+# These make a worker log its stacks.
 STACK_SIGNALS: Final = find_signals("SIGUSR1", "SIGTTIN")
 CONTROL_SIGNALS: Final = (*STOP_SIGNALS, *STACK_SIGNALS, *find_signals("SIGUSR2", "SIGTSTP"))
 
@@ -26,7 +31,10 @@ _FORWARDING_DELAY_S: Final = 0.5  # `uv run` waits 0.2 seconds before it forward
 
 
 class InterruptCounter:
-    """Counts how often Ctrl-C was pressed, leaving out the copies that a launcher forwards."""
+    """Counts how often Ctrl-C was pressed.
+
+    A launcher such as `uv run` forwards its own copy of the SIGINT, so signals in quick succession count as one press.
+    """
 
     def __init__(self) -> None:
         self._count = 0

@@ -1,4 +1,4 @@
-"""Helpers for error messages and command output."""
+"""Helpers for error messages and command output: formatting, escaping untrusted text, and suggesting names."""
 
 import re
 from collections.abc import Iterable

@@ -81,7 +81,11 @@ def check_flag(name: str, value: object) -> bool:
 
 
 class RecordingEnviron(Mapping[str, str]):
-    """An environment that keeps in `seen` the value of each variable that is looked up, or None if it is unset."""
+    """Wraps the environment, and records each variable that is looked up, for a later `check_unchanged`.
+
+    Attributes:
+        seen: The value of each such variable, or None if it was unset.
+    """
 
     def __init__(self, environ: Mapping[str, str]) -> None:
         self._environ = environ
@@ -100,7 +104,10 @@ class RecordingEnviron(Mapping[str, str]):
 
 
 def check_unchanged(seen: Mapping[str, str | None], environ: Mapping[str, str], *, reader: str, hint: str) -> None:
-    """Raise `UsageError` if variables have other values than `reader` saw. It names no values, which may be secret."""
+    """Raise `UsageError` if an environment variable has changed since `reader` read its settings.
+
+    The error names the variables but not their values, which may be secret.
+    """
     if changed := [name for name, value in seen.items() if (environ.get(name) or "") != (value or "")]:
         raise UsageError(f"{' and '.join(changed)} changed after {reader} had read its settings. {hint}")
 
