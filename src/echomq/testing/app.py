@@ -1,4 +1,9 @@
-"""Redirect an application to a test backend, inspect its jobs and run them on demand."""
+"""Redirect an application to a test backend, inspect its jobs and run them on demand.
+
+`memory_app` and `server_app` are the entry points, and each yields an object that controls the application. No worker
+runs in a test. Jobs wait until the test calls `drain`, which runs the ready jobs in the test's own thread. In *eager*
+mode, which only `memory_app` offers, every enqueue is followed by such a drain.
+"""
 
 import contextlib
 from collections.abc import Callable, Iterator, Mapping
@@ -50,6 +55,7 @@ class AppUnderTest:
 
     app: EchoMQ
 
+    # How far a due time or an expiry time may differ from the time that an assertion expects.
     _tolerance_ms = 1_000
 
     def __init__(self, app: EchoMQ, clock: Clock, rng: RandomSource) -> None:
@@ -205,7 +211,7 @@ class AppUnderTest:
         return await drain.run(self._lifespans.wrap(state_of(self.app).lifespans), stop_on_error=raise_errors)
 
     def _record_start(self, queue: str, job_id: JobId) -> None:
-        """Do nothing, since only eager mode remembers jobs."""
+        """Do nothing when a job starts. `MemoryApp` overrides this to remember the jobs that run in eager mode."""
 
     def _queues(self, queues: tuple[str, ...]) -> list[str]:
         return sorted(queues or state_of(self.app).registry.used_queues)
@@ -214,6 +220,7 @@ class AppUnderTest:
         """List the jobs in `queue`, or else in every queue that may hold a job of a registered task or of `task`."""
         own = () if task is None else (task.definition.queue, *task.definition.by_queue)
         queues = state_of(self.app).registry.used_queues.union(own) if queue is None else [queue]
+        # A reference names a task that is defined elsewhere. Pass the reference along to decode the jobs of that task.
         reference = task if task is not None and task.definition.is_reference else None
         jobs = [job for name in queues for job in list_enqueued(self.app, name, reference)]
         return sorted(jobs, key=lambda job: job.job_id)
@@ -228,7 +235,9 @@ class MemoryApp(AppUnderTest):
 
     clock: ManualClock
 
-    _tolerance_ms = 5  # Id timestamps run ahead of the clock when many ids are minted in one millisecond.
+    # Assertions read the creation time of a job from its id. That time runs ahead of the clock when many ids are
+    # generated in one millisecond.
+    _tolerance_ms = 5
 
     def __init__(self, app: EchoMQ, server: MemoryServer) -> None:
         super().__init__(app, server.clock, NO_JITTER)
@@ -433,9 +442,12 @@ def server_app(url: str, app: EchoMQ | None = None) -> Iterator[AppUnderTest]:
 
 @contextlib.contextmanager
 def _scope_test(test: AppUnderTest) -> Iterator[None]:
+    """Prepare the process for a test. Afterwards, undo its dependency overrides and exit its lifespans."""
     app = test.app
     export_process_index()
-    alias_frozen_date_classes()  # echomq's own records name those classes too, if they are imported during a freeze.
+    # Libraries that freeze time replace `date` and `datetime`. If a module of echomq is imported during a freeze, its
+    # annotations name the replacements, so the serializer has to know them.
+    alias_frozen_date_classes()
     outer = app.registry.dependency_overrides
     app.registry.dependency_overrides = dict(outer)
     with keep_event_loops_running():
@@ -449,7 +461,8 @@ def _scope_test(test: AppUnderTest) -> Iterator[None]:
 def _register_schedules(app: EchoMQ) -> None:
     """Register periodic tasks now, so that their intervals count from the start of the test."""
     for queue in {periodic.queue for periodic in state_of(app).periodic_registry}:
-        with contextlib.suppress(InvalidTaskError):  # A forward reference; drain() reports it if it persists.
+        # A task's annotations may name a class that is not defined yet. If the error persists, `drain()` reports it.
+        with contextlib.suppress(InvalidTaskError):
             register_schedules(
                 app.schedules(queue),
                 [periodic.to_schedule() for periodic in state_of(app).periodic_registry.for_queue(queue)],
@@ -457,7 +470,10 @@ def _register_schedules(app: EchoMQ) -> None:
 
 
 def _restart(app: EchoMQ, session: Session) -> None:
-    """Let schedules and rate limits continue from the time to which the test has moved the clock."""
+    """Let schedules and rate limits continue from the time to which the test has moved the clock.
+
+    `FollowingClock` calls this when the time changes without having passed, as when the test freezes it in the past.
+    """
     if state_of(app).session is not session:  # The block of `memory_app` has ended, or another one is nested in it.
         return
     with hide_event_loop():
@@ -468,7 +484,11 @@ def _restart(app: EchoMQ, session: Session) -> None:
 
 
 def _rewind_shard(session: Session, keys: QueueKeys) -> None:
-    """Correct the stored times as a worker would, but remove the periodic tasks, to be registered again."""
+    """Correct the stored times of one queue or shard, as a worker does after the server's clock has gone back.
+
+    The schedules of periodic tasks, which have a `source`, are removed instead unless they are paused. The caller
+    registers them again, so that their intervals count from the new time.
+    """
     run = session.sync.run
     _, cursor = run(rewind_times(keys))
     while cursor is not None:
@@ -491,7 +511,7 @@ def _interrupts(report: DrainReport) -> tuple[BaseException, ...]:
 def _raise_errors(report: DrainReport, *, raise_errors: bool) -> None:
     __tracebackhide__ = True
     errors = report.errors if raise_errors else _interrupts(report)
-    distinct = list({id(error): error for error in errors}.values())  # The jobs of a batch can share one.
+    distinct = list({id(error): error for error in errors}.values())  # The jobs of a batch can share an error.
     if len(distinct) > 1:
         raise BaseExceptionGroup(f"{len(errors)} jobs failed", distinct)
     for error in errors:

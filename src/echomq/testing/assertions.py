@@ -1,4 +1,9 @@
-"""List waiting jobs and match them against the expectations of `assert_enqueued`."""
+"""List waiting jobs and match them against the expectations of `assert_enqueued`.
+
+`AppUnderTest` calls `list_enqueued` to read and decode the jobs of a queue, and `JobMatcher` to compare each job with
+the task, the arguments and the options that the test expects. A *lane* is a partition of a queue, usually one tenant's
+jobs. A job id contains the time at which the job was created (`minted_at_ms`).
+"""
 
 from collections.abc import Iterator, Mapping
 from dataclasses import dataclass
@@ -163,7 +168,8 @@ class JobMatcher:
         expires_in_ms = self._options.expires_in_ms
         if expires_in_ms is None or expires_at is None:
             return expires_in_ms is None and expires_at is None
-        # An id is ahead of a clock that the test has moved back, or has frozen before 2024.
+        # The expiry counts from the due time, which for a pending job is the time in its id. That time is too late if
+        # the test has moved the clock back, or has frozen it before 2024, when ids begin. Use the clock in that case.
         due_ms = min(job.job_id.minted_at_ms, self._now_ms) if job.at_ms is None else job.at_ms
         return self._is_close(expires_at, due_ms + expires_in_ms)
 
@@ -172,7 +178,11 @@ class JobMatcher:
 
 
 def list_enqueued(app: EchoMQ, queue: str, reference: Task[..., Any] | None = None) -> list[EnqueuedJob]:
-    """Return the pending and scheduled jobs of a queue, oldest first. `reference` decodes the jobs with its name."""
+    """Return the pending and scheduled jobs of a queue, oldest first.
+
+    Jobs are decoded with the application's tasks. `reference` stands for a task that is defined elsewhere, and is used
+    instead for the jobs that have its name.
+    """
     references = MutableTaskRegistry()
     if reference is not None:
         references.add(reference)
@@ -210,6 +220,7 @@ def _decode_job(app: EchoMQ, registry: TaskRegistry, queue: str, row: StoredJob,
     request, decode_error = None, None
     try:
         payload = row.payload
+        # A job in a workflow can take the results of other jobs as arguments. Fill those in before decoding.
         if payload is not None and (link := peek_node_link(payload)) is not None and link.inputs:
             payload = load_inputs(app.workflows(link.queue), payload, link)
         request = registry.decode(payload)

@@ -1,7 +1,9 @@
 """The clocks of an in-memory server and a fixed random source, for deterministic tests.
 
-A test may also freeze time with a library such as freezegun or time-machine. Nothing here depends on which library that
-is: `FollowingClock` only compares `datetime.now()` with the real monotonic clock.
+`ManualClock` only moves when the test advances it. `FollowingClock`, the default of `memory_app`, also follows a
+library that freezes time, such as freezegun or time-machine. Nothing here depends on which library that is.
+`FollowingClock` compares `datetime.now()` with the real monotonic clock: if the two have advanced by different amounts,
+the test has moved the time.
 """
 
 import asyncio
@@ -41,10 +43,13 @@ if SYSTEM_CLOCK.source is time:  # If echomq was imported during a freeze, `SYST
 _MAX_DRIFT_MS: Final = 100
 """If the wall clock gains or loses more than this between two readings, the test has moved it."""
 
+# If the wall clock is at least this far from the real time at the end of the setup, a library has already changed it.
 _MAX_SETUP_MS: Final = 60_000
+# How many moves back in time are remembered, in order to recognize a later return to the original time.
 _MAX_BACKDATINGS: Final = 16
 
-# A precise clock that returns the same time this often is frozen. On Windows, Python 3.12 has a step of 16 ms.
+# A precise clock that returns the same time this often in a row is frozen. This check is skipped for a coarse clock,
+# such as that of Python 3.12 on Windows, which has a step of 16 ms.
 _FROZEN_AFTER_READINGS: Final = 200
 _IS_WALL_CLOCK_PRECISE: Final = time.get_clock_info("time").resolution <= 1e-6
 
@@ -124,7 +129,10 @@ def _read_wall_clock(earlier: _Reading | None) -> _Reading:
 
 
 def _is_real(reading: _Reading) -> bool:
-    """Return whether no library has changed the time. None of them changes the time that the system gives a file."""
+    """Return whether no library has changed the time.
+
+    The real time is read from a new file, because those libraries cannot change the time that the system gives a file.
+    """
     with tempfile.TemporaryFile() as file:
         real_ms = os.fstat(file.fileno()).st_mtime * 1000
     return not reading.is_frozen and abs(reading.wall_ms - real_ms) < _MAX_SETUP_MS
@@ -153,7 +161,8 @@ class FollowingClock(ManualClock):
 
         - Time goes back.
         - Time returns to where it was before it went back, as at the end of `with freeze_time(last_month):`.
-        - The test's first reading finds a new freeze. A decorator only freezes time after the fixtures are set up.
+        - The test's first reading finds a new freeze. This happens with a decorator such as `@freeze_time`, which only
+          freezes time after the fixtures are set up.
         """
         self._may_find_new_freeze, self._on_restart = _is_real(self._reading), on_restart
 
@@ -174,7 +183,11 @@ class FollowingClock(ManualClock):
         return self._now_ms
 
     def catch_up(self, due_ms: int) -> None:
-        """Advance to a job's due time if `datetime.now()` has reached it, so that `at=datetime.now(UTC)` is due."""
+        """Advance to a job's due time if `datetime.now()` has reached it.
+
+        This clock stands still while real time passes. Without this call, a job that is enqueued with
+        `at=datetime.now(UTC)` would be in this clock's future, and a drain would not run it.
+        """
         if self.unix_ms() < due_ms <= self._reading.wall_ms:
             self.move_to_ms(due_ms)
 

@@ -1,4 +1,9 @@
-"""A fake job, for tests that call a task function directly."""
+"""A fake job, for tests that call a task function directly.
+
+A real `Context` passes the task's calls to the worker. `FakeJob.context` passes them to the classes below, which record
+them on the `FakeJob`. A *step* is a named part of a task whose result is saved, so that a later attempt does not run it
+again. An *undo* is the function that reverses a step if the job fails.
+"""
 
 from collections.abc import AsyncIterator, Callable, Iterator, Mapping, Sequence
 from contextlib import contextmanager
@@ -59,9 +64,9 @@ class FakeJob:
         progress_updates: The `(fraction, message)` pairs that the task reported.
         logs: The lines that the task logged.
         output: The `(type, value)` pairs that the task emitted, with each value as a reader would get it.
-        app: The application whose registered types the task emits, if it does.
+        app: The application. Only needed if the task emits values of the types that the application has registered.
         steps: The results of durable steps by name. A step that is listed here is not run, and others are added.
-            List the result of each `Context.wait_for`. An exception is raised instead.
+            List the result of each `Context.wait_for`. If a listed result is an exception, the step raises it.
         undos: The outstanding undos by the names of their steps, each with its argument bound. Call one to test it.
         signals: The signals that `Context.wait_for_signal` can receive. A wait that finds none times out at once.
         sleeps: The names of the task's sleeps, which return at once.
@@ -204,6 +209,7 @@ class _FakeSteps:
         def reject() -> None:
             raise InvalidOptionError("steps", self.job.steps, f"a dict with the result of the workflow {name!r}")
 
+        # Validate the workflow without running it. `reject` is only called if the test has listed no result.
         build_graph(workflow)
         self.job.workflows.append(workflow)
         return self.step(name, reject)
@@ -214,6 +220,7 @@ class _FakeSteps:
         yield from items
 
     def claim(self, name: str) -> None:
+        """Mark a step name as used in this attempt, and fail the job if it was used before."""
         if check_step_name(name) in self._used:
             raise Fail(f"Step {name!r} is used twice. Give each call its own name.")
         self._used.add(name)
@@ -221,6 +228,7 @@ class _FakeSteps:
 
 @contextmanager
 def _converting_failure(name: str) -> Iterator[None]:
+    """Turn `Fail` or `Retry` from a step's function into `StepFailedError`, since a fake step is never retried."""
     try:
         yield
     except (Fail, Retry) as error:

@@ -1,7 +1,14 @@
 """Run all ready jobs in the test's thread and report what happened.
 
+Such a run is called a *drain*, and implements `AppUnderTest.drain`. `Drain` claims jobs from the queues in turn, runs
+them and acknowledges them, until no job is ready. Before each claim, it does the maintenance that a worker does in the
+background, such as promoting due jobs and firing schedules.
+
 A drain uses the worker's executor and acknowledgement code, but does not prefetch, renew leases or wait for delayed
-jobs.
+jobs. When an attempt ends, the executor chooses an *action*, such as to complete, retry or bury (dead-letter) the job.
+The drain sends the action to the server, whose decoded reply is the *verdict*.
+
+Jobs of a batch task are *collected* by a `Batcher` until their batch starts. A *lane* is a partition of a queue.
 """
 
 import asyncio
@@ -65,7 +72,7 @@ from echomq.wiring.attempt import QueueFeatures, create_queue_resources
 A = TypeVar("A")
 R = TypeVar("R")
 
-# Leases are not renewed, and a task may advance the clock by any amount.
+# Use the longest possible lease, because leases are not renewed and a task may advance the clock by any amount.
 _LEASE_MS: Final = MAX_LEASE_MS
 _PUBLISH_TIMEOUT_MS: Final = 10_000
 
@@ -108,7 +115,10 @@ def hide_event_loop() -> Iterator[asyncio.AbstractEventLoop | None]:
 
 @contextlib.contextmanager
 def _enforce_timeout(job: object) -> Iterator[None]:
-    """Time a job from another thread, because its handler blocks the event loop that has the executor's timers."""
+    """Enforce a sync job's timeout from another thread.
+
+    The executor's own timers cannot fire, because the task blocks their event loop.
+    """
     if not isinstance(job, ActiveJob) or job.timeout is None:
         yield
         return
@@ -287,7 +297,9 @@ class Drain:
     async def _set_up(self, lifespans: Sequence[DeclaredLifespan], stack: contextlib.AsyncExitStack) -> WorkerResources:
         app = self._app
         stack.callback(DEADLOCK_CHECK.reset, DEADLOCK_CHECK.set(_WaitCheck(self._options.concurrency)))
-        overrides = app.registry.dependency_overrides  # A test that replaces a model does not want to load it.
+        # Skip a lifespan with `queues` if the test has overridden the class that it provides. For example, a test that
+        # replaces a machine learning model does not want the real model to be loaded.
+        overrides = app.registry.dependency_overrides
         lifespan_resources = LifespanResources(
             each for each in lifespans if not (each.queues and each.annotated_class() in overrides)
         )
@@ -327,7 +339,8 @@ class Drain:
         return sum(len(queue.executor.running) for queue in self._queues)
 
     def _has_free_slot(self) -> bool:
-        # A job keeps its slot until it is acknowledged, so that nothing starts between its error and the stop.
+        # A job keeps its slot until it is acknowledged. Otherwise another job could start after a job has failed, but
+        # before `stop_on_error` has seen the failure.
         return self._running_count() + len(self._unacked) < self._options.concurrency
 
     def _is_busy(self) -> bool:
@@ -357,9 +370,12 @@ class Drain:
         self._on_start(queue.name, claimed.job_id)
         deadline_ms = self._clock.monotonic_ms() + _LEASE_MS
         job = ActiveJob.from_claim(claimed, deadline_ms=deadline_ms, queue=queue.name)
-        if queue.resources.keyring.expects_encryption and job.payload:  # A worker's claim would not have decrypted it.
+        # The client that claimed the job has decrypted the payload. A worker's claim does not do that, so the executor
+        # expects an encrypted payload.
+        if queue.resources.keyring.expects_encryption and job.payload:
             job.payload = encrypt_payload(queue.resources.keyring, job.payload, job.job_id.encode())
         queue.resources.active.add([job])
+        # `collect` keeps a job of a batch task, and returns the jobs that can start by themselves.
         if queue.batcher.collect([job]):
             queue.executor.start(job)
         else:
@@ -447,12 +463,16 @@ class _WaitCheck(NamedTuple):
         )
 
     async def acheck(self, wait: ResultWait) -> None:
+        # An async task does not block the drain, so the awaited job can run if there is a second slot.
         if self.concurrency == 1:
             self.check(wait)
 
 
 class _DrainedQueue:
-    """The client, executor and scheduler for one queue, or for one shard of it."""
+    """The client, executor and scheduler for one queue, or for one shard of it.
+
+    The executor calls `limit_wait`, `dequeue`, `acknowledge` and `free_slot`, which a worker would otherwise provide.
+    """
 
     def __init__(
         self,

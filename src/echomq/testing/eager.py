@@ -1,4 +1,11 @@
-"""Eager mode: drain after each call that can make a job ready."""
+"""Eager mode, in which a test's jobs run as soon as they are enqueued.
+
+`MemoryApp.eager` installs `EagerRunner` as a hook of the client. The client calls `on_write` after each write that can
+make a job ready, and `on_wait` before it waits for a result. Both start a *drain*, which runs jobs until none is ready.
+
+A job that enqueues another job starts no drain, because the enclosing drain will run the new job. A job that waits for
+a result does start a nested drain, because the enclosing drain cannot continue until that job returns.
+"""
 
 import asyncio
 import logging
@@ -67,10 +74,15 @@ class EagerRunner:
         return self._limit_wait(timeout_ms)
 
     def _limit_wait(self, timeout_ms: int | None) -> int | None:
-        """Only a concurrent drain could still finish the job."""
+        """Return 0, or the caller's timeout if a drain is running that does not enclose the caller.
+
+        The caller has just drained, so only such a concurrent drain could still finish the awaited job.
+        """
         return 0 if len(self._draining_loops) <= _DEPTH.get() else timeout_ms
 
     def _run(self, new_jobs: int = 0) -> None:
+        # A job that was enqueued in a database transaction is sent at the commit, possibly from another thread. If the
+        # original call came from an event loop that still runs, drain on that loop. Otherwise use a temporary loop.
         loop = CALLER_LOOP.get()
         with hide_event_loop() as own_loop:
             if loop is not None and loop is not own_loop and loop.is_running():
@@ -83,12 +95,13 @@ class EagerRunner:
 
         async def drain() -> DrainReport:
             _DEPTH.set(depth)
-            # Another coroutine's drain may have claimed the caller's job.
+            # Another coroutine's drain may have claimed the caller's job. Wait for that drain, so that the job has
+            # finished when the caller continues.
             while not depth and asyncio.get_running_loop() in self._draining_loops:  # noqa: ASYNC110 - an event is tied to one loop
                 await asyncio.sleep(0.001)
             return await self._drain(new_jobs)
 
-        # As in a worker, a job must not find itself within the caller's request, span or step.
+        # Drain in an empty context. As in a worker, a job must not see the caller's request, span or step.
         report = await asyncio.create_task(drain(), context=Context())
         self.report += report
         for attempt in report:

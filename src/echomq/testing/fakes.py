@@ -1,4 +1,9 @@
-"""Connectors that talk to an in-memory server."""
+"""Connectors that talk to an in-memory server.
+
+A *connector* is the object through which echomq sends every command to Valkey. `memory_app` replaces the real
+connectors with these subclasses, which open no socket and pass each call to a `MemoryServer`. A `Call` describes one
+run of a Lua script, and its *verdict* is the decoded reply.
+"""
 
 import asyncio
 import threading
@@ -34,6 +39,7 @@ class MemoryAsyncPubSub(AsyncPubSub):
 
     def __init__(self, server: MemoryServer) -> None:
         options = ConnectionOptions()
+        # The base class requires a factory for connections, but this class never connects.
         unused = partial(ReconnectingConnection, _ADDRESS, options, dispatcher_factory=LuaDispatcher, rng=SYSTEM_RANDOM)
         super().__init__(unused, options, on_close=lambda _: server.unsubscribe(self._deliver))
         self._server = server
@@ -45,7 +51,7 @@ class MemoryAsyncPubSub(AsyncPubSub):
         return not self.is_closed
 
     async def subscribe(self) -> int:
-        """Subscribe to every channel that has a handler. The generation never changes."""
+        """Subscribe to every channel that has a handler. Always returns 1, because there are no reconnects to count."""
         self._check_open()
         self._server.subscribe(self._deliver, self._handlers)
         return 1

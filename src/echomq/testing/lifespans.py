@@ -1,4 +1,9 @@
-"""Keep sync lifespans open between the drains of a test, because they may be slow to enter."""
+"""Keep sync lifespans open between the drains of a test, because they may be slow to enter.
+
+A *lifespan* is a context manager that a worker enters at its start and exits when it stops, for example to open a
+database pool. A *drain* is one call of `drain()`, which runs the ready jobs like a short-lived worker. Without this
+module, each drain would enter every lifespan again.
+"""
 
 import asyncio
 from collections.abc import AsyncIterator, Sequence
@@ -14,11 +19,14 @@ from echomq.engine.tasks.lifespans import DeclaredLifespan
 class KeptLifespans:
     """The lifespans that stay open until `close`.
 
-    An async lifespan cannot outlive the event loop of its drain. Nor can those after it, which may depend on it.
+    An async lifespan is not kept, because it cannot outlive the event loop of its drain. The lifespans that are entered
+    after it are not kept either, because they may depend on it.
     """
 
     def __init__(self) -> None:
-        self._resources: dict[int, object] = {}  # By position. A drain skips the lifespans of other queues.
+        # What each kept lifespan has yielded, by its position among the application's lifespans. There can be gaps,
+        # because a drain skips the lifespans of other queues.
+        self._resources: dict[int, object] = {}
         self._stack = ExitStack()
 
     def wrap(self, lifespans: Sequence[DeclaredLifespan]) -> list[DeclaredLifespan]:
@@ -44,7 +52,7 @@ class KeptLifespans:
 
     @asynccontextmanager
     async def _keep(self, position: int, manager: AbstractContextManager[object]) -> AsyncIterator[object]:
-        # As in a worker, one thread both enters and exits it.
+        # As in a worker, one thread both enters and exits the lifespan.
         thread = self._stack.enter_context(ThreadPoolExecutor(1, "echomq-lifespan"))
         context, entered = copy_context(), ExitStack()
         self._stack.callback(lambda: thread.submit(lambda: context.run(entered.close)).result())

@@ -1,4 +1,7 @@
-"""The server commands that the scripts and the client use, with the replies and errors of a real server.
+"""The Valkey commands of the in-memory test server, with the replies and errors of a real server.
+
+`execute` is called for each `redis.call` in echomq's Lua scripts, and for each raw command of the client. It dispatches
+to the function that is named after the command, such as `_hget` for HGET. That function works on a `Store`.
 
 Only the options in use are implemented. Any other command or option raises `NotImplementedError`, so that it cannot
 be mistaken for an error reply that a script handles.
@@ -56,7 +59,7 @@ def format_number(number: float) -> bytes:
 
 
 def _command(arity: int, *aliases: bytes) -> Callable[[Handler], Handler]:
-    """Register a handler under its own name."""
+    """Register a handler for the command that it is named after, and for any aliases."""
 
     def register(handler: Handler) -> Handler:
         for name in (handler.__name__.lstrip("_").upper().encode(), *aliases):

@@ -1,4 +1,8 @@
-"""Runs scripts on a store in Lua 5.1, the version that servers embed, and converts values as they do.
+"""Run echomq's real Lua scripts for the in-memory test server, on a `Store` that holds its keys.
+
+The scripts run through lupa in Lua 5.1, the version that real servers embed. `sandbox.lua` provides their globals, and
+their `redis.call` ends up in `commands.execute`. Values are converted between Lua and replies as on a real server. For
+example, a nil reply becomes `false`, and a number that a script returns is truncated to an integer.
 
 All stores in a process share one interpreter, so a script is compiled once, when it is first used.
 """
@@ -20,7 +24,7 @@ from echomq.testing.server.store import Store
 LOCK: Final = threading.RLock()
 """Guards the interpreter and every store."""
 
-# A fork waits for the running script, so that the child gets a usable interpreter and no partial transition.
+# A fork waits for the running script, so that the child gets a usable interpreter and no half-done script.
 register_at_fork(before=LOCK.acquire, after_in_parent=LOCK.release, after_in_child=LOCK.release)
 
 

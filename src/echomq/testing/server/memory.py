@@ -1,4 +1,12 @@
-"""The in-memory server. Each call runs its script immediately, in the caller's thread."""
+"""The in-memory server behind `memory_app`, which runs echomq's real Lua scripts on keys that are held in Python.
+
+A *transition* is one atomic operation on a queue, implemented as a script. Each call runs its script immediately, in
+the caller's thread, at the time of the test's clock.
+
+A test can make this server differ from a real one in two ways. Results can be kept after their expiry, so that the test
+can move the clock far ahead and still check them. Rate limits and quotas can be turned off, as eager mode does, by
+dropping the keys that record their use.
+"""
 
 import re
 from collections.abc import Callable, Iterable
@@ -16,7 +24,9 @@ from echomq.testing.server.store import SortedSet, Store
 OnMessage = Callable[[PubSubMessage], None]
 """A subscriber callback. It runs in the publisher's thread and must not block or raise."""
 
+# The keys that are kept while `expires_results` is off. A receipt records that a job without a result has completed.
 _RESULT_KEY: Final = re.compile(rb":(job:[^:]+:(result|output:end)|receipts:[^:]+|history(:\d+)?)$")
+# The keys that are dropped while `enforces_rates` is off: token buckets and quotas. `gate:` keys are for task limits.
 _RATE_KEY: Final = re.compile(rb"emq:\{[^}]+\}:(bucket|gate:bucket|gate:quota)(:|$)")
 _FINISHED_STATES: Final = (b"completed:", b"failed:", b"cancelled:")
 
@@ -47,11 +57,14 @@ class MemoryServer:
         """Execute a transition and return its undecoded reply. Error replies are returned, not raised."""
         script = load_script(call.transition, standalone=True)
         with LOCK:
+            # The test's clock stands still while real time passes, so a job with `at=datetime.now(UTC)` would not be
+            # due. Move the clock up to such a time.
             if call.transition.name == "schedule" and isinstance(self.clock, FollowingClock):
                 arguments = dict(zip(call.transition.args, encode_args(call.args), strict=False))
                 if arguments["mode"] == b"at":
                     self.clock.catch_up(int(arguments["value"]))
             self._store.now_ms = self.clock.unix_ms()
+            # Scripts delete expired output and workflows, so keeping the keys past their TTL is not enough.
             if call.transition.name == "sweep_output" and not self.expires_results:
                 return 0
             if call.transition.name == "sweep_workflows":
@@ -87,7 +100,8 @@ class MemoryServer:
     def _prepare_sweep(self, base: bytes) -> None:
         """Keep the `sweep_workflows` script from deleting finished workflows while `expires_results` is off.
 
-        They are taken out of the set of due workflows that it reads, and put back once expiry is turned on.
+        The script reads the sorted set `workflows:due`. Finished workflows are taken out of that set, and are put back
+        once expiry is turned on. `base` is the prefix of the queue's keys.
         """
         kept = self._kept_workflows.setdefault(base, set())
         due = self._store.get(base + b"workflows:due", SortedSet, create=self.expires_results and bool(kept))

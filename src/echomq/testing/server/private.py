@@ -1,4 +1,7 @@
-"""A throwaway embedded server for tests."""
+"""A throwaway real server for tests.
+
+It is echomq's *embedded* server: a local Valkey process, which a daemon stops once nobody has used it for `linger_ms`.
+"""
 
 import contextlib
 import tempfile

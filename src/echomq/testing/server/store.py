@@ -1,4 +1,8 @@
-"""The keys of the in-memory server, with their types and expiry times."""
+"""The keys of the in-memory server, with their types and expiry times.
+
+The commands in `commands.py` change the values in place. Cleanup is lazy: at the next lookup, `find` drops a key that
+has expired, and a collection that has become empty.
+"""
 
 from bisect import bisect_left, insort
 from collections.abc import Callable, Iterator
@@ -134,7 +138,8 @@ class Store:
 
     def _expire(self, key: bytes, entry: Entry) -> bool:
         """Delete expired fields, and return whether the whole key has expired or is an empty collection."""
-        # A real server keeps a key during its last millisecond, which a manual clock would never leave.
+        # A real server keeps a key during the millisecond in which it expires. A test's clock can stand still in that
+        # millisecond, so the comparisons here use `<=`.
         if entry.fields_expire_at_ms and isinstance(entry.value, dict):
             for name, at_ms in tuple(entry.fields_expire_at_ms.items()):
                 if at_ms <= self.now_ms:
