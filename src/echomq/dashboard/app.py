@@ -1,4 +1,8 @@
-"""The dashboard's ASGI application."""
+"""The dashboard's ASGI application.
+
+A request passes through `SecurityMiddleware`, then moves to the dashboard's own thread (`PageThread`), and reaches one
+of the routes in `views/`.
+"""
 
 from collections.abc import Iterable
 from functools import cache, partial
@@ -67,8 +71,11 @@ class Dashboard:
             raise ValidationError(f"app must be an EchoMQ instance, got {type(app).__name__}")
         scans = Scans()
         app = with_stored_shards(app)
-        Redactor(redact)  # Reject an invalid hook now. ECHOMQ_REDACT can still be set until the first request.
+        # Create a redactor only to reject an invalid hook now. The one that is used is created at the first request, so
+        # that ECHOMQ_REDACT can still be set until then.
+        Redactor(redact)
         self._get_redactor = cache(partial(Redactor, redact, state_of(app).registry.find_secret_paths))
+        # Pages read these as attributes of `request.state`.
         self._state = {
             "app": app,
             "scans": scans,

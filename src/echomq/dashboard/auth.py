@@ -1,4 +1,8 @@
-"""Identify the user of the dashboard."""
+"""Identify the user of the dashboard.
+
+`SecurityMiddleware` calls `authenticate` for every request, with the `auth` callback that was passed to `Dashboard`.
+`BasicAuth` is the built-in callback.
+"""
 
 import base64
 import hashlib
@@ -69,7 +73,7 @@ class BasicAuth:
         if not (isinstance(username, str) and isinstance(password, str) and username and password) or ":" in username:
             raise ValidationError("basic authentication needs a username without a colon and a non-empty password")
         self._username = username
-        # Digests have a fixed length, so comparing them does not reveal that of the password.
+        # Digests have a fixed length, so comparing them does not reveal the length of the password.
         self._digest = hashlib.sha256(f"{username}:{password}".encode(errors="surrogateescape")).digest()
         self._limiter = _GuessLimiter()
 
@@ -80,7 +84,7 @@ class BasicAuth:
         denied = HTTPException(HTTPStatus.UNAUTHORIZED, "Sign in to use this dashboard.", challenge)
         if scheme.lower() != "basic":
             raise denied
-        # This comes first, because a limit that lets the right password through does not slow down guessing.
+        # Check the limit before the password. A limit that let the right password through would not slow down guessing.
         if (wait_s := self._limiter.wait_s(request)) > 0:
             message = "Too many wrong passwords have come from your address. Try again in a few seconds."
             raise HTTPException(HTTPStatus.TOO_MANY_REQUESTS, message, {"Retry-After": str(math.ceil(wait_s))})
@@ -105,8 +109,10 @@ class _GuessLimiter:
     """
 
     def __init__(self) -> None:
+        # A bucket is stored as the time at which it will be full again. Each wrong password makes that time later.
+        # These buckets are keyed by address.
         self._full_at_s: OrderedDict[str, float] = OrderedDict()
-        # Separate, so that failures cannot push a browser out.
+        # These are keyed by cookie. They are stored apart, so that failures from many addresses cannot evict a browser.
         self._browsers: OrderedDict[str, float] = OrderedDict()
 
     def wait_s(self, request: Request) -> float:
@@ -125,7 +131,7 @@ class _GuessLimiter:
         if (cookie := request.cookies.get(CSRF_COOKIE, "")) in self._browsers:
             return self._browsers, cookie
         address = request.client and parse_address(request.client.host)
-        # One IPv6 customer has a whole /64.
+        # Use only the first 8 bytes, because one IPv6 customer has a whole /64. An IPv4 address is used in full.
         return self._full_at_s, address.packed[:8].hex() if address else ""
 
     @staticmethod
@@ -140,7 +146,7 @@ def check_auth(auth: AuthCallback | Literal["none"] | None) -> AuthCallback | No
     """Return the callback, or None for the explicit opt-out. Anything else raises `ValidationError`."""
     if auth == "none":
         return None
-    if not callable(auth):  # Not quoted, because it may be a password.
+    if not callable(auth):  # The error does not quote the value, which may be a password.
         raise ValidationError(
             "The dashboard shows job data and can delete jobs, so it requires authentication. Pass"
             " auth=BasicAuth(username, password), or a function that takes the request and returns the user's name."

@@ -1,8 +1,14 @@
-"""Run bulk actions, such as retrying or deleting all jobs that match a filter, in the background.
+"""Run the dashboard's bulk actions, such as retrying or deleting all jobs that match a filter, in the background.
 
-An action runs in the web process that started it. Its progress and its stop request are kept on the server, because
-the next request may reach another process. One key has the `BulkRun` as JSON. Another, the lock, has the id of the
-run, which a stop request replaces with `stop`. Raw commands bypass the runner's encryption, so it is done here.
+An action runs in the web process that started it. The operator's next request may reach another web process, so the
+progress and the stop request are kept on the server, in two keys:
+
+- The *record* holds the `BulkRun` as JSON.
+- The *lock* holds the id of the run, and expires unless the run renews it. A stop request replaces the id with `stop`,
+  which the run notices at its next report. If the record says `running` but the lock is gone, the run was interrupted.
+
+These keys are written with raw commands, which bypass the client's encryption. Any text that can quote job data is
+therefore encrypted here.
 """
 
 import asyncio
@@ -31,7 +37,8 @@ _MAX_REPORT_INTERVAL_S: Final = 5.0
 _LOCK_TTL_MS: Final = 30_000
 _RECORD_TTL_MS: Final = 600_000
 _STOP: Final = b"stop"
-# These hold names and counts, which a process without the keys needs to show and stop a run. Other text is encrypted.
+# These fields stay unencrypted, so that a process without the encryption keys can show and stop a run. They hold only
+# names and counts.
 _READABLE_FIELDS: Final = frozenset({"id", "action", "to", "state", "summary", "skipped"})
 
 _log: Final = logging.getLogger("echomq.dashboard")
@@ -74,7 +81,7 @@ class BulkRun(msgspec.Struct, kw_only=True):
         return self.state in ("running", "stopping")
 
     def update(self, progress: BulkProgress) -> None:
-        """Take over the counts. The samples contain job data, which is not stored."""
+        """Copy the counts from a progress report. Its sample jobs are left out, because they contain job data."""
         self.is_finding = progress.phase is BulkPhase.FINDING
         self.done = progress.scanned if self.is_finding else progress.processed
         self.total = progress.total if self.is_finding else progress.selected
@@ -120,7 +127,9 @@ class BulkRuns:
         try:
             if not await self._report(run):
                 return False
-        except OutOfMemoryError:  # Deleting frees memory, so it goes ahead and reports as soon as it can.
+        # The server is too full to store the lock or the record. An action that deletes jobs frees memory, so it starts
+        # anyway and reports as soon as it can.
+        except OutOfMemoryError:
             if run.action not in (BulkAction.REMOVE, BulkAction.CANCEL, BulkAction.ERASE):
                 raise
         task = asyncio.create_task(self._supervise(request, run))
@@ -166,6 +175,8 @@ class BulkRuns:
                 await wait_event(progressed, _MAX_REPORT_INTERVAL_S)
                 progressed.clear()
                 with suppress(EchoMQError):  # An outage fails the work too.
+                    # `_report` returns False if the run has to stop. Check `is_running` again afterwards, because the
+                    # work may have ended during the call.
                     if run.is_running and not await self._report(run) and run.is_running:
                         run.state = "stopping"
         except asyncio.CancelledError:
@@ -207,11 +218,13 @@ class BulkRuns:
             run.state = "interrupted"
         self._invalidate_scans(run)
         with suppress(EchoMQError):  # The lock then expires, and readers report the run as interrupted.
-            if await self._command("GET", self._lock_key) in (run.id.encode(), _STOP, None):  # Or a newer run has it.
+            # Any other value means that a newer run holds the lock. Leave its record and its lock alone.
+            if await self._command("GET", self._lock_key) in (run.id.encode(), _STOP, None):
                 await self._save(run)
                 await self._command("DEL", self._lock_key)
 
     def _invalidate_scans(self, run: BulkRun) -> None:
+        """Discard all cached search results once for each ended run, so that pages show what the run has changed."""
         if self._last_ended != run.id:
             self._last_ended = run.id
             self._scans.invalidate(())

@@ -4,6 +4,9 @@ A *stage* groups the nodes that run the same task after the same stages. Stages 
 A row never wraps, because its second line would look like a later step. Instead, stages share a box until the row fits.
 
 A *lane* here is a gap between boxes through which an edge passes, and has nothing to do with the lanes of a queue.
+
+The page of a workflow calls `draw`. For example, a workflow that runs `split`, then 100 `resize` jobs and then `merge`
+has 102 *nodes* (jobs) but three stages, and is drawn as three rows of one box each.
 """
 
 from collections import defaultdict

@@ -1,4 +1,8 @@
-"""Turn a job's arguments, headers and result into redacted text of bounded length."""
+"""Turn a job's arguments, headers and result into redacted text of bounded length.
+
+The dashboard's pages use this for the details of one job (`job_data`), and for the one-line summaries in lists
+(`summarize_arguments`). Redacting replaces secrets with `[redacted]`.
+"""
 
 import json
 from collections.abc import Collection, Iterator, Mapping
@@ -114,6 +118,7 @@ def _undecodable(title: str, data: bytes, job: JobRecord) -> JobData:
 
 
 def _fragments(value: object, newline: str) -> Iterator[str]:
+    """Yield the text of a value piece by piece, so that the caller can stop at its limit."""
     if isinstance(value, str):
         yield json.dumps(clip(value, _MAX_STRING_LENGTH), ensure_ascii=False)
     elif value is None or isinstance(value, bool):

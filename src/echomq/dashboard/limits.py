@@ -1,4 +1,7 @@
-"""The form fields for the limits of queues and lanes."""
+"""Parse and describe the dashboard's form fields for the limits of queues, lanes and tasks.
+
+A *lane* is a partition of a queue, usually one tenant's jobs. A queue's `lane_*` limits apply to each of its lanes.
+"""
 
 from collections.abc import Iterable, Mapping
 from typing import Any, Final

@@ -1,4 +1,9 @@
-"""Fill a page with the jobs that a filter selects, in the background if that takes many batches."""
+"""Fill a page with the jobs that a filter selects, in the background if that takes many batches.
+
+The dashboard's queue, search and error pages call this module. A search may have to read a whole queue, so it runs as a
+*scan* in `request.state.scans`: a background task that reads jobs in batches, and yields its result so far (a
+*snapshot*) after each batch. A request gets the latest snapshot, and the page refreshes itself to get newer ones.
+"""
 
 from collections.abc import AsyncIterator, Callable
 from datetime import datetime
@@ -47,7 +52,8 @@ class _Row(NamedTuple):
     attempts: int
     time: datetime | None
     run_time: float | None
-    seen: SeenJob | None  # None if the job cannot be ticked.
+    # The job's state as listed, which the form sends back if the operator ticks the job. None if it cannot be ticked.
+    seen: SeenJob | None
 
 
 class Listing(NamedTuple):
@@ -95,6 +101,8 @@ async def read_queue_info(request: Request, queue: str) -> QueueInfo:
     totals = await merged.totals()
 
     async def count() -> AsyncIterator[_Count]:
+        # Yield a quick count first. With more than one batch of scheduled jobs it is an estimate, and a full count
+        # follows.
         is_exact = totals.scheduled <= MAX_BATCH_SIZE
         yield _Count(await merged.count_scheduled(max_exact=0), is_exact)
         if not is_exact:
@@ -115,6 +123,7 @@ async def _latest(request: Request, key: tuple[object, ...], start: Callable[[],
 
     scans: Scans = request.state.scans
     snapshot = await scans.latest(key, merge_small_batches)
+    # The operator has stopped the search, so keep its result but read no further.
     if "stopped" in request.query_params:
         scans.suspend(key)
     return snapshot

@@ -3,6 +3,9 @@
 Decoding, redacting and rendering jobs can take seconds. Every page therefore runs on an event loop in another thread,
 and so do the scans and bulk actions that it starts. Authentication stays on the host's loop, because an `auth` callback
 may use the host's connections.
+
+The *host* is the application that mounts the dashboard. A request's body is read on the host's loop, the page runs in
+the other thread, and the buffered response is sent from the host's loop.
 """
 
 import asyncio
@@ -37,7 +40,7 @@ class PageThread:
         messages: list[Message] = []
         try:
             await self._run(run_buffered(self._app, scope, body, messages))
-        finally:  # The application raises an exception after it has sent the response for it.
+        finally:  # After an unhandled error, Starlette both sends an error response and raises.
             for message in [*messages]:
                 await send(message)
 
@@ -51,11 +54,15 @@ class PageThread:
         if host_loop not in self._by_host_loop:
             finalizer = self._stop_with(host_loop)
             self._by_host_loop[host_loop] = LoopThread("echomq-dashboard-pages"), finalizer
+            # Run the generator up to its `yield`, which registers it with the host's loop.
             await anext(finalizer)
         await asyncio.wrap_future(self._by_host_loop[host_loop][0].submit(coroutine))
 
     async def _stop_with(self, host_loop: asyncio.AbstractEventLoop) -> AsyncGenerator[None, None]:
-        """A mounted application gets no lifespan events, but `asyncio.run` closes async generators when it ends."""
+        """Stop the thread when this generator is closed, which happens when the host's loop ends.
+
+        A mounted application gets no lifespan events, but `asyncio.run` closes every suspended async generator.
+        """
         try:
             yield
         finally:

@@ -1,4 +1,10 @@
-"""Find the address that a request comes from."""
+"""Find the address that a dashboard request comes from, for the audit log and the limit on wrong passwords.
+
+The *peer* is the other end of the connection. Behind a reverse proxy, the peer is the proxy, and the user's address is
+one of the *hops* in the `X-Forwarded-For` header. Anyone can send that header, so it is only believed as far as trusted
+proxies wrote it. For example, if the peer is trusted and the header is `1.1.1.1, 2.2.2.2`, the client is 2.2.2.2,
+unless that address is a trusted proxy too.
+"""
 
 from collections.abc import Iterable
 from ipaddress import IPv4Address, IPv6Address, ip_address, ip_network
@@ -9,7 +15,7 @@ from starlette.requests import Request
 from echomq.errors import InvalidOptionError
 
 WEB_SERVER: Final = "server"
-"""Among the trusted proxies, this accepts the peer that the web server reports, wherever the server has it from."""
+"""In `trusted_proxies`, this accepts the peer that the web server reports, even if it was taken from the header."""
 
 _UNIX_SOCKET: Final = "unix"
 
@@ -47,7 +53,7 @@ class TrustedProxies:
     def _is_peer_known(self, request: Request) -> bool:
         """Return False if the web server may have replaced the peer with an address from the header, as uvicorn does.
 
-        A sender can make this return False, so that must never earn it any trust.
+        A sender can forge a header that makes this return False, so False must never lead to more trust.
         """
         peer = request.client
         if peer is None or WEB_SERVER in self._names:
@@ -75,7 +81,10 @@ def _list_hops(request: Request) -> list[str]:
 
 
 def _is_source_of(hop: str, host: str, port: int) -> bool:
-    """Return whether a peer can have been copied from the header. No connection comes from port 0."""
+    """Return whether the web server may have copied the peer's host and port from this hop.
+
+    No real connection comes from port 0, so that port means that the address was taken from a header.
+    """
     name, _, number = hop.rpartition(":")
     try:
         return port == 0 or (host in name and int(number) == port)

@@ -1,4 +1,8 @@
-"""Read the *registries*, the lists of all queues and workers. Their cluster node can fail while queues keep working."""
+"""Read the *registries*, the lists of all queues and of all workers, for the dashboard's pages.
+
+In a cluster, the node that holds a registry can fail while the queues on other nodes keep working. Pages should still
+show those queues, so this module falls back on the last known list of queues, and reports the workers as unknown.
+"""
 
 from collections.abc import Awaitable
 from typing import TypeVar
@@ -13,7 +17,7 @@ T = TypeVar("T")
 
 
 class Registry:
-    """Lets a page render while those lists are unreachable. `request.state.registry_failed` makes it show a warning."""
+    """Lets a page render while a registry is unreachable. Sets `request.state.registry_failed` to show a warning."""
 
     def __init__(self, app: EchoMQ) -> None:
         self._app = app
@@ -22,10 +26,12 @@ class Registry:
     async def queues(self, request: Request) -> list[str]:
         """Return the registered queues or, if their cluster node has failed, those that this process saw last."""
         inspector = self._app.ainspector()
+        # Without an earlier list to fall back on, let the error reach the error page.
         queues = await (tolerate_outage(request, inspector.queues()) if self._last_queues else inspector.queues())
         if queues is None:
             return self._last_queues
-        # With a single node nothing else can be read either, and trying would only delay the error page.
+        # Remember the list only in a cluster. If a single server is down, nothing else can be read either, and trying
+        # the remembered queues would only delay the error page.
         self._last_queues = (
             queues if len(await state_of(self._app).backend.sessions.current.aio.primaries()) > 1 else []
         )

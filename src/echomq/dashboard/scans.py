@@ -1,7 +1,8 @@
 """Run whole-queue scans in the background, so that no page takes time proportional to the backlog.
 
-A *pass* reads all of a scan's data once, in batches, and yields its result so far (a *snapshot*) after each. A page
-shows the best snapshot that is available, and gets a newer one when it refreshes itself.
+A *scan* is a read that can take many batches, such as searching a queue's jobs for the dashboard. A *pass* reads all of
+a scan's data once, and yields its result so far (a *snapshot*) after each batch. A page calls `Scans.latest` for the
+best snapshot that is available, and gets a newer one when it refreshes itself.
 """
 
 import asyncio
@@ -39,6 +40,7 @@ class _Scan(Generic[T]):
     requested: asyncio.Event = field(default_factory=asyncio.Event)
     next_pass_at: float = 0.0
     error: Exception | None = None
+    # How many batches the last failed pass had read. Its `error` stands until a new pass gets further.
     failed_batch: int = 0
 
 
@@ -99,6 +101,7 @@ class Scans:
     def suspend(self, key: Hashable) -> None:
         """Pause a pass after its current batch, until its result is requested again."""
         if (scan := self._scans.get(key)) is not None:
+            # Make the scan look as if no page had asked for it lately, so that `_wait_for_reader` waits.
             scan.used_at = self._clock() - _MAX_UNWATCHED_S - 1
 
     def invalidate(self, key: Hashable) -> None:
@@ -138,8 +141,10 @@ class Scans:
                 busy_s += (batch_s := self._clock() - started_at)
                 if snapshot.is_complete or batches > scan.failed_batch:
                     scan.error = None
+                # Never replace a complete result with a partial result of the next pass.
                 if snapshot.is_complete or scan.snapshot is None or not scan.snapshot.is_complete:
                     scan.snapshot = snapshot
+                # A scan of one batch is cheap, so drop it from the cache and let each request read current data.
                 if snapshot.is_complete and batches == 1 and self._scans.get(key) is scan:
                     del self._scans[key]
                 scan.first_batch.set()

@@ -1,4 +1,4 @@
-"""The checks that every request passes before it reaches a page, and the headers of every response."""
+"""The checks that every dashboard request passes before it reaches a page, and the headers of every response."""
 
 import hmac
 import re
@@ -59,7 +59,8 @@ class SecurityMiddleware:
         self._auth = check_auth(auth)
         self._read_only = read_only
         if allowed_hosts is None:
-            # DNS rebinding gives an attacker the browser's network access, but not its credentials.
+            # Checking the Host header prevents DNS rebinding. That attack gains the browser's network access, but not
+            # its credentials, so by default the check is only made if there is no authentication.
             allowed_hosts = () if self._auth is None else ("*",)
         self._allowed_hosts = _check_host_patterns(allowed_hosts)
         self._proxies = TrustedProxies(trusted_proxies)
@@ -146,6 +147,7 @@ async def _read_body(request: Request) -> bytes:
 
 
 def _replay(body: bytes, receive: Receive) -> Receive:
+    """Return a `receive` that delivers the body again, because the CSRF check has consumed it."""
     messages: list[Message] = [{"type": "http.request", "body": body}]
 
     async def replay() -> Message:
@@ -180,7 +182,7 @@ def _add_headers(request: Request, headers: MutableHeaders, new_token: str | Non
     is_static_file = "etag" in headers
     headers["Cache-Control"] = "private, no-cache" if is_static_file else "no-store"
     if new_token is not None and headers.get("content-type", "").startswith("text/html"):
-        # This header needs no trusted proxy, because it can only restrict the sender's own cookie.
+        # `X-Forwarded-Proto` is believed from anyone, because a forged value only restricts the sender's own cookie.
         is_https = "https" in (request.scope.get("scheme"), request.headers.get("x-forwarded-proto"))
         path = quote(request.scope.get("root_path", "").rstrip("/")) or "/"
         cookie = f"{CSRF_COOKIE}={new_token}; Path={path}; HttpOnly; SameSite=Lax"

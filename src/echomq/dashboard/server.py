@@ -1,4 +1,4 @@
-"""Run a web application in the foreground, for the commands that open a port."""
+"""Run a web application in the foreground, with uvicorn, for commands such as `echomq dashboard`."""
 
 import errno
 import ipaddress
@@ -31,6 +31,7 @@ def listen(host: str, port: int) -> socket.socket:
         found = socket.getaddrinfo(host.strip("[]"), port, type=socket.SOCK_STREAM)
     except (OSError, UnicodeError):
         raise InvalidOptionError("--host", host, "an address of this machine, such as 127.0.0.1 or 0.0.0.0") from None
+    # Prefer an IPv4 address.
     family, *_, address = min(found, key=lambda entry: entry[0] != socket.AF_INET)
     try:
         listener = socket.create_server(address, family=family)
@@ -38,7 +39,8 @@ def listen(host: str, port: int) -> socket.socket:
         if error.errno == errno.EADDRINUSE:
             raise OSError(f"port {port} is already in use; choose another with --port") from None
         raise OSError(f"cannot listen on {host} port {port}: {error.strerror}") from None
-    # Connections inherit this. asyncio would only set it for a socket that names its protocol.
+    # Accepted connections inherit TCP_NODELAY. asyncio would not set the option itself, because it only does so for a
+    # socket that was created with IPPROTO_TCP.
     listener.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)
     return listener
 
@@ -82,7 +84,8 @@ def serve(app: ASGIApp, listener: socket.socket, on_ready: Callable[[], None] = 
         timeout_graceful_shutdown=_SHUTDOWN_TIMEOUT_S,
     )
     server = uvicorn.Server(config)
-    # uvicorn raises the signal again after its shutdown, but stopping a server is not a failure.
+    # After its shutdown, uvicorn raises the signal again for the previous handler. Install a harmless handler first,
+    # because stopping a server is not a failure.
     previous = {number: signal.signal(number, server.handle_exit) for number in (signal.SIGINT, signal.SIGTERM)}
     try:
         on_ready()

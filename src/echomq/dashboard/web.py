@@ -1,4 +1,8 @@
-"""What all pages share: rendering, URLs, parameter parsing, reading queues, actions and error pages."""
+"""What all pages of the dashboard share: rendering, URLs, parameter parsing, reading queues, actions and error pages.
+
+A page is a GET route that ends with `render`. An *action* is a POST route, created by `action`, that changes something
+and then redirects to a page. The action's message, called the *flash*, reaches that page in a cookie and is shown once.
+"""
 
 import asyncio
 import functools
@@ -87,7 +91,7 @@ ActionHandler = Callable[[Request, FormData], Awaitable[ActionResult]]
 
 def create_site(routes: Sequence[BaseRoute]) -> Starlette:
     """Create an application with these routes, the static files and the error pages."""
-    if IS_WINDOWS:  # The registry often maps .js to text/plain, which browsers do not run.
+    if IS_WINDOWS:  # The Windows registry often maps .js to text/plain, which browsers do not run.
         mimetypes.add_type("text/javascript", ".js")
     site = Starlette(
         routes=[*routes, Mount("/static", StaticFiles(directory=_STATIC), name="static")],
@@ -120,6 +124,8 @@ def url(request: Request, route_name: str, /, **params: object) -> str:
 
 def render(request: Request, template: str, /, *, status_code: int = HTTPStatus.OK, **context: object) -> Response:
     """Render a page. Pass `now` from the server clock if the page counts down to a time on that clock."""
+    # htmx sets this header when a page refreshes itself. A refresh must not use up the flash that is meant for the next
+    # page.
     is_refresh = "hx-request" in request.headers
     flash_kind, _, flash = unquote("" if is_refresh else request.cookies.get(_FLASH_COOKIE, "")).partition(":")
     html = _templates.get_template(template).render(
@@ -207,7 +213,7 @@ async def read_backlog(request: Request, queue: str) -> Backlog:
 async def read_each(
     queues: Sequence[str], read: Callable[[str], Awaitable[T]]
 ) -> tuple[dict[str, T], dict[str, EchoMQError]]:
-    """Read queues concurrently, so that a failed cluster node hides only its own.
+    """Read queues concurrently and collect their errors, so that a failed cluster node hides only its own queues.
 
     Returns:
         The results and the errors, by queue.
@@ -230,9 +236,12 @@ async def read_each(
 
 
 async def _run_action(request: Request, form: FormData, name: str, handler: ActionHandler) -> ActionResult:
-    fields = {**request.path_params, **form, **request.path_params}  # The path comes first, and wins a conflict.
+    # The audit entry lists these fields as the action's target. The path parameters are unpacked twice, so that they
+    # come first and a form field with the same name cannot replace them.
+    fields = {**request.path_params, **form, **request.path_params}
     target = {key: value for key, value in fields.items() if key not in _UNRECORDED_FIELDS and value != ""}
-    if str(target.get("action")).strip() == BulkAction.ERASE:  # Its filter can quote the data.
+    # The filter of an erasure can quote the data that is being erased, which must not survive in the audit log.
+    if str(target.get("action")).strip() == BulkAction.ERASE:
         target["q"] = mask_filter(str(target.get("q", "")))
     if len(target) > MAX_TARGET_FIELDS:  # Extra fields could push the real target out of the entry.
         raise HTTPException(HTTPStatus.BAD_REQUEST, "The form has too many fields.")

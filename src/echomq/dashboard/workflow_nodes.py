@@ -1,7 +1,12 @@
-"""Read what the page of a workflow shows of its nodes.
+"""Read what the dashboard's page of a workflow shows of its nodes.
+
+A workflow is a graph of jobs, called *nodes*. A *stage* groups the nodes that run the same task after the same stages,
+and the *outline* lists the stages. `scan_nodes` finds the status of every node, for counting and paging. `read_nodes`
+reads the details of the few nodes that are on the page.
 
 A workflow stores each node's arguments and outcome. It does not store whether an enqueued node's job has started, or
-how long the job ran. This module reads those from the active jobs, the job's row and the history of its queue.
+how long the job ran. This module reads those from the queue's active jobs, from the job's *row* (the hash that stores
+the job) and from the queue's history of completed jobs.
 """
 
 import asyncio
@@ -43,7 +48,7 @@ _Shard = tuple[str, int]  # A queue, and the index of one of its shards.
 
 _UNKNOWN: Final = "queued or running"
 STATUSES: Final = ("failed", "running", _UNKNOWN, "queued", "waiting", "cancelled", "completed", "skipped")
-"""The states of nodes, with `enqueued` divided, in the order in which they deserve attention."""
+"""The states of nodes, most urgent first. The stored state `enqueued` is shown as running, queued or `_UNKNOWN`."""
 
 _MAX_HISTORY_READS: Final = 10  # For one page. That covers the default history of one shard, which has 10,000 jobs.
 _MAX_PAYLOAD_BYTES: Final = 16 * 1024
@@ -131,6 +136,7 @@ async def read_nodes(request: Request, info: WorkflowInfo, indexes: Collection[i
     """Return the few nodes that a page shows in detail, by index."""
     client = get_app(request).aworkflows(info.queue)
     nodes = await client.nodes(info.workflow_id, sorted(indexes), max_payload_bytes=_MAX_PAYLOAD_BYTES)
+    # A completed job has no row any more, so look for it in the history. Read the rows of the other jobs.
     calls, bytes_left = {}, _MAX_ROW_BYTES
     completed: defaultdict[_Shard, set[JobId]] = defaultdict(set)
     for node in nodes:

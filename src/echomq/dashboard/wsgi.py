@@ -1,7 +1,8 @@
-"""Serve the dashboard from synchronous code.
+"""Serve the dashboard, which is an ASGI application, from a synchronous framework such as Flask or Django.
 
-Scans, bulk operations and connections outlive a request, so they need an event loop that does too. The usual adapters
-either start one loop per request or do not survive a fork.
+Background searches, bulk actions and connections outlive a request, so they need an event loop that does too. The usual
+adapters either start one loop per request or do not survive a fork. This adapter keeps one event loop in a thread of
+each process, and each request waits for its complete response from that thread.
 """
 
 import atexit
@@ -19,7 +20,8 @@ from echomq._utils.locks import ForkSafeLock
 from echomq.dashboard.page_thread import HAS_OWN_LOOP, STOP_TIMEOUT_S, run_buffered
 from echomq.dashboard.security import MAX_BODY_BYTES
 
-_UNKNOWN_PORT: Final = -1  # Port 0 marks an address that the server has taken from X-Forwarded-For.
+# Not 0, because `proxies.py` takes port 0 to mean that the web server has copied the address from X-Forwarded-For.
+_UNKNOWN_PORT: Final = -1
 
 
 @dataclass(slots=True)
@@ -37,7 +39,8 @@ class WsgiAdapter:
     def __init__(self, app: ASGIApp) -> None:
         self._app = app
         self._lock = ForkSafeLock()
-        # A parent's entry stays, because finalizing its loop in a child would unregister the parent's sockets.
+        # Keyed by process id. After a fork, the child keeps the parent's entry, because finalizing the parent's loop in
+        # the child would unregister the parent's sockets.
         self._threads: dict[int, LoopThread] = {}
 
     def __call__(self, environ: WSGIEnvironment, start_response: StartResponse) -> Iterable[bytes]:
@@ -47,6 +50,7 @@ class WsgiAdapter:
         )
         scope = build_scope(environ, scheme=environ["wsgi.url_scheme"], prefix=prefix, path=path)
         length = str(environ.get("CONTENT_LENGTH", ""))
+        # Read one byte more than the limit, so that `SecurityMiddleware` rejects a body that is too large.
         size = min(int(length), MAX_BODY_BYTES + 1) if length.isdecimal() else 0
         response = self.handle({**scope, "wsgi_environ": environ}, environ["wsgi.input"].read(size))
         phrase = next((status.phrase for status in HTTPStatus if status == response.status), "Unknown")
@@ -87,7 +91,8 @@ def build_scope(environ: Mapping[str, Any], *, scheme: str, prefix: str, path: s
         if name.startswith("HTTP_") or name in ("CONTENT_TYPE", "CONTENT_LENGTH")
     ]
     text = str(environ.get("REMOTE_PORT"))
-    port = int(text) if text.removeprefix("-").isdecimal() else _UNKNOWN_PORT  # One from a header can be negative.
+    # Accept a negative port too, because a web server may have copied the port from a header.
+    port = int(text) if text.removeprefix("-").isdecimal() else _UNKNOWN_PORT
     return {
         "type": "http",
         "asgi": {"version": "3.0", "spec_version": "2.4"},

@@ -1,4 +1,9 @@
-"""Turn the tour's *exchanges* (a command, its reply, and the keys before and after) into what its pages draw."""
+"""Turn the tour's *exchanges* (a command, its reply, and the keys before and after) into what its pages draw.
+
+The templates of `echomq tour` call these functions. A *snapshot* holds the contents of the queue's keys, and a
+*verdict* is a decoded reply. A *lane* is one tenant's partition of a queue, and the *ring* is the list in which the
+lanes take turns.
+"""
 
 import inspect
 import math
@@ -41,7 +46,7 @@ class Member:
     """A job that is in a sorted set after an exchange, or that left it.
 
     Attributes:
-        payload: None for a ghost.
+        payload: None for a ghost, which is an id whose job hash is missing.
         remaining_ms: The time from the server's clock to the score, or None if the score is not a time.
     """
 
@@ -123,6 +128,7 @@ def claimed_jobs(exchanges: Iterable[Exchange[object]]) -> list[Claimed]:
 
 def used_ms(snapshot: Snapshot, lanes: Sequence[str]) -> dict[str, int]:
     """Return the worker time in the account of each of these lanes that has one."""
+    # The hash `share` has an account for each lane. Its first word is the used worker time in microseconds.
     accounts = _entries(snapshot.get("share"))
     return {lane: int(accounts[lane].split()[0]) // 1000 for lane in lanes if lane in accounts}
 

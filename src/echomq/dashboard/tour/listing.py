@@ -1,4 +1,9 @@
-"""Excerpts of the shipped Lua scripts, with syntax highlighting and marked lines."""
+"""Excerpts of echomq's Lua scripts for the pages of `echomq tour`, with syntax highlighting and marked lines.
+
+The script of a *transition* (one atomic operation on a queue) is assembled from a main file and shared fragments. A
+page names the lines that it explains with `Mark`s. `build_listings` returns each file that has marks, with the lines
+that are far from every mark folded away.
+"""
 
 import re
 from collections.abc import Sequence

@@ -1,4 +1,8 @@
-"""The lines of Lua that several pages of the protocol tour highlight: a file, the text to find in it, and a note."""
+"""The lines of Lua that several pages of the protocol tour highlight: a file, the text to find in it, and a note.
+
+The second argument must occur in exactly one line of the file. With `last`, the mark continues up to the next line that
+contains that text. A job's *row* is the hash that stores it, and a *ghost* is an id whose row is missing.
+"""
 
 from typing import Final
 

@@ -2,6 +2,9 @@
 
 Each action restores the keys that the previous one left, runs on them and deletes them again. The server therefore
 holds nothing while the reader thinks, and every earlier page can still be continued.
+
+A *transition* is one atomic operation on a queue. Each button has a function below, which runs its transitions and
+returns a `Step`: the title, the explanation, the recorded command and the Lua lines to highlight.
 """
 
 from collections.abc import Awaitable, Callable
@@ -23,7 +26,7 @@ from echomq.protocol.maintenance.calls import reap
 from echomq.protocol.records import Token
 
 MAX_ACTIONS: Final = 50
-"""How many actions one queue takes, which bounds the keys that each of them restores."""
+"""The most actions on one queue. This bounds the number of keys that each action has to restore."""
 
 _LEASE_MS: Final = 600_000
 

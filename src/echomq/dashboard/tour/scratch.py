@@ -1,4 +1,10 @@
-"""Run the protocol tour's transitions on a temporary queue, and record each command, its reply and what it changed."""
+"""Run the protocol tour's transitions on a temporary queue, and record each command, its reply and what it changed.
+
+`echomq tour` is a web tutorial that shows what each *transition* (one atomic operation on a queue) does to the keys. A
+transition's *handle* is the Python function that builds its command, and its *verdict* is the decoded reply. After each
+command, `ScratchQueue` reads all of the queue's keys, and stores the command with the keys before and after it as an
+`Exchange`. Reading a key also sets it to expire, in case the tour is killed.
+"""
 
 import asyncio
 from collections.abc import AsyncIterator, Callable, Mapping, Sequence
@@ -53,6 +59,7 @@ _QUEUE_KEYS: Final = {
     "metrics:failed": ("hash", "lifetime counter"),
     "wake": ("list", "wake-ups for idle workers"),
 }
+# Keys whose names contain a job id or a lane, by their prefix. `_note_keys` learns the names from each call.
 _KEY_FAMILIES: Final = {"job": ("hash", "a job's row"), "g": ("sorted set", "a lane's ready jobs")}
 
 
@@ -136,7 +143,8 @@ class _RecordingDispatcher(ModuleDispatcher):
 class ScratchQueue:
     """A queue with a random name that nothing else uses. Create one with `open_scratch_queue`.
 
-    It calls the transitions' handles directly, so it is never registered and leases no node id.
+    It calls the transitions' handles directly instead of using a client. The queue therefore never appears in the list
+    of queues, and no node id is leased for generating its job ids.
 
     Attributes:
         exchanges: Every command so far, in order.
@@ -175,6 +183,7 @@ class ScratchQueue:
         for call in calls:
             self._note_keys(call)
         verdicts = [await self._lua.run(call) for call in calls]
+        # Nothing reads the keys here, so set their expiry in one call. Also forget the jobs that no longer exist.
         names = list(self._known_keys)
         keys = [self.keys.base + name.encode() for name in names]
         found = await self._command("EVAL", _EXPIRE_KEYS, len(keys), *keys, KEY_TTL_MS)
@@ -224,6 +233,7 @@ class ScratchQueue:
 
     async def _run(self, connector: AsyncConnector, call: Call[T], python: str) -> Exchange[T | ServerError]:
         self._note_keys(call)
+        # Skip the decoder, because the page shows the raw reply as well as the verdict.
         reply = await connector.run(msgspec.structs.replace(call, decoder=lambda reply: reply))
         verdict: T | ServerError
         try:

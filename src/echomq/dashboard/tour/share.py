@@ -1,4 +1,12 @@
-"""The chapters on how lanes share worker time. They follow the chapter on the ring."""
+"""The chapters of `echomq tour` on how lanes share worker time.
+
+A *lane* is one tenant's partition of a queue. The previous chapter shows the *ring*, on which lanes take equal turns.
+These two chapters show the *share*, which workers use instead: their claim script, `take`, serves the lane that has
+used the least worker time.
+
+Each chapter is an async generator that runs real commands on a temporary queue, and yields one `Step` for each page. A
+`Mark` names the lines of Lua that the page highlights.
+"""
 
 from collections.abc import AsyncIterator
 from typing import Final

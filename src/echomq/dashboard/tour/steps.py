@@ -1,7 +1,8 @@
-"""Chapters and steps, and the recording of a chapter.
+"""The chapters and steps of `echomq tour`, a web tutorial on the protocol, and the recording of a chapter.
 
-A chapter runs from start to finish on its own scratch queue, which is then deleted. The pages show that recording, so
-the reader can take any time and visit the steps in any order.
+A chapter runs from start to finish on its own temporary *scratch queue*, which is then deleted. Each step records a
+command, its reply and the keys before and after it. The pages show that recording, so the reader can take any time and
+visit the steps in any order.
 """
 
 import re
@@ -27,7 +28,7 @@ class Step:
         marks: The lines of the script to point out.
         focus: Keys that the text refers to. They are shown first, even if they did not change.
         sets: Sorted sets to draw side by side.
-        lanes: Lanes to draw with the ring.
+        lanes: Lanes (tenants' partitions of the queue) to draw with the ring, the list in which they take turns.
         accounts: Lanes whose used worker time to draw.
         timelines: Runs of a worker to draw side by side.
         compare_with: An earlier run of the same transition, to show next to this one.

@@ -1,4 +1,11 @@
-"""Fill the slots of one worker from a scratch queue, and record which lane held each slot and when.
+"""Fill the slots of one simulated worker from a temporary queue, and record which lane held each slot and when.
+
+A *lane* is one tenant's partition of a queue. A chapter of `echomq tour` uses these timelines to compare two ways of
+claiming jobs:
+
+- The *ring* (`gwclaim`) lets the lanes take turns, however long their jobs run.
+- The *share* (`take`) serves the lane that has used the least worker time. It *charges* a lane an estimate for each job
+  that it starts, and the worker later reports the difference from the real time.
 
 The server chooses every job. Only the worker is simulated: instead of running a job, it advances its own clock.
 """
@@ -80,7 +87,7 @@ class _Worker:
     def __init__(self, queue: ScratchQueue, tenants: Mapping[str, Tenant]) -> None:
         self._queue, self._tenants = queue, tenants
         self._running: dict[int, _RunningJob] = {}
-        # No claim may empty a lane, or it would lose its place.
+        # Start each lane with more jobs than the claims can take at once. An empty lane would lose its place.
         self._to_enqueue = [lane for lane, tenant in tenants.items() for _ in range(SLOTS + 2 * tenant.weight)]
         self._calls: list[Call[object]] = [gweight(queue.keys, lane, each.weight) for lane, each in tenants.items()]
         self.now_ms = 0

@@ -1,4 +1,9 @@
-"""The preview and the progress of bulk actions, and the actions on the jobs that are ticked in a list."""
+"""The preview and the progress of bulk actions, and the actions on the jobs that are ticked in a list.
+
+A bulk action, such as retrying every job that matches a filter, has three stages in the dashboard. The operator sees a
+preview, confirms it, and then watches the action run in the background. The parameter `before` is the time of the
+preview, and keeps the action from including jobs that came later.
+"""
 
 import re
 from collections.abc import AsyncIterator, Mapping
@@ -42,7 +47,8 @@ from echomq.protocol.keys import check_queue
 from echomq.protocol.sizes import MAX_BATCH_SIZE
 from echomq.protocol.validation import MAX_TIMESTAMP_MS
 
-_MAX_SELECTED: Final = 100  # Two pages, because a tick stays when newer jobs push its job off the page.
+# Two pages of jobs, because a job stays ticked when newer jobs push it off the page.
+_MAX_SELECTED: Final = 100
 _SEEN: Final = re.compile(r"(?P<state>[a-z_]+):(?P<finished_at_ms>[0-9]{1,15}):(?P<queue>.+)")
 
 
@@ -58,9 +64,13 @@ async def _preview_page(request: Request) -> Response:
     """Show which jobs an action would change, and ask for confirmation."""
     params = request.query_params
     bulk = _parse_request(request, params)
-    if bulk.action is BulkAction.ERASE and request.state.read_only:  # Its count would confirm a guess of a secret.
+    # The search of an erasure also matches hidden values. Its count would let a read-only user test a guess of a
+    # secret.
+    if bulk.action is BulkAction.ERASE and request.state.read_only:
         raise HTTPException(HTTPStatus.FORBIDDEN, "You have read-only access to this dashboard.")
-    if bulk.before is None:  # In the URL, the time makes each visit count again, and keeps refreshes from doing so.
+    # Redirect to a URL that contains the current time, which is part of the preview's cache key. A new visit then
+    # counts the jobs again, while the page's own refreshes reuse the count.
+    if bulk.before is None:
         given = {name: params.get(name) for name in ("action", "q", "to", "from_step", "allow_ambiguous")}
         target = url(request, "bulk_preview", **given, before=await request.state.bulk_runs.now_ms())
         return RedirectResponse(target, HTTPStatus.SEE_OTHER)
@@ -68,7 +78,8 @@ async def _preview_page(request: Request) -> Response:
     async def scan() -> AsyncIterator[_Preview]:
         async for progress in get_clients(request).bulk_runner().preview(bulk):
             preview = _Preview(progress)
-            if preview.is_complete or progress.scanned >= MAX_BATCH_SIZE:  # A small preview appears at once.
+            # Skip the first partial results, so that a small preview is complete within the first request.
+            if preview.is_complete or progress.scanned >= MAX_BATCH_SIZE:
                 yield preview
 
     run, is_move = await request.state.bulk_runs.latest(), bulk.action is BulkAction.MOVE
@@ -119,7 +130,11 @@ async def _change_selected(request: Request, form: FormData) -> ActionResult:
 
 
 def _parse_selected(form: FormData, chosen: BulkAction) -> dict[JobId, SeenJob]:
-    """Read the field `jobs`, which lists ids, and `seen`, which has a word such as `pending:0:mail` for each id."""
+    """Return the ticked jobs, each as the operator saw it in the list.
+
+    The field `jobs` lists the ids. The field `seen` has one word for each id, such as `pending:0:mail`: the job's
+    state, its finish time in Unix milliseconds, and its queue.
+    """
     job_ids, words = str(form.get("jobs", "")).split(), str(form.get("seen", "")).split()
     if not 1 <= len(job_ids) <= _MAX_SELECTED:
         message = f"Select 1 to {_MAX_SELECTED} jobs. To change more, search for them and use a button above the list."

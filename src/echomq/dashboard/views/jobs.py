@@ -1,4 +1,9 @@
-"""The page of one job, and the actions on it."""
+"""The dashboard's page of one job, and the actions on that job.
+
+Each action sends a request to the server and gets a *verdict*, a decoded reply such as `Cancelled` or `Gone`. The
+action turns the verdict into a message for the operator. The job may have changed since its page was shown, so every
+action also handles the verdicts that mean that nothing was done.
+"""
 
 from collections.abc import Sequence
 from http import HTTPStatus
@@ -57,6 +62,7 @@ from echomq.serialization.secrets import redactor_for
 _LOG_PAGE_SIZE: Final = 100
 _MAX_LOG_START: Final = 10**9
 
+# Each text completes the sentence "Nothing was changed: job <id> ...".
 _NO_EFFECT: Final[dict[type, str]] = {
     Gone: "has completed or was deleted",
     NotDead: "is not dead; it may have been retried already",
@@ -99,6 +105,7 @@ def _render_job(
 ) -> Response:
     log = _select_log_page(output.log_lines(), log_start)
     redact = redactor_for(details.record.payload, request.state.redact)
+    # The error's group and the expiry are derived from the stored error, before `redact_errors` changes it.
     group = error_group(details.record.task, summarize_error(details.record, redact))
     has_expired = is_expiry(details.record.error or "")
     details = redact_errors(details, redact)
@@ -119,6 +126,7 @@ def _render_job(
             (number, each, each and each.error and split_error(each.error)) for number, each in list_attempts(job)
         ],
         steps=steps,
+        # The steps from which the job can be rerun. Leave out any step whose name contains a secret.
         rerun_steps=[
             name for name in list_starts(details.status.journal) if redact.text(job.task, "step", name) == name
         ],
@@ -153,13 +161,14 @@ async def _retry_job(request: Request, form: FormData) -> ActionResult:
 
 
 async def _run_job(request: Request, form: FormData) -> ActionResult:
-    """Send a job to the front of its lane. A delayed or retrying one becomes pending first."""
+    """Send a job to the front of its lane (its partition of the queue). A scheduled job becomes pending first."""
     jobs, job_id = _target(request, form)
     if form.get("state") == JobState.PENDING:
         return await _move_to_front(request, jobs, job_id, text_param(form, "task"))
     verdict = await jobs.promote_now(job_id)
     if isinstance(verdict, Promoted):
-        await _move_to_front(request, jobs, job_id, task=None)  # The job has changed even if it cannot overtake.
+        # Ignore this result. The job is now pending, which is a success even if it cannot overtake other jobs.
+        await _move_to_front(request, jobs, job_id, task=None)
         return _changed(request, jobs, f"Job {job_id} is queued to run now.")
     return _no_effect(request, jobs, verdict)
 

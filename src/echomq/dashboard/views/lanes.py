@@ -1,4 +1,8 @@
-"""The lanes of one queue. Lane names can contain slashes, so they are parameters and never part of a path."""
+"""The dashboard's page of one queue's lanes, and the actions that pause, resume and configure a lane.
+
+A *lane* is a partition of a queue, usually one tenant's jobs. Its *weight* sets its share of the workers' time. Lane
+names can contain slashes, so they are parameters and never part of a path.
+"""
 
 import asyncio
 from typing import Final
@@ -60,6 +64,8 @@ async def _lanes_page(request: Request) -> Response:
         lanes = await asyncio.gather(*(_refresh(inspector, queue, lane) for lane in ranked))
         lanes.sort(key=lambda lane: lane.pending if order == "largest" else lane.oldest_wait or 0, reverse=True)
     names = [name for name in (*(lane.lane for lane in lanes), edit) if name and is_lane_name(name)]
+    # Explain why a lane's jobs are waiting if the search text is a whole lane name: either that lane is on the page, or
+    # the search has found nothing.
     is_explained = prefix is not None and is_lane_name(prefix) and (prefix in names or not (lanes or next_page))
     return render(
         request,
@@ -80,7 +86,7 @@ async def _lanes_page(request: Request) -> Response:
         lanes=lanes,
         next_page=next_page,
         reasons=await inspector.why_lane(queue, prefix) if prefix and is_explained else (),
-        # The backlog can be older than the rows, or incomplete.
+        # The backlog comes from a background scan, which can be older than the listed lanes, or incomplete.
         total=max(backlog.pending, sum(lane.pending for lane in lanes), 1),
         edited=None if edit is None else await inspector.lane(queue, edit),
         is_lane_name=is_lane_name,
@@ -108,7 +114,7 @@ async def _configure_lane(request: Request, form: FormData) -> ActionResult:
     weight = int_param(form, "weight", minimum=1, maximum=MAX_LANE_WEIGHT, default=1)
     limits = limit_params(form, LaneLimitOptions.__annotations__)
     lanes = get_app(request).alanes(request.path_params["queue"])
-    await lanes.set_limits(lane, **limits)  # First, because it validates them.
+    await lanes.set_limits(lane, **limits)  # First, so that invalid limits leave the weight unchanged.
     await lanes.set_weight(lane, None if weight == 1 else weight)
     described = describe_limits(limits, otherwise="the default limits")
     return _changed(request, lane, f"Lane {lane} now has weight {weight:,} and {described}.")

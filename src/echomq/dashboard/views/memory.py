@@ -1,4 +1,7 @@
-"""The memory that finished work takes, and freeing it."""
+"""The dashboard's page on the server memory that finished work takes, and the action that frees it.
+
+Each queue keeps several kinds of record about finished jobs, such as results and the history. `_LABELS` lists them.
+"""
 
 from typing import Final, cast
 

@@ -45,6 +45,7 @@ async def _overview(request: Request) -> Response:
     queues, workers = await asyncio.gather(registry.queues(request), registry.workers(request))
     names, next_page = paginate(request.query_params, queues, _QUEUES_PER_PAGE)
     rows, unreachable = await read_each(names, read_row)
+    # The charts add up all queues, so leave them out if a queue or the list of queues cannot be read.
     minutes = [] if unreachable or request.state.registry_failed else await inspector.series(minutes=PERIODS[period])
     infos = [row.info for row in rows.values()]
     now = max((info.now for info in infos), default=SYSTEM_CLOCK.now())

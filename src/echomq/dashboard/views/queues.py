@@ -1,4 +1,4 @@
-"""The page of one queue: its jobs by state, and its settings."""
+"""The dashboard's page of one queue: its jobs by state, and its settings."""
 
 import asyncio
 from typing import Any, Final
@@ -72,6 +72,7 @@ async def _queue_page(request: Request) -> Response:
         filter=wanted,
         listing=listing,
         findings=await get_clients(request).assess(info, backlog, workers),
+        # The page refreshes itself, unless the operator has stopped the search.
         live="stopped" not in params,
         task_names=sorted({task for worker in workers or () for task in worker.tasks})[:200],
     )

@@ -1,4 +1,7 @@
-"""The schedules page and its actions."""
+"""The dashboard's page of schedules (periodic jobs), and the actions that pause, resume and run a schedule.
+
+The page also lists the periodic tasks of Celery's beat, for applications that run Celery on echomq.
+"""
 
 from typing import Final
 
@@ -28,6 +31,8 @@ _SCHEDULES_PER_PAGE: Final = 100
 async def _read_celery_entries(app: EchoMQ) -> list[tuple[str, BeatEntry, str | None]]:
     """Return the name and the state of each of Celery's periodic tasks, and the process that sends it."""
     shared, rows = app.ashared(), []
+    # Each Celery application has a leader election for beat, whose stored state holds its periodic tasks. The state of
+    # `BEAT_INDEX` is a JSON list of the names of those elections.
     for name in sorted(msgspec.json.decode((await shared.get_election(BEAT_INDEX)).state or b"[]")):
         election = await shared.get_election(name)
         entries = read_beat_entries(election.state, app.registry.keyring)
@@ -47,6 +52,7 @@ async def _schedules(request: Request) -> Response:
         return await app.aschedules(name).list(after=after, limit=limit)
 
     pages, unreachable = await read_each(names, read_page)
+    # Celery's entries are only shown on the first page of the list of all queues.
     celery = None if queue or "page" in params else await tolerate_outage(request, _read_celery_entries(app))
     now_ms = await state_of(app).backend.sessions.anow_ms()
     return render(
@@ -99,6 +105,7 @@ def _result(request: Request, verdict: object, message: str) -> ActionResult:
 
 
 def _format_cursor(cursor: ScheduleCursor | None) -> str | None:
+    """Encode a position in the list for a URL: the last schedule's score, a space, and its name in hex."""
     return None if cursor is None else f"{cursor.score.decode()} {cursor.name.hex()}"
 
 

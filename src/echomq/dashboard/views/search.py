@@ -1,4 +1,7 @@
-"""The pages that list the jobs that a filter selects, and group them by error."""
+"""The dashboard's pages that list the jobs that a filter selects, and that group those jobs by error.
+
+The parameter `q` is the text of the search box. It is either a filter, such as `state:dead queue:mail`, or an id.
+"""
 
 from dataclasses import replace
 from http import HTTPStatus
@@ -26,6 +29,8 @@ _GROUPS_PER_PAGE: Final = 50
 async def _jobs_page(request: Request) -> Response:
     """List the matches of the search box, or go to the job or workflow whose id it contains."""
     text = text_param(request.query_params, "q") or ""
+    # Every condition of a filter has a `:` or an `=`. Other text is a job id, a workflow id, or an id from another
+    # system such as Celery.
     is_id = text != "" and not {":", "="} & {*text}
     if is_id and text.startswith("JOB"):
         return await _redirect_to_id(request, JobId.parse(text))
@@ -36,7 +41,9 @@ async def _jobs_page(request: Request) -> Response:
             if is_celery_id(text):
                 message = f"No job has the Celery id {text}. It was not sent, was deleted, or is not in the history."
                 raise HTTPException(HTTPStatus.NOT_FOUND, message)
-            JobFilter.parse(text)  # Explains the syntax.
+            # No job has this id, so the text may be a mistyped filter. Parsing it raises an error that explains the
+            # syntax.
+            JobFilter.parse(text)
     except ValidationError as error:
         return _reject(request, "jobs.html", text, error)
     if is_id and listing.rows:  # An unfinished job comes first, and then the most recent.

@@ -1,5 +1,8 @@
 """Complete the word that an operator is typing in a search field.
 
+The dashboard's search takes conditions such as `task:shop.charge queue:mail`. For `queue:ma`, this endpoint returns
+`queue:mail` in a JSON list.
+
 Only the names that other pages show to every user are suggested. Tags, arguments and errors are data of jobs, which
 can be hidden, so they are never suggested.
 """

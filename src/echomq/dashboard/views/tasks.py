@@ -1,4 +1,4 @@
-"""Statistics per task, and pausing and limiting tasks."""
+"""The dashboard's page of statistics per task, and the actions that pause, resume and limit a task in a queue."""
 
 from collections.abc import Callable
 from typing import Final
@@ -55,6 +55,7 @@ async def _tasks(request: Request) -> Response:
     )
     limits, _ = await read_each(list(by_queue), lambda name: get_app(request).ajobs(name).get_task_limits())
     all_stats = [stats for found in by_queue.values() for stats in found]
+    # Charts for all queues are left out if a queue or the list of queues cannot be read.
     has_charts = queue is not None or not (unreachable or request.state.registry_failed)
     minutes = await inspector.series(queue, task=task, minutes=PERIODS[period]) if has_charts else []
     matching = sorted((stats for stats in all_stats if task in (None, stats.task)), key=_SORT_KEYS[sort], reverse=True)
@@ -74,6 +75,7 @@ async def _tasks(request: Request) -> Response:
         rows=[(stats, _busy_seconds(stats)) for stats in rows],
         total_busy=total_busy,
         limits=[(name, info) for name, found in limits.items() for info in found if task in (None, info.task)],
+        # The limits and pauses that an operator has set, as opposed to those that the task declares in its code.
         rules={(name, info.task): info for name, found in limits.items() for info in found if not info.is_declared},
         task_names={stats.task for stats in all_stats},
         limit_labels=LIMIT_LABELS,

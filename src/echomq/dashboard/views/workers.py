@@ -1,4 +1,8 @@
-"""The pages of all workers and of one, and their controls."""
+"""The dashboard's pages of all workers and of one worker process, and the actions that control workers.
+
+One `echomq worker` command can run several worker processes, called *siblings*. Each process has its own `WorkerInfo`,
+and `merge_processes` combines siblings into one entry.
+"""
 
 from collections.abc import Awaitable, Callable
 from functools import partial
@@ -76,6 +80,7 @@ async def _worker(request: Request) -> Response:
 
 
 def _find_failing(workers: list[WorkerInfo]) -> set[str]:
+    """Return the ids of the workers that fail unusually many jobs, compared with other workers of the same queue."""
     queues = {queue for worker in workers for queue, _, _, failed in worker.recent if failed}
     return {outlier.worker.id for queue in queues for outlier in find_outliers(workers, queue)}
 

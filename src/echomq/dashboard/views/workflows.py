@@ -1,4 +1,8 @@
-"""The list of workflows, the page of one workflow, and the actions on it."""
+"""The list of workflows, the page of one workflow, and the actions on it.
+
+A *workflow* is a graph of jobs, which are called its *nodes*. A *stage* groups the nodes that run the same task after
+the same stages. The dashboard draws one or more stages as a box.
+"""
 
 from http import HTTPStatus
 from typing import Final
@@ -85,8 +89,10 @@ async def _workflow(request: Request) -> Response:
     status = choice_param(params, "status", ("all", *STATUSES))
     counts = scan.count(opened or None)
     total = sum(counts.values()) if status == "all" else counts.get(status, 0)
+    # Page through positions in the sorted list of nodes, and then look up only the nodes at those positions.
     ranks, next_page = paginate(params, range(total), _NODES_PER_PAGE)
     listed = scan.select(opened or None, STATUSES if status == "all" else [status], ranks)
+    # Lay the graph out for wide and for narrow screens. A box with a single node shows that node's details.
     wide, narrow = draw(stages, columns=4), draw(stages, columns=2)
     single = [box.node for rows in (wide, narrow) for row in rows for box in row.boxes if box.node is not None]
     nodes = await read_nodes(request, info, {*listed, *single, *info.reported_failures})
