@@ -1,6 +1,7 @@
-"""Find the Django caches that share an application's database, which `cache.clear()` would empty with `FLUSHDB`.
+"""Find the Django caches that use the same Valkey or Redis database as echomq.
 
-Django's checks and `echomq celery check` both use this, so it must be importable without Django.
+On such a cache, `cache.clear()` sends `FLUSHDB`, which also deletes every job. Django's system checks and `echomq
+celery check` both warn about that, so this module must be importable without Django.
 """
 
 import ipaddress
@@ -25,7 +26,10 @@ _DEFAULT_PORT: Final = 6379
 
 
 def find_shared_caches(app: EchoMQ) -> list[str]:
-    """Return names such as `CACHES['default']`, without connecting. A location can contain a password."""
+    """Return the names of the caches in the application's database, such as `CACHES['default']`. Does not connect.
+
+    The result leaves out each cache's `LOCATION`, which can contain a password.
+    """
     settings = getattr(sys.modules.get("django.conf"), "settings", None)
     url = state_of(app).session.address.url
     if url is None or settings is None or not settings.configured:
@@ -37,8 +41,10 @@ def shares_database(cache: Mapping[str, Any], url: str) -> bool:
     """Return whether an entry of `CACHES` uses the database at an echomq URL."""
     backend, locations = cache.get("BACKEND", ""), cache.get("LOCATION")
     if backend.startswith(_DJANGO_BACKENDS) and not _is_builtin_redis(backend):
-        return False  # Settings for development often replace only the backend.
+        # Development settings often switch to a backend such as `LocMemCache`, but leave the Redis `LOCATION`.
+        return False
     if not isinstance(locations, list | tuple):
+        # Split several URLs at each `;` or `,` that is followed by a scheme.
         locations = re.split(r"[;,](?=\s*\w+://)", str(locations))
     endpoint = parse_endpoint(url)
     for location in locations:
@@ -49,7 +55,10 @@ def shares_database(cache: Mapping[str, Any], url: str) -> bool:
 
 
 def _is_same_database(location: str, backend: str, options: Mapping[str, Any], endpoint: Endpoint) -> bool:
-    """Read a location as redis-py does. `parse_endpoint` would reject parameters that only the cache knows."""
+    """Return whether a cache's location names the same server and database number as echomq's `endpoint`.
+
+    The location is read as redis-py reads it. `parse_endpoint` would reject parameters that only the cache knows.
+    """
     url = urlsplit(location)
     if url.scheme not in ("redis", "rediss", "valkey", "valkeys", "unix"):
         return False

@@ -42,7 +42,8 @@ class SentryMiddleware(Middleware):
         propagate_traces: Whether jobs continue the trace of the code that enqueued them.
     """
 
-    skips_schedules = True  # Their jobs would all continue the worker's trace.
+    # Do not add trace headers to the jobs of schedules. A worker enqueues them, so they would all continue its trace.
+    skips_schedules = True
     is_async_safe = True
 
     def __init__(self, *, propagate_traces: bool = True) -> None:
@@ -67,7 +68,9 @@ class SentryMiddleware(Middleware):
             except BaseException as error:
                 if not (isinstance(error, Snooze) or _is_cancellation(error)):
                     raise
-                ending = error  # Not an error of the span.
+                # A snooze (the task asks to run again later) or a cancellation is not a failure. Raise it after the
+                # span has ended, so that Sentry does not mark the span as failed.
+                ending = error
             else:
                 return
         raise ending

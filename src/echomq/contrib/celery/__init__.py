@@ -12,5 +12,5 @@ if TYPE_CHECKING:
 
 __all__ = ["Transport"]
 
-# The sidecar runs without importing Celery.
+# Import lazily, because the sidecar (the child process that claims a worker's jobs) runs without importing Celery.
 __getattr__, __dir__ = lazy_exports(__name__, {"echomq.contrib.celery.transport": ["Transport"]})

@@ -1,8 +1,14 @@
-"""Sends Celery's periodic tasks from whichever process is elected: a worker, or `celery beat` if it is running.
+"""Sends Celery's periodic tasks from one elected process, so that a deployment needs no separate `celery beat`.
 
-The leader runs the application's own scheduler class, so only Celery's schedule objects decide when an entry is due. It
-sends a task first and records the run afterwards, so no tick is lost. A successor that finds the run unrecorded sends
-it again, and the server drops that job, because its deduplication id is the entry and its previous run.
+Workers (`BackgroundBeat`) and any running `celery beat` (`join_celery_beat`) are *candidates* in an election on the
+server. The winner is the *leader* for a *term* of 10 seconds, which it keeps renewing. With each renewal, the leader
+can store its *status*: the last run and the run count of each schedule entry. The next leader continues from that
+status.
+
+The leader runs the application's own scheduler class, so only Celery's schedule objects decide when an entry is due.
+The leader sends a task first and records the run afterwards, so a crash between the two loses no run. The next leader
+then sends the task again. The server drops that second job, because both jobs have the same deduplication key, which
+consists of the entry's name and the time of its previous run.
 """
 
 import logging
@@ -40,12 +46,16 @@ _DEDUPLICATION_S: Final = 3600
 _MAX_LISTED_ELECTIONS: Final = 20
 _MAX_LISTED_ENTRIES: Final = 1000
 _STOCK_SCHEDULERS: Final = (Scheduler, PersistentScheduler)  # These only have the entries of `beat_schedule`.
-_BEAT_RANK: Final = 10**14  # Above any worker's start time.
+_BEAT_RANK: Final = 10**14  # Above the rank of any worker, which is its start time in Unix milliseconds.
 
 
 @dataclass(slots=True)
 class _Timer:
-    """When to call an entry's `is_due` again. Each run replaces `entry`, but the scheduler may still list `source`."""
+    """When to call the `is_due` of a schedule entry again.
+
+    `source` is the entry as the scheduler first listed it. Each run replaces `entry` with a new object, but the
+    scheduler may go on listing `source`. If the scheduler lists any other object, the entry gets a new timer.
+    """
 
     source: ScheduleEntry
     entry: ScheduleEntry
@@ -69,14 +79,20 @@ class Beat:
         self._election = _election_name(service.app)
         self._candidate = f"{socket.gethostname()}:{uuid.uuid4().hex[:8]}"
         scheduler_class = internals.load_scheduler_class(service.scheduler_cls)
+        # True for Celery's stock schedulers, whose last runs echomq keeps in the status. False for a scheduler with
+        # storage of its own, such as the tables of django-celery-beat.
         self._stores_runs = _lacks_shared_storage(scheduler_class)
         if self._stores_runs:
             service.scheduler_cls = internals.without_schedule_file(scheduler_class)
         self._scheduler: Scheduler | None = None  # Only while leading.
-        self._fresh_scheduler: Scheduler | None = None  # `celery beat` has just set it up, so its runs are up to date.
-        self._stale_scheduler: Scheduler | None = None  # For the next term, which takes the runs from the server.
+        # A scheduler that `celery beat` has just set up, and whose last runs are therefore up to date.
+        self._fresh_scheduler: Scheduler | None = None
+        # A scheduler with outdated last runs, kept for the next term. `_take_over` corrects them from the status.
+        self._stale_scheduler: Scheduler | None = None
         self._timers: dict[str, _Timer] = {}
-        self._status: dict[str, BeatEntry] = {}  # Outlives a term, in case the server loses its copy.
+        # The status is kept after a term, in case the server loses its copy.
+        self._status: dict[str, BeatEntry] = {}
+        # The encoded status that this process has last stored on the server.
         self._saved: bytes | None = None
 
     def adopt(self, scheduler: Scheduler) -> None:
@@ -86,7 +102,8 @@ class Beat:
         elif self._stores_runs:
             self._stale_scheduler = scheduler
         else:
-            _disable_sync(scheduler)  # It has already counted a run that it will not send.
+            # The scheduler has already counted a run that it will not send, and must not store that run.
+            _disable_sync(scheduler)
 
     def step(self, send_due: Callable[[], float] | None = None) -> float:
         """Try to become or stay the leader, and if so send the due tasks. Return the seconds until the next step.
@@ -97,7 +114,8 @@ class Beat:
             election = self._shared.campaign(self._election, self._candidate, ttl=_TERM_S, rank=self._rank)
             if election.leader != self._candidate:
                 self._step_down()
-                self._status = {}  # It would be out of date by the next term.
+                # Another process leads, so this status would be out of date by our next term.
+                self._status = {}
             elif send_due is not None:
                 return self._run_own_loop(send_due)
             else:
@@ -109,7 +127,8 @@ class Beat:
             self._step_down()
         except Exception:
             _LOG.exception("The scheduler failed, retrying in %ds", _RETRY_S)
-            self._rank = 0  # Do not displace a leader that works.
+            # With the lowest rank, this failing candidate cannot displace a leader that works.
+            self._rank = 0
             self.resign()
             return _recover()
         return _RENEW_S
@@ -133,19 +152,22 @@ class Beat:
         return min(wait, _RENEW_S)
 
     def _take_over(self, state: bytes) -> None:
+        """Start to lead: choose a scheduler, and set its last runs from `state`, the status on the server."""
         fresh, self._fresh_scheduler = self._fresh_scheduler, None
         self._step_down()
         self._scheduler = scheduler = fresh or self._stale_scheduler or self._service.get_scheduler()
         known = (self._status, read_beat_entries(state, self._keyring))
         for name, entry in list(scheduler.schedule.items()):
-            if (
-                scheduler is self._stale_scheduler
-            ):  # Others have led since. If the server has lost their runs, start from zero.
+            if scheduler is self._stale_scheduler:
+                # Other processes may have led since this scheduler was used, so reset its entries to "never run".
+                # The code below restores the real runs, unless no copy of the status is left.
                 internals.set_last_run(entry, internals.entry_now(entry), 0)
-            # Entries from code may have been sent by a leader with another scheduler class.
+            # Even a scheduler with its own storage needs the status for the entries that are defined in code. An
+            # earlier leader may have sent those entries with another scheduler class.
             if self._stores_runs or name in scheduler.app.conf.beat_schedule or name == "celery.backend_cleanup":
                 copies = [_describe(entry), *(status[name] for status in known if name in status)]
-                # The latest run, or else the earliest start.
+                # Choose the copy with the latest run. If the entry has never run, `last_run_at` is when a scheduler
+                # began to count, and the negative sign selects the earliest of those times.
                 last = max(copies, key=lambda copy: copy.last_run_at.timestamp() * (1 if copy.runs else -1))
                 internals.set_last_run(entry, last.last_run_at, last.runs)
         _LOG.info("This process now sends the periodic tasks")
@@ -155,12 +177,17 @@ class Beat:
         self._scheduler, self._fresh_scheduler, self._timers, self._saved = None, None, {}, None
         if self._stores_runs:
             self._stale_scheduler = scheduler or self._stale_scheduler
-        elif scheduler is not None:  # Only a new one reads the runs that other leaders add to its storage.
+        elif scheduler is not None:
+            # Discard the scheduler. Only a newly created scheduler reads the runs that other leaders store meanwhile.
             with suppress(Exception):  # Every run has been recorded already.
                 scheduler.close()
             _disable_sync(scheduler)
 
     def _send_due(self, scheduler: Scheduler) -> float:
+        """Send the tasks that are due, and return the seconds until the next step.
+
+        Returns 0 if this process turns out not to be the leader any more.
+        """
         timers, self._timers = self._timers, {}
         for name, entry in scheduler.schedule.items():
             timer = timers.get(name)
@@ -178,7 +205,10 @@ class Beat:
         return max(0, min([_RENEW_S, scheduler.max_interval, *(t.due_at - now for t in self._timers.values())]))
 
     def _poll(self, scheduler: Scheduler, timer: _Timer) -> float | None:
-        """Send an entry's task if it is due. Return the monotonic time of its next check, or None if deposed."""
+        """Send an entry's task if it is due, and return the monotonic time at which to check the entry again.
+
+        Returns None if this process is no longer the leader.
+        """
         entry = timer.entry
         try:
             is_due, wait = scheduler.is_due(entry)
@@ -187,10 +217,12 @@ class Beat:
             return _recover() + time.monotonic()
         if not is_due:
             return time.monotonic() + float(scheduler.max_interval if wait is None else wait)
-        # An interval counts from before the send, but only a send that has succeeded is recorded.
+        # Read the time before the send, so that a slow send does not lengthen the entry's interval. The run is only
+        # recorded once the send has succeeded.
         run_at, due_at = internals.entry_now(entry), time.monotonic() + float(wait or 0)
         if not self._renew():
             return None
+        # A scheduler may publish several messages for one entry, so the deduplication key also numbers them.
         tick, messages = f"beat:{self._election}:{entry.name}:{entry.last_run_at.timestamp()}", count()
         with self._service.app.connection_for_write() as connection:
             is_sent = internals.apply_entry(
@@ -218,15 +250,19 @@ class Beat:
         return True
 
     def _list_election(self) -> None:
-        """List this election for the dashboard. If another leader overwrites that, the next tick repairs it."""
+        """Add this election's name to the index in which the dashboard finds the schedules of all Celery applications.
+
+        The index is the state of another election, `BEAT_INDEX`. If the leader of another application overwrites the
+        index at the same time, the next change of the status adds the name again.
+        """
         names = msgspec.json.decode(self._shared.get_election(BEAT_INDEX).state or b"[]")
         if self._election not in names:
+            # The server only stores the state of a renewal, so campaign twice: first to win, then to store.
             for state in (None, msgspec.json.encode([self._election, *names][:_MAX_LISTED_ELECTIONS])):
-                self._shared.campaign(
-                    BEAT_INDEX, BEAT_INDEX, ttl=_TERM_S, state=state
-                )  # Only a renewal stores a state.
+                self._shared.campaign(BEAT_INDEX, BEAT_INDEX, ttl=_TERM_S, state=state)
 
     def _renew(self, state: bytes | None = None) -> bool:
+        """Extend the term and store `state`, if given. Return False if the term had ended or another process leads."""
         election = self._shared.campaign(self._election, self._candidate, ttl=_TERM_S, rank=self._rank, state=state)
         if election.leader != self._candidate or election.is_new:
             self.resign()  # The next step takes over afresh, with the stored state.
@@ -256,7 +292,10 @@ class BackgroundBeat:
         self._runner: Any = None
 
     def keep_running(self) -> None:
-        """Start the candidate, unless it is running. A worker that forks must have no threads, so it gets a process."""
+        """Start the candidate in the background, unless it is running.
+
+        A prefork worker must have no threads when it forks, so its candidate is a process. Other pools use a thread.
+        """
         if not self._is_enabled or (self._runner is not None and self._runner.is_alive()):
             return
         if is_prefork := internals.is_prefork(self._worker.pool):
@@ -280,6 +319,7 @@ class BackgroundBeat:
         celery, due_at = self._worker.app, 0.0
         service = Service(celery, scheduler_cls=self._scheduler_class)
         beat = Beat(get_app(celery.connection_for_write()), service, rank=self._rank)
+        # As a process, the candidate also stops when its parent, the worker, has died.
         while self._is_enabled and self._pid in (os.getpid(), os.getppid()):
             if (wait := due_at - time.monotonic()) > 0:
                 time.sleep(min(wait, _POLL_INTERVAL_S))
@@ -289,7 +329,10 @@ class BackgroundBeat:
 
 
 def join_celery_beat(app: EchoMQ) -> None:
-    """If `celery beat` is the caller, make it a candidate. It outranks workers, as its flags may select a scheduler."""
+    """If the caller is `celery beat`, make it a candidate. Each new transport calls this.
+
+    `celery beat` outranks all workers, because its flags may select a scheduler class that the workers do not know.
+    """
     if (service := internals.claim_beat_service()) is None:
         return
     beat, worker_pid = Beat(app, service, rank=_BEAT_RANK), internals.parent_worker_pid()
@@ -297,7 +340,9 @@ def join_celery_beat(app: EchoMQ) -> None:
         beat.adopt(service.scheduler)
 
     def step(send_due: Callable[[], float] | None = None) -> float:
-        if worker_pid not in (None, os.getppid()):  # The orphan of `worker --beat` would lead with an old schedule.
+        # `worker --beat` runs beat in a child process. If the worker has died, the child must exit, or it would go on
+        # leading with the schedule of an old deployment.
+        if worker_pid not in (None, os.getppid()):
             raise SystemExit
         return beat.step(send_due)
 

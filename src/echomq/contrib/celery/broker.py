@@ -1,4 +1,8 @@
-"""Translates Celery's broker settings into an `EchoMQ` application."""
+"""Translates Celery's broker settings into an `EchoMQ` application.
+
+The `EchoMQ` object is the client with which the transport enqueues Celery's tasks as jobs. `get_app` builds it from
+`broker_url` and `broker_transport_options`, unless the transport option `app` names an existing one.
+"""
 
 import hashlib
 import json
@@ -28,7 +32,10 @@ _CERT_REQS: Final = {ssl.CERT_NONE: "none", ssl.CERT_OPTIONAL: "optional", ssl.C
 
 @lru_cache(maxsize=4096)
 def safe_name(name: str) -> str:
-    """Return echomq's name for a Celery task or queue. It only differs if echomq does not allow the original."""
+    """Return echomq's name for a Celery task or queue, which is the same name if echomq allows it.
+
+    Otherwise, invalid characters become `_`, the name is cut to 100 characters, and a hash keeps it distinct.
+    """
     safe = _INVALID_CHARACTER.sub("_", name)
     if safe == name and len(name) <= _MAX_NAME_LENGTH:
         return name
@@ -41,7 +48,8 @@ class BrokerOptions(msgspec.Struct, frozen=True, kw_only=True):
     app: Any = None
     at_least_once: bool = False
     beat: bool = True
-    encryption_keys: str | tuple[str, ...] | None = None  # Celery hides a setting that has `key` in its name.
+    # The name matters: Celery hides the value of a setting that has `key` in its name.
+    encryption_keys: str | tuple[str, ...] | None = None
     global_keyprefix: str = ""
     global_rate_limits: bool = False
     higher_priority_first: bool = False
@@ -98,7 +106,7 @@ def get_app(connection: "Connection") -> EchoMQ:
 def create_app(
     url: str, namespace: str | None, encryption_keys: str | tuple[str, ...] | None, retention: str
 ) -> EchoMQ:
-    """Return the application for a broker."""
+    """Return the application for a broker, cached by its settings. `retention` is JSON, so that it is hashable."""
     return EchoMQ(
         url,
         namespace=namespace,
@@ -109,7 +117,7 @@ def create_app(
 
 
 def build_url(connection: "Connection", options: BrokerOptions) -> str:
-    """Merge the settings that Celery keeps outside of `broker_url` into it."""
+    """Return `broker_url` as an echomq URL, which includes the password, TLS and Sentinel settings of Celery."""
     if "://" not in (connection.hostname or ""):
         raise InvalidOptionError("broker_url", connection.hostname, "the URL of a Valkey or Redis server")
     url = urlsplit(str(connection.hostname))
@@ -117,6 +125,7 @@ def build_url(connection: "Connection", options: BrokerOptions) -> str:
     credentials = url.netloc.rpartition("@")[0]
     if not credentials and connection.password:
         credentials = f"{quote(connection.userid or '', safe='')}:{quote(connection.password, safe='')}"
+    # Celery lists sentinels or cluster nodes as several URLs (`alt`). An echomq URL has `host1:port,host2:port`.
     hosts = ",".join(
         urlsplit(other).netloc.rpartition("@")[2] for other in dict.fromkeys(connection.alt or [connection.hostname])
     )

@@ -1,7 +1,12 @@
-"""The redis-py connections of kombu and of Celery's result backend, which have deadlines and follow the primary.
+"""redis-py connections for kombu and for Celery's result backend, which time out and follow a failover.
 
-On its own, redis-py believes the first sentinel that replies, and stays on a server until that returns an error. A
-vanished host returns none, and neither does a replaced primary. These connections ask the application instead.
+Tasks use echomq's own connections, but Celery still uses redis-py for events, remote control and results. On its own,
+redis-py believes the first sentinel that replies, and stays on a server until that server returns an error. A host that
+has vanished returns no error, and neither does a primary that has been replaced. Celery would go on using the wrong
+server.
+
+The connections here ask the `EchoMQ` application, which follows failovers, where the primary is (`Primary`). They also
+close themselves when the server stays silent, so that Celery reconnects.
 """
 
 # mypy: allow-untyped-calls
@@ -37,7 +42,10 @@ _FAILOVER_CODES: Final = ("UNBLOCKED", "NOREPLICAS", "MASTERDOWN")
 
 @dataclass(frozen=True, slots=True)
 class Primary:
-    """An application's view of which server has kombu's keys. `fixed_node` is the address in a plain URL."""
+    """Tells a connection which server holds kombu's keys, according to an `EchoMQ` application.
+
+    `fixed_node` is the address in a URL that names a single server. It is None with Sentinel or a cluster.
+    """
 
     app: EchoMQ
     fixed_node: Address | None = None
@@ -54,7 +62,10 @@ class Primary:
 
     @property
     def host_name(self) -> HostName | None:
-        """The application's lookup of a plain URL's host. Another lookup could disagree with `has_left`."""
+        """The application's DNS lookup for `fixed_node`, if there is one.
+
+        Connections share this lookup. With their own, they could connect to an address that `has_left` calls wrong.
+        """
         router = state_of(self.app).session.address.router
         return router.name if router and self.fixed_node else None
 
@@ -73,7 +84,11 @@ class Primary:
 
 
 class _CheckedConnection(redis.connection.AbstractConnection):
-    """Notices that its server is silent or has been replaced, before a command and while it only waits."""
+    """A connection that notices when its server is silent or has been replaced.
+
+    The pool calls `reconnect_if_stale` before a command. While Celery only polls the socket, as for a subscription or a
+    `BRPOP`, the transport or the result backend calls `check_waiting` periodically.
+    """
 
     _sock: Any
 
@@ -103,7 +118,8 @@ class _CheckedConnection(redis.connection.AbstractConnection):
         self._unanswered_since = self._unanswered_since or time.monotonic()
 
     def read_response(self, *args: Any, **kwargs: Any) -> Any:
-        if self._is_polled and kwargs.get("timeout") is None:  # redis-py would wait forever for the rest of a message.
+        # With `timeout=None`, redis-py would wait forever for the rest of a message. Use the socket's timeout.
+        if self._is_polled and kwargs.get("timeout") is None:
             kwargs.pop("timeout", None)
         self._read_at, self._unanswered_since = time.monotonic(), None
         try:
@@ -132,7 +148,10 @@ class _CheckedConnection(redis.connection.AbstractConnection):
             raise redis.ConnectionError(f"{self._host_error()} {problem}")
 
     def needs_probe(self, interval_s: float) -> bool:
-        """Return whether a quiet subscription should subscribe again, so that `check_waiting` can expect a reply."""
+        """Return whether the owner of a quiet subscription should subscribe again, to test the connection.
+
+        A quiet channel looks like a dead server. Subscribing again forces a reply, for which `check_waiting` can wait.
+        """
         is_quiet = time.monotonic() - self._read_at > interval_s
         return is_quiet and self._sock is not None and self._unanswered_since is None
 
@@ -152,7 +171,8 @@ class _CheckedConnection(redis.connection.AbstractConnection):
             return False
         if time.monotonic() - self._unanswered_since < grace_s + self.socket_timeout:
             return False
-        # The owner may have been too busy to read. `can_read` would consume the data for which the owner polls.
+        # The reply may have arrived while the owner was too busy to read, so check the socket for data. `can_read` is
+        # no alternative, because it would consume the data for which the owner polls.
         with selectors.DefaultSelector() as selector:
             selector.register(self._sock, selectors.EVENT_READ)
             return not selector.select(0)
@@ -215,6 +235,9 @@ class CheckedPool(redis.ConnectionPool):
 
 
 def limit_sentinel_waits(transport_options: Mapping[str, Any]) -> dict[str, Any]:
-    """Add timeouts for sentinels that redis-py asks itself. It then tries the next sentinel, instead of retrying."""
+    """Return the options with short timeouts and no retries for the sentinels that redis-py queries itself.
+
+    If a sentinel is down, redis-py then moves on to the next sentinel quickly.
+    """
     defaults = {"socket_timeout": _SENTINEL_TIMEOUT_S, "socket_connect_timeout": None, "retry": Retry(NoBackoff(), 0)}
     return {**transport_options, "sentinel_kwargs": defaults | (transport_options.get("sentinel_kwargs") or {})}

@@ -1,4 +1,9 @@
-"""Makes `revoke`, `inspect scheduled` and `inspect reserved` cover tasks that wait on the server, not in a worker."""
+"""Makes `revoke`, `inspect scheduled` and `inspect reserved` cover the tasks that wait on the server.
+
+A stock Celery worker keeps prefetched and delayed tasks in memory, and these commands only act on that memory. With
+echomq, such tasks stay on the server as jobs. The process that sends a revocation therefore also stores it on the
+server (`store_revocation`), and workers add the server's jobs to their listings (`extend_inspect_commands`).
+"""
 
 import logging
 from collections.abc import Callable, Iterator, Mapping
@@ -24,11 +29,11 @@ from echomq.contrib.celery.revocation import id_markers, revoke, stamp_markers
 _LOG: Final = logging.getLogger("echomq.celery")
 _UNSTARTED_STATES: Final = (states.PENDING, states.RECEIVED, states.RETRY, states.REJECTED)
 _MAX_LISTED_TASKS: Final = 1000
-_ETA_PRIORITY: Final = 6  # In Celery's timer.
+_ETA_PRIORITY: Final = 6  # The priority that Celery's timer gives to tasks with an ETA, which `inspect` shows.
 
 
 def store_revocation(app: EchoMQ, find_celery: Callable[[], Celery], command: Mapping[str, Any]) -> None:
-    """If a control message revokes tasks, store that, so that it needs no running worker."""
+    """If a remote control message revokes tasks, store the revocation, so that it applies even if no worker runs."""
     method, arguments = command.get("method"), command.get("arguments", {})
     if method in ("revoke", "terminate"):
         revoke(app, id_markers(task_ids := set(maybe_list(arguments["task_id"]) or ())))
@@ -40,9 +45,13 @@ def store_revocation(app: EchoMQ, find_celery: Callable[[], Celery], command: Ma
 
 
 def _store_revoked_states(app: EchoMQ, backend: Any, task_ids: set[str]) -> None:
-    """Show waiting tasks as revoked at once. Their chords and `task_revoked` follow when they are discarded."""
+    """Set the state of the tasks that have not started to `REVOKED` in the result backend.
+
+    Their chords are only updated, and `task_revoked` is only sent, when a worker claims and discards their jobs.
+    """
     if isinstance(backend, DisabledBackend):
         return
+    # Leave out the tasks that a worker has claimed. The `external_id` of a job is its Celery task id.
     for queue in app.inspector().queues():
         with suppress(NoPermissionError):
             task_ids -= {job.record.external_id for job in list_jobs(app, queue, "active")}
@@ -71,11 +80,15 @@ def extend_inspect_commands() -> None:
 
 
 def _list_requests(consumer: Any, state: str) -> Iterator[tuple[ListedJob, Any]]:
-    """Yield the tasks in one state. Of the workers of a queue, only the first by name does, so each is listed once."""
+    """Yield each job in one state with its Celery `Request`, for the queues that this worker reports on.
+
+    Every worker replies to `inspect`. To list each task once, only the worker whose name sorts first among the workers
+    of a queue reports on that queue.
+    """
     if (transport := consumer.conninfo.transport).driver_name != "echomq":
         return
     workers, build = transport.app.inspector().workers(), partial(internals.build_request, consumer)
-    workers = [other for other in workers if other.state != "starting"]  # Those cannot reply yet.
+    workers = [other for other in workers if other.state != "starting"]  # A starting worker cannot reply yet.
     taken = {queue for other in workers if other.name and other.name < consumer.hostname for queue in other.queues}
     for queue in sorted({safe_name(queue.name) for queue in consumer.task_consumer.queues} - taken):
         for job in list_jobs(transport.app, queue, state):

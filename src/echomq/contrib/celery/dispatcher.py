@@ -1,6 +1,13 @@
 """Runs in Celery's main process: passes each job from the sidecar to Celery's pool, and replies with its outcome.
 
-The sidecar (`sidecar.py`) is the process that claims the jobs. `ipc.py` defines its requests and the replies.
+The *sidecar* is a child process of `celery worker` that claims jobs from the server and renews their leases. It sends
+numbered requests over a socket. `Run` asks to run a task. `Report` asks to record the end of a task that has not ended
+in the pool, such as a revoked task. The `Dispatcher` sends one `Reply` for each request, from which the sidecar decides
+whether to complete the job, fail it or return it to the queue.
+
+A job can be delivered again, after a crash or because an operator retries it. Some result backends count a chord member
+each time that it finishes, and would start the chord's body too early. The functions at the end of this module make
+sure that a redelivered member is counted once.
 """
 
 import logging
@@ -42,6 +49,7 @@ from echomq.contrib.celery.jobs import decode_message, read_eta
 _LOG: Final = logging.getLogger("echomq.celery")
 _UNREADABLE: Final = (ContentDisallowed, DecodeError, InvalidTaskError)
 _UNAVAILABLE: Final = (OperationalError, BackendError, RedisError, EchoMQError)
+# Matches the type and the message of a chained exception in the text of a traceback.
 _CAUSE: Final = re.compile(r"^([\w.]+)(?:: (.*))?\n\n(?:The above exception was|During handling of)", re.MULTILINE)
 _POLL_INTERVAL_S: Final = 0.2
 _MAX_CLOCK_SKEW: Final = timedelta(seconds=5)
@@ -50,7 +58,11 @@ _MAX_CLOCK_SKEW: Final = timedelta(seconds=5)
 
 @dataclass(slots=True)
 class _Delivery:
-    """A task that Celery has been given. It has a request once Celery has accepted its message."""
+    """A task that has been passed to Celery, and whose `Run` has no reply yet.
+
+    `request` is None until Celery has accepted the message. `is_requeued` means that Celery has asked the broker to
+    deliver the message again.
+    """
 
     number: int
     request: Request = None
@@ -80,6 +92,7 @@ class Dispatcher:
         try:
             self._start(run, delivery)
         except Exception as error:
+            # `withdraw` returns True if the task has not started, and now never will.
             if delivery.request is None or internals.withdraw(delivery.request):
                 self._reply(Reply(run.number, Outcome.NOT_STARTED, capture_exception(error)))
             else:
@@ -87,7 +100,7 @@ class Dispatcher:
                 raise
 
     def owns(self, request: Request) -> bool:
-        """Return whether a request has come from here."""
+        """Return whether a Celery request is for a job of this dispatcher rather than for a kombu message."""
         return getattr(request, "echomq_dispatcher", None) is self
 
     def terminate(self, number: int) -> None:
@@ -105,13 +118,17 @@ class Dispatcher:
         self._send(Reply(report.number))
 
     def release_unstarted(self) -> None:
-        """Return the tasks that Celery is about to forget, because it is reconnecting or stopping."""
+        """Return to the queue the unstarted tasks, which Celery is about to forget as it reconnects or stops."""
         for delivery in list(self.deliveries.values()):
             if delivery.request is not None and internals.withdraw(delivery.request):
                 self._reply(Reply(delivery.number, Outcome.NOT_STARTED))
 
     def release_unfinished(self) -> None:
-        """Return the tasks that the stopped pool has left. A thread keeps running, and so keeps its job."""
+        """Return to the queue the tasks that are left after the pool has stopped.
+
+        The tasks of a prefork pool have ended with their processes. A task in a thread keeps running, and keeps its
+        job.
+        """
         self.release_unstarted()
         for delivery in list(self.deliveries.values()):
             if internals.is_prefork(self._consumer.pool):
@@ -126,6 +143,7 @@ class Dispatcher:
             # An operator has run the job early. Celery would keep it, and its slot, until the original time.
             raw["headers"]["eta"] = now.isoformat()
         message = internals.build_message(consumer, raw)
+        # Celery creates the `Request` itself. The `task_received` receiver below passes it to this callback.
         message.on_echomq_request = partial(self._watch, delivery)
         try:
             if not run.is_first_claim and (reply := _check_redelivery(run, internals.build_request(consumer, message))):
@@ -138,7 +156,7 @@ class Dispatcher:
             consumer.app.backend.mark_as_failure(message.headers["id"], error)
             self._reply(Reply(run.number, Outcome.FAILED, capture_exception(error)))
             return
-        if delivery.request is None:  # Celery has discarded it.
+        if delivery.request is None:  # Celery has discarded the message, because the task is revoked or expired.
             self._reply(_to_reply(delivery, internals.build_request(consumer, message), states.REVOKED, None))
 
     def _watch(self, delivery: _Delivery, request: Request) -> None:
@@ -161,7 +179,8 @@ class Dispatcher:
         if report.kind == "unknown":
             backend.mark_as_failure(task_id, error := NotRegistered(name))
             signals.task_unknown.send(sender=self._consumer, message=message, exc=error, name=name, id=task_id)
-        elif report.kind == "refused":  # It may be forged, so its body is not deserialized and no errback is called.
+        # The job lacks the required encryption and may be forged. Do not deserialize its body or call an errback.
+        elif report.kind == "refused":
             backend.mark_as_failure(task_id, SecurityError(report.reason))
         elif report.kind == "lost":
             request = internals.build_request(self._consumer, message)
@@ -174,7 +193,8 @@ class Dispatcher:
             except (NotRegistered, *_UNREADABLE):
                 backend.mark_as_revoked(task_id, "revoked")
                 return
-            # A task that has failed and was retried from the dashboard has been counted by its chord.
+            # An operator may cancel a job whose task has already finished once, such as a failed task that was retried
+            # from the dashboard. Its chord has counted that task, so do not report it again.
             if report.kind == "revoked" or internals.stored_state(request, task_id) not in (
                 states.SUCCESS,
                 states.FAILURE,
@@ -192,14 +212,18 @@ def _to_reply(delivery: _Delivery, request: Request, state: str, info: Any) -> R
     """Return the reply for a task that has ended, given its Celery state and the `ExceptionInfo` of a failure."""
     reply, task = partial(Reply, delivery.number), request.task
     error = None if info is None else internals.unwrap_exception(info)
-    if state == states.SUCCESS:  # Some result backends would count a chord member again if it ran twice.
+    # `must_not_repeat` has the sidecar record at once that the job has finished, so that it does not run again if the
+    # worker dies before the acknowledgement. Some result backends would count a chord member twice.
+    if state == states.SUCCESS:
         return reply(must_not_repeat=bool(request.chord) and not internals.counts_chord_members_once(task.backend))
     if state == states.REVOKED:
         return reply(Outcome.EXPIRED if not request.time_start and request.maybe_expire() else Outcome.REVOKED)
-    # The pool process may have died after storing the result. A chord member is then redelivered to finish its chord.
+    # The pool process may have died after it stored the result. The task has then succeeded, but a chord member may not
+    # have been counted yet. Such a job is delivered again, so that `_check_redelivery` can finish the chord.
     has_result = isinstance(error, WorkerLostError) and internals.stored_state(request, request.id) == states.SUCCESS
     if has_result and not request.chord:
         return reply()
+    # The state `RETRY` means here that a shutdown has cancelled the task. `self.retry()` arrives as an exception.
     is_cut_off = state == states.RETRY or (isinstance(error, WorkerLostError) and internals.is_terminating())
     if has_result or is_cut_off or (delivery.is_requeued and isinstance(error, Reject)):
         return reply(Outcome.INTERRUPTED)
@@ -218,6 +242,7 @@ def _to_reply(delivery: _Delivery, request: Request, state: str, info: Any) -> R
 
 
 def _classify_failure(delivery: _Delivery, request: Request, info: Any) -> Outcome:
+    """Return `FAILED` if Celery would have acknowledged the failed task, or else the reason for a redelivery."""
     error = internals.unwrap_exception(info)
     if delivery.is_requeued:
         return Outcome.UNACKNOWLEDGED if isinstance(error, TimeLimitExceeded) else Outcome.CRASHED
@@ -239,7 +264,11 @@ def _capture_failure(info: Any) -> ExceptionInfo:
 
 
 def _check_redelivery(run: Run, request: Request) -> Reply | None:
-    """Return the outcome of a task that must not run again, or else prepare its message for another run."""
+    """Decide on a job that has been claimed before. Return the reply if its task must not run again, or else None.
+
+    The task must not run again if its earlier run turns out to have succeeded. The same holds if `run.was_cut_off`,
+    which means that a task without `acks_late` has already started once. That task is reported as lost.
+    """
     state = _recover_earlier_run(request) if run.was_cut_off or request.chord else None
     if state == states.SUCCESS:
         return Reply(run.number)
@@ -259,7 +288,11 @@ def _check_redelivery(run: Run, request: Request) -> Reply | None:
 
 
 def _recover_earlier_run(request: Request) -> str | None:
-    """Return a task's stored state. If it has succeeded, make sure that its chord ends."""
+    """Return the state that an earlier run of a task has left in the result backend.
+
+    If a chord member has succeeded, its process may have died before it updated the chord. If the backend recognizes a
+    repeated result, the member is counted again. Otherwise, Celery's polling task is started to finish the chord.
+    """
     # A process that died while sending the chord's body still has the backend's lock on it. Wait until that expires.
     while request.chord and internals.is_chord_claimed(request):
         time.sleep(_POLL_INTERVAL_S)
@@ -273,13 +306,18 @@ def _recover_earlier_run(request: Request) -> str | None:
 
 
 def _leave_counted_chords(request: Request, *, has_failed_before: bool) -> None:
-    """Keep a task that has failed before, and the rest of its chain, from being counted by their chords again."""
+    """Remove the `chord` from the message of a task that its chord has already counted, so that it counts once.
+
+    A chord counts a member that fails, and an operator can retry that member afterwards. The same applies to the later
+    steps of the task's chain, which the message carries too.
+    """
     if internals.counts_chord_members_once(request.task.backend):
         return
     embedded, message = internals.embedded(request), request.message
     options = [step.get("options", {}) for step in embedded.get("chain") or ()]
     for task_id, holder in [(request.id, embedded), *((step.get("task_id"), step) for step in options)]:
-        is_counted = has_failed_before and holder is embedded  # Its stored state may be `STARTED` again.
+        # The stored state cannot show the task's own earlier failure, because it may be `STARTED` again.
+        is_counted = has_failed_before and holder is embedded
         if holder.get("chord") and (is_counted or internals.stored_state(request, task_id) in states.READY_STATES):
             del holder["chord"]
             *_, message.body = serialization.dumps(

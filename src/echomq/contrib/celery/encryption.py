@@ -1,7 +1,10 @@
 """Encrypts the messages that kombu's Redis transport carries, such as events, remote control and `rpc://` results.
 
 An encrypted message is a valid kombu message whose body is the ciphertext of the original. Only its route and its
-priority stay readable. Tasks do not pass through here, since they are jobs.
+priority stay readable. Tasks do not pass through here: they are jobs, which echomq encrypts itself.
+
+While keys are being rolled out, a process can receive a message whose key it lacks. It puts a queued message back for
+another process, and skips a broadcast. A message that cannot be decrypted for any other reason is discarded.
 """
 
 import logging
@@ -28,7 +31,8 @@ _LOG_INTERVAL_S: Final = 60
 class _Message(redis.Channel.Message):  # type: ignore[misc]
     def __init__(self, payload: RawMessage, *args: Any, **kwargs: Any) -> None:
         super().__init__(payload, *args, **kwargs)
-        self._raw = payload.get(_STORED_FORM, payload)  # kombu stores this until the message is acknowledged.
+        # kombu keeps `_raw` on the server until the message is acknowledged, so `_raw` must be the encrypted form.
+        self._raw = payload.get(_STORED_FORM, payload)
 
 
 class EncryptingChannel(redis.Channel):  # type: ignore[misc]
@@ -55,7 +59,9 @@ class EncryptingChannel(redis.Channel):  # type: ignore[misc]
             if (message := self._decrypt(stored, queue)) is not None:
                 deliver(message)
             elif queue not in self._fanout_queues:
-                raise Empty  # It may come back, and must not keep `drain_events` from timing out.
+                # The unreadable message may have been put back. If it counted as a delivery each time, `drain_events`
+                # would never time out.
+                raise Empty
 
         callbacks[queue] = decrypt_and_deliver
 
@@ -83,14 +89,15 @@ class EncryptingChannel(redis.Channel):  # type: ignore[misc]
         }
 
     def _decrypt(self, stored: RawMessage, queue: str) -> RawMessage | None:
-        """Return a plain message, or None after dealing with one that cannot be read."""
+        """Return the plain message, or None if it cannot be read and has been put back, skipped or discarded."""
         if stored.get("content-type") != _CONTENT_TYPE:
             if self._keyring.expects_encryption:
                 self._warn("A message of queue %s is not encrypted. Its sender lacks the keys or the transport.", queue)
             return stored
         if isinstance(opened := self._keyring.open(stored["body"], _FIELD, NO_OWNER), bytes):
             message: RawMessage = json.loads(opened)
-            message["headers"] |= stored["headers"]  # kombu marks a redelivery in both of these.
+            # kombu marks a redelivery in the outer message's headers and `delivery_info`, so copy both.
+            message["headers"] |= stored["headers"]
             message["properties"]["delivery_info"] = stored["properties"]["delivery_info"]
             return message | {_STORED_FORM: stored}
         if not isinstance(error := undecrypted_error(None, opened, "message"), MissingKeyError):
@@ -98,7 +105,7 @@ class EncryptingChannel(redis.Channel):  # type: ignore[misc]
             return None
         is_queued = queue not in self._fanout_queues
         if is_queued:
-            self._put(queue, stored)  # At the back, so that it does not hold up readable ones.
+            self._put(queue, stored)  # At the back of the queue, so that it does not hold up readable messages.
             time.sleep(_PUT_BACK_PAUSE_S)  # Otherwise a consumer would spin on it.
         self._warn("%s queue %s. %s", "Leaving messages in" if is_queued else "Skipping messages of", queue, error)
         return None

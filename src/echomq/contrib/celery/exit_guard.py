@@ -1,11 +1,16 @@
-"""Ends Celery's main process as soon as the sidecar dies, because that process renews the leases of its running tasks.
+"""Ends Celery's main process as soon as its sidecar dies.
 
-No Python code can be relied on for that: a solo or gevent task occupies the main thread, any task can hold the GIL, a
-worker that forks must have no threads, and Celery's event loop stops during a reconnection or a warm shutdown.
+The *sidecar* is the child process of `celery worker` that claims jobs and renews their leases. Without the sidecar, the
+leases expire, and other workers take over jobs whose tasks are still running here.
 
-The sidecar therefore holds the only copy of one end of an idle socket. When that closes, the kernel sends `SIGIO` for
-the other end, and the handler is the C library's `_exit`. `SIGKILL` would not end the first process of a container.
-Celery's pool processes die with their parent, as after any kill.
+No Python code can be relied on to notice the death. A solo or gevent task occupies the main thread, and any task can
+hold the GIL. A worker that forks must have no threads. Celery's event loop stops during a reconnection or a warm
+shutdown.
+
+The kernel therefore does the work. The *guard* is one end of an idle socket pair, and the sidecar holds the only copy
+of the other end. When the sidecar dies, its end closes, and the kernel sends `SIGIO` to the main process. The handler
+of that signal is the C library's `_exit`. (`SIGKILL` would not end the first process of a container.) Celery's pool
+processes die with their parent, as after any kill.
 """
 
 import ctypes

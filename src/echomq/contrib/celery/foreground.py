@@ -1,4 +1,9 @@
-"""Calls the Celery task of a stored job in the calling thread, for `echomq job debug`."""
+"""Calls the Celery task of a stored job in the calling thread, for `echomq job debug`.
+
+That command lets a developer run a job again in a terminal, for example under a debugger. The job's payload holds the
+original Celery message. The call should look to the task as it does in a worker, with `self.request` and the
+`task_prerun` and `task_postrun` signals, but must leave the task's stored result alone.
+"""
 
 import socket
 from collections.abc import Callable
@@ -51,7 +56,10 @@ def prepare_call(celery: Celery, payload: bytes | None) -> Callable[[], object]:
 
 
 def _protect_result(task: Any, own_id: str) -> None:
-    """Drop writes to the call's own state. The task still needs its backend, as for the results of calls to itself."""
+    """Make the result backend ignore writes for this task id, such as those of `self.update_state()`.
+
+    The backend cannot simply be disabled, because the task may need the results of other calls, even of the same task.
+    """
     backend = task.backend
     store = backend.store_result
 

@@ -1,4 +1,16 @@
-"""The uses of non-public interfaces of Celery and kombu. The `celery` extra declares the tested versions."""
+"""Wraps the non-public interfaces of Celery and kombu that the rest of this package needs.
+
+They are collected here so that a new version of Celery has to be checked against one file. The `celery` extra declares
+the tested versions. The helpers are independent of each other, and serve five purposes:
+
+- Inspecting applications, workers and pools, as for `echomq celery check`.
+- Passing a job to Celery's consumer as a task message, and finding out how the task has ended.
+- Reading and patching the Redis result backend, mostly to see how it counts the members of a chord.
+- Running Celery's scheduler classes under echomq's leader election, in place of the loop of `celery beat`.
+- Locating the keys of a stock Redis broker, to move messages to or from it (`RedisBroker`).
+
+A `consumer` is the `Consumer` of a Celery worker, and a `Request` is the worker's object for one received task.
+"""
 
 import os
 import pkgutil
@@ -135,6 +147,7 @@ def parse_worker_command(words: list[str]) -> tuple[Celery, dict[str, Any]]:
             context.obj.app.config_from_cmdline(context.args, namespace="worker")
         found.append((context.obj.app, flags))
 
+    # Let a copy of Celery's own command line parse the words, with `record` in place of the `worker` command.
     worker = copy(group.commands["worker"])
     worker.callback = click.pass_context(_resolve("celery.bin.base:handle_preload_options")(record))
     group = copy(group)
@@ -220,7 +233,10 @@ def build_request(consumer: Any, message: Message) -> Request:
 
 
 def start_task(consumer: Any, message: Message, on_reject: Callable[..., None]) -> None:
-    """Pass a message to the consumer as if it had come from the broker, but without applying its rate limit again."""
+    """Pass a message to the consumer as if it had come from the broker.
+
+    echomq has already applied the task's rate limit, so Celery's own token bucket is hidden during the call.
+    """
     name = message.headers["task"]
     bucket = consumer.task_buckets.pop(name, None)
     try:
@@ -256,6 +272,7 @@ def watch_request(request: Request, on_end: Callable[[str, Any], None]) -> None:
     def submit(*args: Any, execute: Any = request.execute_using_pool, **kwargs: Any) -> Any:
         setattr(request, _SUBMITTED_ATTRIBUTE, True)
         result = execute(*args, **kwargs)
+        # The threads pool returns an object whose `f` is a future. The gevent pool returns a greenlet.
         if hasattr(result, "f"):
             result.f.add_done_callback(lambda future: None if future.cancelled() else on_exit(future.exception()))
         elif hasattr(result, "link_exception"):
@@ -286,6 +303,7 @@ def unwatch_request(request: Request) -> None:
 
 
 def _track_retry(request: Request) -> None:
+    """Record whether Celery sends the task again after its process has died, for `was_retried`."""
     if getattr(request.task, "retry_on_worker_lost", False):  # Since Celery 5.7.
         retry = request._retry_worker_lost  # noqa: SLF001
         request._retry_worker_lost = lambda *args: vars(request).setdefault(_RETRIED_ATTRIBUTE, retry(*args))  # noqa: SLF001
@@ -305,7 +323,7 @@ def reserved_requests(consumer: Any) -> list[Request]:
 def observe(
     target: object, method: str, *, before: Callable[..., object] = noop, after: Callable[..., object] = noop
 ) -> None:
-    """Call functions with the arguments of each call of an object's method, also if that raises."""
+    """Patch an object's method to call `before` and `after` with its arguments. `after` also runs if it raises."""
     original = getattr(target, method)
 
     def call(*args: Any, **kwargs: Any) -> Any:
@@ -339,7 +357,10 @@ def skipping_known_readers(hub: Any) -> Iterator[None]:
 
 
 def observe_flush(pool: Any, before: Callable[[], None]) -> None:
-    """Call a function before a pool forgets its waiting tasks. Older versions would forget the running ones too."""
+    """Call `before` whenever Celery flushes a pool, which makes the pool forget the tasks that have not started.
+
+    Older versions of Celery also forget the running tasks of a prefork pool, so those are put back after the flush.
+    """
     flush = pool.flush
 
     def flush_waiting() -> None:
@@ -354,13 +375,15 @@ def observe_flush(pool: Any, before: Callable[[], None]) -> None:
 
 
 def withdraw(request: Request) -> bool:
-    """Prepare for Celery to forget the tasks that have not started. Return True if this one now never will.
+    """Prepare a request for a flush of the pool. Return True if its task has not started, and now never will.
 
-    Prefork would also forget a task that a process has received but not yet confirmed, and ignore its result.
+    A prefork pool would also forget a task that it has written to a child process which has not confirmed it yet. That
+    task would run, but its result would be ignored. Such a task is therefore marked as accepted, and is not withdrawn.
     """
     if request.time_start:
         return False
     if not hasattr(request, _SUBMITTED_ATTRIBUTE):
+        # The task has not reached the pool yet. This flag makes Celery skip it.
         request._already_revoked = True  # noqa: SLF001
         return True
     if not hasattr(job := request._apply_result and request._apply_result(), "_write_to"):  # noqa: SLF001
@@ -457,7 +480,10 @@ def counts_chord_successes_once(backend: Any) -> bool:
 
 
 def is_chord_claimed(request: Request) -> bool:
-    """Return whether a process has claimed to send the body of a request's chord. The claim expires in seconds."""
+    """Return whether some process holds the result backend's lock for sending the body of a request's chord.
+
+    The lock expires within seconds if that process dies.
+    """
     backend = request.task.backend
     if not counts_chord_members_once(backend):
         return False
@@ -493,7 +519,10 @@ def locked_subscription(result_consumer: Any) -> Iterator[Any]:
 
 
 def reread_after_reconnect(result_consumer: Any) -> None:
-    """Have a Redis result backend find a result that is stored between its own read and its new subscription."""
+    """Make a Redis result backend read the awaited results again after it has reconnected.
+
+    Celery reads the results first and subscribes afterwards, so it would miss a result that is stored in between.
+    """
     reconnect, backend = result_consumer._reconnect_pubsub, result_consumer.backend  # noqa: SLF001
 
     def reconnect_and_read() -> None:
@@ -557,10 +586,10 @@ def record_run(scheduler: Scheduler, entry: ScheduleEntry, at: datetime) -> Sche
 
 
 def set_last_run(entry: ScheduleEntry, at: datetime, runs: int) -> None:
-    """Make an entry continue from an earlier run.
+    """Set the time of an entry's last run, and its number of runs.
 
-    django-celery-beat reloads entries from their rows. One without `last_run_at` would count from its last save, which
-    every new scheduler repeats.
+    django-celery-beat reloads entries from their database rows, so the time is also written to the row. A row without
+    `last_run_at` would count its interval from when it was last saved, and every new scheduler saves it again.
     """
     entry.last_run_at = at.astimezone(zone) if (zone := entry.last_run_at.tzinfo) else at
     entry.total_run_count = runs
@@ -569,9 +598,10 @@ def set_last_run(entry: ScheduleEntry, at: datetime, runs: int) -> None:
 
 
 def claim_beat_service() -> Service | None:
-    """Return the service of `celery beat` if that is calling, but only once.
+    """Return the `Service` of `celery beat` if it is on the call stack and has not been returned before.
 
-    The `beat_init` signal is no alternative: with `--quiet`, it is sent before the transport is imported.
+    The `beat_init` signal cannot provide the service, because with `--quiet` it is sent before the transport is
+    imported.
     """
     for frame, _ in traceback.walk_stack(None):
         if frame.f_globals.get("__name__") in ("celery.beat", "celery.apps.beat"):
@@ -593,7 +623,7 @@ def load_scheduler_class(scheduler: object) -> Any:
 
 
 def has_own_loop(scheduler_class: Any) -> bool:
-    """Return whether a scheduler class does more than ask its entries when they are due."""
+    """Return whether a scheduler class overrides `tick`, as RedBeat does, instead of using Celery's loop."""
     return scheduler_class.tick is not Scheduler.tick
 
 
@@ -603,6 +633,8 @@ def has_ticked(scheduler: Scheduler) -> bool:
 
 
 class _MemoryShelf(dict[str, Any]):
+    """Stands in for both the `shelve` module and an open shelf, without a file."""
+
     sync = close = noop
 
     @classmethod
@@ -628,7 +660,9 @@ def replace_beat_loop(service: Service, step: Callable[..., float], stop: Callab
 
     if has_own_loop(type(scheduler)):
         scheduler.tick = partial(step, scheduler.tick)
-    elif has_ticked(scheduler):  # It is about to send a task, but has not been elected.
+    elif has_ticked(scheduler):
+        # The scheduler is in the middle of a tick and about to send a task, but this process has not been elected.
+        # Drop that send, and switch to `step` at the next tick.
         scheduler.apply_async, scheduler.tick = noop, resume_sending
     else:
         scheduler.tick = step

@@ -1,15 +1,18 @@
-"""The messages between Celery's main process and its sidecar, one frame of `_utils/framing.py` each.
+"""The messages between the main process of `celery worker` and its sidecar.
 
-main process                sidecar
-Setup       ------------->
-<-------------  Ready
-Settings    ------------->                  again whenever they change
-<-------------  Run or Report
-<-------------  Terminate       if an operator cancels the job
-Reply       ------------->
-Pause       ------------->                  until the next Settings, or for good
-<-------------  Ping            every second
-Pong        ------------->
+The *sidecar* is a child process that claims jobs from the server and renews their leases. It asks the main process
+("Celery" below) to run the task of each job, and acknowledges the job according to the reply. The two processes share
+a socket, on which each message is one frame of `_utils/framing.py`:
+
+    Celery sends    The sidecar sends    When
+    Setup           Ready                once, at the start
+    Settings                             after Ready, and whenever they change
+    Reply           Run or Report        for each job; the Reply answers the request with the same number
+                    Terminate            if an operator cancels a running job
+                    Resize               if an operator changes the concurrency
+    Pause                                to get no tasks until the next Settings, or for good
+    Pong            Ping                 every second; the Pong answers the Ping
+                    Log                  for each log record of the sidecar
 """
 
 import os
@@ -30,8 +33,10 @@ _MAX_PIPE_BYTES: Final = 2**20  # A pipe holds 16 pages, of up to 64 KiB each.
 class Offers:
     """A pipe with the numbers of the `Run` requests that Celery has yet to read. Both processes have both ends.
 
-    Celery takes a number before it starts the task, and the sidecar takes it to withdraw the request. Only one of them
-    can succeed, and neither waits for the other, so the sidecar can safely release the tasks of a frozen process.
+    If Celery's main process freezes, the sidecar wants to return the unread jobs to the queue. It must then be sure
+    that Celery does not start them on waking up. The sidecar therefore *offers* each `Run` by writing its number to
+    this pipe. Celery takes a number before it starts the task, and the sidecar takes the number to withdraw the
+    request. Only one process can get a number, and neither process waits for the other.
     """
 
     def __init__(self, read_fd: int, write_fd: int) -> None:
@@ -49,7 +54,11 @@ class Offers:
         return int.from_bytes(data) if (data := self._reader.read(_OFFER_BYTES)) else None
 
     def take_all(self) -> list[int]:
-        """Remove all numbers in one read. Between two reads, Celery could take a later one for a withdrawn request."""
+        """Remove and return all numbers, to withdraw their requests.
+
+        This must be a single read. Between two reads, Celery could take the number of a later request, and use it to
+        start a request that has just been withdrawn.
+        """
         data = self._reader.read(_MAX_PIPE_BYTES) or b""
         return [int.from_bytes(data[start : start + _OFFER_BYTES]) for start in range(0, len(data), _OFFER_BYTES)]
 
@@ -97,8 +106,9 @@ class Settings(_Message):
 
 
 class Pause(_Message):
-    """Asks for no more tasks. `held` has the numbers of the `Run` requests that Celery keeps. It drops the others.
+    """Asks for no more tasks, because Celery is reconnecting or stopping.
 
+    `held` has the numbers of the `Run` requests that Celery keeps. The sidecar returns the other jobs to the queue.
     After a final pause, the sidecar exits once every request has its reply.
     """
 
@@ -117,13 +127,13 @@ class Outcome(StrEnum):
     REVOKED = auto()
     EXPIRED = auto()
     CRASHED = auto()
-    """Its process has died, and its settings ask for a redelivery."""
+    """The task's process has died, and the task's settings ask for a redelivery."""
     UNACKNOWLEDGED = auto()
-    """It has failed without being acknowledged, at its hard limit or because its outcome could not be stored."""
+    """Celery would not acknowledge the failure: the task hit its hard time limit, or its outcome was not stored."""
     INTERRUPTED = auto()
-    """A shutdown has cut it off, or it has asked for a redelivery itself."""
+    """A shutdown has cut the task off, or the task has asked for a redelivery itself."""
     NOT_STARTED = auto()
-    """The worker has dropped it, or has failed to start it."""
+    """The worker has dropped the task, or has failed to start it."""
 
 
 class Reply(_Message):
@@ -154,11 +164,16 @@ class Run(_Message):
     has_failed_before: bool = False
     """Whether the job was dead, and an operator has retried it."""
     pauses: int = 0
-    """How many `Pause` messages the sidecar had received. If Celery has sent more, it ignores this request."""
+    """How many `Pause` messages the sidecar had received. If Celery has sent more, both sides drop this request."""
 
 
 class Report(_Message):
-    """Asks Celery to update the result backend and send signals for a task that has ended outside of its pool."""
+    """Asks Celery to update the result backend and send signals for a task that has ended outside of its pool.
+
+    `kind` says why. The task was "revoked" through Celery, or an operator has "cancelled" its job. Its name is
+    "unknown" to the worker. It was "refused" because it lacks the required encryption. Or it is "lost": the job has
+    failed for good without Celery seeing the failure, as after repeated crashes.
+    """
 
     number: int
     arguments: dict[str, str]

@@ -1,10 +1,18 @@
-"""Converts between kombu's task messages and jobs.
+"""Converts between kombu's task messages and echomq jobs. Producers encode a message, and workers decode it.
 
-A job has the name of the Celery task and four string arguments. `celery_id`, `args` and `kwargs` are the task's id and
-Celery's representations of its arguments, so that tools can show them without Celery and without unpickling. `message`
-is the rest of kombu's message as JSON, which only a worker decodes. Its optional `parameters` name the positional
-arguments, so that the dashboard can hide secrets among them. With `record_arguments`, the history keeps `args` and
-`kwargs` after the task has succeeded.
+A job has the name of the Celery task and four string arguments. For `add.delay(2, 3)`, they are:
+
+    celery_id   the task's id
+    args        "(2, 3)"
+    kwargs      "{}"
+    message     the rest of kombu's message, as JSON
+
+`args` and `kwargs` are only Celery's `argsrepr` and `kwargsrepr`, so that tools can show a job without Celery and
+without unpickling. The real arguments are in the body inside `message`, which only a worker decodes.
+
+`message` can have two more fields for echomq's own use. `parameters` names the positional arguments, so that the
+dashboard can hide secrets among them. `record_arguments` makes the job history keep `args` and `kwargs` after the task
+has succeeded.
 """
 
 import base64
@@ -39,6 +47,7 @@ _Unwrap = Callable[[dict[str, Any]], dict[str, Any]]
 _ANY_JOB_ID: Final = JobId.parse("JOB00000000000")
 _MAX_PRIORITY: Final = 100
 _MAX_REDIS_PRIORITY: Final = 9
+# The job arguments that are moved out of the message's headers, each with the name of its header.
 _LIFTED_HEADERS: Final = {"celery_id": "id", "args": "argsrepr", "kwargs": "kwargsrepr"}
 
 
@@ -58,7 +67,11 @@ def prepare_job(
 
 
 def _job_priority(message: RawMessage, options: BrokerOptions) -> int:
-    """Round a message's priority down to one of `priority_steps` as kombu does, unless RabbitMQ's order applies."""
+    """Return the job's priority. In echomq, a higher number runs first.
+
+    On a Redis broker, 0 runs first, and kombu rounds a priority down to one of `priority_steps`. With the default
+    steps, 5 therefore becomes -3. With `higher_priority_first`, the order is RabbitMQ's, which is also echomq's.
+    """
     priority, steps = max(0, int(message["properties"].get("priority") or 0)), options.priority_steps
     if options.higher_priority_first:
         return min(priority, _MAX_PRIORITY)
@@ -68,7 +81,8 @@ def _job_priority(message: RawMessage, options: BrokerOptions) -> int:
 @lru_cache(maxsize=1024)
 def _get_task(app: EchoMQ, name: str, queue: str, priority: int, unwrap: _Unwrap | None) -> Task[..., Any]:
     task = app.task_by_name(safe_name(name), queue=safe_name(queue))
-    # `delay` does not wait for a commit, and Celery reports expired tasks itself. Only the header sets the lane.
+    # Override the application's defaults: Celery's `delay` does not wait for a database commit, and Celery reports
+    # expired tasks itself. Only the message's header sets the lane (a sub-queue, as for one tenant).
     task = task.options(priority=priority, on_commit=False, expires_in=None, lane=None)
     task.definition = replace(task.definition, unwrap_arguments=unwrap, by_queue={})
     return task
@@ -100,7 +114,11 @@ def read_eta(message: RawMessage) -> datetime | None:
 
 
 def _describe_current_error() -> str:
-    """Celery's retry is a new message without the error, but tasks nearly always send it while they handle that."""
+    """Return the error that has caused a retry, for the job's `last_error`.
+
+    Celery's retry message does not contain the error. But a task nearly always calls `self.retry()` in an `except`
+    block, so the error is the exception that is being handled.
+    """
     if (error := sys.exception()) is None:
         return "Retry: the task called self.retry()"
     return "".join(traceback.format_exception_only(error)).strip()
@@ -134,6 +152,7 @@ def decode_message(arguments: Mapping[str, str]) -> RawMessage:
 
 def read_arguments(payload: bytes | None) -> dict[str, str] | None:
     """Return the arguments in a job's payload, or None if the job is not that of a Celery task."""
+    # The record only serves to decode the payload, so its other fields do not matter.
     arguments = JobRecord(job_id=_ANY_JOB_ID, queue="", state=JobState.ACTIVE, payload=payload).arguments or {}
     return dict(arguments) if arguments.keys() == {"message", *_LIFTED_HEADERS} else None
 

@@ -1,7 +1,10 @@
-"""Moves task messages between a Redis broker and echomq. Their bodies are never deserialized.
+"""Moves task messages between a stock Redis broker and echomq, for `echomq celery import` and `export`.
+
+`scan_broker` (import) and `scan_jobs` (export) yield a `Move` for each message, which the command can count or run. The
+bodies of the messages are never deserialized.
 
 Both directions copy a message first and delete the original afterwards, so an interruption loses nothing. The
-destination remembers each copy for a day, so a second run does not duplicate it.
+destination remembers each copy for a day, so a second run does not duplicate the message.
 """
 
 import base64
@@ -36,6 +39,7 @@ from echomq.errors import InvalidOptionError, ValidationError
 _BATCH_SIZE: Final = 200
 _REMEMBER_S: Final = 24 * 3600
 _MALFORMED: Final = (ValueError, LookupError, TypeError, AttributeError, ValidationError)
+# Pushes a message onto the list KEYS[2], unless the key KEYS[1] shows that the job has been exported before.
 _PUSH_ONCE: Final = """
 if redis.call('EXISTS', KEYS[1]) == 0 then
   redis.call('LPUSH', KEYS[2], ARGV[1])
@@ -97,6 +101,7 @@ class Migration:
         """Return the ids of the live echomq workers that run Celery tasks from the selected queues."""
         inspector = self.app.inspector()
         workers = [worker for queue in self._queues or [""] for worker in inspector.workers(safe_name(queue) or None)]
+        # Every Celery worker has the built-in task `celery.chord_unlock`, which tells it from a native worker.
         return sorted({worker.id for worker in workers if "celery.chord_unlock" in worker.tasks})
 
     def scan_broker(self) -> Iterator[Move]:
@@ -119,6 +124,11 @@ class Migration:
                 yield from self._scan_list(queue, key)
 
     def _scan_list(self, queue: str, key: str) -> Iterator[Move]:
+        """Yield the messages of one of kombu's lists, starting at its right end, where the oldest message is.
+
+        The caller may run each move before it asks for the next, which shortens the list. `kept` counts the messages
+        that have been read but not deleted, so each batch starts that far from the right end.
+        """
         client, kept = self._broker.client, 0
         remaining = client.llen(key)  # Bounded, since producers may still be adding to it.
 
@@ -159,7 +169,8 @@ class Migration:
                 if due_before and job.due_at and job.due_at > due_before:
                     continue
                 name, arguments = names.get(queue, queue), job.record.arguments or {}
-                # A Celery worker would not know that the task is revoked.
+                # Leave a job that is running, or that cannot be read. Also leave a revoked job, because a worker on the
+                # Redis broker would not know of the revocation.
                 if (
                     job.record.state == "active"
                     or not arguments
@@ -172,13 +183,14 @@ class Migration:
                     )
 
     def _list_unfinished(self, queue: str) -> Iterator[ListedJob]:
-        # A job that becomes due meanwhile moves from an earlier listing to a later one.
+        # Scheduled jobs are listed before pending ones, so that a job that becomes due meanwhile is not missed.
         for state in ("active", "scheduled", "blocked", "pending"):
             yield from list_jobs(self.app, queue, state, with_unreadable=True)
 
     def _export(self, queue: str, message: RawMessage, listed: ListedJob) -> None:
         job, due_at = listed.record, listed.due_at
         body, properties = message["body"], message["properties"]
+        # echomq may have changed the queue's name. The routing key can still have Celery's original name.
         if safe_name(routing_key := properties["delivery_info"]["routing_key"]) == job.queue:
             queue = routing_key
         if due_at is not None:  # The job may have been postponed since it was sent.

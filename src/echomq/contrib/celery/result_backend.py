@@ -1,7 +1,11 @@
-"""Gives Celery's Redis result backend the connections of `connections.py`, in applications that use the transport.
+"""Makes Celery's Redis result backend time out and follow a failover, in applications that use echomq's transport.
 
-Celery creates a backend for each thread, possibly before it imports the transport, and sends no signal. The hook is
-therefore the `client` property of the class.
+With redis-py's own connections, the backend can keep waiting on a server that has vanished or is no longer the primary.
+This module swaps in the connections of `connections.py`, which notice both.
+
+Celery creates a backend for each thread, possibly before it imports the transport, and sends no signal when it does.
+This module therefore replaces the `client` property of the `RedisBackend` class, and patches each backend when its
+client is next used.
 """
 
 from collections.abc import Callable
@@ -29,6 +33,7 @@ from echomq.contrib.celery.connections import (
 from echomq.errors import ValidationError
 
 _PROBE_INTERVAL_S: Final = 2.0
+# Our class for each `connection_class` that Celery may have chosen. None is the default, plain TCP.
 _REPLACEMENTS: Final = {
     None: TcpConnection,
     redis.SSLConnection: TlsConnection,
@@ -57,6 +62,7 @@ def extend_redis_backend(uses_transport: Callable[[Celery], bool]) -> None:
 
 
 def _replace_client(backend: Any) -> None:
+    """Give a backend the new connections. Unless the user has chosen a timeout, use a short one, and retry reads."""
     if _has_own_timeout(backend):
         _install_client(backend, dict(backend.connparams))
         return
@@ -78,6 +84,8 @@ def _read_with_retries(backend: Any, read: Callable[..., Any], *args: Any, **kwa
 
 def _install_client(backend: Any, params: dict[str, Any]) -> None:
     connection_class, primary = _REPLACEMENTS.get(params.get("connection_class")), _find_primary(backend)
+    # The backend has a custom connection class, or uses sentinels (`hosts`) other than the broker's. It then keeps
+    # redis-py's connections, and only gets timeouts.
     if connection_class is None or ("hosts" in params and primary is None):
         options = limit_sentinel_waits(backend.app.conf.result_backend_transport_options)
         backend.client = internals.create_backend_client(backend, params, options)
@@ -112,10 +120,14 @@ def _find_primary(backend: Any) -> Primary | None:
 
 
 def _check_subscription(consumer: Any) -> None:
-    """Reconnect a subscription whose server is silent or replaced. Celery then reads the results that it missed."""
+    """Reconnect the subscription on which a caller waits for results, if its server is silent or has been replaced.
+
+    After reconnecting, Celery reads the results that it has missed.
+    """
     with internals.locked_subscription(consumer) as pubsub, consumer.reconnect_on_error():
         key = next(iter(consumer.subscribed_to), None)
         if key and pubsub and isinstance(pubsub.connection, TcpConnection | UnixConnection):
             pubsub.connection.check_waiting()
             if pubsub.connection.needs_probe(_PROBE_INTERVAL_S):
+                # Subscribing again forces a reply. If none comes, a later `check_waiting` raises.
                 pubsub.subscribe(key)

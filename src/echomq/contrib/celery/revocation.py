@@ -1,9 +1,12 @@
-"""Stores revoked task ids and stamped headers on the server, where they outlast the workers.
+"""Stores Celery's revocations on the server, where they outlast the workers.
 
-A revocation is a *marker*: a string such as `id <task id>` in a set that also records its age. A worker looks up a
-task's markers before it runs the task. To save that round trip in applications that never revoke, a *flag* says whether
-there have been revocations, and workers cache it for half a second. After setting the flag, `revoke` sleeps until those
-caches have expired, so no revoked task starts once it has returned.
+Stock Celery keeps the revoked task ids in each worker's memory. Here, the process that revokes a task adds a *marker*
+to a set on the server, which also records each marker's age. A marker is `id <task id>`, or `stamp <hash>` for a
+revocation by a stamped header. A worker looks up a task's markers before it runs the task.
+
+That lookup would cost a round trip for each task, even in applications that never revoke. A *flag* on the server
+therefore says whether there have been revocations, and workers cache the flag for half a second. After setting the
+flag, `revoke` sleeps until those caches have expired, so no revoked task starts once `revoke` has returned.
 """
 
 import hashlib
@@ -39,7 +42,8 @@ def id_markers(task_ids: Iterable[object]) -> list[str]:
 def stamp_markers(app: EchoMQ, stamps: Mapping[str, Any]) -> list[str]:
     """Return the markers that revoke tasks by their stamps. Each header has one value or a list.
 
-    A stamp is hashed like a unique key, so it has two markers while encryption is being turned on or off.
+    With encryption, a stamp is hashed with a secret. While encryption is being turned on or off, `keyring.hash`
+    returns both forms, joined by `+`, and each form gets a marker.
     """
     texts = [f"{header}={value}" for header, values in stamps.items() for value in maybe_list(values) or ()]
     digests = [hashlib.sha256(text.encode()).hexdigest()[:32] for text in texts]
@@ -68,7 +72,7 @@ class RevocationChecker:
     def __init__(self, app: EchoMQ) -> None:
         self._app = app
         self._shared = app.ashared()
-        self._cached_flag = (-math.inf, math.inf)  # When it was read, and its age.
+        self._cached_flag = (-math.inf, math.inf)  # When the flag was read, and its age at that time.
 
     async def is_revoked(self, enqueued_at: datetime | None, arguments: Mapping[str, str]) -> bool:
         """Return whether the job with these arguments must not start."""
@@ -76,13 +80,16 @@ class RevocationChecker:
         if (now := time.monotonic()) - read_at >= _CACHE_TTL_S:
             flag_age = (await self._shared.get_markers(_FLAGS, [_HAS_REVOCATIONS])).get(_HAS_REVOCATIONS, math.inf)
             self._cached_flag = now, flag_age
-        if flag_age > (max_age := _max_age(enqueued_at)) + _WINDOW_S:  # The flag is renewed only once per window.
+        # `revoke` renews the flag only once per window, so the newest marker can be up to a window younger than the
+        # flag. If even such a marker would be too old for this job, skip the lookup.
+        if flag_age > (max_age := _max_age(enqueued_at)) + _WINDOW_S:
             return False
         ages = await self._shared.get_markers(_REVOKED, _markers_of(self._app, arguments))
         return any(age <= max_age for age in ages.values())
 
 
 def _max_age(enqueued_at: datetime | None) -> float:
+    """Return the age of the oldest marker that applies to a job: the job's own age plus `_WINDOW_S`."""
     return time.time() - (enqueued_at.timestamp() if enqueued_at else 0) + _WINDOW_S
 
 

@@ -1,6 +1,10 @@
 """Finds the Celery settings, flags and features of a deployment that behave differently on echomq.
 
-A test compares the table in docs/reference/celery.md with `DIFFERENCES`. Another one requires that every option of
+`DIFFERENCES`, at the end of this module, is the list of known differences. Each row has a function that finds out
+whether a deployment is affected. `echomq celery check` prints the rows that apply. A starting worker logs them, and
+refuses to start if one is an error.
+
+A test compares the table in docs/reference/celery.md with `DIFFERENCES`. Another test requires that every option of
 Celery and kombu is named here, unless it is known to be unaffected or is tested beside stock Celery.
 """
 
@@ -37,7 +41,8 @@ class Difference(NamedTuple):
         subject: The settings or the feature.
         level: An error keeps the worker from starting. A warning needs a decision, and a note does not.
         advice: What happens instead, or what to do.
-        find: Returns the names of whatever a deployment uses of it.
+        find: Takes the Celery application and the worker's flags, and returns the affected settings, tasks or queues.
+            If it returns none, the row does not apply.
         options: The settings, task options and transport options that the row accounts for.
         always_applies: Whether every deployment has this difference, so that no change of settings removes it.
     """
@@ -96,7 +101,8 @@ def check_command(command_line: str) -> list[Problem]:
             " configures it later, write a module that applies those settings, and name that module after `-A`."
         )
     problems = find_problems(celery, flags)
-    # These receivers may do anything that a starting worker may, such as releasing the locks of its predecessor.
+    # The check does not send these signals. Their receivers may have effects that are only safe in a starting worker,
+    # such as releasing the locks of the previous worker.
     if skipped := [*internals.receivers(signals.celeryd_init), *internals.receivers(signals.worker_init)]:
         advice = "The check does not call these receivers. A worker reports on any settings that they change."
         problems.append(Problem("note", skipped, advice))
@@ -149,7 +155,10 @@ def _shared_caches(celery: Celery, flags: _Flags) -> Iterable[str]:
 
 
 def _unread_tables(celery: Celery, flags: _Flags) -> list[str]:
-    """Name the application's own subclasses if it has any, because the base class may not load all of its entries."""
+    """Return the classes to suggest as `beat_scheduler`, if django-celery-beat is installed but workers do not use it.
+
+    The project's own subclasses of `DatabaseScheduler` are preferred, because the base class may not load all entries.
+    """
     is_default = (flags.get("scheduler") or celery.conf.beat_scheduler) == internals.SETTING_DEFAULTS["beat_scheduler"]
     if not (is_default and celery.conf.broker_transport_options.get("beat", True)):
         return []
@@ -178,11 +187,13 @@ def _short_send_timeout(_celery: Celery, _flags: _Flags) -> list[str]:
 
 
 def _sent_by_workers(celery: Celery, flags: _Flags) -> list[str]:
+    """Return the name of the scheduler class, if workers run it to send the periodic tasks."""
     cls = None if flags.get("beat") else worker_scheduler(celery, flags.get("scheduler"))
     return [cls.__name__] if cls and not internals.has_own_loop(cls) else []
 
 
 def _own_loop(celery: Celery, flags: _Flags) -> list[str]:
+    """Return the name of the scheduler class, if it overrides `tick`, so that only `celery beat` can run it."""
     cls = worker_scheduler(celery, flags.get("scheduler"))
     return [cls.__name__] if cls and internals.has_own_loop(cls) else []
 
@@ -205,7 +216,11 @@ def _expiring_queues(celery: Celery, _flags: _Flags) -> Iterable[str]:
 
 
 def _when_changed(options: tuple[str, ...], level: _Level, advice: str) -> Difference:
-    """Return a row for transport options that are given, and for settings that an application or a task changes."""
+    """Return a row that applies if a deployment changes any of `options`.
+
+    An option counts as changed if it is in `broker_transport_options`, if a setting or a flag differs from Celery's
+    default, or if a task overrides it.
+    """
 
     def find(celery: Celery, flags: _Flags) -> Iterable[str]:
         yield from celery.conf.broker_transport_options.keys() & options

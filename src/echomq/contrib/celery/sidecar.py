@@ -1,13 +1,17 @@
-"""The process beside a Celery worker that claims its jobs and holds their leases.
+"""The *sidecar*: a child process of `celery worker` that claims the worker's jobs and renews their leases.
 
-It runs an ordinary `Worker` with a slot for each one in Celery's pool. The handler of a job passes the message to
-Celery's main process, and waits for the outcome. That process therefore forks without any thread of ours, and no task,
-whatever its pool, can delay a heartbeat.
+The sidecar runs an ordinary echomq `Worker`, with as many slots as Celery's pool has. The handler of a job only sends a
+`Run` request over a socket to Celery's main process ("Celery" below), and waits for the `Reply`. Because the sidecar is
+a separate process, Celery forks without any thread of ours, and no task can delay the renewal of a lease.
 
-echomq delivers a job again whenever an attempt is cut off, whereas Celery acknowledges a message before it runs unless
-the task has `acks_late`. A task without `acks_late` must not start twice, so its attempt first saves its fencing token
-as the job's checkpoint. A later attempt that finds the token reports `WorkerLostError` instead of running the task,
-unless the job was dead-lettered in between and an operator has retried it.
+`_Channel` is the connection to Celery. `_Runner` handles each job. `_Sidecar` replaces the `Worker` when Celery's
+queues, tasks or pool size change. To *snooze* a job is to return it to the queue without counting a failure.
+
+echomq delivers a job again whenever an attempt is cut off, but a Celery task without `acks_late` must not start twice.
+Before such a task starts, the attempt therefore saves its *token* (a number that grows with each claim of the job) as
+the job's *checkpoint* (a value on the server that later attempts can read). A later attempt that finds a token there
+reports `WorkerLostError` instead of running the task. The exception is a job that has been dead-lettered since, and
+that an operator has retried.
 """
 
 import asyncio
@@ -76,8 +80,9 @@ from echomq.integration import Cancel, ControlFlow, ManagedWorker, ShutdownPhase
 
 _LOG: Final = logging.getLogger("echomq.celery")
 _DIED_AT_HEADER: Final = "celery-died-at"
-"""The job header that holds the token of the attempt with which the job last died."""
+"""The job header that holds the token of the attempt in which the job was last dead-lettered."""
 _HANDLED_ATTRIBUTE: Final = "reported_by_celery"
+# The checkpoint of a job whose task has ended and must not run again, even if the acknowledgement is lost.
 _FINISHED: Final = "finished"
 _POLL_INTERVAL_S: Final = 0.2
 _SHORT_WAIT_S: Final = 0.01
@@ -96,9 +101,10 @@ _DEFAULT_OPTIONS: Final[dict[str, Any]] = {
 }
 _MAX_SMALL_POOL: Final = 7  # Up to this concurrency, a worker fetches as soon as one slot is free.
 _SMALL_POOL_OPTIONS: Final[dict[str, Any]] = {"batch_window": 0.01}
-"""Celery finishes about one task within the default window, so each would be acknowledged with a call of its own.
+"""A longer time in which the worker collects acknowledgements to send them together.
 
-A larger pool keeps the default, because it also waits that long for more free slots before it fetches.
+A small pool finishes about one task within the default window, so each job would need a server call of its own. A
+larger pool keeps the default, because its worker also waits that long for more free slots before it fetches.
 """
 _decode: Final = msgspec.msgpack.Decoder(ToSidecar).decode
 
@@ -151,11 +157,15 @@ class _Receiver(asyncio.Protocol):
 
 
 class _Channel(logging.Handler):
-    """The connection to Celery's main process, which also receives the log.
+    """The connection to Celery's main process. It is also the log handler, which forwards records to Celery.
+
+    Each `Run` comes with an *offer*: its number in a pipe from which both processes can read. Celery must take an offer
+    before it starts a task. If Celery freezes, the sidecar takes the offers back, which *withdraws* the unread
+    requests, so that their jobs can safely return to the queue.
 
     Attributes:
-        is_stalled: Whether Celery has stopped reading. It gets no task until it has read all withdrawn requests, since
-            it would take the new task's offer for one of those.
+        is_stalled: Whether Celery has stopped reading. Celery then gets no new task until it has read all withdrawn
+            requests. Otherwise, it would take the new task's offer and start a withdrawn request with it.
     """
 
     def __init__(self, transport: asyncio.WriteTransport, offers: Offers) -> None:
@@ -241,6 +251,7 @@ class _Runner(Middleware):
         self.settings = Settings([], strict_priority=False, concurrency=0, tasks={})
         self._app = app
         self._channel = channel
+        # Celery's rate limits apply to each worker, so each sidecar has its own buckets unless limits are global.
         self._rate_scope = "" if global_rate_limits else f".{secrets.token_hex(8)}"
         self._revocations = RevocationChecker(app)
         self._running = 0
@@ -276,7 +287,9 @@ class _Runner(Middleware):
             next(self._channel.numbers),
             arguments,
             is_first_claim=ctx.token == 1,
+            # A rate limit snoozes jobs, which raises their tokens but is no redelivery to Celery.
             is_redelivered=ctx.retries > 0 if task.rate else ctx.token > 1,
+            # A start that precedes the last dead-lettering does not count: an operator has retried the job.
             was_cut_off=not task.acks_late and isinstance(started_token, int) and started_token > dead_token,
             has_failed_before=dead_token > 0,
         )
@@ -287,7 +300,7 @@ class _Runner(Middleware):
         _conclude(ctx, reply)
 
     async def _admit(self, ctx: Context, arguments: dict[str, str]) -> None:
-        """Raise unless the task may start now."""
+        """Wait for the task's rate limit. Raises `Cancel` if the task is revoked, or `Snooze` for a long wait."""
         if await self._revocations.is_revoked(ctx.enqueued_at, arguments):
             await self._report_once(ctx.job_id, Report(next(self._channel.numbers), arguments, "revoked"))
             _conclude(ctx, Reply(0, Outcome.REVOKED))
@@ -297,8 +310,9 @@ class _Runner(Middleware):
     async def _wait_for_turn(self, ctx: Context, rate: Rate) -> None:
         """Return when a rate limit lets the job start, or snooze it so that other tasks can use its slot.
 
-        One bucket spaces out the starts. A second one hands out the times at which waiting jobs return, one per permit,
-        so that they do not all compete for each permit.
+        Two token buckets have the task's rate. The `start` bucket spaces out the starts. The `turn` bucket gives each
+        snoozed job its own time to return, so that the waiting jobs do not all compete for each start. For example, at
+        one task per second, ten waiting jobs return about one second apart.
         """
         shared, bucket = self._app.ashared(), f"{ctx.task}{self._rate_scope}"
         max_wait = _MAX_RATE_WAIT_AFTER_SNOOZE_S if ctx.attempt > 1 else _MAX_RATE_WAIT_S
@@ -308,7 +322,9 @@ class _Runner(Middleware):
         await asyncio.sleep(wait)
 
     async def _run_in_pool(self, ctx: Context, run: Run, *, records_start: bool) -> Reply:
-        # A task that waited in Celery instead would count as started if the worker were killed.
+        """Wait for a free slot in Celery's pool, and run the task. `records_start` first saves the token."""
+        # Wait for the pool here, before the token is saved. A task that waited inside Celery would count as started,
+        # and so be reported as lost if the worker were killed.
         async with self._line:
             while self._channel.is_paused or self._running >= max(
                 self.settings.concurrency - self.settings.occupied, 1
@@ -325,6 +341,7 @@ class _Runner(Middleware):
             reply = await self._wait_for_reply(ctx, run)
         finally:
             self._running -= 1
+        # The task has not started after all, so clear the token to let the next attempt run it.
         if records_start and reply.outcome is Outcome.NOT_STARTED:
             await _retry_request(ctx, partial(ctx.acheckpoint, 0))
         return reply
@@ -335,8 +352,10 @@ class _Runner(Middleware):
         try:
             reply = await request.wait()
         except asyncio.CancelledError:
+            # Have Celery terminate the task, but keep the job until Celery says how the task has ended.
             self._channel.send(Terminate(run.number))
             reply, is_cancelled = await request.wait(), True
+        # If Celery has recorded the end of a revoked or cancelled task, keep `_report_once` from reporting it again.
         is_revoked = reply.outcome in (Outcome.REVOKED, Outcome.EXPIRED)
         if is_revoked or (is_cancelled and reply.outcome in (Outcome.SUCCEEDED, Outcome.FAILED)):
             with suppress(EchoMQError):
@@ -359,7 +378,8 @@ class _Runner(Middleware):
 
     def on_discard(self, job: DiscardedJob) -> None:
         """Report a task that an operator has cancelled or deleted as revoked."""
-        if threading.current_thread() is not threading.main_thread():  # Otherwise the job was never enqueued.
+        # A call in the main thread is for a job that was never enqueued, so there is nothing to report.
+        if threading.current_thread() is not threading.main_thread():
             asyncio.run_coroutine_threadsafe(self._report_discard(job), self._loop).result()
 
     async def _report_discard(self, job: DiscardedJob) -> None:
@@ -379,21 +399,26 @@ class _Runner(Middleware):
                 await shared.add_markers(REPORTED, markers)
 
     async def _record_dead_letter(self, ctx: Context) -> None:
-        """Record that the job has ended, in its payload because a dead job cannot save a checkpoint."""
+        """Store this attempt's token in a job header, so that the task can run again if an operator retries the job.
+
+        The header is written into the payload, because a dead job cannot save a checkpoint.
+        """
         payload = ctx.payload or b""
         codec = msgspec.json if payload.startswith(b"{") else msgspec.msgpack
         envelope = codec.decode(payload)
         envelope["headers"] = {**envelope.get("headers", {}), _DIED_AT_HEADER: str(ctx.token)}
-        with suppress(EchoMQError):  # The job would then have to be retried twice.
+        # Without the header, the first retry would report the task as lost, and only a second retry would run it.
+        with suppress(EchoMQError):
             await self._app.ajobs(ctx.queue).update_data(ctx.job_id, codec.encode(envelope))
 
 
 def _conclude(ctx: Context, reply: Reply) -> None:
-    """End a job's attempt as its task has ended."""
+    """Translate Celery's reply into the end of the job's attempt. Returning completes the job."""
     error = None if reply.failure is None else _rebuild(reply.failure)
     match reply.outcome:
         case Outcome.FAILED:
             raise _as_reported(error or Fail("rejected"))
+        # Celery has sent the retry as a new job, so this job completes, and only records the retry.
         case Outcome.RETRIED if ctx.task != CHORD_POLLER:
             ctx.record_retry(error or Retry(reason="the task called self.retry()"), reply.retry_delay_s)
         case Outcome.REVOKED:
@@ -411,7 +436,8 @@ def _conclude(ctx: Context, reply: Reply) -> None:
 def _rebuild(failure: ExceptionInfo) -> BaseException:
     error = rebuild_exception(failure)
     is_ordinary = isinstance(error, Exception) and not isinstance(error, EchoMQError | ControlFlow)
-    return error if is_ordinary else Fail(repr(error))  # It would be mistaken for the worker's own.
+    # The worker would mistake an exit, or one of echomq's own exceptions, for its own rather than the task's.
+    return error if is_ordinary else Fail(repr(error))
 
 
 def _as_reported(error: BaseException) -> BaseException:
@@ -448,7 +474,10 @@ def _to_rate(per_second: float) -> Rate:
 
 
 class _Sidecar:
-    """Keeps a `Worker` running that matches Celery's settings. One with outdated settings finishes its jobs."""
+    """Keeps a `Worker` running that matches Celery's queues, tasks and pool size.
+
+    When those change, a new worker starts. The old worker is *retired*: it claims no more jobs, but finishes its own.
+    """
 
     def __init__(self, app: EchoMQ, setup: Setup, channel: _Channel) -> None:
         self._app = app
@@ -469,15 +498,19 @@ class _Sidecar:
         """Run until the workers have stopped or Celery is gone, and return the exit code."""
         receiver.deliver_to(self._handle)
         closed, requested = receiver.closed, 0
-        # Celery's pool inherits its end of the socket, which can therefore outlive it.
+        # The socket can stay open after Celery's main process has died, because the pool processes inherit it. So also
+        # check that the parent is still the same process.
         while (self._runs or not self._is_stopping) and not closed.done() and os.getppid() == parent_pid:
             await asyncio.wait([closed, *self._runs], timeout=_POLL_INTERVAL_S, return_when=asyncio.FIRST_COMPLETED)
             self._check_celery()
+            # An operator can change this worker's concurrency through echomq. Ask Celery to resize its pool.
             if self._worker is not None and self._worker.concurrency != requested:
                 requested = self._worker.concurrency
                 if requested != self._runner.settings.concurrency:
                     self._channel.send(Resize(requested))
-        if self._runs:  # Acknowledge what has finished. The leases of the other jobs expire, as after any crash.
+        # If workers still run, Celery is gone. Give them a moment to acknowledge the jobs that have finished. The
+        # leases of the other jobs expire, as after any crash.
+        if self._runs:
             self._retire_worker()
             await asyncio.wait(self._runs, timeout=_FLUSH_TIMEOUT_S)
         if closed.done():
@@ -485,7 +518,11 @@ class _Sidecar:
         return self._exit_code
 
     def _check_celery(self) -> None:
-        """Claim nothing while Celery takes no tasks, and report that unless a running task explains it."""
+        """Stop claiming jobs while Celery is paused or has stopped reading requests.
+
+        If Celery has stopped reading, also report the worker as not ready, unless a task occupies Celery's main
+        process.
+        """
         if self._worker is None:
             return
         self._channel.check_liveness()
@@ -511,6 +548,7 @@ class _Sidecar:
                 self._channel.pause(held)
 
     def _configure(self, settings: Settings) -> None:
+        # A native task is defined with echomq's own decorator, in the application of the transport option `app`.
         if shared := sorted(name for name, queue in self._native_tasks.items() if queue in settings.queues):
             _LOG.critical(
                 "Native tasks such as %s use Celery's queue %s. Run them with `echomq worker`, on another queue.",
@@ -585,6 +623,8 @@ async def _serve(
         return 1
     finally:
         await asyncio.sleep(_SHORT_WAIT_S)  # Sends the last log records.
+        # While the exit guard is armed, Celery's main process dies when this process exits. Leave the guard armed if
+        # tasks still run, because nothing will renew their leases.
         if not channel.has_running_tasks():
             transport.close()  # No further task may start.
             exit_guard.disarm(guard_fd)

@@ -1,8 +1,15 @@
 """The kombu transport, which enqueues Celery's task messages as jobs.
 
-It extends kombu's Redis transport, and leaves every other message to that: events, remote control, broadcasts and the
-replies of `rpc://`. Tools such as Flower therefore work with plain Redis settings, unless the data is encrypted.
-Workers do not receive jobs through this transport, but from a child process (see `sidecar.py`).
+Celery loads this module through its `broker_transport` setting. The transport extends kombu's Redis transport, and
+leaves every other message to it: events, remote control, broadcasts and the replies of `rpc://`. Tools such as Flower
+therefore work with plain Redis settings, unless the data is encrypted.
+
+Workers do not receive jobs through this transport. Importing it adds bootsteps to `celery worker`, which start a child
+process that claims the jobs (see `sidecar.py`).
+
+A *binding* is kombu's record, in a Redis set, that an exchange routes a key to a queue. Sending a task must not fail
+because its binding cannot be stored, so each connection also keeps the bindings that it has yet to store. A *lane* is a
+sub-queue, as for one tenant, that takes turns with the other lanes of its queue. A message header names the lane.
 """
 
 import inspect
@@ -60,7 +67,10 @@ _CONTROL_SUFFIX: Final = ".pidbox"
 _CHECK_INTERVAL_S: Final = 1.0
 _PROBE_INTERVAL_S: Final = 8.0
 _SUBSCRIPTION_GRACE_S: Final = 3.0
-"""Lets BRPOP fail first. With green threads, Celery only restarts remote control together with its consumer."""
+"""Extra time for a silent subscription, so that the consumer's BRPOP notices a dead server first.
+
+With green threads, Celery only restarts remote control together with its consumer.
+"""
 _TLS_PARAMETERS: Final = ("ssl_cert_reqs", "ssl_ca_certs", "ssl_certfile", "ssl_keyfile")
 _IS_DEFERRING: Final = ContextVar("echomq_celery_deferring", default=False)
 _PARAMETER_NAMES: Final[dict[str, list[str]]] = {}
@@ -77,10 +87,11 @@ class Channel(EncryptingChannel):
     connection_class_ssl = TlsConnection
     _has_bindings = False
     _is_sending_task = False
-    _has_failed = False  # Whether any enqueue in this process has.
+    _has_failed = False  # Whether any enqueue in this process has failed.
 
     def __init__(self, connection: "Transport", **kwargs: Any) -> None:
-        # This also limits connecting. The transport options override it, and `polling_interval` prolongs BRPOP.
+        # The timeout also applies to connecting, and the transport options can override it. kombu's BRPOP blocks for
+        # `polling_interval`, so that time is added.
         self.socket_timeout = TIMEOUT_S + (connection.polling_interval or 0)
         scheme = connection.url.scheme
         if scheme == "unix":
@@ -88,8 +99,11 @@ class Channel(EncryptingChannel):
         elif scheme.startswith(("rediss", "valkeys")):
             self.connection_class = self.connection_class_ssl
         if _IS_DEFERRING.get():
+            # kombu's constructor pings the server, which may be down. Give it a stand-in client for that call.
             self.client = SimpleNamespace(ping=bool)
-        elif Channel._has_failed:  # kombu reconnects after a refused enqueue, and would wait for its own timeouts.
+        elif Channel._has_failed:
+            # After a failed enqueue, kombu opens a new channel, and would wait for its own timeouts. Raise at once
+            # instead, if echomq's circuit breaker knows that the server is still down.
             from echomq.integration import check_breaker  # noqa: PLC0415 - it imports the worker
 
             check_breaker(connection.app)
@@ -125,7 +139,8 @@ class Channel(EncryptingChannel):
         """Start to consume. A pooled channel still has the connection of its last BRPOP, which may be stale by now."""
         is_reused = not self._consumers and not self.connection.has_event_loop
         if is_reused and (kept := self.client.connection) is not None:
-            with suppress(RedisError):  # Any error closes it, and kombu then opens another.
+            # Any error closes the connection, and kombu then opens another.
+            with suppress(RedisError):
                 kept.check_waiting()
                 if kept.is_idle:
                     if self._in_poll:
@@ -168,7 +183,8 @@ class Channel(EncryptingChannel):
         if (is_task := _is_task(message)) and exchange:
             self._declare_task_queues()
         self._is_sending_task = False
-        if not is_task and "reply_to" in message["properties"]:  # Protocol 1 has no headers, but always this.
+        # A task message of Celery's protocol 1 has no headers, so `_is_task` misses it. It always has `reply_to`.
+        if not is_task and "reply_to" in message["properties"]:
             _refuse_protocol_1(self.connection.client)
         is_broadcast = self.typeof(exchange).type == "fanout"
         if is_task and not is_broadcast:
@@ -180,7 +196,7 @@ class Channel(EncryptingChannel):
             store_revocation(self.connection.app, partial(_find_celery, self.connection.app), _read_own_body(message))
         # The `task-sent` event must not fail a task that goes to the outbox.
         with suppress(*self.connection_errors if _IS_DEFERRING.get() and routing_key == "task.sent" else ()):
-            _ = self.pool  # Creating it completes the names of the pub/sub channels.
+            _ = self.pool  # kombu completes the names of its pub/sub channels when it creates the pool.
             super().basic_publish(message, exchange, routing_key, **kwargs)
 
     def _enqueue(self, message: RawMessage, exchange: str, routing_key: str) -> None:
@@ -195,7 +211,8 @@ class Channel(EncryptingChannel):
                 (task.options(on_commit="default") if _IS_DEFERRING.get() else task).enqueue(**arguments)
             except (ConnectionFailedError, OutcomeUnknownError, ServerError) as error:
                 Channel._has_failed = True
-                # These have been retried. After an unknown outcome, a retry by kombu would be a second job.
+                # kombu retries after a connection error, but not after `OperationalError`. echomq has already retried
+                # these errors, and after an unknown outcome, a retry by kombu could create a second job.
                 if isinstance(error, OutcomeUnknownError) or (isinstance(error, ServerError) and error.is_transient):
                     raise OperationalError(str(error)) from error
                 raise
@@ -209,7 +226,9 @@ class Channel(EncryptingChannel):
         if choose := options.lane:
             args, kwargs, _ = _read_own_body(message)
             lane = (pkgutil.resolve_name(choose) if isinstance(choose, str) else choose)(headers["task"], args, kwargs)
-        if lane is None:  # The sender is a Celery task. Its `task_prerun` receivers may precede `pass_on_lanes`.
+        # If the sender is a Celery task, inherit its lane. Read the task's request directly, because a `task_prerun`
+        # receiver may send a task before the receiver of `pass_on_lanes` has run.
+        if lane is None:
             lane = getattr(internals.current_request(), options.lane_header, None)
         if lane is None:  # The sender is an echomq job, or an eager task that has no header of its own.
             lane = current_lane()
@@ -217,7 +236,11 @@ class Channel(EncryptingChannel):
             headers[options.lane_header] = lane
 
     def _declare_task_queues(self) -> None:
-        """Declare `task_queues` for routing. No worker may have done so, and Celery skips a `Broadcast`'s exchange."""
+        """Declare the queues of `task_queues` once, so that their bindings are known when a task is routed.
+
+        Perhaps no worker has declared them yet, and Celery does not declare the exchange of a `Broadcast` when it
+        sends.
+        """
         if not self._has_bindings:
             for queue in internals.configured_queues(self.connection.client):
                 (queue.exchange if internals.is_broadcast(queue) else queue)(self).declare()
@@ -237,8 +260,10 @@ class Channel(EncryptingChannel):
         ]
 
     def _queue_bind(self, exchange: str, *binding: str) -> None:
+        """Store a binding on the server, or keep it in `unstored_bindings` if that has to wait or is refused."""
         if self._is_sending_task and not _IS_DEFERRING.get():
-            # The enqueue goes first, because it outlasts a failover, and fails at once in a known outage.
+            # Store the binding after the enqueue. Unlike this write, an enqueue is retried through a failover, and
+            # fails at once in a known outage.
             self.connection.postponed_bindings.append((exchange, binding))
         elif not _IS_DEFERRING.get():
             with suppress(OutOfMemoryError, NoPermissionError):  # A job can be enqueued nevertheless.
@@ -253,7 +278,8 @@ class Channel(EncryptingChannel):
             exchange, binding = postponed.pop()
             try:
                 self._queue_bind(exchange, *binding)
-            except (RedisError, *self.connection_errors):  # kombu would send the task again.
+            except (RedisError, *self.connection_errors):
+                # The task has been enqueued. If this error escaped, kombu would send the task a second time.
                 postponed.append((exchange, binding))
                 return
 
@@ -323,9 +349,9 @@ class Transport(redis.Transport):  # type: ignore[misc]
         app: The application that jobs are enqueued with.
         options: The parsed `broker_transport_options`.
         raw_url: The `broker_url`, with the settings that Celery keeps outside of it.
-        url: Its parts. Joining them again can turn `unix:///path` into `unix:/path`.
+        url: The parts of `raw_url`. Joining them again can turn `unix:///path` into `unix:/path`.
         unstored_bindings: The bindings that only this connection knows, by exchange.
-        postponed_bindings: Those of them to store after the next successful enqueue, with their exchanges.
+        postponed_bindings: The unstored bindings to store after the next successful enqueue, with their exchanges.
         has_event_loop: Whether a worker's event loop polls its connections.
     """
 
@@ -454,7 +480,10 @@ def _unwrap_arguments(arguments: dict[str, Any]) -> dict[str, Any]:
 
 
 def _parameter_names(name: str) -> list[str]:
-    """Return the names of a task's positional parameters, or none if this process does not define the task."""
+    """Return the names of a task's positional parameters, or none if this process does not define the task.
+
+    Raises `InvalidTaskError` if the task has a `Secret` parameter, which Celery tasks do not support.
+    """
     if name not in _PARAMETER_NAMES and (task := internals.find_task(name)) is not None:
         secret: frozenset[str] = frozenset()
         with suppress(TypeError, ValueError):

@@ -1,7 +1,11 @@
 """The bootsteps that `transport.py` adds to `celery worker`. They run in Celery's main process.
 
 They start the *sidecar*, a child process that claims jobs and renews their leases, and tell it which queues and tasks
-the worker has. The jobs that it sends back over a socket go to `dispatcher.py`.
+the worker has. The sidecar sends each job back over a socket, and a `Dispatcher` passes the job to Celery's pool.
+
+`WorkerStep` lives as long as the worker, and starts the sidecar. `ConsumerStep` stops and starts whenever Celery
+reconnects to the broker, and reads the sidecar's messages in between. The `hub` is Celery's event loop. It is None if
+the worker runs without an event loop, as with gevent, and a thread then reads the messages.
 """
 
 import gc
@@ -53,6 +57,7 @@ from echomq.contrib.celery.transport import Transport, pass_on_lanes
 
 _LOG: Final = logging.getLogger("echomq.celery")
 _REDACT_FILTER: Final = HeuristicLogFilter()
+# The sidecar's arguments are a label for the process, the three numbers that `main` takes, and then `sys.path`.
 _SIDECAR_CODE: Final = (
     "import sys; sys.path[:] = sys.argv[5:]; from echomq.contrib.celery.sidecar import main;"
     " main(*map(int, sys.argv[2:5]))"
@@ -78,7 +83,10 @@ def _forward_log(message: Log) -> None:
 
 
 def _reconnect_often(connection: Any) -> None:
-    """Keep Celery's backoff from outlasting a failover, without making the worker give up on an outage sooner."""
+    """Make Celery try to reconnect every 2 seconds, so that its growing backoff does not outlast a failover.
+
+    The default number of retries is multiplied to match, so that the worker does not give up on an outage sooner.
+    """
     ensure_connection = connection.ensure_connection
 
     def ensure_often(errback: Any = None, max_retries: Any = None, **options: Any) -> Any:
@@ -106,10 +114,12 @@ class _SidecarProcess:
         self._reader: threading.Thread | None = None
         self._is_ready = self._is_stopping = False
         self.dispatcher = Dispatcher(worker.consumer, self.send)
+        # The sidecar writes the number of each `Run` to this pipe, and takes it back to withdraw the request.
         self._offers = Offers(*os.pipe())
         setup = self._create_setup()
         self._socket, other_end = socket.socketpair()
         self._socket.settimeout(None)
+        # The guard ends this process if the sidecar dies, since nothing would renew the leases of running tasks.
         self._guard, guarded_end = exit_guard.create()
         with other_end, guarded_end:
             descriptors = (other_end.fileno(), self._guard.fileno())
@@ -123,7 +133,7 @@ class _SidecarProcess:
         self.send(setup)
 
     def send(self, message: Setup | ToSidecar) -> None:
-        with self.dispatcher.lock, suppress(OSError):  # `check` notices that it has exited.
+        with self.dispatcher.lock, suppress(OSError):  # `WorkerStep.check` notices if the sidecar has exited.
             self._socket.sendall(encode_frame(message))
 
     def consume(self) -> None:
@@ -140,6 +150,7 @@ class _SidecarProcess:
             self._reader.start()
 
     def update_settings(self) -> None:
+        """Send the worker's queues, tasks and pool size to the sidecar, if they have changed. This ends a pause."""
         consumer = self._consumer
         if not self._is_ready or self._is_stopping or consumer.task_consumer is None:
             return
@@ -147,7 +158,8 @@ class _SidecarProcess:
             self._tasks = {
                 safe_name(name): self._describe_task(task)
                 for name, task in consumer.app.tasks.items()
-                if name in consumer.strategies and not internals.has_strategy(task)  # It may be added after start-up.
+                # A task with its own `Strategy` stops the worker from starting, but may be registered later.
+                if name in consumer.strategies and not internals.has_strategy(task)
             }
         queues = [queue for queue in consumer.task_consumer.queues if not internals.is_broadcast(queue)]
         settings = Settings(
@@ -251,9 +263,11 @@ class _SidecarProcess:
     def _handle(self, message: FromSidecar) -> None:
         match message:
             case Run() if self._offers.take() is None or message.pauses != self._pauses:
-                pass  # The sidecar releases its job.
+                # The sidecar has withdrawn the request, or sent it before it saw the latest `Pause`. In both cases, the
+                # sidecar returns the job to the queue.
+                pass
             case Run() if internals.is_shutting_down():
-                self.pause(is_final=True)  # This releases its job.
+                self.pause(is_final=True)  # The pause makes the sidecar return the job to the queue.
             case Run():
                 self.dispatcher.run(message)
             case Report():
@@ -370,13 +384,20 @@ class ConsumerStep(bootsteps.StartStopStep):  # type: ignore[misc]
         self._check_later(consumer, self._stops)
 
     def stop(self, consumer: Any) -> None:
-        """Pause, because Celery's event loop does not run while it reconnects. Green threads carry on."""
+        """Pause the sidecar, because Celery's event loop reads no messages while Celery reconnects.
+
+        A worker without an event loop needs no pause, because its reader thread carries on.
+        """
         self._stops += 1
         if consumer.hub is not None:
             self._step.sidecar.pause(is_final=False)
 
     def _check_later(self, consumer: Any, stops: int) -> None:
-        """Call `WorkerStep.check` every second until `stop`. Celery does not reliably cancel a repeating timer then."""
+        """Call `WorkerStep.check` every second until the next `stop`.
+
+        Celery does not reliably cancel a repeating timer when the consumer stops. Each check therefore schedules the
+        next, and the chain ends once `_stops` has changed.
+        """
 
         def check() -> None:
             if stops == self._stops:

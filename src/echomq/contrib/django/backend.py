@@ -1,10 +1,14 @@
 """A backend for `django.tasks`, and for its `django-tasks` backport.
 
 Each Django task is registered as an echomq task when it is declared. A job can therefore only name a task that the
-worker has already imported, and nothing is ever imported on a payload's behalf.
+worker has already imported, and a payload never causes an import. The echomq task is a wrapper (`_wrap`) that calls the
+Django task and sends Django's signals. Its arguments, the *call*, are the Django task's `args` and `kwargs`, the alias
+of the backend, the priority and any `run_after`.
 
-Options such as `executor` belong to an echomq task and not to a job. A Django task is therefore also registered as
-`<module path>-<backend>` for each further echomq backend that `using()` can select.
+A project can list several echomq backends in `TASKS`, each with its own `OPTIONS`, and choose one with `using()`.
+Options such as `executor` belong to an echomq task and not to a job, so a Django task is registered once for each
+backend. The *main* registration has the task's module path as its name, such as `shop.tasks.resize`. The registration
+for a further backend "heavy" is named `shop.tasks.resize-heavy`.
 """
 
 import inspect
@@ -63,7 +67,10 @@ _UNKNOWN_WORKER: Final = "unknown"
 
 
 class _TaskWithOptions(base.Task):  # type: ignore[type-arg]  # Django's own class is not generic.
-    """Accepts the further arguments of `@task`. A copy from `using()` finds them through the task's registration."""
+    """A Django task that keeps the extra arguments of `@task`, such as `max_attempts`, as `own_options`.
+
+    A copy from `using()` lacks these options, so they are always read from the declared task in the registration.
+    """
 
     own_options: Mapping[str, Any]
 
@@ -75,6 +82,8 @@ class _TaskWithOptions(base.Task):  # type: ignore[type-arg]  # Django's own cla
 
 @dataclass(frozen=True, slots=True)
 class _Registration:
+    """The echomq `task` that runs a Django task (`declared`) with the options of one backend."""
+
     declared: "base.Task[..., Any]"
     backend: str
     options: MergedOptions
@@ -121,7 +130,8 @@ class EchoMQBackend(BaseTaskBackend):
         options = registration.options.for_job(call["args"], call["kwargs"])
         configured = registration.task.options(queue=task.queue_name, priority=priority, at=at, **options)
         handle = configured.enqueue(**call)
-        return _enqueued_result(task, call, unguarded(handle).job_id)  # Django requires an id at once.
+        # Django requires an id at once. `unguarded` gives it even while the id is provisional before a commit.
+        return _enqueued_result(task, call, unguarded(handle).job_id)
 
     def get_result(self, result_id: str) -> "base.TaskResult[Any]":
         """Return the current state of a task. One that waits for a commit in this process is `READY`.
@@ -139,7 +149,8 @@ class EchoMQBackend(BaseTaskBackend):
         if record is None or record.task not in _REGISTRATIONS:
             raise exceptions.TaskResultDoesNotExist(result_id)
         if record.state is JobState.COMPLETED and record.result is None:
-            raise exceptions.TaskResultDoesNotExist(result_id)  # Reporting None would be wrong.
+            # The return value is no longer stored. Reporting None as the return value would be wrong.
+            raise exceptions.TaskResultDoesNotExist(result_id)
         return _result_from_record(_REGISTRATIONS[record.task], record, self.alias)
 
     def check(self, **kwargs: Any) -> Iterator[checks.CheckMessage]:
@@ -153,7 +164,11 @@ class EchoMQBackend(BaseTaskBackend):
 
 
 def prepare_worker() -> None:
-    """Register the queues and the imported tasks that callers can only select with `using()`."""
+    """Register the backends' queues, and the tasks that are declared for another kind of backend, as a worker starts.
+
+    A caller can send such a task to echomq with `using()`, but Django does not tell this backend when the task is
+    declared. The imported modules are therefore searched for Django tasks.
+    """
     own = _own_backends()
     for queue in {queue for backend in own for queue in backend.queues}:
         state_of(get_app()).registry.add_queue(queue)
@@ -185,6 +200,7 @@ def _find_unsent(job_id: JobId) -> JobRecord | None:
 
 
 def _minted_at(job_id: JobId) -> datetime:
+    """Return when a job id was created, which is part of the id."""
     return datetime.fromtimestamp(job_id.minted_at_ms / 1000, UTC)
 
 
@@ -206,7 +222,9 @@ def _declare(task: "base.Task[..., Any]") -> _Registration:
         return existing
     _add_middleware()
     backends = _own_backends()
-    # A task of another kind of backend first arrives from any `using()`, but all processes must give it the same names.
+    # Choose the backend of the main registration. A task that is declared for another kind of backend first arrives
+    # here through a `using()`, which can differ between processes. Take the first echomq backend for such a task, so
+    # that all processes give it the same names.
     home = task_backends[task.backend] if isinstance(task, _TaskWithOptions) else backends[0]
     main = _add_task(task, home, is_main=True)
     for backend in backends:
@@ -226,10 +244,13 @@ def _add_task(declared: "base.Task[..., Any]", backend: BaseTaskBackend, *, is_m
         names = [path, *check_aliases(path, own.get("aliases", ()))]
         if not is_main:
             names = [_name_on(backend, name) for name in names]
-        elif len(_own_backends()) > 1:  # Jobs may be waiting since the task was declared for another backend.
+        elif len(_own_backends()) > 1:
+            # An earlier deployment may have declared the task for another backend. Its jobs for this backend then
+            # have the suffixed name, so accept that name as an alias.
             names += [_name_on(backend, name) for name in names]
         keeps_queue = is_main or not backend.queues or declared.queue_name in backend.queues
-        queue = declared.queue_name if keeps_queue else min(backend.queues)  # `using()` has to change it as well.
+        # If this backend lacks the task's queue, any of its queues will do, since `using()` must then name a queue.
+        queue = declared.queue_name if keeps_queue else min(backend.queues)
         identity: dict[str, Any] = {"name": names[0], "aliases": names[1:], "queue": queue}
         task = get_app().task(**options.for_task | identity)(_wrap(declared))
     except InvalidTaskError:
@@ -289,6 +310,7 @@ def _wrap(declared: "base.Task[..., Any]") -> Callable[..., Any]:
     function = run_async if inspect.iscoroutinefunction(declared.func) else run
     for attribute in ("__module__", "__name__", "__qualname__"):  # `functools.wraps` would replace the signature too.
         setattr(function, attribute, getattr(declared.func, attribute))
+    # echomq calls this attribute to locate secret arguments, which the wrapper's signature does not show.
     vars(function)["find_secret_paths"] = partial(_find_secret_paths, declared)
     return function
 
@@ -296,6 +318,7 @@ def _wrap(declared: "base.Task[..., Any]") -> Callable[..., Any]:
 def _find_secret_paths(declared: "base.Task[..., Any]") -> tuple[str, ...]:
     parameters = [(name, param.kind) for name, param in get_signature(declared.func).parameters.items()]
     secret = find_secret_parameters(declared.func)
+    # As an index, `takes_context` skips the first parameter if it is the context, which is not stored.
     return stored_paths(parameters[declared.takes_context :], secret, args="args", kwargs="kwargs")
 
 
@@ -311,7 +334,10 @@ def _mark_successful(result: "base.TaskResult[Any]", value: object) -> object:
 
 
 class _Signals(Middleware):
-    """Sends the signals whose time only echomq knows: a send can wait for a commit, and a failure can be retried."""
+    """Sends Django's `task_enqueued` signal, and `task_finished` for a failed task.
+
+    Only echomq knows when these are due: an enqueue can wait for a commit, and a failed attempt can be retried.
+    """
 
     skips_schedules = True
     is_async_safe = True  # Django's `aenqueue` is already in a thread.
@@ -366,6 +392,7 @@ def _result_from_context(
         call,
         str(ctx.job_id),
         _Status.RUNNING,
+        # Django counts the attempts by the length of `worker_ids`, so add a placeholder for each earlier attempt.
         worker_ids=[*[_UNKNOWN_WORKER] * ctx.retries, f"{socket.gethostname()}:{os.getpid()}"],
         enqueued_at=ctx.enqueued_at,
         started_at=now,
@@ -378,7 +405,8 @@ def _result_from_record(registration: _Registration, record: JobRecord, alias: s
     workers = {attempt.number: attempt.worker for attempt in record.attempts}
     failures = [(attempt.error_type, attempt.error) for attempt in record.attempts if attempt.error is not None]
     if record.state is JobState.DEAD and not (failures and record.attempts[-1].number == record.attempt_count):
-        failures.append((record.error_type, record.error or ""))  # For example, its worker was killed.
+        # The last attempt has left no error of its own, for example because its worker was killed.
+        failures.append((record.error_type, record.error or ""))
     elif record.state is JobState.CANCELLED:
         failures.append(("echomq.errors.JobCancelledError", record.error or ""))
     result = _build_result(

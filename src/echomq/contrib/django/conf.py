@@ -1,4 +1,4 @@
-"""Build the project's application from the `ECHOMQ` setting."""
+"""Build the project's `EchoMQ` application from Django's `ECHOMQ` setting, and add the middleware for Django."""
 
 import inspect
 from collections.abc import Mapping
@@ -29,6 +29,7 @@ _DEFAULTS: Final[Mapping[str, Any]] = {
     "OUTBOX_DATABASES": ("default",),
 }
 _OPTION_CLASSES: Final = {"connection": ConnectionOptions, "durability": Durability}
+# Besides the keys in `_DEFAULTS`, the setting accepts the parameters of `EchoMQ` in upper case, such as `URL`.
 _APP_KEYS: Final = tuple(name.upper() for name in inspect.signature(EchoMQ).parameters if name != "environ")
 
 
@@ -44,7 +45,8 @@ def get_settings() -> dict[str, Any]:
     configured = getattr(settings, "ECHOMQ", {})
     if not isinstance(configured, Mapping):
         raise ImproperlyConfigured(f"ECHOMQ must be a dictionary, got {type(configured).__name__}.")
-    if "ENCRYPTION_KEYS" not in configured and hasattr(settings, "ECHOMQ_ENCRYPTION_KEYS"):  # The style of Celery.
+    # A Celery user may expect a prefixed setting to work. Ignoring it would leave the jobs unencrypted.
+    if "ENCRYPTION_KEYS" not in configured and hasattr(settings, "ECHOMQ_ENCRYPTION_KEYS"):
         raise ImproperlyConfigured("The setting ECHOMQ_ENCRYPTION_KEYS has no effect. Use ECHOMQ['ENCRYPTION_KEYS'].")
     valid = (*_APP_KEYS, *_DEFAULTS)
     for key, value in configured.items():

@@ -72,6 +72,7 @@ def dashboard_urls(
             raise PermissionDenied
         prefix = request.path.removesuffix(rest)
         scope = build_scope(request.META, scheme=request.scheme or "http", prefix=prefix, path=f"/{rest}")
+        # Read one byte more than the limit, so that the dashboard can tell that a body is too large.
         result = dashboard.wsgi.handle({**scope, "echomq.user": user}, request.read(MAX_BODY_BYTES + 1))
         response = HttpResponse(result.body, status=result.status)
         for name, value in result.headers:
@@ -86,7 +87,10 @@ def dashboard_urls(
 
 
 async def _identified_user(request: "Request") -> str | User:
-    """Return the user whom the view has identified, in the thread that owns Django's database connection."""
+    """Return the user that the Django view has put in the request's scope.
+
+    The view identifies the user in advance, because it runs in the thread that owns Django's database connection.
+    """
     user: str | User = request.scope["echomq.user"]
     return user
 

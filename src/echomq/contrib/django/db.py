@@ -1,8 +1,17 @@
 """Enqueue jobs when the transaction commits, and manage database connections around jobs.
 
-An enqueue inside `atomic()` becomes an `on_commit` callback. With the outbox, it is also inserted into a table just
-before the commit, so that a worker can send it if this process dies. `features/transactions/selection.py` chooses the
-transaction, and defines the `Transaction` and `TransactionSource` interfaces.
+A job that is enqueued inside `atomic()` must not run before its data is committed, or at all after a rollback. The
+enqueue therefore *joins* the transaction: it becomes an `on_commit` callback. This module only reports the open
+transactions. `features/transactions/selection.py` chooses among them, and defines the `Transaction` and
+`TransactionSource` interfaces.
+
+The optional *outbox* is a table into which the job is also inserted, just before the commit. If this process dies
+before it has sent the job, the *relay* in a worker finds the row and sends the job.
+
+A worker has no requests, so Django does not recycle its connections. `DatabaseMiddleware` does that around each job.
+
+Django's `TestCase` wraps each test in atomic blocks that never commit. Those blocks are ignored here, and the end of
+the application's outermost `atomic()` inside them counts as a commit.
 """
 
 import logging
@@ -38,7 +47,7 @@ T = TypeVar("T")
 
 _log: Final = logging.getLogger("echomq.django")
 
-# `django.db.connections` only shows the current thread's connections.
+# The connections of every thread. `django.db.connections` only shows those of the current thread.
 _BY_THREAD: Final[WeakKeyDictionary[threading.Thread, WeakSet[BaseDatabaseWrapper]]] = WeakKeyDictionary()
 
 _IS_IN_JOB: Final = ContextVar("echomq_is_in_job", default=False)
@@ -46,6 +55,7 @@ _IS_IN_JOB: Final = ContextVar("echomq_is_in_job", default=False)
 _POOL_CHECK_INTERVAL_S: Final = 1.0
 _pool_checked_at: Final[dict[str, float]] = {}
 
+# A job that is being stopped must not be interrupted between its commit and the sending of its jobs.
 protect_commits(transaction.Atomic.__exit__)
 
 
@@ -84,7 +94,10 @@ class DatabaseMiddleware(Middleware, TransactionSource):
         return next((each for each in _open_transactions(self._outbox) if each.connection.alias == name), None)
 
     def find_fallback(self, unintended: Sequence[Transaction], *, is_required: bool) -> Transaction | None:
-        """Use a transaction that `ATOMIC_REQUESTS` has opened, since Django commits it even if it has only read."""
+        """Choose the transaction to join if the only open ones are from `ATOMIC_REQUESTS`, and have only read.
+
+        Joining such a transaction is safe, because Django commits it even if it has not written.
+        """
         if len(unintended) > 1:
             raise ambiguity_error("several transactions are open")
         return unintended[0] if unintended else None
@@ -132,7 +145,8 @@ def _record_connection(connection: BaseDatabaseWrapper, **_: object) -> None:
 
 def _add_wrapper(connection: BaseDatabaseWrapper, wrapper: Callable[..., Any]) -> None:
     if wrapper not in connection.execute_wrappers:
-        connection.execute_wrappers.insert(0, wrapper)  # `execute_wrapper` blocks pop the last item.
+        # Insert at the front, because an open `execute_wrapper` block removes the last item when it ends.
+        connection.execute_wrappers.insert(0, wrapper)
 
 
 # Enqueue on commit
@@ -159,7 +173,9 @@ def _test_depth(connection: BaseDatabaseWrapper) -> int:
 def _will_commit(connection: BaseDatabaseWrapper) -> bool:
     """Return whether the connection is in a transaction whose commit can be observed."""
     if depth := _test_depth(connection):
-        return any(connection.savepoint_ids[depth - 1 :])  # The outermost block has no savepoint.
+        # In a test, look for a savepoint of the application. The outermost block has no entry in `savepoint_ids`, so
+        # the test's own blocks have `depth - 1` entries.
+        return any(connection.savepoint_ids[depth - 1 :])
     return connection.in_atomic_block and connection.commit_on_exit
 
 
@@ -176,12 +192,16 @@ def _is_secondary_request(connection: BaseDatabaseWrapper) -> bool:
 
 
 def _has_changes(connection: BaseDatabaseWrapper) -> bool:
+    """Return whether the transaction has a recorded write, or jobs that wait for its commit."""
     return any(isinstance(hook, _CommitCallback) and hook.is_due for _, hook, *_ in connection.run_on_commit)
 
 
 def _record_write(execute: Callable[..., Any], sql: Any, params: Any, many: bool, context: dict[str, Any]) -> Any:  # noqa: FBT001
-    """Mark the first write of a transaction with a callback, which Django drops again if that is rolled back."""
-    block_if_exiting()
+    """Wrap each query, to record the first write of a transaction for `_has_changes`.
+
+    The record is an `on_commit` callback that does nothing. If the write is rolled back, Django drops the callback too.
+    """
+    block_if_exiting()  # Start no more queries if the worker is about to end this process by force.
     connection = context["connection"]
     is_relevant = (_IS_IN_JOB.get() or _is_secondary_request(connection)) and _will_commit(connection)
     if is_relevant and not _has_changes(connection) and is_write(str(sql)):
@@ -202,6 +222,8 @@ class _Transaction(NamedTuple):
 
     @property
     def is_intended(self) -> bool:
+        # The only transaction that the application has not asked for is one that `ATOMIC_REQUESTS` has opened on a
+        # secondary database, and that is still unused: no inner `atomic()`, no write and no waiting job.
         return self.depth != 1 or not _is_secondary_request(self.connection) or self.has_changes
 
     def join(self) -> Deferral:
@@ -213,8 +235,8 @@ class _Transaction(NamedTuple):
         if connection in connections.all(initialized_only=True):
             return Deferral(self._call_on_commit)
         # The connection belongs to the thread that called `async_to_sync`. That thread also runs the ORM calls of
-        # concurrent coroutines, whose rollbacks must not discard this job.
-        # Between those calls, only transactions that enclose the caller are open.
+        # other coroutines. If the callback were added during such a call, a rollback there would discard this job.
+        # `sync_to_async` adds the callback between those calls, when only the caller's own transactions are open.
         return Deferral(self._call_on_commit, sync_to_async(self._call_on_commit))
 
     def _call_on_commit(self, function: Callable[[], object]) -> None:
@@ -236,13 +258,15 @@ def _add_callback(connection: BaseDatabaseWrapper, function: Callable[[], object
     if _test_depth(connection):
         _add_wrapper(connection, _commit_in_test)
     connection.on_commit(_CommitCallback(function))
+    # Override Django's method on this connection object with `_run_commit_hooks`.
     vars(connection).setdefault("run_and_clear_commit_hooks", partial(_run_commit_hooks, ref(connection)))
 
 
 def _run_commit_hooks(get_connection: Callable[[], Any]) -> None:
     """Run the callbacks of a commit, and only then raise the error of a full queue.
 
-    Django drops the callbacks after one that raises, so a full lane would otherwise cost other lanes their jobs.
+    Django drops the callbacks after one that raises, so the jobs for queues or lanes (sub-queues) that still
+    have room would otherwise be lost.
     """
     connection = get_connection()
     errors: list[Exception] = []
@@ -254,7 +278,8 @@ def _run_commit_hooks(get_connection: Callable[[], Any]) -> None:
         if errors:
             raise errors[0]
     finally:
-        errors.clear()  # Their tracebacks would keep dropped callbacks alive, whose jobs would seem to be pending.
+        # The tracebacks of the errors would keep dropped callbacks alive, whose jobs would then seem to be pending.
+        errors.clear()
 
 
 class _CommitCallback:
@@ -299,7 +324,9 @@ def _commit_in_test(execute: Callable[..., Any], sql: Any, params: Any, many: bo
             for _, callback, _ in list(connection.run_on_commit):
                 if isinstance(callback, _CommitCallback):
                     callback()
-        except DatabaseError:  # Django takes a job's error for a failed release, and rolls back to the savepoint.
+        except DatabaseError:
+            # The error is from a job that the callback has run. Django mistakes it for a failed release, and rolls
+            # back to the savepoint. Create the released savepoint again, so that this rollback works.
             with suppress(Error):
                 execute(sql.removeprefix("RELEASE "), params, many, context)
             raise
@@ -330,7 +357,7 @@ class _Outbox:
     def _commit(self, get_connection: Callable[[], Any]) -> None:
         connection = get_connection()
         commit = partial(type(connection).commit, connection)
-        if connection.in_atomic_block:  # Django rejects this call.
+        if connection.in_atomic_block:  # Django forbids a commit here, so let it raise its own error.
             commit()
         hooks = [hook for _, hook, *_ in connection.run_on_commit if isinstance(hook, _CommitCallback)]
         sends = [cast("DeferredSend", hook.function) for hook in hooks if hook.function is not None]
@@ -345,7 +372,7 @@ class _Outbox:
 
 
 class _RelayDatabase:
-    """Implements `Database` with the calling thread's connection."""
+    """The `Database` through which a worker's relay reads the outbox table, with the calling thread's connection."""
 
     def __init__(self, alias: str) -> None:
         self._alias = alias
@@ -356,7 +383,8 @@ class _RelayDatabase:
         connection = connections[self._alias]
         reset_queries()  # With DEBUG, Django records every query.
         if not connection.features.has_select_for_update_skip_locked:
-            return work(partial(_execute, connection), "")  # On SQLite, a transaction that has read may fail to write.
+            # Use no transaction here, because on SQLite a transaction that has read may fail to write.
+            return work(partial(_execute, connection), "")
         with transaction.atomic(self._alias):
             limit_idle_time(partial(_execute, connection), connection.vendor)
             return work(partial(_execute, connection), "FOR UPDATE SKIP LOCKED")
@@ -396,7 +424,7 @@ def _manage_connections(*, keep_open: bool) -> Iterator[None]:
         stack.callback(release_all)
         for connection in foreign:
             if not connection.needs_rollback:
-                vars(connection)["rollback_exc"] = None  # Django keeps that of an earlier test.
+                vars(connection)["rollback_exc"] = None  # Django may still hold the error of an earlier test.
                 stack.callback(_explain_broken_test, connection)
         yield
 
@@ -430,7 +458,8 @@ def _check_pools() -> None:
 
 
 def _release(connection: BaseDatabaseWrapper, *, keep_open: bool) -> None:
-    if connection.in_atomic_block:  # The task left it open. Django would refuse to reconnect this object.
+    # The task has left an atomic block open. Django would refuse to reconnect this object, so have it replaced.
+    if connection.in_atomic_block:
         del connections[connection.alias]
         keep_open = False
     with suppress(Error):  # A connection that fails to close must not fail a finished job.

@@ -1,4 +1,8 @@
-"""Keep a project's tests away from its real server, as Django does for email and databases."""
+"""Keep a project's tests away from its real Valkey server, as Django does for email and databases.
+
+Under Django's test runner, the first enqueue switches the application to an in-memory server, on which no worker runs.
+A test can choose a server itself with `echomq.testing`. Each such choice is an *override*, as is the switch here.
+"""
 
 import sys
 import threading
@@ -16,7 +20,7 @@ def is_under_test() -> bool:
 
 
 class IsolationMiddleware(Middleware):
-    """Sends jobs to an in-memory server if a test has not chosen a server itself. They never run."""
+    """Sends jobs to an in-memory server, where they never run, if a test has not chosen a server itself."""
 
     def __init__(self, app: EchoMQ) -> None:
         self._app = app
@@ -35,5 +39,6 @@ class IsolationMiddleware(Middleware):
                 self._override = ExitStack()
                 self._override.enter_context(memory_app(self._app))
             elif self._override is not None and len(ACTIVE_OVERRIDES) == 1 and not is_under_test():
+                # The tests are over, and the only override that is left is ours.
                 self._override.close()
                 self._override = None

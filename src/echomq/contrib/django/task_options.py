@@ -1,6 +1,8 @@
 """Translate the options of a `django.tasks` task into those of the echomq task that wraps it.
 
-The wrapper stores a call as `args` and `kwargs`, so an option that names a parameter cannot be passed on as it is.
+Every wrapper has the same parameters, and stores the Django task's arguments in `args` and `kwargs`. An option that
+names a parameter of the Django task therefore cannot be passed on as it is. `tags` and `unique` are evaluated here for
+each job instead (`for_job`). A `limit` gets a path into the payload: `key="tenant"` becomes `"kwargs.tenant"`.
 """
 
 import inspect
@@ -50,6 +52,7 @@ class MergedOptions:
                 hint = _UNSUPPORTED_HINTS.get(name) or did_you_mean(name, _NAMES)
                 raise unknown_option_error("task", name, value, _NAMES, hint=hint)
         self._function = function
+        # As an index, `takes_context` skips the first parameter if it is the context, which callers do not pass.
         self._signature = inspect.Signature(list(get_signature(function).parameters.values())[takes_context:])
         options = dict(defaults)
         if "timeout" in own:  # As with `task_defaults`, drop the defaults that cannot apply to this task.
@@ -75,6 +78,8 @@ class MergedOptions:
         defaults = {param.name: param.default for param in parameters if param.default is not param.empty}
         options: dict[str, Any] = {"tags": render_tags(self._tags, defaults | passed)}
         if self._unique is not None:
+            # Leave out arguments that equal their defaults, so that `f(1)` and `f(1, size=10)` count as duplicates if
+            # 10 is the default.
             changed = {name: value for name, value in passed.items() if (name, value) not in defaults.items()}
             names = changed.keys() if self._unique.by is None else changed.keys() & self._unique.by
             compared = json.loads(json.dumps({name: changed[name] for name in names}))  # Makes all keys sortable.
@@ -93,7 +98,11 @@ class MergedOptions:
         return templates
 
     def _translate_limit(self, limit: Limit) -> Limit:
-        """Workers read the key and the cost from the payload, so each needs the same place there in every call."""
+        """Return the limit with its `key` and `cost` as paths into the wrapper's `kwargs`.
+
+        Workers read both from the payload, so each must be in the same place in every call. Only a keyword-only
+        parameter without a default is always in `kwargs`.
+        """
         for option, names in (("key", key_parameters(limit)), ("cost", cost_parameters(limit))):
             self._check_names(option, sorted(names))
             for name in names:

@@ -1,4 +1,9 @@
-"""The outbox table, which stores jobs as part of a transaction, and the connection on which workers read it."""
+"""The outbox table, which stores jobs as part of a transaction, and the connection on which workers read it.
+
+With the outbox, each job is inserted into this table just before the application's transaction commits. If the process
+dies before it has sent the job, the *relay*, which runs in workers, finds the row and sends the job. The SQL is shared
+with the Django integration. This module only supplies the schema and runs the statements.
+"""
 
 import asyncio
 from collections.abc import Callable, Sequence
@@ -36,12 +41,13 @@ def outbox_table(metadata: sa.MetaData) -> sa.Table:
         TABLE_NAME,
         metadata,
         sa.Column("id", sa.BigInteger().with_variant(sa.Integer(), "sqlite"), primary_key=True),
+        # Names the key by which the server remembers that this row has been sent.
         sa.Column("marker_id", sa.String(32), nullable=False),
         sa.Column("namespace", sa.String(64), nullable=False),
         sa.Column("job_id", sa.String(14), nullable=False),
         sa.Column("queue", sa.String(128), nullable=False),
         sa.Column("name", sa.String(128), nullable=False),
-        sa.Column("order_key", sa.String(32)),
+        sa.Column("order_key", sa.String(32)),  # Rows with the same key are sent in order.
         sa.Column("data", data_type, nullable=False),
         sa.Column("state", sa.String(16), nullable=False),
         sa.Column("created_at_ms", sa.BigInteger(), nullable=False),
@@ -67,9 +73,9 @@ def _to_text(statement: str) -> sa.TextClause:
 
 
 class RelayDatabase:
-    """The `Database` of the relay, which sends the stored jobs. It has its own pool, which tasks cannot exhaust.
+    """The relay's access to the database. It has its own connection pool, which tasks cannot exhaust.
 
-    The connections of an async engine belong to one event loop, so it also has its own loop.
+    The connections of an async engine belong to one event loop, so with such an engine it also has its own loop.
     """
 
     def __init__(self, engine: sa.Engine) -> None:
@@ -112,6 +118,7 @@ class RelayDatabase:
 
 
 def _lock_clause(dialect: sa.Dialect) -> str:
+    """Return the clause with which relays skip each other's rows, or nothing if the database does not support it."""
     oldest = {"postgresql": (9, 5), "mysql": (8,), "mariadb": (10, 6)}
     name = "mariadb" if getattr(dialect, "is_mariadb", False) else dialect.name
     return "FOR UPDATE SKIP LOCKED" if name in oldest and (dialect.server_version_info or ()) >= oldest[name] else ""

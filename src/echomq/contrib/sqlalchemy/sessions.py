@@ -1,7 +1,11 @@
 """`install`, and the middleware that finds the SQLAlchemy transaction whose commit an enqueue should wait for.
 
-It implements the interfaces in `features/transactions/selection.py`. There, to *join* a transaction is to wait for
-its commit. One is *unintended* if SQLAlchemy has begun it automatically for a read, so that it may never be committed.
+A job that is enqueued in a transaction must not run before its data is committed, or at all after a rollback. To *join*
+a transaction is to wait for its commit. A transaction is *unintended* if SQLAlchemy has begun it automatically for a
+read, so that it may never be committed. Unless told to, an enqueue does not join such a transaction, but raises.
+
+`transactions.py` keeps a `Tracked` object for each open transaction. The middleware here reports those that are on an
+engine passed to `install` (a `Binding`), through the interfaces in `features/transactions/selection.py`.
 """
 
 from collections.abc import Callable, Sequence
@@ -71,7 +75,7 @@ def install(app: EchoMQ, engine: "Engine | AsyncEngine", *, outbox: bool = False
 
 
 class _Transaction(NamedTuple):
-    """Implements `Transaction` for one application."""
+    """Implements `Transaction` for one application. `named` is the session or connection in `on_commit`, if any."""
 
     tracked: Tracked
     middleware: "_SessionMiddleware"
@@ -92,7 +96,7 @@ class _Transaction(NamedTuple):
         bindings = self.middleware.find_bindings(binds)
         if not bindings:
             raise _not_installed_error()
-        # A session commits its databases one after the other, so a row can only be atomic with one of them.
+        # A session commits its databases one after the other, so an outbox row is atomic with only one of them.
         if len(bindings) > 1 and any(binding.has_outbox for binding in bindings):
             raise ambiguity_error("a session has several databases, to name one of its connections")
         return Deferral(partial(self.tracked.add, bindings[0]))
@@ -127,6 +131,10 @@ class _SessionMiddleware(Middleware, TransactionSource):
         return _Transaction(tracked, self, holder)
 
     def find_fallback(self, unintended: Sequence[Transaction], *, is_required: bool) -> Transaction | None:
+        """Choose a transaction when all open ones are unintended, or none is open. None means to send at once.
+
+        `is_required` is set for `on_commit=True`.
+        """
         if is_required and len(unintended) == 1:
             return unintended[0]
         if unintended:
@@ -137,7 +145,10 @@ class _SessionMiddleware(Middleware, TransactionSource):
         return None
 
     def _counts(self, tracked: Tracked) -> bool:
-        """Return whether the application would regard a transaction as open."""
+        """Return whether the application would regard a transaction as open.
+
+        That excludes a transaction that only reloads expired attributes, and one that a test fixture will roll back.
+        """
         is_under_test = any(state_of(binding.app).backend.sessions.is_overridden for binding in self.bindings.values())
         return not (tracked.is_reload or (is_under_test and tracked.is_fixture))
 
@@ -148,7 +159,10 @@ def _not_installed_error() -> InvalidOptionError:
 
 
 def _unwrap(value: Any) -> Session | Connection | None:
-    """Return the session or connection behind a scoped or async one. Importing the latter would need greenlet."""
+    """Return the sync `Session` or `Connection` behind a value, which may be scoped or async, or else None.
+
+    The async classes are recognized by name, because importing them would need greenlet.
+    """
     if issubclass(type(value), scoped_session) or type(value).__name__ == "async_scoped_session":
         with suppress(RuntimeError):  # Flask has no session outside an application context.
             value = value()

@@ -1,6 +1,14 @@
-"""Track transactions through SQLAlchemy's events, and hold back *calls*, such as enqueues, until they commit.
+"""Track SQLAlchemy's transactions, so that a *call*, such as an enqueue, can wait until its transaction commits.
 
-SQLAlchemy has no current session, so a context variable lists the transactions that this thread or task has used.
+`install` calls `follow`, which adds the event listeners at the end of this module. They keep a `Tracked` object for
+each open transaction: `_OfSession` for a session, and `_OfConnection` for a connection. That object collects the
+waiting calls. It sends them after a commit, and drops them after a rollback, also that of a savepoint.
+
+With the optional *outbox*, the calls are also inserted into a table just before the commit, so that a worker can send
+them if this process dies.
+
+SQLAlchemy has no current session, so a context variable lists the transactions that this thread or asyncio task has
+used. An enqueue finds its transaction in that list (`used_transactions`).
 """
 
 import asyncio
@@ -33,15 +41,18 @@ if TYPE_CHECKING:
 
 
 _KEY: Final = "echomq.transaction"
-"""In `Session.info`. Its value is None between transactions."""
+"""The key in `Session.info` for the session's `_OfSession`. The value is None between transactions."""
 
 _JUST_COMMITTED: Final = "echomq.just_committed"
-"""In `Session.info` from a commit until the next query."""
+"""A flag in `Session.info`, set from a commit until the next query that does more than load attributes."""
 
+# Matches statements that take locks, such as `SELECT ... FOR UPDATE` or `pg_advisory_xact_lock`.
 _LOCK: Final = re.compile(r"\bfor\s+(?:no\s+)?(?:key\s+)?(?:update|share)\b|\bshare\s+mode\b|_xact_lock", re.IGNORECASE)
 
 _log: Final = logging.getLogger("echomq.sqlalchemy")
 
+# A job that is being stopped must not be interrupted between its commit and the sending of its calls. `@shielded`
+# protects the listeners below in the same way.
 protect_commits(SessionTransaction.commit, Transaction.commit)
 
 
@@ -66,9 +77,9 @@ class Tracked(ABC):
     """A transaction, and the calls that wait for its commit.
 
     Attributes:
-        is_open: Whether it has yet to end.
-        has_written: Whether it has run a statement that may have changed data.
-        has_locked: Whether it has run one that takes locks.
+        is_open: Whether the transaction has yet to end.
+        has_written: Whether the transaction has run a statement that may have changed data.
+        has_locked: Whether the transaction has run a statement that takes locks.
         sends: The calls that wait.
     """
 
@@ -78,8 +89,8 @@ class Tracked(ABC):
         self.has_written = False
         self.has_locked = False
         self.sends: list[_Send] = []
-        self._savepoints: list[int] = []
-        self._stored = 0
+        self._savepoints: list[int] = []  # For each open savepoint, the length of `sends` when it began.
+        self._stored = 0  # How many of `sends` have been through `store`, which can run more than once.
         self._committing_job: ActiveJob | None = None
         self._tasks = WeakSet[asyncio.Task[Any]]()
 
@@ -95,17 +106,17 @@ class Tracked(ABC):
 
     @property
     def is_fixture(self) -> bool:
-        """Whether it looks like that of a test, which binds sessions to a connection in order to roll them back."""
+        """Whether this looks like the outer transaction in which a test fixture runs sessions, to roll them back."""
         return False
 
     @property
     def is_reload(self) -> bool:
-        """Whether SQLAlchemy has begun it only to reload attributes that the previous commit had expired."""
+        """Whether SQLAlchemy has begun the transaction only to reload attributes that the last commit had expired."""
         return False
 
     @property
     def is_of_other_task(self) -> bool:
-        """Whether the caller has only inherited it, from an asyncio task that may end it at any moment."""
+        """Whether the caller has only inherited the transaction from another asyncio task, which may end it anytime."""
         if (caller := running_task()) is None or caller in self._tasks:
             return False
         return not all(task.done() for task in self._tasks)
@@ -121,7 +132,7 @@ class Tracked(ABC):
     def _connect(self, binding: Binding) -> Connection: ...
 
     def record_use(self) -> None:
-        """Make it one of the caller's transactions."""
+        """Add this transaction to those that the calling thread or asyncio task has used."""
         if (task := _calling_task()) is not None and task not in self._tasks:
             self._tasks.add(task)
             _by_task[task] = (*map(ref, _still_open(_by_task.get(task, ()))), ref(self))
@@ -145,6 +156,7 @@ class Tracked(ABC):
 
     def store(self) -> None:
         """Insert the rows of the outbox. The transaction is about to commit."""
+        # If the caller is itself a job, let its worker know that the job is in the middle of a commit.
         if self.sends and self._committing_job is None and (job := CURRENT_JOB.get()) is not None:
             self._committing_job = job
             job.open_commits += 1
@@ -169,7 +181,10 @@ class Tracked(ABC):
 
 
 def _send_all(sends: Sequence[Callable[[], None]]) -> None:
-    """Raise the first error at the end, so that one full queue does not cost the others their jobs."""
+    """Send every call, and raise the first error at the end, so that one full queue does not lose the other jobs.
+
+    A transient error, such as a lost connection, is raised at once.
+    """
     errors: list[Exception] = []
     for send in sends:
         try:
@@ -186,7 +201,7 @@ class _OfConnection(Tracked):
     """The transaction of a connection.
 
     Attributes:
-        session: Returns the transaction of the last session that has used it.
+        session: A weak reference to the transaction of the last session that has used the connection.
     """
 
     def __init__(self, connection: Connection) -> None:
@@ -196,7 +211,7 @@ class _OfConnection(Tracked):
 
     @property
     def owner(self) -> Tracked:
-        """The transaction of the session that is using it, or else itself."""
+        """The transaction of the session that is using this connection, or else the connection's own transaction."""
         session = None if self.session is None else self.session()
         return session if session is not None and session.is_open else self
 
@@ -208,7 +223,8 @@ class _OfConnection(Tracked):
         return [connection] if (connection := self._connection()) is not None and self.owner is self else []
 
     def _is_explicit(self) -> bool:
-        # Nothing public shows a `with` block. Without this attribute, a call before the first write raises.
+        # Only a private attribute shows whether the transaction is a `with` block. If SQLAlchemy drops the attribute,
+        # such a transaction counts as unintended until it writes, and a call before the first write raises.
         return getattr(self._connection(), "_trans_context_manager", None) is not None
 
     def _connect(self, _binding: Binding) -> Connection:
@@ -217,7 +233,8 @@ class _OfConnection(Tracked):
     def commit(self, connection: Connection) -> None:
         """Commit through the driver, and then send the calls.
 
-        A connection only has an event before its commit, and none after it. SQLAlchemy's own commit then has no effect.
+        SQLAlchemy has an event before a connection's commit, but none after it. If calls are waiting, this listener
+        therefore commits by itself. SQLAlchemy's own commit follows, and has nothing left to do.
         """
         if self.sends or self.owner.sends:
             driver_error = connection.dialect.loaded_dbapi.Error
@@ -239,7 +256,7 @@ class _OfSession(Tracked):
     """The outermost transaction of a session.
 
     Attributes:
-        connections: The connections that it has begun, with their own transactions.
+        connections: The connections that the session uses in this transaction, each with its own transaction.
     """
 
     def __init__(self, root: SessionTransaction) -> None:
@@ -247,7 +264,7 @@ class _OfSession(Tracked):
         self.connections: dict[Connection, _OfConnection | None] = {}
         self._root = root
         self._session = root.session
-        self._commits_begun = 0  # Of savepoints or of the transaction, which have not finished.
+        self._commits_begun = 0  # Commits in progress, of savepoints or of the transaction itself.
         self._committed: SessionTransaction | None = None
         self._was_rolled_back = False
 
@@ -264,6 +281,7 @@ class _OfSession(Tracked):
 
     def binds(self) -> Sequence[Engine | Connection]:
         session, binds = self._session, list[Engine | Connection]()
+        # Prefer the databases that the session has written to, or will write to at its next flush.
         binds += [connection for connection, own in self.connections.items() if own and own.has_written]
         with suppress(UnboundExecutionError):
             binds += map(session.get_bind, {type(each) for each in (*session.new, *session.deleted, *session.dirty)})
@@ -297,11 +315,15 @@ class _OfSession(Tracked):
         self._was_rolled_back = not self._session.in_nested_transaction()
 
     def after_transaction_end(self, ended: SessionTransaction) -> None:
-        """The connection has been released by now, so a slow send does not hold it."""
+        """Send or drop the calls when the transaction ends, or update them when a savepoint ends.
+
+        The calls are sent here and not in `after_commit`, so that a slow send does not hold a database connection.
+        """
         is_committed = self._committed is ended
         if ended.nested:
             self.end_savepoint(is_released=is_committed)
-            self._store_if_committing()  # The commit of the transaction itself may have released the savepoint.
+            # A commit of the whole transaction first releases its open savepoints, so the rows may be due only now.
+            self._store_if_committing()
         elif ended is self._root:
             self._session.info.update({_KEY: None, _JUST_COMMITTED: is_committed})
             if is_committed:
@@ -314,9 +336,10 @@ class _OfSession(Tracked):
             self.end(is_committed=is_committed)
 
     def _hand_over(self) -> None:
-        """If the session is bound to a connection with an outer transaction, make the calls wait for that one.
+        """If the session is bound to a connection with an outer transaction, make the calls wait for the outer commit.
 
-        Their outbox rows are already inserted. Tests are exempt, because their outer transaction never commits.
+        The outbox rows of the calls are already inserted, so the outer transaction must not store them again. In tests,
+        the calls are sent now instead, because a test's outer transaction never commits.
         """
         bind = self._session.bind
         outer = _by_connection.get(bind) if isinstance(bind, Connection) else None
@@ -351,6 +374,7 @@ def _calling_task() -> asyncio.Task[Any] | None:
         return task
     with suppress(KeyError, AttributeError):
         scope = sys.modules["anyio._core._eventloop"].threadlocals.current_cancel_scope
+        # AnyIO waits for the thread in a shielded child scope. With several such scopes, the task is ambiguous.
         own, *others = [child for child in list(scope._child_scopes) if child.shield] or [scope]  # noqa: SLF001
         return None if others else own._host_task  # noqa: SLF001
     return None
@@ -412,6 +436,7 @@ def _on_session_event(method: Callable[..., None], session: Session, *arguments:
 @shielded
 def _on_begin(connection: Connection) -> None:
     _by_connection.pop(connection, None)
+    # In autocommit mode, each statement commits by itself, so there is no commit to wait for.
     if not getattr(connection, "_is_autocommit_isolation", bool)():
         _by_connection[connection] = own = _OfConnection(connection)
         own.record_use()

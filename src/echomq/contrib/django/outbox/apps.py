@@ -1,4 +1,7 @@
-"""The Django application that owns the outbox table. `echomq.contrib.django` uses the table if this is installed."""
+"""The Django application that owns the outbox table, which stores jobs as part of a database transaction.
+
+`echomq.contrib.django` uses the table if this application is installed.
+"""
 
 from django.apps import AppConfig, apps
 from django.core.exceptions import ImproperlyConfigured

@@ -1,7 +1,10 @@
-"""Makes Celery's `delay_on_commit` and `apply_async_on_commit` store the job in the outbox table, in the transaction.
+"""Makes Celery's `delay_on_commit` and `apply_async_on_commit` use the transactional outbox.
 
-Celery's own methods send the task after the commit, which is too late for that. They are patched when Django starts,
-because Celery does not import echomq's transport until the first send.
+The outbox is a table into which a job is inserted as part of the transaction, so that the job survives a crash just
+after the commit. Celery's own methods only send the task after the commit, which is too late to insert that row. The
+replacements call `delay` or `apply_async` at once, and tell echomq's transport to hold the job until the commit.
+
+The methods are patched when Django starts, because Celery does not import the transport until the first send.
 """
 
 import warnings

@@ -1,4 +1,8 @@
-"""The schema of the outbox table, for migrations. `echomq.features.transactions.table` has the queries."""
+"""The schema of the outbox table, for migrations. `echomq.features.transactions.table` has the queries.
+
+The outbox stores each job as part of the transaction that enqueues it, so that a worker can send the job if the
+enqueuing process dies after the commit.
+"""
 
 # mypy: disable-error-code="var-annotated"
 
@@ -9,11 +13,13 @@ class Row(models.Model):
     """An enqueue that was saved in the application's transaction, until a worker confirms that the server has it."""
 
     id = models.BigAutoField(primary_key=True)
+    # Names the key by which the server remembers that this row has been sent.
     marker_id = models.CharField(max_length=32)
     namespace = models.CharField(max_length=64)
     job_id = models.CharField(max_length=14)
     queue = models.CharField(max_length=128)
     name = models.CharField(max_length=128)
+    # Rows with the same key are sent in order.
     order_key = models.CharField(max_length=32, null=True)
     data = models.BinaryField()
     state = models.CharField(max_length=16)

@@ -1,4 +1,9 @@
-"""`manage.py echomq`: the `echomq` command, configured from the project's settings."""
+"""`manage.py echomq`: the `echomq` command, configured from the project's settings.
+
+The management command puts the project's settings into environment variables, and then runs the ordinary `echomq`
+command. `worker`, `outbox` and `job debug` need the project's code, and get the variables with which to load it. The
+other commands only get the variables that select the server.
+"""
 
 import argparse
 import contextlib
@@ -25,7 +30,10 @@ _CREDENTIALS: Final = "echomq.contrib.django.conf:get_project_credentials"
 
 
 class Command(BaseCommand):
-    """Replaces this process with `echomq`, because a worker's supervisor must not hold the project in memory."""
+    """Replaces this process with `echomq`.
+
+    `echomq worker` becomes a supervisor that only starts the worker processes, and must not hold the project in memory.
+    """
 
     help = "Run an echomq command with this project's settings. For details, run `echomq COMMAND --help`."
     requires_system_checks = ()
@@ -59,7 +67,8 @@ class Command(BaseCommand):
         os.environ.update(environ)
         is_single_process = "--single-process" in arguments or "ECHOMQ_SINGLE_PROCESS" in os.environ
         if IS_WINDOWS or is_job_debug or (command == "worker" and is_single_process):
-            # Windows cannot replace a process. Elsewhere, a debugger or coverage tool is attached to this one.
+            # Run the command in this process. Windows cannot replace a process. `job debug` and `--single-process` are
+            # meant for a debugger or a coverage tool, which is attached to this process.
             sys.argv[1:] = [command, *arguments]
             runpy.run_module("echomq", run_name="__main__")
             return
@@ -82,7 +91,8 @@ def _server_environ() -> dict[str, str]:
     environ = {name: str(value) for name, value in values.items() if value is not None}
     if (callback := state_of(app).session.sync.credentials) is not None:
         environ |= _worker_environ()
-        if callback != ImportedCallback(os.environ.get(CREDENTIALS_VARIABLE, "")):  # It comes from the settings.
+        # If the callback comes from the settings and not from the environment, `echomq` must load Django to call it.
+        if callback != ImportedCallback(os.environ.get(CREDENTIALS_VARIABLE, "")):
             environ[CREDENTIALS_VARIABLE] = _CREDENTIALS
     return environ
 
