@@ -1,6 +1,7 @@
 """OpenTelemetry tracing. Requires the `opentelemetry` extra.
 
-Span names, kinds and attributes follow the semantic conventions for messaging systems.
+The middleware writes the trace context into a job's headers when the job is enqueued, and reads it back when a worker
+runs the job. Span names, kinds and attributes follow the semantic conventions for messaging systems.
 """
 
 import traceback
@@ -20,10 +21,10 @@ from echomq.tasks import Context, EnqueueRequest, Fail, Middleware, Retry, Snooz
 
 __all__ = ["OpenTelemetryMiddleware"]
 
-# Marks a failure that a span already describes. It is also set on the exception, because that is the only thing that a
-# task process passes back to the worker.
+# Marks a failure that a span already describes, so that `on_failure` adds no second span. The mark is set in
+# `ctx.state` and on the exception. If the task runs in a child process, only the exception returns to the worker.
 _TRACED: Final = "echomq_traced"
-# A task process has three seconds to exit.
+# A child process that runs tasks has three seconds to exit, so the flush must end sooner.
 _FLUSH_TIMEOUT_MS: Final = 2_500
 
 _guard: Final = ErrorGuard("OpenTelemetry")
@@ -83,11 +84,12 @@ class OpenTelemetryMiddleware(Middleware):
         )
         if len(requests) > 1:
             attributes["messaging.batch.message_count"] = len(requests)
+        # A job may already carry a trace context in its headers. It keeps that context, and this span links to it.
         preset = [_link_to(self._extract(request.headers)) if request.headers else None for request in requests]
         links = list({link.context.span_id: link for link in preset if link is not None}.values())
         # A span is only the producer of the jobs that carry its context.
         kind = SpanKind.CLIENT if all(preset) else SpanKind.PRODUCER
-        # Each tick starts a trace, even if an in-process worker is running inside a span.
+        # Each job of a schedule starts a new trace, even if the worker that enqueues it runs inside a span.
         parent = None if requests[0].schedule is None else context.Context()
         with self._span(kind, attributes, links, parent=parent) as span:
             headers: dict[str, str] = {}
@@ -206,6 +208,7 @@ def _record_outcome(span: Span, ctx: Context, error: BaseException | None) -> No
     from echomq.engine.worker.attempt.state import Event  # noqa: PLC0415 - producers must not import the worker
     from echomq.engine.worker.job import CURRENT_JOB  # noqa: PLC0415 - likewise
 
+    # `stop` says whether the worker has ended the attempt, as for a timeout or a cancellation.
     stop = None if (job := CURRENT_JOB.get()) is None else job.ended_by(error)
     if stop not in (None, Event.TIME_OUT):  # An interruption means that the worker is stopping or has lost the lease.
         span.set_attribute("echomq.outcome", "cancelled" if stop is Event.CANCEL else "interrupted")
@@ -213,6 +216,8 @@ def _record_outcome(span: Span, ctx: Context, error: BaseException | None) -> No
         return
     elif stop is Event.TIME_OUT:
         _record_error(span, JobTimeoutError(ctx.cancelled).with_traceback(error.__traceback__))
+    # A task can raise an exception to say what happens next: `Snooze` (run later), `Retry` or `Fail`. `Suspend` is a
+    # snooze while a durable step waits, and has an `error` if the step has failed and will be retried.
     elif isinstance(decision := find_control_flow(error), Suspend) and decision.error is not None:
         _record_error(span, decision.error)
     elif isinstance(decision, Snooze):

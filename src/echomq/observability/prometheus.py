@@ -2,6 +2,11 @@
 
 `echomq worker --metrics-port` and `echomq exporter` serve these metrics. Use the collectors to add them to an
 endpoint of your own instead.
+
+`QueueCollector` reports what the server knows about each queue, and `WorkerCollector` reports the counters of the
+workers in this process. A *lane* is a sub-queue, as for one tenant. A *finding* is a result of echomq's health checks,
+such as a task that no worker can run. The *registry* in `echomq_registry_up` is the server's list of queues and
+workers.
 """
 
 import heapq
@@ -100,7 +105,11 @@ class QueueCollector(Collector):
 
 
 class _QueueMetric(NamedTuple):
-    """A metric with one series per queue. Those without a `merge` function have none for the overflow."""
+    """A metric with one series per queue.
+
+    The queues beyond `max_queues` share the label `(other)`, and `merge` combines their values. A metric without
+    `merge` has no series for that label.
+    """
 
     family: type[GaugeMetricFamily | CounterMetricFamily]
     name: str
@@ -210,6 +219,10 @@ def _findings_family(groups: Mapping[str, list[QueueReading]]) -> Metric:
 
 
 def _queue_families(reading: Reading, max_queues: int) -> Iterator[Metric]:
+    """Convert a reading to the metric families of `QueueCollector`.
+
+    `groups` maps each value of the `queue` label to its readings: one for a named queue, and several for `(other)`.
+    """
     labels = {name: name if index < max_queues else _OTHER_QUEUES for index, name in enumerate(reading.queues)}
     up = dict.fromkeys(labels.values(), 1)
     groups: dict[str, list[QueueReading]] = {}
@@ -243,6 +256,7 @@ def _queue_families(reading: Reading, max_queues: int) -> Iterator[Metric]:
         values = {label: _measure(metric, label, queues) for label, queues in groups.items()}
         yield _per_queue(metric.family, metric.name, metric.description, values)
 
+    # Start each queue at zero workers. If the workers could not be listed, report no series at all.
     workers: Counter[str] = Counter(dict.fromkeys(() if reading.workers is None else up, 0))
     for worker in reading.workers or ():
         if worker.state == "running":

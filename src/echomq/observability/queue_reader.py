@@ -1,6 +1,12 @@
-"""Reads the state of all queues for an exporter, at a rate that does not depend on how often it is scraped.
+"""Reads the state of all queues for the Prometheus exporter, at a rate that does not grow with the scrapes.
 
-Each queue is read independently, so that a failed cluster node or a long scan delays only its own queues.
+Each scrape calls `QueueReader.read`. That refreshes the cached results that have expired, waits for them up to a
+timeout, and returns the latest results. A slow read continues in the background, and serves a later scrape. Each queue
+is read independently, so that a failed cluster node or a long scan delays only its own queues.
+
+The *registry* is the server's list of queues and workers. The *interval* is the time for which a result is reused. A
+*lane* is a sub-queue, as for one tenant. A queue with lanes or scheduled jobs needs a *scan* of them, which is the
+costly part of a read.
 """
 
 import asyncio
@@ -26,11 +32,16 @@ from echomq.protocol.search.records import ScheduledCounts
 
 T = TypeVar("T")
 
-_RESPONSE_TIMEOUT_S: Final = 5.0  # Otherwise, a queue's first request can take three connection timeouts.
+# Without this limit, the first request for a queue could take three connection timeouts to fail.
+_RESPONSE_TIMEOUT_S: Final = 5.0
 _WORKERS_TIMEOUT_S: Final = 1.0
-_LANES_PER_INTERVAL: Final = 10_000  # A queue with more is read less often, which caps the load that it causes.
-_SCHEDULED_PER_INTERVAL: Final = 100  # Telling delayed jobs from retrying ones takes two commands for each.
-_INTERVALS_PER_MEASUREMENT: Final = 12  # Measuring memory reads samples of the records.
+# A queue with more lanes than this is read less often, which caps its load. With 30,000, a result lasts 3 intervals.
+_LANES_PER_INTERVAL: Final = 10_000
+# Telling delayed jobs from retrying jobs takes two commands for each scheduled job. The counts are therefore reused for
+# one interval per this many jobs, up to `_INTERVALS_PER_MEASUREMENT` intervals.
+_SCHEDULED_PER_INTERVAL: Final = 100
+# Measuring a queue's memory reads samples of its records, so a measurement is reused for this many intervals.
+_INTERVALS_PER_MEASUREMENT: Final = 12
 _MAX_CONCURRENT_READS: Final = 500
 _MAX_CONCURRENT_SCANS: Final = 4  # The server runs pipelined batches back to back, which delays other clients.
 
@@ -167,7 +178,9 @@ class _Poller:
     ) -> QueueReading:
         clients = state_of(self._app).backend.aio
         inspector, merged = clients.inspector(), clients.merged_queue(name)
-        try:  # This comes first, so that a queue on a failed cluster node does not take a turn to scan.
+        # Read the cheap totals first. A queue on a failed cluster node then fails here, without occupying one of the
+        # few slots for scans.
+        try:
             async with self._reads, asyncio.timeout(_RESPONSE_TIMEOUT_S):
                 totals = await merged.totals()
         except TimeoutError as error:
@@ -180,7 +193,9 @@ class _Poller:
                 counts.clear()
             info, backlog = add_scheduled(totals, scheduled), await inspector.backlog(name)
             memory = await usage.get(merged.memory, self._interval_s * _INTERVALS_PER_MEASUREMENT)
-        if self._workers.task is not None:  # The registry may be on a failed cluster node.
+        # The health findings use the list of workers. Wait only briefly for a read of that list, because the registry
+        # may be on a failed cluster node. If the read is still running, assess the queue without the list.
+        if self._workers.task is not None:
             await asyncio.wait([self._workers.task], timeout=_WORKERS_TIMEOUT_S)
         async with self._reads:
             findings = await clients.assess(info, backlog, None if self._workers.task else self._workers.value)
