@@ -26,12 +26,16 @@ from echomq.serialization.encryption import NO_OWNER, Keyring, is_encrypted
 from echomq.serialization.envelope import EARLIER_ATTEMPTS_HEADER, decode_envelope
 
 BEAT_INDEX: Final = "celery-beats"
-"""Each Celery application has a leader election for beat. The election of this name stores their names, as JSON."""
+"""The leader election whose state lists the names of all beat elections, as JSON, so that the dashboard can find them.
+
+Each Celery application has its own election, which chooses its beat process and stores its periodic tasks.
+"""
 
 _FIELDS: Final = frozenset({"celery_id", "args", "kwargs", "message"})
 _MAX_LENGTH: Final = 64 * 1024
-# Finds what `_repair` must turn into valid Python: strings (Celery only escapes quotes), `<object>` and `, ...}`.
-# An unclosed string takes the rest, so that each of its quotes does not start another scan.
+# Celery's representations are not always valid Python. This finds the parts that `_repair` rewrites: single-quoted
+# strings, in which Celery only escapes quotes (group 1), `<object>` (group 2), and the `, ...` of a shortened dict
+# (group 3). An unclosed string matches the rest of the text, so that each of its quotes does not start another scan.
 _LEXEME: Final = re.compile(r"""(?:\bb)?'((?:\\'|[^'])*+)'|"[^"]*"|(<[^<>]*>)|(, \.\.\.(?=}))|'(?s:.*)""")
 
 
@@ -83,17 +87,21 @@ class _Call(msgspec.Struct, forbid_unknown_fields=True):
 
 
 def read_celery_id(arguments: bytes | msgspec.Raw, encoding: Encoding) -> str:
-    """Return the Celery id in encoded arguments. Those of any other job raise a msgspec error at their first value."""
+    """Return the Celery id in a job's encoded arguments.
+
+    The arguments of any other job raise a msgspec error at their first value.
+    """
     call: _Call = (msgspec.json if encoding == "json" else msgspec.msgpack).decode(arguments, type=_Call)
     return call.celery_id
 
 
 def summarize_celery_call(payload: bytes) -> bytes | None:
-    """Return the payload that the history keeps of a Celery task, or None for that of another job.
+    """Return the payload to keep in the history of completed jobs for a Celery task, or None for any other job.
 
     It has the task's id and tags, and the representations of its arguments if the sender has asked for them. It never
     has the message, whose body and headers hold what those representations hide.
     """
+    # Skip decoding for most other jobs. In compressed arguments, the search cannot see `celery_id`.
     if payload.find(b"celery_id") < 0 and payload.find(b"zlib") < 0:
         return None
     try:
@@ -121,7 +129,7 @@ def is_celery_id(text: str) -> bool:
 
 
 def read_celery_arguments(arguments: Mapping[str, str]) -> dict[str, Any]:
-    """Return the Celery task's arguments by name. Those whose name the caller did not know are listed under `"*"`."""
+    """Return the Celery task's arguments by name. Positional arguments with unknown names are listed under `"*"`."""
     names: tuple[str, ...] = ()
     with suppress(msgspec.MsgspecError, RecursionError):
         names = msgspec.json.decode(arguments["message"], type=_Message).parameters
@@ -157,6 +165,7 @@ def _convert(node: ast.expr | None) -> object:
             return [_convert(item) for item in items]
         case ast.Dict(keys, values):
             return {str(_convert(key)): _convert(value) for key, value in zip(keys, values, strict=True)}
+        # Turn a representation such as `User(password='x')` into a dict, so that its fields can be redacted by name.
         case ast.Call(function, args, keywords) if keywords or any(
             isinstance(arg, ast.Dict | ast.List) for arg in args
         ):

@@ -2,6 +2,9 @@
 
 JSON is the default because every language can write it. Pickle is deliberately unsupported, because decoding it can
 run arbitrary code.
+
+The encoders here write plain values. `values.py` builds on them, and adds *type tags* for the values that JSON or
+msgpack would change, such as a tuple or a UUID without an annotation.
 """
 
 import signal
@@ -92,9 +95,10 @@ def type_name(value: object) -> str:
 
 
 def suggest_primary_key(cls: object) -> str | None:
-    """Return the only advice for a class of Django's or SQLAlchemy's ORM, or None for anything else.
+    """Return what to pass instead of an object of Django's or SQLAlchemy's ORM, or None for any other class.
 
-    Registering such a class is a trap: its `decode` would query the database, sometimes on an event loop.
+    Error messages show this in place of the usual advice to register the class. The `decode` function of such a class
+    would have to query the database, sometimes on an event loop.
     """
     for base in cls.__mro__ if isinstance(cls, type) else ():
         if "_sa_class_manager" in vars(base):  # The models of SQLAlchemy have no common base class.
@@ -121,7 +125,11 @@ def describe_codec_error(error: BaseException) -> str:
 
 
 def reraise_if_from_signal_handler(error: Exception) -> None:
-    """Re-raise an exception from a signal handler, such as a request timeout, so it is not blamed on the value."""
+    """Re-raise an exception from a signal handler, such as a request timeout, so it is not blamed on the value.
+
+    A signal handler can raise in the middle of any code, including an encoder. Its exception is recognized by the
+    handler's frame in the traceback.
+    """
     if isinstance(error, InvalidValueError | msgspec.MsgspecError):
         return  # These are routine when a value needs type tags, and listing the handlers is slow.
     handlers = {getattr(signal.getsignal(number), "__code__", None) for number in signal.valid_signals()}

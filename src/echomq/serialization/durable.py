@@ -1,6 +1,11 @@
 """Serialize the results of `ctx.step`, the values of signals, and the chunks of output that a task streams.
 
-All are JSON with type tags (see `tags.py`), because a later release of the application may read them days afterwards.
+A *step* is a function call inside a task whose result is stored, so that a later attempt of the job reads the result
+instead of repeating the call. A *signal* is a value that is sent to a job, which can wait for it.
+
+A later release of the application may read these values days afterwards. They are therefore all JSON with *type tags*,
+such as `{"$echomq": "uuid", "value": "..."}`, which name the types that JSON lacks (see `tags.py`). A *record* is a
+dataclass, a struct, a pydantic model or a similar class with declared fields.
 """
 
 import json
@@ -28,6 +33,7 @@ from echomq.serialization.secrets import NOT_A_PARAMETER, has_secret
 from echomq.serialization.tags import UNCHECKED_TAG, RegisteredType, TypeRegistry, has_structure, tagged
 from echomq.serialization.values import ValueCodec
 
+# The bytes before the value in `{"$echomq":"unchecked","value":...}` and `{"$echomq":"error","value":...}`.
 _UNCHECKED_PREFIX: Final = msgspec.json.encode(tagged(UNCHECKED_TAG, 0)).removesuffix(b"0}")
 _LOST_PREFIX: Final = msgspec.json.encode(tagged("error", 0)).removesuffix(b"0}")
 
@@ -40,15 +46,15 @@ class LostResultError(InvalidValueError):
 
 
 class ResultOf(NamedTuple):
-    """Marks an annotation as that of a step's result, for which `codec_for` returns a `StepCodec`."""
+    """Wraps the annotation of a step's result, so that `codec_for` returns a `StepCodec` for it."""
 
     hint: Any
 
 
 class _LoadedTypes(TypeRegistry):
-    """Treats each enum and record class that its module exposes as registered under `module:qualname`.
+    """A registry in which each enum or record class that its module exposes counts as registered, as `module:qualname`.
 
-    A stored name only selects among such classes that the process has loaded. Nothing is imported.
+    A stored name can only select a class that this process has already loaded, so stored data never causes an import.
     """
 
     __slots__ = ()
@@ -93,11 +99,12 @@ class StepCodec(ValueCodec):
 
     def __init__(self, hint: object, types: TypeRegistry) -> None:
         super().__init__(hint, "json", types, dicts_as_records=True)
+        # Two fallbacks, which both know classes by name. `_named` applies the annotation, and `_untyped` does not.
         self._named = ValueCodec(hint, "json", _LoadedTypes(types), dicts_as_records=True)
         self._untyped = self_describing_codec(types)
 
     def encode(self, value: object, *, with_tags: bool = True) -> bytes:
-        """Serialize a result. Any problem with it is raised by `decode`, in every attempt."""
+        """Serialize a result without raising. `decode` raises any problem instead, in this and every later attempt."""
         try:
             if self.hint in (Any, object):
                 return self._untyped.encode(value, with_tags=with_tags)
@@ -113,11 +120,14 @@ class StepCodec(ValueCodec):
         encoded = bytes(encoded)
         if encoded.startswith(_LOST_PREFIX):
             raise LostResultError(str(self._untyped.decode(encoded[len(_LOST_PREFIX) : -1])))
-        if encoded.startswith(_UNCHECKED_PREFIX):  # Decoding alone would convert it, and could drop parts of it.
+        # The value did not match the annotation when it was stored. Decoding it directly would convert it, and could
+        # drop parts of it. Encoding it again first raises unless the current annotation preserves the value.
+        if encoded.startswith(_UNCHECKED_PREFIX):
             return self._named.decode(self._named.encode(self._untyped.decode(encoded), with_tags=True))
         try:
             return super().decode(encoded)
         except UnknownNameError:
+            # The value may have been stored with class names, before the function had a return annotation.
             return self._named.decode(encoded)
 
 
@@ -140,7 +150,7 @@ def return_hint(function: Callable[..., object]) -> ResultOf:
 
 @lru_cache(maxsize=1024)
 def codec_for(hint: Any, types: TypeRegistry) -> ValueCodec:
-    """Return the codec for an annotation. One that names no definite type, such as a type variable, counts as `Any`.
+    """Return the codec for an annotation. An indefinite type, such as a type variable, counts as `Any`.
 
     Raises:
         UnregisteredTypeError: Values of this type cannot be serialized.

@@ -2,11 +2,17 @@
 
     {"$echomq":"encrypted","value":"<key id>:<base64 of nonce, tag and ciphertext>"}
 
-A ciphertext is only valid for its *field*, such as `result`, and for its *owner*, the id of a job. One that has no
-owner is valid for every job, which is for the few values that the server itself copies to other jobs.
+With encryption on, clients and workers encrypt values such as arguments and results before they reach the server.
+A ciphertext is only valid for its *field*, such as `result`, and for its *owner*, the id of a job. Someone with access
+to the server therefore cannot copy it to another field or job. A ciphertext without an owner is valid for every job.
+That is meant for the few values that the server itself copies to other jobs.
 
 Decrypting never raises, so that a listing can show the rest of a job. A value whose key is missing stays as it is, and
-one that was altered or copied becomes `ALTERED`. Code that needs the value calls `check_decrypted`.
+a value that was altered or copied becomes `ALTERED`. Code that needs the value calls `check_decrypted`.
+
+The setting is a list such as `<new key>,<old key>,hash:<secret>`. The hash secret disguises names that the server must
+compare, such as unique keys. The entry `none` stands for plain data, and is listed while encryption is being turned on
+or off. If `none` comes first, the process reads encrypted data but writes plain data.
 """
 
 import hmac
@@ -63,7 +69,7 @@ class Keyring:
         encrypts: Whether new data is encrypted.
         lists_plaintext: Whether `none` is among the keys, because encryption is being turned on or off.
         expects_encryption: Whether there are keys without `none`, so that no process should write plain data.
-        plain_reads: How often `report_plain` has found such data all the same.
+        plain_reads: How often `report_plain` has found plain data although `expects_encryption` is set.
     """
 
     __slots__ = (
@@ -127,8 +133,8 @@ class Keyring:
         """Hash the digest of a value such as a unique key with a secret, so that nobody can test guesses against it.
 
         Rotating the encryption keys does not change the result. While encryption is being turned on or off, some
-        processes send the digest and others its hash. This then returns both, as `<preferred>+<other>`, which the
-        scripts treat as one key.
+        processes send the digest and others its hash. In that case, this returns both as `<preferred>+<other>`, and the
+        server's scripts treat the pair as one key.
         """
         if not self.key_ids:
             return digest
@@ -172,6 +178,7 @@ class Keyring:
 
         With `is_repeatable`, equal data gives equal ciphertexts, which can therefore be compared.
         """
+        # The plaintext is `<owner>\0<data>\x80`, padded with zeros to a multiple of `step` to hide its exact length.
         key_id, plain = self.key_ids[0], b"%b\0%b\x80" % (owner, data)
         step = max(_MIN_PADDING_STEP, 1 << len(plain).bit_length() >> _LENGTH_BITS)
         nonce = bytes(_NONCE_BYTES) if is_repeatable else secrets.token_bytes(_NONCE_BYTES)
@@ -191,11 +198,12 @@ class Keyring:
             plain = cipher.decrypt(data[_NONCE_BYTES:], [b"echomq " + field, data[:_NONCE_BYTES]])
         except Exception:  # The library's own class is only imported if there are keys.
             return ALTERED
+        # Split `<owner>\0<data>\x80<padding>`, and check the owner.
         end = plain.find(0)
         return plain[end + 1 : plain.rfind(0x80)] if owner is None or plain[:end] in (owner, NO_OWNER) else ALTERED
 
     def transfer(self, ciphertext: str, field: bytes, owner: bytes, new_owner: bytes) -> str:
-        """Return a ciphertext for another job, or raise `MissingKeyError`. An invalid one stays invalid."""
+        """Encrypt a value again for another job, or raise `MissingKeyError`. An invalid ciphertext stays invalid."""
         if isinstance(opened := self.open(ciphertext, field, owner), bytes):
             return self.seal(opened, field, new_owner)
         if isinstance(error := undecrypted_error(None, opened, "job"), MissingKeyError):
@@ -219,13 +227,17 @@ def is_encrypted(stored: bytes) -> bool:
 
 
 def escape_marker(json: bytes) -> bytes:
-    """Return equal JSON in which nothing looks like an encrypted value. JSON with type tags does not need this."""
+    """Return equal JSON in which nothing looks like an encrypted value, by adding a space after the opening brace.
+
+    `decrypt` searches for `MARKER`, which a user's own data could contain. JSON with type tags does not need this.
+    """
     return json.replace(MARKER, b"{ " + MARKER[1:])
 
 
 def check_decrypted(task: str | None, value: bytes, kind: str) -> bytes:
     """Return a value that `Keyring.decrypt` has returned, or raise `MissingKeyError` or `DecodeError`."""
     if value.startswith(MARKER):
+        # The nine bytes after the marker are the key id and its colon.
         raise undecrypted_error(task, value[len(MARKER) : len(MARKER) + 9].decode(errors="replace"), kind)
     return value
 

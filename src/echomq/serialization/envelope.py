@@ -2,9 +2,15 @@
 
     {"task": "shop.welcome", "args": {"user_id": 42}}
 
-The same map can be written in msgpack; the first byte identifies the format. The arguments stay undecoded until the
-task, and therefore their types, are known. Large ones may be compressed, and they and the headers may be encrypted,
-which leaves the other fields readable.
+Producers write envelopes with `EnvelopeWriter`. Workers and tools read them with `decode_envelope`. The same map can be
+written in msgpack; the first byte identifies the format. The arguments stay undecoded until the task, and therefore
+their types, are known.
+
+Large arguments may be compressed. With encryption on, the arguments and headers are replaced by one ciphertext, and the
+other fields stay readable. The ciphertext is only valid for its *owner*, the id of the job.
+
+A *node* is a job that belongs to a workflow. A schedule stores one envelope for all of its jobs, and a job's *tick* is
+the time for which the schedule has fired. The job's *row* is the hash in which the server stores it.
 """
 
 import zlib
@@ -77,7 +83,8 @@ class NodeLink(msgspec.Struct, frozen=True, omit_defaults=True):
         node: The index of the job's workflow node.
         shard: The shard of that queue.
         inputs: The arguments that other nodes supply, by stored name.
-        previous: A list at the very end of the payload, where the server may insert the only dependency's result.
+        previous: For a node with one dependency, an empty list into which the server may insert that dependency's
+            result, which saves the worker a read. It must be at the very end of the payload.
     """
 
     id: Annotated[str, Meta(pattern="^JOB[0-9A-Za-z]{11}$")]
@@ -100,7 +107,11 @@ class _CompressedValue(msgspec.Struct, tag_field="$echomq", tag="$compressed"):
 
 
 class _CompressedArguments(msgspec.Struct):
-    """The `args` of a compressed job. A worker that cannot decompress sees an unknown argument, and defers the job."""
+    """The `args` of a compressed job.
+
+    They look like one argument named `$compressed`. A worker that does not support compression therefore sees an
+    unknown argument, and defers the job.
+    """
 
     compressed: _CompressedValue = msgspec.field(name="$compressed")
 
@@ -112,8 +123,9 @@ class Envelope(msgspec.Struct, frozen=True, kw_only=True, gc=False):
         task: The task name.
         args: The arguments, still encoded.
         encrypted: The ciphertext of `args` and `headers`, which are then null, except for echomq's own headers.
-        unauthenticated: Added to a plain envelope by a reader that expects encryption. It is encrypted along with the
-            arguments, so a process that rewrites a forged payload does not make it authentic.
+        unauthenticated: Set by a reader that expects encryption but finds a plain envelope, which may be forged. If the
+            payload is stored again, this flag is encrypted along with the arguments.
+            Rewriting a forged payload therefore does not make it authentic.
         v: The version of the task's argument schema.
         by_name: Whether the producer only knew the name of the task, and so could not know its `limit` option.
         compression: The format of the arguments, if they are compressed.
@@ -122,7 +134,8 @@ class Envelope(msgspec.Struct, frozen=True, kw_only=True, gc=False):
         expires_in_ms: For the job of a schedule, the deadline for starting it, counted from its tick.
         timeout_ms: Overrides the task's timeout.
         grace_ms: Overrides the time from the task's timeout to its hard timeout.
-        max_attempts: A copy of the job's attempt limit, which a claim does not return. The server enforces the row's.
+        max_attempts: A copy of the job's attempt limit for the worker, because a claim does not return the limit. The
+            server enforces the limit in the row.
         priority: A copy of the priority that the job was enqueued with, which a rerun takes from the history.
         delay_ms: A copy of the delay that the job was enqueued with, which does not count as wait time.
         due_at: Likewise, a copy of the time that the job was scheduled for, in Unix milliseconds.
@@ -240,13 +253,20 @@ _READABLE_FIELDS: Final = frozenset(
 
 
 def _payload_field(envelope: Envelope, encoding: Encoding) -> bytes:
-    """Return the field of an envelope. It includes the workflow, whose `inputs` grant access to other jobs' results."""
+    """Return the field name that an envelope's ciphertext is bound to. Under any other name, decryption fails.
+
+    The name includes the task and the workflow link. The link stays readable, but its `inputs` grant access to other
+    jobs' results, so it must not be forged. `previous` is left out because the server changes it.
+    """
     link = envelope.workflow and msgspec.json.encode(msgspec.structs.replace(envelope.workflow, previous=None))
     return b"payload%b %b %b" % (link or b"", encoding.encode(), envelope.task.encode())
 
 
 def encrypt_payload(keyring: Keyring, payload: bytes, owner: bytes, *, is_repeatable: bool = False) -> bytes:
-    """Encrypt the arguments, headers and unknown keys of an envelope, or all of another payload. See `Keyring.seal`."""
+    """Encrypt the arguments, headers and unknown keys of an envelope. See `Keyring.seal`.
+
+    A payload that is not an envelope is encrypted as a whole.
+    """
     try:
         envelope, encoding = decode_envelope(payload)
         fields: dict[str, object] = {**split_map(encoding, payload)}
@@ -275,12 +295,16 @@ def decrypt_payload(keyring: Keyring, payload: bytes, owner: bytes) -> bytes:
         envelope, encoding = decode_envelope(payload)
         fields: dict[str, object] = {**split_map(encoding, payload)}
     except (DecodeError, msgspec.DecodeError, UnicodeError):
-        # Decrypting a part could turn it into a valid envelope, with plain data in a field that stays readable.
+        # This is not an envelope, so only decrypt it if it is one ciphertext as a whole. Decrypting a part could turn a
+        # forged payload into a valid envelope, with the plain data in a field that stays readable.
         return keyring.decrypt(payload, b"payload", owner) if is_encrypted(payload) else payload
     if envelope.encrypted is None:
         return encode(encoding, {**fields, "unauthenticated": True}) if keyring.expects_encryption else payload
     if keyring.expects_encryption and (link := envelope.workflow) and link.previous:
-        fields["workflow"] = msgspec.structs.replace(link, previous=[])  # Reading it from the workflow checks it.
+        # The ciphertext does not cover the result that the server has inserted. Drop that result, so that the worker
+        # reads it from the workflow, which authenticates it.
+        fields["workflow"] = msgspec.structs.replace(link, previous=[])
+    # A string means that decryption has failed. It stays in `encrypted`, so that `Envelope.arguments` raises.
     if isinstance(opened := keyring.open(envelope.encrypted, _payload_field(envelope, encoding), owner), str):
         return encode(encoding, {**fields, "encrypted": opened})
     del fields["encrypted"]
@@ -299,7 +323,7 @@ def _readable_headers(envelope: Envelope) -> dict[str, str]:
 
 
 def transfer_payload(keyring: Keyring, payload: bytes, owner: bytes, new_owner: bytes) -> bytes:
-    """Return a stored payload for another job. See `Keyring.transfer`."""
+    """Encrypt a stored payload again for another job, such as the copy of a moved job. See `Keyring.transfer`."""
     if is_encrypted(payload):
         return replace_ciphertexts(payload, lambda text: keyring.transfer(text, b"payload", owner, new_owner))
     try:

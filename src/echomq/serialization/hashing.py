@@ -1,8 +1,11 @@
 """Protect decoding from hash flooding: a payload whose set or dict keys collide, so that it takes quadratic time.
 
-Python only randomizes the hashes of strings and bytes. Counting equal hashes would not be enough, because distinct ones
-can be made to probe the same slots. The keys are therefore inserted into a scratch table, within a budget of CPU time
-that is many times what ordinary keys need.
+Python only randomizes the hashes of strings and bytes. Whoever controls a task's arguments could therefore send, say, a
+`set[int]` whose items all collide, and block a worker. The codecs run these checks before they build a set or dict.
+
+Counting equal hashes would not be enough, because distinct hashes can be made to probe the same slots of the table. The
+keys are therefore inserted into a scratch table, within a budget of CPU time that is many times what ordinary keys
+need. A value that exceeds the budget is rejected.
 """
 
 import re
@@ -29,6 +32,7 @@ _BUDGET_PER_HASH: Final = 20
 
 _ARRAY_MARKERS: Final = {"json": frozenset(b"["), "msgpack": frozenset([*range(0x90, 0xA0), 0xDC, 0xDD])}
 _MAP_MARKERS: Final = {"json": frozenset(b"{"), "msgpack": frozenset([*range(0x80, 0x90), 0xDE, 0xDF])}
+# The first bytes of msgpack's map 16 and map 32. Any other map has at most 15 keys.
 _find_large_map: Final = re.compile(rb"[\xde\xdf]").search
 
 
@@ -52,7 +56,9 @@ def decode_untyped(encoded: bytes | Raw, encoding: Encoding) -> Any:
 class KeyChecker:
     """Applies `check_keys` to the sets and dicts that msgspec would build, before it does.
 
-    Every array and map is checked as each kind of set and dict that `find_key_hints` has found in the annotation.
+    `key_hints` comes from `find_key_hints`. It lists the key type of each set and dict in the annotation, and whether
+    that is a dict. The checker does not track which part of the data belongs to which part of the annotation. It tries
+    every array as each of those sets, and every map as each of those dicts.
 
     Attributes:
         has_typed_keys: Whether the annotation has a set or dict whose keys may be slow.
@@ -71,7 +77,9 @@ class KeyChecker:
     def check_encoded(self, encoded: bytes | Raw) -> None:
         """Check a value that is about to be decoded."""
         if self._encoding == "msgpack":
-            msgspec.msgpack.decode(encoded, type=Raw)  # msgspec allocates an array of any length that a header claims.
+            # msgspec allocates an array of any length that a header claims. Skipping over the data first rejects a
+            # false length without allocating.
+            msgspec.msgpack.decode(encoded, type=Raw)
         if len(encoded) >= MIN_CHECKED_BYTES and (
             self.has_typed_keys or (self._encoding == "msgpack" and _find_large_map(encoded))
         ):
@@ -100,6 +108,7 @@ class KeyChecker:
             if len(part) >= MIN_CHECKED_BYTES:
                 self._check_encoded(part, depth + 1)
         keys = parts[::2] if is_map else parts
+        # Unlike JSON, msgpack allows keys of any type, so even a map without an annotation can have colliding keys.
         if is_map and self._encoding == "msgpack":
             _check_readable(keys, _decode_msgpack_key, for_dict=True)
         for hint, for_dict in self._key_hints:
@@ -122,13 +131,15 @@ def _split_map(encoded: bytes | Raw, encoding: Encoding) -> list[Raw]:
         pairs = msgspec.json.decode(encoded, type=dict[_Key, Raw], dec_hook=_Key)
         return [part for key, value in pairs.items() for part in (key.encoded, value)]
     view = memoryview(encoded)
+    # Replace the map's header with that of an array of twice the length (0xDD). The header of a map 16 (0xDE) has 3
+    # bytes and that of a map 32 (0xDF) has 5. A smaller map has its length in the low bits of its only header byte.
     start = {0xDE: 3, 0xDF: 5}.get(view[0], 1)
     length = int.from_bytes(view[1:start]) if start > 1 else view[0] & 0x0F
     return msgspec.msgpack.decode(b"\xdd" + (2 * length).to_bytes(4) + view[start:], type=list[Raw])
 
 
 def _decode_msgpack_key(key: Raw) -> object:
-    """Decode a key inside a map, where an array becomes a tuple."""
+    """Decode a key as msgspec would inside a map, where an array becomes a tuple. The bytes form `{key: None}`."""
     return next(iter(msgspec.msgpack.decode(b"\x81%b\xc0" % key)))
 
 
@@ -144,6 +155,7 @@ def _check_readable(items: Iterable[Any], read: Callable[[Any], object], *, for_
 
 def _is_slow(keys: Sequence[object], *, for_dict: bool) -> bool:
     started_s = thread_time()
+    # Time the hashing alone, so that keys which are merely expensive to hash get a larger budget.
     max(map(hash, keys))
     hashed_s = thread_time()
     deadline_s = hashed_s + _BASE_BUDGET_S + _BUDGET_PER_KEY_S * len(keys) + _BUDGET_PER_HASH * (hashed_s - started_s)

@@ -2,6 +2,10 @@
 
 Supported types are those that msgspec knows, plus pydantic models, paths, job ids, subclasses of scalars, `Iterable`,
 arbitrary unions and the types that the application registers.
+
+A *hint* is the annotation of a task's parameter or result. It goes through three steps before any job uses it.
+`resolve_hints` evaluates it, since it may be a string. `check_hint` rejects a type that cannot be serialized, with
+advice for the developer. `adapt_hint` rewrites it into a form that msgspec can decode.
 """
 
 import collections.abc
@@ -66,7 +70,7 @@ _RECORD_TYPES: Final = (StructType, DataclassType, TypedDictType)
 _DATE_CLASSES: Final[tuple[Any, ...]] = (RealClasses.date, RealClasses.datetime)
 # Platform-specific classes such as WindowsPath might not be usable on the worker.
 _EXTRA_CLASSES: Final = (object, Path, PurePath, JobId, *_DATE_CLASSES)
-# Linters move these imports under `if TYPE_CHECKING`.
+# Linters move imports such as `Sequence` under `if TYPE_CHECKING`, so supply these names if a module lacks them.
 _STANDARD_NAMES: Final = {
     name: getattr(module, name) for module in (typing, collections.abc) for name in module.__all__
 }
@@ -103,7 +107,10 @@ class UnregisteredTypeError(UnsupportedHintError):
 
 
 class OneOf(type):
-    """Stands in for a union or a registered class that msgspec cannot decode, so that it calls the decode hook."""
+    """Stands in for a union or a registered class that msgspec cannot decode.
+
+    msgspec sees an unknown class and calls the decode hook in `values.py`, which tries each of the `members`.
+    """
 
     members: tuple[Any, ...]
 
@@ -112,7 +119,10 @@ class OneOf(type):
 
 
 class _Undefined(type):
-    """Stands in for a name that is not defined at runtime, in any expression that an annotation can contain."""
+    """Stands in for a name that is not defined at runtime, such as one that is only imported for type checkers.
+
+    Attribute access, subscripts and calls return the stand-in itself, so that `np.ndarray[int]` can be evaluated too.
+    """
 
     def __getattr__(cls, name: str) -> "_Undefined":
         if name.startswith("_"):
@@ -254,7 +264,10 @@ def walk_types(root: Type) -> Iterator[Type]:
 
 
 def find_key_hints(hint: object) -> Iterator[tuple[Any, bool]]:
-    """Yield the key type of each set and dict in an annotation unless it is `str`, and whether it is a dict."""
+    """Yield the key type of each set and dict in an annotation unless it is `str`, and whether it is a dict.
+
+    `hashing.py` checks such keys for hash collisions, which a payload could use to make decoding slow.
+    """
     for part in walk_types(type_info(hint)):
         if isinstance(part, CustomType) and isinstance(part.cls, OneOf):
             for member in part.cls.members:
@@ -349,6 +362,7 @@ def resolve_hint(
     # Resolve one annotation at a time so that the error can name the parameter.
     holder = types.SimpleNamespace(__annotations__={parameter: hint})
     missing: dict[str, object] = {}
+    # Each `NameError` reveals one undefined name. Supply a value for it and try again.
     while True:
         try:
             return typing.get_type_hints(holder, namespace, missing, include_extras=True)[parameter]

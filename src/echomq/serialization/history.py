@@ -1,7 +1,10 @@
 """Encode the history: the records of completed jobs and failed attempts that the dashboard and the CLI show.
 
-A worker stores the jobs that it acknowledges together as one *batch*, the msgpack array `[worker, time, [job, ...]]`. A
-job's failed attempts and its *journal* (its durable steps and signals) are compressed lists within its entry. See
+A job is deleted from its queue when it completes, so the history keeps a summary. A worker stores the jobs that it
+acknowledges together as one *batch*, the msgpack array `[worker, time, [job, ...]]`. Each job is a `StoredCompletion`.
+
+Two parts of a job's entry are compressed lists: its failed attempts, and its *journal*. The journal has a `Record` for
+each durable step (a call whose result the job has saved) and each signal (a value that was sent to the job). See
 docs/protocol/history.md.
 """
 
@@ -70,7 +73,7 @@ _decode_records: Final = msgspec.msgpack.Decoder(list[Record]).decode
 _decode_attempts: Final = msgspec.msgpack.Decoder(list[StoredAttempt]).decode
 
 encode_batch: Final[Callable[[tuple[str, float, Sequence[StoredCompletion]]], bytes]] = _encode
-"""Encodes a worker, a Unix time, and completed jobs whose times are in seconds since then."""
+"""Encodes a batch: the worker, a Unix time, and the completed jobs, whose times are seconds since that Unix time."""
 
 
 def decrypt_batch(keyring: Keyring, records: bytes) -> bytes:
@@ -89,7 +92,7 @@ def decrypt_batch(keyring: Keyring, records: bytes) -> bytes:
 
 
 def filter_batch(records: bytes, job_ids: Container[bytes]) -> bytes:
-    """Return a batch with only these jobs, whose values stay as they are. One in an unknown format is unchanged."""
+    """Return a batch with only these jobs, whose values stay as they are. A batch in an unknown format is unchanged."""
     with suppress(msgspec.DecodeError, ValueError):
         worker, origin_s, jobs = _decode_batch(records)
         if len(kept := [job for job in jobs if job[0] in job_ids]) < len(jobs):
@@ -103,7 +106,8 @@ def decode_completions(batch: HistoryBatch) -> Iterator[tuple[JobId, CompletedJo
         worker, origin_s, jobs = _decode_batch(batch.records)
     except (msgspec.DecodeError, ValueError):
         return
-    # If two attempts of a job share a batch, only the later one can have been accepted.
+    # If two attempts of a job share a batch, the server can only have accepted the later attempt. Sorting by fencing
+    # token (`job[1]`) makes that attempt the one that is kept for the job's id (`job[0]`).
     by_id = {job[0]: job for job in sorted(jobs, key=lambda job: job[1])}
     for job_id in reversed(batch.job_ids):
         if (job := by_id.get(job_id.encode())) is not None:
@@ -115,14 +119,17 @@ def decode_completions(batch: HistoryBatch) -> Iterator[tuple[JobId, CompletedJo
 def encode_journal(
     records: Iterable[Record], *, max_bytes: int, has_values: bool, has_checkpoint: bool = False
 ) -> bytes:
-    """Encode as many of a job's latest records as fit, without their large values.
+    """Encode as many of a job's latest records as fit in `max_bytes`, without their large values.
 
-    A rerun from a step relies on this to tell what is missing: a record by a gap in the numbers, and a value by being
-    empty. A checkpoint is only noted.
+    An operator can run a completed job again from one of its steps, which needs the earlier results. Such a rerun has
+    to know what was left out here. A missing record leaves a gap in the records' numbers, and a missing value is empty.
+    If the job has saved a checkpoint, only that fact is recorded.
     """
 
     def shorten(record: Record) -> Record:
-        if record.kind is RecordKind.CURSOR and record.value:  # An empty value would mean that the iteration has ended.
+        # A cursor is the position of a resumable loop. An empty cursor would mean that the loop has ended, so store a
+        # placeholder instead.
+        if record.kind is RecordKind.CURSOR and record.value:
             return msgspec.structs.replace(record, value=b"null")
         is_kept = len(record.value) <= _MAX_STEP_VALUE_BYTES and (has_values or record.kind is RecordKind.RECEIVED)
         return record if is_kept and record.kind.is_listed else msgspec.structs.replace(record, value=b"")
@@ -155,7 +162,10 @@ def add_failure(failures: bytes | None, attempt: StoredAttempt) -> bytes:
 
 
 def add_lost_attempts(failures: bytes, lost: bytes | None) -> bytes:
-    """Add the attempts that a row lists as `lost` to its encoded failures, unless they are recorded already."""
+    """Add the attempts that ended in a crash to a job's encoded failures, unless they are recorded already.
+
+    No worker was left to report such an attempt, so the server lists its number in the job's `lost` field.
+    """
     if lost:
         recorded = {attempt.number for attempt in decode_failures(failures)}
         for number in sorted({*map(int, re.findall(rb"[0-9]{1,15}", lost))} - recorded):

@@ -1,8 +1,9 @@
 """Convert pydantic models to and from their fields. Pydantic is detected by duck typing and never imported.
 
 A model remembers which fields were set explicitly, and code such as `model_dump(exclude_unset=True)` depends on that.
-Unset fields are therefore left out, and get their defaults again when the model is loaded. If that would not restore
-the value, as with `default_factory=uuid4`, the field is stored and listed as unset.
+Unset fields are therefore left out when a model is serialized as a task's argument or result, and get their defaults
+again when the model is loaded. If that would not restore the value, as with `default_factory=uuid4`, the field is
+stored anyway. Its path is then listed in `ModelFields.unset`, so that loading can mark the field as unset again.
 """
 
 import sys
@@ -16,6 +17,7 @@ from echomq.serialization.codecs import SCALAR_TYPES, InvalidValueError, Unknown
 
 # The base classes behind `Field(gt=0)`, `PositiveInt` and similar constraints.
 _CONSTRAINT_BASES: Final = {("annotated_types", "BaseMetadata"), ("annotated_types", "GroupedMetadata")}
+# Pydantic's errors for data that another release of the application may accept, such as a new member of an enum.
 _UNKNOWN_NAME_ERRORS: Final = frozenset({"enum", "literal_error", "extra_forbidden", "missing", "union_tag_invalid"})
 
 
@@ -49,6 +51,7 @@ def dump_model(model: Any, mode: Literal["json", "python"]) -> object:
     """Return a model's fields, either as JSON values or as the Python objects that it holds."""
     unset = list(_find_unset_to_store(model, []))
     if unset:
+        # Mark these fields as set, on a copy, so that `exclude_unset` does not leave them out.
         model = model.model_copy(deep=True)
         for *parents, name in unset:
             _follow(model, parents).model_fields_set.add(name)
@@ -58,7 +61,8 @@ def dump_model(model: Any, mode: Literal["json", "python"]) -> object:
 
 def dump_set_fields(model: Any, mode: Literal["json", "python"]) -> object:
     """Like `dump_model`, but leave out every field that is unset."""
-    # An alias may apply to writing or to reading only, so the fallback mode uses the field names.
+    # A model's JSON form uses its aliases. But an alias may apply only to writing or only to reading, so the fallback
+    # mode, "python", uses the field names if pydantic can read those.
     by_alias = mode == "json" or not _by_name(type(model))
     return model.model_dump(mode=mode, by_alias=by_alias, round_trip=True, exclude_unset=True, warnings=False)
 
@@ -128,7 +132,8 @@ def _find_unset_to_store(value: Any, path: list[Any]) -> Iterator[list[Any]]:
 
 def _is_restored_by_default(field: Any, value: object) -> bool:
     if typing.get_origin(field.annotation) is Literal:
-        return False  # It may be the discriminator of a union.
+        # A literal may be the discriminator of a union, which pydantic needs in order to choose the model.
+        return False
     if field.default_factory is not None:
         return field.default_factory in (list, dict, set) and not value
     return bool(value is field.default or value == field.default)

@@ -6,7 +6,9 @@ never sent. The method still has to run, because it may check the fields or set 
 
 Neither msgspec nor pydantic reveals the fields before that method runs. The functions here therefore compare the
 decoded value with the stored data, and convert again whatever differs. In this module, `stored` is that data, decoded
-without an annotation.
+without an annotation. A *record* is a dataclass, an attrs class, a struct or a model.
+
+`values.py` calls `restore_fields` for what msgspec has decoded, and `restore_model_fields` for a pydantic model.
 """
 
 import sys
@@ -132,7 +134,10 @@ def _select_member(part: info.Type, stored: object) -> info.Type:
 
 
 def _has_form_of(part: info.Type, stored: Any) -> bool:
-    """A union has at most one map type and one array type, apart from structs, which are then told apart by a tag."""
+    """Return whether stored data belongs to this member of a union.
+
+    msgspec allows at most one map type and one array type in a union. Only structs can repeat, and they have tags.
+    """
     if not isinstance(part, info.StructType):
         return isinstance(part, _MAP_TYPES if isinstance(stored, dict) else _ARRAY_TYPES) and _is_container(stored)
     if part.array_like:
@@ -163,9 +168,10 @@ def _read_children(stored: Any, part: info.Type, read: Callable[[object, info.Ty
 
 
 def _stored_fields(record: Any, stored: Any) -> Iterable[tuple[Any, info.Field]]:
-    """Return each field of a record type that is stored, after its key or index. An old job lacks the newer fields."""
+    """Return a pair of key or index and field for each field that is stored. An old job lacks the newer fields."""
     if isinstance(stored, dict):
         return ((field.encode_name, field) for field in record.fields if field.encode_name in stored)
+    # A struct that is stored as an array has its tag, if any, at index 0.
     first = 0 if getattr(record, "tag", None) is None else 1
     return zip(range(first, len(stored)), record.fields, strict=False)
 
@@ -199,7 +205,7 @@ def _contains_post_init(model_class: Any) -> bool:
 
 
 def _is_dumped_as(model: Any, stored: object) -> bool:
-    """`dump_model` stores JSON values if they can represent the model, and Python objects otherwise."""
+    """Return whether the model would be stored in the same way again, in either of the modes of `dump_model`."""
     with suppress(ValueError):
         if dump_set_fields(model, "json") == stored:
             return True
@@ -209,7 +215,10 @@ def _is_dumped_as(model: Any, stored: object) -> bool:
 
 
 def _restore_nested(value: Any, stored: Any, model_class: Any) -> None:
-    """`model_class` is the nearest enclosing model, whose configuration also applies to a dataclass inside it."""
+    """Walk a value and its stored data together, and reset the fields that differ.
+
+    `model_class` is the nearest enclosing model, whose configuration also applies to a dataclass inside it.
+    """
     cls: Any = type(value)
     if is_pydantic_model(cls) or is_dataclass(cls):
         model_class = cls if is_pydantic_model(cls) else model_class
@@ -269,7 +278,10 @@ def _model_validator_modes(cls: Any) -> set[str]:
 
 @lru_cache(maxsize=1024)
 def _field_adapter(cls: Any, name: str, model_class: Any) -> Any:
-    """Return a validator for a list of values of one field. Without the list, a model would refuse a configuration."""
+    """Return a validator for one field, whose value has to be wrapped in a list.
+
+    The list is needed because `TypeAdapter` refuses a `config` if the type itself is a model.
+    """
     _, annotation = _fields_without_validator(cls)[name]
     return sys.modules["pydantic"].TypeAdapter(list[annotation], config=model_class.model_config)  # type: ignore[valid-type]
 

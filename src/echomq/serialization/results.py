@@ -30,7 +30,7 @@ _NUMBER_TYPES: Final = frozenset({int, float})
 
 
 class ResultCodec:
-    """Encodes and decodes the results of one task. With `warn`, it accepts values of the wrong type.
+    """Encodes and decodes the results of one task. With `warn`, a value of the wrong type only causes a warning.
 
     Attributes:
         is_untyped: Whether the return annotation is missing or `Any`.
@@ -70,7 +70,8 @@ class ResultCodec:
     def encode(self, value: object, *, is_workflow_node: bool = False) -> bytes:
         """Serialize a result. Raises `InvalidResultError` if that fails or the value does not match the annotation.
 
-        The result of a workflow node is read with the annotations of later nodes, so it describes its own types.
+        If the job is a node of a workflow, later tasks read its result with their own annotations. The result is then
+        written with type tags (see `tags.py`), so that it does not depend on this task's annotation.
         """
         if type(value) is bool and bool not in self._scalars and self._scalars & _NUMBER_TYPES:
             value = int(value)  # Type checkers accept bool as int; msgspec does not.
@@ -84,7 +85,10 @@ class ResultCodec:
         return encoded if self._encoding == "json" else _MSGPACK_PREFIX + encoded
 
     def encode_error(self, error: InvalidResultError) -> bytes:
-        """Return a stand-in for a result that cannot be stored. Decoding it raises the error again."""
+        """Return a stand-in for a result that cannot be stored. Decoding it raises the error again.
+
+        The worker stores this if it completes the job anyway, such as for a task without a return annotation.
+        """
         return encode("json", tagged("error", error.reason))
 
     def check_awaited(self, value: object) -> None:
@@ -146,7 +150,10 @@ def decode_stored_result(encoded: bytes) -> Any:
 
 
 def result_as_argument(task: str | None, encoded: bytes, encoding: Encoding) -> msgspec.Raw:
-    """Return a stored result of `task` in the encoding of another task's arguments, or raise `DecodeError`."""
+    """Return a stored result of `task` in the encoding of another task's arguments, or raise `DecodeError`.
+
+    A workflow uses this to pass one job's result to the next job.
+    """
     if check_decrypted(task, encoded, "result").startswith(_ERROR_PREFIX):
         raise DecodeError(task, f"the job completed, but it {_read_error(encoded)}", kind="result")
     is_msgpack = encoded[:1] == _MSGPACK_PREFIX

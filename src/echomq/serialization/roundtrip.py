@@ -1,7 +1,11 @@
 """Detect values that serialization would silently change.
 
-`==` alone is too strict for this: it fails for NaN, for datetimes in a DST fold, for classes without `__eq__`, and for
-a tuple that is decoded as the annotated list. It also cannot report where two values differ.
+After encoding an argument or a result, the codecs decode it again and compare the copy with the original. If the two
+differ, the sender gets an error with the path of the difference, instead of the task receiving another value.
+
+`==` alone is too strict for this: it fails for NaN, for datetimes in a DST fold (the hour that repeats when daylight
+saving time ends), for classes without `__eq__`, and for a tuple that is decoded as the annotated list. It also cannot
+report where two values differ.
 """
 
 import math
@@ -72,7 +76,8 @@ def has_partial_equality(cls: Any) -> bool:
     else:
         return False
     code = getattr(cls.__eq__, "__code__", None)
-    return not all(is_compared) or (code is not None and not code.co_filename.startswith("<"))  # Not generated.
+    # A generated `__eq__` has a file name such as `<string>`. Any other file name means that it is handwritten.
+    return not all(is_compared) or (code is not None and not code.co_filename.startswith("<"))
 
 
 class _Comparison(Struct, frozen=True):
@@ -90,6 +95,7 @@ class _Comparison(Struct, frozen=True):
     def check_contents(self, original: Any, decoded: Any) -> None:
         same_type = type(original) is type(decoded)
         are_sequences = isinstance(original, _SEQUENCES) and isinstance(decoded, _SEQUENCES)
+        # A list and a tuple normally count as the same. A named tuple, which has `_fields`, must keep its class.
         must_keep_type = are_sequences and (self.exact_sequences or hasattr(original, "_fields"))
         if are_sequences and (same_type or not must_keep_type):
             if len(original) != len(decoded):
@@ -151,10 +157,12 @@ def _is_equal(original: Any, decoded: Any) -> bool:
     if isinstance(original, datetime | time) and _zone_key(original) != _zone_key(decoded):
         return False
     if isinstance(original, Decimal) and isinstance(decoded, float):
-        return False  # Otherwise 0.5 would be accepted and 0.1 rejected.
+        # Reject every such conversion. Otherwise 0.5, which a float holds exactly, would pass while 0.1 would fail.
+        return False
     if original == decoded:
         return True
     if isinstance(decoded, float) and math.isnan(decoded):
+        # Only NaN differs from itself.
         return bool(original != original)
     if isinstance(original, Decimal) and isinstance(decoded, Decimal):
         return original.is_nan() and decoded.is_nan()

@@ -1,7 +1,9 @@
 """`Secret`: find the parameters that are declared secret, and their values in a job.
 
-Logs, the dashboard and the CLI hide these values. The CLI has no task definitions, so a job's payload lists the path of
-each one: `code` for the argument of that name, or `*.1` for the second positional argument.
+A task declares a secret with an annotation such as `code: Secret[str]`. Logs, the dashboard and the CLI hide the values
+of such parameters. The CLI has no task definitions, so a job's payload lists the *path* of each secret: `code` for
+the argument of that name, or `*.1` for the second positional argument. `redactor_for` reads the values at those paths,
+so that they can also be hidden where they appear in other text, such as an error message.
 """
 
 import inspect
@@ -126,6 +128,7 @@ def read_secrets(payload: bytes | None, declared: Sequence[str] = ()) -> tuple[t
                 declared_names = {path.partition(".")[0] for path in paths}
                 names = stored.keys() if ALL_ARGUMENTS in paths else stored.keys() & declared_names
                 if sum(len(stored[name]) for name in names) > MAX_DISPLAYED_BYTES:
+                    # The secrets are too large to decode. The placeholder tells the redactor that it lacks them.
                     return paths, [UNREAD_SECRET]
                 arguments = {name: decode_stored_value(stored[name], encoding) for name in names}
                 return paths, list_secret_parts(select_secrets(arguments, paths))
@@ -140,7 +143,10 @@ def redactor_for(payload: bytes | None, redactor: Redactor) -> Redactor:
 
 
 def list_secret_parts(value: object) -> list[object]:
-    """Return the single values of a secret, but no more than `SecretValues` needs to see that they are too many."""
+    """Return the single values of a secret, such as the strings in a dict.
+
+    The list ends one past `MAX_SECRET_VALUES`, which is enough for `SecretValues` to see that there are too many.
+    """
     return [*islice(list_parts(value), MAX_SECRET_VALUES + 1)]
 
 
@@ -153,6 +159,7 @@ def list_parts(value: object) -> Iterator[object]:
             continue
         seen[id(part)] = part
         if isinstance(part, Mapping):
+            # The key `$echomq` holds the name of a type, which is not part of the secret.
             stack.extend(item for key, item in part.items() if key != "$echomq")
         elif isinstance(part, list | tuple | set | frozenset):
             stack.extend(part)

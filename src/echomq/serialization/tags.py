@@ -2,6 +2,10 @@
 
     {"$echomq": "uuid", "value": "5f0c1b7e-9d0a-4a57-8a1e-0c6f1f1d2b3c"}
 
+For example, JSON returns a UUID as a string and a tuple as a list, unless an annotation converts them back. In such
+cases, the codecs in `values.py` use `Packer` to *pack* the value into plain data with tags, and to *unpack* it again.
+A *record* is a dataclass, a struct, a pydantic model or a similar class with declared fields.
+
 A tag is looked up in a fixed table and among the types that the application registered, so a payload can never import
 the application's or a library's code. See docs/protocol/envelope.md for the list.
 """
@@ -48,6 +52,7 @@ UNCHECKED_TAG: Final = "unchecked"
 find_tag: Final = re.compile(re.escape(TAG_KEY.encode())).search
 """Searches encoded data for a tag. A match inside a string is harmless, because it only selects the slower decoder."""
 
+# For these classes, `==` notices any change that serialization makes, so `needs_tags` need not look at them.
 _COMPARABLE_CLASSES: Final = frozenset({UUID, RealClasses.date, timedelta, Decimal, bytes})
 _TYPE_NAME: Final = re.compile(r"[\w.-]{1,128}")
 
@@ -177,6 +182,7 @@ class TypeRegistry:
     ) -> None:
         """Register a class, or raise `InvalidOptionError`. See `EchoMQ.register_type`."""
         declaration = Declaration.of(cls)
+        # A class that is declared again, as when its module is reloaded, may replace its earlier registration.
         taken = {
             name: self.by_name[name].cls for name, old in self._declarations.items() if not declaration.replaces(old)
         }
@@ -238,7 +244,10 @@ class Packer:
         self._convert = convert
 
     def needs_tags(self, value: Any) -> bool:
-        """Detect the parts of a value that msgspec would change without making the decoded copy unequal."""
+        """Return whether a value has parts that plain serialization could change without `==` noticing.
+
+        For example, a datetime in `Europe/Berlin` would come back with a fixed offset, and still compare equal.
+        """
         cls: Any = type(value)
         if cls in SCALAR_TYPES or cls in _COMPARABLE_CLASSES:
             return False
@@ -329,6 +338,7 @@ class Packer:
     def _pack_dict(self, value: Mapping[Any, Any]) -> object:
         keys = [self.pack(key) for key in value]
         values = self._pack_items(value.items(), "[{!r:.50}]")
+        # A dict is stored as a list of pairs if it has keys other than strings, or would be mistaken for a tag.
         if all(type(key) is str for key in keys) and TAG_KEY not in keys:
             return dict(zip(keys, values, strict=True))
         return tagged("dict", list(zip(keys, values, strict=True)))
@@ -356,12 +366,13 @@ class Packer:
         if isinstance(value, ModelFields):
             return tagged("model", [self._pack_dict(value), self.pack(value.unset)])
         if isinstance(value, dict):
+            # A multi-value dict, such as Django's `QueryDict`, would silently lose values.
             if hasattr(type(value), "getlist"):
                 problem = f"{type_name(value)} can have several values per key"
                 raise InvalidValueError(f"{problem}. Use `dict(value.items())` or `dict(value.lists())` instead")
             return self._pack_dict(value)
         items = self._pack_items(enumerate(value), "[{}]")
-        # Records are unpacked as dicts, which cannot be in a set.
+        # Records are unpacked as dicts, which cannot be in a set. Store a plain list, which the annotation converts.
         if isinstance(value, set | frozenset) and any(type(item) is dict and TAG_KEY not in item for item in items):
             return items
         return next((tagged(tag, items) for base, tag in _COLLECTION_TAGS if isinstance(value, base)), items)
@@ -378,7 +389,10 @@ class Packer:
         return list(packed.values()) if config.array_like else packed
 
     def _pack_model(self, model: Any) -> object:
-        """Prefer the model's own JSON form, which cannot represent values such as NaN or a UUID in an `Any` field."""
+        """Pack a pydantic model in its own JSON form, or as Python objects with tags if that form would change it.
+
+        The JSON form cannot represent values such as NaN, or a UUID in an `Any` field.
+        """
         try:
             fields = dump_model(model, "json")
             loaded = load_model(type(model), fields)
@@ -391,7 +405,10 @@ class Packer:
 
 
 def _base_value(value: Any) -> object:
-    """Return the plain value behind an enum member, a scalar's subclass or a stand-in, or else the value itself."""
+    """Return the plain value behind an enum member, a subclass of a scalar, a NumPy scalar or a lazy Django string.
+
+    Any other value is returned as it is.
+    """
     cls = type(value)
     if issubclass(cls, Enum):
         return value.value

@@ -1,8 +1,15 @@
 """Serialize one value according to its annotation, and verify that the reader will get the same value.
 
-Most values take the fast route, on which msgspec writes and reads them directly. If that fails or would change the
-value, it is written with type tags instead. A reader restores the tagged values first and then converts the result to
-the annotated type, so it accepts both forms at every position, whether or not the writer knew the annotation.
+Each parameter of a task, and its result, has a `ValueCodec`. The codec decodes whatever it has just encoded and
+compares the copy, so that a value which would change is rejected at the sender.
+
+Most values take the fast, *plain* route, on which msgspec writes and reads them directly. If that fails or would change
+the value, it is written with *type tags* instead. For example, a UUID for a parameter of type `UUID` is a plain string.
+For a parameter of type `Any`, it is `{"$echomq": "uuid", "value": "..."}`.
+
+A reader restores the tagged values first and then converts the result to the annotated type. It therefore accepts both
+forms at every position, whether or not the writer knew the annotation. A *record* is a dataclass, a struct or a similar
+class with declared fields.
 """
 
 import re
@@ -76,7 +83,7 @@ class ValueCodec:
     Attributes:
         has_classes: Whether the annotation contains a class such as a record, an enum or a model.
         hint: The annotation in the form that msgspec understands.
-        may_have_slow_keys: Whether msgspec could build a set or dict that `KeyChecker` has to check first.
+        may_have_slow_keys: Whether a value can have a set or dict that `KeyChecker` has to check for hash collisions.
     """
 
     __slots__ = (
@@ -117,7 +124,8 @@ class ValueCodec:
             cls is object or isinstance(cls, OneOf) for cls in custom
         )
         self._has_dicts = any(isinstance(part, info.DictType) for part in parts)
-        # Equality ignores the name of a time zone, and the order of an OrderedDict.
+        # `encode` normally trusts `==` to show that the plain form is exact. But equality ignores the name of a time
+        # zone, the order of an OrderedDict and some fields of records, so such values need a closer inspection.
         is_lossy = self._has_dicts or any(isinstance(part, info.DateTimeType | info.TimeType) for part in parts)
         classes = [typing.get_origin(part.cls) or part.cls for part in parts if hasattr(part, "cls")]
         is_lossy = is_lossy or any(isinstance(cls, type) and has_partial_equality(cls) for cls in classes)
@@ -158,7 +166,7 @@ class ValueCodec:
     def encode(self, value: object, *, with_tags: bool = False) -> bytes:
         """Serialize a value, and decode it once to verify that nothing is lost.
 
-        `with_tags` writes the tags that this annotation makes redundant, for a reader that has another one.
+        `with_tags` writes the tags that this annotation makes redundant, for a reader with another annotation.
         """
         try:
             if self._has_iterables:
@@ -189,6 +197,8 @@ class ValueCodec:
 
     def canonicalize(self, value: Any) -> bytes:
         """Return bytes that identify a decoded value, whatever the order of its dicts and sets.
+
+        Keys that are derived from arguments, such as that of a unique job, use these bytes.
 
         Raises:
             RandomizedValueError: The encoder of a registered type returns something else each time.
@@ -244,6 +254,7 @@ class ValueCodec:
         """Serialize a value without tags, or return None if it would not survive that."""
         try:
             encoded = self._encode(value)
+            # The value itself contains the text of a tag, which a reader would misread in the plain form.
             if find_tag(encoded) is not None:
                 return None
             decoded = self._decode_untagged(encoded)
@@ -291,7 +302,9 @@ class ValueCodec:
 class LenientCodec(ValueCodec):
     """Warns about a value that does not match the annotation, and then serializes it without the annotation.
 
-    Such a value is wrapped in an `unchecked` tag, the *mark*, so that the reader ignores the annotation too. `can_mark`
+    Tasks with `on_type_mismatch="warn"` use this codec.
+
+    The value is wrapped in an `unchecked` tag, the *mark*, so that the reader ignores the annotation too. `can_mark`
     is False for `*args` and `**kwargs`, whose containers are taken apart and so cannot be wrapped.
     """
 
@@ -384,7 +397,8 @@ def _convert_with_msgspec(value: object, hint: Any) -> Any:
     try:
         return msgspec.convert(value, hint, str_keys=True, dec_hook=decode_hook)
     except msgspec.ValidationError as error:
-        # msgspec rejects a member of an enum with integer values, which a tag has restored, unless it is an `IntEnum`.
+        # A tag may already have restored an enum member. If the enum has integer values but is not an `IntEnum`,
+        # msgspec rejects the member, so try again with the plain integers.
         if "Expected `int" in str(error):
             with suppress(msgspec.ValidationError, RecursionError):
                 return msgspec.convert(_unwrap_int_members(value), hint, str_keys=True, dec_hook=decode_hook)
@@ -453,14 +467,16 @@ def _locate(error: Exception, hint: object) -> InvalidValueError:
     if not isinstance(error, msgspec.ValidationError):
         return InvalidValueError(describe_codec_error(error))
     message = str(error)
-    if len(message) > 2 * _MESSAGE_END_LENGTH:  # It quotes a value, on which the patterns could take quadratic time.
+    # A long message quotes a large value, on which the patterns below could take quadratic time.
+    if len(message) > 2 * _MESSAGE_END_LENGTH:
         message = f"{message[:_MESSAGE_END_LENGTH]}…{message[-_MESSAGE_END_LENGTH:]}"
     match = _LOCATED_MESSAGE.fullmatch(name_expected_class(message, hint))
     assert match is not None
     reason, path = f"{match[1]} as a key" if match[2] else match[1], match[3] or ""
     if isinstance(cause := error.__cause__, InvalidValueError):  # Raised by decode_hook().
         return type(cause)(cause.reason, path + cause.path)
-    # With a cause, the message is the application's, such as that of a `__post_init__`.
+    # Only msgspec's own messages are matched. An error with a cause has the application's message, such as from a
+    # `__post_init__`.
     is_unknown_name = cause is None and _UNKNOWN_NAME_MESSAGE.match(str(error))
     return (UnknownNameError if is_unknown_name else InvalidValueError)(reason, path)
 
