@@ -1,6 +1,11 @@
-"""The transactional outbox that the Django and SQLAlchemy integrations share. See docs/protocol/outbox.md.
+"""Enqueueing inside a database transaction, for the Django and SQLAlchemy integrations. See docs/protocol/outbox.md.
 
-Just before a commit, an integration stores the jobs of the transaction as rows (`producer.py`), and just after it,
-sends them once (`sender.py`). Workers send every row again, which the server ignores if it has arrived, and delete
-it (`relay.py`). All SQL is in `table.py`. The code is synchronous: asyncio callers reach it through a thread.
+A job that is enqueued in a transaction waits for the commit (`selection.py`, `deferred.py`). A crash just after the
+commit would lose that job, unless the application has a *transactional outbox*, a table in its own database:
+
+1. Just before the commit, the integration stores the transaction's jobs as rows of that table (`producer.py`).
+2. Just after the commit, it tries once to send them (`sender.py`).
+3. Workers send every row again and then delete it (`relay.py`). The server ignores a row that has already arrived.
+
+All SQL is in `table.py`. The outbox code is synchronous: asyncio callers reach it through a thread.
 """

@@ -1,4 +1,9 @@
-"""The connection to a database that has an outbox table, and what happens when that goes silent."""
+"""The connection to a database that has an outbox table, and what happens when that database stops responding.
+
+The *outbox* is a table in the application's database that holds jobs until they have reached the queue's server. Each
+worker runs a *relay*, which polls the table and sends its rows. The Django and SQLAlchemy integrations implement
+`Database`, and relays and producers use it through `GuardedDatabase`, which adds a timeout.
+"""
 
 import queue
 import threading
@@ -30,7 +35,10 @@ class Database(Protocol):
     """A database with an outbox table, as an integration presents it to relays. One thread uses it at a time."""
 
     def run(self, work: Callable[[Execute, str], T]) -> T:
-        """Call `work` in a transaction, and pass it the clause that locks rows without waiting, or an empty string."""
+        """Call `work` in a transaction, with a function that runs statements and a locking clause.
+
+        The clause makes a `SELECT` lock rows without waiting. It is empty if the database has no such clause.
+        """
         ...
 
     def close(self) -> None:
@@ -39,7 +47,7 @@ class Database(Protocol):
 
 
 def limit_idle_time(execute: Execute, vendor: str) -> None:
-    """Have the database end a transaction whose client has gone silent, because its locks would hide rows."""
+    """Have the database end a transaction whose client has gone silent. Its locks would hide rows from other relays."""
     if vendor in _IDLE_LIMITS:
         execute(_IDLE_LIMITS[vendor].format(TIMEOUT_S), [])
 
@@ -47,8 +55,9 @@ def limit_idle_time(execute: Execute, vendor: str) -> None:
 class GuardedDatabase:
     """Uses a `Database` in a thread of its own, and replaces both if a call does not return in time.
 
-    Drivers have no common timeout, and wait for hours on a connection whose peer has vanished. The thread also keeps
-    clear of the caller's own connection and event loop.
+    Drivers have no common timeout, and wait for hours on a connection whose peer has vanished. Such a thread cannot be
+    interrupted, so it is left behind as *stuck*. A separate thread also avoids using the caller's own connection or
+    event loop.
     """
 
     def __init__(self, create: Callable[[], Database]) -> None:

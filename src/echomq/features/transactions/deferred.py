@@ -1,8 +1,15 @@
 """The jobs and workflows that wait for a commit, so that their handles can answer before the server knows them.
 
-A database integration or middleware hook that defers an enqueue gets a `DeferredSend` to call after the commit. A
-rollback is not reported, but it drops that object, whose finalizer then removes the jobs from here. From then on, their
-handles ask the server, which correctly says that they do not exist.
+A job that is enqueued inside a database transaction is *deferred*: the caller gets a handle at once, but the job is
+only sent after the commit. Until then, the job has an entry in `DeferredSends`, through which the handle can report its
+status, cancel it or wait for the send.
+
+The database integration or middleware hook that defers the enqueue gets a `DeferredSend` to call after the commit.
+Nothing reports a rollback. But a rollback discards the `DeferredSend`, whose finalizer then removes the entries. From
+then on, the handles ask the server, which correctly says that the jobs do not exist.
+
+`Outbox` is the interface to the optional *transactional outbox*, a table in the application's database that stores
+deferred jobs as *rows* until they have been sent.
 """
 
 import asyncio
@@ -29,7 +36,7 @@ from echomq.protocol.keys import QueueKeys
 T = TypeVar("T")
 
 CALLER_LOOP: Final = ContextVar[asyncio.AbstractEventLoop | None]("echomq_caller_loop", default=None)
-"""During a deferred send, which a commit may make from another thread, the event loop of the original call."""
+"""The event loop of the original enqueue. It is set during a deferred send, which may run in another thread."""
 
 _POLL_INTERVAL_S: Final = 0.01
 
@@ -83,15 +90,15 @@ class Outbox(Protocol):
         ...
 
     def unchecked_queues(self, queues: Iterable[str]) -> list[str]:
-        """Return those of the queues that need `check_routes`."""
+        """Return the queues for which `check_routes` has yet to be called."""
         ...
 
     def check_routes(self, queue: str) -> None:
-        """Raise a `ValidationError` if the server contradicts the settings of `route`. Blocks for a moment at most."""
+        """Raise a `ValidationError` if the server has another shard count. Blocks for a moment at most."""
         ...
 
     def divert(self, order_keys: Collection[str], *, in_outage: bool = True) -> Deferral | None:
-        """Return a deferral that stores rows at once, or None if they can be sent directly. Blocks."""
+        """Return a deferral that stores jobs from outside a transaction, or None to send them directly. Blocks."""
         ...
 
     def send_stored(self, job_id: JobId, *, cancel: Collection[str] = ()) -> JobId | RowOutcome:
@@ -107,7 +114,11 @@ class OutboxEntry(NamedTuple):
 
 
 class DeferredSend:
-    """The function that a hook gets. It sends the jobs of one call, with the context variables of that call."""
+    """The function to call after the commit. It sends the jobs of one enqueue, with that call's context variables.
+
+    `on_begin` runs before the jobs are sent or stored. `forget` runs once: after the send, or when this object is
+    garbage collected.
+    """
 
     def __init__(
         self,
@@ -139,7 +150,7 @@ class DeferredSend:
         return self._context.copy().run(self._to_outbox)
 
     def replace(self, send: Callable[[], None]) -> None:
-        """Have a call run this function, because the rows have been stored."""
+        """Run `send` after the commit instead of the original function, because the jobs are now in the outbox."""
         self._send = send
 
 
@@ -156,7 +167,7 @@ class DeferredSends(Generic[T]):
         send: Callable[[], None],
         to_outbox: Callable[[], Sequence[OutboxEntry]],
     ) -> DeferredSend:
-        """Return the function for the hook. The entries are kept until that has been called or dropped."""
+        """Track unsent jobs, and return the function that sends them. They stay until it is called or discarded."""
 
         def begin() -> None:
             with self._lock:
@@ -167,12 +178,18 @@ class DeferredSends(Generic[T]):
         return DeferredSend(send, to_outbox, on_begin=begin, forget=partial(self._forget, entries))
 
     def find(self, job_id: JobId) -> Unsent[T] | None:
-        """Return the entry of an unsent id, or None to ask the server. The thread that is sending it also gets None."""
+        """Return the entry of an unsent job, or None if the caller should ask the server.
+
+        The thread that is sending the job also gets None, so that it never waits for its own send.
+        """
         entry = self._unsent.get(job_id)
         return None if entry is None or entry.sender == threading.get_ident() else entry
 
     def swap_cancel_reason(self, job_id: JobId, reason: str | None) -> tuple[bool, str | None]:
-        """Cancel an entry, or undo that with None. Returns whether its send has yet to begin, and the old reason."""
+        """Cancel an unsent job, or undo that by passing None. Nothing changes once the job's send has begun.
+
+        Returns whether the send has yet to begin, and the previous reason.
+        """
         with self._lock:
             if (entry := self.find(job_id)) is None or entry.sender is not None:
                 return False, None
@@ -180,7 +197,11 @@ class DeferredSends(Generic[T]):
             return True, previous
 
     def undo_unless_committed(self, job_id: JobId, previous: str | None) -> DeferredSend:
-        """Return a function for a transaction. If a rollback drops it, the entry gets its previous reason back."""
+        """Return a function to register with the transaction in which an unsent job was cancelled.
+
+        A commit calls the function, which keeps the cancellation. A rollback discards it, and its finalizer then
+        restores the `previous` reason.
+        """
         to_restore = [entry] if (entry := self.find(job_id)) else []
 
         def restore() -> None:

@@ -1,7 +1,11 @@
-"""The application's side of the outbox, which never waits long for the server.
+"""The application's side of the transactional outbox, which never waits long for the queue's server.
 
-Before a commit, `store` inserts the transaction's jobs as rows of the outbox table. After it, they are sent once, for
-low latency. If that fails, nothing is lost: the *relays* in the workers send every row, and delete it.
+The *outbox* is a table in the application's database. Just before a commit, the Django or SQLAlchemy integration calls
+`store`, which inserts the transaction's jobs as *rows* of that table. A row can also hold a *change*, such as a signal
+or a cancellation. After the commit, the producer tries once to send the rows, for low latency.
+
+If that fails, nothing is lost. Each worker runs a *relay*, which sends every row and then deletes it, and the server
+ignores a row that has already arrived. Rows with the same *order key* must reach the server in order.
 """
 
 import math
@@ -85,6 +89,7 @@ class OutboxProducer:
         self._commits = deque[_Commit]()
         self._directory = directory
         self._mint_many = mint_many
+        # The process id, the session and the end of the pause. A forked child or a new session is not paused.
         self._paused: tuple[int, Session, float] | None = None
         self._add_markers = add_markers
         self._checked_at = SYSTEM_CLOCK.monotonic()
@@ -92,7 +97,11 @@ class OutboxProducer:
         self._log_throttle = LogThrottle()
 
     def mint_many(self, count: int) -> list[JobId]:
-        """Return new job ids, with a leased node id if the server grants one in time."""
+        """Return new job ids, even if the server is unavailable.
+
+        Ids contain a node id, which is leased from the server to keep them unique. If the lease has expired and cannot
+        be renewed in time, the ids are created without a lease.
+        """
         if (ids := self._try(partial(self._mint_many, count))) is not None:
             return ids
         lease = self._sessions.node_id_lease()
@@ -108,7 +117,7 @@ class OutboxProducer:
         return clock.cached_ms() or self._try(clock.now_ms) or SYSTEM_CLOCK.unix_ms()
 
     def unchecked_queues(self, queues: Iterable[str]) -> list[str]:
-        """Return the queues whose shard count has yet to be compared with the server's, unless that is unavailable."""
+        """Return the queues whose shard count has yet to be compared with the server's, or none during an outage."""
         return [] if self._is_paused() else [queue for queue in queues if queue not in self._directory.checked()]
 
     def check_routes(self, queue: str) -> None:
@@ -116,7 +125,7 @@ class OutboxProducer:
         self._try(partial(self._directory.load, queue))
 
     def route(self, queue: str, job: NewJob) -> QueueKeys:
-        """Return the keys for a job's row. The sender of the row checks them."""
+        """Return the keys of the shard for a job's row. Whoever sends the row checks that the shard exists."""
         return self._directory.route_unchecked(queue, job)
 
     def store(self, sends: Sequence[DeferredSend], execute: Execute) -> None:
@@ -133,11 +142,12 @@ class OutboxProducer:
     def divert(self, order_keys: Collection[str], *, in_outage: bool = True) -> Deferral | None:
         """Return a deferral that stores rows in a transaction of their own, or None if they can be sent directly.
 
-        Call this before an enqueue outside a transaction. After a failed send it is too late: the job may have arrived.
+        Call this before an enqueue outside a transaction. Jobs are diverted if they would overtake pending rows, or if
+        the server is down. Diverting after a failed send would be too late, because the job may have arrived.
 
         Args:
-            order_keys: The rows join any table that has pending rows with one of these keys.
-            in_outage: Whether to also store them if the server does not respond.
+            order_keys: The order keys of the new rows. If a table has pending rows with one of them, it gets the rows.
+            in_outage: Whether to also store the rows if the server does not respond.
         """
         databases = self._middleware.outbox_databases
 
@@ -165,15 +175,17 @@ class OutboxProducer:
     def send_stored(self, job_id: JobId, *, cancel: Collection[str] = ()) -> JobId | RowOutcome:
         """Send the committed row of a job or workflow that the server does not know, if it has one.
 
-        This only reads the table, which the caller's own transaction may have locked. A relay deletes the row.
+        A handle calls this when its job is missing. It only reads the table, because the caller's own transaction may
+        have locked it. A relay deletes the row later.
 
         Args:
             job_id: The job or workflow.
             cancel: Cancel the row instead if its task has one of these names.
 
         Returns:
-            The id to ask the server for, which differs for a duplicate, or why there is no need to ask. Without a row
-            the server has to be asked again too, because a relay may just have deleted it.
+            The id to look up on the server again, or a `RowOutcome` if the server does not have the job. For a
+            duplicate, the id is that of the existing job. If there is no row, `job_id` is returned, because
+            a relay may just have sent and deleted the row.
         """
         read_at_ms = SYSTEM_CLOCK.unix_ms()
         rows = [
@@ -191,7 +203,10 @@ class OutboxProducer:
         return (sent and sent[0].duplicate_of) or job_id
 
     def _check_relays(self, table: OutboxTable) -> None:
-        """Warn if no worker reads the table. Jobs are also sent directly, so only an outage would reveal that."""
+        """Warn if no worker reads the table.
+
+        Jobs are also sent directly after the commit, so nobody would otherwise notice until the server has an outage.
+        """
         if SYSTEM_CLOCK.monotonic() - self._checked_at >= CHECK_INTERVAL_S:
             self._checked_at = SYSTEM_CLOCK.monotonic()
             if (age_ms := table.unclaimed_for_ms()) > _MAX_UNCLAIMED_MS:
@@ -202,13 +217,17 @@ class OutboxProducer:
                 )
 
     def _send(self, unsent: list[_Commit]) -> None:
-        """Send the rows of a transaction, the first time that one of its jobs calls this."""
+        """Send the rows of a transaction after its commit.
+
+        Each deferred call of the transaction runs this with the same list. The first takes the commit out of the list,
+        so the later calls do nothing.
+        """
         if unsent and not self._is_paused():
             self._commits.append(unsent.pop())
             self._try(self._send_commits)
 
     def _send_commits(self) -> None:
-        """Send the rows of all transactions that are waiting in one pipeline, unless an earlier call has."""
+        """Send the rows of all waiting transactions in one pipeline. An earlier call may have sent them already."""
         if not (commits := [self._commits.popleft() for _ in range(len(self._commits))]):
             return
         entries = [entry for commit in commits for entry in commit.entries]
@@ -229,7 +248,8 @@ class OutboxProducer:
     def _try(self, operation: Callable[[], T]) -> T | None:
         """Return the result of an operation, or None if the server is unavailable.
 
-        It runs in a thread, because resolving, connecting and each request have timeouts that add up to much more.
+        The operation runs in another thread, so that the caller can give up after `MAX_WAIT_S`. The timeouts for
+        resolving, connecting and each request add up to much more than that.
         """
         if self._is_paused():
             return None
@@ -237,7 +257,7 @@ class OutboxProducer:
             return self._thread.submit(operation).result(MAX_WAIT_S)
         except ShardCountError:
             raise
-        except (EchoMQError, RuntimeError) as error:  # The latter means that no thread can be started.
+        except (EchoMQError, RuntimeError) as error:  # `RuntimeError` means that no thread can be started.
             self._pause(error)
         except TimeoutError:
             self._pause(f"no reply within {MAX_WAIT_S:g}s")
@@ -258,11 +278,14 @@ class OutboxProducer:
 
 
 class _RequestThread:
-    """Runs operations in order. The thread ends when it is idle, but starting one for each costs as much as a send."""
+    """Runs operations in order, in a thread that ends after a short idle time.
+
+    The thread is reused because starting one for each operation would cost as much as a send.
+    """
 
     def __init__(self) -> None:
         self._lock = ForkSafeLock()
-        # By process id, while the thread is running.
+        # The inbox of the running thread, by process id, because a forked child does not inherit the thread.
         self._queues: dict[int, queue.SimpleQueue[Callable[[], None]]] = {}
 
     def submit(self, operation: Callable[[], T]) -> Future[T]:
@@ -287,5 +310,6 @@ class _RequestThread:
 
 
 def _run_alone(create: Callable[[], Database], work: Callable[[Execute], T]) -> T:
+    """Run `work` in a transaction of its own, on a new connection."""
     with closing(GuardedDatabase(create)) as database:
         return database.run(lambda execute, _: work(execute))

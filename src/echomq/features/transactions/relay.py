@@ -1,8 +1,15 @@
 """Send and delete the rows of an outbox table. Any number of relays can work on one table, and any of them can die.
 
-Each worker runs a relay. Sending a row sets its *marker*, a key on the server that makes further sends do nothing. Once
-the replicas have that, the relay records the row as done, gives the marker an expiry, and deletes the row. In that
-order, a crash at any point neither repeats a job nor leaves a marker behind forever.
+The *outbox* is a table in the application's database. Its *rows* are jobs, or changes such as cancellations, that were
+committed with the application's data and have to reach the queue's server. Each worker runs a *relay*, which calls
+`step` in a loop. The `echomq outbox` commands use a relay too. A relay takes each row through these steps:
+
+1. Claim the row, which hides it from other relays for a few seconds.
+2. Send it. This sets the row's *marker*, a key on the server that makes further sends do nothing.
+3. Once the server's replicas have the marker, record the row as *done*, so that it is never sent again.
+4. Give the marker an expiry, and delete the row.
+
+In that order, a crash at any point neither repeats a job nor leaves a marker behind forever.
 """
 
 from collections import defaultdict
@@ -34,7 +41,10 @@ _MIN_RETRY_DELAY_MS: Final = 1_000
 _MAX_RETRY_DELAY_MS: Final = 60_000
 _MAX_ERROR_LENGTH: Final = 1_000
 _MAX_WAITING_AGE_MS: Final = 3_600_000
-"""Older rows do not wait for a replica. A relay that keeps being restarted would never reach `MAX_REPLICA_WAIT_S`."""
+"""Older rows do not wait for a replica.
+
+The usual limit, `MAX_REPLICA_WAIT_S`, is counted in memory, so a relay that keeps being restarted would never reach it.
+"""
 
 
 class Relay:
@@ -54,6 +64,7 @@ class Relay:
         read_at_ms = SYSTEM_CLOCK.unix_ms()
         rows = self._run(lambda table: table.claim(_BATCH_SIZE, LEASE_MS))
         sent = self._send([claimed for claimed in rows if claimed.state is RowState.PENDING], read_at_ms)
+        # A claimed row is already done if an earlier step could not delete it yet.
         self._delete([*self._confirm(sent), *(claimed for claimed in rows if claimed.state is RowState.DONE)])
         return len(rows) == _BATCH_SIZE
 
@@ -102,7 +113,11 @@ class Relay:
             after, read_at_ms = rows[-1].id, SYSTEM_CLOCK.unix_ms()
 
     def _send(self, rows: Sequence[ClaimedRow], read_at_ms: int) -> dict[ClaimedRow, Relayed]:
-        """Return the rows that the primary has. After an outage, the others return when their lease ends."""
+        """Send rows, and return the rows that have reached the primary.
+
+        A row that the server rejects is retried with backoff. A row that fails because of an outage is left as it is,
+        and becomes due again when its claim expires.
+        """
         outcomes = self._sender.send([claimed.row for claimed in rows], read_at_ms, is_durable=True) if rows else []
         sent: dict[ClaimedRow, Relayed] = {}
         blocked: list[ClaimedRow] = []
@@ -110,6 +125,7 @@ class Relay:
         for claimed, outcome in zip(rows, outcomes, strict=True):
             if isinstance(outcome, Relayed):
                 sent[claimed] = outcome
+            # `BLOCKED` means that an earlier row, which this row must not overtake, has not been sent yet.
             elif outcome is NotRelayed.BLOCKED:
                 blocked.append(claimed)
             elif (reason := _describe_rejection(outcome, claimed.row)) is not None:
@@ -124,11 +140,16 @@ class Relay:
         return sent
 
     def _confirm(self, sent: dict[ClaimedRow, Relayed]) -> list[ClaimedRow]:
-        """Mark the rows that need not stay for a replica as done, and return them. The others are sent again later."""
-        # A cancelled row has no job to lose, and holds back the next row of its order key until it is done.
+        """Mark the sent rows that the replicas have too as done, and return them.
+
+        The other rows stay pending and are sent again later, which restores any job that a failover has lost.
+        """
+        # A cancelled row does not wait for the replicas. It has no job to lose, and any row that has to follow it is
+        # held back until it is done.
         rows = [claimed.row for claimed, outcome in sent.items() if not outcome.is_cancelled]
         checks = [(read_marker(self._sender.keys_of(row), row.job_id, row.marker_id), [row]) for row in rows]
         waiting = self._find_waiting(sent, checks)
+        # These rows failed earlier but have now been sent, so operators should no longer see them as failed.
         if recovered := [claimed for claimed in waiting if claimed.failures]:
             self._run(lambda table: table.clear_failures(recovered))
         done = [claimed for claimed in sent if claimed not in waiting]
@@ -151,7 +172,7 @@ class Relay:
             LOG.warning("Job %s (%s)%s cannot leave the outbox yet: %s", new[0].job_id, new[0].name, others, reason)
 
     def _delete(self, rows: Sequence[ClaimedRow]) -> None:
-        """Delete rows that are done, unless a failover could still undo the expiry of their markers."""
+        """Give the markers of done rows an expiry, and delete the rows unless a failover could still undo that."""
         finished = self._sender.finish([claimed.row for claimed in rows])
         rows = [claimed for claimed in rows if claimed.row in finished]
         waiting = self._find_waiting(rows, self._sender.finish_calls([claimed.row for claimed in rows]))

@@ -1,8 +1,14 @@
 """Find out whether the replicas have the jobs of rows that were sent, so that a relay can delete the rows.
 
-A row that is still pending repairs a failover: its marker is lost together with its job, so the next send creates the
-job again. Likewise, a row that is done gives its marker an expiry again. Only relays wait, on connections of their own,
-so that no request is slowed down.
+The *outbox* is a table in the application's database whose *rows* are jobs to enqueue. A *relay* in each worker sends
+the rows and deletes them. A send also sets the row's *marker*, a key on the server that makes further sends do nothing.
+
+Replication is asynchronous, so a failover can lose a job that was just sent. It then loses the marker too. If the row
+is still in the table, the next send creates the job again. A relay therefore keeps a row until the replicas have its
+marker. It later gives the marker an expiry, and waits for the replicas again, so that a failover cannot leave the
+marker behind forever.
+
+Only relays wait for the replicas, on connections of their own, so that no request of the application is slowed down.
 """
 
 import math
@@ -24,7 +30,7 @@ from echomq.protocol.call import Call
 from echomq.protocol.outbox.records import NotRelayed
 
 Check: TypeAlias = tuple[Call[object], Sequence[OutboxRow]]
-"""An idempotent call that reads or finishes the markers of rows, and those rows."""
+"""An idempotent call that reads the markers of rows or gives them an expiry, and those rows."""
 
 MAX_REPLICA_WAIT_S = 45.0
 """How long rows are kept for a replica that is missing or behind. Most failovers take less, and no alert is raised."""
@@ -54,6 +60,7 @@ class ReplicaCheck:
     def find_waiting(self, checks: Sequence[Check]) -> set[OutboxRow]:
         """Run the calls and wait for the replicas. Return the rows that have to stay because a replica lacks them."""
         session = self._sessions.current
+        # At this durability level, the send itself has already waited for the replicas.
         is_confirmed = session.durability.level == "replicated"
         if not checks or is_confirmed or session.address.url is None:  # The embedded server has no replicas.
             return set()
@@ -80,7 +87,8 @@ class ReplicaCheck:
 
     def _must_wait(self, connector: SyncConnector, primary: Address, calls: Sequence[Call[object]]) -> bool:
         now = SYSTEM_CLOCK.monotonic()
-        # Without rows, a relay does not see a replica return. Old failures therefore have to expire.
+        # A relay only checks while it has rows, so it may not have seen a replica return. Forget old failures, or the
+        # next outage of a replica would seem to have used up its waiting time already.
         self._failures = {
             node: failure for node, failure in self._failures.items() if now < failure.recheck_at + MAX_REPLICA_WAIT_S
         }
@@ -92,6 +100,7 @@ class ReplicaCheck:
                     return False
             except EchoMQError as error:
                 if _is_refusal(error):
+                    # The replicas cannot be checked here. With `since` at minus infinity, no row waits for them.
                     self._failures[primary] = _Failure(-math.inf, now + _REFUSED_INTERVAL_S)
                     return False
             since = now if failure is None else failure.since
@@ -110,7 +119,8 @@ def _is_replicated(connector: SyncConnector, primary: Address, calls: Sequence[C
     replicas.update(info)
     if not (replicas.connected or replicas.loading):
         return False
-    # A wait alone would also succeed on a new primary that lacks the rows.
+    # This connector follows the calls with `WAIT`. `WAIT` alone would also succeed on a new primary that has lost the
+    # markers, so the calls check the markers first. `NotRelayed` means that a marker is missing.
     outcomes = connector.run_all(calls)
     if errors := [outcome for outcome in outcomes if isinstance(outcome, EchoMQError)]:
         raise errors[0]

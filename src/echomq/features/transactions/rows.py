@@ -1,7 +1,13 @@
-"""The rows of the outbox table.
+"""The rows of the outbox table, and the functions that build them.
 
-A row holds the encoded keys and arguments of an enqueue, so any worker can send it without knowing the task. Sending it
-sets its *marker*, a key on the server that makes further sends do nothing.
+The *outbox* is a table in the application's database. What the application enqueues in a transaction is stored there as
+rows, which workers send to the queue's server after the commit. A row holds a job, a workflow or a *change*, such as a
+signal or a cancellation. The row of a job has the encoded keys and arguments of the enqueue script, so any worker can
+send it without knowing the task.
+
+Sending a row sets its *marker*, a key on the server that makes further sends do nothing. Rows with the same *order key*
+are sent in the order in which they were stored. Only rows whose order matters have such a key: the changes of one
+target, the jobs of an ordered limit, and debounced jobs.
 """
 
 import hashlib
@@ -59,13 +65,13 @@ class Change(msgspec.Struct, frozen=True, omit_defaults=True):
     """A signal, cancellation or the like that waits for a commit. Its call is built later, once its target is found.
 
     Attributes:
-        queue: The queue of the target. That of a workflow may be unknown.
+        queue: The queue of the target. For a workflow, it may be unknown.
         target: The id of the job or workflow, or the name of the schedule.
         task: The name of the job's task.
         text: The name of the signal, or the reason of the cancellation.
         value: The encoded value of the signal, or the encoded schedule.
-        key: Identifies the signal.
-        sender: Who has sent it.
+        key: The signal's idempotency key.
+        sender: Who has sent the signal.
     """
 
     action: Action
@@ -134,9 +140,10 @@ class RowData(msgspec.Struct, frozen=True, omit_defaults=True):
         has_chosen_id: Whether the caller chose the id.
         is_workflow: Whether the calls submit a workflow.
         lane: The job's lane, for its `enqueued` event.
-        is_scheduled: Whether the job has a due time, likewise.
+        is_scheduled: Whether the job has a due time, also for that event.
         change: What to do instead of any calls.
-        version: The data version of the producer, which may never have reached the server.
+        version: The producer's data version. The row carries it because the producer may never have reached the server,
+            where versions are normally compared.
     """
 
     calls: list[StoredCall]
@@ -157,7 +164,8 @@ class OutboxRow(msgspec.Struct, eq=False):
         order_key: Rows that share one are sent in the order in which they were stored.
         data: An encoded `RowData`.
         previous: The marker id of the last earlier row with this order key that was pending when this one was read.
-        other_key: The order key's other name while encryption is being turned on or off. It is not stored.
+        other_key: Encryption changes the names from which order keys are derived. While it is being turned on or off,
+            this is the order key that processes with the other setting use. It is not stored.
     """
 
     marker_id: str
@@ -172,14 +180,17 @@ class OutboxRow(msgspec.Struct, eq=False):
     @property
     def is_change(self) -> bool:
         """Whether the row changes something that exists."""
-        return self.order_key is not None and self.name in _ACTIONS  # Only a workflow's name can have a space too.
+        # A task's name has no space, so it never equals an action. A workflow's name could, but it has no order key.
+        return self.order_key is not None and self.name in _ACTIONS
 
 
 def message_row(message: Message[Any], route: _Route, now_ms: int, *, has_chosen_id: bool) -> OutboxRow:
     """Return the row that enqueues a message which has its id. `now_ms` is only needed for a job that expires."""
     expires_at = message.expires_at(now_ms)
     job = build_job(message, id_of(message), message.payload(expires_at=expires_at), expires_at)
-    if expires_at is not None and job.delay_ms is not None:  # A late relay must not make it due after its expiry.
+    # The expiry is absolute, but a delay would count from the send. Make the due time absolute too, so that a late send
+    # cannot make the job due after its expiry.
+    if expires_at is not None and job.delay_ms is not None:
         job = msgspec.structs.replace(job, delay_ms=None, at_ms=now_ms + job.delay_ms)
     keys = route(message.definition.queue, job)
     data = RowData(
@@ -188,6 +199,7 @@ def message_row(message: Message[Any], route: _Route, now_ms: int, *, has_chosen
         lane=None if job.lane is None else lane_name(job.lane),
         is_scheduled=job.delay_ms is not None or job.at_ms is not None,
     )
+    # There are zero, one or two keys, so pad them with None.
     order_key, other_key, *_ = *_order_keys(keys, job), None, None
     row = _new_row(keys, job.job_id, message.definition.name, order_key, data)
     row.other_key = other_key
@@ -202,8 +214,9 @@ def workflow_row(
 
 
 def change_row(change: Change, namespace: str | None) -> OutboxRow:
-    """Return the row that makes a change. That of a schedule gets a job id of its own, by which operators name it."""
+    """Return the row that makes a change."""
     if change.action.subject == "schedule":
+        # A schedule has no job id, so generate one that operators can use to refer to this row.
         smallest = JobId.smallest_at(SYSTEM_CLOCK.unix_ms())
         job_id = JobId.from_snowflake(smallest.snowflake + int(SYSTEM_RANDOM.token_hex(2), 16))
     else:

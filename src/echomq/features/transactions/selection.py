@@ -1,7 +1,15 @@
 """Decide which database transaction a call waits for. The integrations only report what is open.
 
-A call joins the transaction that `on_commit` names, or else the only one that its thread or asyncio task has open.
-If there are several, or it is unclear whether one will commit, it raises.
+A job that is enqueued inside a transaction *joins* it: the job is only sent once that transaction commits. The Django
+and SQLAlchemy integrations are middleware that implements `TransactionSource`. The call's `on_commit` option decides:
+
+- False: send the job now.
+- A session, a connection or a Django alias: join that transaction.
+- None or True: join the only transaction that the calling thread or asyncio task has open, or send now if there is
+  none. None ignores the integrations that do not join by default.
+
+If several transactions are open, or it is unclear whether the open one will commit, the call raises instead of
+guessing. An *outbox* is an optional table in the application's database that stores such jobs until they are sent.
 """
 
 import re
@@ -24,7 +32,7 @@ _CHANGE: Final = re.compile(r"\b(?:insert\s+into|delete\s+from|merge\s+into|(?<!
 
 
 class Transaction(Protocol):
-    """An open transaction. Objects for the same one are equal. Internal."""
+    """An open transaction. Objects that stand for the same transaction are equal. Internal."""
 
     @property
     def has_changes(self) -> bool:
@@ -33,7 +41,10 @@ class Transaction(Protocol):
 
     @property
     def is_intended(self) -> bool:
-        """Whether the application has begun it, or has changed or locked something in it."""
+        """Whether the application has begun it explicitly, or has changed or locked something in it.
+
+        A transaction that a library has opened just for a read may never be committed, which would lose its jobs.
+        """
         ...
 
     def join(self) -> Deferral:
@@ -45,14 +56,14 @@ class TransactionSource(ABC):
     """The part of a database integration's middleware that follows transactions.
 
     Attributes:
-        joins_by_default: Whether a call without `on_commit` joins them.
+        joins_by_default: Whether a call without `on_commit` joins this integration's transactions.
     """
 
     joins_by_default = True
 
     @abstractmethod
     def open_transactions(self) -> Sequence[Transaction]:
-        """Return those of the calling thread or asyncio task."""
+        """Return the open transactions of the calling thread or asyncio task."""
 
     @abstractmethod
     def accepts(self, name: object) -> bool:
@@ -64,7 +75,10 @@ class TransactionSource(ABC):
 
     @abstractmethod
     def find_fallback(self, unintended: Sequence[Transaction], *, is_required: bool) -> Transaction | None:
-        """Choose if no open transaction `is_intended`: return one, None to send now, or raise `ambiguity_error`."""
+        """Decide for a call when no open transaction `is_intended`.
+
+        Return the transaction to join, return None to send now, or raise `ambiguity_error`.
+        """
 
     @abstractmethod
     def outbox_databases(self) -> Sequence[Callable[[], Any]]:
@@ -78,7 +92,7 @@ class Transactions:
         self.sources = sources
 
     def list_open(self) -> list[Transaction]:
-        """Return those of the calling thread or asyncio task."""
+        """Return the open transactions of the calling thread or asyncio task."""
         return [transaction for source in self.sources for transaction in source.open_transactions()]
 
     def find(self, on_commit: OnCommit) -> Deferral | None:
@@ -94,7 +108,9 @@ class Transactions:
         return None if found is None else found.join()
 
     def _find_open(self, *, is_required: bool) -> Transaction | None:
-        # A durable step is recorded whatever becomes of the transactions around it, so its calls must not wait.
+        # A durable step (`ctx.step`) is recorded as done even if a transaction around it rolls back, and does not run
+        # again. Its calls would then be lost, so they ignore a transaction that was open before the step began, unless
+        # that transaction has changes.
         step = CURRENT_STEP.get()
         outer = () if step is None else step.outer_transactions
         by_source = {
@@ -113,7 +129,7 @@ class Transactions:
 
 
 class TransactionalStack(MiddlewareStack):
-    """An application's middleware, of which the database integrations defer jobs to their commits. Internal."""
+    """An application's middleware, including the database integrations that defer jobs to a commit. Internal."""
 
     __slots__ = ("outbox_databases", "transactions")
 
@@ -136,7 +152,10 @@ class TransactionalStack(MiddlewareStack):
         return isinstance(middleware, TransactionSource)
 
     def _find_deferral(self, messages: Sequence[Message[Any]]) -> Deferral | None:
-        """Find the one transaction for all jobs of a call. A named one wins over True, then None, and then False."""
+        """Find the one transaction for all jobs of a call.
+
+        If the jobs differ in `on_commit`, a named transaction takes precedence, then True, then None, then False.
+        """
         values = {message.options.on_commit for message in messages}
         if len(named := values - {True, None, False}) > 1:
             raise InvalidOptionError("on_commit", named, "the same transaction for all jobs of a call")
@@ -144,7 +163,11 @@ class TransactionalStack(MiddlewareStack):
 
 
 def check_beside_outbox(definition: TaskDefinition) -> None:
-    """Raise `InvalidOptionError` if the job of a schedule or workflow could overtake rows of the outbox."""
+    """Raise `InvalidOptionError` if the job of a schedule or workflow could overtake rows of the outbox.
+
+    Only called if the application has an outbox. Such jobs do not pass through the table, so they would break the order
+    of a task with an ordered limit.
+    """
     if (limit := definition.limit) is not None and limit.ordered:
         expected = "unordered for a schedule or workflow node, which cannot wait for jobs in the outbox"
         hint = "Schedule or chain another task that enqueues this one, or use `Limit(concurrency=1)`."
@@ -165,4 +188,5 @@ def is_write(statement: str) -> bool:
     word = match[1].lower() if (match := _FIRST_WORD.match(statement)) else ""
     if word not in _READS:
         return True
+    # A statement that starts like a read can still write, in a `WITH` clause or after a semicolon.
     return (word == "with" or ";" in statement) and bool(_CHANGE.search(statement))

@@ -1,7 +1,13 @@
 """Send rows of the outbox to the server. Producers and relays may both send a row, and only the first has an effect.
 
-The first send sets the row's *marker*, a key on the server that later sends find. Markers expire some time after their
-rows are done, so each send has a deadline, which keeps a process that has stalled from repeating a job.
+The *outbox* is a table in the application's database. Each *row* is a job, a workflow, or a *change* such as a
+cancellation. The producer sends its rows once just after the commit, and a *relay* in a worker sends every row again
+before deleting it.
+
+The first send sets the row's *marker*, a key on the server. The script `relay` wraps each enqueue, and does nothing if
+the marker exists. Once a relay has recorded the row as *done*, it gives the marker an expiry. A process that reads a
+row and then stalls until the marker has expired would repeat the job. Each send therefore has a deadline, after which
+the server refuses it.
 """
 
 import logging
@@ -82,6 +88,7 @@ class RowSender:
         Raises:
             EchoMQError: The server is unavailable.
         """
+        # Convert `read_at_ms` to the server's clock, on which the deadline is checked.
         deadline_ms = max(self._sessions.now_ms() - (SYSTEM_CLOCK.unix_ms() - read_at_ms) + SEND_WINDOW_MS, 0)
         outcomes: list[Outcome] = []
         for is_change, group in groupby(rows, attrgetter("is_change")):
@@ -106,12 +113,14 @@ class RowSender:
                 previous=row.previous,
                 deadline_ms=deadline_ms,
             )
+            # With `NEVER`, the marker is only read. Stop if the change has been made already or has to wait.
             if (outcome := self._runner.run(use_marker(mark=MarkRule.NEVER))) != Relayed(is_first=True):
                 return outcome
             self._apply_change(data.change)
             return self._runner.run(use_marker(mark=MarkRule.CREATED))
         except EchoMQError as error:
-            if error.is_transient:  # Each further row would wait for the server again.
+            # The server is unavailable. Give up, because each further row would wait for it again.
+            if error.is_transient:
                 raise
             return error
 
@@ -142,9 +151,11 @@ class RowSender:
         run_all: Callable[[Sequence[Call[Relayed | NotRelayed]]], Sequence[Outcome]]
         run_all = self._runner.run_all if is_durable else self._sessions.current.sync.run_all
         for batch in split_batches(calls, lambda item: sum(len(arg) for arg in item[1].args if isinstance(arg, bytes))):
+            # An exempt call does not wait for the durability level.
             results = run_all([call if is_durable else call.exempt() for _, call in batch])
             for (row, _), outcome in zip(batch, results, strict=True):
-                if not isinstance(outcomes.get(row), EchoMQError):  # The later calls of a workflow hide the cause.
+                # A workflow's row has several calls. Keep the first error, since the later ones only follow from it.
+                if not isinstance(outcomes.get(row), EchoMQError):
                     outcomes[row] = outcome
         if not cancels:
             self._announce([(row, *rest) for row, rest in decoded.items() if outcomes[row] == Relayed(is_first=True)])
@@ -164,9 +175,10 @@ class RowSender:
         """Return the calls that `finish` makes, each with its rows."""
         by_queue: dict[QueueKeys, list[OutboxRow]] = {}
         for row in rows:
-            with suppress(DecodeError):  # Such a row has been dropped.
+            with suppress(DecodeError):  # An unreadable row is only done if an operator has dropped it.
                 by_queue.setdefault(self.keys_of(row), []).append(row)
-        # The wall clock jumps with the server's if they share a machine.
+        # The server only deletes markers that have expired on the caller's clock too, in case its own has jumped ahead.
+        # The local wall clock jumps with the server's if they share a machine, so the monotonic clock limits it.
         now_ms = min(SYSTEM_CLOCK.unix_ms(), self._monotonic_epoch_ms + SYSTEM_CLOCK.monotonic_ms())
         return [
             (finish_relay(keys, [row.marker_id for row in group], caller_ms=now_ms), group)
@@ -180,6 +192,7 @@ class RowSender:
                 raise DecodeError(row.name, f"its row in the outbox has data version {data.version}; upgrade echomq")
             if data.change is not None:
                 return QueueKeys(data.change.home, self._sessions.namespace), data
+            # Recover the queue from the prefix of a stored key, `emq:{<queue>}:`.
             base = data.calls[-1].keys[0].partition(b"}:")[0] + b"}:"
             return self._keys_by_base.get(base) or self._keys_by_base.setdefault(base, QueueKeys.from_key(base)), data
         except (msgspec.DecodeError, UnicodeError, IndexError, InvalidNameError) as error:
@@ -195,10 +208,11 @@ class RowSender:
     def _announce(self, created: Sequence[tuple[OutboxRow, QueueKeys, RowData]]) -> None:
         """Start new workflows and publish the events of new jobs."""
         for home in {keys for _, keys, data in created if data.is_workflow}:
-            with suppress(EchoMQError):  # Workers advance it too.
+            with suppress(EchoMQError):  # If this fails, a worker starts the workflow.
                 advance_queues(self._runner, [home], _MAX_ADVANCE_ROUNDS)
         if self._publishes_events:
             jobs = [
+                # The second argument of an enqueue script is the payload.
                 (keys, (Scheduled if data.is_scheduled else Enqueued)(row.job_id), data.calls[0].args[1], data.lane)
                 for row, keys, data in created
                 if not data.is_workflow
@@ -209,6 +223,8 @@ class RowSender:
 def _relay_calls(
     row: OutboxRow, keys: QueueKeys, data: RowData, deadline_ms: int, *, cancels: bool
 ) -> list[Call[Relayed | NotRelayed]]:
+    # Only the last call of a row sets the marker. If a job with this id exists, the row counts as sent only if the
+    # caller chose the id (`EXISTS`). A generated id has collided with an unrelated job (`CREATED`).
     last = MarkRule.CANCEL if cancels else MarkRule.EXISTS if data.has_chosen_id else MarkRule.CREATED
     marks = [MarkRule.NEVER] * (len(data.calls) - 1) + [last]
     return [

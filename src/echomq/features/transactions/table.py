@@ -1,7 +1,13 @@
 """The SQL of the outbox, which PostgreSQL, MySQL, MariaDB and SQLite all accept.
 
-A row is a job, workflow or change for the *relays* in the workers to send. `marker_id` names the key by which the
-server remembers that it was sent. Rows with the same `order_key` are sent in order, so each names the `previous` one.
+The *outbox* is a table in the application's database. A row is a job, a workflow, or a change such as a cancellation.
+Producers insert rows in the application's own transaction. A *relay* in each worker claims them, sends them to the
+queue's server, marks them as done and deletes them.
+
+`marker_id` names the row's *marker*, the key by which the server remembers that the row was sent. Rows with the same
+`order_key` must arrive in order. Each such row is therefore read with the marker id of the `previous` pending row, and
+the server refuses it until that marker exists. `due_at_ms` is when a relay may next claim the row, and is 0 until the
+first claim.
 
 Times are from the local clock. They only schedule work and measure the lag, so clock skew cannot lose a job.
 """
@@ -59,7 +65,7 @@ class OutboxStatus(Struct, frozen=True):
     Attributes:
         pending: The rows that no worker has relayed yet, or that wait for a replica, up to 100,000 per table.
         failed: How many of those the server has rejected.
-        lag: The age in seconds of the oldest of the others.
+        lag: The age in seconds of the oldest pending row that has not been rejected.
         error: Why a table could not be read, if it could not.
     """
 
@@ -79,6 +85,7 @@ class OutboxTable:
 
     def insert(self, rows: Sequence[OutboxRow]) -> None:
         """Store rows, and set their `previous`."""
+        # By order key, the marker id of the last pending row.
         last: dict[str, str] = {}
         for batch in split_batches(rows, lambda row: len(row.data)):
             keys = {key for row in batch for key in (row.order_key, row.other_key) if key}
@@ -98,7 +105,8 @@ class OutboxTable:
     def _join_other_chain(self, row: OutboxRow, last: dict[str, str]) -> None:
         """Keep rows in order while encryption is being turned on or off, when an order key has two names.
 
-        The row takes the name that pending rows already use. If they use both, they all get the same one.
+        Pending rows use the row's `other_key`, so the row adopts that name. If there are pending rows under its own
+        name too, they are renamed as well, so that all rows form one sequence.
         """
         row.order_key, row.other_key = row.other_key, row.order_key
         if row.order_key and row.other_key and last.pop(row.other_key, None):
@@ -176,9 +184,10 @@ class OutboxTable:
         self._change(f"UPDATE {TABLE_NAME} SET failures = 0, error = NULL", [], rows)
 
     def postpone(self, rows: Sequence[ClaimedRow], period_ms: int) -> None:
-        """Make rows due at the next multiple of a period, so that rows which wait for each other return together.
+        """Make rows due at the next multiple of a period, so that rows which wait for each other are claimed together.
 
-        With a lease of its own, each would be as late as the one before it, and a busy key would never catch up.
+        If each row were postponed from its own claim, each would become due at another time, and be blocked by the row
+        before it again. An order key with many rows would never catch up.
         """
         self._change(
             f"UPDATE {TABLE_NAME} SET due_at_ms = %s", [(SYSTEM_CLOCK.unix_ms() // period_ms + 1) * period_ms], rows

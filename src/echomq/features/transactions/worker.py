@@ -1,4 +1,9 @@
-"""Runs the relays of the application's transactional outbox, each in a thread, because database drivers block."""
+"""Runs the relays of the application's transactional outbox, each in a thread, because database drivers block.
+
+The *outbox* is a table in the application's database that holds committed jobs until they have reached the queue's
+server. A *relay* sends the rows of one such table and deletes them. A worker keeps `OutboxRelays` open while it runs,
+so each table is polled about once a second, and continuously while it has a backlog.
+"""
 
 import asyncio
 import contextlib
@@ -26,7 +31,11 @@ _MAX_ERROR_LENGTH: Final = 300
 
 
 class OutboxRelays(contextlib.AbstractAsyncContextManager["OutboxRelays"]):
-    """Sends the outbox's rows during a block. Entering waits briefly for existing rows, so a burst worker runs them."""
+    """Runs the relays for the duration of an `async with` block.
+
+    Entering waits briefly until the existing rows have been sent. A burst worker, which exits when its queues are
+    empty, would otherwise miss those jobs.
+    """
 
     def __init__(self, relays: Sequence[Relay], rng: RandomSource) -> None:
         self._threads = [_RelayThread(relay, rng) for relay in relays]
@@ -95,7 +104,7 @@ class _RelayThread(threading.Thread):
             try:
                 has_more = self._relay.step()
             except EchoMQError as error:
-                # The other services report an outage.
+                # The worker's other services already log an outage of the server, so only log that for debugging.
                 level = logging.DEBUG if error.is_transient else self._log_throttle.level(error.__class__.__name__)
                 LOG.log(level, "Failed to relay the outbox, retrying: %s", error)
             is_outdated = SYSTEM_CLOCK.monotonic() - self._read_at > _STATUS_INTERVAL_S
