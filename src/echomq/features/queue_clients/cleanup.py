@@ -1,4 +1,13 @@
-"""Deletes and repairs what jobs leave behind: dead jobs, unique keys, tags, output, lane data and interrupted moves."""
+"""Deletes and repairs what jobs leave behind: dead jobs, unique keys, tags, output, lane data and interrupted moves.
+
+Each worker has a `Cleanup` for each of its queues, which runs these chores as background services. Each step of a
+service handles one batch. Its `BatchResult` says whether any jobs were affected (`moved`) and whether to continue at
+once (`more`).
+
+A *lane* is a named part of a queue, usually for one tenant. *Base clients* are other implementations of the protocol,
+which can share a queue but do not maintain echomq's data about lanes. A *move* transfers a job to another queue in
+several steps, so a crash can leave it unfinished.
+"""
 
 from collections.abc import Awaitable, Callable, Collection
 from functools import partial
@@ -38,12 +47,14 @@ class LaneReconciler:
     def __init__(self, queue: QueueResources) -> None:
         self._queue = queue
         self._cursor: bytes | None = None
-        self._intervals = 1  # Since the last recount that found nothing wrong.
+        # The number of intervals since the last recount that found nothing wrong.
+        self._intervals = 1
 
     async def recount(self) -> BatchResult:
         """Correct one batch of wrong counts of active jobs, which would block a lane or lift its limit."""
         max_active = _ACTIVE_JOBS_PER_INTERVAL * self._intervals
         wrong = await self._queue.run(recount_lanes, max_active=max_active)
+        # The server has skipped the recount, because there are more than `max_active` jobs. Allow more next time.
         if wrong is None:
             self._intervals = min(self._intervals + 1, _MAX_RECOUNT_INTERVALS)
         elif wrong:
@@ -66,9 +77,12 @@ class LaneReconciler:
 class Cleanup(Feature):
     """A worker's background clean-up of one queue.
 
-    After the start, only the worker that is elected leader does it. `sweep` is called periodically with the kinds of
-    data that the queue has, such as `tags`, and the services for other kinds stay idle. Nothing is deleted for its
-    age unless `check_clock` confirms the server's time.
+    Apart from two chores that every worker runs once at its start, only the worker that is elected leader does the
+    work. The leader calls `sweep` periodically with the kinds of data that the queue has, such as `tags`. The services
+    for other kinds stay idle.
+
+    Nothing is deleted for its age unless `check_clock` confirms the server's time, because a clock that has jumped
+    ahead would make recent records look old.
     """
 
     def __init__(
@@ -112,18 +126,19 @@ class Cleanup(Feature):
             slowly("lane index", lanes.index, "lanes", _INDEX_INTERVAL_MS),
             slowly("dead job sweep", self._trim_dead, "dead", options.cleanup_interval_ms),
         ]
-        for service in (self._at_each_sweep["lanes"], unique):  # A burst worker may exit before their first run.
+        # Run these two at once. A burst worker exits when its queues are empty, which may be before their first turn.
+        for service in (self._at_each_sweep["lanes"], unique):
             service.trigger()
 
     def sweep(self, in_use: Collection[str]) -> None:
-        """Check the features in use."""
+        """Trigger the services for the kinds of data that the queue has."""
         self._in_use = in_use
         for feature, service in self._at_each_sweep.items():
             if feature in in_use:
                 service.trigger()
 
     def stop(self) -> None:
-        """Leave the rest to other workers."""
+        """Stop the services. Other workers finish the clean-up."""
         for service in self.services:
             service.stop()
 
