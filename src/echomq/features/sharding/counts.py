@@ -1,7 +1,12 @@
 """Cache how many shards each queue has. An application's sync and async `ShardDirectory` share this cache.
 
-All clients must agree on a queue's count, so the server stores it. A *layout*, the list of a queue's shards, is
-*checked* once the application's count has been compared with the stored one. Each session does that on first use.
+A sharded queue is split into several ordinary queues, its *shards*. A hash modulo the shard count chooses a job's
+shard, so all clients must use the same count. The application *declares* a count in its settings, and the server stores
+the count that is in effect.
+
+A *layout* is the list of a queue's shards. It is *checked* once the declared count has been compared with the stored
+count. Each *session* (the application's connections, from opening to closing) does that on its first use of the queue.
+A *conflict* is a stored count that differs from the declared count.
 """
 
 from collections.abc import Mapping, Sequence
@@ -36,7 +41,10 @@ class ShardCounts:
 
     @property
     def conflicts(self) -> dict[str, int]:
-        """By queue, the stored count that differed from the application's. Reopening the application keeps them."""
+        """By queue, the stored count that differed from the declared count.
+
+        Conflicts are kept when the application is reopened. A test that overrides the session has its own conflicts.
+        """
         sessions = self._sessions
         return self._test_conflicts.setdefault(sessions.current, {}) if sessions.is_overridden else self._conflicts
 
@@ -59,13 +67,15 @@ class ShardCounts:
     def list_checks(self, session: Session, queues: Sequence[QueueKeys]) -> list[QueueCheck]:
         """Return calls to send ahead of a write, which store each count again if it was lost, and detect a conflict.
 
-        They have to precede the write, because a queue with jobs on shard 0 and no count looks unsharded.
+        A server can lose its data while clients are running. The calls have to precede the write, because a queue that
+        has jobs on shard 0 and no count looks unsharded to the next client.
         """
         counts: dict[QueueKeys, int] = {}
         for keys in queues:
             layout = self._layouts.get(session, {}).get(keys.queue)
             if layout is not None and layout.only is None:
-                # Shard 0 decides, but in a cluster a write must not depend on its node.
+                # Shard 0 has the authoritative count, so ask it on a single server. In a cluster, ask the shard that is
+                # written to, so that the write does not depend on a second node.
                 counts[layout.shards[0] if session.registrar.is_single_node else keys] = len(layout.shards)
         return [
             QueueCheck(shard_count(keys, count=count), partial(self._compare, keys.queue, count))
@@ -79,7 +89,10 @@ class ShardCounts:
 
 
 class RecentShardCounts(ShardCounts):
-    """A cache that lasts a few seconds, for clients that use whatever count the server has."""
+    """A cache that lasts a few seconds, for clients that use whatever count the server has.
+
+    It backs `ClientBackend.with_stored_shards`. `application` is the cache of the application's ordinary clients.
+    """
 
     def __init__(self, sessions: SessionManager, application: ShardCounts) -> None:
         super().__init__(sessions, "stored")

@@ -1,4 +1,16 @@
-"""Which shard holds a job, a lane or a schedule, and how the replies of shards combine. See docs/protocol/shards.md."""
+"""Which shard holds a job, a lane or a schedule, and how the replies of shards combine. See docs/protocol/shards.md.
+
+A sharded queue is split into several ordinary queues, its *shards*, so that it can span the nodes of a cluster. No
+script sees more than one shard, so jobs that affect each other must be on the same shard. A job's shard is `crc32(name)
+% count`, where the name is the first of these that the job has:
+
+- Its *lane*, a named part of the queue, usually for one tenant.
+- Its *limiter*, which counts the jobs that share a task's concurrency or rate limit.
+- Its unique key, so that duplicates meet.
+- Its id.
+
+Nothing here does I/O. Producers and the clients of a queue call it before and after their requests.
+"""
 
 from collections.abc import Iterable, Sequence
 from typing import Final
@@ -27,7 +39,7 @@ def placement(job: NewJob) -> LaneName | None:
 
     Raises:
         InvalidOptionError: The job has a lane, and a limiter that the jobs of other lanes share. Or it has no lane, and
-            its duplicates can have other limiters.
+            its duplicates can have other limiters. In both cases, jobs that must meet could be on different shards.
     """
     if job.limiter is None:
         return job.lane
@@ -36,7 +48,10 @@ def placement(job: NewJob) -> LaneName | None:
             hint = "Its duplicates could be on other shards. Use `Unique(by=[...])`, or a queue without shards."
             expected = "based on every argument in the key of the task's limit on a sharded queue"
             raise InvalidOptionError("unique", job.unique.rule.value, expected, hint=hint)
+        # The name is hashed like a lane, so it must fit a lane's length. Using the unencrypted name keeps jobs on their
+        # shard when encryption is turned on or off.
         return (job.plain_limiter or job.limiter)[-_MAX_LANE_LENGTH:]
+    # A limiter is named `<limit>:<hash of the key>`, followed by `:<lane>` if it only covers one lane.
     if job.limiter.split(":", 2)[2:] != [lane_name(job.lane)]:
         hint = "A limit cannot span shards. Use `Limit(..., per_lane=True)` to apply it to each lane separately."
         raise InvalidOptionError("lane", job.lane, "None for a task with a limit on a sharded queue", hint=hint)
@@ -76,7 +91,8 @@ class ShardLayout:
     def open_cursor(self, cursor: str | None) -> tuple[QueueKeys, str | None]:
         """Split a cursor over all shards, `<shard>/<that shard's cursor>`, into the shard's keys and its own cursor.
 
-        Shard 0 comes last, so that the stored count outlives the other shards when a queue is deleted.
+        Operations such as deleting a queue walk through the shards, from the last to the first. Shard 0 comes last
+        because it stores the shard count, which has to outlive the other shards.
         """
         if self.only is not None or cursor is None:
             return self.shards[-1], cursor
@@ -114,7 +130,8 @@ def merge_schedule_pages(pages: Sequence[SchedulePage], limit: int) -> ScheduleP
     if len(pages) == 1:
         return pages[0]
     found = sorted([stored for page in pages for stored in page.schedules], key=_schedule_order)
-    # A shard can cut its page short. Nothing beyond that point is known to be in order.
+    # A shard that has more pages may hold schedules that belong between those of the other shards. The merged page
+    # therefore ends at the earliest point at which such a shard has stopped.
     ends = [_schedule_order(page.schedules[-1]) for page in pages if page.after is not None]
     end = min(ends, default=None)
     kept = [stored for stored in found if end is None or _schedule_order(stored) <= end][:limit]

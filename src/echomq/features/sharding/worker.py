@@ -1,7 +1,12 @@
 """How a worker consumes a sharded queue: it has an ordinary consumer for each shard, and they take turns.
 
-The worker's `SlotPool` gives each queue a *share* of the free slots, which is how many jobs it may fetch. The pool
-knows nothing of shards, so the classes here pass that share from one shard to the next.
+A sharded queue is split into several ordinary queues, its *shards*. A *consumer* fetches and runs the jobs of one
+shard. A *slot* runs one job at a time, and is *reserved* while a fetch for it is in flight. A shard is *backlogged* if
+its last fetch left jobs behind.
+
+The worker's `SlotPool` gives each queue a *share* of the free slots, which is how many jobs the queue may fetch. The
+pool knows nothing of shards, so the classes here pass that share from one shard to the next. For example, with a share
+of ten and three busy shards, shard 0 fetches up to ten jobs, then shard 1, then shard 2.
 """
 
 from collections import deque
@@ -97,7 +102,7 @@ class ShardSlots(QueueSlots):
         return min(self._pool.free, self._state.room(), super().free())
 
     def is_used_by_others(self) -> bool:
-        """Return whether jobs are running, which at the start of a turn are usually the previous shard's."""
+        """Return whether running jobs will free more slots. As a turn starts, they are usually the previous shard's."""
         return self._pool.running > 0
 
     def request_turn(self) -> None:
@@ -113,7 +118,9 @@ class ShardSlots(QueueSlots):
 
     def fetch_finished(self, *, is_backlogged: bool) -> None:
         """Return the unused reservation, and pass the turn on if it is over."""
-        is_other_turn = self._rotation.current not in (self._shard, None)  # The reservation is then not this shard's.
+        # A fetch can end during another shard's turn. The queue's reserved slots then belong to that shard, so they
+        # must not be released.
+        is_other_turn = self._rotation.current not in (self._shard, None)
         self._rotation.fetch_finished(self._shard, is_backlogged=is_backlogged)
         if not is_other_turn:
             super().fetch_finished(is_backlogged=self._rotation.current is not None)
@@ -156,7 +163,7 @@ class ShardedQueue(ConsumedQueue):
         self.consumers[self._rotation.current or 0].run_queue.wake_fetcher()
 
     def health(self) -> ConsumerHealth:
-        """Combine the states of the shards. The times are those of the one that has gone longest without a fetch."""
+        """Combine the health of the shards. Each fetch time is the oldest among the shards."""
         shards = [consumer.health() for consumer in self.consumers]
         return replace(
             shards[0],
