@@ -1,1 +1,1 @@
-"""Surviving jumps of the server's clock."""
+"""Detect jumps of the server's clock, which leases, delays and retention all use, and limit the damage."""

@@ -1,7 +1,17 @@
 """Notices jumps of the server's clock, and corrects the times that they leave behind. See docs/reference/clocks.md.
 
-A worker compares the server's clock with its own before each step that a false time would make destructive. The
-correction does not depend on that: a time that is further away than its own period is wrong in any case.
+Leases, delays and retention all use the server's clock. A jump ahead would expire the leases of running jobs and make
+recent records look old enough to delete. A jump back would leave delayed jobs waiting for too long.
+
+A worker has a `ClockMonitor` for each queue, which does two independent things:
+
+- It detects a jump by comparing the server's clock with the local clocks. It does so periodically, and before the
+  worker deletes old records or recovers expired leases. It then *records* the jump on the server, which moves the
+  leases along with the clock and suspends deletion by age for an hour.
+- It scans the stored times for any that are further away than their own period. For example, a job with a five-minute
+  delay cannot be due tomorrow, so it is brought forward. This also repairs a jump that no worker has seen.
+
+One worker is elected *leader*, and makes the regular checks. The other workers check less often.
 """
 
 import asyncio
@@ -22,16 +32,23 @@ from echomq.protocol.schedules.records import ScheduleCursor, StoredSchedule
 
 CursorT = TypeVar("CursorT")
 
+# The leader scans one batch of stored times on every 4th call of `sweep`. For a *plain* queue, which has no data of
+# optional features such as schedules, it does so on every 20th call.
 _SWEEPS_PER_BATCH: Final = 4
 _SWEEPS_PER_PLAIN_BATCH: Final = 20
 _MAX_SHARED_AGE_MS: Final = 10_000
+# Only the leader's `sweep` is called. A worker that has had no call for this long does not count as the leader.
 _MAX_SWEEP_GAP_MS: Final = 30_000
 _MARK_RETRY_MS: Final = 15_000
 _SLOW_READING_MS: Final = 2_000
 
 
 class Reading(NamedTuple):
-    """How far the server's clock, without the recorded jumps, is ahead of each local clock, to within `error_ms`."""
+    """How far the server's clock is ahead of the local monotonic and wall clocks, to within `error_ms`.
+
+    The sum of the recorded jumps is subtracted from the server's time first. The offsets therefore stay constant from
+    one reading to the next, unless there has been a jump that nobody has recorded.
+    """
 
     monotonic_ms: int
     wall_ms: int
@@ -43,9 +60,10 @@ class Reading(NamedTuple):
 
 
 def measure_jump(before: Reading, after: Reading) -> int | None:
-    """Return how far the server's clock has jumped, None if it has not, or 0 if there is no telling.
+    """Return how far the server's clock has jumped between two readings, None if it has not, or 0 if that is unclear.
 
-    The monotonic clock stops while a machine sleeps. That looks the same as if both wall clocks had jumped ahead.
+    The unclear case is that the server has gained on the local monotonic clock, but not on the local wall clock. Either
+    both wall clocks have jumped ahead, or this machine has slept, which stops its monotonic clock.
     """
     tolerance_ms = CLOCK_TOLERANCE_MS + before.error_ms + after.error_ms
     gain_ms, wall_gain_ms = after.monotonic_ms - before.monotonic_ms, after.wall_ms - before.wall_ms
@@ -57,22 +75,34 @@ def measure_jump(before: Reading, after: Reading) -> int | None:
 
 
 def measure_unrecorded_jump(old: ClockState, before: Reading, new: ClockState, after: Reading) -> int | None:
-    """Like `measure_jump`, but allow for a worker that has started between a jump and its record.
+    """Like `measure_jump`, but allow for a worker that started after a jump and before that jump was recorded.
 
-    To that worker, the record looks like the opposite jump. It and the older ones would contradict each other forever.
+    Suppose that the clock jumps an hour ahead, this worker takes its first reading, and an older worker then records
+    the jump. Readings subtract recorded jumps, so this worker now sees the clock go an hour back. If it recorded that,
+    the older worker would see a jump ahead again, and the two would contradict each other forever.
+
+    `old` is the server's state at the reading `before`, and `new` is its state at the reading `after`.
     """
     if new.recorded_at_ms != old.recorded_at_ms and measure_jump(before, after) is not None:
+        # Another worker has recorded a jump between the readings. `gain_ms` is how far the server's clock has really
+        # moved against the local one in that time. The record's timestamp shows whether that came before the record.
         corrected = before.without(new.total_ms - old.total_ms)
         gain_ms, error_ms = after.monotonic_ms - corrected.monotonic_ms, before.error_ms + after.error_ms + 1
-        if old.now_ms + gain_ms - error_ms <= new.recorded_at_ms <= new.now_ms:  # No jump has followed the record.
+        # The timestamp is from after the clock moved, so the record already covers the movement.
+        if old.now_ms + gain_ms - error_ms <= new.recorded_at_ms <= new.now_ms:
             return None
-        if old.now_ms <= new.recorded_at_ms <= new.now_ms - gain_ms + error_ms:  # Its jump had preceded `before`.
+        # The timestamp is from before the clock moved, so the record is about a jump that preceded `before`.
+        if old.now_ms <= new.recorded_at_ms <= new.now_ms - gain_ms + error_ms:
             before = corrected
     return measure_jump(before, after)
 
 
 def find_earlier_run(schedule: StoredSchedule, now_ms: int) -> int | None:
-    """Return the tick that should be a schedule's next run, if the stored one is later. Its last tick never repeats."""
+    """Return the time at which a schedule should run next, if its stored next run is later than that.
+
+    A *tick* is a time at which the schedule's trigger fires. The tick that fired last is skipped, so that it does not
+    run twice.
+    """
     if schedule.error or schedule.trigger is None or schedule.next_at_ms is None:
         return None
     ticks = (tick for tick in schedule.trigger.runs_after(now_ms) if tick != schedule.last_tick_ms)
@@ -81,7 +111,12 @@ def find_earlier_run(schedule: StoredSchedule, now_ms: int) -> int | None:
 
 
 class _Scan(Generic[CursorT]):
-    """Examines one batch of stored times per trigger, and all of them after a jump or once it finds a wrong one."""
+    """Walks through a queue's stored times or schedules, and brings forward those that are too far away.
+
+    Normally, each trigger of `service` examines one batch. After a jump, or once a batch has contained a wrong time,
+    the scan continues until it has examined everything. `rewind` corrects one batch, and returns the number of
+    corrections and the next cursor, which is None at the end of a pass.
+    """
 
     def __init__(
         self,
@@ -115,7 +150,11 @@ class _Scan(Generic[CursorT]):
 
 
 class ClockMonitor(Feature):
-    """Watches the clock of one queue's server. The monitors of a worker have the same `shared_lock`."""
+    """Watches the clock of one queue's server.
+
+    To save requests, the routine checks of a worker's monitors can share one cached reading of `server_clock`. They all
+    have the same `shared_lock`, so that only one of them refreshes that reading at a time.
+    """
 
     def __init__(
         self,
@@ -142,11 +181,15 @@ class ClockMonitor(Feature):
         self.services = [standby, self._watcher, self._marker, self._times.service, self._schedules.service]
 
     def sweep(self, in_use: Collection[str]) -> None:
-        """Check the clock, and now and then look for the traces of a jump that no worker has seen."""
+        """Check the clock, and now and then scan a batch of stored times for the traces of a jump that nobody saw.
+
+        The leader calls this periodically. `in_use` names the features that have data in the queue.
+        """
         self._is_plain = not in_use
         self._watcher.trigger()
         swept_at_ms, self._swept_at_ms = self._swept_at_ms, self._server_clock.local.monotonic_ms()
-        if self._swept_at_ms - swept_at_ms > _MAX_SWEEP_GAP_MS:  # It has taken over, and may have missed a whole jump.
+        # This worker has just become the leader. It may have missed a jump and the clock's return, so scan at once.
+        if self._swept_at_ms - swept_at_ms > _MAX_SWEEP_GAP_MS:
             self._sweeps = 0
         if self._sweeps % (_SWEEPS_PER_BATCH if in_use else _SWEEPS_PER_PLAIN_BATCH) == 0:
             self._times.service.trigger()
@@ -155,33 +198,43 @@ class ClockMonitor(Feature):
         self._sweeps += 1
 
     def stop(self) -> None:
-        """Leave the rest to other workers."""
+        """Stop checking and scanning. Other workers finish any scan."""
         for service in self.services:
             service.stop()
 
     async def before_reap(self) -> bool:
-        """Keep a jump from expiring the leases of running jobs."""
+        """Check the clock before expired leases are recovered, so that a jump does not expire those of running jobs."""
         await self.check()
         return True
 
     async def check(self) -> ClockState:
-        """Record any jump since the last call. Whatever deletes by age must be given the time in the result."""
+        """Record any jump since the last call, and return the clock's state.
+
+        A caller that deletes records by age must pass the result's `now_ms` to its script. The script then deletes
+        nothing if the clock has jumped ahead since this check.
+        """
         state, reading = await self._read()
-        if reading.error_ms > _SLOW_READING_MS:  # It has waited for a connection.
+        # A slow request has probably waited for a connection, and its reading is too imprecise to use.
+        if reading.error_ms > _SLOW_READING_MS:
             state, reading = await self._read()
-        if self._reading is None or (self._total_ms and not state.total_ms):  # The record may have been lost.
-            # There is nothing to compare with but the local wall clock, which may be the wrong one.
+        # This is the first check, or the server may have lost its record of the jumps, so no earlier reading is usable.
+        if self._reading is None or (self._total_ms and not state.total_ms):
+            # Only the local wall clock is left to compare with, and it may be the wrong one. If the server is ahead,
+            # report a jump of 0, which suspends deletion by age but moves no leases.
             jump_ms = 0 if reading.wall_ms + state.total_ms > CLOCK_TOLERANCE_MS + reading.error_ms else None
         else:
             jump_ms = measure_unrecorded_jump(self._state, self._reading, state, reading)
         checked_ms = state.now_ms
-        if jump_ms:  # It may exactly undo one that another worker has recorded since the last call.
+        # This jump may exactly undo a jump that another worker has recorded since the last call. Take over the current
+        # total first, so that `is_new` below still sees a change.
+        if jump_ms:
             self._total_ms = state.total_ms
         if jump_ms is not None:
             total_ms = state.total_ms
             state = await self._queue.run(record_jump, jump_ms, total_ms=total_ms, lease_ms=self._lease_ms)
             reading = reading.without(state.total_ms - total_ms)
-        is_new = state.total_ms != self._total_ms  # Several calls can find the same jump.
+        # Concurrent calls can find the same jump. Only the first of them reacts to it.
+        is_new = state.total_ms != self._total_ms
         self._state, self._reading, self._total_ms = state, reading, state.total_ms
         if is_new:
             self._server_clock.expire(0)
@@ -212,18 +265,19 @@ class ClockMonitor(Feature):
             call = mark_jump(self._queue.keys.namespace, jump_ms, now_ms=self._state.recorded_at_ms)
             try:
                 await self._queue.runner.run(call)
-            except EchoMQError:  # The server may be full.
+            # The server may be out of memory, so try again later.
+            except EchoMQError:
                 self._marker.trigger_in(_MARK_RETRY_MS)
         return BatchResult(moved=False, more=False)
 
     async def _watch(self) -> BatchResult:
-        # The queues that use no feature share one reading.
+        # A plain queue skips its own request as long as the worker's shared reading shows no jump.
         if not (self._is_plain and await self._matches_shared_reading(_MAX_SHARED_AGE_MS)):
             await self.check()
         return BatchResult(moved=False, more=False)
 
     async def _stand_by(self) -> BatchResult:
-        """Watch while another worker leads, because that one may have started after a jump."""
+        """Check the clock while another worker leads, because a leader that started after a jump cannot see it."""
         is_leading = self._server_clock.local.monotonic_ms() - self._swept_at_ms <= _MAX_SWEEP_GAP_MS
         if not is_leading and not await self._matches_shared_reading(_MAX_SWEEP_GAP_MS):
             await self.check()
