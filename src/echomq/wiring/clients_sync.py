@@ -1,5 +1,17 @@
 # Generated from clients_aio.py by tools/generate_sync.py. Do not edit.
-"""Create the clients of an application, and connect job handles to them."""
+"""Create the clients of an application, and implement the methods of job handles with them.
+
+`ClientBackend` creates one sync and one async instance of the class below. The first half of the class builds the
+clients that `app.jobs()`, `app.inspector()` and similar methods return. The second half, from `jobs_for` on, mostly
+serves `JobHandle`: it finds a job, reads its status and waits for its result.
+
+Finding a job can take a search. A queue may be split into *shards*, to spread it over a cluster, and a handle does not
+always know the job's shard. A handle that was made from an id (`is_new` is false) only assumes its task's queue, so the
+other queues are searched too. The job may also have been moved to another queue, where it has a new id.
+
+A change that is made inside a database transaction can be *deferred*: it is sent after the commit, or stored in the
+*outbox*, a database table from which a *relay* sends it later.
+"""
 
 from collections.abc import Callable, Sequence
 from contextlib import suppress
@@ -67,11 +79,11 @@ class _Backend(SyncRequestBackend, Protocol):
     deferred_workflows: DeferredSends[WorkflowStatus]
 
     @property
-    def sync(self) -> Any: ...  # The class that is generated from the one below.
+    def sync(self) -> Any: ...  # The generated synchronous version of the clients class below.
 
 
 class SyncClients:
-    """The clients of an application, which share one runner and one shard directory."""
+    """The clients of an application. They share a runner, which sends requests, and a directory of shard counts."""
 
     def __init__(
         self, sessions: SessionManager, settings: ClientSettings, base: SyncEnqueueClients, backend: _Backend
@@ -181,7 +193,7 @@ class SyncClients:
         )
 
     def assess(self, info: QueueInfo, backlog: Backlog, workers: Sequence[WorkerInfo] | None) -> list[HealthFinding]:
-        """Like `Inspector.health`, for a caller that has read these already."""
+        """Like `Inspector.health`, for a caller that has already read the queue's info, backlog and workers."""
         return assess_queue(self.inspector(), self.merged_queue(info.name), self.marks, info, backlog, workers)
 
     def _stored_jobs(self, queue: str) -> Jobs:
@@ -223,7 +235,7 @@ class SyncClients:
         return Bulk(self.bulk_runner())
 
     def bulk_runner(self) -> SyncBulkRunner:
-        """Return what carries out the requests of that client, the CLI and the dashboard."""
+        """Return the object that carries out bulk actions for the `bulk` client, the CLI and the dashboard."""
         return SyncBulkRunner(
             self.runner,
             self.directory,
@@ -265,7 +277,8 @@ class SyncClients:
             )
 
     def _search_queues(self, handle: JobHandle[Any]) -> JobHandle[Any] | None:
-        """Return a handle for another queue that has the job. One that was made from an id only assumes its queue."""
+        """Look for a missing job in the other queues, and return a handle for it or None. Raise if it was moved."""
+        # This handle comes from the enqueue itself, so its queue is right.
         if handle.is_new:
             return None
         queues = [self.jobs(name) for name in self._list_queues() if name != handle.queue]
@@ -292,8 +305,8 @@ class SyncClients:
         return JobHandle(handle.job_id, definition, handle.is_new, self._backend, keys)
 
     def locate(self, handle: JobHandle[Any]) -> JobHandle[Any]:
-        """Return a job handle for the queue that has the job, or else the same one."""
-        with suppress(EchoMQError):  # The caller's own requests tolerate or report it.
+        """Return a job handle for the queue that has the job. If no other queue has it, return `handle` itself."""
+        with suppress(EchoMQError):  # The caller's next request will retry or report the error.
             if self.read_phase(handle) is None:
                 return self._search_queues(handle) or handle
         return handle
@@ -318,8 +331,10 @@ class SyncClients:
 
     def result(self, handle: JobHandle[Any], timeout_ms: int | None) -> Any:
         """Wait for the job to finish and return its result."""
+        # In a test, the hook may run the jobs in place of a worker.
         if hook := self._sessions.current.hook:
             timeout_ms = hook.on_wait(timeout_ms)
+        # If the job is deferred until a commit, first wait until it has been sent.
         remaining_ms = self._backend.deferred_jobs.wait(handle.job_id, timeout_ms)
         started, awaited = SYSTEM_CLOCK.monotonic(), handle
         outcome = self._backend.wait_finished(handle, remaining_ms)
@@ -327,6 +342,7 @@ class SyncClients:
             outcome, awaited = self._requests.wait_for_missing(handle, started, remaining_ms)
         if isinstance(outcome, Gone | Removed):
             self.check_not_moved(awaited)
+        # A string means that the wait has timed out, and says why.
         if isinstance(outcome, str):
             assert timeout_ms is not None
             if self._sessions.current.is_simulated:
@@ -347,6 +363,7 @@ class SyncClients:
             if status.state is JobState.ABSENT:
                 self.check_not_moved(found)
             return status
+        # The job is still in the outbox.
         task = handle.definition.name
         return JobStatus(job_id=handle.job_id, state=JobState.PENDING, queue=handle.queue, task=task, awaits_relay=True)
 
@@ -363,7 +380,7 @@ class SyncClients:
         return (register_schedules(self.schedules(queue), [schedule]))[0]
 
     def apply_change(self, change: Change) -> None:
-        """Make a deferred change. Its caller has moved on, so a missing target is only logged.
+        """Send a deferred change, such as a cancellation. Its caller has moved on, so a missing target is only logged.
 
         Raises:
             EchoMQError: The change cannot be made now.
@@ -398,6 +415,6 @@ class SyncClients:
         return outcome if record is None else Finished(handle.job_id, b"", record.attempt_count, 0)
 
     def _wait_for_workflow(self, queue: str, workflow_id: JobId, timeout_ms: int | None) -> object:
-        """A running workflow has the row of a job, so the result waiters can wait for it."""
+        """Wait for a workflow to end. The server stores a running workflow like a job, so wait as for a job."""
         row = JobHandle[Any](workflow_id, self._workflow_row(queue), backend=self._backend)
         return self._backend.wait_finished(row, timeout_ms)

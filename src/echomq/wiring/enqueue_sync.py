@@ -1,5 +1,16 @@
 # Generated from enqueue_aio.py by tools/generate_sync.py. Do not edit.
-"""Create the clients that an enqueue needs. The other clients of an application build on them."""
+"""Create an application's producer, which enqueues jobs, and the parts that it needs.
+
+This happens once for the sync API and once for the async API. The other clients of the application reuse the parts:
+
+- `runner` sends requests to the server, with retries and encryption.
+- `directory` finds the shard for a job, if its queue is split into shards to spread it over a cluster.
+- `limits` stores the limits of `app.limits(...)` on the server.
+- `references` checks that a job that is enqueued by its task's name does not bypass the task's `limit` or `unique`.
+
+Only the producer uses the *deferrer*, which holds a job back until a database transaction commits. The *minter* creates
+job ids.
+"""
 
 from collections.abc import Callable
 from functools import partial
@@ -29,13 +40,13 @@ class SyncEnqueueClients:
     """The producer of an application and its parts.
 
     Args:
-        sessions: The application's sessions.
-        settings: Its settings.
-        counts: The shard counts of its queues.
+        sessions: The application's connections.
+        settings: The application's settings.
+        counts: The number of shards of each queue.
         backend: Serves the job handles that the producer returns.
         deferred: The jobs that wait for a commit.
         send_deferred: Sends such jobs after the commit.
-        get_outbox: Returns the transactional outbox, if any.
+        get_outbox: Returns the outbox, if any: a database table that stores jobs as part of a transaction.
     """
 
     def __init__(
@@ -84,9 +95,10 @@ class SyncEnqueueClients:
 
 
 def create_retention(connections: SyncConnectionManager, namespace: str | None) -> SyncRetention:
-    """Return the requests behind the retention budget, for every shard in a namespace."""
+    """Return the client that keeps the records of finished jobs within their memory budget, across a namespace."""
     return SyncRetention(connections, partial(list_stored_keys, connections, namespace))
 
 
 def _make_room(connections: SyncConnectionManager, keys: QueueKeys) -> bool:
+    """Delete records of finished jobs when a queue's server is out of memory, and return whether that freed any."""
     return create_retention(connections, keys.namespace).make_room(keys.base)

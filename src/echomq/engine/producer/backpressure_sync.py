@@ -1,5 +1,13 @@
 # Generated from backpressure_aio.py by tools/generate_sync.py. Do not edit.
-"""Repeat enqueues that a backlog limit rejects, for jobs with the `wait_for_capacity` option."""
+"""Repeat enqueues that a backlog limit rejects, for jobs with the `wait_for_capacity` option.
+
+A queue, or a lane (a named part of a queue), can have a `max_backlog`. When it is full, an enqueue raises
+`QueueFullError`. If the caller has asked to wait instead, the producer calls these functions, which try again with
+growing delays until the jobs fit or the time is up.
+
+`send` is the producer's own method that has called here. It gets messages whose `wait_for_capacity_ms` is 0, so that it
+sends them once and does not call this module again.
+"""
 
 from collections.abc import Callable, Iterable, Sequence
 from typing import Final, TypeVar, cast
@@ -38,12 +46,13 @@ def enqueue_many_with_wait(
     messages: Sequence[Message[R]],
     sleep: Callable[[float], None],
 ) -> list[JobHandle[R]]:
-    """Send all jobs, then resend the rejected ones until the longest of their waits is over."""
+    """Send all jobs, and resend the rejected ones until the longest `wait_for_capacity` among the messages is over."""
     wait = CapacityWait(max(message.options.wait_for_capacity_ms for message in messages))
     messages = list(messages)
     handles: list[JobHandle[R] | None] = [None] * len(messages)
     unsent = UnsentJobs(messages)
     batch = list(range(len(messages)))
+    # Whether any job was or may have been enqueued. If so, an error has to tell the caller which jobs remain.
     is_partial = False
     while batch:
         results, failure, may_exist = _send_batch(send, messages, batch)
@@ -61,7 +70,8 @@ def enqueue_many_with_wait(
                 raise _partial_error(messages, handles, failure) from failure
             unsent.put_back(rejected)
             sleep(delay_s)
-        # Resending everything each time would cost far more than the few jobs that fit.
+        # Resending all rejected jobs each time would cost far more than the few that fit. So resend four times as many
+        # as the last round has admitted, which lets the batches grow again once the queue has room.
         batch = unsent.take(min(max(4 * admitted, _MIN_RESEND_SIZE), MAX_BATCH_SIZE))
     return cast("list[JobHandle[R]]", handles)
 
@@ -73,7 +83,9 @@ def _send_batch(
     try:
         return send([with_options(messages[index], wait_for_capacity_ms=0) for index in batch]), None, True
     except PartialEnqueueError as error:
-        if not isinstance(error.cause, QueueFullError):  # These jobs may exist, so a retry must use the same ids.
+        # After an error other than a full queue, the failed jobs may exist. Pin their ids in `messages`, so that the
+        # caller can retry them without creating duplicates.
+        if not isinstance(error.cause, QueueFullError):
             failed = [index for index, handle in zip(batch, error.results, strict=True) if handle is None]
             for index, sent in zip(failed, error.remaining, strict=True):
                 messages[index] = with_options(messages[index], job_id=sent.options.job_id)

@@ -1,7 +1,14 @@
 # Generated from bulk_aio.py by tools/generate_sync.py. Do not edit.
 """Split the jobs of `enqueue_many` into calls, and send those in pipelines, one per round trip.
 
-Jobs with the same `order_key` share an ordered limit or a debounce key, so they have to reach the server in order.
+The producer calls `plan_round_trips` and then `run_round_trips`. Most jobs are *batchable*, so that one call enqueues
+many of them. A delayed or unique job needs a call of its own. Jobs are identified by their *positions* in the caller's
+list, and the server's reply for a job is its *verdict*.
+
+Jobs with the same `order_key` share an ordered limit or a debounce key, so they have to reach the server in order. One
+call of a pipeline can fail while the next call succeeds, so such jobs are never in separate calls of one pipeline. They
+either share a call, or go in separate *stages*, which are sent one after another. For example, if the jobs A1, B1 and
+A2 are debounced under the keys A and B, the first stage has A1 and B1, and the second stage has A2.
 """
 
 from collections import defaultdict
@@ -24,7 +31,7 @@ T = TypeVar("T")
 _Verdict = Enqueued | Scheduled | Duplicate
 
 Destination = QueueKeys | Callable[[NewJob], QueueKeys]
-"""The queue that jobs are sent to, or a function that chooses one for each job."""
+"""The keys of the queue that jobs are sent to. For a sharded queue, a function that chooses each job's shard."""
 
 
 class _Part(NamedTuple):
@@ -51,6 +58,7 @@ def run_round_trips(
 ) -> EchoMQError | None:
     """Send the calls, fill in `verdicts` and return any error. Stops at an error other than `QueueFullError`."""
     failure = None
+    # The order keys of jobs that a full queue has rejected. Later jobs with these keys are not sent.
     rejected_keys: set[str] = set()
     for planned in round_trips:
         parts = _without_keys(planned, jobs, rejected_keys) if rejected_keys else planned
@@ -62,9 +70,10 @@ def run_round_trips(
             results = [error] * len(parts)
         for (positions, call), result in zip(parts, results, strict=True):
             if not isinstance(result, EchoMQError):
+                # A call for a batch has `more_args` and returns a verdict per job. A call for one job returns just one.
                 _fill(verdicts, positions, result if call.transition.more_args else [result])
             elif isinstance(result, QueueFullError) and result.verdicts:
-                _fill(verdicts, positions, result.verdicts)
+                _fill(verdicts, positions, result.verdicts)  # Some jobs of the batch have fit.
         failure = select_batch_error([failure, *results])
         if isinstance(failure, QueueFullError):
             rejected = [jobs[index] for part in parts for index in part.positions if verdicts[index] is None]
@@ -105,14 +114,16 @@ def _split_calls(jobs: Sequence[NewJob], positions: Sequence[int]) -> Iterator[S
 def _split_stages(jobs: Sequence[NewJob], positions: Sequence[int]) -> Iterator[Sequence[int]]:
     """Split jobs into stages, to be sent one after another, in which all jobs of an order key are in a single call.
 
-    Any call of a pipeline can be rejected or resent while the next one succeeds. A batch is atomic, and once it has
-    rejected a job, it rejects the rest of that lane.
+    Any call of a pipeline can be rejected or resent while the next call succeeds, which would reorder the jobs. Within
+    one call, the order is safe for the jobs of one lane (a named part of a queue, which can have its own backlog
+    limit). The call is atomic, and once it has rejected a job, it also rejects the later jobs of that lane.
     """
     if not any(jobs[index].order_key for index in positions):
         yield positions
         return
     for batch in _split_calls(jobs, positions):
         stages = defaultdict[int, list[int]](list)
+        # By order key, the last job so far and its stage. The next job joins that stage only if they can share a call.
         latest: dict[str, tuple[int, NewJob]] = {}
         for index in batch:
             job, stage = jobs[index], 0

@@ -3,6 +3,9 @@
 
 An id holds a timestamp, a counter and a *node id*: a number that the process leases from the server so that no other
 process creates the same ids. `session/node_id_lease.py` decides when to lease one, and this module sends the request.
+
+While the lease lasts, minting needs no round trip. Two processes can still end up with the same node id, for example
+if one could not get a lease. The producer detects that when an id already exists, and calls `mint_after_collision`.
 """
 
 from collections.abc import Callable
@@ -67,7 +70,7 @@ class SyncMinter:
             request = lease.prepare()
             if isinstance(request, LeaseRequest):
                 self._request_lease(lease, request)
-            elif request is not None:
+            elif request is not None:  # Another caller is already requesting the lease, and this is its future.
                 self._runner.wait(request)
             try:
                 return mint(lease)
@@ -78,10 +81,13 @@ class SyncMinter:
     def _request_lease(self, lease: NodeIdLease, request: LeaseRequest) -> None:
         try:
             lease.accept(request, self._runner.run(request.call))
-        except (LeaseUnreachableError, OutOfMemoryError):  # The enqueue may still succeed, so do not fail it.
+        except (LeaseUnreachableError, OutOfMemoryError):
+            # No lease is available, but the enqueue itself may still succeed, for example on another node of a cluster.
+            # So mint without a lease for now.
             lease.proceed_unleased(request)
         except OutcomeUnknownError as error:
-            # An orphaned lease just expires. The caller's job was certainly not sent.
+            # The server may have granted the lease, which is harmless because it expires. The caller's job was
+            # certainly not sent, so raise an error that says so rather than "outcome unknown".
             not_sent = DisconnectedError(f"Could not lease a node id, so the job was not sent: {error.reason}")
             lease.fail(request, not_sent)
             raise not_sent from error

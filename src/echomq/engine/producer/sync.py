@@ -1,8 +1,17 @@
 # Generated from aio.py by tools/generate_sync.py. Do not edit.
-"""Turn task messages into enqueue calls, and their verdicts into job handles.
+"""Turn task messages into enqueue calls, and the server's replies into job handles.
 
-A job passes three stages: the `on_enqueue` hooks, which can defer it, the `around_send` hooks, and the write to the
-server. Without hooks, only the write happens. The protocols below are what features add to an enqueue.
+`Task.enqueue` and `Task.enqueue_many` pass the producer a `Message` for each job: its serialized arguments and options.
+A job then passes three stages: the middleware's `on_enqueue` hooks, which can *defer* it (hold it back, for example
+until a database commit), the `around_send` hooks, and the write to the server. Without hooks, only the write happens.
+The decoded reply for a job is its *verdict*: `Enqueued`, `Scheduled` or `Duplicate`.
+
+The producer creates ("mints") job ids itself, so that sending a job again after a lost reply does not create a second
+job. Rarely, two processes mint the same id. The server reports that *collision* as a `Duplicate` with the job's own id,
+and the producer sends the job again under a new id. The duplicate of a unique job has the existing job's id instead.
+
+The `Protocol` classes below are implemented by features that the engine cannot import: transactions, queue settings,
+and sharding, which splits one queue into several *shards*. A *lane* is a named part of a queue, such as one tenant's.
 """
 
 import logging
@@ -39,6 +48,7 @@ _Verdict = Enqueued | Scheduled | Duplicate
 _Sent = tuple[QueueKeys, _Verdict, bytes, LaneName | None]  # A job's queue, verdict, payload and lane.
 SyncPublisher = Callable[[Iterable[_Sent]], None]
 
+# How often a producer asks the server again to record the discarded jobs of a queue, for `on_discard`.
 _RESUBSCRIBE_S: Final = 60
 
 _log: Final = logging.getLogger("echomq.middleware")
@@ -54,7 +64,10 @@ class SyncDeferrer(Protocol):
     def defer(
         self, messages: Sequence[Message[R]], originals: Sequence[Message[R] | None], deferral: Deferral | None
     ) -> list[JobHandle[R]] | None:
-        """Take the jobs and return their handles, or None to have them sent now. `send` documents the arguments."""
+        """Take over the jobs and return their handles, or return None if the producer should send them now.
+
+        The producer's `send` documents `messages` and `originals`.
+        """
         ...
 
 
@@ -72,22 +85,22 @@ class SyncQueueDeclarer(Protocol):
 
 
 class SyncRouter(Protocol):
-    """Finds the keys for a queue name that is not cached in `Session.queue_keys`. It may stand for several queues."""
+    """Finds the keys for a queue name that is not cached in `Session.queue_keys`, such as that of a sharded queue."""
 
     def find_destination(self, queue: str, first: NewJob) -> Destination:
         """Return where the jobs for this name go, or raise if none may be sent."""
         ...
 
     def declared_count(self, queue: str) -> int | None:
-        """Return how many queues the name stands for, or None if only the server knows."""
+        """Return how many shards the queue has, or None if only the server knows."""
         ...
 
     def expected_keys(self, queue: str, job: NewJob) -> QueueKeys | None:
-        """Return the `keys` for the handle of a job that is sent later, without contacting the server."""
+        """Return `JobHandle.routed_to` for a job that is sent later, without contacting the server."""
         ...
 
     def list_keys(self, queue: str) -> Sequence[QueueKeys]:
-        """Return every queue that the jobs for this name can go to."""
+        """Return the keys of every shard of the queue."""
         ...
 
 
@@ -106,14 +119,19 @@ class SyncJobWriter:
             keys = destination if isinstance(destination, QueueKeys) else destination(job)
             verdict = self._runner.run(enqueue_job(keys, job))
             if type(verdict) is not Duplicate or verdict.job_id != job.job_id or not retries:
-                break  # A duplicate with another id is the holder of a unique key.
+                break  # A `Duplicate` with another id is no collision. It names the job that holds the unique key.
             job, retries = self._replace_collided_id(job), retries - 1
         if self.publish_enqueued:
             self.publish_enqueued([(keys, verdict, job.payload, job.lane)])
         return keys, verdict
 
     def write_many(self, destination: Destination, jobs: Sequence[NewJob], minted: Container[int]) -> list[_Verdict]:
-        """Like `write`, with the errors of `Jobs.enqueue_many`. `minted` has the positions of the new ids."""
+        """Like `write`, for many jobs. `minted` has the positions of the jobs whose ids were just minted.
+
+        Raises:
+            PartialEnqueueError: Some jobs were or may have been enqueued. Its `results` are verdicts, and its
+                `remaining` are `NewJob`s. If no job can have been enqueued, the original error is raised instead.
+        """
         jobs = list(jobs)
         verdicts: list[_Verdict | None] = [None] * len(jobs)
         failure = run_round_trips(self._runner, plan_round_trips(destination, jobs, range(len(jobs))), verdicts, jobs)
@@ -156,8 +174,8 @@ class SyncProducer(SyncJobWriter):
         middleware: The application's middleware.
         backend: Serves the job handles.
         router: Finds the keys of queues.
-        deferrer: Is offered the jobs that have been through `on_enqueue`.
-        declarer: Prepares their queues.
+        deferrer: Gets each job after `on_enqueue`, and may hold it back.
+        declarer: Stores the settings of a queue before its first job.
         check_references: Raises for a task that cannot be enqueued by its name alone.
         publish_enqueued: Publishes the events of new jobs, if those are enabled.
         max_payload_bytes: The size limit of each payload.
@@ -196,7 +214,10 @@ class SyncProducer(SyncJobWriter):
         return JobHandle(job_id, definition, is_new=False, backend=self._backend)
 
     def inherit_lane(self, messages: Sequence[Message[R]]) -> Sequence[Message[R]]:
-        """Put jobs or nodes in the lane of the running job. This precedes the hooks, and any wait for a commit."""
+        """Put new jobs or workflow nodes in the lane of the job that is running the calling code, where allowed.
+
+        This happens before the hooks run, and before any wait for a commit.
+        """
         if (lane := current_lane()) is None:
             return messages
         return [
@@ -213,6 +234,7 @@ class SyncProducer(SyncJobWriter):
         if self._middleware.has_producer_hooks or message.options.on_commit:
             return (self._enqueue_with_hooks([message], is_bulk=False))[0]
         handle = self._write_message(message)
+        # Only tests set this hook, to run jobs in place of a worker.
         if hook := self._sessions.current.hook:
             hook.on_write(1)
         return handle
@@ -236,6 +258,7 @@ class SyncProducer(SyncJobWriter):
 
     def _enqueue_with_hooks(self, originals: Sequence[Message[R]], *, is_bulk: bool) -> list[JobHandle[R]]:
         """Give each job its id, run `on_enqueue`, and defer or send the jobs. An unsupported `on_commit` raises."""
+        # Keep the messages for which the caller has chosen no id. Only those may get another id after a collision.
         unnamed = [message if message.options.job_id is None else None for message in originals]
         with self._middleware.minting(originals):
             ids = iter(self._deferrer.mint_ids(len(unnamed) - unnamed.count(None)))
@@ -257,16 +280,18 @@ class SyncProducer(SyncJobWriter):
 
         Args:
             messages: The jobs, with their ids.
-            originals: The caller's own message for each job that may get another id after a collision, or else None.
+            originals: For each job, its message from before the hooks, with which it starts over if its id collides.
+                None for a job whose id must not change.
             is_bulk: Whether even a single job fails with the errors of `enqueue_many`.
-            retries: How often a job whose new id turns out to exist starts over with another.
+            retries: How often a job may start over with another id.
         """
         with self._middleware.run_send_hooks(messages) as (final, job_ids):
             handles = self._write_messages(final) if is_bulk or len(final) > 1 else [self._write_message(final[0])]
             job_ids += [handle.job_id for handle in handles]
         for index, (message, original, handle) in enumerate(zip(messages, originals, handles, strict=True)):
             if not handle.is_new and handle.job_id == id_of(message) and original is not None and retries:
-                # The new id collided. `on_discard` is not run for it, because it belongs to another, live job.
+                # The minted id collided. The hooks have already seen that id, so run them again with a new id.
+                # `on_discard` is not run for the old id, because that id belongs to another, live job.
                 job_id = self.minter.mint_after_collision(handle.job_id)
                 again, _ = self._middleware.run_enqueue_hooks([with_options(original, job_id=job_id)])
                 [handles[index]] = self.send(again, [original], retries=retries - 1)
@@ -284,6 +309,7 @@ class SyncProducer(SyncJobWriter):
         subscription = Subscription(discards=True)
         for queue in queues:
             try:
+                # With `limit=0`, the call only renews the subscription, and leaves the records to the workers.
                 calls = [take_notices(keys, subscription, limit=0) for keys in self._router.list_keys(queue)]
                 run_or_raise(self._runner, calls)
             except EchoMQError as error:
@@ -291,6 +317,7 @@ class SyncProducer(SyncJobWriter):
 
     def _write_message(self, message: Message[R]) -> JobHandle[R]:
         session, queue = self._sessions.current, message.definition.queue
+        # If an earlier enqueue has given up on the server, fail now rather than wait for each lookup's timeout.
         if session.breaker.failure is not None:
             self.check_breaker()
         if message.definition.is_reference:
@@ -299,6 +326,7 @@ class SyncProducer(SyncJobWriter):
             self._declarer.before_enqueue([message.definition.queue])
         options = message.options
         if options.wait_for_capacity_ms:
+            # This calls the method again for each try, with `wait_for_capacity_ms` set to 0.
             return enqueue_with_wait(self._write_message, message, self._runner.sleep)
         expires_at = None
         if options.expires_in_ms is not None:
@@ -310,6 +338,7 @@ class SyncProducer(SyncJobWriter):
         job = build_job(message, job_id, payload, expires_at)
         destination = session.queue_keys.get(queue) or self._router.find_destination(queue, job)
         keys, verdict = self.write(destination, job, is_minted=options.job_id is None)
+        # For a sharded queue, `destination` is a function, and the handle remembers the shard that it has chosen.
         routed = None if keys is destination else keys
         return JobHandle(verdict.job_id, message.definition, type(verdict) is not Duplicate, self._backend, routed)
 
@@ -344,7 +373,12 @@ class SyncProducer(SyncJobWriter):
     def _try_queue(
         self, queue: str, messages: Sequence[Message[R]], jobs: list[NewJob]
     ) -> tuple[list[JobHandle[R] | None], list[NewJob], EchoMQError | None]:
-        """Return a job handle or None per job, the jobs with the ids that they were last sent under, and any error."""
+        """Send the jobs of one queue, and return any error instead of raising it.
+
+        Returns:
+            The handles, the jobs and the error, if any. A job without a verdict has None as its handle, and has the id
+            under which it was last sent.
+        """
         minted = {index for index, message in enumerate(messages) if message.options.job_id is None}
         known, failure = self._sessions.current.queue_keys.get(queue), None
         verdicts: Sequence[_Verdict | None]

@@ -1,9 +1,19 @@
 # Generated from retry_aio.py by tools/generate_sync.py. Do not edit.
-"""Send enqueues and other writes that can create a queue, and retry them according to `Transition.retry`.
+"""Send enqueues and other writes that can create a queue, and retry them during an outage.
 
-An enqueue that was not executed is simply sent again. After a lost reply, the jobs are looked up first and only the
-missing ones are sent, because the server accepts an id again once its job has completed. Those are marked as
-resent, because the first request may only be stalled, and either of the two can arrive after the job has completed.
+The runner creates a retrier for one operation. A *call* is a request to run a server-side script, and its *verdict* is
+the decoded reply. The call's `Transition.retry` selects the policy: `never`, `resend` (repeat the call) or
+`resend_missing`. The last is for enqueues, where the error matters:
+
+- If the enqueue was certainly not executed, it is simply sent again.
+- If the reply was lost, the enqueue may have run. Sending it again could run a job twice, because the server accepts an
+  id again once its job has completed. So the jobs are looked up first, and only the missing jobs are sent.
+- The first request may also be merely stalled, and either request can arrive after the job has completed. So the
+  missing ids are first marked as resent, which makes the server treat them as duplicates even after completion.
+
+If the server is out of memory, the retrier first tries to free some. An operation that runs out of time opens the
+session's circuit breaker, which makes later enqueues fail fast. A write also *registers* its queue from time to time,
+which adds the queue to the server's list of queues.
 """
 
 import logging
@@ -47,11 +57,11 @@ _log: Final = logging.getLogger("echomq.connector")
 
 
 class SyncWriteHooks(NamedTuple):
-    """What the features add to a write.
+    """Callbacks through which sharding and retention take part in a write. This layer cannot import them.
 
     Attributes:
         list_checks: Returns the calls to send ahead of a write that registers these queues (see `registrar.py`).
-        make_room: Frees memory on the full server that has a queue, and returns whether it could.
+        make_room: Frees memory when a queue's server has run out of it, and returns whether it could.
     """
 
     list_checks: Callable[[Session, Sequence[QueueKeys]], Sequence[QueueCheck]]
@@ -59,7 +69,11 @@ class SyncWriteHooks(NamedTuple):
 
 
 class SyncRetrier:
-    """Runs one operation on one session. No retry starts later than the retry timeout after the monotonic `started`."""
+    """Runs one operation, with its retries, on the connections of one session.
+
+    `started` is the monotonic time at which the operation began. No retry starts later than the session's retry timeout
+    after that time.
+    """
 
     def __init__(self, session: Session, hooks: SyncWriteHooks, started: float) -> None:
         self._hooks = hooks
@@ -73,6 +87,7 @@ class SyncRetrier:
         policy = calls[0].transition.retry
         if policy != "never" and self._session.breaker.failure is not None:
             try:
+                # Check the breaker once for each distinct queue.
                 for keys in {keys and keys.base: keys for keys in map(_queue_of, calls)}.values():
                     self.check_breaker(keys)
             except DisconnectedError as refusal:
@@ -101,7 +116,10 @@ class SyncRetrier:
         return results
 
     def lease_node_id(self, call: Call[T]) -> T:
-        """Run a request for a node id.
+        """Run a request to lease a node id, the number that makes this process's job ids unique.
+
+        With one primary, the request is retried like an enqueue. In a cluster it gets one short try, because the
+        queue's own cluster node may be working, and the process can create ids without a lease.
 
         Raises:
             LeaseUnreachableError: The cluster node that grants leases does not reply, but others may.
@@ -192,7 +210,8 @@ class SyncRetrier:
         resent: list[PendingEnqueue] = []
         calls: list[Call[Any]] = []
         for enqueue, presences in zip(enqueues, by_call, strict=True):
-            # If a missing job turns out to be a duplicate, the first copy has only just arrived.
+            # Report each job as new, unless its id belongs to another job. That holds even if the resend below finds a
+            # duplicate, which only means that the first request has arrived in the meantime.
             enqueue.result = verdict_for(enqueue.call, [found is not Presence.OTHER_JOB for found in presences])
             if Presence.MISSING in presences:
                 resent.append(enqueue)
@@ -202,6 +221,7 @@ class SyncRetrier:
                 enqueue.result = result
 
     def _mark_and_send(self, calls: Sequence[Call[T]]) -> list[T | EchoMQError]:
+        """Mark the job ids as resent, and send the calls only if that has succeeded."""
         marks = [mark_resent(QueueKeys.from_key(call.keys[0]), [id_ for id_, _ in jobs_in(call)]) for call in calls]
         error = select_batch_error(_run_all(self._connections, marks))
         return self.send(calls) if error is None else [error] * len(calls)
@@ -220,30 +240,35 @@ class SyncRetrier:
             rows = iter(_run_or_raise(self._connections, [get_job(keys, id_) for keys, id_, _ in unfinished]))
             for (_, job_id, payload), state in zip(batch, states, strict=True):
                 row = None if isinstance(state, Finished | Gone) else next(rows)
-                # A tombstone may be that of an earlier job with this id.
+                # A tombstone is what remains of a cancelled job. It may be left from an earlier job with the same id,
+                # so it does not prove that this enqueue has arrived.
                 is_tombstone = isinstance(state, Failed) and state.is_cancelled and not isinstance(row, StoredJob)
                 if isinstance(state, Gone) or is_tombstone:
                     presences.append(Presence.MISSING)
                 elif self._has_lost_node_id(job_id, owners):
                     presences.append(Presence.OTHER_JOB)
                 else:
-                    # A duplicate may have replaced the payload of a debounced job.
+                    # A different payload means a different job, unless the job has had duplicates: a duplicate replaces
+                    # the payload of a debounced job.
                     is_other = isinstance(row, StoredJob) and row.payload != payload and not row.duplicates
                     presences.append(Presence.OTHER_JOB if is_other else Presence.SAME_JOB)
         remaining = iter(presences)
         return [[next(remaining) for _ in sent] for _, sent in jobs_by_call]
 
     def _has_lost_node_id(self, job_id: JobId, owners: dict[int, object]) -> bool:
-        """Return whether another process holds the node id that this one had leased. `owners` caches the replies.
+        """Return whether the node id within `job_id`, which this process had leased, now belongs to another process.
 
-        A job with that id may then be the other's, even if its payload is the same or it has finished.
+        That can happen after the server has lost its data. Both processes may then have created the same job id, so the
+        stored job may be the other process's, even if its payload is the same or it has finished. `owners` caches the
+        server's replies by node id.
         """
         if (name := self._session.node_id_lease.owner_name_for(job_id)) is None:
             return False
         if (node := job_id.node) not in owners:
             owners[node] = None
-            with suppress(EchoMQError):  # In a cluster, another node has the leases.
+            with suppress(EchoMQError):  # The cluster node that stores the leases may be down.
                 owners[node] = self._connections.command("HGET", NODE_OWNERS_KEY, node, key=NODE_OWNERS_KEY)
+        # The stored value is `<process name> <timestamp>`.
         return isinstance(owner := owners[node], bytes) and not owner.startswith(name)
 
     def _make_room(self, calls: Sequence[Call[Any]], results: Sequence[object]) -> bool:
@@ -251,7 +276,7 @@ class SyncRetrier:
         refused = (call for call, result in zip(calls, results, strict=True) if isinstance(result, OutOfMemoryError))
         if (call := next(refused, None)) is None or SYSTEM_CLOCK.monotonic() < self._session.make_room_at:
             return False
-        with suppress(EchoMQError):  # The caller gets the first error.
+        with suppress(EchoMQError):  # The caller gets the original out-of-memory error instead.
             if self._hooks.make_room(self._connections, QueueKeys.from_key(call.keys[0])):
                 return True
         self._session.make_room_at = SYSTEM_CLOCK.monotonic() + _MAKE_ROOM_COOLDOWN_S
@@ -289,22 +314,29 @@ class SyncRetrier:
             attempt += 1
 
     def _should_retry(self, result: object) -> bool:
-        """Return whether a result is a transient error from a server that is known to exist. Updates `was_reached`."""
+        """Return whether a result is a transient error from a server that is known to exist. Updates `was_reached`.
+
+        Until the server has been reached once, the URL may simply be wrong, and retrying would only delay the error.
+        """
         if not isinstance(result, EchoMQError) or not is_outage(result):
             return False
         if type(result) in (DisconnectedError, ConnectTimeoutError):
             is_starting = isinstance(result.__cause__, ServerNotReadyError)
             self._address.was_reached |= is_starting or self._connections.has_reached_server
-        elif not (isinstance(result, ServerError) and result.code == "READONLY"):  # The URL may be that of a replica.
+        # Any other transient error shows that the server exists. READONLY is the exception, because the URL may point
+        # to a replica by mistake.
+        elif not (isinstance(result, ServerError) and result.code == "READONLY"):
             self._address.was_reached = True
         return self._address.was_reached
 
 
 def _queue_of(call: Call[Any]) -> QueueKeys | None:
+    """Return the keys of the queue that a call writes to. Markers are shared by all queues, so they have none."""
     return None if call.transition is ADD_MARKERS else QueueKeys.from_key(call.keys[0])
 
 
 def _is_held_by_other_job(call: Call[Any], verdict: object) -> bool:
+    """Return whether a unique job was not enqueued because a different job holds its unique key."""
     return call.transition is ENQUEUE_UNIQUE and isinstance(verdict, Duplicate) and verdict.job_id != call.subject
 
 

@@ -1,9 +1,17 @@
 # Generated from runner_aio.py by tools/generate_sync.py. Do not edit.
-"""Send an application's calls to the server. Two fields of a call's `Transition` decide how.
+"""Send an application's calls to the server, adding encryption, retries and the registration of queues.
 
-`retry` says whether it is sent again after a transient error (`retry_aio.py`). `registry` says whether it can create a
-queue, which then has to be added to the server's list of queues (`registrar.py`), or whether it reads or changes that
-list. Whether it waits for the disk or replicas is decided below this module, in `connections.py`.
+A *call* is a request to run a *transition*, which is a server-side script such as `enqueue`. A *verdict* is the decoded
+reply. The producer and the other clients of an application all send their calls through one runner. Two fields of a
+call's `Transition` decide what the runner does:
+
+- `retry` says whether the call is sent again after a transient error (see `retry_aio.py`). `resend` repeats the call.
+  `resend_missing` is for enqueues, and only repeats the jobs that the server lacks. `outside_cluster` is for leasing
+  the *node id* that makes this process's job ids unique, and gives up quickly in a cluster.
+- `registry` says how the call relates to the server's list of queues (see `registrar.py`). `adds` means that the call
+  can create a queue, which then has to be added to the list. `reads` and `changes` access the list itself.
+
+Whether a call is *confirmed*, by waiting for the disk or replicas, is decided below this module, in `connections.py`.
 """
 
 from collections.abc import Callable, Sequence
@@ -57,16 +65,17 @@ def run_or_raise(runner: SyncCallRunner, calls: Sequence[Call[T]], *, pipeline_s
 
 
 def _prepare_registry(registrar: QueueRegistrar, call: Call[object]) -> None:
-    """Let this process's own registrations reach the registry before a call that accesses it."""
+    """Before a call accesses the list of queues, wait until this process's pending registrations have been sent."""
     SyncWaits.for_registrations(registrar)
     if call.transition.registry == "changes":
-        registrar.reset()
+        registrar.reset()  # The call may remove a queue from the list, so the next write must register it again.
 
 
 class SyncSessionRunner:
     """The runner of an application, which also encrypts its data.
 
-    Clients outlive sessions, so it looks up the current one for every call.
+    A session holds the connections, and is replaced when the application is reopened. The runner outlives sessions, so
+    it looks up the current session for every call.
     """
 
     def __init__(self, sessions: SessionManager, hooks: SyncWriteHooks) -> None:
@@ -102,14 +111,14 @@ class SyncSessionRunner:
         try:
             verdict = session.sync.run(call)
         except UnconfirmedError as error:
-            if transition is TAKE:
+            if transition is TAKE:  # The server has claimed jobs that the caller will never see.
                 self._release_unconfirmed(call, error.reply)
             raise
         session.address.was_reached = True
         return verdict
 
     def run_all(self, calls: Sequence[Call[T]]) -> list[T | EchoMQError]:
-        """Pipeline calls with the policy of the first, and return a verdict or an exception for each, in order."""
+        """Pipeline calls, and return a verdict or an exception for each. The first call decides how all are retried."""
         keyring = self._keyring
         return self._run_all([with_encryption(keyring, call) for call in calls] if keyring.key_ids else calls)
 
@@ -125,7 +134,8 @@ class SyncSessionRunner:
     def _release_unconfirmed(self, call: Call[Any], reply: Reply) -> None:
         """Release the jobs of a claim that was not confirmed, without counting the attempt.
 
-        If this fails, their leases expire. If a failover has already undone the claim, the server rejects its tokens.
+        If the release fails, the jobs' leases expire instead. If a failover has already undone the claim, the server
+        rejects the release, because the claim's fencing tokens are no longer valid.
         """
         keys, jobs = QueueKeys.from_key(call.keys[0]), call.decode(reply).jobs
         releases = [release(keys, job.job_id, job.token, unstarted=True).exempt() for job in jobs]
@@ -138,7 +148,10 @@ class SyncSessionRunner:
         return self._sessions.current.durability.level != "memory"
 
     def confirm(self, reads: Sequence[Call[Any]]) -> None:
-        """Confirm every earlier write on the servers that these reads go to, or raise. Their results are ignored."""
+        """Wait until all earlier writes have reached the disk or the replicas, or raise.
+
+        The reads only select the servers to wait for. Their results are ignored.
+        """
         verdicts_or_raise(self._sessions.current.sync.writer.run_all(reads))
 
     def command(self, *parts: bytes | str | int, **options: Unpack[CommandOptions]) -> Reply:

@@ -1,5 +1,9 @@
 # Generated from shared_state_aio.py by tools/generate_sync.py. Do not edit.
-"""State that all producers and workers of an application share."""
+"""State that all producers and workers of an application share, for coordination outside of any queue.
+
+A *marker* is a string in a bounded set, which can record that something has been seen. A *permit* is one use of a rate
+limit. An *election* chooses one leader among processes, for a *term* that the leader has to renew.
+"""
 
 from collections.abc import Sequence
 
@@ -46,7 +50,7 @@ class SharedState:
         Args:
             name: The name of the limit.
             rate: A `Rate`, or a string such as "30/m".
-            max_wait: Leave the permit if it is further off than this, in seconds or as a timedelta.
+            max_wait: Do not take the permit if it is due later than this, in seconds or as a timedelta.
 
         Returns:
             The seconds until the permit is due. It was taken unless this exceeds `max_wait`.

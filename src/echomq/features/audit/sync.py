@@ -1,5 +1,10 @@
 # Generated from aio.py by tools/generate_sync.py. Do not edit.
-"""The audit log, and the decorator with which client methods write to it."""
+"""The audit log, and the decorator with which client methods write to it.
+
+When someone pauses a queue, retries jobs or stops a worker, that *action* adds an entry to a capped list on the server.
+The entry says who did what, to which *target*, and with what outcome. Actions can be nested, as when a command calls
+several audited methods. Only the outermost action writes an entry.
+"""
 
 import functools
 import inspect
@@ -108,7 +113,7 @@ def record_action(
 
 
 def decrypt_entry(keyring: Keyring, entry: AuditEntry) -> AuditEntry:
-    """Decrypt an entry, and hide the ciphertexts that remain."""
+    """Decrypt an entry. Text that this process has no key for is hidden instead of shown as ciphertext."""
     target = {name: keyring.decrypt_text(text, b"audit", NO_OWNER) for name, text in entry.target.items()}
     message = keyring.decrypt_text(entry.message, b"audit", NO_OWNER)
     return msgspec.structs.replace(entry, target=redact(target), message=redact(message))
@@ -119,7 +124,8 @@ def audited(name: str, *, routine: bool = False) -> Callable[[F], F]:
 
     Args:
         name: The name of the action.
-        routine: Applications or workers call the method as part of their work. Only record an operator's calls.
+        routine: Whether applications or workers also call the method as part of their work. If so, only the calls
+            that an operator makes through the CLI or the dashboard are recorded.
     """
 
     def decorate(method: F) -> F:
@@ -128,6 +134,7 @@ def audited(name: str, *, routine: bool = False) -> Callable[[F], F]:
             if IS_IN_ACTION.get() or (routine and ACTOR.get() is None):
                 return method(client, *args, **kwargs)
             keys = client.keys
+            # Give the positional arguments their parameter names, leaving out `self`.
             given = dict(zip(list(inspect.signature(method).parameters)[1:], args, strict=False)) | kwargs
             target = {key: str(value) for key, value in given.items() if not isinstance(value, bytes)}
             log = AuditLog(client._runner, keys.namespace)  # noqa: SLF001 - this is one of its methods

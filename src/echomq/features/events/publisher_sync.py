@@ -1,5 +1,9 @@
 # Generated from publisher_aio.py by tools/generate_sync.py. Do not edit.
-"""Publish life-cycle events after the server has confirmed the changes that they describe."""
+"""Publish life-cycle events, such as `enqueued`, on the pub/sub channel of a job's queue.
+
+If an application has enabled events, its producers and workers call this after the server has confirmed the change that
+an event describes. The job has already changed by then, so a failure to publish only loses the event.
+"""
 
 import logging
 from collections.abc import Iterable, Mapping, Sequence
@@ -36,7 +40,7 @@ def publish_enqueued(
     runner: SyncCallRunner,
     jobs: Iterable[tuple[QueueKeys, Enqueued | Scheduled | Duplicate, bytes, LaneName | None]],
 ) -> None:
-    """Publish `enqueued` for jobs given by their queue, verdict, payload and lane, except for duplicates."""
+    """Publish `enqueued` for jobs given as their queue, the server's reply, payload and lane. Skips duplicates."""
     messages: dict[QueueKeys, list[bytes]] = {}
     for keys, verdict, payload, lane in jobs:
         if not isinstance(verdict, Duplicate):

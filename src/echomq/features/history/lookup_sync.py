@@ -1,5 +1,10 @@
 # Generated from lookup_aio.py by tools/generate_sync.py. Do not edit.
-"""Look up jobs by id."""
+"""Look up a job by id, in whatever state it is.
+
+A job that has not completed has a *row*, which is its hash. Completing deletes the row, and can leave a stored result
+and a record in the *history*, the queue's bounded log of completed jobs. A job that was cancelled while it waited
+leaves only a short record, called a *tombstone*. A lookup tries each of these places.
+"""
 
 from collections.abc import Callable, Iterable
 from dataclasses import replace
@@ -37,7 +42,8 @@ class History:
         get_outbox: Callable[[], Outbox | None] = lambda: None,
     ) -> None:
         self._get_jobs = get_jobs
-        self._get_foreign_jobs = get_foreign_jobs  # Needs no settings, so the queue may be another application's.
+        # This client needs no settings of the queue, so it also works for the queue of another application.
+        self._get_foreign_jobs = get_foreign_jobs
         self._list_queues = list_queues
         self._known_queues = known_queues
         self._get_outbox = get_outbox
@@ -75,6 +81,7 @@ def find_job(job_id: JobId, queues: list[Jobs]) -> JobRecord | None:
     """Return a job in any state from the first of these queues that has it."""
     # Reading a row or a result is cheap, so try those in every queue before searching whole histories.
     for queue in queues:
+        # Find the shard (the part of the queue) that has the job, and send the following reads only there.
         jobs = pin(queue, [router_of(queue).locate_job(job_id)])
         if isinstance(row := jobs.get_job(job_id), StoredJob):
             return record_from_row(jobs.queue, row)
@@ -83,7 +90,8 @@ def find_job(job_id: JobId, queues: list[Jobs]) -> JobRecord | None:
             return replace(record, result=finished.result or record.result)
         if isinstance(finished, Failed):
             row = router_of(jobs).runner.run(get_tombstone(jobs.keys, job_id))
-            if isinstance(row, StoredJob):  # Its id may have been used again since.
+            # The id of the cancelled job may have been used again since, so prefer a record of a completion.
+            if isinstance(row, StoredJob):
                 return find_completed(jobs, job_id) or record_from_row(jobs.queue, row)
     for queue in queues:
         if (completed := find_completed(queue, job_id)) is not None:

@@ -1,5 +1,13 @@
 # Generated from retention_aio.py by tools/generate_sync.py. Do not edit.
-"""Measure and drop the records of finished work on each server of a namespace."""
+"""Measure and drop the records of finished work on each server of a namespace.
+
+Finished jobs leave several *kinds* of record, such as results, dead jobs and the history of completed jobs. A queue's
+stored *policy* can protect some kinds, and can set the *budget*, which is the memory that all records may take on a
+server.
+
+This code runs in two situations. Workers regularly call `read_budget`, `measure` and `apply` to stay within the budget.
+A client calls `make_room` when a full server has rejected its write.
+"""
 
 import logging
 from collections import Counter
@@ -33,7 +41,7 @@ class SyncRetention:
         self._list_keys = list_keys
 
     def read_server(self, node: Address) -> ServerMemory:
-        """Return the memory of a server. Managed ones block CONFIG, and some also INFO."""
+        """Return the memory of a server. This uses INFO, because managed servers block CONFIG. Some also block INFO."""
         try:
             return ServerMemory.parse(self._connections.command("INFO", "memory", node=node))
         except ServerError as error:
@@ -42,14 +50,18 @@ class SyncRetention:
             return ServerMemory()
 
     def store_policy(self, keys: QueueKeys, policy: RetentionPolicy) -> None:
-        """Store a policy with a queue, unless it has one and live workers have another declaration in effect."""
+        """Store a worker's policy with a queue.
+
+        During a deploy, old and new workers can declare different policies. A stored policy is not replaced while the
+        declaration that is in effect among the live workers differs from this policy.
+        """
         if (stored := self._connections.run(retention_policy(keys))) == policy:
             return
         if stored is not None:
             own = declare_policy(keys.queue, policy)
             try:
                 (in_effect,) = self._connections.run(declare(keys.namespace, [own]))
-            except EchoMQError:  # Another cluster node has the answer. The stored policy applies until it is back.
+            except EchoMQError:  # The declarations can be on a failed cluster node. Keep the stored policy.
                 return
             if in_effect is not None and in_effect.version != own.version:
                 return
@@ -58,7 +70,11 @@ class SyncRetention:
             _log.warning("Queue %s: replaced %s with %s", keys.label, stored, policy)
 
     def read_budget(self, node: Address, default: int) -> int:
-        """Return the largest budget that the queues on a server ask for, so that none can shrink that of another."""
+        """Return the largest budget that the queues on a server ask for.
+
+        All queues share the budget, so a small value in one queue's policy must not cause another queue's records to be
+        dropped.
+        """
         queues = self._list_queues(node)
         policies = self._connections.run_all([retention_policy(keys) for keys in queues])
         budgets = {}
@@ -68,7 +84,8 @@ class SyncRetention:
             if isinstance(policy, RetentionPolicy) and policy.budget_bytes:
                 budgets[keys] = policy.budget_bytes
         budget = max(budgets.values(), default=default)
-        if budget < default and len(budgets) < len(queues):  # The others ask for the default, if they have records.
+        # A queue without a budget of its own counts as asking for the default, but only if it has records.
+        if budget < default and len(budgets) < len(queues):
             others = {keys: memory for keys, memory in (self.measure(node)).items() if keys not in budgets}
             return default if _total_bytes(others) else budget
         return budget
@@ -102,7 +119,9 @@ class SyncRetention:
         droppable = self._without_kept_results(queues)
         caps = plan_for_full_server([*droppable.values()])
         dropped = self.apply(droppable, caps)
-        if not dropped and "workflows" in caps:  # They have to stay, so the later kinds give way.
+        # If nothing was dropped although the plan counted on workflows, those workflows have to stay. Plan again
+        # without them, so that the later kinds of record shrink instead.
+        if not dropped and "workflows" in caps:
             others = [replace(memory, sizes={**memory.sizes, "workflows": 0}) for memory in droppable.values()]
             dropped = self.apply(droppable, plan_for_full_server(others))
         if dropped:
@@ -119,7 +138,7 @@ class SyncRetention:
         return False
 
     def _without_kept_results(self, queues: Mapping[QueueKeys, QueueMemory]) -> dict[QueueKeys, QueueMemory]:
-        """Leave out the results that a policy keeps, so that those of other queues give way instead."""
+        """Count the results that a policy keeps as 0 bytes, so that the results of other queues are dropped instead."""
         droppable = dict(queues)
         for keys, memory in queues.items():
             policy = self._connections.run(retention_policy(keys)) if memory.sizes["results"] else None

@@ -1,8 +1,9 @@
 # Generated from references_aio.py by tools/generate_sync.py. Do not edit.
 """Reject the jobs of `EchoMQ.task_by_name` that would bypass a `limit` or `unique` which only the workers know.
 
-Such a task is called a *reference*. Running workers declare their limited tasks on the server, and the producer looks
-there before it enqueues. If no worker is running, the enqueue succeeds and the job is dead-lettered later.
+A task from `task_by_name` is called a *reference*. Running workers declare their limited tasks on the server, and the
+producer looks there before it enqueues a reference. If no worker is running, the enqueue succeeds, and the worker that
+later claims the job dead-letters it.
 """
 
 from collections.abc import Callable, Iterable
@@ -45,6 +46,8 @@ class SyncReferenceChecker:
         if due_at.get((name, queue), 0) > SYSTEM_CLOCK.monotonic():
             return
         limit = None
+        # Without a worker id or a TTL, `declare` only reads. The reply's `location` is the queue on which the task may
+        # be enqueued by name, or empty if there is none.
         with suppress(EchoMQError):
             (limit,) = self._runner.run(declare(self._namespace, [declare_limited_task(name)]))
         if limit is not None and limit.location != queue:

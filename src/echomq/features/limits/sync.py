@@ -1,8 +1,11 @@
 # Generated from aio.py by tools/generate_sync.py. Do not edit.
 """Read and write the limits of a queue and its lanes, over all of its shards.
 
-Each shard keeps the last `app.limits()` declaration, and only the limits that differ from it are written. An operator's
-change therefore survives restarts, until the code changes that same limit.
+A *lane* is a sub-queue, such as the jobs of one tenant. A sharded queue consists of several *shards*. Each shard
+enforces its share of a limit of the whole queue, while a lane and its limits are on a single shard.
+
+`AsyncLimitStore` reads and writes the limits, for example for an operator. `AsyncLimitDeclarer` stores the limits that
+the code declares with `app.limits()`. Workers call it before they fetch jobs, and producers before they enqueue.
 """
 
 import logging
@@ -47,7 +50,7 @@ _log: Final = logging.getLogger("echomq.worker")
 
 
 class SyncLimitStore:
-    """Implements the methods for limits of the jobs and lanes clients. Values must have been validated."""
+    """Implements the limit methods of the jobs client and the lanes client. Values must have been validated."""
 
     def __init__(self, runner: SyncCallRunner, layout: ShardLayout) -> None:
         self._runner = runner
@@ -85,6 +88,7 @@ class SyncLimitStore:
             shares: dict[str, Any] = {name: share_of(value, index, len(shards)) for name, value in changes.items()}
             calls.append(set_task_rule(keys, task, paused=paused, **shares))
         is_changed = any(run_or_raise(self._runner, calls))
+        # Each call unblocks one batch of jobs. Repeat on the shards that report more.
         while shards:
             verdicts = run_or_raise(self._runner, [advance_gates(keys, [(task, None)]) for keys in shards])
             shards = tuple(keys for keys, verdict in zip(shards, verdicts, strict=True) if verdict.more)
@@ -101,12 +105,13 @@ class SyncLimitStore:
             if (home := self._layout.for_lane(lane)) in targets
             for call in lane_limit_calls(home, lane, changes)
         ]
-        # Overrides come first, so that a new default never holds back a lane that is exempt from it.
+        # Write the lanes' own limits first, so that a new default never holds back a lane that is exempt from it.
         run_or_raise(self._runner, lane_calls)
         count = len(self._layout.shards)
         calls = [(keys, call) for keys in targets for call in queue_limit_calls(keys, queue, keys.shard % count, count)]
         verdicts = run_or_raise(self._runner, [call for _, call in calls])
         for (keys, _), verdict in zip(calls, verdicts, strict=True):
+            # A changed default for lanes has to be applied to the existing lanes, one batch for each call.
             needs_recheck = isinstance(verdict, LimitsUpdated) and verdict.needs_recheck
             while needs_recheck:
                 needs_recheck = (self._runner.run(recheck_lanes(keys))).needs_recheck
@@ -115,9 +120,12 @@ class SyncLimitStore:
 class SyncLimitDeclarer:
     """Stores the limits that an application declares.
 
-    Each shard remembers the declaration that it last received. Only limits that differ from it are written, so a
-    restart keeps what an operator has changed, and a limit that is removed from the code is removed from the server.
-    While live workers have another declaration in effect, only a shard that has lost its limits is written.
+    Each shard remembers the declaration that it last received, and only the limits that differ from it are written. A
+    restart therefore keeps what an operator has changed, until the code changes that same limit. A limit that is
+    removed from the code is removed from the server.
+
+    During a deploy, live workers with other code may have a different declaration in effect. In that case, this process
+    only writes to a shard that has no stored declaration, such as after a loss of data.
 
     Attributes:
         declared: The declarations by queue.
@@ -136,7 +144,7 @@ class SyncLimitDeclarer:
         self.declared = declared
 
     def before_enqueue(self, queues: Iterable[str]) -> None:
-        """Store limits that affect producers, once per session. A failure does not fail the enqueue."""
+        """Store declarations that have a backlog limit, once per session. A failure does not fail the enqueue."""
         due_at = self._due_at()
         for queue in self.declared.keys() & queues if self.declared else ():
             if due_at.get(queue, 0) > SYSTEM_CLOCK.monotonic():
@@ -177,6 +185,8 @@ class SyncLimitDeclarer:
         own = limits.to_declared(keys.queue)
         try:
             (in_effect,) = self._runner.run(declare(keys.namespace, [own]))
-        except EchoMQError:  # Another cluster node has the answer. The stored limits apply until it is back.
+        # In a cluster, the declarations can be on another node than this shard. While that node is unavailable, leave
+        # the stored limits as they are.
+        except EchoMQError:
             return True
         return in_effect is not None and in_effect.version != own.version

@@ -1,7 +1,10 @@
 # Generated from aio.py by tools/generate_sync.py. Do not edit.
 """Read pages of the chunks that a job has emitted. `reader.py` calls this in a loop for `JobHandle.output`.
 
-The job may not be in its queue yet: it can wait for a commit, in the outbox, or for earlier nodes of its workflow.
+A *chunk* is a value from `ctx.emit` or `ctx.log`, and a *cursor* is a position in the job's stream of chunks.
+
+The job may not be in its queue yet. It can wait for a database commit, for earlier nodes of its workflow, or in the
+*outbox*, a database table whose rows are sent to the server later. A read returns no chunks in the meantime.
 """
 
 from collections.abc import Callable
@@ -92,6 +95,7 @@ class SyncOutputReader:
         chunks = self.position.advance(page)
         self.has_ended = page.state != "waiting" and not self.position.has_more
         self.is_watching = page.is_watched
+        # The server only publishes the end of a job that someone watches, so ask it to.
         if page.state == "waiting" and not page.is_watched and self.keys is not None:
             with suppress(EchoMQError):  # Polling finds the end too.
                 (verdict,) = self._clients.runner.run(watch_many(self.keys, str(self.job_id), [self.job_id]))
@@ -99,6 +103,7 @@ class SyncOutputReader:
         return chunks
 
     def _read_page(self) -> OutputPage | None:
+        """Return the next page, or None if the job has yet to reach the server."""
         clients = self._clients
         if clients.unsent_status(self._handle) is not None:
             return None
@@ -110,6 +115,8 @@ class SyncOutputReader:
             if page.state != "gone":
                 return page
             self.keys = None
+            # Neither the job nor its output is in this queue. `find_missing` sends the job if it is in the outbox, or
+            # finds it in another queue. A failover can undo such a send, so try a few times.
             if not self._sends_left:
                 clients.check_not_moved(self._handle)
                 return page
@@ -126,7 +133,7 @@ class SyncWorkflowOutputReader(SyncOutputReader):
         clients: The application's clients.
         find_missing: Looks for a job in the outbox and in other queues.
         find_node: Returns the workflow node, or None if it will not run. Its job id is None until the server has it.
-        row: The workflow's own row, which stands in for the job until then.
+        row: A handle with the workflow's id, which stands in for the node's job until that job exists.
         cursor: Where to start.
     """
 
@@ -153,7 +160,8 @@ class SyncWorkflowOutputReader(SyncOutputReader):
             self._handle = JobHandle(node.job_id, self._handle.definition.on_queue(node.queue), is_new=True)
         page = super()._read_page()
         self._has_found_job = page is not None and page.state != "gone"
-        if not self._has_found_job and node.state is NodeState.ENQUEUED:  # It is on its way to another queue.
+        # The workflow has released the node, but its job is still on the way to another queue.
+        if not self._has_found_job and node.state is NodeState.ENQUEUED:
             return None
         has_never_run = node.state in (NodeState.SKIPPED, NodeState.CANCELLED) and self.position.cursor == START
         return _NO_OUTPUT if has_never_run and not self._has_found_job else page
@@ -166,7 +174,9 @@ def read_stored_output(runner: SyncCallRunner, jobs: Jobs, job_id: JobId) -> Sto
         page = runner.run(read_output(keys, job_id, after=cursor))
         if page.is_missing:
             chunks.append(StoredChunk(cursor, GAP, 0, b""))
-        if page.is_restarted:  # A job that writes faster than this reads has no end.
+        # The stream no longer continues from the cursor. Stop here, because starting over might never end if the job
+        # writes faster than this loop reads.
+        if page.is_restarted:
             return StoredOutput(chunks)
         chunks += page.chunks
         if len(page.chunks) < MAX_BATCH_SIZE:
@@ -180,6 +190,7 @@ def _locate_output(jobs: Jobs, job_id: JobId) -> QueueKeys:
 
 
 def _probe_output(keys: QueueKeys, job_id: JobId) -> Call[object]:
+    """Return a read of the output whose verdict is `Gone` if the queue has neither the job nor its output."""
     call = read_output(keys, job_id, after=START)
 
     def decode(reply: Reply) -> OutputPage | Gone:

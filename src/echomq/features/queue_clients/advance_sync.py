@@ -1,9 +1,16 @@
 # Generated from advance_aio.py by tools/generate_sync.py. Do not edit.
 """Deliver the outcomes of jobs to their flow parents and workflows, which can be in other queues.
 
-A script can only change one queue, so the client carries messages between queues. In each round, `pump` processes a
-queue's finished jobs and returns *instructions* for other queues, such as to enqueue a node. `deliver` applies them
-there, and the next `pump` confirms that, so a crash loses none. Workers do this, as does a client after a change.
+A *workflow* is a graph of jobs, its *nodes*, and is stored in one queue. A *flow parent* is a job that waits for child
+jobs. When a node or child finishes, something may have to happen in another queue. A script can only change one queue,
+so the client carries *instructions* between queues, in rounds:
+
+1. `pump` processes a queue's finished jobs, and returns instructions for other queues, such as to enqueue a node.
+2. `deliver` applies the instructions in their target queue.
+3. The next `pump` of the first queue confirms the delivery. Until then, that queue keeps the instructions, so a crash
+   loses none.
+
+This is called *advancing* a queue. Workers do it, and so does a client that has just changed a workflow.
 """
 
 import logging
@@ -24,12 +31,13 @@ _log: Final = logging.getLogger("echomq.workflows")
 
 
 class _AdvanceState:
-    """Decides which queues to advance and what to deliver next. Queues go by the names in their keys."""
+    """Decides which queues to advance and what to deliver next. Queues are identified by `wire_name`."""
 
     def __init__(self, queues: Sequence[QueueKeys]) -> None:
         self.work = 0
         self.errors: dict[str, EchoMQError] = {}
         self._keys = {keys.wire_name: keys for keys in queues}
+        # The queues to pump in the next round, each with the batches of instructions to confirm to it.
         self._next: dict[str, list[InstructionBatch]] = {name: [] for name in self._keys}
         self._advancing: list[str] = []
         self._delivering: list[tuple[str, InstructionBatch]] = []
@@ -54,6 +62,7 @@ class _AdvanceState:
                 if not self._resolve(batch.target, self._keys[source].namespace):
                     message = "Dropping %d instructions from queue %s for %r, which is not a queue of its namespace"
                     _log.warning(message, len(batch.instructions), source, batch.target)
+                    # Confirm the batch without delivering it, so that the source does not return it forever.
                     self._next.setdefault(source, []).append(batch)
                 elif batch.target not in self.errors:
                     self._delivering.append((source, batch))
@@ -67,6 +76,7 @@ class _AdvanceState:
                 continue
             self.work += len(batch.instructions)
             self._next.setdefault(source, []).append(batch)
+            # The delivery has left work in the target queue, so pump that queue too.
             if result:
                 self._next.setdefault(batch.target, [])
 
@@ -104,7 +114,8 @@ class SyncFlowAdvancer:
         A running workflow is checked about every 30 seconds, and less often if it is large.
 
         Args:
-            checked_ms: The time from `check_clock`. The sweep ends once the server's clock is well past it.
+            checked_ms: The server's time from `check_clock`. The sweep ends once the server's clock is well past that
+                time, so that a jump of the clock does not free workflows early.
 
         Returns:
             The number of workflows that were freed or checked.

@@ -1,5 +1,10 @@
 # Generated from base_aio.py by tools/generate_sync.py. Do not edit.
-"""The base class of the public clients of one queue."""
+"""The base class of the public clients of one queue.
+
+A queue can be split into *shards*, each of which is an ordinary queue on the server. A client sends its calls through a
+router, which chooses the shard. `shard` and `shards` return copies of the client that are *pinned* to one shard, for
+operations such as claiming a job, which have no meaning across shards.
+"""
 
 from collections.abc import Sequence
 from copy import copy
@@ -60,7 +65,7 @@ C = TypeVar("C", bound=SyncQueueBase)
 
 
 def router_of(client: SyncQueueBase) -> SyncQueueRouter:
-    """Return the part of a client that only echomq itself uses."""
+    """Return a client's router, which echomq's other modules need but which is not public API."""
     return client._router  # noqa: SLF001 - hidden from users, not from this module
 
 

@@ -1,5 +1,13 @@
 # Generated from consumer_aio.py by tools/generate_sync.py. Do not edit.
-"""The low-level client for claiming jobs, and for everything that needs the fencing token of a claim."""
+"""The low-level client for claiming jobs, and for everything that needs the fencing token of a claim.
+
+Applications reach it as `app.jobs(queue).consumer`, to process jobs without a `Worker`. Claiming a job gives the caller
+a *lease*, a deadline after which the job can be claimed again, and a *fencing token*, which identifies this attempt.
+The server rejects the token of an earlier attempt, so a stalled consumer cannot overwrite a later outcome.
+
+Methods return *verdicts*, objects such as `Completed` or `Stale` that name the outcome. A *lane* is a named part of a
+queue, usually for one tenant. A *shard* is one of the ordinary queues into which a large queue can be split.
+"""
 
 from collections.abc import Sequence
 
@@ -121,7 +129,9 @@ class ConsumerClient(SyncQueueBase):
     def bury(
         self, job_id: JobId | str, token: Token, *, error: str, cancelled: bool = False
     ) -> Dead | Scheduled | Gone | Stale:
-        """Dead-letter an active job, regardless of its remaining attempts. It runs any outstanding undos first.
+        """Dead-letter an active job, regardless of its remaining attempts. Outstanding undos run first.
+
+        An *undo* reverses a durable step that the job has finished. If any are outstanding, the verdict is `Scheduled`.
 
         Args:
             job_id: The job to dead-letter.

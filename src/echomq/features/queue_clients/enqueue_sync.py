@@ -1,5 +1,13 @@
 # Generated from enqueue_aio.py by tools/generate_sync.py. Do not edit.
-"""The methods of the low-level client that enqueue jobs."""
+"""The methods of the low-level client that enqueue jobs.
+
+They are part of `app.jobs(queue)`, and take payloads as bytes instead of calls of tasks. They return *verdicts*,
+objects such as `Enqueued` or `Duplicate` that name the outcome.
+
+The client creates (*mints*) job ids itself. An id contains a *node id*, which each process leases from the server so
+that no two processes mint the same id. If the queue is split into *shards*, its `layout` chooses each job's shard. A
+*lane* is a named part of a queue, usually for one tenant.
+"""
 
 from collections.abc import Callable, Iterable
 from typing import Unpack, cast
@@ -96,7 +104,10 @@ class SyncEnqueuer(SyncQueueBase):
         job_id: JobId | str | None = None,
         **options: Unpack[JobOptions],
     ) -> Enqueued | Scheduled | Duplicate:
-        """Like `enqueue`, `enqueue_in` or `enqueue_at`, unless another job holds `key`. `Duplicate` then names it."""
+        """Like `enqueue`, `enqueue_in` or `enqueue_at`, unless another job holds `key`.
+
+        In that case, the verdict is `Duplicate` with the id of that job.
+        """
         new_id = self._check_job(payload, job_id) or self.mint()
         job = NewJob(new_id, payload, delay_ms=delay_ms, at_ms=at_ms, unique=key, **options)
         return self._send(job, is_minted=job_id is None)
@@ -137,6 +148,6 @@ class SyncEnqueuer(SyncQueueBase):
         return (self._writer.write(layout.only or layout.route, job, is_minted=is_minted))[1]
 
     def _check_job(self, payload: bytes, job_id: JobId | str | None) -> JobId | None:
-        """Validate the input before any I/O, and return the job's id unless minting it needs the server."""
+        """Validate the input before any I/O, and return the job's id, or None if minting one needs the server."""
         check_size("payload", payload, self._max_payload_bytes)
         return self._minter.try_mint() if job_id is None else JobId.parse(job_id)

@@ -1,5 +1,13 @@
 # Generated from jobs_aio.py by tools/generate_sync.py. Do not edit.
-"""The low-level client for jobs. Each method runs a transition from `echomq.protocol`."""
+"""The low-level client for the jobs of one queue, which applications, the CLI and the dashboard use.
+
+Most methods run one *transition* from `echomq.protocol`, an atomic operation on the server, and return its *verdict*,
+an object such as `Removed` or `Gone` that names the outcome. `@audited` records a call in the audit log.
+
+A large queue can be split into *shards*, and `_router` chooses the shard for each call. A *lane* is a named part of a
+queue, usually for one tenant. A *durable step* is a part of a task whose result is saved in the job's *journal*. A
+*rerun* starts a dead job again from such a step, as a copy with a new id.
+"""
 
 from collections.abc import Callable, Sequence
 from typing import Final, TypeVar, Unpack
@@ -68,7 +76,9 @@ from echomq.protocol.steps.records import RecordKind, Replaced, SignalSent
 
 T = TypeVar("T")
 
-_MAX_RERUNS: Final = 100  # How many copies of copies a signal or a cancellation follows, as in `find_last_copy.lua`.
+# A signal or cancellation for a job that was rerun goes to its copy, which may have been rerun too. This limits how
+# many copies are followed, as in `find_last_copy.lua`.
+_MAX_RERUNS: Final = 100
 
 
 class Jobs(SyncEnqueuer):
@@ -109,10 +119,13 @@ class Jobs(SyncEnqueuer):
     def signal(
         self, job_id: JobId | str, name: str, value: bytes = b"null", *, key: str | None = None, late: bool = False
     ) -> SignalResult:
-        """Send a signal whose value is encoded as JSON, like `JobHandle.signal`. During a move, it is `Locked`.
+        """Send a signal whose value is encoded as JSON, like `JobHandle.signal`.
 
-        With `late`, a wait also receives it after its timeout, unless a worker has already acted on that timeout.
-        If a dead job has been run again from a step, its copy gets the signal, and the verdict has the copy's id.
+        While the job is being moved to another queue, the verdict is `Locked`. If a dead job has been run again from a
+        step, its copy gets the signal, and the verdict has the copy's id.
+
+        With `late`, a job that waits for the signal receives it even after the wait's timeout, unless a worker has
+        already acted on that timeout.
         """
         for _ in range(_MAX_RERUNS):
             due_ms = None
@@ -124,13 +137,16 @@ class Jobs(SyncEnqueuer):
                 send_signal, job_id, name, value, key=key, due_ms=due_ms, sender=str(Actor.current())
             )
             if not isinstance(verdict, Replaced):
-                # Without a key, only this call can have sent it before, and lost the reply.
+                # Without a key, `Duplicate` can only mean that this very call was sent again after a lost reply.
                 return SignalSent(verdict.job_id) if key is None and isinstance(verdict, Duplicate) else verdict
             job_id = verdict.job_id
         raise _too_many_reruns(job_id)
 
     def logs(self, job_id: JobId | str, *, start: int = 0, count: int = MAX_BATCH_SIZE) -> Logs | Gone:
-        """Return up to `count` lines from `add_log`, from index `start`. `Context.log` writes to the output instead."""
+        """Return up to `count` of the lines that `add_log` has stored, starting at index `start`.
+
+        The lines of `Context.log` are not among them, because they go to the job's output.
+        """
         return self._router.run_for_job(logs, job_id, start=start, count=count)
 
     # Results
@@ -194,8 +210,9 @@ class Jobs(SyncEnqueuer):
     def remove(self, job_id: JobId | str, *, dedup_id: str | None = None) -> Removed | Gone | Locked:
         """Delete a job in any state, with its output, its result and the deduplication key `dedup_id`.
 
-        A running job is `Locked` if the next would start beside it: one with a concurrency limit, a unique key or
-        `overlaps=False`, or a node of a workflow. Use `cancel`.
+        Deleting a running job does not stop it. The verdict is therefore `Locked` if the deletion would let the next
+        job start beside it. That applies to a running job with a concurrency limit, a unique key or `overlaps=False`,
+        and to a running node of a workflow. Use `cancel` for these jobs.
         """
         return self._router.run_for_job(remove, job_id, dedup_id=dedup_id)
 
@@ -218,6 +235,7 @@ class Jobs(SyncEnqueuer):
             verdict = self._runner.run(cancel(keys, JobId.parse(job_id), reason=reason))
             if not isinstance(verdict, AlreadyDead):
                 break
+            # A dead job may have been rerun. If so, cancel its copy in the next iteration.
             if not (job_id := (self._runner.run(load_journal(keys, verdict.job_id))).rerun_as):
                 break
         else:
@@ -232,8 +250,9 @@ class Jobs(SyncEnqueuer):
     ) -> Reprocessed | Compensated | Duplicate | NotDead | Locked | Gone:
         """Make a dead or cancelled job pending again. With `reset_attempts`, earlier attempts no longer count.
 
-        A job that a rerun or another job with its unique key has replaced stays dead, and the verdict is `Duplicate`.
-        So does a job that has cleaned up, for example with a refund, with `Compensated`, unless you pass `force`.
+        The job stays dead in two cases. If a rerun or another job with its unique key has replaced it, the verdict is
+        `Duplicate`. If the job has cleaned up after itself, for example with a refund, the verdict is `Compensated`,
+        unless you pass `force`.
         """
         return self._router.run_for_job(reprocess, job_id, reset_attempts=reset_attempts, force=force)
 
@@ -269,6 +288,7 @@ class Jobs(SyncEnqueuer):
         layout = self._router.layout()
         keys, inner = layout.open_cursor(cursor)
         call = repair(keys, cursor=inner, budget=budget)
+        # The scan of this shard is just starting, so correct its lane data once.
         if inner is None:
             correct_counts(self._runner, keys)
             SyncLaneIndexer(self._runner, [keys]).finish()
@@ -348,7 +368,10 @@ class Jobs(SyncEnqueuer):
 
     @audited("pause_queue", routine=True)
     def pause_for(self, *, duration_ms: int) -> PausedUntil:
-        """Stop jobs from being claimed for a time. A longer timed pause is kept, unless the duration is 0."""
+        """Stop jobs from being claimed for a time.
+
+        If a longer timed pause is in effect, it is kept. A duration of 0 ends any timed pause.
+        """
         return (self._router.run_on_shards(lambda keys: pause_for(keys, duration_ms=duration_ms)))[0]
 
     @audited("resume_queue")
@@ -456,6 +479,7 @@ class Jobs(SyncEnqueuer):
             deleted.
         """
         layout = self._router.layout()
+        # Check all shards first, so that a refusal by a later shard does not leave the queue partly deleted.
         if cursor is None and layout.only is None:
             if not self.is_paused():
                 return NotPaused()
@@ -470,7 +494,8 @@ class Jobs(SyncEnqueuer):
             return MoreToObliterate(cursor)
         if self._router.directory is not None:
             self._router.directory.forget(self.queue)  # The stored count is gone too.
-        if self._router.pinned is None or self._router.directory is None:  # Not just one of its shards.
+        # A client for a single shard has not deleted the whole queue, so it leaves the queue registered.
+        if self._router.pinned is None or self._router.directory is None:
             self._runner.run(unregister_queue(keys))
         return Obliterated()
 

@@ -1,5 +1,10 @@
 # Generated from lanes_aio.py by tools/generate_sync.py. Do not edit.
-"""The client for lanes. The base protocol calls a lane a group, hence transition names such as `gpause`."""
+"""The low-level client for *lanes*, the named parts of a queue that share the workers' time, such as one per tenant.
+
+Most methods run one *transition*, an atomic operation on the server. The protocol that echomq extends calls a lane a
+group, hence transition names such as `gpause`. If the queue is split into *shards*, each lane is on one shard, which
+`_router` finds. `@audited` records a call in the audit log.
+"""
 
 from collections.abc import Iterator
 from typing import Unpack
@@ -74,7 +79,10 @@ class Lanes(SyncQueueBase):
 
     @audited("pause_lane", routine=True)
     def pause_for(self, lane: LaneName, *, duration_ms: int) -> PausedUntil:
-        """Pause the lane for a time. A longer timed pause is kept, unless the duration is 0."""
+        """Pause the lane for a time.
+
+        If a longer timed pause is in effect, it is kept. A duration of 0 ends any timed pause.
+        """
         return self._router.run_for_lane(lane, lambda keys: pause_for(keys, duration_ms=duration_ms, lane=lane))
 
     @audited("resume_lane")
@@ -98,6 +106,7 @@ class Lanes(SyncQueueBase):
         """
         target = self._router.lane_shard(lane)
         if (keys := self._router.locate_job(job_id)).shard != target.shard:
+            # `locate_job` also returns a shard for a job that does not exist. That is `Gone`, and not an error.
             if isinstance(verdict := self._runner.run(get_result(keys, JobId.parse(job_id))), Gone):
                 return verdict
             hint = "Cancel the job and enqueue it again instead."
@@ -130,7 +139,7 @@ class Lanes(SyncQueueBase):
     def claim(self, *, lease_ms: int) -> Claimed | Empty | Paused:
         """Claim the first job of the next lane for `lease_ms`. Jobs without a lane are ignored.
 
-        Acknowledge the job through the jobs client. Not idempotent: if the reply is lost, the job becomes available
+        Acknowledge the job through `jobs.consumer`. Not idempotent: if the reply is lost, the job becomes available
         again when its lease expires.
         """
         return self._router.run_on_only_shard(gclaim, lease_ms=lease_ms)
@@ -159,7 +168,7 @@ class Lanes(SyncQueueBase):
     def list_all(self, *, limit: int = MAX_BATCH_SIZE) -> Iterator[LaneInfo]:
         """Iterate over all lanes, reading `limit` (1 to 1000) per call.
 
-        Within each shard, those with jobs come first, by name, and then those that only have settings.
+        Within each shard, the lanes with jobs come first, by name, and then the lanes that only have settings.
 
         This is not a snapshot. A lane created by another client implementation may be skipped or repeated if it is
         served during the iteration.

@@ -1,5 +1,15 @@
 # Generated from moves_aio.py by tools/generate_sync.py. Do not edit.
-"""Move jobs to another queue by copying and removing them. See docs/protocol/moves.md."""
+"""Move jobs to another queue by copying and removing them. See docs/protocol/moves.md.
+
+Two queues can be on different cluster nodes, so no script can write to both. A move therefore has three steps, each of
+which is atomic and safe to repeat:
+
+1. `begin_move` makes the original dead, so that it cannot run, and returns a copy with a new id.
+2. `accept_move` stores the copy in the target queue.
+3. `finish_move` deletes the original, and leaves a note that leads to the copy for a day.
+
+An operator's bulk action starts moves. Workers periodically call `finish_moves` for any that were interrupted.
+"""
 
 from collections.abc import Callable, Mapping, Sequence
 
@@ -23,7 +33,7 @@ def move_jobs(
     state: StoredState,
     jobs: Mapping[JobId, tuple[QueueKeys, JobId] | None],
 ) -> list[object]:
-    """Move those of the jobs that are in `state`, and return the verdicts of `begin_move`.
+    """Move each of the jobs that is in `state`, and return what `begin_move` has replied for each job.
 
     `jobs` has the queue and the id for each copy, or None to only continue a move that has begun. A job whose copy
     cannot be stored does not hold up the others. Its error is raised at the end.
@@ -34,10 +44,12 @@ def move_jobs(
     for job_id, verdict in zip(jobs, verdicts, strict=True):
         if isinstance(verdict, JobCopy):
             try:
+                # Encrypted values are only valid for one job id, so encrypt them again for the copy.
                 copies[job_id] = transfer_copy(keyring, job_id, verdict)
             except MissingKeyError as error:  # A process that has the key finishes this move.
                 unreadable.append(error)
-    # An error is no reason to revive a job: its copy may have been stored, or another client may store it.
+    # The original stays dead even if this fails. Its copy may have been stored despite the error, or another client may
+    # store it, and then both jobs would run.
     stored = runner.run_all([accept_move(copy) for copy in copies.values()])
     copied = [job_id for job_id, reply in zip(copies, stored, strict=True) if not isinstance(reply, EchoMQError)]
     removed = runner.run_all([finish_move(source, job_id, copies[job_id].job_id) for job_id in copied])
@@ -58,6 +70,7 @@ def finish_moves(runner: SyncCallRunner, keyring: Keyring, source: QueueKeys) ->
     while job_ids := runner.run(list_moves(source, after=after)):
         after = job_ids[-1]
         try:
+            # The first step of each move has made the job dead.
             verdicts = move_jobs(runner, keyring, source, StoredState.DEAD, dict.fromkeys(job_ids))
         except EchoMQError as error:
             verdicts = [error]

@@ -1,9 +1,17 @@
 # Generated from purge_aio.py by tools/generate_sync.py. Do not edit.
-"""Delete the waiting jobs of a queue or a lane, or the records of finished ones, in batches.
+"""Delete the waiting jobs of a queue or a lane, or the records of finished jobs, in batches.
 
-Blocked jobs go first, because deleting the jobs ahead of them would let them start. Each loop ends after about as many
-jobs as were there when it began, because producers may enqueue faster than it deletes. A final step fails the
-workflows that have lost a node, whose callers would otherwise wait for a worker to notice.
+`purge_queue` and `purge_lane` implement the clients' `purge`. A *lane* is a named part of a queue, usually for one
+tenant. A *blocked* job is held back by its task's limit or pause. A purge follows three rules:
+
+- Blocked jobs are deleted first, because deleting the jobs ahead of them would let them start.
+- Each loop ends after about as many jobs as existed when it began, because producers may enqueue faster than it
+  deletes.
+- Finally, `apply_change` fails the workflows that have lost a job. Their callers would otherwise have to wait until a
+  worker notices.
+
+`shrink` frees memory by dropping the oldest records of one kind, such as results or dead jobs. It is called when the
+records exceed their memory budget, and by `Jobs.free_memory`.
 """
 
 import logging
@@ -68,6 +76,7 @@ def _remove_blocked(runner: SyncCallRunner, keys: QueueKeys, lane: str = "") -> 
     after: ScanPosition | None = ScanPosition()
     while left > 0 and after is not None:
         batch = runner.run(scan_jobs(keys, ScanSource.BLOCKED, lane=lane, after=after))
+        # The server stores a blocked job as a scheduled job.
         calls = [remove_in_state(keys, job.job_id, StoredState.SCHEDULED) for job in batch.jobs]
         verdicts = run_or_raise(runner, calls, pipeline_size=MAX_BATCH_SIZE)
         count += sum(isinstance(verdict, Removed) for verdict in verdicts)
@@ -87,9 +96,10 @@ def _repeat(runner: SyncCallRunner, calls: Sequence[tuple[Call[Drained], int]]) 
 
 
 def shrink(run: Callable[[Call[Any]], Any], keys: QueueKeys, kind: RetainedKind, keep_bytes: int) -> int:
-    """Drop the oldest records of a queue until the rest fit, and return their number."""
+    """Drop a queue's oldest records of one kind until the rest fit in `keep_bytes`, and count the dropped records."""
     if kind == "dead":
         return _shrink_failures(run, keys, keep_bytes)
+    # `skip` counts the old records that the server has to keep, so that the next call starts after them.
     skip, counts, ids = 0, Counter[str](), defaultdict[str, list[str]](list)
     for _ in range(_MAX_BATCHES):
         dropped = run(drop_records(keys, kind, keep_bytes=keep_bytes, skip=skip))
@@ -106,16 +116,19 @@ def shrink(run: Callable[[Call[Any]], Any], keys: QueueKeys, kind: RetainedKind,
 
 
 def _shrink_failures(run: Callable[[Call[Any]], Any], keys: QueueKeys, keep_bytes: int) -> int:
+    """Drop dead jobs and failed workflows, earliest failure first, until the rest fit in `keep_bytes`."""
     count, scan = 0, _FailureScan(keys)
     for _ in range(_MAX_BATCHES):
         scan.add(run(scan.next_call()))
         failures, start = scan.take_earliest(), 0
         while batch := failures[start : start + _CANDIDATES_PER_CALL]:
             dropped = run(drop_failures(keys, batch, keep_bytes=keep_bytes))
+            # The server examines no candidate if the rest fit, or if the retention policy keeps failures.
             if not dropped.examined:
                 return count
             _log_dropped(keys.queue, dropped)
             count, start = count + len(dropped.jobs) + len(dropped.workflows), start + dropped.examined
+        # Everything has been read. If the scan had to forget candidates to save memory, start again to find them.
         if not scan.sources:
             if scan.forgotten_from_ms == math.inf:
                 break
@@ -124,10 +137,16 @@ def _shrink_failures(run: Callable[[Call[Any]], Any], keys: QueueKeys, keep_byte
 
 
 class _FailureScan:
-    """Puts the pages of a queue's failures in the order of failure.
+    """Reads a queue's failed workflows and dead jobs page by page, and sorts them by the time of their failure.
 
-    An index by time would miss the jobs that base clients dead-letter. But no job dies before its id is minted, so the
-    earliest failures are usually known after the first pages of dead jobs.
+    The server lists dead jobs by id, which is the order of their creation. An index by time of failure would miss the
+    jobs that other implementations of the protocol dead-letter. But a job cannot fail before it is created, so each
+    page gives a time (`bound_ms`) before which no job on a later page has failed. Failures up to that time can be
+    dropped without reading further.
+
+    Attributes:
+        sources: The lists that have not been read to their end.
+        forgotten_from_ms: If the heap grew too large, the time from which failures were discarded from it.
     """
 
     def __init__(self, keys: QueueKeys) -> None:
@@ -151,7 +170,7 @@ class _FailureScan:
             del self.sources[0]
 
     def take_earliest(self) -> list[Failure]:
-        """Remove and return those that no unread or forgotten failure precedes."""
+        """Remove and return the failures that no unread or forgotten failure precedes."""
         until_ms, earliest = min(self._bound_ms if self.sources else math.inf, self.forgotten_from_ms), []
         while self._heap and self._heap[0].failed_at_ms <= until_ms:
             earliest.append(heappop(self._heap))

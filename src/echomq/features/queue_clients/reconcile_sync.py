@@ -1,8 +1,13 @@
 # Generated from reconcile_aio.py by tools/generate_sync.py. Do not edit.
-"""Correct what base clients leave out of date: the `lanes` registry and the lanes' counts of active jobs.
+"""Correct the data about lanes that other implementations of the protocol leave out of date.
 
-The registry is echomq's index of the lanes that have jobs. Other implementations of the protocol do not know it, so the
-inspector, searches and `repair` update it first. A wrong count would block a lane or lift its concurrency limit.
+A *lane* is a named part of a queue, usually for one tenant. Clients of other implementations can share a queue with
+echomq, and two things can then be wrong:
+
+- The `lanes` *registry* is echomq's index of the lanes that have jobs. The other clients do not maintain it, so the
+  inspector, searches and `repair` update it before they rely on it.
+- Each lane has a count of its active jobs. A count that is too high blocks the lane, and a count that is too low lifts
+  its concurrency limit. The inspector reports wrong counts, and `repair` corrects them.
 """
 
 from collections.abc import Sequence
@@ -31,7 +36,7 @@ class SyncLaneIndexer:
     def advance(self) -> None:
         """Continue until a batch needs no changes.
 
-        This finishes the pass for up to 500 lanes. With more, it still finds the newest lanes, which are examined
+        This finishes the pass for up to 500 lanes. With more lanes, it still finds the newest, which are examined
         first, and takes only one round trip if nothing is missing.
         """
         while self._cursors and self._run_batch():

@@ -1,5 +1,11 @@
 # Generated from firing_aio.py by tools/generate_sync.py. Do not edit.
-"""Enqueue the jobs of schedules."""
+"""Enqueue the jobs of schedules, for a worker's scheduler and for `Schedules.run_now`.
+
+A *tick* is a time at which a schedule is due. To *fire* a schedule is to enqueue a job (an *occurrence*) for its due
+ticks, and to set its next run. The client reads the due schedules, plans their ticks, generates (*mints*) a job id for
+each tick, and makes one call for each schedule. The server rejects that call if the due time has changed meanwhile, so
+several workers can do this at once.
+"""
 
 from collections.abc import Callable, Sequence
 
@@ -54,6 +60,8 @@ class SyncScheduleFirer:
         """Implement `Schedules.run_now`."""
         new_id = self._minter.mint() if job_id is None else JobId.parse(job_id)
         verdict = self._runner.run(run_schedule(self._keys, name, new_id, tick_ms=tick_ms))
+        # A `Duplicate` that names the id just minted means that another job happens to have that id. A `Duplicate` with
+        # any other id names the job that holds the schedule's unique key.
         if job_id is None and verdict == Duplicate(new_id):
             verdict = self._run_after_collision(name, new_id, tick_ms)
         if isinstance(verdict, Occurrence):
@@ -135,11 +143,12 @@ class SyncScheduleFirer:
         self, due: DueSchedule, plan: FiringPlan
     ) -> Call[ScheduleFired | ScheduleMoved | ScheduleEarly | ScheduleGone]:
         ids = [self._minter.mint() for _ in plan.ticks]
+        # The server computes the ticks of an interval itself, but needs the plan for a cron expression.
         cron_plan = plan if isinstance(due.trigger, Cron) else None
         return fire_schedule(self._keys, due.name, due_ms=due.due_at_ms, jobs=ids, plan=cron_plan)
 
     def _retry_collisions(self, fired: ScheduleFired) -> ScheduleFired:
-        """Enqueue occurrences whose id collided again under a new id, so that no tick is lost."""
+        """If the id of an occurrence was already taken, enqueue it under a new id, so that no tick is lost."""
         occurrences = list(fired.occurrences)
         for index, occurrence in enumerate(occurrences):
             if occurrence.outcome is OccurrenceOutcome.DUPLICATE:

@@ -1,8 +1,9 @@
 # Generated from aio.py by tools/generate_sync.py. Do not edit.
 """The client for periodic schedules.
 
-Cron ticks are computed on the client, starting from its own clock. If that gives a different next tick than the server
-clock would, the server returns `StaleReferenceTime` with its time, and the call is repeated.
+A *tick* is a time at which a schedule is due. The server cannot evaluate cron expressions, so the client computes the
+next tick, starting from its own clock. If that gives a different tick than the server's clock would, the server returns
+`StaleReferenceTime` with its time, and the client repeats the call with that time.
 """
 
 import builtins
@@ -151,6 +152,7 @@ class Schedules(SyncQueueBase):
                 verdicts[index] = verdict
         registered = [self._require_registered(verdict) for verdict in verdicts]
         moved = self._remove_other_copies(new)
+        # A schedule that has moved from another shard stays paused if it was paused there, and so has no next run.
         return [replace(verdict, next_at_ms=None) if moved.get(verdict.name) else verdict for verdict in registered]
 
     def remove(self, name: str, *, on_commit: OnCommit = None) -> ScheduleRemoved | ScheduleGone | Deferred:
@@ -239,7 +241,9 @@ class Schedules(SyncQueueBase):
             `ScheduleGone`.
         """
         keys = self._locate_schedule(name)
-        if (wanted := self._subscription) is not None and wanted.ticks:  # In case no worker has done so yet.
+        # If middleware wants to be told of the jobs that schedules enqueue, subscribe now, in case no worker has done
+        # so yet. With `limit=0`, `take_notices` only renews the subscription.
+        if (wanted := self._subscription) is not None and wanted.ticks:
             router_of(self._jobs).run_on_shards(lambda each: take_notices(each, wanted, limit=0))
         firer = SyncScheduleFirer(keys, self._runner, self._minter, publishes_events=self._jobs.publishes_events)
         return firer.run_now(name, job_id, tick_ms)
@@ -259,7 +263,9 @@ class Schedules(SyncQueueBase):
     def _remove_other_copies(self, new: Sequence[NewSchedule]) -> dict[str, bool]:
         """Finish moving schedules whose shard has changed, and return whether each of those is paused.
 
-        An unavailable shard is skipped, so that it cannot block the others. The next registration cleans it up.
+        A schedule moves when it is registered with a lane that belongs to another shard. This deletes the copy on the
+        old shard, and carries its pause over. An unavailable shard is skipped, so that it cannot block the other
+        shards. The next registration cleans that shard up.
         """
         if not new or (layout := self._router.layout()).only is not None:
             return {}
@@ -298,6 +304,7 @@ def apply_schedule_change(schedules: Schedules, change: Change) -> object:
             return schedules.resume(change.target, on_commit=False)
         case Action.REMOVE_SCHEDULE:
             return schedules.remove(change.target, on_commit=False)
+        # The remaining action registers a schedule.
         case _:
             return register_schedules(schedules, [decode_schedule(change.value)])
 

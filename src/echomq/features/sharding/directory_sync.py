@@ -1,8 +1,15 @@
 # Generated from directory_aio.py by tools/generate_sync.py. Do not edit.
 """The shard counts of an application's queues, checked against those on the server.
 
-Clients with different counts would look for a job on different shards. The first client therefore stores the count, and
-one that disagrees gets a `ShardCountError`. Shard 0 has the authoritative value, and the others have copies.
+A sharded queue is split into several ordinary queues, its *shards*, and a hash modulo the count chooses a job's shard.
+Clients with different counts would look for a job on different shards. The first client therefore stores the count that
+its application *declares*, and a client that declares another count gets a `ShardCountError`.
+
+Shard 0 has the authoritative count, and the other shards have copies. An unsharded queue stores no count. A missing
+count can also mean that the server has lost its data, which explains most of the special cases below.
+
+Producers, workers and routers ask the directory for a queue's *layout*, the list of its shards. The answer is cached
+for the *session*, which lasts until the application is closed.
 """
 
 import logging
@@ -35,7 +42,7 @@ class SyncShardDirectory:
 
     Attributes:
         checked: Returns the layouts that the current session has read, by queue name.
-        forget: Drops the layout of a queue from them.
+        forget: Drops the cached layout of a queue.
     """
 
     def __init__(self, runner: SyncSessionRunner, counts: ShardCounts, *, namespace: str | None) -> None:
@@ -64,7 +71,11 @@ class SyncShardDirectory:
         return self._declared_layout(queue).route(job)
 
     def check_exists(self, keys: QueueKeys) -> None:
-        """Raise `ShardCountError` unless the server has this shard, which other deployed code may have chosen."""
+        """Raise `ShardCountError` unless the queue has this shard on the server.
+
+        The shard of a job in the transactional outbox was chosen earlier, perhaps by a release with another count. Only
+        the stored count matters here, so a conflict with the declared count is not an error.
+        """
         try:
             layout = self.get(keys.queue)
         except ShardCountError:
@@ -116,11 +127,13 @@ class SyncShardDirectory:
     def _load(self, queue: str, declared: int | None, select: Callable[[ShardLayout], QueueKeys] | None) -> ShardLayout:
         expected = self.layout_of(queue, declared or _FALLBACK_SHARDS)
         conflicts = self._counts.conflicts
-        # After a conflict, the caller's shard may hold a count that this process has restored, so shard 0 decides.
+        # Normally, ask the shard that the caller is about to use first. After a conflict, that shard may hold a wrong
+        # count that this process has restored there, so start with shard 0.
         preferred = [select(expected)] if select is not None and declared is not None and queue not in conflicts else []
         try:
             stored = self._read([*preferred, *expected.shards[:_FALLBACK_SHARDS]], expected, declared)
-        except OutcomeUnknownError as error:  # The caller's own request was certainly not sent.
+        # Only the query for the count is in doubt. Report that the caller's own request was certainly not sent.
+        except OutcomeUnknownError as error:
             raise DisconnectedError(f"Could not read the shard count of queue {queue}: {error.reason}") from error
         if declared == stored:
             conflicts.pop(queue, None)
@@ -130,7 +143,10 @@ class SyncShardDirectory:
         return self.layout_of(queue, stored)
 
     def _read(self, candidates: list[QueueKeys], expected: ShardLayout, declared: int | None) -> int:
-        """Return the count from the first shard that has it. If shard 0 has none, the queue has none."""
+        """Return the count from the first candidate that has it, skipping shards that are unreachable.
+
+        Only shard 0 can establish that the queue has no count. In that case, restore or create the count if needed.
+        """
         failure: EchoMQError | None = None
         for keys in {keys.shard: keys for keys in candidates}.values():
             try:
@@ -143,7 +159,10 @@ class SyncShardDirectory:
             if keys.shard != 0:
                 continue
             if declared is not None and (conflicting := self._counts.conflicts.get(keys.queue)):
-                return conflicting  # The server may have lost it while the clients that use it are still running.
+                # The stored count differed from ours before it vanished. The server may have lost it while the clients
+                # that use it are still running, so keep the conflict instead of storing our count.
+                return conflicting
+            # This session has read the count of a sharded queue before, so the server has lost that count.
             if (known := self.checked().get(keys.queue)) is not None and known.only is None:
                 stored = self._store(keys.queue, len(known.shards))
                 _log.warning("Queue %s: the shard count was missing on the server and has been restored", keys.queue)
@@ -158,6 +177,7 @@ class SyncShardDirectory:
         # If other shards are in use, the count was lost, for example to a restart while clients were running.
         results = self._runner.run_all([shard_count(keys) for keys in others])
         used = [found for found in results if isinstance(found, ShardCount) and found.is_in_use]
+        # Only shard 0 has data, which is what an existing unsharded queue looks like.
         if is_in_use and not used:
             return 1
         count = next((found.count for found in used if found.count), len(layout.shards))

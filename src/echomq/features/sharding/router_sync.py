@@ -1,5 +1,14 @@
 # Generated from router_aio.py by tools/generate_sync.py. Do not edit.
-"""Send each call of a queue's client to the shard that it concerns."""
+"""Send each call of a queue's client to the shard that it concerns.
+
+A sharded queue is split into several ordinary queues, its *shards*. Each client of a queue, such as
+`app.jobs("emails")`, has a router, so that the client's methods need not know whether the queue is sharded. A method
+passes a function that builds a `Call` from a shard's keys, and gets the *verdict*, the decoded reply.
+
+The *layout* is the list of the queue's shards, and is read from the server on first use. The shard of a *lane* (a named
+part of the queue, usually for one tenant) follows from the lane's name. The shard of a job does not always follow from
+its id, because the job may have been placed by its lane, unique key or limit. `locate` therefore has to search.
+"""
 
 from collections.abc import Callable, Sequence
 from copy import copy
@@ -30,10 +39,10 @@ class SyncQueueRouter:
     """Chooses among the shards of a queue, each of which is an ordinary queue to its callers.
 
     Attributes:
-        keys: The keys of the first shard that it addresses.
+        keys: The keys of the first shard that the router addresses.
         runner: Runs the calls.
         directory: Has the shard counts. Without one, the queue is not sharded.
-        pinned: Set if it addresses fixed shards, whatever the queue's count is.
+        pinned: The layout to use without asking the server, as after `client.shard(1)`. Otherwise None.
     """
 
     def __init__(
@@ -50,7 +59,7 @@ class SyncQueueRouter:
         self.pinned = ShardLayout([self.keys]) if directory is None else None
 
     def check_count(self) -> None:
-        """Compare the application's shard count with the server's, once each time that it is opened.
+        """Compare the application's shard count with the server's, once each time that the application is opened.
 
         The router of a single shard queries that shard, so the other cluster nodes need not be available.
 
@@ -111,7 +120,10 @@ class SyncQueueRouter:
         return (self.layout(lambda layout: layout.for_lane(lane))).for_lane(lane)
 
     def locate_job(self, job_id: JobId | str, *fallbacks: Probe) -> QueueKeys:
-        """Return the shard with the job's row, result or receipt, or else one that a fallback finds, or else any."""
+        """Return the shard that has the job, or a record that the job has finished.
+
+        If no shard has either, the `fallbacks` are tried. If they find nothing, return the shard that the id hashes to.
+        """
         if (known := self.known_layout()) is not None and known.only is not None:
             return known.only
         parsed = JobId.parse(job_id)
@@ -120,10 +132,10 @@ class SyncQueueRouter:
         )
 
     def locate(self, guess: Callable[[ShardLayout], QueueKeys], *probes: Probe, missing: type) -> QueueKeys:
-        """Return the shard whose verdict is not `missing`, or else the guessed one, which is queried first.
+        """Return the first shard on which a probe's verdict is not of the type `missing`, or else the guessed shard.
 
-        A probe is only sent if the earlier ones have found nothing.
-        An unavailable shard is only an error if no other has what the caller is looking for.
+        Each probe goes to the guessed shard first, and then to all others. The next probe is only sent if that has
+        found nothing. An unavailable shard is only an error if no other shard has what the caller is looking for.
         """
         layout = self.layout(guess)
         if layout.only is not None:
@@ -134,6 +146,7 @@ class SyncQueueRouter:
         for probe, shards in product(probes, ([likely], others)):
             results = self.run_until_failure([probe(keys) for keys in shards], pipeline_size=MAX_SHARDS)
             for keys, result in zip(shards, results, strict=True):
+                # `WrongTypeError` means that the key is on this shard, although corrupt, so it counts as found.
                 if isinstance(result, EchoMQError) and not isinstance(result, WrongTypeError):
                     failure = failure or result
                 elif not isinstance(result, missing):
@@ -192,6 +205,7 @@ class SyncQueueRouter:
             except EchoMQError as error:  # Nothing in this round trip was sent.
                 results.append(error)
             failure = select_batch_error(results[start:])
-            if failure is not None and not isinstance(failure, QueueFullError):  # Other lanes may have room.
+            # A full lane does not stop the later batches, because their jobs may be for lanes that have room.
+            if failure is not None and not isinstance(failure, QueueFullError):
                 return results + [failure] * (len(calls) - len(results))
         return results

@@ -1,11 +1,17 @@
 # Generated from aio.py by tools/generate_sync.py. Do not edit.
 """Implements `ctx.step`, `ctx.sleep` and the other durable calls, which `Context` documents.
 
-Each call looks up its name in the job's *journal*, the outcomes that earlier attempts have stored. If it is not there,
-the call does its work and stores the outcome. This module does the I/O, and `Replay` holds the state and the rules.
+Each call looks up its name in the job's *journal*, the outcomes that earlier attempts have stored on the server. If the
+name is not there, the call does its work and stores the outcome. A later attempt *replays* the task: it runs the task
+from the top, and gets the stored outcomes. This module does the I/O, and `Replay` holds the state and the rules.
 
-A *branch* is an asyncio task or thread that calls steps. One that has to wait is *parked* until no other is in a step.
-Then the job is *suspended*: the attempt ends, and a later one runs the task again from the top.
+A *branch* is an asyncio task or thread that calls steps. A branch that has to wait, such as for a step's retry, is
+*parked* in the worker until no other branch is in a step. The job is then *suspended*: the attempt ends and frees its
+slot, and a later attempt replays the task.
+
+An *undo* is a function that reverses a finished step. After a job has failed for good or was cancelled, one more
+attempt replays the task only to run its undos. If a step's failure dead-letters the job, the step is *marked*, so that
+an explicit retry of the dead job (a *revival*) *reopens* the step and calls its function again.
 """
 
 import asyncio
@@ -64,12 +70,13 @@ _FULL_SERVER_WAIT_MS: Final = 5_000
 _RECHECK_MS: Final = 2_000
 """How often a parked branch looks for its signal or workflow while other branches keep the job running."""
 MAX_WORKFLOW_WAIT_MS: Final = 86_400_000
-"""The end of a workflow wakes the job. In case that is lost, it also checks this often."""
+"""The end of a workflow wakes the job that waits for it. In case that wake-up is lost, the job checks this often."""
 _REPLIES: Final[dict[type, JournalReply]] = {Updated: Journal(), JournalFull: "full", StepMissing: "missing"}
 _FINISHED_WORK: Final = (RecordKind.RESULT, RecordKind.FAILED, RecordKind.RETRYING, RecordKind.CURSOR, RecordKind.KEYS)
-"""The records that are stored even while they cannot be confirmed, because the work would repeat if the attempt ended.
+"""The records that are stored even while the disk or the replicas cannot confirm a write (`DurabilityError`).
 
-A checkpoint is not among them, since it may announce work that has yet to start.
+Their work has been done, and would be repeated if the attempt ended without the record. A checkpoint is not among them,
+since it may announce work that has yet to start.
 """
 
 _log: Final = logging.getLogger("echomq.worker")
@@ -79,7 +86,7 @@ _log_throttle: Final = LogThrottle(initial=100, maximum=10_000)
 def request_journal(
     runner: SyncCallRunner, keys: QueueKeys, attempt: ActiveJob, record: NewRecord | None, *, max_bytes: int
 ) -> JournalReply:
-    """Store a step or load the journal.
+    """Store a step's record, or load the journal if `record` is None.
 
     The step's work is done, and would be repeated if the attempt failed. While the server is unreachable or refuses
     writes, the request is therefore sent again, for as long as the attempt lasts.
@@ -88,16 +95,20 @@ def request_journal(
         try:
             if record is None:
                 return runner.run(load_journal(keys, attempt.job_id).from_primary())
+            # The record of `ctx.wait_for` also starts the child workflow, in the same write.
             if record.submission is not None:
                 call = start_child(keys, attempt.job_id, attempt.token, record)
             else:
                 call = save_step(keys, attempt.job_id, attempt.token, record, max_bytes)
             verdict = runner.run(call)
-            if isinstance(verdict, StepFinished):  # Usually an earlier try stored it, and its reply was lost.
+            # The step already has a final record, which never changes, so continue with that record. Usually an earlier
+            # try of this request stored it, and the reply was lost.
+            if isinstance(verdict, StepFinished):
                 journal = runner.run(load_journal(keys, attempt.job_id).from_primary())
                 stored = tuple(step for step in journal.steps if step.name == record.name)
                 return Journal(journal.now_ms, stored) if stored else "missing"
         except EchoMQError as error:
+            # Store the record without waiting for confirmation. The loop still repeats the confirmed write.
             if isinstance(error, DurabilityError) and record is not None and record.kind in _FINISHED_WORK:
                 with suppress(EchoMQError):
                     runner.run(save_step(keys, attempt.job_id, attempt.token, record, max_bytes).exempt())
@@ -107,10 +118,10 @@ def request_journal(
 
 
 def _wait_to_repeat(attempt: ActiveJob, error: EchoMQError, *, is_write: bool = False) -> None:
-    """Pause before a request is sent again, or raise its error if that is permanent or the attempt is over.
+    """Pause before a request is sent again, or raise its error if the error is permanent or the attempt is over.
 
-    A write to the journal outlasts a cancellation. Like an acknowledgement, it also outlasts a server-wide error that
-    an operator has to fix, such as a missing permission.
+    A write to the journal is repeated even after the job has been cancelled. Like an acknowledgement, a write is also
+    repeated after a server-wide error that an operator has to fix, such as a missing permission.
     """
     is_stopped = attempt.stop_message is not None and not is_write
     may_pass = error.is_transient or (is_write and isinstance(error, ServerError) and error.is_server_wide)
@@ -128,14 +139,15 @@ def _call_function(job: ActiveJob, step: RunningStep, function: Callable[[], Any
         result = SyncWaits.call_step(function)
     finally:
         CURRENT_STEP.reset(previous)
-    # It has returned early. After a cancellation, the job does not continue, and the undo needs any partial result.
+    # A function that has seen a request to stop may have returned early, so its result must not count as finished work.
+    # The exception is a cancelled job: no later step runs, and the step's undo needs any partial result.
     if step.has_seen_stop and (result is None or job.stop_event is not Event.CANCEL):
         raise asyncio.CancelledError
     return result
 
 
 class SyncStepRunner:
-    """Implements `StepRunner`.
+    """Makes the durable calls of one attempt. Implements `StepRunner`.
 
     Args:
         replay: The state of the attempt's steps.
@@ -157,7 +169,7 @@ class SyncStepRunner:
         self._is_stopping = is_stopping
 
     def step(self, name: str, function: Callable[[], Any], options: Mapping[str, Any]) -> Any:
-        """Return the stored result or raise the final error, after calling the function until there is one."""
+        """Call the function until the step has a final outcome, and then return its result or raise its error."""
         replay = self._replay
         with self._enter(name, RecordKind.RESULT):
             codec = replay.codec(name, return_hint(function))
@@ -176,7 +188,9 @@ class SyncStepRunner:
                 record = self._call(call, record)
             if record.kind is RecordKind.FAILED:
                 raise self._final_error(record)
-            return replay.decode(name, codec, record.value)  # Every attempt gets the same value.
+            # Decode the stored result even in the attempt that has produced it, so that every attempt gets the same
+            # value.
+            return replay.decode(name, codec, record.value)
 
     def _call(self, call: StepCall, previous: Record | None) -> Record:
         """Call the function of a step or an undo once, and store the outcome."""
@@ -187,6 +201,8 @@ class SyncStepRunner:
         outer_owner = replay.output.enter(name, is_step=True)
         replay.branches.begin_call(name)
         try:
+            # Record that the call begins. If the worker dies during the call, the attempt that runs the undos then
+            # knows that the step may have had an effect.
             if call.affects_undos and not replay.is_undoing:
                 where = b"" if replay.branches.is_main else IN_BRANCH.encode()
                 declared = NewRecord(undo_name(name), RecordKind.DECLARED, where, is_progress=False)
@@ -196,6 +212,7 @@ class SyncStepRunner:
             try:
                 result = _call_function(replay.attempt, step, call.function)
             except BaseException as error:
+                # A step inside another step has no retries of its own. The enclosing step handles the error.
                 if enclosing:
                     raise
                 outcome = replay.classify_failure(
@@ -217,15 +234,19 @@ class SyncStepRunner:
         return record
 
     def _final_error(self, record: Record, error: BaseException | None = None) -> BaseException:
+        """Return the exception that a step's final failure raises in the task, or raise to end the attempt."""
         replay = self._replay
         if replay.attempt.starts_once and replay.attempt.stop_event in (Event.TIME_OUT, Event.RELEASE):
-            self._save(replay.mark(record, ends_job=True))  # No later run may hand the error to the task.
+            # With `max_attempts=1`, this timeout or shutdown ends the job before the task gets the error. Mark the
+            # step, so that a retry of the dead job calls the step again instead of raising this error.
+            self._save(replay.mark(record, ends_job=True))
             replay.check_stop()
         replay.postpone_if_stopped()
         if replay.is_undoing:
-            # A `TaskGroup` is about to cancel the other branches.
+            # Once the error is raised, a `TaskGroup` cancels the other branches. Let them reach their undos first.
             self._run_undos_once_reached(before=record.number)
-        elif record.revival:  # It was marked as having ended the job, but the task may handle it this time.
+        elif record.revival:
+            # The step was marked as having ended the job, but the task may handle the error this time.
             self._save(replay.mark(record, ends_job=False))
         return replay.final_error(record, error)
 
@@ -280,7 +301,8 @@ class SyncStepRunner:
                     self._park(Suspension(name, replay.now_ms + _FULL_SERVER_WAIT_MS))
                 except EchoMQError as error:
                     _wait_to_repeat(replay.attempt, error)
-                    self._load(name)  # Only a reply tells a task process that its attempt is over.
+                    # A task process only learns from a reply that its attempt is over, so make a request.
+                    self._load(name)
 
     def _await_workflow(self, name: str, workflow: Any) -> Any:
         replay, workflows = self._replay, self._get_workflows()
@@ -307,6 +329,7 @@ class SyncStepRunner:
         iteration = create_iteration(name, items, key, replay)
         with self._enter(name, RecordKind.CURSOR):
             stored = self._find(name, RecordKind.CURSOR)
+            # An empty cursor means that an earlier attempt has finished the whole loop.
             if stored is not None and not stored.value:
                 return
             self._check_may_start(name)
@@ -316,11 +339,14 @@ class SyncStepRunner:
             rows = query if isinstance(query, Sequence) else list(query)
             for item, finished in iteration.select(rows):
                 replay.check_stop()
+                # During a shutdown, hand the rest of the loop to another worker. Each attempt runs at least one item,
+                # so that the job makes progress.
                 if self._is_stopping() and not is_first:
-                    raise replay.interrupt(Snooze(0))  # Another worker continues.
+                    raise replay.interrupt(Snooze(0))
                 is_first = False
                 owner = f"{name}\t{identify_item(finished)}"
-                # After a `break`, the item is unfinished and stays the owner.
+                # Chunks from `ctx.emit` now belong to this item, their *owner*. After a `break`, the code below the
+                # `yield` never runs, so the item is unfinished and stays the owner.
                 outer_owner = replay.output.enter(owner, is_step=False)
                 yield item
                 replay.output.leave(owner, outer_owner)
@@ -341,13 +367,16 @@ class SyncStepRunner:
         interruption = replay.interruption
         replay.interrupt(asyncio.CancelledError("the task has ended"))
         try:
-            self._let_finish(replay.branches.running)  # They could not store their results later.
+            # Wait for the running steps, because they cannot store their results once the attempt has ended.
+            self._let_finish(replay.branches.running)
         finally:
-            replay.branches.cancel_calls()  # A timeout does not reach those that `asyncio.gather` has left behind.
+            # A timeout only cancels the task's own function, and not the steps that `asyncio.gather` has left running.
+            replay.branches.cancel_calls()
         if interruption is not None or replay.is_undoing:
             return replay.respect_backoff(interruption) if isinstance(interruption, ControlFlow) else error
         error, marks = replay.conclude(error)
-        with suppress(EchoMQError):  # Then the acknowledgement fails too, and the next attempt comes here again.
+        # If these writes fail, the acknowledgement fails too, and the next attempt repeats them.
+        with suppress(EchoMQError):
             for record in marks:
                 self._request(record)
         return error
@@ -372,7 +401,7 @@ class SyncStepRunner:
 
     @contextmanager
     def _enter(self, name: str, kind: RecordKind) -> Iterator[None]:
-        """Count a step as running."""
+        """Reserve a step's name, and count the step as running for the duration of the block."""
         replay, branches = self._replay, self._replay.branches
         try:
             replay.claim(name, kind)
@@ -380,7 +409,8 @@ class SyncStepRunner:
             yield
         except BaseException as error:
             if error is replay.interruption and branches.is_coroutine and not replay.enclosing_step:
-                self._let_finish(branches.calling)  # A `TaskGroup` would cancel them.
+                # Raising would make a `TaskGroup` cancel the steps of the other branches, so wait for those steps.
+                self._let_finish(branches.calling)
                 if isinstance(error, asyncio.CancelledError) and error.args == (replay.attempt.stop_message,):
                     branches.pass_on_cancellation(replay.attempt.stop_message)
             raise
@@ -391,6 +421,7 @@ class SyncStepRunner:
     def _find(self, name: str, kind: RecordKind) -> Record | None:
         """Return what an earlier attempt has stored under this name."""
         replay = self._replay
+        # The first step to get here loads the journal, and concurrent steps wait for that.
         while replay.journal is None:
             if replay.loader in replay.branches.running:
                 SyncWaits.sleep(_MIN_POLL_S)
@@ -406,6 +437,7 @@ class SyncStepRunner:
         replay = self._replay
         replay.check_stop()
         if replay.is_undoing and not replay.enclosing_step:
+            # An attempt that only runs undos must not start new work, so this branch ends here.
             replay.undos.refused = replay.undos.refused or name
             self._run_undos_once_reached(before=math.inf)
             raise asyncio.CancelledError(replay.attempt.earlier.ending)
@@ -436,18 +468,21 @@ class SyncStepRunner:
     def _run_undos_once_reached(self, *, before: float) -> None:
         """If the replay has reached every step with an outstanding undo, run the undos and raise. Otherwise return.
 
-        Running them from a step's call keeps them within the task's middleware. Before returning, this waits for other
-        branches to reach the missing steps whose record numbers are less than `before`.
+        A step is *reached* once the task has called it again in this attempt, which supplies its undo function. The
+        undos run from within a step's call, so that they stay within the task's middleware. Before returning, this
+        waits for other branches to reach the missing steps whose record numbers are less than `before`.
         """
         replay, undos, branches = self._replay, self._replay.undos, self._replay.branches
-        # An async task's undos may need its event loop.
+        # The undos of an async task may need its event loop, so a thread of such a task must not run them.
         may_run = branches.is_coroutine or replay.attempt.asyncio_task is None
         while True:
             replay.check_waiting()
             if not replay.missing_undos and may_run and undos.lock.acquire(blocking=False):
-                # The caller may be in an `asyncio.timeout`, or in a `TaskGroup` whose other branch is about to raise.
+                # Protect the undos from an `asyncio.timeout` around the caller, and from a `TaskGroup` whose other
+                # branch is about to raise.
                 SyncWaits.ignore_cancellation(self._run_undos, partial(may_finish_steps, replay.attempt))
-            # A coroutine that raised could have its `TaskGroup` cancel the undos.
+            # While another branch runs the undos, a coroutine keeps waiting. If the coroutine raised, its `TaskGroup`
+            # could cancel that branch.
             if not ((undos.lock.locked() and branches.is_coroutine) or replay.expects_undos(before)):
                 break
             SyncWaits.sleep(_MIN_POLL_S)
@@ -467,15 +502,16 @@ class SyncStepRunner:
         self._run_undos()
 
     def _run_undos(self) -> NoReturn:
-        """Settle the interrupted steps, run the undos and end the job. Releases `Undos.lock`."""
+        """Run the undos, latest step first, and end the job. The caller holds `Undos.lock`, which this releases."""
         replay, reached = self._replay, self._replay.undos.reached
         try:
             replay.check_stop()
             assert replay.journal is not None
+            # An *unsettled* step was called but has no stored outcome, so it is not yet known whether it needs undoing.
             self._settle([reached[name] for name in replay.journal.unsettled if name in reached])
             journal = self._load("undo") if replay.journal.unsettled else replay.journal
             failed, missing = [], replay.missing_undos
-            # A step without an outcome may be irreversible.
+            # Run no undo while a step is still unsettled. That step may be irreversible, which would drop the undos.
             for name in () if journal.unsettled else reversed(journal.outstanding):
                 if name in missing:
                     continue
@@ -525,9 +561,13 @@ class SyncStepRunner:
     def _send(self, name: str, record: NewRecord | None) -> Journal:
         try:
             reply = self._request(record)
-            if reply == "full" and record is not None and record.kind is RecordKind.RESULT:  # Its effect has happened.
+            # The result does not fit, but the step has had its effect. Store a small placeholder instead, so that no
+            # attempt calls the function again.
+            if reply == "full" and record is not None and record.kind is RecordKind.RESULT:
                 reply = self._request(replace(record, value=OVERSIZED_RESULT))
             return self._replay.apply(name, reply)
-        except EchoMQError as error:  # The task must not compensate for a step that has succeeded.
+        # End the attempt even if the task catches this error. The task could otherwise take the error for the step's
+        # failure, and compensate for a step that has succeeded.
+        except EchoMQError as error:
             self._replay.interrupt(error)
             raise

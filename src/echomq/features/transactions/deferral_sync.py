@@ -1,9 +1,15 @@
 # Generated from deferral_aio.py by tools/generate_sync.py. Do not edit.
-"""Hold jobs back until their transaction commits, or store them in the outbox.
+"""Hold jobs back until their database transaction commits, or store them in the outbox.
 
-The producer calls this before it sends jobs. Inside a transaction, the caller gets its handles at once, and the
-database integration (through a `Deferral`) gets two functions: `send` to call after the commit, and `to_outbox`, which
-returns rows to insert before the commit if the application has an outbox table.
+A job that is sent before the commit could run before its data is visible, or despite a rollback. The producer therefore
+calls `defer` before it sends jobs. Inside a transaction, the caller gets its job handles at once, and the database
+integration gets two functions through its `Deferral`:
+
+- `send` enqueues the jobs. The integration calls it after the commit.
+- `to_outbox` is used instead if the application has an *outbox*, a table in its own database from which workers send
+  jobs. It returns the rows to insert just before the commit.
+
+Both functions leave out the jobs that were cancelled while they waited.
 """
 
 from collections.abc import Callable, Sequence
@@ -33,11 +39,11 @@ class SyncJobDeferrer:
 
     Args:
         middleware: The application's middleware.
-        minter: Mints the ids.
+        minter: Creates job ids.
         backend: Serves the handles of deferred jobs.
         send_deferred: The synchronous producer's `send`.
         router: Finds the keys of queues.
-        references: Checks the jobs that only name their task.
+        references: Checks the jobs that are enqueued by task name, without the task's definition.
         deferred: Tracks the deferred jobs.
         get_outbox: Returns the transactional outbox, if one is in use.
         max_payload_bytes: The size limit of each payload.
@@ -82,7 +88,8 @@ class SyncJobDeferrer:
     ) -> list[JobHandle[R]]:
         """Validate the jobs now, while an error can still roll the transaction back, and pass them to the deferral.
 
-        `originals` has each message as it was before the middleware, or None if the caller chose its id.
+        `originals` has each message as it was before the middleware ran, or None if the caller chose the job's id. If a
+        generated id turns out to be taken, the producer uses the original to enqueue the job with a new id.
         """
         with self._middleware.reporting_unsent(messages):
             payloads = [message.payload() for message in messages]
@@ -101,9 +108,11 @@ class SyncJobDeferrer:
             nonlocal is_first_try, is_sent
             if is_sent or not (kept := find_kept()):
                 return
-            # An original lets the producer replace an id that is taken. On a second try, our own job probably has it.
+            # On a second try, a taken id probably belongs to our own job from the first try. Pass no originals then, so
+            # that the producer does not enqueue the job again with a new id.
             unsent, is_first_try = [originals[index] if is_first_try else None for index in kept], False
             for index, sent in zip(kept, self._send_deferred([messages[index] for index in kept], unsent), strict=True):
+                # The id has changed, or the job is a duplicate. Point the caller's handle at the actual job.
                 if sent.job_id != id_of(messages[index]):
                     handles[index].resolve(sent)
             is_sent = True
@@ -111,6 +120,7 @@ class SyncJobDeferrer:
         outbox, now_ms = self._get_outbox(), 0
         with self._middleware.reporting_unsent(messages):
             check_routes(messages, outbox)
+        # A row may be sent much later, so its expiry is stored as an absolute time on the server's clock.
         if outbox is not None and any(message.options.expires_in_ms for message in messages):
             now_ms = SyncWaits.for_call(outbox.server_time_ms)
 
@@ -131,12 +141,14 @@ class SyncJobDeferrer:
 
     def _deferred_handle(self, message: Message[R], entry: Unsent[JobStatus]) -> DeferredHandle[R]:
         queue, job = message.definition.queue, build_job(message, id_of(message), b"")
+        # These checks need the server. With an outbox, an enqueue must also work while the server is down.
         if self._get_outbox() is None:
             self._references.check([message.definition])
             self._router.find_destination(queue, job)  # Raises now what the send would.
         keys = self._router.expected_keys(queue, job)
         return DeferredHandle.expecting(
             JobHandle[R](job.job_id, message.definition, backend=self._backend, routed_to=keys),
+            # A unique job may turn out to be a duplicate, so its id is not final while this function returns True.
             None if job.unique is None else lambda: self._deferred.find(job.job_id) is entry,
         )
 

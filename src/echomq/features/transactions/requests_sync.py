@@ -1,9 +1,16 @@
 # Generated from requests_aio.py by tools/generate_sync.py. Do not edit.
 """Wait for, cancel and signal a job that may not have reached the server.
 
-A handle's job need not be in its queue. It may be *deferred* (in this process's memory until a commit), in the *outbox*
-(a table in the application's database) or in another queue, so each request also looks there. A `Change` is a
-cancellation, signal or other update that itself waits for a commit.
+The methods of a job's handle, such as `result` and `cancel`, use this module. The job need not be in its queue, so each
+request also looks in three other places:
+
+- The job may be *deferred*: it was enqueued in a database transaction, and stays in this process until the commit.
+- It may be a *row* of the *outbox*, a table in the application's database from which workers send committed jobs. The
+  request then sends the row itself, or cancels it.
+- It may be in another queue than the handle expects.
+
+A cancellation or signal that is made inside a transaction waits for the commit too. It is described by a `Change`,
+which `apply_change` carries out later. A *verdict* is the server's decoded reply, such as `Gone` for a missing job.
 """
 
 import logging
@@ -110,6 +117,7 @@ class SyncJobRequests:
             left_ms = remaining_ms and max(remaining_ms - int((SYSTEM_CLOCK.monotonic() - started) * 1000), 0)
             if isinstance(found, JobHandle):
                 outcome, sends = self._backend.wait_finished(found, left_ms), sends + 1
+                # With an outbox, a job that is gone again may have been lost in a failover, so send its row again.
                 if not isinstance(outcome, Gone) or self._backend.get_outbox() is None or sends == MAX_SENDS:
                     return outcome, found
             elif left_ms == 0:
@@ -119,7 +127,7 @@ class SyncJobRequests:
         return Gone(handle.job_id), handle
 
     def unsent_status(self, handle: JobHandle[Any]) -> JobStatus | None:
-        """Return the status of a job that waits for a commit, or None if the server has the answer."""
+        """Return the status of a job that waits for a commit, or None if the caller should ask the server."""
         entry = self._backend.deferred_jobs.find(handle.job_id)
         if entry is None or entry.cancel_reason is not None:
             return None
@@ -135,7 +143,8 @@ class SyncJobRequests:
             )
             if is_unsent and previous is None:
                 return self._report_cancelled(handle.job_id, reason)
-        cancel(QueueKeys(handle.queue), handle.job_id, reason=reason)  # Validates the reason.
+        # This only builds the call, so that an invalid reason raises now instead of after the commit.
+        cancel(QueueKeys(handle.queue), handle.job_id, reason=reason)
         change = Change(Action.CANCEL, handle.queue, str(handle.job_id), handle.definition.name, reason)
         if self._backend.deferred_jobs.find(handle.job_id) is None and self._changes.defer(change, on_commit):
             return Deferred()
@@ -161,6 +170,7 @@ class SyncJobRequests:
         encoded = encode_signal(value, handle.definition.schema.types)
         check_signal(name, encoded, key)
         target = handle.queue, str(handle.job_id), handle.definition.name
+        # A deferred signal may be sent twice, so it always gets a key by which the server ignores the repetition.
         change = Change(Action.SIGNAL, *target, name, encoded, key or SYSTEM_RANDOM.token_hex(16), Actor.current())
         if self._changes.defer(change, on_commit, handle):
             return Deferred()
@@ -191,7 +201,7 @@ class SyncJobRequests:
     def _change_job(
         self, handle: JobHandle[Any], change: Callable[[Jobs, JobId], T], *, cancels: bool = False
     ) -> T | RowOutcome:
-        """Change a job wherever it is."""
+        """Run `change` on the job. If the job is not in its queue, find it and run `change` again."""
         verdict = change(self._clients.jobs_for(handle), handle.job_id)
         if isinstance(verdict, Gone) and (found := self.find_missing(handle, cancels=cancels)) is not None:
             if isinstance(found, RowOutcome):
@@ -203,7 +213,14 @@ class SyncJobRequests:
         return verdict
 
     def find_missing(self, handle: JobHandle[Any], *, cancels: bool = False) -> JobHandle[Any] | RowOutcome | None:
-        """Return the handle with which to repeat a request for a missing job, if it is elsewhere or in the outbox."""
+        """Look for a job that is not in its queue, and send its row if the job is in the outbox.
+
+        With `cancels`, the row is cancelled instead of sent.
+
+        Returns:
+            A handle with which to repeat the request, a `RowOutcome` if the row was cancelled or cannot be sent yet, or
+                None if there is nowhere else to look.
+        """
         self._clients.check_not_moved(handle)
         if (outbox := self._backend.get_outbox()) is None:
             return self._search_queues(handle)
@@ -212,6 +229,7 @@ class SyncJobRequests:
         if isinstance(found, RowOutcome):
             return found
         self._clients.check_task(handle)
+        # A worker may have sent the row earlier and found the job to be a duplicate of an existing job.
         if found == handle.job_id:
             found = follow_duplicate(self._clients.runner, self._clients.possible_keys(handle), found)
         sent = JobHandle[Any](found, handle.definition, handle.is_new, self._backend, handle.routed_to)

@@ -1,8 +1,15 @@
 # Generated from aio.py by tools/generate_sync.py. Do not edit.
 """The clients' helpers for calls that wait for a database commit, or that go through the transactional outbox.
 
-The outbox is a table in the application's database, whose *rows* are jobs and changes that have yet to be sent. A
-`Deferral` takes the function that sends them, and arranges when it runs. `Outbox` blocks, so asyncio uses a thread.
+Inside a database transaction, an enqueue must not take effect before the commit. The same holds for a *change*, such as
+a signal or a cancellation. The client then hands the function that sends it to a `Deferral`, which is the database
+integration's way to run a function after the commit.
+
+An application may also have an *outbox*, a table in its own database whose *rows* are the jobs and changes that have
+yet to be sent. Rows are stored in the same transaction, so neither a crash nor an outage of the server loses them. Rows
+with the same *order key*, such as the changes of one job, must reach the server in order.
+
+The methods of `Outbox` block, so they are called through `for_call`, which uses a thread under asyncio.
 """
 
 from collections.abc import Callable, Iterable, Sequence
@@ -41,10 +48,14 @@ def mint_ids(minter: SyncMinter, count: int, outbox: Outbox | None) -> list[JobI
 
 
 def divert(messages: Sequence[Message[Any]], outbox: Outbox | None) -> Deferral | None:
-    """Send jobs outside a transaction through the outbox too, if the server is down or they must follow its rows."""
+    """Return a deferral that puts jobs from outside a transaction in the outbox, or None to send them directly.
+
+    Jobs are diverted if the server is down, or if they would overtake rows that have the same order key.
+    """
     if outbox is None:
         return None
     keys = {key for message in messages for key in order_keys_of(message, outbox.route)}
+    # `on_commit=False` asks for an immediate send, so an outage alone does not divert such a job.
     in_outage = all(message.options.on_commit is not False for message in messages)
     return SyncWaits.for_call(partial(outbox.divert, keys, in_outage=in_outage)) if keys or in_outage else None
 
@@ -75,12 +86,16 @@ class SyncChangeDeferrer:
         self._namespace = namespace
 
     def defer(self, change: Change, on_commit: OnCommit, job: JobHandle[Any] | None = None) -> bool:
-        """Return whether a valid change will be made later. If not, the caller makes it now, as operators always do.
+        """Defer a change that has been validated, and return True. If this returns False, the caller makes it now.
 
-        The change follows `job`, whose id changes if the same commit finds it to be a duplicate.
+        An operator's change, such as from the CLI or the dashboard, is never deferred.
+
+        `job` is the handle of the target. If that job waits for the same commit and turns out to be a duplicate, its
+        handle gets the id of the existing job, and the change is applied to that job.
         """
         if check_on_commit(on_commit) is False or ACTOR.get() is not None:
             return False
+        # Outside a transaction, use the outbox if the server is down or earlier changes of the target wait there.
         if (deferral := self._find_transaction(on_commit)) is None and (outbox := self._get_outbox()) is not None:
             deferral = SyncWaits.for_call(partial(outbox.divert, [change.order_key(self._namespace)]))
         if deferral is None:
@@ -95,7 +110,10 @@ class SyncChangeDeferrer:
     def swap_cancel_reason(
         self, unsent: DeferredSends[Any], job_id: JobId, reason: str | None, on_commit: OnCommit
     ) -> tuple[bool, str | None]:
-        """Cancel an unsent job or workflow, as `DeferredSends.swap_cancel_reason` does. A rollback undoes that."""
+        """Cancel a job or workflow that still waits for its commit. A rollback of the caller's transaction undoes that.
+
+        Returns whether its send has yet to begin, and its previous reason for cancellation, if any.
+        """
         if unsent.find(job_id) is None:
             return False, None
         deferral = self._find_transaction(check_on_commit(on_commit))
@@ -112,7 +130,7 @@ class SyncChangeDeferrer:
 
 
 def find_or_send(job_id: JobId, find: Callable[[], T | None], outbox: Outbox | None) -> T | None:
-    """Look up a job or a workflow. If the server does not know it, send its row and look again."""
+    """Look up a job or a workflow. If the server does not know it, send its row from the outbox and look again."""
     found, sends = find(), 0
     while found is None and outbox is not None and sends < MAX_SENDS:
         SyncWaits.for_call(partial(outbox.send_stored, job_id))
@@ -121,9 +139,10 @@ def find_or_send(job_id: JobId, find: Callable[[], T | None], outbox: Outbox | N
 
 
 def follow_duplicate(runner: SyncCallRunner, queues: Sequence[QueueKeys], job_id: JobId) -> JobId:
-    """Return the id of the existing job if this one left the outbox as its duplicate, or else the same id."""
+    """Return the id of the existing job if this job's row was dropped as its duplicate, or else the same id."""
     for outcome in runner.run_all([find_duplicated(keys, job_id) for keys in queues]):
-        if isinstance(outcome, EchoMQError) and outcome.is_transient:  # A user who may only read is refused.
+        # Other errors are ignored, because the server's ACL rules refuse this call to a user who may only read.
+        if isinstance(outcome, EchoMQError) and outcome.is_transient:
             raise outcome
         if isinstance(outcome, Relayed) and outcome.duplicate_of:
             return outcome.duplicate_of
@@ -131,7 +150,10 @@ def follow_duplicate(runner: SyncCallRunner, queues: Sequence[QueueKeys], job_id
 
 
 def check_routes(messages: Iterable[Message[Any]], outbox: Outbox | None) -> None:
-    """Raise a `ValidationError` before rows are stored with the wrong keys, if the server responds."""
+    """Raise a `ValidationError` if the application's shard count for a queue differs from the server's.
+
+    A row names its shard, so this has to happen before rows are stored. It is skipped if the server does not respond.
+    """
     if outbox is not None:
         for queue in outbox.unchecked_queues(dict.fromkeys(message.definition.queue for message in messages)):
             SyncWaits.for_call(partial(outbox.check_routes, queue))

@@ -3,6 +3,9 @@
 
 A workflow may be too large for one call, so it is uploaded as a *draft*, which does nothing until a last call commits
 it. A random *submission id* ties these calls together, in case two clients submit the same workflow id.
+
+After a commit, a cancellation or a retry, the client *advances* the queue (`pump`, `apply_change`): it has the server
+apply the change to the nodes in batches, such as by enqueueing those that are ready. Workers finish what is left.
 """
 
 import builtins
@@ -209,7 +212,10 @@ class Workflows(SyncQueueBase):
 
 
 def pin_for_job(workflows: Workflows, keys: QueueKeys) -> Workflows:
-    """Return the client with which a running job reads the workflows of one shard. See `Call.from_primary`."""
+    """Return the client with which a running job reads the workflows of one shard.
+
+    Its reads use `Call.from_primary`, so that the job does not act on the stale data of a primary that was replaced.
+    """
     client = pin(workflows, [keys])
     client._is_for_job = True  # noqa: SLF001
     return client
@@ -265,14 +271,18 @@ def _draft_calls(
 def _run_submission(
     router: SyncQueueRouter, keys: QueueKeys, workflow_id: JobId, calls: Sequence[Call[Any]]
 ) -> tuple[Submission, FlowsAdvanced | None]:
-    """Run the calls and enqueue the roots, in one round trip for a small workflow. Start again if interrupted."""
+    """Run the calls and enqueue the nodes without dependencies, in one round trip for a small workflow.
+
+    Starts again if the draft was interrupted, which means that it expired or that another client's draft replaced it.
+    """
     for _ in range(_MAX_SUBMISSIONS):
         *verdicts, advanced = router.run_until_failure([*calls, pump(keys)])
         for verdict in verdicts:
             if isinstance(verdict, EchoMQError):
                 raise verdict
         if (last := Submission(verdicts[-1])) is not Submission.INTERRUPTED:
-            # If `pump` did nothing, it ran before a call that was resent to load its script, and has to be repeated.
+            # If a call had to be resent to load its script, `pump` ran before that call and did nothing. Returning None
+            # makes the caller advance the queue again.
             return last, advanced if isinstance(advanced, FlowsAdvanced) and advanced.count else None
         advance_queues(router.runner, [keys])  # An earlier workflow with this id may still have to be freed.
     hint = "Other clients keep submitting a workflow with this id. Try again, or use another id."

@@ -1,5 +1,16 @@
 # Generated from submission_aio.py by tools/generate_sync.py. Do not edit.
-"""Submit workflows of tasks, and read their results. `queue_aio.py` is the client for encoded nodes underneath."""
+"""Submit workflows of tasks, and read their results.
+
+`AsyncGraphClient` implements `Workflow.enqueue` and the methods of `WorkflowHandle`. It generates (*mints*) the ids,
+runs the middleware, and passes the encoded nodes to the low-level client in `queue_aio.py`. The *home* of a workflow is
+the queue that stores it.
+
+A submission is *deferred* if it has to wait for a database transaction to commit. It then waits in this process, or as
+a row in the *outbox*, a database table whose rows are sent to the server later.
+
+`AsyncChildWorkflows` serves `ctx.wait_for`, and `load_inputs` gives a worker the results that a node takes as
+arguments.
+"""
 
 from collections.abc import Callable, Sequence
 from dataclasses import replace
@@ -84,11 +95,12 @@ class SyncGraphClient:
         registry: The application's tasks, whose return types decode the results.
         sessions: Holds the current session.
         producer: Mints the ids, and subscribes to discarded nodes.
-        check_placement: Refuses a node that would be routed past its limit.
+        check_placement: Refuses a node whose task's limit could not be enforced on a sharded queue.
         references: Checks the nodes that only name their task.
         known_queues: Returns the queues that this process uses.
         list_queues: Returns the queues that are registered on the server.
-        wait: Waits for the row of a workflow to disappear, given its queue, id and a timeout in milliseconds.
+        wait: Waits for the job row that stands for a running workflow to disappear, given the workflow's queue, its
+            id and a timeout in milliseconds.
         send_deferred: The synchronous client's `send`.
         deferred: Tracks the deferred workflows.
         changes: Defers cancellations and retries.
@@ -148,7 +160,8 @@ class SyncGraphClient:
 
         def send() -> None:
             sent_id = self._send_deferred(request, workflow_id, messages, entry.cancel_reason)
-            object.__setattr__(handle, "workflow_id", sent_id)  # It differs after a collision.
+            # The workflow gets a new id if its minted id was taken, so update the frozen handle.
+            object.__setattr__(handle, "workflow_id", sent_id)
 
         def to_outbox() -> list[OutboxEntry]:
             return [self._to_outbox(request, workflow_id, messages, entry.cancel_reason)]
@@ -165,7 +178,8 @@ class SyncGraphClient:
     ) -> JobId:
         """Send a workflow whose messages have been through `on_enqueue`, and return the id that it ends up with.
 
-        One that has been cancelled is stored as such, so that its clean-up nodes run and it can be retried.
+        A workflow that was cancelled while it was deferred is stored as cancelled, so that its clean-up nodes run and
+        it can be retried.
         """
 
         def store(workflow_id: JobId, messages: Sequence[Message[Any]]) -> JobId | None:
@@ -184,11 +198,14 @@ class SyncGraphClient:
                 except OutcomeUnknownError as error:
                     error.job_id = str(workflow_id)
                     raise
+                # If the caller chose the id, an existing workflow means a repeated submission. If the id was minted, it
+                # has collided with another id, and returning None tries a new one.
                 is_duplicate = not is_new and request.workflow_id is not None
                 sent_ids.extend(workflow_id if is_duplicate else id_of(message) for message in messages)
             return workflow_id if is_new or is_duplicate else None
 
-        if cancel_reason is not None:  # The submission itself discards the nodes.
+        # Submitting a cancelled workflow discards its nodes at once, so the middleware has to subscribe beforehand.
+        if cancel_reason is not None:
             self._subscribe_to_discards(request, messages)
         sent_id = self._retry_collisions(store, request.graph, workflow_id, messages)
         self._subscribe_to_discards(request, messages)
@@ -214,7 +231,7 @@ class SyncGraphClient:
     def _to_outbox(
         self, request: WorkflowRequest, workflow_id: JobId, messages: Sequence[Message[Any]], cancel_reason: str | None
     ) -> OutboxEntry:
-        """Like `send`, but return the calls as a row."""
+        """Like `send`, but return the server calls as a row for the outbox instead of making them."""
         outbox, submission_id = self._get_outbox(), request.submission_id
         assert outbox is not None
         home = outbox.route(request.queue, NewJob(workflow_id, b""))
@@ -285,7 +302,9 @@ class SyncGraphClient:
                     status = workflow_status(info)
                     reason = f"the workflow is {status}. `echomq workflow show {workflow_id}` lists its nodes"
                     raise ResultTimeoutError(str(workflow_id), info.name, timeout_ms, reason)
-            SyncWaits.sleep(_MIN_WAIT_INTERVAL_S)  # It was retried, or its row is missing until the next sweep.
+            # The wait has ended although the workflow is running. Either the workflow was retried, or its job row is
+            # missing until a worker's next sweep. Pause to avoid a busy loop.
+            SyncWaits.sleep(_MIN_WAIT_INTERVAL_S)
 
     def find_last_node(self, handle: WorkflowHandle[Any]) -> NodeInfo | None:
         """Return the node whose result is the workflow's, or None if the workflow has ended before it."""
@@ -340,7 +359,11 @@ class SyncGraphClient:
         return SyncChildWorkflows(pin_for_job(self._get_workflows(keys.queue), keys), self._registry, job_id, draft)
 
     def draft_child(self, keys: QueueKeys, job_id: JobId, workflow: Workflow[Any]) -> Draft:
-        """Store the workflow of a `ctx.wait_for`. Saving the step starts it, so a stale worker starts nothing."""
+        """Store the workflow of a `ctx.wait_for` as a draft, without starting it.
+
+        The write that saves the job's step also starts the draft. A worker that has lost the job's lease cannot save
+        the step, and therefore starts nothing.
+        """
         workflows, graph = pin(self._get_workflows(keys.queue), [keys]), build_graph(workflow)
         _check_not_behind(pin(self._get_jobs(keys.queue), [keys]), job_id, graph)
         request, output = WorkflowRequest.create(graph, None, None, None), graph.output
@@ -368,7 +391,8 @@ class SyncGraphClient:
             self._check_placement(message)
             if self._middleware.outbox_databases:
                 check_beside_outbox(message.definition)
-        if self._get_outbox() is None:  # With one, the caller must not wait for the server.
+        # These checks need the server. With an outbox, the caller must not wait for the server, so skip them.
+        if self._get_outbox() is None:
             if any(message.definition.is_reference for message in nodes):
                 self._producer.check_breaker()
             self._references.check(message.definition for message in nodes)
@@ -415,7 +439,9 @@ class SyncChildWorkflows:
 
     def result(self, info: WorkflowInfo) -> Any:
         """Return the result of a workflow that has ended, or raise `WorkflowFailedError`."""
-        if self._registry.keyring.expects_encryption:  # The step that names the workflow is plain data.
+        # The step that holds the workflow's id is not encrypted, so someone could point it at another workflow. The
+        # workflow's output is authenticated, so check that it names this job as the parent.
+        if self._registry.keyring.expects_encryption:
             output = check_decrypted(None, info.output, "result")
             if not output.startswith(_parent_prefix(self._job_id)):
                 raise DecodeError(None, f"workflow {info.workflow_id} was not started by this job", kind="result")
@@ -423,7 +449,7 @@ class SyncChildWorkflows:
 
 
 def _parent_prefix(job_id: JobId) -> bytes:
-    """Return how the sealed output of a workflow begins if this job has started it."""
+    """Return how the authenticated (sealed) output of a workflow begins if this job has started it."""
     return b'{"parent":"%b",' % job_id.encode()
 
 
@@ -451,6 +477,7 @@ def load_inputs(workflows: Workflows, payload: bytes, link: NodeLink) -> bytes:
     """
     inputs = (link.inputs or {}).values()
     indexes = result_nodes(inputs)
+    # The server has copied the result of the node's only dependency into the payload, which saves a request.
     if link.previous and len(indexes) == 1 and not is_encrypted(bytes(link.previous[0])):
         node = NodeInfo(indexes[0], "", NodeState.COMPLETED, Trigger.SUCCESS, (), result=bytes(link.previous[0]))
         return bind_inputs(payload, {node.index: node}, {})

@@ -1,9 +1,15 @@
 # Generated from rerun_aio.py by tools/generate_sync.py. Do not edit.
-"""Runs jobs again as new jobs: completed ones from the history, and durable ones from a chosen step.
+"""Implements `Bulk.rerun`, which runs finished jobs again as new jobs.
 
-The new job is called a copy. It has the tag `rerun` and a header with the original's id, so that a repeated
-`Bulk.rerun` can skip the jobs that already have one. Two reruns at the same time cannot see each other's copies, so
+A completed job is rerun from its record in the *history*. A *durable* job saves the result of each of its steps in a
+*journal*. With `from_step`, such a job is rerun from that step and keeps the earlier results. This also works for a
+dead job, which still has its *row* (its hash).
+
+The new job is called a *copy*. It has the tag `rerun` and a header with the original's id, so that a repeated
+`Bulk.rerun` can skip the jobs that already have a copy. Two reruns at the same time cannot see each other's copies, so
 the copy of a completed job also has a unique key. A dead job names its copy in its own row instead.
+
+The bulk runner calls `survey` once, `select` for each matching job, and `enqueue` after the operator has confirmed.
 """
 
 from collections import Counter
@@ -49,7 +55,8 @@ from echomq.serialization.envelope import (
 from echomq.serialization.history import decode_journal
 
 _TAG: Final = "rerun"
-_UNIQUE_MS: Final = 86_400_000  # The other rerun may wait a long time for its operator to confirm.
+# A copy holds its unique key for a day, because a concurrent rerun may wait long for its operator to confirm.
+_UNIQUE_MS: Final = 86_400_000
 _ALL_STEPS_REPEAT: Final = (
     "Every durable step runs again, with a new idempotency key. To keep the earlier ones, choose a step to start from."
 )
@@ -103,17 +110,19 @@ class SyncRerun:
         """Find the existing copies, and return notes on the jobs that a filter misses. Call this first."""
         for scan in self._inspector.scan(JobFilter(tags=[_TAG], states=_NOT_COMPLETED)):
             for job in scan.jobs:
-                if not copy_of(job.record):  # Otherwise its own copy has taken its place.
+                if not copy_of(job.record):  # Otherwise this copy has itself been replaced by a newer copy.
                     self._note_unfinished(job.record)
         if (wanted := self._request.filter) and JobState.COMPLETED not in wanted.states:
             return ()
         self._workers = self._inspector.workers()
+        # The history is read newest first, so the last time that is stored for a shard is where its history starts.
         starts: dict[tuple[str, int], datetime] = {}
         for scan in self._inspector.scan(JobFilter(queues=wanted.queues if wanted else (), states=_COMPLETED)):
             for job in scan.jobs:
                 if original := job.record.headers.get(RERUN_HEADER):
                     self._last_copies[original] = max(self._last_copies.get(original, ""), str(job.record.job_id))
             starts |= {(job.record.queue, job.shard): at for job in scan.jobs if (at := job.record.finished_at)}
+        # A queue's history is only complete from the latest start among its shards.
         by_queue = {queue: start for (queue, _), start in sorted(starts.items(), key=lambda item: item[1])}
         notes = [
             f"The history of queue {queue} goes back to {start:%Y-%m-%d %H:%M:%S} UTC."
@@ -182,9 +191,11 @@ class SyncRerun:
         return plan if isinstance(plan, Refusal) else _Source(plan, journal, row)
 
     def _check_dead(self, keys: QueueKeys, job: JobRecord, row: StoredJob, copy_id: str) -> Refusal | None:
+        """Return why a dead job cannot be copied, if there is a reason. `copy_id` names its earlier copy, if any."""
         if b"parent" in row.extra:
             return Refusal("workflow")
-        # The copy would wait behind its own dead original, or have its arguments replaced by the next enqueue.
+        # With an ordered key, the copy would wait behind its own dead original. With debouncing, the next enqueue would
+        # replace the copy's arguments.
         if b"ordered" in row.extra or row.unique_rule == UniqueRule.DEBOUNCE:
             return Refusal("needs_task")
         if not copy_id:
@@ -212,11 +223,15 @@ class SyncRerun:
         return [None if job.job_id in self.copies else "copied" for job in jobs]
 
     def _enqueue_from_step(self, keys: QueueKeys, layout: ShardLayout, job: JobRecord, copy_id: JobId) -> str | None:
-        """The steps are read again, because those of all selected jobs might not fit in memory."""
+        """Enqueue one copy with the steps that it keeps, and return why the job was skipped, or None.
+
+        The steps are read again here, because the steps of all selected jobs might not fit in memory.
+        """
         if isinstance(source := self._load_source(keys, job), Refusal):
             return source.reason
         plan, journal, row = source
         copy = self._copy(job, copy_id, row, plan)
+        # A dead job's copy goes to the same shard, because one script enqueues the copy and notes it in the row.
         keys, dead = (layout.route(copy), None) if row is None else (keys, (row.attempts, journal))
         verdict = self._runner.run(rerun_job(keys, copy, [*plan.kept, *plan.signals], job.job_id, dead))
         if isinstance(verdict, Duplicate):
@@ -229,7 +244,10 @@ class SyncRerun:
         return None
 
     def _check_task(self, name: str, queue: str, payload: bytes) -> str | None:
-        """Return a reason to skip a task's jobs, unless copies are known to respect its `unique` and `limit`."""
+        """Return a reason to skip a task's completed jobs, unless copies are known to respect its `unique` and `limit`.
+
+        If this application does not have the task, rely on what the running workers have declared about it.
+        """
         if (task := self._registry.find(name)) is not None:
             shards = len((self._directory.load_stored(queue)).shards)
             return None if accepts_by_name(task.definition, queue, shards) else "needs_task"
@@ -242,6 +260,7 @@ class SyncRerun:
         return None
 
     def _describe_misses(self, wanted: JobFilter) -> list[str]:
+        """Return notes on the jobs that the operator may expect to be rerun, but that the filter does not select."""
         redactor, counts, failed = self._request.redactor, Counter[str | None](), 0
         # A job without its payload cannot match a condition on arguments or tags.
         for scan in self._inspector.scan(replace(wanted, args={}, tags=(), without=None), redactor=redactor):
@@ -259,7 +278,12 @@ class SyncRerun:
     def _copy(
         self, job: JobRecord, job_id: JobId, row: StoredJob | None = None, plan: RerunPlan | None = None
     ) -> NewJob:
-        """The `row` of a dead job has its limiter and unique key. The history lacks both, so that copy is by name."""
+        """Build the copy of a job.
+
+        The `row` of a dead job has its limiter and unique key, which the copy takes over. The history lacks both. The
+        copy of a completed job is therefore marked as enqueued *by name*, like the job of a producer that only knows
+        the task's name.
+        """
         original, tags = _original_of(job), list(dict.fromkeys([_TAG, *job.tags]))[:MAX_TAGS]
         headers = {**job.headers, RERUN_HEADER: original}
         headers.pop(RERUN_STEPS_HEADER, None)  # The job may be a copy itself.
@@ -269,13 +293,18 @@ class SyncRerun:
         if row is not None:
             key = UniqueKey(row.dedup_id) if row.dedup_id and row.unique_rule == UniqueRule.FINISHED else None
             return NewJob(job_id, payload, row.max_attempts, row.lane, row.priority, unique=key, limiter=row.limiter)
+        # Concurrent reruns derive the same key. Once a copy has completed, a forced rerun gets a new key from its id.
         unique = UniqueKey(f"{RERUN_HEADER}.{self._last_copies.get(original, original)}", period_ms=_UNIQUE_MS)
         envelope = decode_envelope(payload)[0]
         return NewJob(job_id, payload, envelope.max_attempts, job.lane, envelope.priority, unique=unique)
 
 
 def _find_ambiguity(job: JobRecord, row: StoredJob) -> str | None:
-    """A step that was in progress when its job was cut off has no record, so a preview could not list it."""
+    """Return why it is unclear which work a copy of a dead job would repeat, or None if that is clear.
+
+    A step that was in progress when its job was cut off has no record, so a preview could not list it. A checkpoint may
+    belong to an earlier step.
+    """
     has_crashed = job.attempt_count in job.lost_attempts or b"crashes" in row.extra
     if has_crashed or split_cause(row.last_error or "")[0] == "interrupted: ":
         return "interrupted"

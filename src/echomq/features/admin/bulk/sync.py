@@ -1,8 +1,15 @@
 # Generated from aio.py by tools/generate_sync.py. Do not edit.
-"""Change all jobs that match a filter.
+"""Change all jobs that match a filter, as in `app.bulk().retry("queue:mail state:dead")`.
 
-An action first collects the ids and then changes those jobs, each in its own atomic transition. It therefore ends even
-if the jobs that it has changed fail again and match once more, and a confirmation covers exactly the jobs it counted.
+The first class is the public API. It passes each request to the runner below it, which the dashboard also uses
+directly.
+
+An action first collects the ids and then changes those jobs, each in its own atomic script. The action therefore ends
+even if the jobs that it has changed fail again and match once more. It also means that a confirmation covers exactly
+the jobs that were counted.
+
+A queue is stored in one or more *shards*, each with its own keys. A *lane* is a sub-queue, typically for one tenant.
+The *history* has the records of completed jobs, and a *verdict* is the decoded reply of a script.
 """
 
 from collections import defaultdict
@@ -62,6 +69,7 @@ from echomq.protocol.queues.calls import is_paused
 from echomq.protocol.states import StoredState
 
 _BATCH_SIZE: Final = 250
+# The verdicts with which the server declines to change a job, and the key of each in `BulkProgress.skipped`.
 _REASONS: Final[dict[type, str]] = {
     Gone: "gone",
     Duplicate: "replaced",
@@ -74,7 +82,7 @@ _REASONS: Final[dict[type, str]] = {
 
 
 class _Route(NamedTuple):
-    """What the jobs of one batch have in common."""
+    """What the jobs of one batch have in common: their shard, and the state that they must still have when changed."""
 
     source: QueueKeys
     state: StoredState
@@ -104,8 +112,10 @@ class Bulk:
         """Make delayed and retrying jobs pending immediately, and send pending ones to the front of their lane.
 
         A delayed or retrying job goes to the front too if it is given by id. A filter only selects pending jobs if it
-        names that state. Jobs at the front are ahead of every priority, for one claim.
-        Pauses and limits still apply, and a job that its ordered key or its task's limit puts behind others is skipped.
+        names that state. A job at the front is ahead of every priority, until a worker has claimed it once.
+
+        Pauses and limits still apply. A job is skipped if it has to wait behind other jobs because of its ordered key
+        or its task's limit.
         """
         return self._start(BulkAction.RUN, jobs, options)
 
@@ -175,8 +185,10 @@ class Bulk:
     def erase(self, jobs: JobSelection, **options: Unpack[BulkOptions]) -> BulkProgress:
         """Delete jobs in any state, and their data in results, output, the history, tags and workflows.
 
-        Running jobs and those with outstanding undos are left. Read `skipped` and `notes` in the result for what it
-        could not reach. An id also selects the job's moved and rerun copies, and that of a workflow selects its jobs.
+        Running jobs and jobs with outstanding undos are left. Read `skipped` and `notes` in the result for what the
+        erasure could not reach.
+
+        A job's id also selects the job's moved and rerun copies. A workflow's id selects its jobs.
         """
         return self._start(BulkAction.ERASE, jobs, options)
 
@@ -234,11 +246,13 @@ class SyncBulkRunner:
         confirm: Callable[[BulkProgress], bool] | None = None,
         on_progress: Callable[[BulkProgress], None] | None = None,
     ) -> BulkProgress:
-        """Carry out a request."""
+        """Select the jobs, ask `confirm`, and change the jobs in batches. The audit log gets one entry for it all."""
         report, selected = on_progress or (lambda _: None), _Selected(dict)
         if request.action is BulkAction.MOVE and not dry_run:
             self._finish_moves(request.jobs)
         window = None
+        # An age such as `max_age:1h` moves with the clock. A dry run replaces it with fixed times and returns those as
+        # `window`, so that the operator can later act on the same period.
         if dry_run and request.filter and has_ages(request.filter):
             fixed = fix_window(request.filter, self._sources.now_ms())
             request = replace(request, jobs=fixed)
@@ -254,29 +268,33 @@ class SyncBulkRunner:
                 for reasons in erase_planned(self._sources, request, erasure):
                     report(progress := after_changes(progress, reasons))
             for route, jobs in selected.items():
-                # Workers run meanwhile, so go oldest first. Delete newest first, or a deletion could unblock the next.
-                # Each job that goes to the front overtakes the previous one, so those also go newest first.
+                # Ids sort by age. Workers run meanwhile, so the oldest job normally goes first. Deletions go newest
+                # first, because deleting an older job could unblock the next job before that is deleted. Moves to the
+                # front also go newest first, because each job overtakes the previous job.
                 job_ids = sorted(jobs, reverse=deletes or _moves_to_front(request, route))
                 for start in range(0, len(job_ids), _BATCH_SIZE):
                     batch = {job_id: jobs[job_id] for job_id in job_ids[start : start + _BATCH_SIZE]}
                     reasons = self._change(request, route, batch, rerun)
                     progress = after_changes(progress, reasons)
                     report(progress)
-                if deletes:  # Workflows may have lost nodes.
+                # The deleted jobs may belong to workflows, which now have to process the loss.
+                if deletes:
                     apply_change(self._runner, route.source, len(job_ids))
             self.confirm_queues(request.filter.queues if request.filter else ())
             action.message, action.outcome = f"{progress.summary}.", "done" if progress.changed else "no effect"
         return replace(progress, phase=BulkPhase.DONE, copies=rerun.copies if rerun else {})
 
     def confirm_queues(self, queues: Iterable[str]) -> None:
-        """Confirm every earlier write to these queues and to the shared keys. No queues means all of them.
+        """Wait until all earlier writes to these queues and to the shared keys have reached the disk or the replicas.
 
-        If an action was applied but not confirmed, a second try finds nothing to change and writes nothing. Without
-        this wait, it would report success although a failover can still undo the first try.
+        No queues means all of them. If an action was applied but not confirmed as durable, a second try finds nothing
+        to change and writes nothing. Without this wait, the second try would report success although a failover can
+        still undo the first try.
         """
         if self._runner.is_durable:
             names = [*queues] or self._inspector.queues()
             shards = [keys for name in names for keys in self._directory.list_keys(name)]
+            # The replies are ignored. These reads only select the servers to wait for.
             self._runner.confirm([*map(is_paused, shards), read_audit(self._sources.namespace, start=0, count=1)])
 
     def _new_rerun(self, request: BulkRequest) -> SyncRerun | None:
@@ -330,8 +348,9 @@ class SyncBulkRunner:
     def _count_without_arguments(self, request: BulkRequest, matched_tasks: set[str | None]) -> int:
         """Count the jobs that were enqueued without an argument that the filter compares.
 
-        Defaults are not stored, so `region=eu` misses the jobs for which that is the default. Only `matched_tasks` are
-        searched, unless there are none.
+        Defaults are not stored, so `region=eu` misses the jobs for which "eu" is the default. The count warns the
+        operator about such jobs. Only the jobs of `matched_tasks` are searched. If no job has matched, the filter's own
+        condition on the task applies.
         """
         if not isinstance(wanted := request.jobs, JobFilter) or wanted.without is not None:
             return 0
@@ -345,17 +364,20 @@ class SyncBulkRunner:
 
     def _scan(self, request: BulkRequest) -> Iterator[JobScan]:
         if isinstance(request.jobs, JobFilter):
-            # Newest first, new jobs cannot keep the scan from ending. The history can only be read that way.
+            # If the scan goes newest first, new jobs cannot keep it from ending. A `limit` takes the oldest jobs
+            # instead, except in a rerun, because the history can only be read newest first.
             newest_first = request.limit is None or request.action is BulkAction.RERUN
             yield from self._inspector.scan(request.jobs, newest_first=newest_first, redactor=request.redactor)
             return
         jobs = []
+        # If a job was run again as a copy, cancelling its id cancels the copy, as `Jobs.cancel` does. That does not
+        # apply if an operator has picked the job from a list (`seen`).
         follows_copies = request.action is BulkAction.CANCEL and not request.seen
         for job_id in request.jobs:
             seen = request.seen.get(job_id)
             record = self._history.get(job_id, queues=[seen.queue] if seen else None)
             while follows_copies and record and copy_of(record) > str(record.job_id):
-                record = self._history.get(copy_of(record))  # As in `Jobs.cancel`. A copy has a newer id.
+                record = self._history.get(copy_of(record))  # A copy has a newer id, so this loop ends.
             if record is not None and record.state in LISTED_STATES:
                 client = self._get_jobs(record.queue)
                 jobs.append(ListedJob(record, (router_of(client).locate_job(record.job_id)).shard))
@@ -376,7 +398,7 @@ class SyncBulkRunner:
             ]
         if request.to is not None:
             indexes = [index for index, reason in enumerate(reasons) if reason is None]
-            # Without a target, `begin_move` changes nothing.
+            # Without a target, `begin_move` only checks the job. `exempt` skips the wait for the disk or the replicas.
             checks = [
                 begin_move(routes[at].source, jobs[at].record.job_id, routes[at].state).exempt() for at in indexes
             ]
@@ -397,20 +419,24 @@ class SyncBulkRunner:
             return self._move(route, batch, request.to)
         verdicts = self._runner.run_all([_build_call(request, route, *job) for job in batch.items()])
         if request.action is BulkAction.RUN and request.filter is None and not _moves_to_front(request, route):
-            # These jobs have changed even if they cannot overtake, or if a worker has claimed them already.
+            # Delayed jobs that are given by id have just become pending, and now also go to the front. The outcome is
+            # ignored: the jobs count as changed even if they cannot overtake, or if a worker has claimed them already.
             pending = _Route(route.source, StoredState.PENDING)
             self._change(request, pending, dict(reversed(batch.items())), rerun)
-        if self._publishes_events:  # The worker of an active job publishes its own.
+        # Only waiting jobs are cancelled at once. For an active job, its worker publishes the event.
+        if self._publishes_events:
             deleted = [verdict.job_id for verdict in verdicts if isinstance(verdict, Cancelled)]
             publish(self._runner, {route.source: [encode_event(EventType.CANCELLED, id_) for id_ in deleted]})
         return list(map(_reason_for, verdicts))
 
     def _move(self, route: _Route, batch: _Batch, queue: str) -> list[str | None]:
-        # The target may belong to another application, or be a sharded queue that has not been used yet.
+        # If this application declares the target as sharded, it may not have been used yet, so `get` stores its layout.
+        # Any other target may belong to another application, so only its stored layout counts.
         if self._directory.declared_count(queue) not in (None, 1):
             self._directory.get(queue)
         layout = self._directory.load_stored(queue)
-        # If another move used the same ids, the target would treat our copies as already delivered.
+        # Ids are only unique while this process holds its lease on a node id, so renew the lease first. If another move
+        # used the same ids, the target would treat our copies as already delivered.
         self._writer.minter.require_renewal()
         copies = {
             job_id: (layout.for_job(copy_id, lane if isinstance(lane, str) else None), copy_id)
@@ -419,19 +445,29 @@ class SyncBulkRunner:
         return list(map(_reason_for, move_jobs(self._runner, self._registry.keyring, *route, copies)))
 
     def _finish_moves(self, jobs: JobFilter | tuple[JobId, ...]) -> None:
-        """The jobs of an interrupted move may no longer match its filter, and their queue may have no workers."""
+        """Finish the interrupted moves out of the selected queues.
+
+        The jobs of an interrupted move are dead, so they may no longer match the filter. Their queue may also have no
+        worker that would finish the move.
+        """
         queues = jobs.queues if isinstance(jobs, JobFilter) else ()
         for queue in queues or self._inspector.queues():
             for keys in router_of(self._get_jobs(queue)).list_keys():
                 try:
                     finish_moves(self._runner, self._registry.keyring, keys)
                 except MissingKeyError:
-                    if queues:  # Any other queue may belong to another application, which must not block this move.
+                    # Without named queues, every queue is visited. A queue whose encryption key is missing may then
+                    # belong to another application, and must not block this move.
+                    if queues:
                         raise
 
 
 def _needed_for_change(request: BulkRequest, job: JobRecord) -> JobRecord | str | None:
-    """Return the record for a rerun (it may leave the history), the lane for a move, or the task for a run."""
+    """Return the part of a selected job's record that has to stay in memory until the job is changed.
+
+    A rerun needs the whole record, because the job may leave the history meanwhile. A run needs the task name, and a
+    move needs the lane.
+    """
     if request.action is BulkAction.RERUN:
         return job
     if request.action is BulkAction.RUN:
@@ -456,7 +492,7 @@ def _build_call(request: BulkRequest, route: _Route, job_id: JobId, kept: JobRec
 
 
 def _reason_for(verdict: object) -> str | None:
-    """Return why a job was skipped. Raises an error that is not about this job alone."""
+    """Return why a job was skipped, or None if it was changed. Raises an error that is not about this job alone."""
     if isinstance(verdict, str):
         return verdict
     if not isinstance(verdict, EchoMQError):

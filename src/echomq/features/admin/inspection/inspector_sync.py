@@ -1,7 +1,9 @@
 # Generated from inspector_aio.py by tools/generate_sync.py. Do not edit.
-"""The inspection API, which the CLI, the dashboard and the exporter share.
+"""The read-only inspection API, which the CLI, the dashboard and the Prometheus exporter share.
 
-Producers register their queues and workers report themselves, so nothing here scans keys.
+Producers register their queues on the server, and workers store periodic reports in the *worker registry*, so nothing
+here scans keys. A queue can be split into *shards*, which `get_queue` presents as one queue. A *lane* is a sub-queue,
+typically for one tenant, and the lanes of a queue share its workers. The *history* has the records of completed jobs.
 """
 
 import dataclasses
@@ -160,10 +162,10 @@ class Inspector(SyncActivityReader):
         """Explain why a lane's jobs are late.
 
         Returns:
-            Whatever holds back the lane's next job, as in `why`, followed by a description of its backlog. The code of
-            that is `lane_backlog`, or `lane_empty` if the lane has no pending or blocked jobs. If others go first
-            because they have used less worker time, a reason with the code `lane_share` precedes it. The lane's oldest
-            blocked job is explained too.
+            First, whatever holds back the lane's next job and its oldest blocked job, as in `why`. Next, a reason with
+            the code `lane_share`, if other lanes go first because they have used less worker time. Last, a description
+            of the lane's backlog. Its code is `lane_backlog`, or `lane_empty` if the lane has no pending or blocked
+            jobs.
         """
         reader = self._get_queue(queue)
         lane, blocked = reader.lane_info(name), reader.count_blocked(name)
@@ -324,7 +326,11 @@ def assess_queue(
     backlog: Backlog,
     workers: Sequence[WorkerInfo] | None,
 ) -> list[HealthFinding]:
-    """Complete the readings for `Inspector.health`, and judge them. `workers` is None if the registry is down."""
+    """Read the remaining facts for `Inspector.health`, and judge them.
+
+    `workers` is None if the worker registry is down. `marks` returns the recorded deploys, losses of data and clock
+    jumps.
+    """
     queue = info.name
     tasks = inspector.task_stats(queue, minutes=MAX_MINUTES) if long_jobs(info, workers or ()) else []
     limits, largest = merged.limits(), [each.lane for each in backlog.largest_lanes if is_lane_name(each.lane)]
@@ -348,7 +354,10 @@ def assess_queue(
 def _confirm_deferrals(
     merged: SyncMergedQueue, reported: Sequence[DeferredTask]
 ) -> list[tuple[DeferredTask, StoredJob]]:
-    """Pair each report with a job that still waits, and drop those whose jobs have run or were removed."""
+    """Check the workers' reports of jobs that they could not run, and have put back with a delay.
+
+    Each report is paired with a job that still waits. A report whose jobs have all run or were removed is dropped.
+    """
     confirmed = []
     for deferred in reported:
         for job_id in deferred.job_ids:

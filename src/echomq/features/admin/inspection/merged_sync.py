@@ -1,5 +1,13 @@
 # Generated from merged_aio.py by tools/generate_sync.py. Do not edit.
-"""Merge what the shards of a queue report, so that the inspector and its callers see one queue."""
+"""Merge what the shards of a queue report, so that the inspector and its callers see one queue.
+
+A queue is stored in one or more *shards*, each with its own keys, so that it can spread over the nodes of a cluster.
+Most methods here send the same read to every shard and add up the replies.
+
+A *lane* is a sub-queue, typically for one tenant. Each shard has an *index* of its lanes that have jobs. Other
+implementations of the protocol do not maintain that index, so it is brought up to date before lanes are counted or
+listed.
+"""
 
 import heapq
 from collections import Counter
@@ -61,7 +69,8 @@ _MAX_IDLE_REQUESTS: Final = 20
 class SyncMergedQueue:
     """Reads the shards that a queue has on the server, whatever the application declares.
 
-    It remembers their number, so create one for each reading. `read_servers` returns the memory of their servers.
+    An instance caches the number of shards, so create a new instance for each reading. `read_servers` returns the
+    memory of the shards' servers.
     """
 
     def __init__(
@@ -121,13 +130,15 @@ class SyncMergedQueue:
         sizes = run_or_raise(self._runner, [estimate_jobs(keys) for keys in shards])
         calls = []
         for keys, size in zip(shards, sizes, strict=True):
+            # Split the ranks into batches of 1,000 up to `max_exact`. The last range has all the remaining jobs, and
+            # the server samples it if it is larger than a batch.
             bounds = sorted({*range(0, min(size.scheduled, max_exact + 1), MAX_BATCH_SIZE), size.scheduled})
             calls += [count_scheduled(keys, start=start, count=stop - start) for start, stop in pairwise(bounds)]
         counts = run_or_raise(self._runner, calls, pipeline_size=len(shards))
         return ScheduledCounts(*map(sum, zip(*counts, strict=True)))
 
     def find_row(self, job_id: JobId) -> StoredJob | None:
-        """Return a job's row from whichever shard has it."""
+        """Return a job's hash from whichever shard has it."""
         rows = run_or_raise(self._runner, [get_job(keys, job_id) for keys in self.list_keys()])
         return next((row for row in rows if isinstance(row, StoredJob)), None)
 
@@ -164,7 +175,7 @@ class SyncMergedQueue:
         )
 
     def _update_index(self) -> None:
-        """Update the index of lanes, which other implementations do not maintain. With many lanes, only the newest."""
+        """Add missing lanes to the index. With many lanes, this stops once the newest lanes need no changes."""
         SyncLaneIndexer(self._runner, self.list_keys()).advance()
 
     def scan_backlog(self) -> Iterator[Backlog]:
@@ -188,7 +199,8 @@ class SyncMergedQueue:
         without_lane = sum(part.pending for part in parts.values())
         lane_count = sum(part.lanes for part in parts.values())
         ready = {keys: part.pending for keys, part in parts.items()}
-        # Due work, and jobs that a limit will release, need one worker however many they are.
+        # If no job is running, `runnable` is at least 1 while there is due work, or jobs that a limit will let start
+        # later. An autoscaler then keeps one worker, which is enough for any amount of such work.
         needs_worker = self._needs_worker(parts)
         is_idle = all(part.active == part.expired for part in parts.values())
         since_ms = earliest(part.since_ms for part in parts.values())
@@ -213,7 +225,8 @@ class SyncMergedQueue:
             ranked.sort(key=lambda lane: lane.info.lane)
             largest = heapq.nlargest(MAX_RANKED_LANES, ranked, key=lambda lane: lane.info.depth)
             slowest = heapq.nsmallest(MAX_RANKED_LANES, ranked, key=lambda lane: lane.since_ms or now_ms)
-            ranked = [*{lane.info.lane: lane for lane in largest + slowest}.values()]  # No other can still rank.
+            # Keep only the leaders so far, because no other lane of these pages can still make either list.
+            ranked = [*{lane.info.lane: lane for lane in largest + slowest}.values()]
             runnable = sum(_count_runnable(parts[keys], count) for keys, count in ready.items())
             yield Backlog(
                 pending=without_lane + in_lanes,
@@ -238,7 +251,8 @@ class SyncMergedQueue:
                 continue
             if part.pending or part.due or part.expired:
                 return True
-            # A schedule that stays due although workers are running is one that they refuse, and so would another.
+            # If a schedule stays due although workers are running, they refuse to fire it, and another worker would
+            # too.
             if part.due_maintenance and not self._count_workers(keys):
                 return True
         return False
@@ -263,6 +277,7 @@ class SyncMergedQueue:
         """Rank the lanes by worker time, and read the backlog of each from its shard."""
         layout, current, summary = self._load_layout(), now_ms // MINUTE_MS, UsageSummary()
         first = current - minutes + 1
+        # Single minutes are only stored for the last hour, so a longer period has to start at a full hour.
         if minutes > USAGE_MINUTES:
             first -= first % 60
         for period in self._read_usage(covering_periods(first, current)):
@@ -270,6 +285,7 @@ class SyncMergedQueue:
         names = heapq.nsmallest(limit, summary.lanes, key=lambda name: (-summary.lanes[name].time_us, name))
         infos = run_or_raise(self._runner, [get_lane(layout.for_lane(name), name) for name in names])
         blocked = run_or_raise(self._runner, [count_blocked(layout.for_lane(name), name) for name in names])
+        # `recent` gives the pace at which backlogs clear. It stays empty if there is nothing to estimate.
         backlogs, recent = [*zip(infos, blocked, strict=True)], []
         has_backlog = any(info.depth or jobs.count for info, jobs in backlogs)
         if has_backlog and not all(part.paused for part in self._overviews()):
@@ -287,9 +303,10 @@ class SyncMergedQueue:
         return self._runner.run(count_lanes_ahead((self._load_layout()).for_lane(name), name))
 
     def lanes(self, prefix: str, cursor: str | None, limit: int, now_ms: int) -> LaneStatsPage:
-        """Return a page of lanes: first those with jobs, by name across all shards, then the idle ones shard by shard.
+        """Return a page of lanes: first the lanes with jobs, by name across all shards, then idle lanes shard by shard.
 
-        The cursor is `live:<next name>` in the first section, and `<shard>:<that shard's cursor>` in the second.
+        An idle lane has settings but no jobs. The cursor is `live:<next name>` in the first section, and `<shard>:<that
+        shard's cursor>` in the second.
         """
         shards = self.list_keys()
         section, separator, position = ("live:" if cursor is None else str(cursor)).partition(":")
@@ -365,7 +382,10 @@ def _count_runnable(shard: Overview, ready: int) -> int:
 
 
 def _just_before(name: bytes) -> bytes | None:
-    """Return an exclusive lower bound that admits `name` and no UTF-8 string before it."""
+    """Return an exclusive lower bound that admits `name` and no UTF-8 string before it.
+
+    For example, the bound for "ab" is "aa" followed by the byte 0xFF, which never occurs in UTF-8.
+    """
     if not name or not name[-1]:
         return name[:-1] or None
     return name[:-1] + bytes([name[-1] - 1, 0xFF])

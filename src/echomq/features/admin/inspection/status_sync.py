@@ -1,5 +1,10 @@
 # Generated from status_aio.py by tools/generate_sync.py. Do not edit.
-"""Build a `JobStatus` from several queries."""
+"""Build a `JobStatus` from several queries, for `JobHandle.status` and the inspector.
+
+The status says where a job is and why it is not running. It starts from the job's *row* (its hash). For a waiting job,
+further queries find the pauses and limits of its task, its queue and its *lane* (a sub-queue, typically for one
+tenant). A job without a row is looked up in the stored results, and in the *history* of completed jobs.
+"""
 
 from collections.abc import Callable, Sequence
 from dataclasses import replace
@@ -46,6 +51,7 @@ class SyncStatusReader:
         Raises:
             ValidationError: The job is for a task that is not in `names`. Undetectable once it has completed.
         """
+        # Find the shard (the part of the queue) that has the job, and send the following queries only there.
         jobs = pin(searched, [router_of(searched).locate_job(job_id)])
         state = jobs.get_state(job_id)
         row = Absent(job_id) if state is StoredState.ABSENT else jobs.get_job(job_id)
@@ -55,6 +61,7 @@ class SyncStatusReader:
             check_task(row.payload, job_id, names)
         status = status_from_row(jobs.queue, row, state)
         if state in (StoredState.PENDING, StoredState.SCHEDULED, StoredState.BLOCKED):
+            # Only a job that has been blocked by a limit or pause of its task can have a blocker to look up.
             has_waited = row.wait is not None and row.wait.kind in (WaitKind.BLOCKED, WaitKind.UNBLOCKED)
             status = self._add_task_state(jobs.keys, status, has_waited=has_waited)
         if state in (StoredState.PENDING, StoredState.SCHEDULED, StoredState.ACTIVE):
@@ -75,9 +82,10 @@ class SyncStatusReader:
         return replace(status, workflow=self._runner.run(get_workflow(keys, status.job_id)))
 
     def _terminal_status(self, jobs: Jobs, job_id: JobId) -> JobStatus:
+        """Return the status of a job that has no row."""
         match jobs.get_result(job_id):
             case Finished(attempts=attempts):
-                # A result counts every claim. Only the history knows how many of them started.
+                # A result counts every claim by a worker. Only the history knows how many claims started the task.
                 if attempts > 1 and (record := find_completed(jobs, job_id)) is not None:
                     attempts = record.attempt_count
                 return JobStatus(job_id=job_id, state=JobState.COMPLETED, attempts=attempts)
@@ -124,7 +132,8 @@ class SyncStatusReader:
         if not is_ready or status.is_paused:
             return status
         workers = self._count_workers(keys)
-        # The lane may only seem full because its count is wrong. Recounting is slow, so only do it if that is likely.
+        # The lane may only seem to be at its concurrency limit, because its count of active jobs is wrong. Recounting
+        # is slow, so only recount if no worker is running, or if the lane's count exceeds that of the whole queue.
         if status.lane_limit is not None and (not workers or active_in_lane > queue.active):
             miscounts = find_miscounts(self._runner, [keys])
             if any(each.lane == lane and each.actual < status.lane_limit for each in miscounts):

@@ -1,8 +1,13 @@
 # Generated from aio.py by tools/generate_sync.py. Do not edit.
-"""Scan the jobs that a filter selects: state by state, then queue by queue.
+"""Scan the jobs that a filter selects, for `Inspector.scan`: state by state, then queue by queue.
 
-The server skips most jobs that cannot match, so only candidates are sent and decoded. See docs/protocol/search.md.
-Decoding and matching a batch can still take seconds, so the async client does that in a thread.
+A *source* is a place that holds jobs, such as the set of dead jobs or the *history* of completed jobs. A *step* of the
+scan reads one source of one queue. A queue can be split into *shards*, so a step reads a batch from each shard and
+merges the batches in order.
+
+The server skips most jobs that cannot match, by looking for substrings in their payloads. Only the remaining
+*candidates* are sent and decoded. See docs/protocol/search.md. Decoding and matching a batch can still take seconds, so
+the async client does that in a thread.
 """
 
 import math
@@ -65,7 +70,8 @@ _SOURCES: Final[Sequence[tuple[tuple[JobState, ...], _Source]]] = (
     ((JobState.ACTIVE,), _Source(ScanSource.ACTIVE, StoredState.ACTIVE, "active", is_newest_first=False)),
     ((JobState.DEAD,), _Source(ScanSource.DEAD, StoredState.DEAD, "dead")),
     ((JobState.CANCELLED,), _Source(ScanSource.CANCELLED, None, "cancelled")),
-    ((JobState.CANCELLED,), _Source(ScanSource.TOMBSTONES, None, "tombstones")),  # Their rows are deleted.
+    # A job that is cancelled while it waits loses its hash, and leaves only a short record called a tombstone.
+    ((JobState.CANCELLED,), _Source(ScanSource.TOMBSTONES, None, "tombstones")),
     ((JobState.COMPLETED,), _Source(None, None, "history")),
 )
 
@@ -77,7 +83,8 @@ def _select_sources(job_filter: JobFilter) -> Iterator[_Source]:
         return
     for states, source in _SOURCES:
         if wanted := [state for state in states if state in (job_filter.states or states)]:
-            # Several states share the schedule. If only one is wanted, the server can skip the others.
+            # Delayed, retrying, sleeping and awaiting jobs share one set. If only one of these states is wanted, the
+            # server can skip the other states.
             is_one_of_several = len(wanted) == 1 and len(states) > 1
             yield source._replace(name=ScanSource(wanted[0])) if is_one_of_several else source
 
@@ -108,12 +115,14 @@ class SyncJobScanner:
     def scan(self, cursor: ScanCursor, limit: float) -> Iterator[JobScan]:
         """Yield a result after each round trip, until the end or until `limit` jobs have matched."""
         if cursor == ScanCursor() and any(source.name is ScanSource.PENDING for source in self._sources):
-            # Pending jobs are found through the registry of lanes, which clients of the base protocol do not update.
+            # Pending jobs can be in lanes (sub-queues), which are found through an index. Other implementations of the
+            # protocol do not update that index, so update it first.
             SyncLaneIndexer(self._runner, self._all_shards).advance()
         steps = self._plan(cursor.source, cursor.queue)
         if not steps:
             yield JobScan((), cursor.scanned, cursor.scanned, None)
             return
+        # The cursor's step may have become empty, and its positions do not apply to any other step.
         is_resumed = next(iter(steps)) == (cursor.source, cursor.queue)
         positions = cursor.positions if is_resumed else None
         scanned = scanned_before_step = cursor.scanned
@@ -127,7 +136,8 @@ class SyncJobScanner:
             if not positions:
                 del steps[index, queue]
                 scanned_before_step = scanned
-                if all(other != index for other, _ in steps):  # Jobs may have reached a state that was empty.
+                # This source is finished. Plan the rest again, because jobs may have reached a state that was empty.
+                if all(other != index for other, _ in steps):
                     steps = self._plan(index + 1, "")
             if steps:
                 total = max(scanned_before_step + sum(steps.values()), scanned + 1)
@@ -171,6 +181,7 @@ class SyncJobScanner:
 
     def _from_rows(self, keys: QueueKeys, source: _Source, batch: ScannedBatch, *, backwards: bool) -> CandidateBatch:
         completed: dict[JobId, JobRecord] = {}
+        # A tagged job without a hash may have completed, so look for it in the history.
         if source.name is ScanSource.TAG and (not self._filter.states or JobState.COMPLETED in self._filter.states):
             missing = {job.job_id for job in batch.jobs if not job.fields}
             completed = search_history(self._runner, keys, missing)
@@ -208,7 +219,10 @@ class SyncJobScanner:
 
 
 def _to_record(keys: QueueKeys, job: ScannedJob, state: StoredState | None) -> JobRecord | None:
-    """Describe a job. The set that holds it determines its state, and one that is corrupt is listed by its id."""
+    """Describe a job, or return None if it has neither a readable hash nor a known state.
+
+    The set that holds the job determines its `state`. A corrupt job in such a set is listed with only its id.
+    """
     with suppress(MalformedReplyError):
         if b"attempts" in job.fields:
             row = decode_row(job.job_id, job.fields)

@@ -1,5 +1,10 @@
 # Generated from activity_aio.py by tools/generate_sync.py. Do not edit.
-"""Reads the queue registry, the worker registry and the per-minute series."""
+"""The base class of the inspector, which lists queues and workers and reads their statistics.
+
+Nothing here scans keys. Producers and workers add their queues to the *queue registry*, and each worker process keeps a
+report in the *worker registry*. Workers also add their finished attempts to each queue's *series*, which has statistics
+by task for each minute.
+"""
 
 from collections import defaultdict
 from collections.abc import Callable, Iterable, Sequence
@@ -75,6 +80,7 @@ class SyncActivityReader:
             for worker_id, report in zip(expiries, map(decode_report, stored), strict=True)
             if report is not None and (queue is None or queue in report.queues)
         }
+        # A report only has the digest of its worker's task list. Workers with the same tasks share one stored list.
         digests = list({report.tasks for report in reports.values()})
         stored = self._read_reports(map(task_list_key, digests))
         task_lists = dict(zip(digests, map(decode_task_list, stored), strict=True))

@@ -1,5 +1,10 @@
 # Generated from control_aio.py by tools/generate_sync.py. Do not edit.
-"""Remote control of running workers."""
+"""Remote control of running workers: pause, resume, drain, stop or resize them, or ask for their stacks.
+
+A request sets one field in a hash on the server, and notifies the worker. The hash is named after the worker's *control
+id*, which all processes of one `echomq worker` command share. Each process applies the change and shows it in its
+status report. The caller polls those reports until all have confirmed, or the timeout has passed.
+"""
 
 from collections.abc import Callable, Iterable, Sequence
 from typing import Final, TypeAlias
@@ -80,6 +85,7 @@ class Workers:
 
     def request_stacks(self, workers: Targets, *, timeout: Duration = 10) -> dict[str, ControlOutcome]:
         """Make workers store the stacks of their running jobs, for `get_stacks`."""
+        # A worker stores its stacks whenever this field changes, so each request sets a new random number.
         return self._request("request_stacks", workers, "stacks", SYSTEM_RANDOM.below(2**48), timeout)
 
     def get_stacks(self, worker: WorkerInfo) -> StackDump | None:
@@ -91,7 +97,10 @@ class Workers:
             return None
 
     def _keys(self, worker: WorkerInfo) -> QueueKeys:
-        """Return the keys of the worker's first queue. Unlike the registry, ACLs protect these."""
+        """Return the keys of the worker's first queue, among which its requests and stacks are stored.
+
+        ACLs protect the keys of a queue, unlike the worker registry.
+        """
         return QueueKeys(next(iter(worker.queues), ""), self._namespace)
 
     def _request(
@@ -99,7 +108,9 @@ class Workers:
     ) -> dict[str, ControlOutcome]:
         wait_s = to_ms("timeout", wait) / 1000
         workers = find_workers(targets, self._list_workers)
-        controls = {(w.control_id, w.queues[:1]): w for w in workers}.values()  # A new release may have other queues.
+        # Store the request once for each control id and first queue. During a reload, the processes of the new release
+        # have the same control id, but may have other queues.
+        controls = {(w.control_id, w.queues[:1]): w for w in workers}.values()
         calls = [set_control(self._keys(w), w.control_id, field, value) for w in controls if w.control_id]
         log, labels = AuditLog(self._runner, self._namespace), ", ".join(worker.label for worker in workers)
         with log.action(name, workers=labels, concurrency=concurrency) as action:
@@ -115,10 +126,11 @@ class Workers:
     def _update_outcomes(
         self, outcomes: dict[str, ControlOutcome], workers: Sequence[WorkerInfo], field: ControlField, value: int
     ) -> None:
-        """Mark the processes whose reports show the value, and those that need not confirm it.
+        """Mark the processes whose reports show the value, and the processes that need not confirm it.
 
-        A process that has exited or is starting need not confirm what another process of its worker has confirmed.
-        The starting process reads the request before it fetches a job.
+        A process that has exited has fulfilled a drain or a stop. Also, a process that has exited or is starting need
+        not confirm what another process of its worker has confirmed. The starting process reads the request before it
+        fetches a job.
         """
         ids = [worker_id for worker_id, outcome in outcomes.items() if outcome is ControlOutcome.PENDING]
         stored = run_or_raise(self._runner, [read_reports([worker_key(worker_id)]) for worker_id in ids])

@@ -1,8 +1,14 @@
 # Generated from survey_aio.py by tools/generate_sync.py. Do not edit.
 """Find everything that an erasure has to change, and what it cannot reach. Nothing here deletes.
 
-A search only sees rows and the history. A job's data can precede or outlast both: in its workflow, in the tag index
-and in a request for its `on_discard` hook. Those have no index by job, so they are read in full.
+An *erasure* (`Bulk.erase`) deletes the data of some jobs wherever it is stored. This survey is its first phase, and
+fills an `ErasurePlan`. What is out of reach is counted as a *gap*, and reported to the operator.
+
+The survey starts with an ordinary search. That only sees *rows* (the hashes of jobs that have not completed),
+*tombstones* (the short records of jobs that were cancelled while they waited) and the *history* of completed jobs. A
+job's data can precede or outlast all of these: in its *node* of a workflow, in the tag index, and in a *notice*, which
+asks a worker to run the job's `on_discard` hook. Those three have no index by job, so they are read in full, for each
+*shard* (part of a queue).
 
 Matching a job and adding it to the plan both decode its arguments, so the async client does that in a thread.
 """
@@ -49,6 +55,7 @@ from echomq.serialization.envelope import RERUN_HEADER, peek_task_name
 
 _ROWS_AT_ONCE: Final = 100
 _WITHOUT_ROW: Final = (JobState.CANCELLED, JobState.COMPLETED)
+# A placeholder, because a schedule is matched like a job but has no job id.
 _NO_ID: Final = JobId.from_server(b"JOB00000000000")
 
 
@@ -99,12 +106,13 @@ class SyncSurvey:
         self._progress = BulkProgress(action=request.action)
         self._redactor = (request.redactor or Redactor()).for_erasure()
         self._matcher = None
-        # Outside its row and its record, a job has no state, age or attempts that a filter could compare.
+        # `_matcher` is for the data in nodes, notices and schedules, which has no state, age or attempts. If the filter
+        # has a condition that such data cannot meet, there is no matcher.
         if wanted and replace(wanted, queues=(), task=None, lane=None, tags=(), args={}, contains=None) == JobFilter():
             self._matcher = FilterMatcher(wanted, now_ms=0, redactor=self._redactor)
 
     def run(self) -> Iterator[BulkProgress]:
-        """Yield the progress, of which the last has the notes."""
+        """Fill the plan, and yield the progress meanwhile. The last progress has the notes on the gaps."""
         wanted, plan, inspector = self._filter, self._plan, self._sources.inspector
         queues = wanted.queues if wanted else ()
         shards = [keys for name in sorted({*inspector.queues(), *queues}) for keys in self._shards(name)]
@@ -123,6 +131,7 @@ class SyncSurvey:
         for search, keys in product((self._search_lists, self._search_tags, self._find_unlisted), plan.shards):
             search(keys)
         plan.gaps["outbox"] = max((each.outbox.pending for each in inspector.workers() if each.outbox), default=0)
+        # Report the given ids that were found nowhere, and the matching schedules, as skipped.
         self._count((), ["gone"] * len(self._ids - self._seen) + ["template"] * len(plan.schedules))
         yield replace(self._progress, phase=BulkPhase.FOUND, notes=plan.describe_gaps(wanted))
 
@@ -130,7 +139,7 @@ class SyncSurvey:
         return [*map(self._intern, router_of(self._sources.get_jobs(queue)).list_keys())]
 
     def _intern(self, keys: QueueKeys) -> QueueKeys:
-        """Return the same object for each shard, because the plan compares them."""
+        """Return the same `QueueKeys` object each time for one shard, because the plan compares these objects."""
         return self._keys.setdefault(keys.base, keys)
 
     def _add(self, job: JobRecord, target: Target) -> None:
@@ -169,6 +178,8 @@ class SyncSurvey:
                 elif listed.record.display_arguments is None and not is_tombstone(listed.record):
                     unreadable.add(listed.record.job_id)
 
+        # Scan without the conditions on the jobs' data, and apply those in `add_matches`. Otherwise a job whose
+        # arguments cannot be read would be left out unnoticed.
         for scan in self._scan(matcher(replace(wanted, contains=None, args={}))):
             SyncWaits.for_call(partial(add_matches, scan.jobs))
             self._progress = after_scan(self._progress, scan, (), ())
@@ -178,8 +189,9 @@ class SyncSurvey:
     def _scan(self, matcher: FilterMatcher) -> Iterator[JobScan]:
         """Read the rows, and then the tombstones and records that replace them, so that no change of state hides a job.
 
-        A search goes state by state, and misses a job that returns to an earlier one. It suffices for a single state,
-        and for tags, whose index does not depend on states.
+        An ordinary search goes state by state, and misses a job that returns to an earlier state meanwhile. The rows
+        are therefore found with SCAN, if the ACL user may run it. The ordinary search suffices for a single state, and
+        for tags, whose index does not depend on states.
         """
         rest, rows = matcher.filter, 0
         if not rest.tags and len(rest.states) != 1:
@@ -222,7 +234,7 @@ class SyncSurvey:
         return [record_from_row(keys.queue, row) for row in rows if isinstance(row, StoredJob)]
 
     def _find_by_id(self) -> None:
-        """Add the given jobs, and those that a move or a rerun has given the same arguments."""
+        """Add the given jobs, and the jobs that have the same arguments because of a move or a rerun."""
         reruns: dict[str, list[JobId]] = {}
         for scan in self._sources.inspector.scan("tag:rerun"):
             for listed in scan.jobs:
@@ -231,7 +243,8 @@ class SyncSurvey:
         while pending:
             job_id = pending.pop()
             pending += reruns.pop(str(job_id), ())
-            if job_id in self._seen or self._sources.inspector.workflow(job_id):  # That selects its nodes.
+            # If the id is that of a workflow, `_search_workflows` selects the workflow's jobs later.
+            if job_id in self._seen or self._sources.inspector.workflow(job_id):
                 continue
             if job := self._sources.history.get(job_id):
                 SyncWaits.for_call(partial(self._add, job, Target(self._shards(job.queue))))
@@ -254,6 +267,7 @@ class SyncSurvey:
             while cursor:
                 cursor, more = self._runner.run(read_stored(home, f"workflow:{workflow_id}", cursor))
                 found += self._search_nodes(home, workflow_id, more)
+            # If some nodes match, the workflow's other nodes stay, and may have received the erased results.
             self._plan.gaps["siblings"] += found.count(False) if any(found) else 0
 
     def _search_nodes(self, home: QueueKeys, workflow_id: JobId, items: Sequence[list[bytes]]) -> list[bool | None]:
@@ -262,11 +276,15 @@ class SyncSurvey:
     def _search_node(self, home: QueueKeys, workflow_id: JobId, item: list[bytes]) -> bool | None:
         """Return whether a node matches, or None if it has no data."""
         definition, status, spec, outcome = item
+        # A definition is the node's trigger, number of dependencies, job id, queue and name, joined by NUL.
         _, _, stored_id, queue, _ = definition.split(b"\0", 4)
         if not stored_id:
             return None
         job_id, keys = JobId.from_server(stored_id), self._intern(QueueKeys.from_key(b"emq:{%b}:" % queue))
+        # Erase the node before its job if a search has found the job anyway, or if the job has not been enqueued yet.
+        # Otherwise a repeated erasure needs the node to find the job.
         goes_first = job_id in self._plan.jobs or not status or status.startswith(b"waiting")
+        # `spec` is the job's lane, attempt limit, options, delay and payload, joined by NUL, or just `erased`.
         lane, *settings = spec.split(b"\0", 4)
         if settings:  # Otherwise its payload has been erased.
             result, error = (outcome, b"") if status.startswith(b"completed") else (None, outcome)
@@ -280,11 +298,14 @@ class SyncSurvey:
         return job_id in self._seen if settings else None
 
     def _search_lists(self, keys: QueueKeys) -> None:
+        """Search a shard's notices, and its `flow:rejected` list of undeliverable messages to workflows."""
         plan, wanted = self._plan, self._filter
         for (entry,) in read_items(self._runner, keys, "notices:discards"):
+            # A notice is the job id, reason, detail and optional payload, joined by NUL. Missing parts become empty.
             stored_id, reason, detail, payload, *_ = *entry.split(b"\0", 3), b"", b"", b""
             job_id = JobId.from_server(stored_id)
             job = _describe(keys, job_id, decrypt_verdict(self._sources.keyring, _JobData(job_id, payload)).payload)
+            # If only this notice leads to the job, erase the notice last, so that a repeated erasure finds the job.
             entries = plan.entries if job_id in plan.jobs else plan.last_entries
             if (detail or payload) and _select(self._matches, [job]):
                 SyncWaits.for_call(partial(self._add, job, Target([keys], StoredState.ABSENT)))
@@ -297,6 +318,10 @@ class SyncSurvey:
                 plan.entries.append((keys.base + b"flow:rejected", entry, b"erased"))
 
     def _search_tags(self, keys: QueueKeys) -> None:
+        """Search a shard's tag index, whose members are `<tags> <job id>` and can outlast their jobs.
+
+        `traces` is empty if the job has no row, result, output or tombstone any more.
+        """
         plan, wanted = self._plan, self._filter
         has_only_tags = wanted and wanted.tags and wanted == JobFilter(queues=wanted.queues, tags=wanted.tags)
         wanted_tags = {tag.encode() for tag in wanted.tags} if wanted else set()
@@ -312,6 +337,7 @@ class SyncSurvey:
                     plan.orphans[keys].add(member)
 
     def _find_unlisted(self, keys: QueueKeys) -> None:
+        """Find the batches of completed jobs that the history's index has lost, and that no search shows."""
         cursor = None
         try:
             while cursor != 0:
@@ -321,6 +347,7 @@ class SyncSurvey:
             self._plan.gaps["unlisted"] += 1
 
     def _count_gaps(self, wanted: JobFilter) -> None:
+        """Count the completed jobs that the history lacks, and find the schedules that would create matching jobs."""
         plan, run = self._plan, self._runner.run
         for keys in plan.shards:
             if not wanted.states or JobState.COMPLETED in wanted.states:
@@ -343,5 +370,6 @@ def _select(matches: Callable[[JobRecord], bool], jobs: Sequence[JobRecord]) -> 
 
 
 def _describe(keys: QueueKeys, job_id: JobId, payload: bytes | None = None, lane: str | None = None) -> JobRecord:
+    """Return a record for job data that was found outside a row, so that a filter can be applied to it."""
     task = peek_task_name(payload)
     return JobRecord(job_id=job_id, queue=keys.queue, state=JobState.ABSENT, task=task, lane=lane, payload=payload)

@@ -1,8 +1,17 @@
 # Generated from aio.py by tools/generate_sync.py. Do not edit.
-"""Carry out an erasure. See docs/reference/erasure.md.
+"""Carry out an *erasure*, which deletes the data of some jobs wherever it is stored, such as a customer's jobs.
+
+`Bulk.erase` first collects everything to change in an `ErasurePlan`, and then calls `erase_planned`. A job's data can
+be in:
+
+- its *row*, which is the job's hash, and its result and streamed output;
+- the *history*, which stores completed jobs in numbered batches. An index lists the job ids of each batch;
+- the tag index, and a few lists that many jobs share;
+- its *node* in a workflow, which has a copy of the job's payload and outcome;
+- the filters and reasons that operators have typed, in the audit log.
 
 An erasure stores no progress. Instead, whatever a filter finds a job by is erased last, so that repeating the erasure
-after an interruption finds the job again.
+after an interruption finds the job again. See docs/reference/erasure.md.
 """
 
 from collections.abc import Iterator, Sequence
@@ -35,6 +44,7 @@ def erase_planned(sources: SyncSources, request: BulkRequest, plan: ErasurePlan)
     """Erase the jobs of a plan. After each batch, yield for each of its jobs why it was skipped, or None."""
     runner = sources.runner
     _erase_mentions(sources, request.filter, plan)
+    # Start with the data that a repeated erasure does not need in order to find the jobs.
     first = [
         erase_node(node.home, node.workflow_id, job_id, force=True)
         for job_id, node in plan.nodes.items()
@@ -42,7 +52,8 @@ def erase_planned(sources: SyncSources, request: BulkRequest, plan: ErasurePlan)
     ]
     first += [erase_records(keys, (), number, records) for keys, number, records in plan.unlisted]
     run_or_raise(runner, [*first, *(erase_entry(*entry) for entry in plan.entries)])
-    job_ids, erased = sorted(plan.jobs, reverse=True), set[JobId]()  # Oldest first, one could unblock the next.
+    # Go newest first, because erasing an older job could unblock the next job before that is erased.
+    job_ids, erased = sorted(plan.jobs, reverse=True), set[JobId]()
     for start in range(0, len(job_ids), _BATCH_SIZE):
         batch = job_ids[start : start + _BATCH_SIZE]
         reasons = _erase_jobs(runner, plan, batch)
@@ -76,10 +87,11 @@ def _erase_jobs(runner: SyncCallRunner, plan: ErasurePlan, job_ids: Sequence[Job
 
 
 def _erase_history(runner: SyncCallRunner, keys: QueueKeys, plan: ErasurePlan, erased: set[JobId]) -> bool:
-    """Return False if another erasure has changed a batch meanwhile.
+    """Remove the erased jobs from a shard's history. Return False if another erasure has changed a batch meanwhile.
 
-    This also drops the records that no entry lists. Those are from attempts that the server rejected, and no search
-    finds them. The same goes for the orphaned tags that no entry lists.
+    A batch can also have records that its index entry does not list. Those records are from attempts that the server
+    rejected, and no search finds them, so they are all dropped. So are the tags of jobs that are gone (`orphans`),
+    unless the history still lists the job.
     """
     recorded = set[bytes]()
     for number, ids, old in read_items(runner, keys, "history"):
@@ -89,6 +101,7 @@ def _erase_history(runner: SyncCallRunner, keys: QueueKeys, plan: ErasurePlan, e
         tagged = plan.tags_of(keys, *(listed & erased))
         if new != old and not runner.run(erase_records(keys, tagged, int(number), old, new)):
             return False
+    # A member of the tag index is `<tags> <job id>`.
     orphans = sorted(member for member in plan.orphans[keys] if member.rpartition(b" ")[2] not in recorded)
     for start in range(0, len(orphans), _BATCH_SIZE):
         runner.run(erase_records(keys, orphans[start : start + _BATCH_SIZE]))
@@ -104,6 +117,8 @@ def _erase_mentions(sources: SyncSources, wanted: JobFilter | None, plan: Erasur
             entry = decrypt_entry(sources.keyring, msgspec.json.decode(stored, type=AuditEntry))
             if (cleaned := clean_audit_entry(stored, entry, plan, wanted, sources.keyring)) != stored:
                 calls.append(erase_entry(audit_key(namespace), stored, cleaned))
+    # A lane is a sub-queue, typically for one tenant, and its usage statistics carry its name. Erase the statistics if
+    # the filter has no other conditions than the lane and the queues.
     if wanted and is_lane_name(str(wanted.lane or "")) and wanted == JobFilter(queues=wanted.queues, lane=wanted.lane):
         calls += [erase_usage(keys, str(wanted.lane)) for keys in plan.shards]
     run_or_raise(runner, calls)
