@@ -629,6 +629,7 @@ def test_the_checks_cite_exactly_the_limits_of_the_guarantees_page() -> None:
 
 def test_guarantees_page_names_every_check() -> None:
     page = (Path(__file__).parents[2] / "docs/concepts/guarantees.md").read_text()
-    table = page.partition("| Promise | Check |")[2].partition("\n\n")[0]
-    named = {name for row in table.splitlines()[2:] for name in re.findall(r"`(\w+)`", row.split("|")[2])}
+    tables = [rest.partition("\n\n")[0] for rest in page.split("| Promise | Check |")[1:]]
+    rows = [row for table in tables for row in table.splitlines()[2:]]
+    named = {name for row in rows for name in re.findall(r"`(\w+)`", row.split("|")[2])}
     assert named == set(CHECKS)
