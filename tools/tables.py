@@ -87,20 +87,27 @@ QUEUE_KEYS = [
     (
         "meta",
         "hash",
-        "Settings: `paused` (any value), `concurrency`, `declared`, [limits](limits.md) and [`shards`](shards.md)",
+        (
+            "The queue's settings: `paused` (with any value), `concurrency`, [limits](limits.md),"
+            " [`shards`](shards.md), and `declared`, which records the limits that the application's code last set"
+        ),
     ),
     ("metrics:completed", "hash", "`count` of completed jobs"),
     ("metrics:failed", "hash", "`count` of dead-lettered jobs"),
     ("job:<id>", "hash", "The [job row](jobs.md#the-row)"),
     ("job:<id>:logs", "list", "Lines from `add_log`, oldest first"),
     ("g:<group>:pending", "zset", "Ready jobs of a lane; score is the negated priority"),
-    ("de:<did>", "string", "The job that last acquired a [unique key](unique.md)"),
-    ("ring", "list", "[Serviceable lanes](claiming.md#the-ring) in turn order"),
+    ("de:<did>", "string", "The id of the job that last acquired the [unique key](unique.md) `<did>`"),
+    ("ring", "list", "The [lanes that can be served](claiming.md#the-ring), in the order of their turns"),
     ("paused", "set", "Paused lanes"),
-    ("glimit", "hash", "Concurrency limit per lane, and the [marker](limits.md#stored-limits) for lane limits"),
+    (
+        "glimit",
+        "hash",
+        "Concurrency limit per lane, and a [marker field](limits.md#stored-limits) while other lane limits exist",
+    ),
     ("gactive", "hash", "Number of active jobs per lane"),
     ("gweight", "hash", "Weight per lane"),
-    ("wake", "list", "Up to 64 [wake-ups](claiming.md#waking-workers)"),
+    ("wake", "list", "Up to 64 [wake-up tokens](claiming.md#waking-workers); idle workers block on this list"),
     ("events", "channel", "Life-cycle and progress [events](events.md)"),
 ]
 EXTENSION_KEYS = [
@@ -109,109 +116,215 @@ EXTENSION_KEYS = [
     (
         "job:<id>:output:end",
         "string",
-        "The id of the last chunk of a removed job that had a reader, with a TTL; or `erased`, in `expiries`",
+        (
+            "For a removed job whose output had a reader: the id of the last chunk, with a TTL. For an erased job:"
+            " `erased`, which expires through `expiries`"
+        ),
     ),
-    ("outputs", "zset", "Jobs with output; score is the time of the next check or of the deletion"),
-    ("outputs:written", "zset", "The same jobs; score is the time of the last `append_output`"),
+    ("outputs", "zset", "Jobs with output; score is when to check the job next, or when to delete its output"),
+    ("outputs:written", "zset", "Jobs with output; score is the time of the job's last `append_output`"),
     ("outputs:sizes", "hash", "`<bytes> <keep_ms>` of each job's output, and their `total` bytes"),
     ("lanes", "zset", "Lanes with waiting or active jobs; score 0"),
     ("share", "hash", "The [worker time](claiming.md#the-share) that each lane has used, while lanes compete"),
-    ("share:line", "zset", "The waiting lanes of `share`, in the order in which to serve them"),
-    ("share:idle", "zset", "The other lanes of `share` by used time, up to about 10,000"),
-    ("fresh_next", "set", "Lanes that must serve a [fresh job](claiming.md#retry-interleaving) next"),
+    ("share:line", "zset", "The lanes in `share` that are waiting, in the order in which to serve them"),
+    (
+        "share:idle",
+        "zset",
+        "Up to about 10,000 lanes in `share` that are not waiting; score is the time that they have used",
+    ),
+    (
+        "fresh_next",
+        "set",
+        "Lanes that must serve a [first attempt](claiming.md#retry-interleaving) next, instead of a retry",
+    ),
     ("gdefaults", "hash", "[Default limits](limits.md#stored-limits) of lanes: `rate`, `concurrency` and `recheck`"),
     ("grate", "hash", "Rate limit per lane"),
-    ("gates", "zset", "[Gates](gates.md) that have jobs; score is the time of the next check"),
-    ("gate_rules", "hash", "The [rules](gates.md#rules) of tasks"),
+    ("gates", "zset", "The [gates](gates.md) that have jobs; score is the time of the next check"),
+    ("gate_rules", "hash", "The [limits and pauses](gates.md#rules) of tasks, which gates enforce"),
     ("gate_lanes", "zset", "Blocked jobs that have a lane; score is a [hash of the lane](backlog.md)"),
-    ("gate:holders:<gate>", "zset", "Jobs that have a slot; score is 0, or the end of a reservation"),
-    ("gate:waiting:<gate>", "zset", "Jobs that the gate blocks; score is the lane's band minus the priority"),
-    ("gate:share:<gate>", "zset", "Bands of the lanes that [share the gate](gates.md#lanes); score is their charge"),
+    (
+        "gate:holders:<gate>",
+        "zset",
+        "Jobs that hold one of the gate's slots; score is 0, or the time when a reservation of the slot ends",
+    ),
+    (
+        "gate:waiting:<gate>",
+        "zset",
+        (
+            "Jobs that the gate blocks; score is a number for the job's lane (its [band](gates.md#lanes)) minus the"
+            " job's priority"
+        ),
+    ),
+    (
+        "gate:share:<gate>",
+        "zset",
+        (
+            "The bands of the lanes that [share the gate](gates.md#lanes); score is how much each band has been"
+            " charged for its jobs"
+        ),
+    ),
     ("gate:line:<gate>", "zset", "Unfinished jobs of an ordered gate; the score gives their [order](gates.md#order)"),
     ("gate:bucket:<gate>", "string", "The gate's token bucket; expires"),
     ("gate:quota:<gate>", "string", "What has been charged to the gate's [quotas](gates.md#quotas); expires"),
-    ("gpauses", "zset", "Lanes with a timed pause; score is its end; expires"),
+    ("gpauses", "zset", "Lanes that are paused for a limited time; score is when the pause ends; expires"),
     ("gpaused_by", "hash", "The job that has asked for the timed pause of each lane; expires"),
-    ("throttled", "zset", "[Throttled lanes](limits.md#throttled-lanes); score is when they return, or `inf`"),
+    (
+        "throttled",
+        "zset",
+        "[Throttled lanes](limits.md#throttled-lanes); score is when the lane can be served again, or `inf`",
+    ),
     ("bucket", "string", "The queue's [token bucket](limits.md#token-buckets); expires"),
     ("bucket:<group>", "string", "A lane's token bucket; expires"),
-    ("watch", "string", "`<timekeeper> <time>`: the idle worker that waits for the next due time; has a TTL"),
-    ("wake:<random>", "list", "Ends one worker's [pipelined wait](claiming.md#waking-workers); deleted at once"),
+    (
+        "watch",
+        "string",
+        "`<timekeeper> <time>`: names the timekeeper, the one idle worker that waits for the next due time; has a TTL",
+    ),
+    (
+        "wake:<random>",
+        "list",
+        "A private list that ends one worker's [blocking wait](claiming.md#waking-workers); deleted at once",
+    ),
     ("unique", "zset", "[Unique keys](unique.md); score is the time of the next check"),
-    ("de:<did>:period", "string", "`<id> <duration> <end>` of the period that holds a unique key"),
+    ("de:<did>:period", "string", "`<id> <duration> <end>`: keeps a unique key held for a minimum period"),
     ("schedules", "zset", "Schedule names; score is the next run, or `inf`"),
-    ("schedules_unfired", "zset", "Schedules with [unfired ticks](schedules.md#unfired-ticks); score is the first"),
+    (
+        "schedules_unfired",
+        "zset",
+        (
+            "Schedules whose latest due time [created no job](schedules.md#unfired-ticks); score is the first such"
+            " time since the last job"
+        ),
+    ),
     ("schedules:<name>", "hash", "A [schedule record](schedules.md#the-record)"),
     ("history", "list", "Index of the [history](history.md) of completed jobs; has a TTL"),
     ("history:<number>", "string", "The records of one batch of completed jobs; has a TTL"),
-    ("receipts:<prefix>", "string", "[Receipts](history.md#receipts) for jobs that store no result; has a TTL"),
+    (
+        "receipts:<prefix>",
+        "string",
+        "[Receipts](history.md#receipts), which show that jobs without a stored result have completed; has a TTL",
+    ),
     ("control:<control id>", "hash", "The [desired state](monitoring.md#worker-control) of a worker; has a TTL"),
-    ("stacks:<worker id>", "string", "The stacks of a worker's jobs, as JSON; has a TTL"),
+    ("stacks:<worker id>", "string", "The stack traces of a worker's jobs, as JSON; has a TTL"),
     ("series:lanes:<period>", "hash", "[Usage](monitoring.md#usage-of-lanes) of a minute or hour by lane; has a TTL"),
     ("series:<period>", "hash", "[Statistics](monitoring.md#series) of a minute or hour by task; has a TTL"),
     ("workflow:<id>", "hash", "A [workflow](workflows.md#storage) and its nodes"),
     ("workflows", "zset", "`<state>:<id>` of every committed workflow; score 0"),
     ("workflows:due", "zset", "Workflow ids; score is the expiry, or the next check of a running one"),
-    ("workflows:busy", "zset", "Workflows with work for the pump; score 0"),
+    ("workflows:busy", "zset", "Workflows that the [`pump`](workflows.md#the-pump) script has to advance; score 0"),
     ("workflows:dispatch:<queue>", "list", "Undelivered [instructions](workflows.md#instructions) for another queue"),
     ("workflows:targets", "zset", "Queues with undelivered instructions; score 0"),
     (
         "workflows:sent",
         "hash",
-        "Sequence number of the first undelivered instruction per target queue, and `:failures`",
+        (
+            "For each target queue, the sequence number of the first undelivered instruction. The field `:failures`"
+            " lists the queues that are sent a new retention period"
+        ),
     ),
-    ("workflows:received", "hash", "Next expected sequence number per source queue"),
+    (
+        "workflows:received",
+        "hash",
+        "For each source queue, the sequence number of the next instruction that is expected",
+    ),
     ("resent", "string", "Exists while any id is marked as [resent](jobs.md#resending); has a TTL"),
-    ("resent:<id>", "string", "Marks one id as resent; has a TTL"),
-    ("relayed:<marker id>", "string", "The marker of an [outbox](outbox.md) row; expires once the row is done"),
-    ("flow:rejected", "list", "The last 100 flow outbox entries that could not be delivered"),
+    (
+        "resent:<id>",
+        "string",
+        "Marks an id whose enqueue a producer [sends again](jobs.md#resending) after a lost reply; has a TTL",
+    ),
+    (
+        "relayed:<marker id>",
+        "string",
+        "Shows that a row of the SQL [outbox](outbox.md) has been sent; expires once the row is done",
+    ),
+    ("flow:rejected", "list", "The last 100 entries of `flow:outbox` that could not be delivered"),
     ("handover:<name>", "string", "Left by a [schedule that has moved](declarations.md#moving-a-schedule); expires"),
-    ("notices:ticks", "list", "Ids of the [held jobs](notices.md#ticks) of schedules"),
-    ("notices:discards", "list", "The last 100,000 [discarded jobs](notices.md#discards) that no worker has taken"),
-    ("subscribed:<kind>", "string", "Exists while [notices](notices.md) of that kind are wanted; in `expiries`"),
-    ("moved_to:<id>", "string", "Names the copy of a job that was [moved](moves.md) away; has a TTL"),
-    ("moved_in:<id prefix>", "string", "Shows which copies a move has stored here; expires"),
+    (
+        "notices:ticks",
+        "list",
+        "Ids of the jobs of schedules that [wait for a worker to run their enqueue hooks](notices.md#ticks)",
+    ),
+    (
+        "notices:discards",
+        "list",
+        "The last 100,000 [discarded jobs](notices.md#discards) whose notice no worker has taken yet",
+    ),
+    (
+        "subscribed:<kind>",
+        "string",
+        "Exists while [notices](notices.md) of that kind are wanted; expires through `expiries`",
+    ),
+    ("moved_to:<id>", "string", "Names the new copy of a job that was [moved](moves.md) out of this queue; has a TTL"),
+    (
+        "moved_in:<id prefix>",
+        "string",
+        "Shows which jobs a [move](moves.md) has already copied into this queue; expires",
+    ),
     ("moves", "zset", "The ids of the jobs whose move is unfinished; score is 0"),
     ("tags", "zset", "The [tag index](search.md#tags): `<tag> <id>`; score 0"),
     ("tags:due", "zset", "`<tags> <id>` of each tagged job; score is when to check whether it still exists"),
-    ("tags:done", "zset", "The same for jobs that are gone; score is the last history batch that may have them"),
-    ("results", "hash", "The bytes of [indexed results](history.md#retention-budget) per task; expires"),
+    (
+        "tags:done",
+        "zset",
+        "`<tags> <id>` of each tagged job that is gone; score is the last history batch that may have the job",
+    ),
+    (
+        "results",
+        "hash",
+        "For each task, the size in bytes of its [indexed results](history.md#retention-budget); expires",
+    ),
     ("results:<task>", "list", "`<expiry> <bytes> <names>` of a task's results and receipts, oldest first; expires"),
     ("dead:cancelled", "zset", "The jobs in `dead` that were [cancelled](jobs.md#cancelled-jobs); score 0"),
-    ("cancelled:<id>", "hash", "The tombstone of a job that was cancelled while it waited; has a TTL"),
+    ("cancelled:<id>", "hash", "A tombstone: the record of a job that was cancelled while it waited; has a TTL"),
     ("cancelled", "zset", "The last 1,000 tombstones; score is the expiry; has a TTL"),
     ("metrics:cancelled", "hash", "`count` of cancelled jobs"),
     (
         "clock",
         "hash",
-        "After [clock jumps](../reference/clocks.md): their `total`, and `until` when purging is suspended",
+        (
+            "Written after [clock jumps](../reference/clocks.md): `total` is the sum of the jumps, and `until` is"
+            " the time until which purging is suspended"
+        ),
     ),
     (
         "pause:<group>",
         "string",
-        "`<duration> <end>` of a lane's timed pause, or of the queue's if `<group>` is empty; expires",
+        "`<duration> <end>` of a lane's timed pause, or of the whole queue's pause if `<group>` is empty; expires",
     ),
     (
         "retention",
         "hash",
+        "The queue's [retention](history.md#retention-budget) policy and measurements; the fields are listed below",
+    ),
+    (
+        "expiries",
+        "zset",
+        "Names of keys that have no TTL, so that the server cannot evict them; score is when echomq deletes the key",
+    ),
+    ("backlog", "hash", "The queue's [backlog limits](backlog.md), and the count of jobs that is compared with them"),
+    ("gbacklog", "hash", "Backlog limit per lane"),
+    (
+        "lua_only",
+        "hash",
         (
-            "The policy (`failed_ms`, `budget_bytes`, `history`, `keep_results`), `failed_ms:<queue>` of other queues,"
-            " the last `budget`, estimates of `charts` and `dead`, `dropped_<kind>` and `lost_output`"
+            "The features in use that need Lua, and make the [native module's"
+            " commands](connections.md#module-commands) decline a call"
         ),
     ),
-    ("expiries", "zset", "The keys that expire without a TTL, so that they cannot be evicted; score is the time"),
-    ("backlog", "hash", "[Backlog limits](backlog.md) of the queue, and its count"),
-    ("gbacklog", "hash", "Backlog limit per lane"),
-    ("lua_only", "hash", "Features in use that make [module commands](connections.md#module-commands) decline"),
     (
         "barrier",
         "string",
         "Written and deleted at once, so that a following `WAIT` covers the writes of other connections",
     ),
-    ("cancels", "channel", "Cancellation requests"),
-    ("controls", "channel", "The control id of a worker whose desired state has changed"),
-    ("notices", "channel", "An empty message when [notices](notices.md) begin to wait"),
-    ("done:<listener>", "channel", "Result notifications"),
+    ("cancels", "channel", "[Requests to cancel](events.md#cancellation) running jobs"),
+    (
+        "controls",
+        "channel",
+        "The control id of a worker whose [desired state](monitoring.md#worker-control) has changed",
+    ),
+    ("notices", "channel", "An empty message that tells workers that [notices](notices.md) are waiting"),
+    ("done:<listener>", "channel", "[Results](events.md#result-notifications) for one waiting client"),
 ]
 INTEROP_KEYS = [
     ("job:<id>:lock", "string", "Lock on a running job; has a TTL"),
@@ -233,22 +346,57 @@ GLOBAL_KEYS = [
     (keys.DATA_VERSION_KEY.decode(), "string", "The [data versions](connections.md#data-version) in use (extension)"),
     ("{emq}:audit[:<namespace>]", "list", "Operators' actions as JSON objects, newest first (extension)"),
     (keys.NODES_KEY.decode(), "zset", "[Node ids](ids.md#node-id-leases); score is the lease expiry (extension)"),
-    (keys.NODE_OWNERS_KEY.decode(), "hash", "`<owner> <mark>` per node id (extension)"),
+    (
+        keys.NODE_OWNERS_KEY.decode(),
+        "hash",
+        "`<owner> <mark>` per node id: its holder, and the latest time that the holder may put in a job id (extension)",
+    ),
     (keys.QUEUES_KEY.decode(), "zset", "[Registered queues](monitoring.md#queues); score is the last use (extension)"),
     (keys.BARRIER_KEY.decode(), "string", "Like a queue's `barrier`, for writes to the global keys (extension)"),
     ("{emq}:bulk[:<namespace>]:run", "string", "The dashboard's latest bulk action, as JSON; has a TTL (extension)"),
-    ("{emq}:bulk[:<namespace>]:lock", "string", "Its id while it runs, or `stop`; has a TTL (extension)"),
+    (
+        "{emq}:bulk[:<namespace>]:lock",
+        "string",
+        "The id of that bulk action while it runs, or `stop`; has a TTL (extension)",
+    ),
     ("{emq}:workers[:<namespace>]", "zset", "[Worker ids](monitoring.md#workers); score is the expiry (extension)"),
     ("{emq}:worker:<id>", "string", "A worker's report; has a TTL (extension)"),
-    ("{emq}:declarations[:<namespace>]", "hash", "The [declaration](declarations.md) of each subject (extension)"),
-    ("{emq}:releases[:<namespace>]", "zset", "Releases that declare something; score is the expiry (extension)"),
-    ("{emq}:declarers[:<namespace>]", "zset", "The workers of those releases; score is the expiry (extension)"),
-    ("{emq}:markers[:<namespace>]:<name>", "zset", "A set of markers; score is when each was added (extension)"),
+    (
+        "{emq}:declarations[:<namespace>]",
+        "hash",
+        "The [declaration](declarations.md) of each subject, such as a schedule or a queue's limits (extension)",
+    ),
+    (
+        "{emq}:releases[:<namespace>]",
+        "zset",
+        "Releases, each the digest of one version's declarations; score is the expiry (extension)",
+    ),
+    ("{emq}:declarers[:<namespace>]", "zset", "The workers that run those releases; score is the expiry (extension)"),
+    (
+        "{emq}:markers[:<namespace>]:<name>",
+        "zset",
+        (
+            "A [shared set of strings](low-level-api.md#share-state-between-processes); score is when each was"
+            " added (extension)"
+        ),
+    ),
     ("{emq}:bucket[:<namespace>]:<name>", "string", "The state of a named rate limit (extension)"),
     ("{emq}:continuity[:<namespace>]:workers", "zset", "When workers last checked for lost data (extension)"),
-    ("{emq}:election[:<namespace>]:sweeps.<group>", "string", "The worker that sweeps for its group (extension)"),
-    ("{emq}:election[:<namespace>]:<name>", "hash", "A leader and its state (extension)"),
-    ("{emq}:tasks:<digest>", "string", "The task names that reports refer to; has a TTL (extension)"),
+    (
+        "{emq}:election[:<namespace>]:sweeps.<group>",
+        "string",
+        "The worker that does the periodic maintenance for a group of interchangeable workers (extension)",
+    ),
+    (
+        "{emq}:election[:<namespace>]:<name>",
+        "hash",
+        "The leader of a named election, and the leader's state (extension)",
+    ),
+    (
+        "{emq}:tasks:<digest>",
+        "string",
+        "The [task list](monitoring.md#the-task-list) that workers' reports refer to; has a TTL (extension)",
+    ),
 ]
 
 FAMILY_TITLES = {
@@ -287,17 +435,83 @@ BASE_TRANSITIONS = {
     "resume", "retry", "schedule", "update_data", "update_progress",
 }  # fmt: skip
 
+KEYS_INTRO = """\
+This page lists every key and pub/sub channel that echomq uses. Use it to identify a key that you see in `valkey-cli`,
+or to write a client in another language. The [protocol reference](index.md) explains how the keys work together.
+
+Except for the [global keys](#global-keys), every name is prefixed with `emq:{<queue>}:`, with literal braces. For
+example, `pending` in the queue `mail` is the key `emq:{mail}:pending`.
+
+- A **lane** is one tenant's [part of a queue](../how-to/lanes.md). In key names, `<group>` is the name of a lane.
+- A **gate** enforces a [limit or pause](gates.md) of one task or key. A job that waits at a gate is **blocked**.
+- `<id>` is the id of a job or workflow, and `<did>` is the deduplication id of a [unique job](unique.md).
+- `zset` is a sorted set, and `channel` is a pub/sub channel."""
+
+RETENTION_FIELDS = """\
+The hash `retention` has these fields:
+
+- `failed_ms`, `budget_bytes`, `history` and `keep_results` are the queue's retention policy.
+- `failed_ms:<queue>` is how long another queue keeps its failures.
+- `budget` is the last memory budget that a worker has reported.
+- `charts` and `dead` are estimates of the memory that statistics and failures take.
+- `dropped_<kind>` counts the records of one kind that were dropped to free memory.
+- `lost_output` is the highest job id whose output was dropped to free memory."""
+
+STATES_INTRO = """\
+This page shows the states in which the server stores a job, and the [transitions](transitions.md) that change the
+state. A transition is one atomic script. The page is for authors of clients. Applications see more detailed states,
+which [the life cycle of a job](../concepts/job-lifecycle.md) describes.
+
+| State | The job |
+| --- | --- |
+| `pending` | Is ready, and waits for a worker |
+| `active` | Is leased to a worker |
+| `scheduled` | Waits for a due time, because it is delayed, retrying, or suspended in a durable task |
+| `blocked` | Is held back by a [limit or pause](gates.md) of its task or key |
+| `dead` | Is dead-lettered, and stays until it is reprocessed or deleted |
+
+For example, `enqueue` creates a job as `pending`, and `claim` makes the job `active`. If the attempt fails, `retry`
+makes the job `scheduled`, and `promote` makes it `pending` again once it is due. There is no state for completed jobs,
+because `complete` deletes the job.
+
+A `pending` job can also be acknowledged, for example with `complete`. That happens when a worker finishes late: its
+lease has expired and `reap` has made the job ready again, but no other worker has claimed the job yet.
+
+The diagram and the table below show the same changes. `take` changes states like `claim`. The transitions for
+[lanes](../how-to/lanes.md) are left out, because they change states like their counterparts for jobs without a lane.
+For example, `genqueue` acts like `enqueue`."""
+
 TRANSITIONS_INTRO = """\
-This page lists the signature of every script. For their effects, see [Jobs](jobs.md#effects), [Claiming](claiming.md)
-and [Schedules](schedules.md).
+A **transition** is one atomic Lua script that reads or changes echomq's data on the server. This page lists the keys,
+arguments and replies of every transition, for authors of clients in other languages. [Connections](connections.md)
+explains how to run a script. For the effects of the main transitions, see [Jobs](jobs.md#effects),
+[Claiming](claiming.md) and [Schedules](schedules.md).
+
+Each entry says whether the transition belongs to the base protocol or is one of echomq's extensions, and whether a
+client can safely send it again after a lost reply. Two tables follow. The first lists the script's `KEYS` and `ARGV`
+in order, and the second lists the possible replies.
 
 - Names in `[brackets]` may be omitted from the end of the list. An optional argument may also be empty.
-- Names in `{braces}` repeat as a group.
-- Keys have the [name](keys.md) shown, except: `job` is `job:<id>`, with the subkeys `logs`, `output` and `result`;
-  `lane` is `g:<group>:pending`; `record` is `schedules:<name>`; `dedup` is `de:<did>`; `nodes` and `owners` are the
-  global node keys; `minute` and `hour` are `series:<period>`; the registries use [global keys](monitoring.md); and
-  `base` is the key prefix itself.
-- Uppercase replies are [errors](connections.md#error-codes)."""
+- Names in `{braces}` repeat as a group. For example, `{id}` and `{token}` stand for `id1 token1 id2 token2 ...`.
+- Uppercase replies, such as `EMQKIND`, are [errors](connections.md#error-codes).
+- A job's **row** is the hash that stores the job. A **lane** is one tenant's [part of a queue](../how-to/lanes.md),
+  and arguments call its name `group`. The **flat set** is the key `pending`, which has the ready jobs without a lane.
+
+Most keys have the name that the [list of keys](keys.md) shows. For example, `pending` in the queue `mail` is
+`emq:{mail}:pending`. These names are short for other keys:
+
+| Name on this page | Key |
+| --- | --- |
+| `base` | The queue's key prefix itself, such as `emq:{mail}:` |
+| `job` | `job:<id>` |
+| `logs`, `output`, `result` | `job:<id>:logs`, `job:<id>:output`, `job:<id>:result` |
+| `lane` | `g:<group>:pending` |
+| `record` | `schedules:<name>` |
+| `dedup` | `de:<did>` |
+| `minute`, `hour` | `series:<period>` |
+| `nodes`, `owners` | The global keys `{emq}:nodes` and `{emq}:node_owners` |
+
+The transitions for the registries of queues and workers also use [global keys](monitoring.md)."""
 
 
 def keys_page() -> list[str]:
@@ -308,14 +522,17 @@ def keys_page() -> list[str]:
     if missing := sorted(name for name in attributes if getattr(queue, name) not in documented):
         raise SystemExit(f"Add these keys to tools/tables.py: {', '.join(missing)}")
 
-    blocks = ["# Keys", "Except for the global keys, every name is prefixed with `emq:{<queue>}:`."]
-    for title, rows in (
-        ("Base protocol", QUEUE_KEYS),
-        ("Extensions", EXTENSION_KEYS),
-        ("Features of other clients", INTEROP_KEYS),
-        ("Global keys", GLOBAL_KEYS),
+    blocks = ["# Keys", KEYS_INTRO]
+    for title, lead_in, rows in (
+        ("Base protocol", "These keys are shared with clients that implement only the base protocol.", QUEUE_KEYS),
+        ("Extensions", "These keys belong to the features that echomq adds to the base protocol.", EXTENSION_KEYS),
+        ("Features of other clients", "These keys serve [other clients' features](interoperability.md).", INTEROP_KEYS),
+        ("Global keys", "These keys belong to no queue. The part in brackets is for a namespace.", GLOBAL_KEYS),
     ):
-        blocks += [f"## {title}", _table(("Name", "Type", "Contents"), [(f"`{name}`", *rest) for name, *rest in rows])]
+        table = _table(("Name", "Type", "Contents"), [(f"`{name}`", *rest) for name, *rest in rows])
+        blocks += [f"## {title}", lead_in, table]
+        if rows is EXTENSION_KEYS:
+            blocks.append(RETENTION_FIELDS)
     rules = [
         ("Queue", keys.QUEUE_NAME_RULE),
         ("Namespace", keys.NAMESPACE_RULE),
@@ -325,7 +542,8 @@ def keys_page() -> list[str]:
     ]
     namespaces = (
         "A queue in a [namespace](../how-to/tasks.md#share-a-server) is named `<namespace>..<queue>` in its keys,\n"
-        "with at most 128 characters in total. Other implementations use that as the queue name."
+        "with at most 128 characters in total. For example, the queue `mail` in the namespace `shop` has the key\n"
+        "`emq:{shop..mail}:pending`. Other implementations use `shop..mail` as the queue name."
     )
     names = _table(("Name", "Format"), rules)
     return [*blocks, "## Names", "Clients must validate names; the server does not.", names, namespaces]
@@ -340,7 +558,7 @@ def states_page() -> list[str]:
     rows = [(source or "(new)", f"`{name}`", target or "(deleted)") for source, name, target in STATE_CHANGES]
     return [
         "# Job states",
-        "`take` changes states like `claim`, and lane transitions such as `genqueue` like their flat counterparts.",
+        STATES_INTRO,
         f"```mermaid\nstateDiagram-v2\n{diagram}\n```",
         _table(("From", "Transition", "To"), rows),
     ]
