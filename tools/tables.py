@@ -219,7 +219,7 @@ EXTENSION_KEYS = [
         "hash",
         (
             "For each target queue, the sequence number of the first undelivered instruction. The field `:failures`"
-            " lists the queues that are sent a new retention period"
+            " lists the queues to notify when this queue's retention of failures changes"
         ),
     ),
     (
@@ -442,9 +442,9 @@ or to write a client in another language. The [protocol reference](index.md) exp
 Except for the [global keys](#global-keys), every name is prefixed with `emq:{<queue>}:`, with literal braces. For
 example, `pending` in the queue `mail` is the key `emq:{mail}:pending`.
 
-- A **lane** is one tenant's [part of a queue](../how-to/lanes.md). In key names, `<group>` is the name of a lane.
+- A **lane** is one tenant's [part of a queue](../how-to/lanes.md). In a queue's keys, `<group>` is a lane's name.
 - A **gate** enforces a [limit or pause](gates.md) of one task or key. A job that waits at a gate is **blocked**.
-- `<id>` is the id of a job or workflow, and `<did>` is the deduplication id of a [unique job](unique.md).
+- `<id>` is the id of a job, workflow or worker, and `<did>` is the deduplication id of a [unique job](unique.md).
 - `zset` is a sorted set, and `channel` is a pub/sub channel."""
 
 RETENTION_FIELDS = """\
