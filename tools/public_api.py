@@ -267,7 +267,8 @@ def export_directive(path: str) -> str:
     module, _, name = path.rpartition(".")
     if module not in MODULES or name not in exports(module):
         sys.exit(f"The API reference shows {path}, which is not public.")
-    return directive(module, exports(module)[name])
+    # The overloads of `Task` exist for type checkers. A reader is better served by one signature for each method.
+    return directive(module, exports(module)[name], *["show_overloads: false"] * (path == "echomq.Task"))
 
 
 def imports(path: Path) -> Iterator[tuple[str, str]]:
