@@ -67,9 +67,12 @@ if lanes_key and not may_be_limited then
     call('ZADD', base .. 'lanes', '0', group)
   end
   -- Push a wake-up if the lane has entered the ring, or if `wake` is empty, since workers may then be blocked on it.
-  -- The list keeps at most 64 entries.
-  if (depth == 0 or (added == 1 and wake_length == 0)) and call('LPUSH', base .. 'wake', '1') > 64 then
-    call('LTRIM', base .. 'wake', '0', '63')
+  local needs_wakeup = depth == 0 or (added == 1 and wake_length == 0)
+  if needs_wakeup then
+    local wakeup_count = call('LPUSH', base .. 'wake', '1')
+    if wakeup_count > 64 then -- The list keeps at most 64 entries.
+      call('LTRIM', base .. 'wake', '0', '63')
+    end
   end
   return 1
 end
