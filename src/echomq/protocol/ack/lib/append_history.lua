@@ -24,7 +24,8 @@ local function append_history(base, ids, records, max_jobs, max_bytes, max_age_m
   local entry = string.format('%s %s %s %d %d ', number, format_int(total_jobs), format_int(total_bytes), #ids, bytes)
     .. id_list
     .. ' '
-  if type(pcall('RPUSH', index_key, entry)) ~= 'number' then
+  local pushed = pcall('RPUSH', index_key, entry)
+  if type(pushed) ~= 'number' then
     return
   end
   pcall('PEXPIRE', index_key, ttl)
