@@ -35,6 +35,8 @@
 --@use check_options
 --@use read_key
 
+-- Each job has five consecutive arguments. If they start at `pos`, the job's group is `args[pos + GROUP]`.
+local ID, PAYLOAD, MAX_ATTEMPTS, GROUP, OPTIONS = 0, 1, 2, 3, 4
 local call, pcall, sub, args = redis.call, redis.pcall, string.sub, ARGV
 local count = (#args - more_args_at + 1) / more_args_width
 if count > 1000 then
@@ -44,10 +46,9 @@ local row_prefix = base_key .. 'job:'
 local replies, flat_entries, new_indexes, leftover_counts, seen = {}, {}, {}, {}, {}
 local groups, seen_groups = {}, {}
 local priorities, custom_options, default_options = nil, {}, { priority = 0 } -- by id; `priorities` on demand
--- Each job has five arguments, at offsets 0 to 4: id, payload, max_attempts, group and options. Collect the groups
--- first, so that their lanes can be read together.
-for pos = more_args_at + 3, #args, more_args_width do
-  local group = args[pos]
+-- Collect the groups first, so that their lanes can be read together.
+for pos = more_args_at, #args, more_args_width do
+  local group = args[pos + GROUP]
   if group ~= '' and not seen_groups[group] then
     seen_groups[group], groups[#groups + 1] = true, group
   end
@@ -55,7 +56,8 @@ end
 local lane_batch, new_ids_by_lane = { groups = groups }, {}
 local keys = {}
 for i = 1, count do
-  keys[i] = row_prefix .. args[more_args_at + (i - 1) * more_args_width]
+  local pos = more_args_at + (i - 1) * more_args_width
+  keys[i] = row_prefix .. args[pos + ID]
 end
 -- Usually every id is new, which a single EXISTS confirms. While `resent` exists, a producer has repeated an enqueue,
 -- so an id without a row may belong to a job that has already completed.
@@ -63,14 +65,15 @@ local all_new = count > 0 and call('EXISTS', base_key .. 'resent', unpack(keys))
 local backlog = call('EXISTS', base_key .. 'backlog') == 1 and load_backlog(base_key, count)
 for i = 1, count do
   local pos = more_args_at + (i - 1) * more_args_width
-  local id, group = args[pos], args[pos + 3]
+  local id, group = args[pos + ID], args[pos + GROUP]
+  local max_attempts, options_text = args[pos + MAX_ATTEMPTS], args[pos + OPTIONS]
   if sub(id, 1, 3) ~= 'JOB' then
     return redis.error_reply('EMQKIND ' .. id .. ' is not a job id')
   end
   local options
-  if args[pos + 2] ~= '' or args[pos + 4] ~= '' then
-    options = check_options(args[pos + 2], args[pos + 4])
-    options.max_attempts = options.max_attempts and args[pos + 2] -- a string needs no formatting
+  if max_attempts ~= '' or options_text ~= '' then
+    options = check_options(max_attempts, options_text)
+    options.max_attempts = options.max_attempts and max_attempts -- a string needs no formatting
   end
   local job_key = keys[i]
   local field_count = all_new and 0 or pcall('HLEN', job_key)
@@ -128,8 +131,9 @@ for _, lane in ipairs(list_tracked_lanes()) do
 end
 for _, i in ipairs(new_indexes) do
   local pos = more_args_at + (i - 1) * more_args_width
-  local group, options = args[pos + 3], custom_options[args[pos]] or default_options
-  create_job(keys[i], leftover_counts[i] or 0, 'pending', args[pos + 1], group ~= '' and group, options)
+  local id, payload, group = args[pos + ID], args[pos + PAYLOAD], args[pos + GROUP]
+  local options = custom_options[id] or default_options
+  create_job(keys[i], leftover_counts[i] or 0, 'pending', payload, group ~= '' and group, options)
 end
 flush_lanes(base_key)
 return replies
