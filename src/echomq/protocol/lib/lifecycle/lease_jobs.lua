@@ -1,10 +1,11 @@
 -- The last step of a claim: mark 1 to 1000 jobs as active, and add them to `active` with the lease `deadline` as score.
--- The caller has removed them from the ready jobs. Each entry of `jobs` comes from load_candidate, and has the id in
--- position 1 and the new fencing token, the incremented `attempts`, in position 3.
+-- The caller has removed them from the ready jobs. Each entry of `jobs` is the list `{id, payload, token, name}` that
+-- load_candidate builds for the claim's reply. `token` is the new fencing token, which is the incremented `attempts`.
 --
 -- `is_prefetch` marks the jobs as not yet started, so that an expired lease does not cost them an attempt. The optional
 -- `claim_id` tells this claim from another with the same `attempts` (see check_token).
 local function lease_jobs(base, active_key, jobs, deadline, is_prefetch, claim_id)
+  local ID, TOKEN = 1, 3 -- positions in an entry of `jobs`
   local call, leases = redis.call, {}
   -- The server stores a small sorted set as a list, which it searches from the start for each member. For a large batch
   -- that costs more than a skip list, which the server only uses above 128 members or once it sees a member longer than
@@ -16,7 +17,8 @@ local function lease_jobs(base, active_key, jobs, deadline, is_prefetch, claim_i
   end
   local used = #leases
   for i = 1, #jobs do
-    local id, token = jobs[i][1], jobs[i][3]
+    local job = jobs[i]
+    local id, token = job[ID], job[TOKEN]
     local job_key = base .. 'job:' .. id
     if is_prefetch and claim_id then
       call('HSET', job_key, 'attempts', token, 'state', 'active', 'prefetched', token, 'claim', claim_id)
