@@ -83,17 +83,23 @@ end
 local last_gate, last_wait = wait_gate(job)
 local unblocked_by = last_wait == 'unblocked' and last_gate
 
--- Return whether the gate `each` lets the job start: it is the job's turn, and a slot and a rate permit are free.
+-- Return whether the gate `each` lets the job start: it is the job's turn, and the gate's quotas, concurrency and rate
+-- all have room for the job.
 local function has_room(each)
   -- A job that is already a holder keeps its place. So does an unblocked job, even if its reservation has run out.
   local expiry = forget_holder(each, id)
   local is_reserved = expiry ~= nil or unblocked_by == each.name or unblocked_by == task
-  local is_next = is_reserved or not each.has_waiting
+  local reserved_ahead = is_reserved and 0 or each.reserved
+
+  local is_next
   if each.is_ordered then
     local is_line_empty = not each.head and #each.finished < MAX_HEAD_SEARCH
     is_next = (each.head == id or is_line_empty) and not find_missing_from_line(each)
+  else
+    is_next = is_reserved or not each.has_waiting
   end
-  local reserved_ahead = is_reserved and 0 or each.reserved
+
+  local fits_quotas = true
   if is_next and each.quotas then
     local reserved_cost, overtaken_cost = sum_reserved_costs(base, each)
     if is_reserved then
@@ -101,24 +107,33 @@ local function has_room(each)
       reserved_cost = job.overtaken and 0 or overtaken_cost
     end
     -- A job whose reservation has begun has already waited for the pace. Such jobs may ask in any order.
-    if expiry and expiry - RESERVATION_MS <= now then
-      is_next = each.quotas.has_room(1, reserved_cost + own_cost)
+    local has_reservation_begun = expiry and expiry - RESERVATION_MS <= now
+    if has_reservation_begun then
+      fits_quotas = each.quotas.has_room(1, reserved_cost + own_cost)
     else
-      is_next = each.quotas.opens_at(reserved_ahead, reserved_cost, own_cost) == now
+      fits_quotas = each.quotas.opens_at(reserved_ahead, reserved_cost, own_cost) == now
     end
   end
-  return each.has_no_rule
-    or (
-      is_next
-      and each.running + reserved_ahead < (each.concurrency or math.huge)
-      and (not each.throttle or each.throttle.left > reserved_ahead)
-    )
+
+  if each.has_no_rule then
+    return true
+  elseif not is_next or not fits_quotas then
+    return false
+  end
+  local has_free_slot = each.running + reserved_ahead < (each.concurrency or math.huge)
+  local has_rate_permit = not each.throttle or each.throttle.left > reserved_ahead
+  return has_free_slot and has_rate_permit
 end
 
 -- Find the gate that refuses the job, if any.
-local refused_by = operator and operator.is_paused and operator
-for _, each in ipairs({ declared or false, operator }) do
-  refused_by = refused_by or (each and not has_room(each) and each)
+local refused_by
+local keeps_reservation = false -- at the declared gate, while the job waits for the operator's limit
+if operator and operator.is_paused then
+  refused_by = operator
+elseif declared and not has_room(declared) then
+  refused_by = declared
+elseif operator and not has_room(operator) then
+  refused_by, keeps_reservation = operator, true
 end
 
 -- Delete the row's reason for waiting first. A deletion is allowed at maxmemory, and so is every write after the first.
@@ -145,7 +160,7 @@ for _, each in ipairs({ declared or false, operator }) do
     call('ZADD', gates_key, format_int(now + RESERVATION_MS), each.name)
     if not refused_by and each.concurrency then
       call('ZADD', each.holders, 0, id)
-    elseif refused_by == operator and refused_by and each == declared and not refused_by.is_paused then
+    elseif keeps_reservation and each == declared then
       call('ZADD', each.holders, format_int(now + RESERVATION_MS), id)
     end
     if each.throttle then
