@@ -31,13 +31,22 @@ if not string.find(task, '^[%w._-]+$') then
   return redis.error_reply('ERR a task name consists of letters, digits and . _ -')
 end
 local stored = read_key('HGET', gate_rules_key, task)
-local parts = { split_rule(stored) }
--- The three values are the new concurrency, rate and mode. Each replaces the stored part unless it is `keep`.
-for i, value in ipairs({ concurrency, rate, paused == '1' and 'paused' or paused == 'keep' and paused or '' }) do
-  parts[i] = value ~= 'keep' and value or parts[i] or ''
+local stored_concurrency, stored_rate, stored_mode = split_rule(stored)
+local new_concurrency, new_rate, new_mode = concurrency, rate, ''
+if concurrency == 'keep' then
+  new_concurrency = stored_concurrency or ''
 end
-check_rule(parts[1] .. '|' .. parts[2] .. '|')
-local rule = table.concat(parts, '|', 1, 3)
+if rate == 'keep' then
+  new_rate = stored_rate or ''
+end
+if paused == 'keep' then
+  new_mode = stored_mode or ''
+elseif paused == '1' then
+  new_mode = 'paused'
+end
+local limits = new_concurrency .. '|' .. new_rate .. '|'
+check_rule(limits)
+local rule = limits .. new_mode
 local names = {}
 for name in string.gmatch(read_key('HGET', meta_key, 'ruled_tasks') or '', '%S+') do
   names[#names + 1] = name ~= task and name or nil
