@@ -45,10 +45,11 @@ local from = parse_cursor(cursor)
 -- Fail before the first write if the server rejects the cursor.
 call('SCAN', from, 'COUNT', 1)
 local row_prefix, lanes = base_key .. 'job:', base_key .. 'g:'
--- `last` has the keys that only the final call unlinks: `meta`, and then the four job sets at indexes 2 to 5.
-local sets, last = {}, { meta_key }
-for i, name in ipairs({ 'active', 'pending', 'schedule', 'dead' }) do
-  sets[base_key .. name], last[i + 1] = true, base_key .. name
+-- Every call drains the job sets, but only the final call unlinks them, together with `meta`.
+local job_sets = { active_key, base_key .. 'pending', base_key .. 'schedule', base_key .. 'dead' }
+local is_job_set = {}
+for _, set_key in ipairs(job_sets) do
+  is_job_set[set_key] = true
 end
 
 -- Delete a set's jobs within the budget. Returns false if the budget is used up, and the caller then replies with the
@@ -66,8 +67,8 @@ local function drain_set(set_key)
   return max_count > 0
 end
 
-for i = 2, 5 do
-  if not drain_set(last[i]) then
+for _, set_key in ipairs(job_sets) do
+  if not drain_set(set_key) then
     return from
   end
 end
@@ -80,7 +81,7 @@ for _, key in ipairs(batch[2]) do
   local id = sub(key, 1, #row_prefix) == row_prefix and string.match(key, '^[^:]+$', #row_prefix + 1)
   if id then -- The job is in no set, or in a lane that the scan has not reached.
     delete_and_notify(base_key, id)
-  elseif key ~= meta_key and not sets[key] then
+  elseif key ~= meta_key and not is_job_set[key] then
     to_delete[#to_delete + 1] = key
   end
 end
@@ -90,5 +91,5 @@ end
 if batch[1] ~= '0' then
   return batch[1]
 end
-call('UNLINK', unpack(last))
+call('UNLINK', meta_key, unpack(job_sets))
 return 0
