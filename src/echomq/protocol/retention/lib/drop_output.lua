@@ -6,7 +6,8 @@
 -- deletes the output of jobs that are not active. The second pass cuts each remaining stream to an equal share of
 -- `keep`, or deletes it if a share cannot even hold an empty stream.
 --
--- `skipped` is the position across both passes. With 10 streams, 0 to 9 are the first pass and 10 to 19 the second.
+-- The caller passes a single number from call to call, so `skipped` holds both the pass and the position in that pass.
+-- With 10 streams, 0 to 9 are the first pass and 10 to 19 the second.
 --@use read_fields
 --@use try_read
 --@use delete_output
@@ -20,13 +21,14 @@ local function drop_output(base, keep, skipped)
     if skipped >= 2 * count then
       break
     end
-    local id = call('ZRANGE', written_key, skipped % count, skipped % count)[1]
+    local is_first_pass, position = skipped < count, skipped % count
+    local id = call('ZRANGE', written_key, position, position)[1]
     local is_active = read_fields(base .. 'job:' .. id, 'state').state == 'active'
     local bytes, keep_ms = read_output_size(base, id)
     local share = keep / count
     -- `room` is what a share leaves for the contents, after the fixed overhead of a stream.
     local room = share - (bytes < STREAM_BYTES and COMPACT_STREAM_BYTES or STREAM_BYTES)
-    if is_active and (skipped < count or bytes <= share) then
+    if is_active and (is_first_pass or bytes <= share) then
       skipped = skipped + 1
     elseif is_active and room > 0 and (try_read('XLEN', base .. 'job:' .. id .. ':output') or 0) > 0 then
       trim_output(base, id, room, keep_ms)
@@ -34,8 +36,11 @@ local function drop_output(base, keep, skipped)
     else
       delete_output(base, id)
       mark_output_lost(base, id)
-      -- The deletion has made the first pass one shorter, which shifts a position in the second pass.
-      dropped[#dropped + 1], skipped = id, skipped >= count and skipped - 1 or skipped
+      dropped[#dropped + 1] = id
+      -- The next stream has moved up to `position`. With one stream fewer, the second pass starts one number earlier.
+      if not is_first_pass then
+        skipped = skipped - 1
+      end
     end
     work = work + 1
   end
