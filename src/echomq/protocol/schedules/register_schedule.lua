@@ -57,7 +57,8 @@
 --@use open_unfired
 --@use read_key
 
--- The settings that a registration replaces. The first six determine the ticks.
+-- The settings that a registration replaces. The first six, up to `repeated`, determine the ticks.
+local TIMING_FIELD_COUNT = 6
 local DECLARED = {
   'every_ms',
   'phase_ms',
@@ -159,26 +160,37 @@ for _, field in ipairs(DECLARED) do
   is_updated = is_updated or given[field] ~= stored[field]
 end
 
--- Decide whether to recompute the next run. A paused schedule has the score `inf`.
+-- Decide between the stored next run and `tick`, the first tick from now on. The stored run is unusable if the schedule
+-- has none, or if the settings that determine the ticks have changed. A paused schedule has the score `inf`.
 local stored_run = score == 'inf' and math.huge or score and tonumber(score)
-local recompute = not (exists and stored_run)
-for i = 1, 6 do
-  recompute = recompute or given[DECLARED[i]] ~= stored[DECLARED[i]]
+local has_new_timing = false
+for i = 1, TIMING_FIELD_COUNT do
+  local field = DECLARED[i]
+  has_new_timing = has_new_timing or given[field] ~= stored[field]
 end
-if is_paused then
-  tick = 'inf'
-  recompute = recompute or stored_run ~= math.huge
+local has_usable_run = exists and stored_run and not has_new_timing
+
+-- Even a usable run is recomputed if it no longer fits the schedule.
+local recompute
+if not has_usable_run then
+  recompute = true
+elseif is_paused then
+  recompute = stored_run ~= math.huge
 elseif every then
-  recompute = recompute or stored_run - now > every -- The clock has gone back.
-  local from = parse_counter(given.phase_ms)
-  tick = from and first_tick(from, every, now) or now + every
+  recompute = stored_run - now > every -- The run is over one interval away, so the clock has gone back.
 else
-  -- An overdue run is kept so that it still fires. A future run has to match the caller's tick.
-  local needs_tick = recompute or stored_run > now
-  if needs_tick and not tick then
+  -- An overdue cron run is kept so that it still fires. A future run has to match the caller's tick.
+  recompute = stored_run > now and stored_run ~= tick
+end
+
+-- The script computes the tick of an interval itself. The tick of a cron schedule has to come from the caller.
+if not is_paused then
+  if every then
+    local from = parse_counter(given.phase_ms)
+    tick = from and first_tick(from, every, now) or now + every
+  elseif recompute and not tick then
     return { 'now', format_int(now) }
   end
-  recompute = recompute or (needs_tick and stored_run ~= tick)
 end
 if every and given.phase_ms == '' then
   given.phase_ms = format_int(is_paused and now + every or tick)
