@@ -24,7 +24,8 @@ claim therefore ends the job without running it.
 """
 
 import asyncio
-from collections.abc import Callable, Collection, Sequence
+from collections.abc import Awaitable, Callable, Collection, Sequence
+from functools import partial
 from typing import Final
 
 from msgspec import Struct
@@ -361,7 +362,7 @@ class QueueConsumer:
         if not self._graceful.is_set():
             await wait_for_any(executor.wait_idle(ignore_stuck=True), self._graceful.wait())
         deadline_ms = None if period_ms is None else self._clock.monotonic_ms() + period_ms
-        await self._wait_for_running_jobs(period_ms)
+        await self._wait_unless_immediate(executor.wait_for_healthy_jobs, period_ms)
 
         # 3. Interrupt the rest. When its handler obeys the stop, a job is released. The job ends instead if a
         # client has cancelled it, before or after the interruption, or if it must not start twice (`max_attempts=1`).
@@ -432,18 +433,19 @@ class QueueConsumer:
             keys, connector = self.queue.keys, self._shared.session.create_async_connector()
             LeaseKeeper(jobs, keys, connector, lease_ms=self._options.lease_ms, clock=self._clock).start()
 
-    async def _wait_for_running_jobs(self, timeout_ms: int | None) -> None:
-        """Wait until all handlers have exited or are stuck, the timeout expires, or the shutdown becomes immediate."""
+    async def _wait_unless_immediate(self, wait: Callable[[], Awaitable[None]], timeout_ms: int | None) -> None:
+        """Wait until `wait` returns, the timeout expires, or the shutdown becomes immediate."""
         if timeout_ms != 0 and not self._immediate.is_set():
-            idle = self.executor.wait_idle(ignore_stuck=True)
             timeout_s = None if timeout_ms is None else timeout_ms / 1000
-            await wait_for_any(idle, self._immediate.wait(), timeout_s=timeout_s)
+            await wait_for_any(wait(), self._immediate.wait(), timeout_s=timeout_s)
 
     async def _wait_for_interrupted_jobs(self) -> None:
         """Give the handlers `cancel_timeout` to exit, and then kill those that run in a task process."""
         executor, loop = self.executor, asyncio.get_running_loop()
         deadline_s = loop.time() + self._options.cancel_timeout_ms / 1000
-        await self._wait_for_running_jobs(self._options.cancel_timeout_ms)
+        await self._wait_unless_immediate(
+            partial(executor.wait_idle, ignore_stuck=True), self._options.cancel_timeout_ms
+        )
         # In an immediate shutdown, the call above returns at once. Handlers that could be interrupted, which are async
         # or `interruptible`, still get `cancel_timeout` to exit. Other threads do not.
         running = executor.running.keys() - executor.stuck

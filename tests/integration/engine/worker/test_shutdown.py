@@ -218,6 +218,32 @@ async def test_job_that_finishes_during_an_outage_is_acknowledged_before_the_wor
                 assert await task == ShutdownReport(completed=(job_id,))
 
 
+@pytest.mark.slow
+@pytest.mark.parametrize("shutdown_timeout", [None, 3600])
+async def test_shutdown_waits_for_a_cancelled_thread(
+    app: EchoMQ, queue: str, shutdown_timeout: int | None, caplog: pytest.LogCaptureFixture
+) -> None:
+    caplog.set_level(logging.INFO, "echomq.worker")
+    started, proceed = threading.Event(), threading.Event()
+
+    @app.task(name="export", queue=queue)
+    def export() -> None:
+        started.set()
+        proceed.wait(WAIT_TIMEOUT_S)
+
+    job = await export.aenqueue()
+    worker = Worker(app, queue, options=fast_options(shutdown_timeout=shutdown_timeout, cancel_timeout=0.05))
+    async with running_worker(worker) as task, asyncio.timeout(WAIT_TIMEOUT_S):
+        await until(started.is_set)
+        await job.acancel()
+        await until(lambda: "stays active until its function returns" in caplog.text)
+        worker.stop()
+        await asyncio.wait({task}, timeout=1)  # A worker that does not wait for the thread has exited by now.
+        proceed.set()
+        assert (await task).still_running == ()
+    assert (await job.astatus()).state == "cancelled"
+
+
 async def test_job_failing_during_shutdown_is_reported_as_failed(app: EchoMQ, queue: str) -> None:
     started, proceed = asyncio.Event(), asyncio.Event()
 

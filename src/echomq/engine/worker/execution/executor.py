@@ -262,6 +262,16 @@ class Executor:
             self._may_be_idle.clear()
             await self._may_be_idle.wait()
 
+    async def wait_for_healthy_jobs(self) -> None:
+        """Wait like `wait_idle(ignore_stuck=True)`, and also for the cancelled threads that have not timed out.
+
+        Such a thread is in `stuck`, but most sync tasks simply run to their end after a cancellation.
+        """
+        await self.wait_idle(ignore_stuck=True)
+        while any(job.asyncio_task is None and not job.has_timed_out for job in self.stuck):
+            self._may_be_idle.clear()
+            await self._may_be_idle.wait()
+
     async def kill_processes(self) -> None:
         """Kill the task processes that are still running a job, and wait until those jobs have finished."""
         tasks = {job.asyncio_task for job in self.running if job.asyncio_task is not None and job.process is not None}
