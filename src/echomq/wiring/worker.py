@@ -772,6 +772,8 @@ class Worker:
     def _limit_flush(self) -> None:
         """Give log handlers `shutdown_timeout` from now to deliver queued records, unless their deadline is earlier."""
         period_ms = 0 if self._phase is ShutdownPhase.IMMEDIATE else self._options.shutdown_timeout_ms
+        if period_ms is None and self._consumers is None:  # The jobs had no limit, but a log handler may hang for good.
+            period_ms = _DEFAULT_OPTIONS.shutdown_timeout_ms
         if period_ms is not None:
             self._flush_deadline = min(self._flush_deadline, asyncio.get_running_loop().time() + period_ms / 1000)
 

@@ -88,11 +88,18 @@ async def test_handler_can_use_the_database_and_enqueue(server: RealServer, gate
     assert [line for line in worker.out if "Has connection" in line] == ["Has connection: False"] * 2
 
 
-@pytest.mark.parametrize("flags", [(), pytest.param(("--single-process",), marks=pytest.mark.extended)])
+@pytest.mark.parametrize(
+    "flags",
+    [
+        ("--shutdown-timeout=0.1",),
+        pytest.param(("--shutdown-timeout=0.1", "--single-process"), marks=pytest.mark.extended),
+        pytest.param(("--shutdown-timeout=none",), marks=pytest.mark.extended),
+    ],
+)
 async def test_hung_handler_does_not_prevent_a_clean_exit(
     server: RealServer, gate: Path, flags: tuple[str, ...]
 ) -> None:
-    async with deploy(server, gate, "mail", "--shutdown-timeout=0.1", *flags) as (app, worker):
+    async with deploy(server, gate, "mail", *flags) as (app, worker):
         await app.task_by_name("fail").aenqueue()
         await worker.wait_for_output("Connecting")
         worker.signal(signal.SIGTERM)
