@@ -183,13 +183,13 @@ class FollowingClock(ManualClock):
         return self._now_ms
 
     def catch_up(self, due_ms: int) -> None:
-        """Advance to a job's due time if `datetime.now()` has reached it.
+        """Advance to `datetime.now()` for a job that is enqueued with a due time, but not past that time.
 
-        This clock stands still while real time passes. Without this call, a job that is enqueued with
-        `at=datetime.now(UTC)` would be in this clock's future, and a drain would not run it.
+        This clock stands still while real time passes, whereas tests compute due times from `datetime.now()`. Without
+        this call, a job with `at=datetime.now(UTC) + timedelta(days=1)` would still wait after `run_for` a day.
         """
-        if self.unix_ms() < due_ms <= self._reading.wall_ms:
-            self.move_to_ms(due_ms)
+        if self.unix_ms() < due_ms:
+            self.move_to_ms(min(due_ms, self._reading.wall_ms))
 
 
 @contextlib.contextmanager

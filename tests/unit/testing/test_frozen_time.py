@@ -5,7 +5,7 @@ import subprocess
 import sys
 import time
 from collections.abc import Callable, Iterator
-from contextlib import AbstractContextManager, ExitStack
+from contextlib import AbstractContextManager, ExitStack, nullcontext
 from datetime import UTC, date, datetime, timedelta
 from pathlib import Path
 from types import ModuleType
@@ -109,6 +109,17 @@ class TestClock:
         remind.options(at=datetime.now(UTC)).enqueue()
         remind.options(at=datetime.now(UTC) + HOUR).enqueue()
         assert len(test.drain().for_task(remind)) == 1
+
+    @pytest.mark.parametrize("is_bulk", [False, True])
+    @pytest.mark.parametrize("name", [*FREEZERS, "no freeze"])
+    def test_job_for_tomorrow_runs_within_a_day_of_run_for(self, test: MemoryApp, name: str, is_bulk: bool) -> None:
+        with FREEZERS[name](PAST) if name in FREEZERS else nullcontext():
+            test.drain()
+            time.sleep(0.005)  # A ticking `datetime.now()` is now ahead of the server's clock.
+            tomorrow = remind.options(at=datetime.now(UTC) + DAY)
+            tomorrow.enqueue_many([()]) if is_bulk else tomorrow.enqueue()
+            assert not test.run_for(23 * HOUR)
+            assert len(test.run_for(HOUR).for_task(remind)) == 1
 
     def test_job_for_tomorrow_waits_for_a_day(self, test: MemoryApp, freeze: Freeze, start: datetime) -> None:
         with freeze(start) as frozen:

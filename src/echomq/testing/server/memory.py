@@ -57,10 +57,8 @@ class MemoryServer:
         """Execute a transition and return its undecoded reply. Error replies are returned, not raised."""
         script = load_script(call.transition, standalone=True)
         with LOCK:
-            # The test's clock stands still while real time passes, so a job with `at=datetime.now(UTC)` would not be
-            # due. Move the clock up to such a time.
             if call.transition.name == "schedule" and isinstance(self.clock, FollowingClock):
-                arguments = dict(zip(call.transition.args, encode_args(call.args), strict=False))
+                arguments, _ = call.transition.name_args(encode_args(call.args))
                 if arguments["mode"] == b"at":
                     self.clock.catch_up(int(arguments["value"]))
             self._store.now_ms = self.clock.unix_ms()
