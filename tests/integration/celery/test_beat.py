@@ -101,6 +101,12 @@ def test_crontab_needs_both_days_to_match(fleet: Fleet) -> None:
     assert ((START + (counts.index(1) + 1) * DAY).day, counts[-1]) == (13, 1)  # April 13 is a Monday.
 
 
+def test_crontab_accepts_a_step_that_native_schedules_refuse(fleet: Fleet) -> None:
+    fleet.schedule(hourly=crontab(minute="*/120"))
+    leader = fleet.start()
+    assert [len(fleet.advance(60 * MINUTE, leader)) for _ in range(3)] == [1, 2, 3]
+
+
 def test_solar_schedule(fleet: Fleet) -> None:
     fleet.schedule(sunrise=solar("sunrise", 0, 0))
     leader = fleet.start()
