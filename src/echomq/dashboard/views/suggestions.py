@@ -56,9 +56,9 @@ async def _suggestions(request: Request) -> Response:
     if colon:
         found = dict.fromkeys(await _complete(request, kind, typed, queues, _MAX_NAMES), "")
     else:
-        for kind in ("task", "queue", "lane"):
-            terms = await _complete(request, kind, word, queues, _MAX_NAMES_OF_EACH_KIND)
-            found |= dict.fromkeys(terms, kind.capitalize())
+        for guess in ("task", "queue", "lane"):
+            terms = await _complete(request, guess, word, queues, _MAX_NAMES_OF_EACH_KIND)
+            found |= dict.fromkeys(terms, guess.capitalize())
         found |= {f"{name}:": hint for name, hint in _CONDITIONS.items() if name.startswith(word)}
     return JSONResponse([{"text": term, "hint": hint} for term, hint in found.items()])
 
