@@ -31,6 +31,9 @@ def check_monkey_patches(*, only_threads: bool = False) -> None:
     Green threads block each other and the event loop. A socket of gevent fails in every thread but the one that has
     created it. With gevent's `os` or `signal`, the fork server never learns that a fork has exited, and eventlet's
     `select` lacks the `poll` that the fork server needs. Other patches, such as those of `time`, are harmless.
+
+    With `only_threads`, only patched threads are rejected. That is for a worker whose jobs use neither threads nor
+    forks, which declares so with `allow_partial_patches`.
     """
     patches: dict[str, bool] = {}
     if (gevent := sys.modules.get("gevent.monkey")) is not None:

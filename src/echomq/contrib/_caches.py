@@ -66,6 +66,7 @@ def _is_same_database(location: str, backend: str, options: Mapping[str, Any], e
     pool_options = options if _is_builtin_redis(backend) else options.get("CONNECTION_POOL_KWARGS", {})
     number = url.path.strip("/")
     values = {**pool_options, **({"db": number} if number.isdecimal() else {}), **dict(parse_qsl(url.query))}
+    # `endpoint.template` has the settings that all of echomq's connections share, whichever host they go to.
     if int(values.get("db") or 0) != endpoint.template.database:
         return False
     if url.scheme == "unix":

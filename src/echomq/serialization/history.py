@@ -122,8 +122,15 @@ def encode_journal(
     """Encode as many of a job's latest records as fit in `max_bytes`, without their large values.
 
     An operator can run a completed job again from one of its steps, which needs the earlier results. Such a rerun has
-    to know what was left out here. A missing record leaves a gap in the records' numbers, and a missing value is empty.
-    If the job has saved a checkpoint, only that fact is recorded.
+    to know what was left out here. A job's steps are numbered from 1 (`Record.number`), so a missing record leaves a
+    gap in the numbers. A missing value is empty.
+
+    Args:
+        records: The job's steps and signals.
+        max_bytes: The size limit after compression. The oldest records are dropped until the rest fit.
+        has_values: Whether the history may keep the job's result. If not, the values of steps and signals are left out
+            too, because a job often returns one of them.
+        has_checkpoint: Whether the job has saved a checkpoint. Only that fact is recorded, in a record without a value.
     """
 
     def shorten(record: Record) -> Record:
@@ -131,6 +138,9 @@ def encode_journal(
         # placeholder instead.
         if record.kind is RecordKind.CURSOR and record.value:
             return msgspec.structs.replace(record, value=b"null")
+        # A `RECEIVED` record is a finished wait for a signal. Its value is only the name of the `SIGNAL` record that
+        # has the signal's data, so it is kept even without `has_values`. The kinds that are not `is_listed` are details
+        # of another record, such as the keys of a loop's finished items, and their values are never kept.
         is_kept = len(record.value) <= _MAX_STEP_VALUE_BYTES and (has_values or record.kind is RecordKind.RECEIVED)
         return record if is_kept and record.kind.is_listed else msgspec.structs.replace(record, value=b"")
 

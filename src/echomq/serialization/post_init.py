@@ -8,6 +8,9 @@ Neither msgspec nor pydantic reveals the fields before that method runs. The fun
 decoded value with the stored data, and convert again whatever differs. In this module, `stored` is that data, decoded
 without an annotation. A *record* is a dataclass, an attrs class, a struct or a model.
 
+`stored` mostly consists of dicts, lists and scalars. The exception is a value that was saved with a *type tag*, the
+marker with which echomq records a value's class (see `tags.py`). Such a value is already an instance of its class.
+
 `values.py` calls `restore_fields` for what msgspec has decoded, and `restore_model_fields` for a pydantic model.
 """
 
@@ -61,7 +64,8 @@ def _is_unchanged(value: Any, stored: Any) -> bool:
         if isinstance(value, set | frozenset) and isinstance(stored, list) and value == set(stored):
             return True
         return _encode(value) == _encode(stored)
-    except Exception as error:  # A registered type, for example, has no plain form.
+    except Exception as error:
+        # Some values cannot be compared. For example, `_encode` rejects the classes added with `app.register_type`.
         reraise_if_from_signal_handler(error)
         return False
 
@@ -103,16 +107,20 @@ def restore_fields(value: Any, stored: Any, root: info.Type, convert: Convert) -
     """Return `value`, which was just decoded from `stored` as the type `root`, or a copy with the stored fields.
 
     The copy is built from the inside out, so that each record is converted once more, however deeply it is nested.
+    For an `Order` with a list of `Item` records, each `Item` is built first, and is given its stored fields. The
+    `Order` is then built from a dict that contains those finished items.
     """
     if _is_unchanged(value, stored):
         return value
     records: list[tuple[object, dict[str, object]]] = []
 
     def read(data: Any, part: info.Type) -> Any:
+        """Convert the items or fields of `data` recursively, and then convert `data` itself to the type `part`."""
         part = _select_member(part, data)
         children = _read_children(data, part, read)
         result = convert(copy_containers(children), to_hint(part))
-        if isinstance(part, _RECORD_TYPES) and result is not data:  # A type tag may have made it an instance already.
+        # If `data` was already an instance, `convert` has returned it as is, without running `__post_init__`.
+        if isinstance(part, _RECORD_TYPES) and result is not data:
             records.append((result, {field.name: children[key] for key, field in _stored_fields(part, children)}))
             _assign_fields(*records[-1])
         return result
@@ -136,7 +144,8 @@ def _select_member(part: info.Type, stored: object) -> info.Type:
 def _has_form_of(part: info.Type, stored: Any) -> bool:
     """Return whether stored data belongs to this member of a union.
 
-    msgspec allows at most one map type and one array type in a union. Only structs can repeat, and they have tags.
+    msgspec allows at most one map type and one array type in a union. Only structs can repeat, and msgspec tells
+    them apart by their `tag` option, which is unrelated to echomq's type tags.
     """
     if not isinstance(part, info.StructType):
         return isinstance(part, _MAP_TYPES if isinstance(stored, dict) else _ARRAY_TYPES) and _is_container(stored)

@@ -25,7 +25,8 @@ class NewProcess(NamedTuple):
 
     Attributes:
         child: The process and its channels.
-        fork_sockets: `ProcessFiles.fork_client` and `ProcessFiles.fork_server`, as far as the process needs them.
+        fork_sockets: Empty without `--preload`. Otherwise, the socket on which the process asks the fork server for
+            forks. The process that will leave the fork server behind also gets the server's end, as a second socket.
         expected_code: For a joining process, the module files that the running processes have imported.
     """
 

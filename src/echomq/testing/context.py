@@ -49,11 +49,11 @@ class FakeJob:
         job_id: The job id.
         task_name: The value of `Context.task`.
         queue: The queue name.
-        lane: The lane name.
+        lane: The name of the job's lane (a sub-queue, such as one for each tenant), or None.
         attempt: The attempt number.
         is_last_attempt: The value of `Context.is_last_attempt`.
         enqueued_at: The value of `Context.enqueued_at`. Defaults to now.
-        state: The value of `Context.state`.
+        state: The dictionary in which hooks and the task share objects, as `Context.state`.
         payload: The undecoded payload, for testing `Worker.raw` handlers.
         headers: The job's headers.
         timeout: The time limit in seconds. It is reported to the task but not enforced.
@@ -99,6 +99,7 @@ class FakeJob:
     sleeps: list[str] = field(default_factory=list)
     workflows: list[Workflow[Any]] = field(default_factory=list)
     recorded_retry: tuple[BaseException, int] | None = None
+    # For a real job, `tick` identifies the run of a schedule that has enqueued the job. A fake job has no schedule.
     tick: str | None = field(default=None, init=False, repr=False)
     started_at: float | None = field(
         default_factory=lambda: SYSTEM_CLOCK.monotonic(),  # noqa: PLW0108 - the source can be replaced

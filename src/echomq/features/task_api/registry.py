@@ -31,8 +31,9 @@ class MutableTaskRegistry(TaskRegistry[Task[..., Any]]):
     Attributes:
         on_replace: Called when a task is redefined, with the old task's declaration, the old task and the new task. The
             application uses it to update the task's schedules.
-        possibly_unused: The names of tasks that an integration has registered in case a caller selects them. Workers
-            start no task processes for them in advance.
+        possibly_unused: The names of tasks that may never get a job, so workers start no task processes for them in
+            advance. For example, a Django task is also registered for the backends that it was not declared for, in
+            case a caller selects one with `using(backend=...)`.
     """
 
     __slots__ = ("_modules", "_queues", "_references", "on_replace", "possibly_unused")
@@ -133,8 +134,10 @@ class MutableTaskRegistry(TaskRegistry[Task[..., Any]]):
             if theirs is None or (theirs.name or other.name) != (limit.name or task.name):
                 continue
             shared = f"its limit has the same name as that of {other.name}"
+            # Compare the quotas first. A `Limit` must have both `cost` and `cost_quota` or neither, so `replace` would
+            # raise an unrelated error if only one of the two limits had a cost.
             if (
-                theirs.quotas != limit.quotas  # First, because `replace` rejects a `cost` without a `cost_quota`.
+                theirs.quotas != limit.quotas
                 or replace(theirs, key=limit.key, cost=limit.cost, name=limit.name) != limit
             ):
                 raise InvalidTaskError(task.name, f"{shared}, so the two may only differ in `key` and `cost`")

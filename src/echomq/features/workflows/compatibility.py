@@ -4,6 +4,9 @@ This runs while a workflow is built. For example, a chain that passes a `str` re
 before anything is enqueued. Results are serialized on the way, so types with the same stored form fit each other: a
 list fits a tuple, and a dict fits a dataclass.
 
+A result is also rejected if the parameter is too vague to decode it. For example, a dataclass that is passed to an
+`Any` parameter would arrive as a dict, because only an annotation says which class to build.
+
 Only a definite mismatch is reported. An annotation that is missing or not understood here is accepted, and the worker
 validates the value itself.
 """
@@ -51,14 +54,18 @@ def _members(hint: Any) -> list[Any]:
 def _class_of(hint: Any) -> type | None:
     cls = typing.get_origin(hint) or hint
     if isinstance(cls, type):
-        # A test that freezes time replaces `date` and `datetime`. `alias_frozen_date_classes` points the replacements
-        # at the real classes.
+        # A test that freezes time replaces `date` and `datetime` with subclasses. `alias_frozen_date_classes` stores
+        # the real class in the `__supertype__` of each subclass, so that msgspec treats the subclass as a `NewType`.
         cls = getattr(cls, "__supertype__", cls)
     return cls if isinstance(cls, type) and cls not in (Any, object) and not is_undefined(cls) else None
 
 
 def _find_unrestorable(result: Any, parameter: Any, registry: TypeRegistry) -> Iterator[type]:
-    """Yield the classes in `result` that can only be decoded with an annotation, which the parameter lacks for them."""
+    """Yield the classes in `result` that can only be decoded with an annotation, which the parameter lacks for them.
+
+    For example, if `result` is `list[Order]` and `Order` is a dataclass, this yields `Order` for a parameter of type
+    `Any`, `list` or `list[Any]`, and nothing for `list[Order]`.
+    """
     targets = _members(parameter)
     is_untyped = Any in targets or object in targets
     for source in _members(result):
@@ -74,6 +81,7 @@ def _find_unrestorable(result: Any, parameter: Any, registry: TypeRegistry) -> I
             continue
         items = _item_types(source)
         expected = [] if is_untyped else _item_types(containers[0])
+        # Compare the item types by position. `cycle` repeats the `X` of a `list[X]` for each item of a `tuple[A, B]`.
         for item, target in zip(items, cycle(expected or [Any])):
             yield from _find_unrestorable(item, target, registry)
 

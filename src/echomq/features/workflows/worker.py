@@ -31,7 +31,7 @@ from echomq.protocol.clock.calls import ClockState
 _BUSY_INTERVAL_MS: Final = 1_000
 _BACKLOG_DELAY_S: Final = 0.05
 """While the queue has a backlog, an advance is delayed this long, so that one call handles several outcomes.
-The delay is skipped if the worker keeps a slot free for a following node. See `wait_for_successors`.
+`wait_for_successors` ends the delay early.
 """
 _ACTIVITY_WINDOW_S: Final = 60
 """For this long after it has advanced a workflow, a worker checks for more periodically."""
@@ -39,7 +39,14 @@ _MAY_WAIT: Final = (DeferAction, RetryAction)
 
 
 class WorkflowServices(Feature):
-    """Advances and sweeps the workflows of one queue."""
+    """Advances and sweeps the workflows of one queue.
+
+    An advance is *due* after any acknowledgement, and then runs at the next periodic check. An advance is also *urgent*
+    if the job was a node or has begun to wait for a workflow, and then runs without waiting for that check.
+
+    The queue is *quiet* unless an advance or a sweep has found work in the last minute. While the queue is quiet, the
+    periodic checks only run an advance that is due, so a queue without workflows is not polled.
+    """
 
     def __init__(
         self,
@@ -55,6 +62,7 @@ class WorkflowServices(Feature):
         self._workflows = workflows
         self._fetch = fetch
         self._timer: asyncio.TimerHandle | None = None
+        # `fetch.ack_batches` counts the batches of acknowledgements. This is its value when the last advance began.
         self._advanced_ack_batches: int | None = None
         self._is_urgent = False
         self._is_advancing = False
@@ -64,6 +72,9 @@ class WorkflowServices(Feature):
             return SYSTEM_CLOCK.monotonic() > self._active_until
 
         interval_ms = min(_BUSY_INTERVAL_MS, poll_interval_ms)
+        # Workers that have the same queues elect a leader, which runs both services in every interval. The other
+        # workers skip runs if they have several queues: `gap_ms()` is their minimum time between two runs for this
+        # queue. An advance that is due is never skipped.
         gap_ms = partial(leadership.gap_ms, interval_ms)
         self._advance_service = PeriodicService(
             context,
@@ -81,7 +92,7 @@ class WorkflowServices(Feature):
 
     @property
     def is_busy(self) -> bool:
-        """Whether an advance that may enqueue jobs is due or in progress."""
+        """Whether an advance that may enqueue jobs is due or in progress, which keeps `--burst` from exiting."""
         return self._is_due or self._is_advancing
 
     @property
@@ -90,7 +101,11 @@ class WorkflowServices(Feature):
         return self._is_urgent or self._fetch.ack_batches != self._advanced_ack_batches
 
     def sweep(self, in_use: Collection[str]) -> None:
-        """Advance and sweep if the periodic report of the features in use says that the queue has workflows."""
+        """Trigger both services if the queue has workflows, even while it is quiet.
+
+        The worker's maintenance calls this `Feature` hook periodically. `in_use` names the features that have
+        data in this queue. The sweep of workflows itself is `_sweep`.
+        """
         if "workflows" in in_use:
             self._advance_and_sweep()
 
@@ -111,7 +126,11 @@ class WorkflowServices(Feature):
             self._advance_soon()
 
     async def wait_for_successors(self) -> None:
-        """Start any delayed advance now, and wait until it has finished."""
+        """Start any delayed advance now, and wait until it has finished.
+
+        After a node ends, the worker may keep the node's slot free for the nodes that follow. The worker then calls
+        this method, and only fills the slot afterwards. Delaying the advance would leave that slot idle.
+        """
         if self._is_urgent:
             self._advance_service.trigger()
         await self._advance_service.wait_for_batches()

@@ -7,7 +7,7 @@
 --   id       job id
 --   state    `pending`, `scheduled` or `dead`: the state that the job must be in
 --   copy_id  a new job id, or empty to only check the job
---   target   the wire name of the queue that receives the copy
+--   target   the queue that receives the copy, named as in its keys: with its namespace and shard
 -- Reply:
 --   `[moved_to, [field, value, ...], output]`: the copy, which is that of the first call if a move has already begun
 --   `["movable", [key id, ...]]`: a check has found no obstacle, and these keys encrypt the job's values
@@ -103,8 +103,9 @@ local function describe_movable(copy)
   return { 'movable', key_ids }
 end
 
+-- is_locked takes a callback that says whether the job has a lease. A pending, scheduled or dead job never has one.
 local function is_leased()
-  return false -- The job is pending, scheduled or dead.
+  return false
 end
 
 local job, copied = read_job()
@@ -113,8 +114,9 @@ if not job.attempts then
 elseif is_moving_job(job) then
   return export_job(job, copied)
 end
-check_sets(base)
+check_sets(base) -- Defined with place_job. Checks the types of the keys that place_job writes.
 read_key('ZCARD', base .. 'moves') -- type check
+-- `group` is the name of the job's lane (a sub-queue), if it has one.
 local lane = job.group and load_lane(base, job.group)
 local due = call('ZSCORE', state == 'pending' and lane and lane.key or base .. SETS[state], id)
 if not due then
@@ -133,8 +135,12 @@ if copy_id == '' then
   return describe_movable(export_job(job, copied))
 end
 
--- HSET first: a server that is too full to accept the copy must not stop the job.
--- If an operator's rule for the task has blocked the job (wait_gate), the copy is due at once and is checked again.
+-- A job with the field `gate`, which is for the limit in its task's code, was refused above. The job may still wait at
+-- the gate of a limit that an operator has set on the task. In that case, the copy gets the score 0 and is due at once,
+-- so that the limits of the target queue decide whether it may run.
+--
+-- The first write has to be this HSET. At maxmemory, the server refuses a script's first write if it needs memory, but
+-- allows every write after the first. A full server, which could not store the copy, thus leaves the job untouched.
 call(
   'HSET',
   job_key,
@@ -148,9 +154,9 @@ if job.last_error then
 end
 call('ZADD', base .. 'moves', 0, id)
 unlist_job(base, id, job.group)
-release_key_and_gates(base, id, job)
+release_key_and_gates(base, id, job) -- Only leaves the operator's gate, since a job with a unique key was refused.
 if wait_gate(job) then
-  set_wait(job_key)
+  set_wait(job_key) -- Without a reason, this clears the field `wait`.
 end
 place_job(base, { id = id, key = job_key, state = 'dead' })
 flush_lanes(base)

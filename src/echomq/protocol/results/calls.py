@@ -46,6 +46,7 @@ def get_result(keys: QueueKeys, job_id: JobId) -> Call[Finished | Failed | Waiti
     return Call(GET_RESULT, (keys.job(job_id), keys.job_result(job_id)), (), partial(_decode_result, job_id), job_id)
 
 
+# The effect "renewal" means that the call only keeps a registration alive, so it never waits for replicas or the disk.
 WATCH_MANY = Transition(
     name="watch_many", keys=("base",), args=("listener",), more_args=("id",), idempotent=True, effect="renewal"
 )
@@ -148,7 +149,7 @@ def read_history(
     Args:
         keys: The queue's keys.
         limit: Stop once the batches contain this many jobs.
-        before: The `before` value of the previous call.
+        before: To read the next page, pass `HistoryBatches.before` from the previous reply.
         job_ids: Up to 1,000 jobs. If any are given, only the batches that contain one of them are read.
     """
     args: tuple[Arg, ...] = (check_limit(limit), b"" if before is None else check_number("before", before, minimum=1))

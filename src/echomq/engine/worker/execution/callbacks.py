@@ -50,9 +50,12 @@ class TaskCallbacks:
     @cached_property
     def _in_parameters(self) -> bool:
         signature, limit = self._definition.schema.signature, self._definition.limit
-        # The worker also reads the attributes that a limit names, and the text of each secret.
+        # A task's limit can depend on an attribute of an argument, as in `key="order.id"` or `cost="order.size"`.
+        # The worker reads that attribute, which may be a property. A path such as `("order", "id")` starts with the
+        # parameter's name, and the rest are attributes.
         paths = () if limit is None else (*limit.paths, (limit.cost or "").split("."))
         names = (*_CODEC_METHODS, *(name for path in paths for name in path[1:]))
+        # The worker also reads the text of each argument that is marked `Secret`.
         if signature.secret_names:
             names += (*_TEXT_METHODS, "get_secret_value")
         return any(_hint_has_callbacks(each.hint, self._types, names) for each in signature.parameters)
@@ -78,7 +81,9 @@ class TaskCallbacks:
         )
 
     def _split_result(self, value: Any) -> Iterable[object] | None:
+        """Return the values of an object's fields, or None if encoding the object may itself run a callback."""
         cls = type(value)
+        # Only enums and classes with declared fields, such as dataclasses, have a structure that can be inspected.
         if not has_structure(cls) or _class_has_callbacks(cls, self._types, _CODEC_METHODS):
             return None
         return value if isinstance(value, tuple) else [getattr(value, name, None) for name in field_names(value) or ()]
@@ -93,6 +98,7 @@ def _split_error(error: Any) -> Iterable[object] | None:
     """Return the values that formatting an exception also formats, or None if the exception has a callback itself."""
     cls: type = type(error)
     if cls is ExceptionInfo:  # This describes an exception that was raised in a task process.
+        # `classes` is the exception's MRO as pairs of module and name, so the first pair names its own class.
         original = find_loaded_class(*error.classes[0])
         return None if original and _defines(original, _TEXT_METHODS) else (error.cause, *error.members)
     if _defines(cls, _TEXT_METHODS) or not issubclass(cls, BaseException):
