@@ -34,6 +34,7 @@ _MAX_STEP_VALUE_BYTES: Final = 1024
 _MAX_FAILURES: Final = 25
 _MAX_ERROR_BYTES: Final = 12 * 1024  # One error always fits the limit, even if it does not compress.
 _MAX_UNCOMPRESSED_BYTES: Final = 1024 * 1024
+_CHECKPOINT_MARKER: Final = Record(name="", number=0, kind=RecordKind.CHECKPOINT, saved_at_ms=0, due_ms=0, value=b"")
 
 
 class StoredAttempt(NamedTuple):
@@ -139,14 +140,16 @@ def encode_journal(
         if record.kind is RecordKind.CURSOR and record.value:
             return msgspec.structs.replace(record, value=b"null")
         # A `RECEIVED` record is a finished wait for a signal. Its value is only the name of the `SIGNAL` record that
-        # has the signal's data, so it is kept even without `has_values`. The kinds that are not `is_listed` are details
-        # of another record, such as the keys of a loop's finished items, and their values are never kept.
-        is_kept = len(record.value) <= _MAX_STEP_VALUE_BYTES and (has_values or record.kind is RecordKind.RECEIVED)
-        return record if is_kept and record.kind.is_listed else msgspec.structs.replace(record, value=b"")
+        # has the signal's data, so it is kept even without `has_values`.
+        may_keep_value = has_values or record.kind is RecordKind.RECEIVED
+        # The kinds that are not `is_listed` are details of another record, such as the keys of a loop's finished items.
+        if may_keep_value and len(record.value) <= _MAX_STEP_VALUE_BYTES and record.kind.is_listed:
+            return record
+        return msgspec.structs.replace(record, value=b"")
 
     kept = [*map(shorten, sorted(records, key=lambda record: record.saved_at_ms)[-MAX_SHOWN_STEPS:])]
     if has_checkpoint:
-        kept.append(Record("", 0, RecordKind.CHECKPOINT, 0, 0, b""))
+        kept.append(_CHECKPOINT_MARKER)
     while len(encoded := zlib.compress(_encode(kept), 1)) > max_bytes:
         del kept[: 1 + len(kept) // 4]
     return encoded

@@ -112,7 +112,7 @@ def restore_fields(value: Any, stored: Any, root: info.Type, convert: Convert) -
     """
     if _is_unchanged(value, stored):
         return value
-    records: list[tuple[object, dict[str, object]]] = []
+    records: list[tuple[object, dict[str, object]]] = []  # Each new record, and the fields that the caller sent.
 
     def read(data: Any, part: info.Type) -> Any:
         """Convert the items or fields of `data` recursively, and then convert `data` itself to the type `part`."""
@@ -121,8 +121,9 @@ def restore_fields(value: Any, stored: Any, root: info.Type, convert: Convert) -
         result = convert(copy_containers(children), to_hint(part))
         # If `data` was already an instance, `convert` has returned it as is, without running `__post_init__`.
         if isinstance(part, _RECORD_TYPES) and result is not data:
-            records.append((result, {field.name: children[key] for key, field in _stored_fields(part, children)}))
-            _assign_fields(*records[-1])
+            sent = {field.name: children[key] for key, field in _stored_fields(part, children)}
+            _assign_fields(result, sent)
+            records.append((result, sent))
         return result
 
     result = read(stored, root)
@@ -148,7 +149,9 @@ def _has_form_of(part: info.Type, stored: Any) -> bool:
     them apart by their `tag` option, which is unrelated to echomq's type tags.
     """
     if not isinstance(part, info.StructType):
-        return isinstance(part, _MAP_TYPES if isinstance(stored, dict) else _ARRAY_TYPES) and _is_container(stored)
+        if isinstance(stored, dict):
+            return isinstance(part, _MAP_TYPES)
+        return isinstance(stored, _COLLECTIONS) and isinstance(part, _ARRAY_TYPES)
     if part.array_like:
         return isinstance(stored, list | tuple) and (part.tag is None or stored[0] == part.tag)
     return isinstance(stored, dict) and (part.tag is None or stored.get(part.tag_field) == part.tag)
@@ -232,8 +235,10 @@ def _restore_nested(value: Any, stored: Any, model_class: Any) -> None:
     if is_pydantic_model(cls) or is_dataclass(cls):
         model_class = cls if is_pydantic_model(cls) else model_class
         stored = {"root": stored} if getattr(cls, "__pydantic_root_model__", False) else stored
+        if not isinstance(stored, dict):
+            return
         may_have_changed = has_post_init(cls)
-        for name, (alias, _) in _fields_without_validator(cls).items() if isinstance(stored, dict) else ():
+        for name, (alias, _) in _fields_without_validator(cls).items():
             if (item := stored.get(alias, stored.get(name, msgspec.UNSET))) is msgspec.UNSET:
                 continue
             if may_have_changed and not _is_unchanged(getattr(value, name), item):

@@ -85,11 +85,15 @@ class _Snapshot:
 
     @property
     def problems(self) -> list[str]:
-        # Each pair is a finding and the queues that have it. Notes are left out, except those about jobs that workers
-        # defer, for example because the task is unknown. Only those findings have a `reason`.
-        shown = [pair for pair in group_findings(self.findings).items() if pair[0].is_problem or pair[0].reason]
-        grouped = sorted(shown, key=lambda pair: not pair[0].is_problem)[:_MAX_PROBLEMS]
-        return [f"{ellipsize(', '.join(queues), 40)}: {finding.message} {finding.hint}" for finding, queues in grouped]
+        queues_by_finding = group_findings(self.findings)
+        problems = [finding for finding in queues_by_finding if finding.is_problem]
+        # Notes are left out, except those about jobs that workers defer, for example because the task is unknown. Only
+        # those notes have a `reason`.
+        notes = [finding for finding in queues_by_finding if not finding.is_problem and finding.reason]
+        return [
+            f"{ellipsize(', '.join(queues_by_finding[finding]), 40)}: {finding.message} {finding.hint}"
+            for finding in [*problems, *notes][:_MAX_PROBLEMS]
+        ]
 
     @property
     def title(self) -> str:
@@ -140,7 +144,9 @@ def _watch(app: EchoMQ, queues: Sequence[str], snapshot: _Snapshot, interval_s: 
             except EchoMQError as error:
                 errors, busy_s = [f"not up to date: {error}"], 0.0
             else:
-                errors, busy_s = snapshot.errors, 0.0 if snapshot.errors else SYSTEM_CLOCK.monotonic() - started_s
+                errors = snapshot.errors
+                # A read with errors may have waited for a timeout, which says nothing about the load on the server.
+                busy_s = 0.0 if errors else SYSTEM_CLOCK.monotonic() - started_s
 
 
 def _read(app: EchoMQ, queues: Sequence[str]) -> _Snapshot:

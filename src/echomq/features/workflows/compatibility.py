@@ -75,15 +75,27 @@ def _find_unrestorable(result: Any, parameter: Any, registry: TypeRegistry) -> I
             if is_untyped and not registry.can_restore(cls):
                 yield cls
             continue
-        is_alike = _is_mapping if _is_mapping(cls) else _is_array
-        containers = [target for target in targets if is_alike(_class_of(target) or object)]
-        if not is_untyped and (len(containers) != 1 or not _is_standard(containers[0])):
+        if is_untyped:
+            expected = [Any]
+        elif (container := _find_receiving_container(cls, targets)) is not None:
+            expected = _item_types(container) or [Any]
+        else:
             continue
-        items = _item_types(source)
-        expected = [] if is_untyped else _item_types(containers[0])
         # Compare the item types by position. `cycle` repeats the `X` of a `list[X]` for each item of a `tuple[A, B]`.
-        for item, target in zip(items, cycle(expected or [Any])):
+        for item, target in zip(_item_types(source), cycle(expected)):
             yield from _find_unrestorable(item, target, registry)
+
+
+def _find_receiving_container(cls: type, targets: list[Any]) -> Any:
+    """Return the one type in `targets` that would receive a mapping or an array of the class `cls`.
+
+    Return None if there is no such type, if there are several, or if its type arguments do not describe its items.
+    """
+    is_same_kind = _is_mapping if _is_mapping(cls) else _is_array
+    containers = [target for target in targets if is_same_kind(_class_of(target) or object)]
+    if len(containers) == 1 and _is_standard(containers[0]):
+        return containers[0]
+    return None
 
 
 def _is_standard(container: Any) -> bool:

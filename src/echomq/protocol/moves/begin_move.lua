@@ -62,9 +62,11 @@ end
 local function read_job()
   local row, job, copied = read_key('HGETALL', job_key), {}, {}
   for i = 1, #row, 2 do
-    job[row[i]] = row[i + 1]
-    if not NOT_COPIED[row[i]] then
-      copied[#copied + 1], copied[#copied + 2] = row[i] == 'moved_error' and 'last_error' or row[i], row[i + 1]
+    local field, value = row[i], row[i + 1]
+    job[field] = value
+    if not NOT_COPIED[field] then
+      copied[#copied + 1] = field == 'moved_error' and 'last_error' or field
+      copied[#copied + 1] = value
     end
   end
   return job, copied
@@ -118,7 +120,11 @@ check_sets(base) -- Defined with place_job. Checks the types of the keys that pl
 read_key('ZCARD', base .. 'moves') -- type check
 -- `group` is the name of the job's lane (a sub-queue), if it has one.
 local lane = job.group and load_lane(base, job.group)
-local due = call('ZSCORE', state == 'pending' and lane and lane.key or base .. SETS[state], id)
+local set_key = base .. SETS[state]
+if state == 'pending' and lane then -- Each lane has its own set of pending jobs.
+  set_key = lane.key
+end
+local due = call('ZSCORE', set_key, id)
 if not due then
   return 'left_state'
 elseif is_locked(job_key, job.lock, is_leased) then

@@ -109,11 +109,17 @@ def _split_error(error: Any) -> Iterable[object] | None:
 def _contains_callbacks(value: object, split: Callable[[Any], Iterable[object] | None]) -> bool:
     """Search nested data. `split` returns the parts of an object that is not built in, or None if it has a callback."""
     pending: list[Any] = [value]
+    parts: Iterable[object] | None
     for _ in range(_MAX_PARTS):
         cls = type(part := pending.pop())
         try:
             if cls in BUILT_IN_CLASSES:
-                parts = (*part, *part.values()) if cls is dict else part if cls in _COLLECTIONS else ()
+                if cls is dict:
+                    parts = (*part, *part.values())
+                elif cls in _COLLECTIONS:
+                    parts = part
+                else:
+                    parts = ()
             elif (parts := split(part)) is None:
                 return True
             if not SCALAR_TYPES.issuperset(map(type, parts)):
