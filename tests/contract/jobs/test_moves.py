@@ -190,6 +190,12 @@ def test_check_changes_nothing(case: Case) -> None:
     case.assert_no_change(begin_move(case.keys, J1, StoredState.DEAD), Movable())
 
 
+def test_check_names_the_key_that_encrypts_the_last_error(case: Case) -> None:
+    error = b'ValueError: {"$echomq":"encrypted","value":"0123abcd:AAAA"}'
+    case.given(case.seed().dead(J1).fields(case.keys.job(J1), last_error=error))
+    case.assert_no_change(begin_move(case.keys, J1, StoredState.DEAD), Movable(frozenset({"0123abcd"})))
+
+
 def test_actions_leave_a_job_that_has_changed_its_state(case: Case) -> None:
     seed = case.seed().active(J1, 1, expires=1).fields(case.keys.job_result(J2), result=b"r")
     case.given(seed.copy().pending(J3).dead(PARENT))

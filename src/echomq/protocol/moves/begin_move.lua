@@ -88,10 +88,11 @@ end
 
 -- Build the reply of a check, with the ids of the keys that encrypt the job's values. The caller has to encrypt those
 -- values again for the copy's id, so it must not begin a move without the keys. The caller checks the payload itself.
-local function describe_movable(copy)
+-- `last_error` is passed separately, because the copy only has the job's error once the move has begun.
+local function describe_movable(copy, last_error)
   local _, fields, output = unpack(copy)
   local key_ids, seen = {}, {}
-  for _, values in ipairs({ fields, output }) do
+  for _, values in ipairs({ fields, output, { last_error } }) do
     for i, value in ipairs(values) do
       if values[i - 1] ~= 'payload' then
         for key_id in string.gmatch(value, '{"%$echomq":"encrypted","value":"(%x%x%x%x%x%x%x%x):') do
@@ -138,7 +139,7 @@ for _, tie in ipairs(TIES) do
   end
 end
 if copy_id == '' then
-  return describe_movable(export_job(job, copied))
+  return describe_movable(export_job(job, copied), job.last_error)
 end
 
 -- A job with the field `gate`, which is for the limit in its task's code, was refused above. The job may still wait at
