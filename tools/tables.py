@@ -283,8 +283,9 @@ EXTENSION_KEYS = [
         "clock",
         "hash",
         (
-            "Written after [clock jumps](../reference/clocks.md): `total` is the sum of the jumps, and `until` is"
-            " the time until which purging is suspended"
+            "Written after [clock jumps](../reference/clocks.md): `total` is the sum of the jumps, `last_at` and"
+            " `last_jump` are the time and size of the latest jump, and `until` is the time until which purging is"
+            " suspended"
         ),
     ),
     (

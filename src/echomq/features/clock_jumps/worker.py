@@ -26,7 +26,7 @@ from echomq.engine.worker.log import LOG
 from echomq.engine.worker.service import BatchResult, PeriodicService, ServiceContext
 from echomq.errors import EchoMQError
 from echomq.protocol.clock.calls import CLOCK_TOLERANCE_MS, ClockState, check_clock, record_jump, rewind_times
-from echomq.protocol.monitoring.calls import describe_jump, mark_jump
+from echomq.protocol.monitoring.calls import describe_jump, find_jump_mark, mark_jump
 from echomq.protocol.schedules.calls import list_schedules, rewind_schedule
 from echomq.protocol.schedules.records import ScheduleCursor, StoredSchedule
 
@@ -40,6 +40,8 @@ _MAX_SHARED_AGE_MS: Final = 10_000
 # Only the leader's `sweep` is called. A worker that has had no call for this long does not count as the leader.
 _MAX_SWEEP_GAP_MS: Final = 30_000
 _MARK_RETRY_MS: Final = 15_000
+# A mark is shown for a day, so an older jump is no longer worth reporting.
+_MAX_MARK_DELAY_MS: Final = 86_400_000
 _SLOW_READING_MS: Final = 2_000
 
 
@@ -171,7 +173,7 @@ class ClockMonitor(Feature):
         self._shared_lock = shared_lock
         self._reading: Reading | None = None
         self._state = ClockState(0, 0, is_suspended=False)
-        self._total_ms = self._sweeps = self._swept_at_ms = self._last_jump_ms = 0
+        self._total_ms = self._sweeps = self._swept_at_ms = 0
         self._is_plain = False
         self._times = _Scan[bytes](context, "stored time", lambda cursor: queue.run(rewind_times, cursor=cursor))
         self._schedules = _Scan[ScheduleCursor](context, "schedule", self._rewind_schedules)
@@ -235,14 +237,16 @@ class ClockMonitor(Feature):
             reading = reading.without(state.total_ms - total_ms)
         # Concurrent calls can find the same jump. Only the first of them reacts to it.
         is_new = state.total_ms != self._total_ms
+        # The worker that has recorded a jump may stop before it has stored the mark, so every worker sees to that.
+        has_other_record = state.recorded_at_ms != self._state.recorded_at_ms
+        if has_other_record and 0 <= state.now_ms - state.recorded_at_ms < _MAX_MARK_DELAY_MS:
+            self._marker.trigger()
         self._state, self._reading, self._total_ms = state, reading, state.total_ms
         if is_new:
             self._server_clock.expire(0)
         if jump_ms and is_new:
             self._times.examine_all()
             self._schedules.examine_all()
-            self._last_jump_ms = jump_ms
-            self._marker.trigger()
             message = "Queue %s: %s. Nothing is purged for its age for an hour"
             LOG.error(message, self._queue.keys.label, describe_jump(jump_ms))
         elif jump_ms == 0 and state.is_suspended:
@@ -260,11 +264,13 @@ class ClockMonitor(Feature):
         return Reading(server_ms - clock.monotonic_ms(), server_ms - clock.unix_ms(), error_ms)
 
     async def _mark(self) -> BatchResult:
-        """Store the latest jump for the doctor and the dashboard."""
-        if jump_ms := self._last_jump_ms:
-            call = mark_jump(self._queue.keys.namespace, jump_ms, now_ms=self._state.recorded_at_ms)
+        """Store the latest recorded jump for the doctor and the dashboard, unless another worker has done so."""
+        if jump_ms := self._state.last_jump_ms:
+            run, namespace, at_ms = self._queue.runner.run, self._queue.keys.namespace, self._state.recorded_at_ms
             try:
-                await self._queue.runner.run(call)
+                # Adding a mark again would renew its time, and make the jump look more recent than it is.
+                if not await run(find_jump_mark(namespace, jump_ms, now_ms=at_ms)):
+                    await run(mark_jump(namespace, jump_ms, now_ms=at_ms))
             # The server may be out of memory, so try again later.
             except EchoMQError:
                 self._marker.trigger_in(_MARK_RETRY_MS)

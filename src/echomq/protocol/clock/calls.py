@@ -33,6 +33,8 @@ class ClockState(NamedTuple):
     is_suspended: bool
     recorded_at_ms: int = 0
     """When the latest jump was recorded, or 0."""
+    last_jump_ms: int = 0
+    """The size of that jump, which is negative if the clock went back."""
 
 
 CHECK_CLOCK = Transition(
@@ -64,8 +66,8 @@ def record_jump(keys: QueueKeys, jump_ms: int, *, total_ms: int, lease_ms: int) 
 
 def _decode_state(reply: Reply) -> ClockState:
     match reply:
-        case [int(now_ms), int(total_ms), int(suspended), int(recorded_at_ms)]:
-            return ClockState(now_ms, total_ms, bool(suspended), recorded_at_ms)
+        case [int(now_ms), int(total_ms), int(suspended), int(recorded_at_ms), int(last_jump_ms)]:
+            return ClockState(now_ms, total_ms, bool(suspended), recorded_at_ms, last_jump_ms)
     raise MalformedReplyError
 
 

@@ -7,13 +7,14 @@
 --   [jump_ms]   how far the clock has jumped; negative if it went back, or 0 if the caller only doubts it
 --   [lease_ms]  the caller's lease duration
 -- Reply:
---   `[now, total, suspended, last_at]`: `suspended` is 1 while nothing may be purged
+--   `[now, total, suspended, last_at, last_jump]`: `suspended` is 1 while nothing may be purged
 --
 -- A script cannot tell a jump of the clock from a period without calls. Workers therefore call this periodically
 -- without arguments, and compare `now` with their own clocks. A worker that sees a jump calls again with the arguments.
 --
--- `total` is the sum of all recorded jumps, and `last_at` is the time at which the latest was recorded, or 0. A jump is
--- only recorded if the caller's `total` is still current, so a jump that many workers report counts once.
+-- `total` is the sum of all recorded jumps. `last_at` is the time at which the latest jump was recorded, and
+-- `last_jump` is its size. Both are 0 if no jump has been recorded. A jump is only recorded if the caller's `total` is
+-- still current, so a jump that many workers report counts once.
 --
 -- Recording a jump suspends *purging*, the deletion of old records, for an hour. It also moves up to 10,000 leases of
 -- running jobs along with the clock. A caller that cannot tell which clock is wrong reports a *doubt*. A doubt only
@@ -27,8 +28,9 @@
 local HOUR_MS = 3600000
 
 local call, now, clock_key, active_key = redis.call, now_ms(), base_key .. 'clock', base_key .. 'active'
-local stored_total, stored_until, stored_at = unpack(read_key('HMGET', clock_key, 'total', 'until', 'last_at'))
-local last_at = tonumber(stored_at or '') or 0
+local stored_total, stored_until, stored_at, stored_jump =
+  unpack(read_key('HMGET', clock_key, 'total', 'until', 'last_at', 'last_jump'))
+local last_at, last_jump = tonumber(stored_at or '') or 0, tonumber(stored_jump or '') or 0
 local sum, suspended_until = tonumber(stored_total or '') or 0, tonumber(stored_until or '') or 0
 
 -- Return `{deadline, id, ...}` with new deadlines for the leases that were granted before the jump. Every new deadline
@@ -53,7 +55,8 @@ if lease_ms then
   if jump == 0 then
     suspends = suspends or now > suspended_until + 23 * HOUR_MS
   elseif tonumber(total) == sum then
-    suspends, leases, sum, last_at = true, plan_leases(jump, lease), sum + jump, now
+    suspends, leases = true, plan_leases(jump, lease)
+    sum, last_at, last_jump = sum + jump, now, jump
   end
 end
 if suspends then
@@ -68,8 +71,10 @@ if suspends then
     'until',
     format_int(suspended_until),
     'last_at',
-    format_int(last_at)
+    format_int(last_at),
+    'last_jump',
+    format_int(last_jump)
   )
   call_in_chunks('ZADD', active_key, leases)
 end
-return { now, sum, now < suspended_until and 1 or 0, last_at }
+return { now, sum, now < suspended_until and 1 or 0, last_at, last_jump }

@@ -29,7 +29,7 @@ from echomq.protocol.decoding import (
 from echomq.protocol.keys import QUEUES_KEY, QueueKeys, audit_key, shared_key, task_list_key, worker_key, workers_key
 from echomq.protocol.monitoring.usage import MAX_LANES, usage_period
 from echomq.protocol.series import MAX_TASKS, MINUTE_MS, hour_period, minute_period
-from echomq.protocol.shared.calls import add_markers
+from echomq.protocol.shared.calls import add_markers, get_markers
 from echomq.protocol.sizes import MAX_BATCH_SIZE
 from echomq.protocol.validation import check_bytes
 
@@ -378,7 +378,16 @@ def mark_deploy(namespace: str | None, release: str, *, previous_ms: int) -> Cal
 
 def mark_jump(namespace: str | None, jump_ms: int, *, now_ms: int) -> Call[int]:
     """Mark a jump of the clock. Callers that report it within the same minute add a single mark. Safe to retry."""
-    return add_markers(namespace, _MARKS, [f"clock {now_ms // 60_000} {round(jump_ms / 1000)}"], keep=_MAX_MARKS)
+    return add_markers(namespace, _MARKS, [_name_jump(jump_ms, now_ms)], keep=_MAX_MARKS)
+
+
+def find_jump_mark(namespace: str | None, jump_ms: int, *, now_ms: int) -> Call[dict[str, int]]:
+    """Look up the mark that `mark_jump` adds for these arguments. The verdict is empty if it is missing. Read-only."""
+    return get_markers(namespace, _MARKS, [_name_jump(jump_ms, now_ms)])
+
+
+def _name_jump(jump_ms: int, now_ms: int) -> str:
+    return f"clock {now_ms // 60_000} {round(jump_ms / 1000)}"
 
 
 def describe_jump(jump_ms: int) -> str:

@@ -41,7 +41,7 @@ class ConsistentLanes:
 
     async def run(self, call: Call[object]) -> object:
         replies: dict[str, Reply] = {"recount_lanes": [b"recounted", []], "lead_sweeps": 1}
-        replies |= {"check_clock": [0, 0, 0, 0], "rewind_times": [0, b""]}
+        replies |= {"check_clock": [0, 0, 0, 0, 0], "rewind_times": [0, b""]}
         return call.decode(replies.get(call.transition.name, []))
 
     async def run_all(self, calls: list[Call[object]]) -> list[int]:

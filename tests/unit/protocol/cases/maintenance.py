@@ -128,9 +128,12 @@ CASES: tuple[CallCase, ...] = (
         ([b"recounted", [[b"red", 2, 0]]], (MiscountedLane("red", 2, 0),)),
         ([b"skipped"], None),
     ),
-    call_case(check_clock(KEYS), ".", (), ([9, 0, 0, 0], ClockState(9, 0, False))),
+    call_case(check_clock(KEYS), ".", (), ([9, 0, 0, 0, 0], ClockState(9, 0, False))),
     call_case(
-        record_jump(KEYS, -5, total_ms=1, lease_ms=3), ".", (1, -5, 3), ([9, -4, 1, 8], ClockState(9, -4, True, 8))
+        record_jump(KEYS, -5, total_ms=1, lease_ms=3),
+        ".",
+        (1, -5, 3),
+        ([9, -4, 1, 8, -5], ClockState(9, -4, True, 8, -5)),
     ),
     call_case(rewind_times(KEYS), ".", (b"", 100), ([2, b""], (2, None)), ([0, b"1 5 a"], (0, b"1 5 a"))),
     call_case(rewind_schedule(KEYS, "n", due_ms=2, next_ms=1), "schedules:n schedules", (b"n", 2, 1), (1, 1)),
