@@ -69,6 +69,7 @@ class Stay(Record, kw_only=True):
         due: The time for which it is scheduled.
         wait: Why it is scheduled, such as "follow", or "unblocked" if a limit has let it go.
         gate: Where it is blocked or was unblocked. The name has a colon unless the rule is an operator's.
+        was_ordered: Whether its enqueue or a worker had put it in the line of an ordered key by then.
         process: Whose call has put it there.
         ended_by: The transition that has taken it out.
         ended_for: Whose call that was.
@@ -96,6 +97,7 @@ class Stay(Record, kw_only=True):
     due: float = 0
     wait: str = ""
     gate: str = ""
+    was_ordered: bool = False
     process: str
     ended_by: str = ""
     ended_for: str = ""

@@ -480,7 +480,11 @@ def _is_line_in_use(facts: Facts, key: str) -> bool:
             for stay in job.last_stays
             for fault in facts.worker_faults(stay.end, stay.end + TRANSIT)
         )
-        is_left |= any(run.declared.get("limit") != job.origin.declared.get("limit") for run in job.runs[-1:])
+        for run in job.runs[-1:]:
+            last_limit = run.declared.get("limit")
+            is_left |= last_limit != job.origin.declared.get("limit")
+            # A call without a limit still joins a line if a worker of another release admits or blocks the job.
+            is_left |= not last_limit and any(stay.was_ordered for stay in job.last_stays)
         if is_left and any(f":gate:line:{name}:" in key for name in names):
             return True
     return False

@@ -127,6 +127,7 @@ class RecordingStore(Store):
             due=round(score / 1000 - EPOCH, 3) if state == "scheduled" else 0,
             wait=wait,
             gate=detail if wait in ("blocked", "unblocked") else "",
+            was_ordered=b"ordered" in row,
             process=process,
             is_cancelled=b"cancelled" in row,
             is_expired=state == "dead" and row.get(b"last_error", b"").startswith(b"expired"),
