@@ -78,7 +78,7 @@ METRICS = {
 # The README has all of those that measure throughput.
 SUMMARY = (
     ("highlight", _RATE, "Pure Python (Pygments), jobs/s"),
-    ("burst", _RATE, "A ten-second burst of pure Python, jobs/s"),
+    ("burst", _RATE, "A burst of pure Python on an idle worker, jobs/s"),
     ("thumbnail", _RATE, "Thumbnails (Pillow), jobs/s"),
     ("django", _RATE, "Django with PostgreSQL and a template, jobs/s"),
     ("neighbor", _MEDIAN, "20 queries beside a long pure-Python job on a new worker, median ms"),
