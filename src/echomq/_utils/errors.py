@@ -327,8 +327,7 @@ def clock_out_of_range_error(unix_ms: int) -> EchoMQError:
 class SignatureMismatchError(DecodeError):
     """A job has an argument, enum member or type that this process does not know, or lacks a required argument.
 
-    A timeout that the task cannot have counts too. This is expected during a rolling deployment, so a worker defers the
-    job instead of dead-lettering it.
+    This is expected during a rolling deployment, so a worker defers the job instead of dead-lettering it.
     """
 
 
