@@ -178,9 +178,10 @@ $(WINDOWS)/created:
 test-upgrade: $(DEV)
 	$(BIN)/python -m tests.upgrade.two_builds $(or $(FROM),$(error Name the earlier commit, as in FROM=v0.1.0))
 
+# The simulations come first, because new seeds are the most likely step to find a fault.
 test-all:
-	$(MAKE) test types test-slow test-servers test-torch fuzz ARGS="--extended --explore" FLUSH_HZ=50 PYTHONHASHSEED=random
 	$(MAKE) simulate ARGS="--seeds 2000"
+	$(MAKE) test types test-slow test-servers test-torch fuzz ARGS="--extended --explore" FLUSH_HZ=50 PYTHONHASHSEED=random
 
 simulate: $(DEV)
 	@$(BIN)/python -m tests.simulator $(ARGS)
