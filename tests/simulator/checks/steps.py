@@ -57,7 +57,8 @@ def _had_time_to_store(facts: Facts, step: Step) -> bool:
 def durable_waits_end_on_time(facts: Facts) -> Iterator[str]:
     """A sleep or a wait without a signal lasts its time, and suspends the job once."""
     for job, visits in _journals(facts):
-        first = visits[0]
+        # An attempt that has lost its lease may only reach the wait after a later attempt has finished waiting.
+        first = min(visits, key=lambda step: step.start)
         duration = {"sleep": PAUSE, "wait_for_signal": SIGNAL_TIMEOUT}.get(first.kind)
         if duration is None:
             continue
@@ -93,8 +94,9 @@ def signals_are_received_once(facts: Facts) -> Iterator[str]:
         stored = [(value, action) for value, action in signals if value not in earlier and action.start < step.end]
         confirmed = [(value, action) for value, action in stored if action.verdict in ("SignalSent", "Duplicate")]
         if step.value is None:
-            sent_at = min(visits[0].start + SIGNAL_TIMEOUT, step.start) - TRANSIT
-            resumed_at = visits[:2][-1].start - TRANSIT
+            starts = sorted(visit.start for visit in visits)
+            sent_at = min(starts[0] + SIGNAL_TIMEOUT, step.start) - TRANSIT
+            resumed_at = starts[:2][-1] - TRANSIT
             if any("late" in action.event.options and action.end < resumed_at for _, action in confirmed):
                 yield f"{step.name} of {job} timed out although a late signal was stored"
         else:
