@@ -179,8 +179,9 @@ test-upgrade: $(DEV)
 	$(BIN)/python -m tests.upgrade.two_builds $(or $(FROM),$(error Name the earlier commit, as in FROM=v0.1.0))
 
 # The simulations come first, because new seeds are the most likely step to find a fault.
+# After fixing such a fault, replay the same batch by passing its first seed, as in START=278528399.
 test-all:
-	$(MAKE) simulate ARGS="--seeds 2000"
+	$(MAKE) simulate ARGS="--seeds 2000 $(if $(START),--start $(START))"
 	$(MAKE) test types test-slow test-servers test-torch fuzz ARGS="--extended --explore" FLUSH_HZ=50 PYTHONHASHSEED=random
 
 simulate: $(DEV)
