@@ -14,7 +14,7 @@ from echomq.features.history.record import JobRecord, record_from_completion, re
 from echomq.features.queue_clients.base_aio import pin, router_of
 from echomq.features.queue_clients.jobs_aio import AsyncJobs
 from echomq.features.transactions.aio import find_or_send
-from echomq.features.transactions.deferred import Outbox
+from echomq.features.transactions.deferred import Outbox, RowOutcome
 from echomq.protocol import Failed, Finished
 from echomq.protocol.ids import JobId
 from echomq.protocol.keys import QueueKeys
@@ -65,7 +65,8 @@ class AsyncHistory:
         if isinstance(queues, str):
             raise InvalidOptionError("queues", queues, "a list of queue names")
         names = None if queues is None else list(queues)
-        return await find_or_send(job_id, lambda: self._find(job_id, names), self._get_outbox())
+        found = await find_or_send(job_id, lambda: self._find(job_id, names), self._get_outbox())
+        return None if isinstance(found, RowOutcome) else found
 
     async def _find(self, job_id: JobId, queues: list[str] | None) -> JobRecord | None:
         first = sorted(self._known_queues()) if queues is None else queues

@@ -14,7 +14,7 @@ from echomq.errors import InvalidOptionError
 from echomq.features.history.record import JobRecord, record_from_completion, record_from_result, record_from_row
 from echomq.features.queue_clients.base_sync import pin, router_of
 from echomq.features.queue_clients.jobs_sync import Jobs
-from echomq.features.transactions.deferred import Outbox
+from echomq.features.transactions.deferred import Outbox, RowOutcome
 from echomq.features.transactions.sync import find_or_send
 from echomq.protocol import Failed, Finished
 from echomq.protocol.ids import JobId
@@ -66,7 +66,8 @@ class History:
         if isinstance(queues, str):
             raise InvalidOptionError("queues", queues, "a list of queue names")
         names = None if queues is None else list(queues)
-        return find_or_send(job_id, lambda: self._find(job_id, names), self._get_outbox())
+        found = find_or_send(job_id, lambda: self._find(job_id, names), self._get_outbox())
+        return None if isinstance(found, RowOutcome) else found
 
     def _find(self, job_id: JobId, queues: list[str] | None) -> JobRecord | None:
         first = sorted(self._known_queues()) if queues is None else queues

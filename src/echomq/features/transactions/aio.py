@@ -25,7 +25,14 @@ from echomq.engine.tasks.message import Message
 from echomq.engine.tasks.options.on_commit import Deferral, OnCommit, check_on_commit, missing_integration_error
 from echomq.errors import EchoMQError
 from echomq.features.audit.entries import ACTOR
-from echomq.features.transactions.deferred import MAX_SENDS, DeferredSend, DeferredSends, Outbox, OutboxEntry
+from echomq.features.transactions.deferred import (
+    MAX_SENDS,
+    DeferredSend,
+    DeferredSends,
+    Outbox,
+    OutboxEntry,
+    RowOutcome,
+)
 from echomq.features.transactions.rows import Change, change_row, order_keys_of
 from echomq.features.transactions.selection import TransactionalStack
 from echomq.protocol.ids import JobId
@@ -128,12 +135,19 @@ class AsyncChangeDeferrer:
         return transactions.find(on_commit)
 
 
-async def find_or_send(job_id: JobId, find: Callable[[], Awaitable[T | None]], outbox: Outbox | None) -> T | None:
-    """Look up a job or a workflow. If the server does not know it, send its row from the outbox and look again."""
+async def find_or_send(
+    job_id: JobId, find: Callable[[], Awaitable[T | None]], outbox: Outbox | None
+) -> T | RowOutcome | None:
+    """Look up a job or a workflow. If the server does not know it, send its row from the outbox and look again.
+
+    Returns `RowOutcome.WAITING` if the server refuses the row for now, and None if the job or workflow does not exist.
+    """
     found, sends = await find(), 0
     while found is None and outbox is not None and sends < MAX_SENDS:
-        await AsyncWaits.for_call(partial(outbox.send_stored, job_id))
+        outcome = await AsyncWaits.for_call(partial(outbox.send_stored, job_id))
         found, sends = await find(), sends + 1
+        if found is None and outcome is RowOutcome.WAITING:
+            return RowOutcome.WAITING
     return found
 
 

@@ -64,6 +64,9 @@ class Unsent(Struct, Generic[T], eq=False):
 MAX_SENDS: Final = 3
 """How often a caller sends the row of a missing job before it gives up. A failover can undo a send, but not the row."""
 
+OUTBOX_POLL_INTERVAL_MS: Final = 200
+"""How long a caller that waits for a result pauses before it sends a row that the server has refused again."""
+
 
 class RowOutcome(Enum):
     """Why the server does not have the job of a row in the outbox."""

@@ -34,7 +34,7 @@ from echomq.errors import EchoMQError, ResultNotFoundError, WorkflowNotFoundErro
 from echomq.features.audit.entries import Actor, acting_as, within_action
 from echomq.features.queue_clients.jobs_aio import AsyncJobs
 from echomq.features.transactions.aio import AsyncChangeDeferrer, follow_duplicate
-from echomq.features.transactions.deferred import MAX_SENDS, DeferredSends, Outbox, RowOutcome
+from echomq.features.transactions.deferred import MAX_SENDS, OUTBOX_POLL_INTERVAL_MS, DeferredSends, Outbox, RowOutcome
 from echomq.features.transactions.rows import Action, Change
 from echomq.protocol import Cancelled, Deferred, Gone, JournalFull, Locked
 from echomq.protocol.ids import JobId
@@ -47,7 +47,6 @@ from echomq.serialization.durable import encode_signal
 
 T = TypeVar("T")
 
-_OUTBOX_POLL_INTERVAL_MS = 200
 
 _log: Final = logging.getLogger("echomq.outbox")
 
@@ -122,7 +121,7 @@ class AsyncJobRequests:
             elif left_ms == 0:
                 return "it is waiting in the outbox", handle
             else:
-                await AsyncWaits.sleep(min(left_ms or _OUTBOX_POLL_INTERVAL_MS, _OUTBOX_POLL_INTERVAL_MS) / 1000)
+                await AsyncWaits.sleep(min(left_ms or OUTBOX_POLL_INTERVAL_MS, OUTBOX_POLL_INTERVAL_MS) / 1000)
         return Gone(handle.job_id), handle
 
     def unsent_status(self, handle: JobHandle[Any]) -> JobStatus | None:

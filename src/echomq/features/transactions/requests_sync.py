@@ -34,7 +34,7 @@ from echomq.engine.tasks.status import JobStatus
 from echomq.errors import EchoMQError, ResultNotFoundError, WorkflowNotFoundError
 from echomq.features.audit.entries import Actor, acting_as, within_action
 from echomq.features.queue_clients.jobs_sync import Jobs
-from echomq.features.transactions.deferred import MAX_SENDS, DeferredSends, Outbox, RowOutcome
+from echomq.features.transactions.deferred import MAX_SENDS, OUTBOX_POLL_INTERVAL_MS, DeferredSends, Outbox, RowOutcome
 from echomq.features.transactions.rows import Action, Change
 from echomq.features.transactions.sync import SyncChangeDeferrer, follow_duplicate
 from echomq.protocol import Cancelled, Deferred, Gone, JournalFull, Locked
@@ -48,7 +48,6 @@ from echomq.serialization.durable import encode_signal
 
 T = TypeVar("T")
 
-_OUTBOX_POLL_INTERVAL_MS = 200
 
 _log: Final = logging.getLogger("echomq.outbox")
 
@@ -123,7 +122,7 @@ class SyncJobRequests:
             elif left_ms == 0:
                 return "it is waiting in the outbox", handle
             else:
-                SyncWaits.sleep(min(left_ms or _OUTBOX_POLL_INTERVAL_MS, _OUTBOX_POLL_INTERVAL_MS) / 1000)
+                SyncWaits.sleep(min(left_ms or OUTBOX_POLL_INTERVAL_MS, OUTBOX_POLL_INTERVAL_MS) / 1000)
         return Gone(handle.job_id), handle
 
     def unsent_status(self, handle: JobHandle[Any]) -> JobStatus | None:

@@ -26,7 +26,14 @@ from echomq.engine.tasks.message import Message
 from echomq.engine.tasks.options.on_commit import Deferral, OnCommit, check_on_commit, missing_integration_error
 from echomq.errors import EchoMQError
 from echomq.features.audit.entries import ACTOR
-from echomq.features.transactions.deferred import MAX_SENDS, DeferredSend, DeferredSends, Outbox, OutboxEntry
+from echomq.features.transactions.deferred import (
+    MAX_SENDS,
+    DeferredSend,
+    DeferredSends,
+    Outbox,
+    OutboxEntry,
+    RowOutcome,
+)
 from echomq.features.transactions.rows import Change, change_row, order_keys_of
 from echomq.features.transactions.selection import TransactionalStack
 from echomq.protocol.ids import JobId
@@ -129,12 +136,17 @@ class SyncChangeDeferrer:
         return transactions.find(on_commit)
 
 
-def find_or_send(job_id: JobId, find: Callable[[], T | None], outbox: Outbox | None) -> T | None:
-    """Look up a job or a workflow. If the server does not know it, send its row from the outbox and look again."""
+def find_or_send(job_id: JobId, find: Callable[[], T | None], outbox: Outbox | None) -> T | RowOutcome | None:
+    """Look up a job or a workflow. If the server does not know it, send its row from the outbox and look again.
+
+    Returns `RowOutcome.WAITING` if the server refuses the row for now, and None if the job or workflow does not exist.
+    """
     found, sends = find(), 0
     while found is None and outbox is not None and sends < MAX_SENDS:
-        SyncWaits.for_call(partial(outbox.send_stored, job_id))
+        outcome = SyncWaits.for_call(partial(outbox.send_stored, job_id))
         found, sends = find(), sends + 1
+        if found is None and outcome is RowOutcome.WAITING:
+            return RowOutcome.WAITING
     return found
 
 

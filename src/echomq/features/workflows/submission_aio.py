@@ -41,7 +41,14 @@ from echomq.features.limits.references_aio import AsyncReferenceChecker
 from echomq.features.queue_clients.base_aio import pin, router_of
 from echomq.features.queue_clients.jobs_aio import AsyncJobs
 from echomq.features.transactions.aio import AsyncChangeDeferrer, check_routes, divert, find_or_send, mint_ids
-from echomq.features.transactions.deferred import DeferredSends, Outbox, OutboxEntry, Unsent
+from echomq.features.transactions.deferred import (
+    OUTBOX_POLL_INTERVAL_MS,
+    DeferredSends,
+    Outbox,
+    OutboxEntry,
+    RowOutcome,
+    Unsent,
+)
 from echomq.features.transactions.rows import Action, Change, workflow_row
 from echomq.features.transactions.selection import TransactionalStack, check_beside_outbox
 from echomq.features.workflows.builder import Workflow, build_graph
@@ -258,6 +265,12 @@ class AsyncGraphClient:
 
     async def get(self, queue: str | None, workflow_id: JobId) -> WorkflowInfo:
         """Return the summary of a workflow, or raise `WorkflowNotFoundError`. Without a queue, search all of them."""
+        if isinstance(info := await self._find(queue, workflow_id), RowOutcome):
+            raise WorkflowNotFoundError(str(workflow_id), queue)
+        return info
+
+    async def _find(self, queue: str | None, workflow_id: JobId) -> WorkflowInfo | RowOutcome:
+        """Like `get`, but return a `RowOutcome` if the workflow is in the outbox and the server refuses its row."""
 
         async def get_from(name: str) -> WorkflowInfo | None:
             return await self._get_workflows(name).get(workflow_id)
@@ -289,10 +302,12 @@ class AsyncGraphClient:
         if (entry := self._deferred.find(workflow_id)) and entry.cancel_reason is not None:
             raise WorkflowFailedError(str(workflow_id))
         start, remaining_ms = SYSTEM_CLOCK.monotonic(), timeout_ms
-        queue = handle.queue or (await self.get(None, workflow_id)).queue
+        queue = handle.queue or (await self._get_once_sent(None, workflow_id, start, timeout_ms)).queue
+        if timeout_ms is not None:
+            remaining_ms = max(timeout_ms - int((SYSTEM_CLOCK.monotonic() - start) * 1000), 0)
         while True:
             await self._wait(queue, workflow_id, remaining_ms)
-            info = await self.get(queue, workflow_id)
+            info = await self._get_once_sent(queue, workflow_id, start, timeout_ms)
             if info.state is not WorkflowState.RUNNING:
                 return await load_result(self._get_workflows(queue), info, self._registry)
             if timeout_ms is not None:
@@ -301,9 +316,22 @@ class AsyncGraphClient:
                     status = workflow_status(info)
                     reason = f"the workflow is {status}. `echomq workflow show {workflow_id}` lists its nodes"
                     raise ResultTimeoutError(str(workflow_id), info.name, timeout_ms, reason)
-            # The wait has ended although the workflow is running. Either the workflow was retried, or its job row is
-            # missing until a worker's next sweep. Pause to avoid a busy loop.
+            # The wait has ended although the workflow is running. The workflow was retried, has only just left the
+            # outbox, or lacks its job row until a worker's next sweep. Pause to avoid a busy loop.
             await AsyncWaits.sleep(_MIN_WAIT_INTERVAL_S)
+
+    async def _get_once_sent(
+        self, queue: str | None, workflow_id: JobId, start: float, timeout_ms: int | None
+    ) -> WorkflowInfo:
+        """Like `get`, but wait for a workflow that is still in the outbox, until `timeout_ms` after `start`."""
+        while isinstance(info := await self._find(queue, workflow_id), RowOutcome):
+            pause_ms = OUTBOX_POLL_INTERVAL_MS
+            if timeout_ms is not None:
+                pause_ms = min(pause_ms, timeout_ms - int((SYSTEM_CLOCK.monotonic() - start) * 1000))
+                if pause_ms <= 0:
+                    raise ResultTimeoutError(str(workflow_id), "workflow", timeout_ms, "it is waiting in the outbox")
+            await AsyncWaits.sleep(pause_ms / 1000)
+        return info
 
     async def find_last_node(self, handle: WorkflowHandle[Any]) -> NodeInfo | None:
         """Return the node whose result is the workflow's, or None if the workflow has ended before it."""

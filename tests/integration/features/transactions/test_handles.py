@@ -9,6 +9,8 @@ import pytest
 
 from echomq import JobHandle, Unique, Worker
 from echomq.errors import ResultNotFoundError, ResultTimeoutError, ValidationError
+from echomq.features.transactions.deferred import RowOutcome
+from echomq.features.transactions.producer import OutboxProducer
 from echomq.features.transactions.table import OutboxTable
 from echomq.protocol import Cancelled, Gone, Locked
 from echomq.protocol.steps.records import SignalSent
@@ -150,3 +152,17 @@ def test_workflow_handles_send_the_row(shop: Shop) -> None:
 
     shop.relay()
     assert shop.complete_jobs() == [0, 2]
+
+
+@sqlite_only
+@pytest.mark.parametrize("knows_queue", [True, False])
+def test_result_of_a_workflow_times_out_while_its_row_is_refused(shop: Shop, knows_queue: bool) -> None:
+    with shop.crashing_transaction():
+        workflow = chain(shop.ship.node(1)).enqueue()
+    handle = workflow if knows_queue else shop.app.workflow_handle(workflow.workflow_id)
+
+    with (
+        mock.patch.object(OutboxProducer, "send_stored", return_value=RowOutcome.WAITING),
+        pytest.raises(ResultTimeoutError),
+    ):
+        handle.result(0.01)
