@@ -166,7 +166,7 @@ class Scans:
             self._evict()
 
     async def _pause(self, batch_s: float) -> None:
-        """Leave the event loop to requests. The pauses of concurrent passes add up, which bounds their total load."""
+        """Sleep so that HTTP requests get time. The pauses of concurrent passes add up, which bounds their load."""
         now = self._clock()
         self._paused_until = max(now, self._paused_until) + min(batch_s * _PAUSE_FACTOR, _MAX_PAUSE_S)
         await asyncio.sleep(self._paused_until - now)

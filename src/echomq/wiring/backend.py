@@ -144,7 +144,7 @@ class ClientBackend:
         self.asubscription = partial(AsyncSubscription, sessions, self.aio.directory.list_keys)
 
     def with_stored_shards(self) -> "ClientBackend":
-        """Return a backend that shares this one's connections but follows the server's shard counts."""
+        """Return a backend that shares this one's connections but uses the shard counts stored on the server."""
         return ClientBackend(self._base, RecentShardCounts(self.sessions, self._base.counts))
 
     def get_outbox(self) -> OutboxProducer | None:
@@ -164,7 +164,8 @@ class ClientBackend:
     def wait_finished(self, handle: JobHandle[Any], timeout_ms: int | None) -> TerminalState | str:
         """Return the job's terminal state, or the reason why it has none at the timeout.
 
-        A blocking call cannot be interrupted, so once a call fails after the deadline, no further calls are made.
+        A blocking request to the server cannot be interrupted, and may end after the deadline. If such a late request
+        fails, this method returns the failure as the reason, instead of overrunning the deadline with more requests.
         """
         # The guard detects a blocking call on an event loop.
         self.guard.check("result", "aresult")
@@ -183,7 +184,8 @@ class ClientBackend:
             self._diagnostics.report_slow_wait(handle, outcome)
             if SYSTEM_CLOCK.monotonic() < deadline:
                 outcome = self._wait(handle, wait, deadline)
-        # The result waiter bypasses the runner, which decrypts other replies. `_final_check` does use the runner.
+        # Most calls go through `self.sync.runner`, which decrypts their replies. The result waiter does not, so decrypt
+        # its outcome here. The outcome of `_final_check` is already decrypted.
         outcome = decrypt_verdict(self.sessions.keyring, outcome)
         return self.sync.read_outcome(handle, outcome or self._final_check(handle))
 

@@ -3,6 +3,8 @@
 A *workflow* is a graph of jobs, called *nodes*, in which a node starts after the nodes that it depends on. A node's
 `Trigger` says which outcome of a dependency it needs. A *stage* is one row of `echomq workflow show`, and can stand for
 many nodes: 1,000 `resize` jobs followed by one `publish` job are two stages.
+
+A node that runs a durable task records its *steps*, and can undo them after a failure, as by refunding a payment.
 """
 
 from typing import Annotated, Final

@@ -67,9 +67,10 @@ _CONTROL_SUFFIX: Final = ".pidbox"
 _CHECK_INTERVAL_S: Final = 1.0
 _PROBE_INTERVAL_S: Final = 8.0
 _SUBSCRIPTION_GRACE_S: Final = 3.0
-"""Extra time for a silent subscription, so that the consumer's BRPOP notices a dead server first.
+"""How much longer than the socket's timeout a subscription, such as that of remote control, waits for a reply.
 
-With green threads, Celery only restarts remote control together with its consumer.
+With green threads, Celery does not restart remote control when its subscription fails, but only when the consumer
+restarts. The extra time lets the consumer's BRPOP notice a dead server first, so that Celery restarts both.
 """
 _TLS_PARAMETERS: Final = ("ssl_cert_reqs", "ssl_ca_certs", "ssl_certfile", "ssl_keyfile")
 _IS_DEFERRING: Final = ContextVar("echomq_celery_deferring", default=False)
@@ -128,21 +129,28 @@ class Channel(EncryptingChannel):
 
     def check_connections(self) -> None:
         """Raise a connection error if this channel waits for messages from a silent or replaced server."""
+        # Despite their names, kombu's `_in_poll` and `_in_listen` hold connections (see `connections.py`): the one that
+        # waits for a reply to BRPOP, and the one that has subscribed.
         if self._in_poll:
             self._in_poll.check_waiting(grace_s=getattr(self, "brpop_timeout", 1) or math.inf)
         if self._in_listen:
             self._in_listen.check_waiting(grace_s=_SUBSCRIPTION_GRACE_S)
+            # A quiet subscription looks like a dead server. Subscribing again makes a live server reply.
             if self._in_listen.needs_probe(_PROBE_INTERVAL_S):
                 self._subscribe()
 
     def basic_consume(self, *args: Any, **kwargs: Any) -> Any:
         """Start to consume. A pooled channel still has the connection of its last BRPOP, which may be stale by now."""
+        # Outside a worker's event loop, a channel without consumers is either new or has been lying in a pool. If such
+        # a channel holds a connection, that connection is left over from an earlier use.
         is_reused = not self._consumers and not self.connection.has_event_loop
         if is_reused and (kept := self.client.connection) is not None:
             # Any error closes the connection, and kombu then opens another.
             with suppress(RedisError):
                 kept.check_waiting()
+                # If nothing has been read for a while, a firewall may have forgotten the connection, so close it.
                 if kept.is_idle:
+                    # First read the reply to the last BRPOP. A message that it has popped would otherwise be lost.
                     if self._in_poll:
                         with suppress(Empty):
                             self._brpop_read()
@@ -211,8 +219,9 @@ class Channel(EncryptingChannel):
                 (task.options(on_commit="default") if _IS_DEFERRING.get() else task).enqueue(**arguments)
             except (ConnectionFailedError, OutcomeUnknownError, ServerError) as error:
                 Channel._has_failed = True
-                # kombu retries after a connection error, but not after `OperationalError`. echomq has already retried
-                # these errors, and after an unknown outcome, a retry by kombu could create a second job.
+                # kombu retries after a connection error, but not after `OperationalError`. Prevent that retry in two
+                # cases. After an unknown outcome, it could create a second job. After a transient server error, echomq
+                # has already retried. `ConnectionFailedError` means that no job was stored, so kombu may retry it.
                 if isinstance(error, OutcomeUnknownError) or (isinstance(error, ServerError) and error.is_transient):
                     raise OperationalError(str(error)) from error
                 raise
@@ -319,7 +328,9 @@ class Channel(EncryptingChannel):
         is_sentinel = transport.url.scheme.endswith("sentinel")
         primary = Primary.find(transport.app, self._addresses(), transport.options.master_name if is_sentinel else None)
         if (is_sentinel or transport.url.scheme.endswith("cluster")) and (primary is None or primary.fixed_node):
-            # The transport option `app` has another URL than `broker_url`.
+            # With Sentinel or a cluster, an `EchoMQ` application has to find the primary for kombu's connections. The
+            # one in the transport option `app` cannot, because it has another URL than `broker_url`. Create one for
+            # `broker_url`, without encryption keys (None) or retention policies ("{}").
             return Primary(create_app(transport.raw_url, transport.options.namespace, None, "{}"))
         return primary
 
@@ -383,7 +394,9 @@ class Transport(redis.Transport):  # type: ignore[misc]
             self.Channel, self.default_port = _SentinelChannel, redis.SentinelTransport.default_port
         elif self.url.scheme.endswith("cluster"):
             self.Channel = _ClusterChannel
-        client.cycle = None  # kombu would fail over to the next URL with the transport that its scheme names.
+        # If `broker_url` lists several URLs, kombu would switch to the next URL after an error. It would then use the
+        # transport that the URL's scheme names instead of this transport, so turn the switching off.
+        client.cycle = None
         if self.options.beat and "celery.beat" in sys.modules:
             from echomq.contrib.celery.beat import join_celery_beat  # noqa: PLC0415 - producers do not need it
 

@@ -154,6 +154,7 @@ class Message(msgspec.Struct, Generic[R], frozen=True, gc=False):
         """
         options = self.options
         writer = self.definition.writer
+        # These are limits on the job's time and attempts, and are unrelated to the task's `Limit`.
         has_limits = expires_at is not None or options.timeout_ms is not None or options.max_attempts is not None
         delay_ms = options.delay_ms if options.unique is None else options.effective_delay_ms
         tags = self._render_tags() if options.tag_templates else options.tags
@@ -185,6 +186,7 @@ class Message(msgspec.Struct, Generic[R], frozen=True, gc=False):
             return render_tags(templates, decode_stored_arguments(arguments, encoding))
 
         codec = self.definition.schema.arguments(encoding)
+        # Reject an argument whose custom encoder would give the job other tags each time, as encryption does.
         codec.check_repeatable(self.arguments, template_parameters(templates), render, "Use an id in the task's tags.")
         return tuple(dict.fromkeys([*render(self.arguments), *self.options.tags]))
 
@@ -232,6 +234,8 @@ def build_job(message: Message[Any], job_id: JobId, payload: bytes, expires_at: 
     )
     if (limit := message.definition.limit) is None:
         return job
+    # With encryption, the server only gets a hash of the name. The plain name chooses the shard, so that turning
+    # encryption on does not change the shard.
     plain = _limiter(message, limit)
     limiter = hash_limiter(message.definition.get_keyring(), plain)
     return msgspec.structs.replace(job, limiter=limiter, is_ordered=limit.ordered, plain_limiter=plain)

@@ -65,7 +65,8 @@ class AuditEntry(Struct, frozen=True, kw_only=True):
         address: The browser's address, or else the host name.
         action: What was done, such as `pause_queue`.
         target: The action's parameters.
-        outcome: `done`, `no effect`, `failed`, or `unknown` if the action was interrupted or got no reply.
+        outcome: `done`, `no effect`, `failed`, `unknown` if the action was interrupted or got no reply, or `denied`
+            if the dashboard refused a user with read-only access. A denied action is logged, but not stored.
         message: Details of the outcome, if any.
     """
 

@@ -2,7 +2,8 @@
 
 Each validates a function and its options, wraps the function in a `Task`, and adds that task to the application's
 registry. The overloads only serve type checkers, which derive the parameters of `enqueue` from the function. A *lane*
-is a named part of a queue, such as the jobs of one tenant. A *lease* is the time for which a worker owns a job.
+is a named part of a queue, such as the jobs of one tenant. A *lease* is the time for which a worker owns a job. A
+*durable step* is a part of a task whose result is stored, so that a later attempt does not repeat it.
 """
 
 from collections.abc import AsyncIterator, Callable, Coroutine
@@ -61,7 +62,8 @@ class TaskDecorator:
         expires_in: Start no attempt later than this after the job was first due, and dead-letter the job instead. A
             job that has finished a durable step continues. Defaults to never.
         history: Whether to record its jobs, True by default. "metadata" omits arguments, headers and results.
-        executor: Where a sync function runs: "thread", the default, or "process". No other option changes that.
+        executor: Where a sync function runs: "thread", the default, or "process". No other option changes where the
+            function runs.
         interruptible: Whether a task in a thread gets `asyncio.CancelledError` when its job is cancelled, outlasts a
             shutdown or loses its lease, as async and process tasks always do. Defaults to False, because the exception
             can arrive between any two of the task's calls.

@@ -15,7 +15,10 @@ EMPTY_WORKFLOW_ID: Final = JobId.from_snowflake(0)
 
 
 def empty_handle(name: str = "empty", output: bytes = b"") -> WorkflowHandle[Any]:
-    """Return the handle of such a workflow, which has completed. `output` describes its empty lists."""
+    """Return the handle of a workflow without nodes, which counts as completed.
+
+    `output` is the encoded shape of the workflow's result, such as `[]` for an empty group, or nested empty lists.
+    """
     return WorkflowHandle(EMPTY_WORKFLOW_ID, None, _EmptyBackend(name, output))
 
 
@@ -25,7 +28,7 @@ class _EmptyBackend:
     def __init__(self, name: str, output: bytes) -> None:
         self.sync, self.aio = self, _AsyncEmptyClient(self)
         self._output = output
-        self._status = unstarted_status(EMPTY_WORKFLOW_ID, name, "", 0)
+        self._status = unstarted_status(EMPTY_WORKFLOW_ID, name, "", 0)  # With 0 nodes, the state is `completed`.
 
     def result(self, *_: object) -> Any:
         """Return the empty list, or the nested lists of nested groups."""

@@ -7,8 +7,8 @@ value holds data of many jobs, the client reads the value, edits it, and has the
 Each *transition* is one atomic server script. The functions here do no I/O: they return a `Call`, which a client sends
 and then decodes into a *verdict*, the typed reply.
 
-`tagged` lists entries of the tag index to remove. Each is a member of the key `tags:due`: a job's tags followed by its
-id.
+Some functions have the parameter `tagged`, which lists entries of the tag index to remove. Each entry is a member of
+the key `tags:due`: a job's tags followed by its id. In the arguments of a script, a lane is called `group`.
 """
 
 from collections.abc import Iterable
@@ -29,8 +29,8 @@ ERASE = Transition(name="erase", keys=("base",), args=("id", "state"), more_args
 def erase(keys: QueueKeys, job_id: JobId, state: StoredState | None = None, tagged: Iterable[bytes] = ()) -> Call[str]:
     """Erase a job's row, output and result, and return `ERASED` or the reason for leaving them.
 
-    The reasons are "running", "undo" (the job has yet to undo its durable steps), "moved" (to another queue) and
-    "left_state" (the job is not in `state`). Safe to retry.
+    The reasons are "running", "undo" (the job has yet to reverse steps that it has finished, as by refunding a
+    payment), "moved" (to another queue) and "left_state" (the job is not in `state`). Safe to retry.
     """
     return ERASE.for_queue(keys, (job_id, (state or "").encode(), *tagged), _decode_erase, job_id)
 
@@ -85,7 +85,8 @@ ERASE_USAGE = Transition(name="erase_usage", keys=("base",), args=("group",), id
 def erase_usage(keys: QueueKeys, lane: str) -> Call[int]:
     """Delete the statistics of a lane (a partition of the queue, such as a tenant).
 
-    The verdict is the number of minutes and hours that had any. Safe to retry.
+    Statistics are stored for each minute and each hour. The verdict is the number of those periods in which the lane
+    had statistics. Safe to retry.
     """
     return ERASE_USAGE.for_queue(keys, (check_lane(lane),), decode_count_reply)
 

@@ -29,7 +29,8 @@ if has_task_list then
   read_key('GET', tasks_key) -- type check
 end
 
--- ZREM is both the last check and the first write, and is allowed at maxmemory.
+-- ZREM fails if `workers` has the wrong type, so it is the last type check. It is also the first write. At maxmemory,
+-- the server allows a deletion, and then allows every later write of the script.
 local is_new = call('ZREM', workers_key, id) == 0
 call('ZADD', workers_key, now + ttl, id)
 if is_new then

@@ -23,8 +23,8 @@ class QueueMemory(Struct, frozen=True):
         sizes: Bytes by kind: `history`, `charts`, `workflows`, `output`, `results` and `dead`. Failed workflows count
             as `dead`.
         results: The bytes of results by task. Each worker reports them in portions of about 128 KiB.
-        budget: The bytes that the finished work of all queues on this queue's server may take. None until a third of
-            that budget is in use.
+        budget: The bytes that the finished work of all queues on this queue's server may take. None until the server's
+            total memory use reaches a third of that budget.
         dropped: How many records of each kind have been dropped to free memory.
         failed_ms: How long the queue's stored retention policy keeps failures. None if it sets no period.
         keeps_results: Whether that policy keeps results for their whole `result_ttl`.

@@ -33,6 +33,8 @@ def decode_trigger(
 ) -> Trigger:
     """Build a trigger from the fields of a schedule record. Missing fields are empty.
 
+    `skipped` and `repeated` say what to do about the local times that a daylight saving change skips or repeats.
+
     Raises:
         ValidationError: This host does not support the cron expression or time zone.
         ValueError: A field is malformed.
@@ -57,7 +59,7 @@ def _build_schedule(name: str, next_at_ms: int | None, fields: dict[bytes, bytes
     misfire, misfire_error = _read_misfire_policy(fields)
     trigger, trigger_error = _read_trigger(fields)
     template_error = None if b"template" in fields else "the record has no template"
-    group = fields.get(b"group")
+    group = fields.get(b"group")  # The stored name for the lane.
     last_id = fields.get(b"last_id")
     source = fields.get(b"source")
     unique = parse_unique_key(fields.get(b"unique", b""))
@@ -74,7 +76,7 @@ def _build_schedule(name: str, next_at_ms: int | None, fields: dict[bytes, bytes
         overlaps=fields.get(b"overlap") != b"skip",
         paused=b"paused" in fields,
         fires=_read_int(fields, b"fires") or 0,
-        skipped=_read_int(fields, b"dropped") or 0,
+        skipped=_read_int(fields, b"dropped") or 0,  # A count of ticks. The stored field `skipped` is unrelated.
         last_job_id=None if last_id is None else JobId.from_server(last_id),
         last_tick_ms=_read_int(fields, b"last_tick"),
         last_at_ms=_read_int(fields, b"last_at"),
@@ -90,7 +92,7 @@ def _build_schedule(name: str, next_at_ms: int | None, fields: dict[bytes, bytes
 
 
 def parse_unique_key(text: bytes) -> UniqueKey | None:
-    """Parse the `unique` field of a schedule record, or return None if it is invalid."""
+    """Parse a record's field `unique`, which is `<deduplication id> <rule> <period_ms>`. Return None if invalid."""
     match = re.fullmatch(rb"([\w.+-]{1,255}) (finished|started|debounce) (\d{1,13})", text)
     return None if match is None else UniqueKey(match[1].decode(), UniqueRule(match[2].decode()), int(match[3]))
 
@@ -108,6 +110,7 @@ def _read_trigger(fields: dict[bytes, bytes]) -> tuple[Trigger | None, str | Non
 def _read_misfire_policy(fields: dict[bytes, bytes]) -> tuple[MisfirePolicy, str | None]:
     try:
         mode = MisfireMode(fields[b"missed"].decode())
+        # `most` is the highest number of missed ticks that the mode `all` catches up.
         return MisfirePolicy(mode, int(fields[b"grace_ms"]), int(fields[b"most"])), None
     except (LookupError, ValueError):
         return MisfirePolicy(), "the record has no valid misfire policy"

@@ -1,7 +1,8 @@
 """Loads the application named on the command line, and attributes startup errors to the user's code.
 
 A worker process calls `load_app("shop.tasks:app")` when it starts. A mistake becomes a short message, often with a "did
-you mean" hint, and tracebacks start at the user's code.
+you mean" hint, and tracebacks start at the user's code. So do the tracebacks of a *lifespan*, which is the
+application's startup and shutdown code.
 
 This module also sets the *switch interval*, which is how long a thread waits for the GIL before Python makes the
 running thread give it up.
@@ -240,8 +241,8 @@ class _LifespanWrapper(contextlib.AbstractAsyncContextManager[object]):
             self._manager = dependencies.open_lifespan(self._lifespan.open, event_loop.check_monkey_patches)
             return await self._manager.__aenter__()
         except Exception as error:
-            # If the lifespan has applied monkey patches, such as those of gevent, report an invalid application. The
-            # error below would look like a temporary failure.
+            # This check raises if the lifespan has applied monkey patches, such as those of gevent. Its error reports
+            # an invalid application, whereas the error below would look like a temporary failure.
             event_loop.check_monkey_patches()
             raise self._log_and_wrap(error) from error
 

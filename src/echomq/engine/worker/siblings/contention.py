@@ -5,9 +5,10 @@ table in shared memory. While the lock is *contended*, the process leaves new jo
 *siblings*), and the supervisor may add a process.
 
 The thread sleeps briefly, and needs the lock when it wakes. Linux counts how often a thread blocks: once for the sleep,
-and again if the lock was taken. That count is better than two other measures. The length of the delay depends on how
-busy the machine is. CPU time includes native code that releases the lock, for which another process would gain nothing.
-Other operating systems do not provide the count, so CPU time is used there.
+and again if the lock was taken. Other operating systems do not provide that count, so CPU time is used there.
+
+The count is a better measure than how late the thread wakes, which depends on how busy the machine is. The count is
+also better than CPU time, which includes native code that releases the lock. Another process would not help such code.
 """
 
 import math

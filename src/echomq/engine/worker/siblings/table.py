@@ -46,7 +46,11 @@ TASK_PROCESSES: Final = 8
 AWAITING_PROCESSES: Final = 9
 """How many of the jobs that wait for another job's result occupy a task process. Used to detect deadlocks."""
 AWAITING_SINCE_MS: Final = 10
-"""Each job that waits for a result was last seen waiting at some time. This is the oldest of those times."""
+"""How recent the process's counts of waiting jobs are. A sibling's deadlock check ignores counts that are too old.
+
+A job that waits for a result notes the time whenever it checks for a deadlock (`wiring/deadlock.py`). This field has
+the oldest of the times that the waiting jobs have last noted.
+"""
 FAILING_TASK: Final = 11
 """The checksum of the name of a task that keeps failing in this process, or 0.
 
@@ -61,9 +65,16 @@ REPORTED_START_MS: Final = 14
 HAS_FAILED_PROBATION: Final = 15
 """Whether the process cannot run a task that a sibling can, so that the supervisor has to stop the process."""
 HAS_PREDECESSOR: Final = 16
-"""Whether the old process that this process replaces, and that ran jobs while this one was loading, is still alive."""
+"""Whether the process's *predecessor* is still alive.
+
+A predecessor is an old process that keeps running jobs while its replacement loads the application.
+"""
 IS_AT_SHARED_CAP: Final = 17
-"""Whether the process's jobs fill a lifespan's `concurrency`, so that it cannot take another job of those queues."""
+"""Whether the process runs as many jobs as a *shared cap* allows, and so cannot take another job under that cap.
+
+A lifespan (the application's startup and shutdown code) can set up a resource for several queues, such as a model. The
+lifespan's `concurrency` is then a cap that those queues share within each process.
+"""
 
 
 class SlotFields(NamedTuple):
@@ -138,7 +149,10 @@ class SiblingTable:
         return position
 
     def record_kept(self, count: int) -> None:
-        """Publish how many processes the supervisor replaces if they exit. One that is being added is not yet kept."""
+        """Publish how many processes the supervisor *keeps*, which means that it replaces them if they exit.
+
+        A process that `--processes auto` is adding does not count until it is ready.
+        """
         self.words[_KEPT] = count
 
     def exclude(self, position: int) -> None:
@@ -194,8 +208,12 @@ class Siblings:
         """Return how many of the command's `total` task processes this process may have now.
 
         A task process is costly to start and takes memory. The total is therefore divided among the processes that the
-        supervisor keeps, and the parts do not change when a sibling restarts or fails to be added. A process whose part
-        is zero may borrow a single task process, but only if no sibling could run those jobs.
+        supervisor keeps, and the parts do not change when a sibling restarts or fails to be added.
+
+        With more worker processes than task processes, the highest numbers get a part of zero. Such a process may
+        borrow a single task process in place of a missing sibling. `part_of` detects that case, because it divides the
+        total among the processes that have a row now. For example, with a total of 1, process 2 may only have a task
+        process while process 1 has no row.
         """
         kept = range(1, self.kept + 1)
         part = split_evenly(total, self.number, kept) or min(1, self.part_of(total))

@@ -1,10 +1,15 @@
 -- The numbers that tune how `take`, the script with which workers fetch jobs, shares worker time between lanes. A
 -- *lane* holds the ready jobs of one tenant, and the *flat set* holds the jobs without a lane.
 --
--- For each job that `take` hands out, it *charges* the lane's *account* an *estimate* of the run time. The worker later
--- *reports* the real time. The *line* orders the lanes by the time they have used, and the first lane is served next.
--- Accounts and line together are the *share*. The *ring* is a separate list of the lanes that can start a job, from
--- which `take` fills the line. docs/protocol/claiming.md explains the rules.
+-- Each lane has an *account* of the worker time that it has used. For each job that `take` hands out, it *charges* the
+-- account an estimate of the run time. The worker later reports the real time. If the estimate was 1000 ms and the job
+-- took 400 ms, the lane gets a *refund* of 600 ms.
+--
+-- The *line* orders the lanes by their accounts, and the first lane in line is served next. The accounts and the line
+-- only exist while lanes compete. After that, `take` deletes them, and all lanes start again from zero.
+--
+-- A lane that can start a job is first appended to a plain list, the *ring*. `take` reads the ring to find the lanes
+-- that it has to add to the line. docs/protocol/claiming.md explains the rules.
 --
 -- This table is never changed. The worker's numbers are in engine/worker/fetch/fairness.py. Lanes also take turns at a
 -- task's limit, whose numbers are in gates/lib/add_waiting.lua.
@@ -17,9 +22,9 @@ local fairness = {
   MAX_ESTIMATE_MS = 5000,
   -- How much of an estimate remains after a report. One unusual job changes it little, but a few in a row do.
   OLD_ESTIMATE_WEIGHT = 0.75,
-  -- A refund can exceed a lane's account if the charge belonged to an earlier share. The account is then set to at most
-  -- this value instead of 0. That keeps the lane behind the lanes that have yet to be served, which start a microsecond
-  -- apart.
+  -- If the accounts start again from zero while a job runs, the job's refund can exceed its lane's new account. Such a
+  -- refund only lowers the account to this value, and leaves a smaller account as it is. At 0, the lane would overtake
+  -- the lanes that have yet to be served, whose accounts start at 1, 2, 3... microseconds in their order of arrival.
   REFUND_FLOOR_US = 2000,
   -- How much work a lane with short jobs gets in one turn. Loading another lane for each job would be costly.
   TURN_MS = 20,
@@ -33,16 +38,19 @@ local fairness = {
   -- How many rows, and how many lanes, a call may examine beyond the number of jobs that it can claim. That lets the
   -- call get past ids without a job and outdated entries of the line.
   SPARE_READS = 100,
-  -- Retries alternate with *fresh* jobs, which have used no attempt. This many ids behind a retry are checked one by
-  -- one for a fresh job, because a binary search fails where the two kinds are mixed. EMQ_LINEAR_SEARCH in the C module
-  -- has to agree.
+  -- Retries alternate with *fresh* jobs, which have used no attempt, so `take` has to find a fresh job behind a retry.
+  -- Retries tend to be older and to come first in the lane, so a binary search can find where the fresh jobs begin.
+  -- That search fails where the two kinds are mixed, so this many ids behind the retry are first checked one by one.
+  -- EMQ_LINEAR_SEARCH in the C module has to agree.
   LINEAR_SEARCH = 50,
   -- How many ids of the flat set are read at first while lanes compete, since it only gets a part of the slots.
   FLAT_READ_WIDTH = 16,
-  -- A ring up to this length is read in full, which is cheaper than working out where the new lanes begin.
+  -- New lanes join at the end of the ring, so `take` normally reads only that end. A ring up to this length is read in
+  -- full, which is cheaper than searching for the first new lane.
   SHORT_RING = 8,
-  -- The longest step toward the ring's head in search of a lane. Lanes only move there when other transitions remove
-  -- entries, so they are rarely further away. A slower search finds those that are.
+  -- `take` remembers positions on the ring, to find the first new lane and to remove a lane that has become empty. If
+  -- other transitions remove entries, a lane is closer to the ring's head than its remembered position. `take` then
+  -- searches toward the head in growing steps, up to this size. A slower search finds the rare lane that moved further.
   MAX_STEP_BACK = 256,
   -- How many ring entries each call checks while the ring has more lanes than the line, which means that a lane is not
   -- being served.

@@ -22,7 +22,8 @@
 --@use read_key
 local has_scheduled = false
 
--- The stored policy by which a failed child does not fail its parent. The triggers of the nodes decide that instead.
+-- A node's job is stored as a child of its workflow. The literal text 'id' is the `parent_policy` by which a failed
+-- child does not fail its parent. Instead, each later node's *trigger* says whether that node runs after a failure.
 local IGNORE_FAILURE = 'id'
 
 -- An unrelated job was given the same id as the node's job. The workflow takes this failure as a request to try later.
@@ -63,7 +64,8 @@ end
 
 local function create_node_job(base, job_key, leftover_fields, source, workflow_id, id, payload, lane, settings, now)
   local options, delay = { priority = 0 }, 0
-  if settings ~= '\0\0' .. '0' then -- Skip parsing the defaults.
+  -- `settings` is the attempt limit, options and delay. Skip parsing the defaults, which are empty, empty and 0.
+  if settings ~= '\0\0' .. '0' then
     local max_attempts, text, delay_ms = string.match(settings, '^(%Z*)%z(%Z*)%z(%Z*)$')
     options, delay = parse_options(text), parse_counter(delay_ms) or 0
     options.max_attempts = max_attempts ~= '' and max_attempts
@@ -88,7 +90,8 @@ local function create_node_job(base, job_key, leftover_fields, source, workflow_
     )
   else
     add_to_ready(base, id, lane, options.priority)
-    -- The id was minted at submission, so it does not show since when the job has been ready.
+    -- A job id contains its creation time, but this id was created when the workflow was submitted. Store `ready_at`
+    -- to show since when the job has been ready.
     create_job(
       job_key,
       leftover_fields,
@@ -116,6 +119,8 @@ local function enqueue_job(base, source, workflow_id, id, spec, now)
     return nil
   end
   local job_key, group = base .. 'job:' .. id, lane_name ~= '' and lane_name or nil
+  -- `cancelled:<id>` is the *tombstone* that a cancelled job leaves. If either key exists, create_job is told to delete
+  -- any leftover fields of the row first.
   local exists, row, lane, problem = redis.call('EXISTS', job_key, base .. 'cancelled:' .. id) > 0, nil, nil, nil
   if exists then
     --@use delete_tombstone
@@ -133,7 +138,8 @@ local function enqueue_job(base, source, workflow_id, id, spec, now)
     end
     return problem
   end
-  -- The dead job has undone its steps, so running it again needs an operator's decision.
+  -- A durable task records its finished *steps*, and can undo them after a failure, as by refunding a payment. This
+  -- dead job has done so (it is *compensated*), so running it again needs an operator's decision.
   if row and row.stage == 'compensated' and not is_undo_incomplete(row) then
     return 'compensated: it has cleaned up. To continue regardless: echomq job retry --force ' .. id
   elseif row then
