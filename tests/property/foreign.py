@@ -314,6 +314,9 @@ def remove_corruption(keys: QueueKeys, state: State) -> State:
     counts = edit.hash(keys.group_active)
     for group in [group for group, text in counts.items() if not text.isdigit()]:
         del counts[group]
+    limits = edit.hash(keys.group_limit)
+    for group in [group for group, text in limits.items() if text == b"few"]:
+        del limits[group]
     for key in [key for key in edit.state if key.startswith(keys.base + b"g:")]:
         for job in list(lane := edit.zset(key)):
             if b"attempts" not in (edit.row(job) or {}):

@@ -125,7 +125,8 @@ class Machine(RuleBasedStateMachine):
     def count_expiry_failures(self, dead: Iterable[bytes]) -> None:
         """Count jobs that died of lease expiry. Jobs dead-lettered as corrupt do not count as failed."""
         rows = QueueView(self.keys, self.state).jobs
-        self.failed += sum(rows[job][b"last_error"].startswith(b"lease lapsed") for job in dead if job in rows)
+        errors = (rows[job][b"last_error"] for job in dead if job in rows)
+        self.failed += sum(error.startswith((b"lease lapsed", b"interrupted:")) for error in errors)
 
     def check(self, description: str, before: QueueView, may_delete: set[bytes]) -> None:
         after = QueueView(self.keys, self.state)

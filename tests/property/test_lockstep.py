@@ -9,8 +9,11 @@ import faulthandler
 import hypothesis
 import pytest
 
+from echomq.protocol import UniqueKey, UniqueRule
+from echomq.protocol.ids import JobId
 from echomq.protocol.keys import QueueKeys
 from tests.property.combination_rules import COMBINATIONS
+from tests.property.foreign import CORRUPTION_TARGETS
 from tests.property.lockstep import LockStep
 from tests.property.profiles import run_machine
 from tests.support.lua_body import LuaBody
@@ -42,3 +45,34 @@ def test_server_matches_memory(
     print(*(f"{count:6} {name}" for name, count in counts.items()), sep="\n")
     if hypothesis.settings.get_current_profile_name() == "long":  # Shorter runs can miss one by chance.
         assert all(counts.values()), "the rules no longer reach every combination of features"
+
+
+@pytest.fixture
+def machine(keys: QueueKeys) -> LockStep:
+    """The rules on one in-memory server, for sequences that a random run has found."""
+    machine = LockStep((MemoryBody(),), keys)
+    machine.allow_corruption = True
+    return machine
+
+
+UNIQUE_KEY = UniqueKey("finished", UniqueRule.FINISHED)
+
+
+@pytest.mark.parametrize("part", CORRUPTION_TARGETS)
+def test_lane_is_valid_once_its_corruption_is_removed(machine: LockStep, part: str) -> None:
+    machine.enqueue_unique_twice(key=UNIQUE_KEY, delay=None, lane="a@b.c", priority=0)
+    machine.corrupt_lane(part=part, lane="a@b.c")
+    machine.corrupt_lane(part="restore", lane="a@b.c")
+
+
+def test_corrupt_lane_may_refuse_a_duplicate(machine: LockStep) -> None:
+    machine.corrupt_lane(part="lane", lane="a@b.c")
+    machine.enqueue_unique_twice(key=UNIQUE_KEY, delay=1, lane="a@b.c", priority=0)
+
+
+def test_interrupted_job_with_one_attempt_counts_as_failed(machine: LockStep) -> None:
+    machine.enqueue_many(batch=[JobId("JOB0000000HiaW")], max_attempts=1)
+    machine.claim(lease=1)
+    machine.mark_started(choice=(0, 0))
+    machine.reap(crashes=None, limit=1, max_attempts=None, span=1)
+    assert machine.failed == 1

@@ -49,6 +49,8 @@ class UniqueRules(Machine):
             for job in [job for job in POOL if self.keys.job(job) not in self.state][:2]
         ]
         match verdicts:
+            case [_, None] if self.corrupted:  # The second call has failed, with an error that names the corrupt key.
+                pass
             case [Enqueued(job_id=holder) | Scheduled(job_id=holder) | Duplicate(job_id=holder), second]:
                 assert second == Duplicate(holder), "an equivalent job was accepted twice"
                 assert holder.encode() not in self.members(self.keys.dead) - self.reused_ids, "a dead job holds a key"
