@@ -330,7 +330,7 @@ class Channel(EncryptingChannel):
         if (is_sentinel or transport.url.scheme.endswith("cluster")) and (primary is None or primary.fixed_node):
             # With Sentinel or a cluster, an `EchoMQ` application has to find the primary for kombu's connections. The
             # one in the transport option `app` cannot, because it has another URL than `broker_url`. Create one for
-            # `broker_url`, without encryption keys (None) or retention policies ("{}").
+            # `broker_url`, with the default encryption keys (None) and no retention policies ("{}").
             return Primary(create_app(transport.raw_url, transport.options.namespace, None, "{}"))
         return primary
 

@@ -6,7 +6,8 @@
 -- took 400 ms, the lane gets a *refund* of 600 ms.
 --
 -- The *line* orders the lanes by their accounts, and the first lane in line is served next. The accounts and the line
--- only exist while lanes compete. After that, `take` deletes them, and all lanes start again from zero.
+-- are created when lanes start to compete. Once no lane has a job waiting, `take` deletes the accounts and the line,
+-- and all lanes start again from zero.
 --
 -- A lane that can start a job is first appended to a plain list, the *ring*. `take` reads the ring to find the lanes
 -- that it has to add to the line. docs/protocol/claiming.md explains the rules.
