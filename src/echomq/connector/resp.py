@@ -5,7 +5,7 @@
 
 RESP is the wire protocol of Valkey and Redis. `AsyncConnection` and `SyncConnection` own the sockets: they write the
 bytes from `data_to_send`, and pass the bytes that they read to `receive`. They queue every command with an *entry*, an
-object of their choice that `receive` hands back with the command's reply. Invariants:
+object of their choice. When a command's reply arrives, `receive` returns the reply with the entry. Invariants:
 
 - Replies arrive in command order, so each reply belongs to the oldest entry.
 - An entry is unsent until `data_to_send` returns its bytes. Only unsent entries are known not to have executed.

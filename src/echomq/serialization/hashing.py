@@ -1,7 +1,8 @@
 """Protect decoding from hash flooding: a payload whose set or dict keys collide, so that it takes quadratic time.
 
-Python only randomizes the hashes of strings and bytes. Whoever controls a task's arguments could therefore send, say, a
-`set[int]` whose items all collide, and block a worker. The codecs run these checks before they build a set or dict.
+Python only randomizes the hashes of strings and bytes. An attacker who controls a task's arguments could therefore
+block a worker, for example with a `set[int]` whose items all collide. The codecs run these checks before they build a
+set or dict.
 
 Counting equal hashes would not be enough, because distinct hashes can be made to probe the same slots of the table. The
 keys are therefore inserted into a scratch table, within a budget of CPU time that is many times what ordinary keys

@@ -149,10 +149,10 @@ async def test_refuses_what_no_list_offers(app: EchoMQ, client: httpx.AsyncClien
         page = await visit(viewer, DEAD)
         assert (ticks(page), offered(page)) == ({}, [])
         assert (await post(viewer, "remove", dead)).status_code == 403
-    async with EchoMQ(server.url, namespace="other") as other, dashboard_client(other) as stranger:
-        await visit(stranger, DEAD)
-        assert "Deleted 0 jobs" in (await post(stranger, "remove", dead)).text
-        assert await suggest(stranger, "queue:") == []
+    async with EchoMQ(server.url, namespace="other") as other, dashboard_client(other) as other_client:
+        await visit(other_client, DEAD)
+        assert "Deleted 0 jobs" in (await post(other_client, "remove", dead)).text
+        assert await suggest(other_client, "queue:") == []
     assert await counts(app) == (202, 1)
 
 

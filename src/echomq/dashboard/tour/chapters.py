@@ -1,8 +1,8 @@
 """The chapters of `echomq tour`, a web tutorial that shows what each queue operation does to the server's keys.
 
 Each chapter is an async generator that runs real operations on a temporary queue, and yields one `Step` for each page.
-A step has a title, a text, an *exchange* (a command, its reply and the keys before and after it) and the `Mark`s of the
-Lua lines to highlight. Ids, tokens and scores in the text come from the server's replies.
+A step has a title, an explanation, an *exchange* (a command, its reply and the keys before and after it) and the
+`Mark`s of the Lua lines to highlight. Ids, tokens and scores in the explanation come from the server's replies.
 """
 
 from collections.abc import AsyncIterator

@@ -434,8 +434,8 @@ class Context:
 
         The worker sends chunks in the background, and stores them before the next step, checkpoint or end of the
         attempt. This call only waits if the worker's buffer is full. If the code that has emitted a chunk runs again,
-        readers are told to discard that chunk. Chunks that the server cannot store leave a gap, and do not fail the
-        job.
+        readers receive a notice to discard that chunk. Chunks that the server cannot store leave a gap, and do not fail
+        the job.
 
         Args:
             value: Anything that a task can take as an argument, up to 64 KiB.

@@ -125,7 +125,7 @@ class OutboxProducer:
         self._try(partial(self._directory.load, queue))
 
     def route(self, queue: str, job: NewJob) -> QueueKeys:
-        """Return the keys of the shard for a job's row. Whoever sends the row checks that the shard exists."""
+        """Return the keys of the shard for a job's row. The shard's existence is checked when the row is sent."""
         return self._directory.route_unchecked(queue, job)
 
     def store(self, sends: Sequence[DeferredSend], execute: Execute) -> None:

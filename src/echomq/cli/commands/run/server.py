@@ -4,9 +4,9 @@ The *embedded server* is the local Valkey server that applications use when they
 starts a background *daemon*, which runs that server and stops it once it is unused. This command takes the daemon's
 place, and keeps the server running until it gets a stop signal.
 
-Two file locks coordinate the processes. Whoever runs the server holds the *daemon lock* exclusively, and each client
-holds the *clients lock* in shared mode. If a daemon is already running, the command waits for it to stop, but gives up
-if the server still has clients.
+Two file locks coordinate the processes. The process that runs the server holds the *daemon lock* exclusively, and each
+client holds the *clients lock* in shared mode. If a daemon is already running, the command waits for that daemon to
+stop, but gives up if the server still has clients.
 """
 
 import contextlib

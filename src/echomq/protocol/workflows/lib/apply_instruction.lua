@@ -119,7 +119,7 @@ local function enqueue_job(base, source, workflow_id, id, spec, now)
     return nil
   end
   local job_key, group = base .. 'job:' .. id, lane_name ~= '' and lane_name or nil
-  -- `cancelled:<id>` is the *tombstone* that a cancelled job leaves. If either key exists, create_job is told to delete
+  -- `cancelled:<id>` is the *tombstone* that a cancelled job leaves. If either key exists, create_job has to delete
   -- any leftover fields of the row first.
   local exists, row, lane, problem = redis.call('EXISTS', job_key, base .. 'cancelled:' .. id) > 0, nil, nil, nil
   if exists then
