@@ -93,9 +93,8 @@ async def _control(
     running = await app.ainspector().workers(queue)
     found = with_siblings([worker for worker in running if "all" in form or worker.id == worker_id], running)
     outcomes = await send(app.aworkers(), found, timeout=_CONFIRMATION_TIMEOUT_S, **options)
-    is_sent = any(outcome is not ControlOutcome.UNSUPPORTED for outcome in outcomes.values())
     message = describe_outcomes(found, outcomes) or "No such worker is running."
-    return ActionResult(message, url(request, "workers", queue=queue), ok=is_sent)
+    return ActionResult(message, url(request, "workers", queue=queue), ok=bool(found))
 
 
 async def _resize(request: Request, form: FormData) -> ActionResult:

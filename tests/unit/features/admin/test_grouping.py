@@ -10,7 +10,7 @@ from echomq.features.admin.workers.control import ControlOutcome
 from echomq.features.admin.workers.grouping import count_workers, describe_outcomes, merge_processes, with_siblings
 
 
-def process(pid: int, control_id: str | None = "a", *, active: int = 0, **fields: Any) -> WorkerInfo:
+def process(pid: int, control_id: str = "a", *, active: int = 0, **fields: Any) -> WorkerInfo:
     now = datetime.fromtimestamp(pid, UTC)
     defaults: dict[str, Any] = dict.fromkeys(["host", "version", "python"], "")
     defaults |= dict.fromkeys(["queues", "tasks", "jobs"], ()) | dict.fromkeys(["rss_bytes", "completed", "failed"], 0)
@@ -35,8 +35,8 @@ def test_processes_are_merged(other: WorkerInfo, expected: tuple[str, int, int])
     assert worker.concurrency == 10
 
 
-def test_processes_without_a_control_id_are_separate_workers() -> None:
-    running = [process(1, None), process(2, None), process(3), process(4), process(5, "b")]
+def test_processes_with_one_control_id_are_one_worker() -> None:
+    running = [process(1, "c"), process(2, "d"), process(3), process(4), process(5, "b")]
     assert count_workers(running) == "4 workers (5 processes)"
     assert [each.pid for each in with_siblings([running[0], running[3]], running)] == [1, 4, 3]
 

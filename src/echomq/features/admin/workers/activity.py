@@ -99,7 +99,7 @@ class WorkerInfo(Struct, frozen=True, kw_only=True):
         jobs: Up to 100 of the running jobs, oldest first.
         outbox: The state of the transactional outbox, if its application has one.
         control_id: The id under which operators' requests to it, such as a pause, are stored. It is the same for all
-            processes of one `echomq worker` command. None if it runs a release without remote control.
+            processes of one `echomq worker` command.
     """
 
     id: str
@@ -133,7 +133,7 @@ class WorkerInfo(Struct, frozen=True, kw_only=True):
     durability: str = "memory"
     jobs: tuple[RunningJob, ...]
     outbox: OutboxStatus | None = None
-    control_id: str | None = None
+    control_id: str
 
     @property
     def label(self) -> str:
@@ -243,7 +243,7 @@ class WorkerReport(msgspec.Struct, frozen=True, kw_only=True):
     events: bool
     durability: str = "memory"
     jobs: tuple[ReportedJob, ...]
-    control: ReportedControl | None = None
+    control: ReportedControl
     configured_concurrency: int | None = None
     capped_queues: tuple[tuple[str, int, int], ...] = ()
     recent: tuple[tuple[str, str, _Count, _Count], ...] = ()
@@ -294,7 +294,7 @@ def worker_info(
         concurrency=report.concurrency,
         configured_concurrency=report.configured_concurrency,
         capped_queues=report.capped_queues,
-        control_id=None if report.control is None else report.control.id,
+        control_id=report.control.id,
         state=_worker_state(report),
         started_at=_to_datetime(report.started_at),
         last_seen_at=_to_datetime(expires_at_ms - report.ttl_ms),

@@ -70,8 +70,6 @@ class ControlOutcome(StrEnum):
     """It has confirmed the request."""
     PENDING = "pending"
     """It has not responded in time. The request is stored, and applies when the worker reads it."""
-    UNSUPPORTED = "unsupported"
-    """It runs a release without remote control. Nothing was stored."""
 
 
 class JobStack(Struct, frozen=True, kw_only=True):

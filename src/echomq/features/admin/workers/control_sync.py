@@ -111,12 +111,12 @@ class Workers:
         # Store the request once for each control id and first queue. During a reload, the processes of the new release
         # have the same control id, but may have other queues.
         controls = {(w.control_id, w.queues[:1]): w for w in workers}.values()
-        calls = [set_control(self._keys(w), w.control_id, field, value) for w in controls if w.control_id]
+        calls = [set_control(self._keys(w), w.control_id, field, value) for w in controls]
         log, labels = AuditLog(self._runner, self._namespace), ", ".join(worker.label for worker in workers)
         with log.action(name, workers=labels, concurrency=concurrency) as action:
             run_or_raise(self._runner, calls)
             deadline = SYSTEM_CLOCK.monotonic() + wait_s
-            outcomes = {w.id: ControlOutcome.PENDING if w.control_id else ControlOutcome.UNSUPPORTED for w in workers}
+            outcomes = {worker.id: ControlOutcome.PENDING for worker in workers}
             while ControlOutcome.PENDING in outcomes.values() and SYSTEM_CLOCK.monotonic() < deadline:
                 SyncWaits.sleep(_POLL_INTERVAL_S)
                 self._update_outcomes(outcomes, workers, field, value)
@@ -136,7 +136,7 @@ class Workers:
         stored = run_or_raise(self._runner, [read_reports([worker_key(worker_id)]) for worker_id in ids])
         exited, starting = set(), set()
         for worker_id, (data,) in zip(ids, stored, strict=True):
-            if (report := decode_report(data)) is None or report.control is None:
+            if (report := decode_report(data)) is None:
                 exited.add(worker_id)
             elif getattr(report.control.applied, field) == value:
                 outcomes[worker_id] = ControlOutcome.APPLIED

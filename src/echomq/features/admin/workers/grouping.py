@@ -20,13 +20,13 @@ def group_processes(processes: Iterable[WorkerInfo]) -> list[list[WorkerInfo]]:
     """Return the processes of each worker."""
     groups = defaultdict[str, list[WorkerInfo]](list)
     for process in processes:
-        groups[process.control_id or process.id].append(process)
+        groups[process.control_id].append(process)
     return list(groups.values())
 
 
 def with_siblings(selected: Sequence[WorkerInfo], running: Iterable[WorkerInfo]) -> list[WorkerInfo]:
     """Return the selected processes, followed by the other processes of their workers."""
-    control_ids = {process.control_id for process in selected} - {None}
+    control_ids = {process.control_id for process in selected}
     siblings = [process for process in running if process.control_id in control_ids]
     return list({process.id: process for process in (*selected, *siblings)}.values())
 
@@ -73,10 +73,9 @@ def describe_outcomes(processes: Iterable[WorkerInfo], outcomes: Mapping[str, Co
     by_outcome = defaultdict[ControlOutcome, list[WorkerInfo]](list)
     for group in group_processes(processes):
         is_pending = any(outcomes[process.id] is ControlOutcome.PENDING for process in group)
-        by_outcome[ControlOutcome.PENDING if is_pending else outcomes[group[0].id]] += group
+        by_outcome[ControlOutcome.PENDING if is_pending else ControlOutcome.APPLIED] += group
     sentences = {
         ControlOutcome.APPLIED: "Confirmed by {}.",
         ControlOutcome.PENDING: "Not yet confirmed by {}: the request is stored, and applies once it is read.",
-        ControlOutcome.UNSUPPORTED: "Not sent to {} of a release without remote control: send a signal instead.",
     }
     return " ".join(text.format(count_workers(by_outcome[key])) for key, text in sentences.items() if key in by_outcome)

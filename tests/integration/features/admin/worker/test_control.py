@@ -8,7 +8,6 @@ from collections.abc import AsyncIterator, Callable
 from contextlib import asynccontextmanager
 from typing import Any
 
-import msgspec
 import pytest
 
 from echomq import ConnectionOptions, EchoMQ, Worker, WorkerOptions
@@ -21,8 +20,7 @@ from echomq.engine.worker.leases import heartbeat
 from echomq.errors import InvalidOptionError
 from echomq.features.admin.workers.activity import WorkerInfo
 from echomq.features.admin.workers.control import ControlOutcome
-from echomq.protocol.keys import worker_key
-from echomq.protocol.monitoring.calls import read_control, report_worker
+from echomq.protocol.monitoring.calls import read_control
 from echomq.testing import memory_app
 from tests.support.acl import role_rules
 from tests.support.cli import cli
@@ -186,20 +184,6 @@ async def test_worker_without_pubsub_polls(app: EchoMQ, server: RealServer, monk
     monkeypatch.setattr(cancellation, "_POLL_INTERVAL_MS", 10)
     async with EchoMQ(server.url, connection=ConnectionOptions(resp=2)) as old, controlled(old, "mail") as (_, info):
         assert await app.aworkers().pause(info, **WAIT) == applied(info)
-
-
-async def test_worker_of_an_older_release_is_reported_as_such(app: EchoMQ, server: RealServer) -> None:
-    async with controlled(app, "mail") as (_, info):
-        report = msgspec.json.decode(execute(server, "GET", worker_key(info.id)))
-    del report["control"]
-    old = msgspec.json.encode(report)
-    await state_of(app).session.aio.run(
-        report_worker(app.namespace, "old", old, ttl_ms=600_000, digest=report["tasks"])
-    )
-
-    assert await app.aworkers().stop("old") == {"old": ControlOutcome.UNSUPPORTED}
-    assert [entry.outcome for entry in (await app.aaudit_log().read()).entries] == ["no effect"]
-    assert cli("workers pause --all --json", code=ExitCode.FAILED).data["workers"][0]["outcome"] == "unsupported"
 
 
 async def test_invalid_request_changes_nothing(app: EchoMQ) -> None:
