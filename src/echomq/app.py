@@ -329,7 +329,7 @@ class EchoMQ:
             Defaults to `ECHOMQ_NAMESPACE`. An empty string means no namespace.
         shards: The number of shards (1 to 192) of each queue that is spread over the nodes of a cluster, such as
             `{"emails": 12}`. It must match the count on the server. Tools that run no jobs can pass "stored" to adopt
-            the server's counts. Sharding is provisional.
+            the server's counts.
         history: Whether workers record completed jobs in the history. `retention` sets its limits.
         retention: The retention policy of each queue, such as `{"payments": {"failed": "forever"}}`. The name `*` sets
             defaults for all queues. See `echomq.tasks.RetentionOptions`.
@@ -836,8 +836,6 @@ class EchoMQ:
     def jobs(self, queue: str) -> Jobs:
         """Return the low-level client for the jobs in `queue`. Does not contact the server.
 
-        Its calls beyond the base protocol are provisional.
-
         The client is thread-safe.
         """
         return self._state.backend.sync.jobs(queue)
@@ -906,8 +904,6 @@ class EchoMQ:
 
     def lanes(self, queue: str) -> Lanes:
         """Return the client for the lanes of `queue`. Does not contact the server.
-
-        Its calls beyond the base protocol are provisional.
 
         The client is thread-safe.
         """

@@ -1,4 +1,4 @@
-"""The provisional interface for integrations, such as the one for Celery. It may change in any minor release.
+"""The interface for integrations, such as the one for Celery.
 
 An integration runs another framework's tasks on echomq, and needs more than the public API. It imports those internal
 names from this module. The interface also includes:

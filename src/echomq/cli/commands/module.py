@@ -7,7 +7,7 @@ from echomq.cli.options import JsonOption
 from echomq.cli.output import print_json, print_lines
 from echomq.embedded.binaries import missing_module_reason, module_path
 
-group = command_group("module", "Locate the native server module (provisional).")
+group = command_group("module", "Locate the native server module.")
 
 
 @command(

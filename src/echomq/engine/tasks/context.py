@@ -512,7 +512,7 @@ class Context:
             undo: A function that reverses the step. It is called with the step's result if the step has finished, and
                 the job later fails for good or is cancelled. The function may be async. Its first parameter must not
                 have a default, and any other parameters must have one. Undos run newest first, each like a step with
-                the same retry options, and the job is dead afterwards. Undos in concurrent branches are provisional.
+                the same retry options, and the job is dead afterwards.
             irreversible: Once this step has finished, the steps that finished before it are no longer undone.
 
         Raises:
@@ -705,7 +705,7 @@ class Context:
         """Report that this attempt has failed and that the task has enqueued its own retry, as Celery tasks do.
 
         If the task then returns, its job ends without a result or a record in the history. Logs, metrics, events and
-        hooks see a failed attempt that is retried. Provisional: other tasks should raise `Retry`.
+        hooks see a failed attempt that is retried. Other tasks should raise `Retry`.
 
         Args:
             error: Why the attempt has failed.
