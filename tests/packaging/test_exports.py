@@ -35,7 +35,7 @@ TOP_LEVEL_NAMES = [
 ]  # fmt: skip
 
 # These can only be imported in a Django project.
-NEED_PROJECT = ("echomq.contrib.django", "echomq.contrib.django.worker", "echomq.contrib.django.outbox.models")
+NEED_PROJECT = ("echomq.contrib.django", "echomq.contrib.django.worker", "echomq.contrib.django.models")
 PUBLIC_MODULES = sorted(
     info.name
     for info in pkgutil.walk_packages(echomq.__path__, "echomq.")

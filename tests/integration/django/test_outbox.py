@@ -20,7 +20,7 @@ with transaction.atomic():
 """
 MIGRATE = """
 from django.core.management import call_command
-call_command("makemigrations", "echomq_outbox", check=True, dry_run=True, verbosity=0)
+call_command("makemigrations", "echomq", check=True, dry_run=True, verbosity=0)
 for alias in {aliases}:
     call_command("migrate", database=alias, run_syncdb=True, verbosity=0)
 """

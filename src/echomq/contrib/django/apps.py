@@ -9,6 +9,7 @@ from django.utils.module_loading import import_string, module_has_submodule
 from echomq.app import state_of
 from echomq.contrib._caches import SHARED_CACHE_ADVICE, find_shared_caches
 from echomq.contrib.django.conf import APP_NAME, get_app, get_settings
+from echomq.contrib.django.outbox.celery import patch_celery
 from echomq.errors import ValidationError
 
 
@@ -31,6 +32,9 @@ class EchoMQConfig(AppConfig):
         for middleware_class in map(import_string, config["MIDDLEWARE"]):
             if middleware_class not in map(type, state_of(app).middleware):
                 app.add_middleware(middleware_class())
+        state_of(app).middleware.find_outbox_databases()
+        if state_of(app).middleware.outbox_databases:
+            patch_celery()
         checks.register(_check_tasks, "echomq")
         checks.register(_check_caches, "echomq", checks.Tags.caches)
         checks.register(_check_server, "echomq", deploy=True)

@@ -85,11 +85,9 @@ def get_app() -> EchoMQ:
 
 
 def _outbox_aliases(config: Mapping[str, Any]) -> list[str]:
-    """Return the databases that have an outbox table. This can run before the app registry is ready."""
-    if not any(f"{entry}.".startswith(f"{APP_NAME}.outbox.") for entry in settings.INSTALLED_APPS):
-        return []
+    """Return the databases that should have an outbox table."""
     aliases = list(dict.fromkeys(config["OUTBOX_DATABASES"]))
-    if not aliases or not set(aliases) <= set(settings.DATABASES):
+    if not set(aliases) <= {"default", *settings.DATABASES}:
         raise ImproperlyConfigured("ECHOMQ['OUTBOX_DATABASES'] must list aliases from DATABASES, such as ['default'].")
     return aliases
 

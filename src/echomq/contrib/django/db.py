@@ -24,6 +24,7 @@ from typing import TYPE_CHECKING, Any, Final, NamedTuple, TypeVar, cast
 from weakref import WeakKeyDictionary, WeakSet, ref
 
 from asgiref.sync import AsyncToSync, ThreadSensitiveContext, sync_to_async
+from django.apps import apps
 from django.db import DEFAULT_DB_ALIAS, DatabaseError, Error, connections, reset_queries, transaction
 from django.db.backends.base.base import BaseDatabaseWrapper
 from django.db.backends.signals import connection_created
@@ -340,8 +341,15 @@ class _Outbox:
     """Stores the jobs that wait for a commit, as part of that commit."""
 
     def __init__(self, app: EchoMQ, aliases: Sequence[str]) -> None:
-        self.aliases = aliases
+        self._configured = aliases
         self._app = app
+
+    @property
+    def aliases(self) -> list[str]:
+        """The configured databases that support the outbox. Their backends cannot be loaded before the applications."""
+        if not apps.apps_ready or not apps.is_installed("echomq.contrib.django.outbox"):
+            return []
+        return [alias for alias in self._configured if connections[alias].vendor in ("postgresql", "mysql", "sqlite")]
 
     def watch(self, connection: BaseDatabaseWrapper) -> None:
         """Wrap the connection's `commit`, because Django has no hook that runs before it.

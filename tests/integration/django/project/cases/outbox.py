@@ -14,7 +14,7 @@ from demo import standard, tasks
 from demo.models import Note
 from echomq.app import state_of
 from echomq.contrib.django import app
-from echomq.contrib.django.outbox.models import Row
+from echomq.contrib.django.models import OutboxRow
 from echomq.errors import InvalidOptionError
 from echomq.features.transactions import producer
 from echomq.protocol import Cancelled
@@ -22,7 +22,9 @@ from echomq.workflows import chain
 
 
 def stored():
-    return {alias: [row.job_id for row in Row.objects.using(alias).order_by("id")] for alias in ("default", "other")}
+    return {
+        alias: [row.job_id for row in OutboxRow.objects.using(alias).order_by("id")] for alias in ("default", "other")
+    }
 
 
 def relay():

@@ -1,6 +1,24 @@
-"""Create the outbox table."""
+"""Create the outbox table, unless the database has it already."""
 
 from django.db import migrations, models
+from django.db.backends.base.schema import BaseDatabaseSchemaEditor
+from django.db.migrations.state import ProjectState
+
+
+class CreateOrAdoptModel(migrations.CreateModel):
+    """Adopts a table that `echomq.contrib.django.outbox` or SQLAlchemy has created. Its rows are accepted jobs."""
+
+    def database_forwards(
+        self, app_label: str, schema_editor: BaseDatabaseSchemaEditor, from_state: ProjectState, to_state: ProjectState
+    ) -> None:
+        """Create the table if it is missing."""
+        if self.options["db_table"] not in schema_editor.connection.introspection.table_names():
+            super().database_forwards(app_label, schema_editor, from_state, to_state)
+
+    def database_backwards(
+        self, app_label: str, schema_editor: BaseDatabaseSchemaEditor, from_state: ProjectState, to_state: ProjectState
+    ) -> None:
+        """Keep the table, which may hold jobs, and which its earlier owner may still need."""
 
 
 class Migration(migrations.Migration):
@@ -9,8 +27,8 @@ class Migration(migrations.Migration):
     initial = True
 
     operations = (
-        migrations.CreateModel(
-            name="Row",
+        CreateOrAdoptModel(
+            name="OutboxRow",
             fields=[
                 ("id", models.BigAutoField(primary_key=True, serialize=False)),
                 ("marker_id", models.CharField(max_length=32)),

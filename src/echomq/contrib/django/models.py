@@ -9,7 +9,7 @@ enqueuing process dies after the commit.
 from django.db import models
 
 
-class Row(models.Model):
+class OutboxRow(models.Model):
     """An enqueue that was saved in the application's transaction, until a worker confirms that the server has it."""
 
     id = models.BigAutoField(primary_key=True)
