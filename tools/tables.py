@@ -354,6 +354,11 @@ GLOBAL_KEYS = [
     ),
     (keys.QUEUES_KEY.decode(), "zset", "[Registered queues](monitoring.md#queues); score is the last use (extension)"),
     (keys.BARRIER_KEY.decode(), "string", "Like a queue's `barrier`, for writes to the global keys (extension)"),
+    (
+        "{emq}:bulk[:<namespace>]:preview",
+        "string",
+        "An 8-byte hash of each job in the dashboard's latest large preview; has a TTL (extension)",
+    ),
     ("{emq}:bulk[:<namespace>]:run", "string", "The dashboard's latest bulk action, as JSON; has a TTL (extension)"),
     (
         "{emq}:bulk[:<namespace>]:lock",

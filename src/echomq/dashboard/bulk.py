@@ -7,14 +7,19 @@ progress and the stop request are kept on the server, in two keys:
 - The *lock* holds the id of the run, and expires unless the run renews it. A stop request replaces the id with `stop`,
   which the run notices at its next report. If the record says `running` but the lock is gone, the run was interrupted.
 
+The request that confirms a preview may reach another web process too, and needs the *fingerprints* of the previewed
+jobs. Up to 4,000 travel in the form. More are kept in a third key, which only holds the latest large preview.
+
 These keys are written with raw commands, which bypass the client's encryption. Any text that can quote job data is
 therefore encrypted here.
 """
 
 import asyncio
 import logging
+from base64 import urlsafe_b64decode, urlsafe_b64encode
 from collections.abc import Callable
 from contextlib import suppress
+from hashlib import blake2b
 from typing import Final, Literal
 
 import msgspec
@@ -27,7 +32,9 @@ from echomq.app import EchoMQ, state_of
 from echomq.dashboard.formatting import clip
 from echomq.dashboard.scans import Scans
 from echomq.errors import EchoMQError
-from echomq.features.admin.bulk.selection import BulkAction, BulkPhase, BulkProgress, BulkRequest
+from echomq.features.admin.bulk.preview import FINGERPRINT_BYTES, PreviewedJobs
+from echomq.features.admin.bulk.selection import BulkAction, BulkPhase, BulkProgress, BulkRequest, StopRequestedError
+from echomq.features.audit.entries import outside_action
 from echomq.protocol.call import Reply
 from echomq.protocol.decoding import decode_int, decode_list
 from echomq.protocol.keys import shared_key
@@ -36,6 +43,9 @@ from echomq.serialization.encryption import NO_OWNER, is_encrypted
 _MAX_REPORT_INTERVAL_S: Final = 5.0
 _LOCK_TTL_MS: Final = 30_000
 _RECORD_TTL_MS: Final = 600_000
+_PREVIEW_TTL_MS: Final = 3_600_000
+_MAX_JOBS_IN_FORM: Final = 4_000  # Their fingerprints take two thirds of the largest request body.
+_STORED_PREFIX: Final = "stored:"
 _STOP: Final = b"stop"
 # These fields stay unencrypted, so that a process without the encryption keys can show and stop a run. They hold only
 # names and counts.
@@ -57,6 +67,7 @@ class BulkRun(msgspec.Struct, kw_only=True):
         is_finding: Whether `done` and `total` count jobs to read rather than jobs to change.
         summary: What has been changed so far.
         skipped: Describes the jobs that were left alone.
+        skipped_previewed: How many of the previewed jobs were left alone.
         notes: What the action could not reach.
         error: Why the run failed.
     """
@@ -72,6 +83,7 @@ class BulkRun(msgspec.Struct, kw_only=True):
     total: int = 0
     summary: str = ""
     skipped: list[str] = []
+    skipped_previewed: int = 0
     notes: tuple[str, ...] = ()
     error: str | None = None
 
@@ -86,6 +98,7 @@ class BulkRun(msgspec.Struct, kw_only=True):
         self.done = progress.scanned if self.is_finding else progress.processed
         self.total = progress.total if self.is_finding else progress.selected
         self.summary, self.skipped, self.notes = progress.summary, progress.describe_skipped(), progress.notes
+        self.skipped_previewed = progress.processed - progress.changed
 
     def convert_private_text(self, convert: Callable[[str], str]) -> "BulkRun":
         """Return a copy in which each text that can quote a job's data, such as the filter, is converted."""
@@ -97,10 +110,6 @@ class BulkRun(msgspec.Struct, kw_only=True):
 
         private = {name: visit(getattr(self, name)) for name in {*self.__struct_fields__} - _READABLE_FIELDS}
         return msgspec.structs.replace(self, **private)
-
-
-class _StopRequestedError(Exception):
-    """Ends a run between two batches, which keeps its counts exact."""
 
 
 class BulkRuns:
@@ -120,6 +129,31 @@ class BulkRuns:
     def _lock_key(self) -> bytes:
         return shared_key("bulk", self._app.namespace, "lock")
 
+    @property
+    def _preview_key(self) -> bytes:
+        return shared_key("bulk", self._app.namespace, "preview")
+
+    async def save_preview(self, fingerprints: bytes) -> tuple[str, int]:
+        """Return the value of a form field that stands for a preview's jobs, and how many jobs that value covers.
+
+        If the server is too full to store a large preview, the value covers the first jobs only. Deleting those jobs
+        makes room.
+        """
+        if len(in_form := fingerprints[: _MAX_JOBS_IN_FORM * FINGERPRINT_BYTES]) < len(fingerprints):
+            with suppress(OutOfMemoryError):
+                await self._command("SET", self._preview_key, fingerprints, "PX", _PREVIEW_TTL_MS)
+                return _name_stored(fingerprints), len(fingerprints) // FINGERPRINT_BYTES
+        return urlsafe_b64encode(in_form).decode(), len(in_form) // FINGERPRINT_BYTES
+
+    async def load_preview(self, value: str) -> PreviewedJobs | None:
+        """Return the jobs for a value from `save_preview`, or None if the value is invalid, expired or replaced."""
+        if value.startswith(_STORED_PREFIX):
+            stored = await self._command("GET", self._preview_key)
+            return PreviewedJobs(stored) if isinstance(stored, bytes) and _name_stored(stored) == value else None
+        with suppress(ValueError):
+            return PreviewedJobs(urlsafe_b64decode(value)) or None
+        return None
+
     async def start(self, request: BulkRequest) -> bool:
         """Start a run, or return False if another is in progress."""
         run = BulkRun(action=request.action, filter=request.stored_text, to=request.to, from_step=request.from_step)
@@ -132,7 +166,8 @@ class BulkRuns:
         except OutOfMemoryError:
             if run.action not in (BulkAction.REMOVE, BulkAction.CANCEL, BulkAction.ERASE):
                 raise
-        task = asyncio.create_task(self._supervise(request, run))
+        with outside_action():
+            task = asyncio.create_task(self._supervise(request, run))
         self._tasks.add(task)
         task.add_done_callback(self._tasks.discard)
         return True
@@ -160,7 +195,7 @@ class BulkRuns:
         return await self._command("SET", self._lock_key, _STOP, "XX", "KEEPTTL") is not None
 
     async def now_ms(self) -> int:
-        """Read the server's clock. An estimate could lag, and so exclude a job that has just died from a preview."""
+        """Read the server's clock. An estimate could lag, and so end a preview's period before a recent job."""
         reply = await state_of(self._app).backend.aio.runner.command("TIME", key=self._record_key)
         seconds, micros = decode_list(decode_int, reply)
         return seconds * 1000 + micros // 1000
@@ -189,18 +224,16 @@ class BulkRuns:
         def on_progress(progress: BulkProgress) -> None:
             run.update(progress)
             if run.state == "stopping":
-                raise _StopRequestedError
+                raise StopRequestedError  # Between two batches, which keeps the counts exact.
             progressed.set()
 
         try:
-            await state_of(self._app).backend.aio.bulk_runner().apply(request, on_progress=on_progress)
-        except _StopRequestedError:
-            run.state = "stopped"
+            result = await state_of(self._app).backend.aio.bulk_runner().apply(request, on_progress=on_progress)
         except EchoMQError as error:
             _log.warning("The bulk %s failed after %d of %d jobs: %s", run.action, run.done, run.total, error)
             run.state, run.error = "failed", clip(error, 300)
         else:
-            run.state = "finished"
+            run.state = "finished" if result.phase is BulkPhase.DONE else "stopped"
 
     async def _report(self, run: BulkRun) -> bool:
         """Take or renew the lock and save the progress. Return False if another run or a stop request holds it."""
@@ -249,3 +282,7 @@ class BulkRuns:
 
     async def _command(self, name: str, key: bytes, *arguments: bytes | str | int) -> Reply:
         return await state_of(self._app).backend.aio.runner.command(name, key, *arguments, key=key)
+
+
+def _name_stored(fingerprints: bytes) -> str:
+    return _STORED_PREFIX + blake2b(fingerprints, digest_size=16).hexdigest()

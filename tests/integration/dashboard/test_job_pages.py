@@ -17,6 +17,7 @@ from echomq.app import state_of
 from echomq.dashboard import REDACTED, Dashboard
 from echomq.dashboard.bulk import BulkRun, BulkRuns
 from echomq.features.admin.bulk.aio import AsyncBulkRunner
+from echomq.features.audit.entries import AuditEntry
 from echomq.protocol import NewSchedule, StoredState, Taken, UniqueKey
 from echomq.protocol.queries.records import StoredJob
 from echomq.protocol.records import Token
@@ -103,6 +104,10 @@ async def add_dead(
 
 async def preview_deletion(client: httpx.AsyncClient, count: str) -> Page:
     return await (await (await visit(client, DEAD)).click("Delete all…")).until(f"Delete {count} jobs")
+
+
+async def audit_entries(app: EchoMQ, action: str) -> list[AuditEntry]:
+    return [entry for entry in (await app.aaudit_log().read()).entries if entry.action == action]
 
 
 async def counts(app: EchoMQ) -> tuple[int, int]:
@@ -515,6 +520,7 @@ async def test_counts_many_dead_jobs_in_the_background(app: EchoMQ, client: http
     assert "1,000+ jobs" in page.text
     preview = await (await page.until("1,100 jobs Dead mail")).click("Delete…")
     assert "Delete at least 1,000 jobs" in preview.text
+    assert "/bulk/start" not in [form.action for form in preview.document.forms]
     await (await (await preview.until("Delete 1,100 jobs")).click("Delete 1,100 jobs")).until("Deleted 1,100 jobs")
     assert "No dead jobs" in (await visit(client, DEAD)).text
 
@@ -548,6 +554,8 @@ async def test_another_process_sees_and_stops_a_bulk_run(
         assert remaining > 0
         assert f"Deleted {1500 - remaining:,} jobs" in stopped.text
         assert not (await page.click("Stop")).had_effect
+    (entry,) = await audit_entries(app, "bulk_remove")
+    assert (entry.outcome, entry.message) == ("done", f"Deleted {1500 - remaining:,} jobs. Stopped before the end.")
 
 
 @pytest.mark.slow
@@ -566,6 +574,8 @@ async def test_reports_a_bulk_run_whose_process_ended(
         execute(server, "SET", key, last_report)
     page = await visit(client, "/bulk")
     assert "Deleted 250 jobs Interrupted" in page.text
+    (entry,) = await audit_entries(app, "bulk_remove")
+    assert (entry.outcome, entry.message.partition(".")[0]) == ("unknown", "Deleted 250 jobs")
     batches.release()
     await (await (await page.click("Continue…")).click("Delete 50 jobs")).until("Deleted 50 jobs")
 
@@ -582,6 +592,68 @@ async def test_deletes_dead_jobs_when_the_server_is_out_of_memory(
     finally:
         server.execute("CONFIG", "SET", "maxmemory", "0")
     assert await counts(app) == (0, 0)
+
+
+@pytest.mark.parametrize(
+    ("action", "label", "result"),
+    [("move", "Move 2 jobs to slow", "Moved 1 job"), ("erase", "Erase 2 jobs", "Erased 1 job")],
+)
+async def test_older_job_that_matches_after_the_preview_is_left_alone(
+    app: EchoMQ, client: httpx.AsyncClient, action: str, label: str, result: str
+) -> None:
+    jobs = app.ajobs("mail")
+    late, started, previewed = [(await jobs.enqueue_in(payload(), delay_ms=600_000)).job_id for _ in range(3)]
+    for job_id in (started, previewed):
+        await jobs.promote_now(job_id)
+    preview = await visit(client, "/bulk/preview", action=action, q="queue:mail state:pending", to="slow")
+    await jobs.consumer.claim(lease_ms=600_000)
+    await jobs.promote_now(late)
+    assert "1 no longer in the state" in (await (await preview.click(label)).until(result)).text
+    states = [await jobs.get_state(job_id) for job_id in (late, started, previewed)]
+    assert states == [StoredState.PENDING, StoredState.ACTIVE, StoredState.ABSENT]
+
+
+async def test_job_that_died_again_since_the_preview_is_not_deleted(app: EchoMQ, client: httpx.AsyncClient) -> None:
+    retried, _ = await add_dead(app, "ValueError", 2)
+    preview = await preview_deletion(client, "2")
+    await app.ajobs("mail").reprocess(retried)
+    await add_dead(app, "KeyError", 0)
+    await (await preview.click("Delete 2 jobs")).until("Skipped 1 of 2 previewed jobs")
+    assert await app.ajobs("mail").get_state(retried) is StoredState.DEAD
+
+
+async def test_large_preview_reaches_another_process_unless_it_was_replaced(
+    app: EchoMQ, client: httpx.AsyncClient, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr("echomq.dashboard.bulk._MAX_JOBS_IN_FORM", 2)
+    await add_dead(app, "ValueError", 3)
+    replaced = await preview_deletion(client, "3")
+    await add_dead(app, "ValueError")
+    await preview_deletion(client, "4")
+    again = await replaced.click("Delete 3 jobs")
+    assert (again.had_effect, await counts(app)) == (False, (0, 4))
+    await add_dead(app, "ValueError")
+    async with dashboard_client(app) as other:
+        data = again.document.form("Delete 4 jobs").fields | {
+            "csrf_token": (await visit(other, "/queues/mail")).document.form("Pause queue").fields["csrf_token"]
+        }
+        await Page(other, await other.post("/bulk/start", data=data, follow_redirects=True)).until("Deleted 4 jobs")
+    assert await counts(app) == (0, 1)
+
+
+async def test_full_server_confirms_the_first_jobs_of_a_large_preview(
+    app: EchoMQ, client: httpx.AsyncClient, server: RealServer, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr("echomq.dashboard.bulk._MAX_JOBS_IN_FORM", 2)
+    await add_dead(app, "ValueError", 3)
+    server.execute("CONFIG", "SET", "maxmemory", "1")
+    try:
+        preview = await preview_deletion(client, "2")
+        assert "3 jobs match" in preview.text
+        await preview.click("Delete 2 jobs")
+        await wait_for_counts(app.ajobs("mail"), dead=1)
+    finally:
+        server.execute("CONFIG", "SET", "maxmemory", "0")
 
 
 @pytest.mark.slow

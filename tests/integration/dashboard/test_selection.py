@@ -97,7 +97,7 @@ async def test_cancels_an_active_job_only_if_it_was_ticked_as_active(app: EchoMQ
     page = await visit(client, "/jobs")
     await claim(app)
     assert "Cancelled 0 jobs. Skipped 1 of 1" in (await submit(page, "cancel", job_ids)).text
-    assert "Cancelled 1 job." in (await submit(await visit(client, "/jobs"), "cancel", job_ids)).text
+    assert "Requested a stop of 1 job." in (await submit(await visit(client, "/jobs"), "cancel", job_ids)).text
 
 
 async def test_cancels_and_deletes_jobs_in_the_other_waiting_states(app: EchoMQ, client: httpx.AsyncClient) -> None:
@@ -121,7 +121,8 @@ async def test_cancels_and_deletes_jobs_in_the_other_waiting_states(app: EchoMQ,
 
     async with running_worker(Worker(app, options=fast_options())):
         await eventually(lambda: are_in("retrying", "sleeping", "blocked", "delayed"))
-        assert "Cancelled 4 jobs." in (await submit(await visit(client, "/jobs"), "cancel", job_ids)).text
+        result = await submit(await visit(client, "/jobs"), "cancel", job_ids)
+        assert "Cancelled 3 jobs and requested a stop of 1 job." in result.text
         await eventually(lambda: are_in(*["cancelled"] * 4))
     assert "Deleted 4 jobs." in (await submit(await visit(client, "/jobs"), "remove", job_ids)).text
 

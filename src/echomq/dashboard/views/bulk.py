@@ -2,11 +2,12 @@
 
 A bulk action, such as retrying every job that matches a filter, has three stages in the dashboard. The operator sees a
 preview, confirms it, and then watches the action run in the background. The parameter `before` is the time of the
-preview, and keeps the action from including jobs that came later.
+preview, from which the filter's ages count. The form's field `previewed` stands for the jobs that were counted.
 """
 
 import re
 from collections.abc import AsyncIterator, Mapping
+from dataclasses import replace
 from functools import partial
 from http import HTTPStatus
 from typing import Any, Final, NamedTuple
@@ -17,8 +18,6 @@ from starlette.requests import Request
 from starlette.responses import RedirectResponse, Response
 from starlette.routing import Route
 
-from echomq._utils.clock import from_unix_ms
-from echomq._utils.validation import MAX_SAFE_INTEGER
 from echomq.dashboard.web import (
     CANCEL_REASON,
     SELECTABLE_STATES,
@@ -34,7 +33,6 @@ from echomq.dashboard.web import (
 from echomq.engine.tasks.states import JobState
 from echomq.features.admin.bulk.selection import (
     BulkAction,
-    BulkPhase,
     BulkProgress,
     BulkRequest,
     SeenJob,
@@ -49,15 +47,17 @@ from echomq.protocol.validation import MAX_TIMESTAMP_MS
 
 # Two pages of jobs, because a job stays ticked when newer jobs push it off the page.
 _MAX_SELECTED: Final = 100
+_PREVIEW_PARAMS: Final = ("action", "q", "to", "from_step", "allow_ambiguous")
 _SEEN: Final = re.compile(r"(?P<state>[a-z_]+):(?P<finished_at_ms>[0-9]{1,15}):(?P<queue>.+)")
 
 
 class _Preview(NamedTuple):
     progress: BulkProgress
+    fingerprints: bytes | None
 
     @property
     def is_complete(self) -> bool:
-        return self.progress.phase is not BulkPhase.FINDING
+        return self.fingerprints is not None
 
 
 async def _preview_page(request: Request) -> Response:
@@ -70,25 +70,35 @@ async def _preview_page(request: Request) -> Response:
         raise HTTPException(HTTPStatus.FORBIDDEN, "You have read-only access to this dashboard.")
     # Redirect to a URL that contains the current time, which is part of the preview's cache key. A new visit then
     # counts the jobs again, while the page's own refreshes reuse the count.
-    if bulk.before is None:
-        given = {name: params.get(name) for name in ("action", "q", "to", "from_step", "allow_ambiguous")}
+    if not (before := text_param(params, "before")):
+        given = {name: params.get(name) for name in _PREVIEW_PARAMS}
         target = url(request, "bulk_preview", **given, before=await request.state.bulk_runs.now_ms())
         return RedirectResponse(target, HTTPStatus.SEE_OTHER)
 
     async def scan() -> AsyncIterator[_Preview]:
-        async for progress in get_clients(request).bulk_runner().preview(bulk):
-            preview = _Preview(progress)
+        async for progress, fingerprints in get_clients(request).bulk_runner().preview(bulk):
+            preview = _Preview(progress, fingerprints)
             # Skip the first partial results, so that a small preview is complete within the first request.
             if preview.is_complete or progress.scanned >= MAX_BATCH_SIZE:
                 yield preview
 
     run, is_move = await request.state.bulk_runs.latest(), bulk.action is BulkAction.MOVE
-    key = ("bulk", bulk.action, str(bulk.jobs), bulk.to, bulk.from_step, bulk.allow_ambiguous, bulk.before)
+    key = ("bulk", bulk.action, str(bulk.jobs), bulk.to, bulk.from_step, bulk.allow_ambiguous, before)
     preview = None if is_move and bulk.to is None else await request.state.scans.latest(key, scan)
     queues = await request.state.registry.queues(request) if is_move else []
-    summarize = partial(summarize_error, redactor=request.state.redact)
+    previewed, count = None, preview.progress.selected if preview else 0
+    if preview and preview.fingerprints and not request.state.read_only and not (run and run.is_running):
+        previewed, count = await request.state.bulk_runs.save_preview(preview.fingerprints)
     return render(
-        request, "bulk_preview.html", bulk=bulk, preview=preview, run=run, queues=queues, summarize_error=summarize
+        request,
+        "bulk_preview.html",
+        bulk=bulk,
+        preview=preview,
+        previewed=previewed,
+        count=count,
+        run=run,
+        queues=queues,
+        summarize_error=partial(summarize_error, redactor=request.state.redact),
     )
 
 
@@ -100,9 +110,12 @@ async def _run_page(request: Request) -> Response:
 async def _start(request: Request, form: FormData) -> ActionResult:
     """Start the action that a preview has shown."""
     bulk = _parse_request(request, form)
-    if bulk.before is None or (bulk.action is BulkAction.MOVE and bulk.to is None):
+    if not form.get("previewed") or (bulk.action is BulkAction.MOVE and bulk.to is None):
         raise HTTPException(HTTPStatus.BAD_REQUEST, "The form is incomplete. Start bulk actions from their preview.")
-    if await request.state.bulk_runs.start(bulk):
+    if (previewed := await request.state.bulk_runs.load_preview(str(form["previewed"]))) is None:
+        again = url(request, "bulk_preview", **{name: form.get(name) for name in _PREVIEW_PARAMS})
+        return ActionResult("Nothing was changed: the preview has expired. Check this new preview.", again, ok=False)
+    if await request.state.bulk_runs.start(replace(bulk, previewed=previewed)):
         return ActionResult("Started the bulk action. It continues if you leave this page.", url(request, "bulk"))
     return ActionResult("Another bulk action is running. Wait for it, or stop it.", url(request, "bulk"), ok=False)
 
@@ -158,10 +171,8 @@ def _parse_request(request: Request, params: Mapping[str, Any]) -> BulkRequest:
     return BulkRequest(
         action=chosen,
         jobs=jobs,
-        limit=int_param(params, "limit", minimum=1, maximum=MAX_SAFE_INTEGER),
-        before=from_unix_ms(before_ms),
         to=text_param(params, "to") if chosen is BulkAction.MOVE else None,
-        reason=CANCEL_REASON,
+        reason=CANCEL_REASON if chosen is BulkAction.CANCEL else "",
         reset_attempts=text_param(params, "reset_attempts") is not None,
         from_step=from_step,
         allow_ambiguous=text_param(params, "allow_ambiguous") is not None,

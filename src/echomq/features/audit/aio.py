@@ -78,7 +78,7 @@ class AsyncAuditLog:
             raise
         except BaseException as error:
             is_unknown = isinstance(error, OutcomeUnknownError) or not isinstance(error, Exception)
-            message = str(error) or f"Interrupted by {type(error).__name__}."
+            message = " ".join(filter(None, (action.message, str(error) or f"Interrupted by {type(error).__name__}.")))
             # Without a connection, trying to store the entry would only delay the error.
             store = not isinstance(error, ConnectionFailedError)
             await record("unknown" if is_unknown else "failed", message, store=store)

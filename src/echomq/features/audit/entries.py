@@ -97,7 +97,7 @@ class AuditAction(Struct):
 
     Attributes:
         outcome: `done`, unless you change it to `no effect`, or to None to write no entry.
-        message: Details, such as the number of affected jobs.
+        message: Details, such as the number of affected jobs. If the action fails, the error is added.
     """
 
     outcome: Outcome | None = "done"
@@ -155,6 +155,11 @@ def acting_as(actor: Actor) -> AbstractContextManager[None]:
 def within_action() -> AbstractContextManager[None]:
     """Keep the calls of a block from writing entries, because the caller writes one for all of them."""
     return _set_variable(IS_IN_ACTION, value=True)
+
+
+def outside_action() -> AbstractContextManager[None]:
+    """Let a block write its own entries, because it outlasts the action that has started it."""
+    return _set_variable(IS_IN_ACTION, value=False)
 
 
 @contextmanager

@@ -50,7 +50,7 @@ ONLY_IDS_NAMES_AND_NUMBERS = """
     {emq}:workers[:<namespace>] {emq}:worker:<id> {emq}:declarations[:<namespace>] {emq}:releases[:<namespace>]
     {emq}:declarers[:<namespace>] {emq}:markers[:<namespace>]:<name> {emq}:bucket[:<namespace>]:<name>
     {emq}:continuity[:<namespace>]:workers {emq}:election[:<namespace>]:sweeps.<group>
-    {emq}:election[:<namespace>]:<name> {emq}:tasks:<digest> {emq}:barrier
+    {emq}:election[:<namespace>]:<name> {emq}:tasks:<digest> {emq}:barrier {emq}:bulk[:<namespace>]:preview
 """
 KINDS = (
     f"{FILLED_AND_ERASED} {ALSO_ERASED} {DELIVERED_OR_REPORTED} {NEVER_WRITTEN} {ONLY_IDS_NAMES_AND_NUMBERS}".split()

@@ -107,6 +107,31 @@ def test_job_that_starts_after_it_matched_is_left_alone(app: EchoMQ, send: Task[
     assert (jobs.get_state(job_id), send.handle(job_id).status().cancel_reason) == (StoredState.ACTIVE, None)
 
 
+def test_job_that_fails_during_the_confirmation_is_left_alone(app: EchoMQ, send: Task[[int], int]) -> None:
+    """The server stores a delayed and a retrying job alike."""
+    failing, waiting = (send.options(delay=60).enqueue(order).job_id for order in (1, 2))
+
+    def fail_one(_: BulkProgress) -> bool:
+        app.jobs("mail").promote_now(failing)
+        fail_pending(app, max_attempts=99)
+        send.options(delay=60).enqueue(3)
+        return True
+
+    result = app.bulk().cancel("state:delayed", confirm=fail_one)
+    assert (result.selected, result.processed, result.changed, result.skipped) == (2, 2, 1, {"left_state": 1})
+    assert (app.inspector().count("state:retrying"), app.inspector().count("state:delayed")) == (1, 1)
+    assert send.handle(waiting).status().state == "cancelled"
+    assert app.audit_log().read().entries[0].message.startswith("Cancelled 1 job. Skipped 1 job: 1 no longer")
+
+
+def test_running_job_is_reported_as_asked_to_stop(app: EchoMQ, send: Task[[int], int]) -> None:
+    send.enqueue_many([(1,), (2,), (3,)])
+    app.jobs("mail").consumer.claim(lease_ms=60_000)
+    result = app.bulk().cancel("queue:mail")
+    assert (result.changed, result.stop_requested, result.skipped) == (3, 1, {})
+    assert app.audit_log().read().entries[0].message == "Cancelled 2 jobs and requested a stop of 1 job."
+
+
 @pytest.mark.slow
 def test_ends_although_the_jobs_fail_again(app: EchoMQ, send: Task[[int], int]) -> None:
     send.enqueue_many([(order,) for order in range(300)])
@@ -126,6 +151,8 @@ def test_stopped_action_can_be_repeated(app: EchoMQ, send: Task[[int], int]) -> 
 
     with pytest.raises(InterruptedError):
         app.bulk().cancel("task:send", on_progress=stop)
+    (entry,) = app.audit_log().read().entries
+    assert (entry.outcome, entry.message.partition(".")[0]) == ("failed", "Cancelled 250 jobs")
     assert app.bulk().cancel("task:send").changed == 50
 
 

@@ -297,24 +297,28 @@ def _apply(
         report = bar.enter_context(progress_bar("Finding jobs"))
 
         def show(progress: BulkProgress) -> None:
-            if progress.phase is BulkPhase.FOUND and progress.notes:
+            nonlocal report
+            if progress.phase is BulkPhase.FOUND:
                 bar.close()
                 for note in progress.notes:
                     notice(note)
+                report = bar.enter_context(progress_bar("Changing jobs"))
                 return
             is_changing = progress.phase is BulkPhase.CHANGING
             report(*((progress.processed, progress.selected) if is_changing else (progress.scanned, progress.total)))
 
         def ask(found: BulkProgress) -> bool:
             nonlocal report
-            bar.close()
             # Changing one job by its id needs no prompt, unless it is an erasure or there are notes to read first.
             is_routine = _is_one_job(arguments) and action is not BulkAction.ERASE and not found.notes
-            confirm(_describe(request, found), yes=yes or is_routine)
-            report = bar.enter_context(progress_bar("Changing jobs"))
+            bar.close()
+            confirm(_describe(request, found), yes=is_routine)
+            report = bar.enter_context(progress_bar("Checking jobs"))
             return True
 
-        result = state_of(app).backend.sync.bulk_runner().apply(request, dry_run=dry_run, confirm=ask, on_progress=show)
+        # With --yes, nobody keeps the action waiting, so the jobs need not be checked again.
+        runner = state_of(app).backend.sync.bulk_runner()
+        result = runner.apply(request, dry_run=dry_run, confirm=None if yes else ask, on_progress=show)
     _print_result(app, request, result, dry_run=dry_run, json=json)
     if action is BulkAction.RUN and result.changed and _is_one_job(arguments):
         job = result.samples[0].record
@@ -324,11 +328,11 @@ def _apply(
                 notice(reason.message)
 
 
-def _print_result(app: EchoMQ, request: BulkRequest, result: BulkProgress, *, dry_run: bool, json: bool) -> None:
-    erases = request.action is BulkAction.ERASE
-    skipped = ", ".join(result.describe_skipped())
+def _to_record(request: BulkRequest, result: BulkProgress, *, dry_run: bool, json: bool) -> Record:
     record: Record = {"selected": result.selected, "changed": None if dry_run else result.changed}
-    if (erases or request.from_step) and json:
+    if result.stop_requested:
+        record = record | {"stop_requested": result.stop_requested}
+    if (request.action is BulkAction.ERASE or request.from_step) and json:
         record = record | {"notes": list(result.notes)}
     if request.from_step and json:
         record = record | {"copies": {str(job_id): str(copy_id) for job_id, copy_id in result.copies.items()}}
@@ -336,7 +340,16 @@ def _print_result(app: EchoMQ, request: BulkRequest, result: BulkProgress, *, dr
         record = record | {"copy": str(*result.copies.values())}
     if result.window:
         record = record | {"window": result.window}
+    return record
+
+
+def _print_result(app: EchoMQ, request: BulkRequest, result: BulkProgress, *, dry_run: bool, json: bool) -> None:
+    erases = request.action is BulkAction.ERASE
+    skipped = ", ".join(result.describe_skipped())
+    record = _to_record(request, result, dry_run=dry_run, json=json)
     print_record(record | {"skipped": result.skipped if json else skipped or None}, json=json)
+    if result.stop_requested:
+        notice(f"requested a stop of {pluralize(result.stop_requested, 'job')}; each is cancelled once it has stopped")
     if result.window:
         notice(f"ages move with the clock; to act on the period that was counted, replace them with `{result.window}`")
     # If the user named jobs by id, a skipped job fails the command. With a filter, skipped jobs are expected. The
@@ -414,6 +427,8 @@ def _remove_one(app: EchoMQ, jobs: Jobs, job_id: JobId, *, yes: bool, json: bool
     if job_state == JobState.COMPLETED and not _has_stored_result(jobs, job_id):
         raise CommandError(f"job {job_id} has completed; `echomq job erase` deletes its record in the history")
     confirm(f"delete {job_state} job {job_id} from queue {jobs.queue}", yes=yes)
+    if not yes and (current := get_state(jobs, job_id)) not in (job_state, JobState.ABSENT):
+        raise CommandError(f"job {job_id} was not deleted, because it is now {current}")
     keys = router_of(jobs).locate_job(job_id)
     verdict = jobs.remove(job_id)
     if isinstance(verdict, Gone):

@@ -8,7 +8,6 @@ is counted under a short *reason*, which `_SKIP_REASONS` explains to the operato
 from collections import Counter
 from collections.abc import Callable, Iterable, Mapping, Sequence
 from dataclasses import dataclass, field, replace
-from datetime import datetime
 from enum import StrEnum
 from typing import Final, NamedTuple, Self, TypeAlias, TypedDict
 
@@ -17,6 +16,7 @@ from echomq._utils.text import pluralize
 from echomq._utils.validation import check_number, check_type
 from echomq.engine.tasks.states import LISTED_STATES, SCHEDULED_STATES, JobState
 from echomq.errors import CANCELLED, COMPENSATED, EXPIRED, InvalidOptionError, is_expiry
+from echomq.features.admin.bulk.preview import PreviewedJobs
 from echomq.features.admin.search.filters import JobFilter, mask_filter
 from echomq.features.admin.search.results import JobScan, ListedJob
 from echomq.features.history.record import JobRecord, copy_of, has_cancel_request, has_due_time, is_tombstone
@@ -32,6 +32,13 @@ JobSelection: TypeAlias = JobFilter | str | Iterable[JobId | str]
 
 LEFT_STATE: Final = "left_state"
 """Why a job is skipped if its state has changed since it was selected."""
+
+STOP_REQUESTED: Final = "stop_requested"
+"""Given to `after_changes` in place of a reason, for a cancelled job that a worker has yet to stop."""
+
+
+class StopRequestedError(Exception):
+    """Raised from `on_progress` when an operator stops an action. The audit log does not count it as a failure."""
 
 
 class BulkAction(StrEnum):
@@ -117,7 +124,7 @@ _SKIP_REASONS: Final = {
     "running": "running; wait or cancel, and erase again",
     "undo": "with undos to run; cancel (or if dead, retry), and erase again",
     "moved": "moved meanwhile; erase again",
-    "recent": "enqueued after the preview; erase again",
+    "recent": "not in the preview; erase again",
     "undelivered": "on the way to or from a workflow; erase again",
     "template": "stored in a schedule, which you have to remove",
     "same_queue": "already in the target queue",
@@ -152,6 +159,8 @@ class BulkProgress:
         selected: The number of jobs that match and can be changed.
         processed: How many of those have been changed or skipped.
         changed: How many of those have been changed.
+        stop_requested: For a cancellation, how many of the changed jobs were only asked to stop, because they are
+            running or have durable steps. A worker ends those jobs later.
         samples: The first five selected jobs.
         skipped: The number of matching jobs that were left alone, by reason, such as `{"active": 2}`.
         notes: For a rerun, how far back the history goes, which arguments it lacks and which steps run again. For an
@@ -168,6 +177,7 @@ class BulkProgress:
     selected: int = 0
     processed: int = 0
     changed: int = 0
+    stop_requested: int = 0
     samples: tuple[ListedJob, ...] = field(default=(), repr=False)
     skipped: Mapping[str, int] = field(default_factory=dict)
     notes: tuple[str, ...] = ()
@@ -177,7 +187,11 @@ class BulkProgress:
     @property
     def summary(self) -> str:
         """What has been changed, such as `Retried 5,000 jobs`."""
-        return f"{_PAST_TENSE[self.action]} {pluralize(self.changed, 'job')}"
+        ended, stopping = self.changed - self.stop_requested, pluralize(self.stop_requested, "job")
+        done = f"{_PAST_TENSE[self.action]} {pluralize(ended, 'job')}"
+        if not self.stop_requested:
+            return done
+        return f"{done} and requested a stop of {stopping}" if ended else f"Requested a stop of {stopping}"
 
     def describe_skipped(self) -> list[str]:
         """Return a phrase for each reason in `skipped`, such as `2 active`."""
@@ -201,13 +215,34 @@ def after_scan(
 
 def after_changes(progress: BulkProgress, reasons: Sequence[str | None]) -> BulkProgress:
     """Add a batch of jobs that were changed, or else skipped for these reasons."""
+    requested = reasons.count(STOP_REQUESTED)
+    skipped = Counter(reason for reason in reasons if reason and reason != STOP_REQUESTED)
     return replace(
         progress,
         phase=BulkPhase.CHANGING,
         processed=progress.processed + len(reasons),
-        changed=progress.changed + reasons.count(None),
-        skipped=dict(Counter(progress.skipped) + Counter(filter(None, reasons))),
+        changed=progress.changed + reasons.count(None) + requested,
+        stop_requested=progress.stop_requested + requested,
+        skipped=dict(Counter(progress.skipped) + skipped),
     )
+
+
+def after_recheck(progress: BulkProgress, previewed: PreviewedJobs) -> BulkProgress:
+    """Count all previewed jobs as selected, and the ones that a search has not selected again as processed."""
+    return replace(
+        progress,
+        selected=len(previewed),
+        processed=len(previewed) - progress.selected,
+        skipped=dict(Counter(progress.skipped) + Counter({LEFT_STATE: previewed.missing})),
+    )
+
+
+def describe_result(progress: BulkProgress) -> str:
+    """Return what an action has changed and skipped, for the audit log."""
+    if not progress.skipped:
+        return f"{progress.summary}."
+    count = pluralize(sum(progress.skipped.values()), "job")
+    return f"{progress.summary}. Skipped {count}: {'; '.join(progress.describe_skipped())}."
 
 
 class BulkOptions(TypedDict, total=False):
@@ -218,6 +253,7 @@ class BulkOptions(TypedDict, total=False):
             completed jobs, the newest are selected first.
         dry_run: Only count the jobs.
         confirm: Called once before the first change, unless nothing is selected. Return False to change nothing.
+            Only the jobs that were counted are changed.
         on_progress: Called after each batch. Raise an exception from it, or cancel the call, to stop.
     """
 
@@ -251,7 +287,7 @@ class BulkRequest:
     """A validated action with its arguments, which the methods of `Bulk` describe. Internal.
 
     Attributes:
-        before: Leave alone the jobs that were enqueued or dead-lettered after this time.
+        previewed: The jobs that the operator has confirmed. Other matching jobs are left alone.
         seen: For jobs that are given by id, what the operator saw. A job that has changed since then is skipped.
         redactor: Decides which values of a job are secret. The filter cannot match those values.
     """
@@ -259,7 +295,7 @@ class BulkRequest:
     action: BulkAction
     jobs: JobFilter | tuple[JobId, ...]
     limit: int | None = None
-    before: datetime | None = None
+    previewed: PreviewedJobs | None = None
     seen: Mapping[JobId, SeenJob] = field(default_factory=dict)
     to: str | None = None
     reason: str = ""
@@ -327,12 +363,6 @@ class BulkRequest:
         if error.startswith(BY_NAME_ERROR) and not wanted.error:
             return "by_name"
         return COMPENSATED if error.startswith(f"{COMPENSATED}:") and not self.force else None
-
-    def is_too_recent(self, job: ListedJob) -> bool:
-        """Return whether `before` excludes a job."""
-        if self.before is None:
-            return False
-        return any(at is not None and at > self.before for at in (job.record.enqueued_at, job.record.finished_at))
 
 
 def row_state(job: JobRecord) -> StoredState:

@@ -5,16 +5,17 @@ The first class is the public API. It passes each request to the runner below it
 directly.
 
 An action first collects the ids and then changes those jobs, each in its own atomic script. The action therefore ends
-even if the jobs that it has changed fail again and match once more. It also means that a confirmation covers exactly
-the jobs that were counted.
+even if the jobs that it has changed fail again and match once more. A confirmation can take long, so the jobs are
+collected again after it, and those that have changed meanwhile are skipped (see `preview.py`).
 
 A queue is stored in one or more *shards*, each with its own keys. A *lane* is a sub-queue, typically for one tenant.
 The *history* has the records of completed jobs, and a *verdict* is the decoded reply of a script.
 """
 
-from collections import defaultdict
+from collections import Counter, defaultdict
 from collections.abc import Callable, Iterable, Iterator
-from dataclasses import replace
+from contextlib import suppress
+from dataclasses import dataclass, field, replace
 from functools import cache
 from itertools import product
 from typing import Any, Final, NamedTuple, Unpack
@@ -29,17 +30,22 @@ from echomq.errors import COMPENSATED, EchoMQError
 from echomq.features.admin.bulk.erasure.plan import ErasurePlan
 from echomq.features.admin.bulk.erasure.survey_sync import SyncSources, SyncSurvey
 from echomq.features.admin.bulk.erasure.sync import erase_planned
+from echomq.features.admin.bulk.preview import PreviewedJobs, fingerprint_id, fingerprint_job
 from echomq.features.admin.bulk.rerun_sync import SyncRerun
 from echomq.features.admin.bulk.selection import (
     LEFT_STATE,
+    STOP_REQUESTED,
     BulkAction,
     BulkOptions,
     BulkPhase,
     BulkProgress,
     BulkRequest,
     JobSelection,
+    StopRequestedError,
     after_changes,
+    after_recheck,
     after_scan,
+    describe_result,
     parse_selection,
     row_state,
 )
@@ -56,7 +62,17 @@ from echomq.features.queue_clients.base_sync import router_of
 from echomq.features.queue_clients.jobs_sync import Jobs
 from echomq.features.queue_clients.moves_sync import finish_moves, move_jobs
 from echomq.features.sharding.directory_sync import SyncShardDirectory
-from echomq.protocol import AlreadyDead, Cancelled, Compensated, Duplicate, Gone, Locked, NotDead, NotScheduled
+from echomq.protocol import (
+    AlreadyDead,
+    Cancelled,
+    CancelRequested,
+    Compensated,
+    Duplicate,
+    Gone,
+    Locked,
+    NotDead,
+    NotScheduled,
+)
 from echomq.protocol.call import Call
 from echomq.protocol.events import EventType, encode_event
 from echomq.protocol.ids import JobId
@@ -69,8 +85,9 @@ from echomq.protocol.queues.calls import is_paused
 from echomq.protocol.states import StoredState
 
 _BATCH_SIZE: Final = 250
-# The verdicts with which the server declines to change a job, and the key of each in `BulkProgress.skipped`.
+# The verdicts with which the server does not change a job at once, and the reason under which each is counted.
 _REASONS: Final[dict[type, str]] = {
+    CancelRequested: STOP_REQUESTED,
     Gone: "gone",
     Duplicate: "replaced",
     Locked: "locked",
@@ -91,7 +108,15 @@ class _Route(NamedTuple):
 _Batch = dict[JobId, JobRecord | str | None]
 """Selected jobs, each with what `_needed_for_change` has kept of its record."""
 
-_Selected = defaultdict[_Route, _Batch]
+
+@dataclass(slots=True)
+class _Selection:
+    """What one search has selected. An erasure only fills `erasure`."""
+
+    rerun: SyncRerun | None
+    batches: defaultdict[_Route, _Batch] = field(default_factory=lambda: defaultdict(dict))
+    fingerprints: bytearray = field(default_factory=bytearray)
+    erasure: ErasurePlan = field(default_factory=ErasurePlan)
 
 
 class Bulk:
@@ -231,12 +256,15 @@ class SyncBulkRunner:
         self._keys = cache(lambda queue, shard: QueueKeys(queue, namespace, shard))
         self._publishes_events = publishes_events
 
-    def preview(self, request: BulkRequest) -> Iterator[BulkProgress]:
-        """Yield the progress of a dry run."""
-        selected = _Selected(dict)
-        for progress in self._find(request, selected, self._new_rerun(request), ErasurePlan()):
-            selected.clear()
-            yield progress
+    def preview(self, request: BulkRequest) -> Iterator[tuple[BulkProgress, bytes | None]]:
+        """Yield the progress of a dry run. The last item also has the fingerprints for `PreviewedJobs`."""
+        selection = _Selection(self._new_rerun(request))
+        for progress in self._find(request, selection):
+            selection.batches.clear()
+            if progress.phase is BulkPhase.FINDING:
+                yield progress, None
+            else:
+                yield progress, b"".join([selection.fingerprints, *map(fingerprint_id, selection.erasure.jobs)])
 
     def apply(
         self,
@@ -247,7 +275,7 @@ class SyncBulkRunner:
         on_progress: Callable[[BulkProgress], None] | None = None,
     ) -> BulkProgress:
         """Select the jobs, ask `confirm`, and change the jobs in batches. The audit log gets one entry for it all."""
-        report, selected = on_progress or (lambda _: None), _Selected(dict)
+        report, progress = on_progress or (lambda _: None), BulkProgress(action=request.action)
         if request.action is BulkAction.MOVE and not dry_run:
             self._finish_moves(request.jobs)
         window = None
@@ -257,32 +285,59 @@ class SyncBulkRunner:
             fixed = fix_window(request.filter, self._sources.now_ms())
             request = replace(request, jobs=fixed)
             window = None if has_ages(fixed) else str(JobFilter(since=fixed.since, until=fixed.until))
-        rerun, erasure = self._new_rerun(request), ErasurePlan()
-        for progress in self._find(request, selected, rerun, erasure):
-            report(progress)
-        if dry_run or (progress.selected and confirm is not None and not confirm(progress)):
-            return replace(progress, window=window)
-        deletes = request.action in (BulkAction.CANCEL, BulkAction.REMOVE)
+        selection = _Selection(self._new_rerun(request))
+        if request.previewed is None:
+            for progress in self._find(request, selection):
+                report(progress)
+            if dry_run or (progress.selected and confirm is not None and not confirm(progress)):
+                return replace(progress, window=window)
+            # A rerun checks each job again itself, and an erasure is meant to reach a job in any state.
+            if confirm is not None and selection.batches and selection.rerun is None:
+                request, selection = replace(request, previewed=PreviewedJobs(selection.fingerprints)), _Selection(None)
+        return self._carry_out(request, selection, progress, report)
+
+    def _carry_out(
+        self, request: BulkRequest, selection: _Selection, found: BulkProgress, report: Callable[[BulkProgress], None]
+    ) -> BulkProgress:
+        """Change the jobs, and record how far that got even if it ends early."""
         with self._audit_log.action(f"bulk_{request.action}", **request.audit_target) as action:
-            if request.action is BulkAction.ERASE:
-                for reasons in erase_planned(self._sources, request, erasure):
-                    report(progress := after_changes(progress, reasons))
-            for route, jobs in selected.items():
-                # Ids sort by age. Workers run meanwhile, so the oldest job normally goes first. Deletions go newest
-                # first, because deleting an older job could unblock the next job before that is deleted. Moves to the
-                # front also go newest first, because each job overtakes the previous job.
-                job_ids = sorted(jobs, reverse=deletes or _moves_to_front(request, route))
-                for start in range(0, len(job_ids), _BATCH_SIZE):
-                    batch = {job_id: jobs[job_id] for job_id in job_ids[start : start + _BATCH_SIZE]}
-                    reasons = self._change(request, route, batch, rerun)
-                    progress = after_changes(progress, reasons)
-                    report(progress)
-                # The deleted jobs may belong to workflows, which now have to process the loss.
-                if deletes:
-                    apply_change(self._runner, route.source, len(job_ids))
-            self.confirm_queues(request.filter.queues if request.filter else ())
-            action.message, action.outcome = f"{progress.summary}.", "done" if progress.changed else "no effect"
-        return replace(progress, phase=BulkPhase.DONE, copies=rerun.copies if rerun else {})
+            action.message = describe_result(result := found)
+            with suppress(StopRequestedError):
+                for result in self._run(request, selection, found):
+                    action.message = describe_result(result)
+                    report(result)
+                self.confirm_queues(request.filter.queues if request.filter else ())
+                result = replace(result, phase=BulkPhase.DONE, copies=selection.rerun.copies if selection.rerun else {})
+            action.outcome = "done" if result.changed else "no effect"
+            if result.phase is not BulkPhase.DONE:
+                action.message += " Stopped before the end."
+        return result
+
+    def _run(self, request: BulkRequest, selection: _Selection, progress: BulkProgress) -> Iterator[BulkProgress]:
+        """Find the previewed jobs again, if there was a preview. Then change the selected jobs in batches."""
+        if request.previewed is not None:
+            skipped_before = Counter(progress.skipped)
+            for progress in self._find(request, selection):
+                if progress.phase is BulkPhase.FINDING:
+                    yield progress
+            progress = replace(progress, skipped=dict(skipped_before + Counter(progress.skipped)))
+            yield (progress := after_recheck(progress, request.previewed))
+        if request.action is BulkAction.ERASE:
+            for reasons in erase_planned(self._sources, request, selection.erasure):
+                yield (progress := after_changes(progress, reasons))
+        deletes = request.action in (BulkAction.CANCEL, BulkAction.REMOVE)
+        for route, jobs in selection.batches.items():
+            # Ids sort by age. Workers run meanwhile, so the oldest job normally goes first. Deletions go newest first,
+            # because deleting an older job could unblock the next job before that is deleted. Moves to the front also
+            # go newest first, because each job overtakes the previous job.
+            job_ids = sorted(jobs, reverse=deletes or _moves_to_front(request, route))
+            for start in range(0, len(job_ids), _BATCH_SIZE):
+                batch = {job_id: jobs[job_id] for job_id in job_ids[start : start + _BATCH_SIZE]}
+                reasons = self._change(request, route, batch, selection.rerun)
+                yield (progress := after_changes(progress, reasons))
+            # The deleted jobs may belong to workflows, which now have to process the loss.
+            if deletes:
+                apply_change(self._runner, route.source, len(job_ids))
 
     def confirm_queues(self, queues: Iterable[str]) -> None:
         """Wait until all earlier writes to these queues and to the shared keys have reached the disk or the replicas.
@@ -310,34 +365,37 @@ class SyncBulkRunner:
             registry=self._registry,
         )
 
-    def _find(
-        self, request: BulkRequest, selected: _Selected, rerun: SyncRerun | None, erasure: ErasurePlan
-    ) -> Iterator[BulkProgress]:
+    def _find(self, request: BulkRequest, selection: _Selection) -> Iterator[BulkProgress]:
         if request.action is BulkAction.ERASE:
-            return SyncSurvey(self._sources, request, erasure).run()
-        return self._select(request, selected, rerun)
+            return SyncSurvey(self._sources, request, selection.erasure).run()
+        return self._select(request, selection)
 
-    def _select(self, request: BulkRequest, selected: _Selected, rerun: SyncRerun | None) -> Iterator[BulkProgress]:
-        """Add the jobs to change to `selected`, and yield the progress after each batch."""
+    def _select(self, request: BulkRequest, selection: _Selection) -> Iterator[BulkProgress]:
+        """Add the jobs to change to `selection`, and yield the progress after each batch."""
+        rerun, previewed = selection.rerun, request.previewed
         progress = BulkProgress(action=request.action, notes=rerun.survey() if rerun else ())
         tasks: set[str | None] = set()
         for scan in self._scan(request):
-            jobs = [job for job in scan.jobs if not request.is_too_recent(job)]
+            jobs = [job for job in scan.jobs if previewed is None or previewed.check_off(fingerprint_job(job.record))]
             routes = [self._route(job) for job in jobs]
             reasons = self._skip_reasons(request, jobs, routes, rerun)
             chosen: list[ListedJob] = []
-            skipped = [] if isinstance(request.jobs, JobFilter) else ["gone"] * (len(request.jobs) - len(jobs))
+            is_by_id = previewed is None and not isinstance(request.jobs, JobFilter)
+            skipped = ["gone"] * (scan.total - len(jobs)) if is_by_id else []
             for job, route, reason in zip(jobs, routes, reasons, strict=True):
                 if progress.selected + len(chosen) == request.limit:
                     break
                 if reason is not None:
                     skipped.append(reason)
-                elif job.record.job_id not in selected[route]:
-                    selected[route][job.record.job_id] = _needed_for_change(request, job.record)
+                elif job.record.job_id not in selection.batches[route]:
+                    selection.batches[route][job.record.job_id] = _needed_for_change(request, job.record)
                     chosen.append(job)
+            if previewed is None:
+                selection.fingerprints += b"".join(fingerprint_job(job.record) for job in chosen)
             progress = after_scan(progress, scan, chosen, skipped)
             tasks.update(job.record.task for job in jobs)
-            if scan.is_complete or progress.selected == request.limit:
+            has_enough = progress.selected == request.limit if previewed is None else not previewed.missing
+            if scan.is_complete or has_enough:
                 if scan.is_complete and (count := self._count_without_arguments(request, tasks)):
                     progress = replace(progress, skipped={**progress.skipped, "no_argument": count})
                 notes = (*progress.notes, *rerun.describe_steps()) if rerun else ()
@@ -352,7 +410,11 @@ class SyncBulkRunner:
         operator about such jobs. Only the jobs of `matched_tasks` are searched. If no job has matched, the filter's own
         condition on the task applies.
         """
-        if not isinstance(wanted := request.jobs, JobFilter) or wanted.without is not None:
+        if (
+            not isinstance(wanted := request.jobs, JobFilter)
+            or wanted.without is not None
+            or request.previewed is not None
+        ):
             return 0
         names, job_ids = {path: parse_path(path)[0] for path in wanted.args}, set[JobId]()
         for name, task in product(set(names.values()), matched_tasks or [wanted.task]):
@@ -367,7 +429,9 @@ class SyncBulkRunner:
             # If the scan goes newest first, new jobs cannot keep it from ending. A `limit` takes the oldest jobs
             # instead, except in a rerun, because the history can only be read newest first.
             newest_first = request.limit is None or request.action is BulkAction.RERUN
-            yield from self._inspector.scan(request.jobs, newest_first=newest_first, redactor=request.redactor)
+            # A previewed job may have become too old for the filter while the operator was deciding.
+            wanted = request.jobs if request.previewed is None else replace(request.jobs, max_age=None)
+            yield from self._inspector.scan(wanted, newest_first=newest_first, redactor=request.redactor)
             return
         jobs = []
         # If a job was run again as a copy, cancelling its id cancels the copy, as `Jobs.cancel` does. That does not

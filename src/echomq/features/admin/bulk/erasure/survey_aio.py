@@ -28,6 +28,7 @@ from echomq.engine.session.waits import AsyncWaits
 from echomq.engine.tasks.states import JobState
 from echomq.errors import EchoMQError, ProtocolError
 from echomq.features.admin.bulk.erasure.plan import ErasurePlan, Node, Target
+from echomq.features.admin.bulk.preview import fingerprint_id
 from echomq.features.admin.bulk.selection import BulkPhase, BulkProgress, BulkRequest, after_scan, row_state
 from echomq.features.admin.inspection.inspector_aio import AsyncInspector
 from echomq.features.admin.search.filters import FilterMatcher, JobFilter
@@ -148,10 +149,12 @@ class AsyncSurvey:
         if job.job_id in self._seen or len(plan.jobs) == self._request.limit:
             return
         self._seen.add(job.job_id)
-        if self._request.before and job.enqueued_at and job.enqueued_at > self._request.before:
-            self._count((), ["recent"])
-        elif job.state is JobState.ACTIVE:
+        previewed = self._request.previewed
+        is_confirmed = previewed is None or previewed.check_off(fingerprint_id(job.job_id))
+        if job.state is JobState.ACTIVE:
             self._count((), ["running"])
+        elif not is_confirmed:
+            self._count((), ["recent"])
         else:
             plan.add(job, target)
             self._count([ListedJob(job, target.shards[0].shard)], ())
