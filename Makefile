@@ -20,7 +20,7 @@
 #   make test-lowest   run smoke tests on the lowest declared version of each dependency
 #   make test-oldest-python run test-fast and test-lowest on Python 3.11, which it finds or installs
 #   make test-windows  run tests/windows with Python for Windows under Wine (needs x86-64 Linux and micromamba)
-#   make test-upgrade  run this tree and another commit on one server, forward, back and together (FROM=<ref>)
+#   make test-upgrade  run the last release's examples on this tree, and finish its stored work (needs the Git history)
 #   make test-all      run every test, including extended ones, with new seeds on every server version, then fuzz
 #   make test-long     run long property tests, repeated worker kills and 10,000 new simulations
 #   make simulate      check the guarantees on random deployments in virtual time (ARGS=--help)
@@ -175,8 +175,8 @@ $(WINDOWS)/created:
 	tools/install_wine.sh "$(abspath $(WINDOWS))/python" $(WINDOWS_PYTHON)
 	@touch $@
 
-test-upgrade: $(DEV)
-	$(BIN)/python -m tests.upgrade.two_builds $(or $(FROM),$(error Name the earlier commit, as in FROM=v0.1.0))
+test-upgrade: $(SLOW)
+	$(BIN)/python -m tests.upgrade.last_release -n auto --dist worksteal $(ARGS)
 
 # The simulations come first, because new seeds are the most likely step to find a fault.
 # After fixing such a fault, replay the same batch by passing its first seed, as in START=278528399.

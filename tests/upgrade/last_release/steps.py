@@ -1,0 +1,72 @@
+"""The upgrade steps of the changelog, and what each has to do with the last release's examples."""
+
+import re
+from collections.abc import Iterator
+from contextlib import contextmanager
+from dataclasses import dataclass
+from pathlib import Path
+from typing import Final
+
+import pytest
+
+from tests.upgrade.last_release.release import ROOT, VERSION
+
+
+@dataclass(frozen=True)
+class Step:
+    """An intended break.
+
+    Attributes:
+        title: The bold words that start the step in the changelog.
+        names: The entries that `test_names.py` finds in the last release, but not in this tree.
+        examples: The tests of the last release that fail until the step is applied.
+        error: Text that the report of each of those failures contains.
+        edits: What the step tells a user to do, as a file of the last release, a text and its replacement.
+    """
+
+    title: str
+    names: tuple[str, ...] = ()
+    examples: tuple[str, ...] = ()
+    error: str = ""
+    edits: tuple[tuple[str, str, str], ...] = ()
+
+    def apply(self, tree: Path) -> None:
+        for name, old, new in self.edits:
+            text = (tree / name).read_text("utf-8")
+            assert old in text, f"{name} does not contain {old!r}"
+            (tree / name).write_text(text.replace(old, new), "utf-8")
+
+
+STEPS: Final = (
+    Step(
+        "Workers without remote control",
+        names=(
+            "ControlOutcome.UNSUPPORTED = 'unsupported'",
+            "ControlOutcome.UNSUPPORTED",
+            "WorkerInfo.control_id = None",
+        ),
+    ),
+)
+
+
+def read_changelog() -> dict[str, str]:
+    """Return the text of each step since the last release, by title."""
+    newer, heading, _ = (ROOT / "CHANGELOG.md").read_text("utf-8").partition(f"\n## {VERSION} ")
+    assert heading
+    sections = "".join(re.findall(r"^### Upgrading\n(.*?)(?=^#{2,3} |\Z)", newer, re.DOTALL | re.MULTILINE))
+    steps = re.findall(r"^\d+\. \*\*(.+?)\.\*\*(.*(?:\n .*)*)", sections, re.MULTILINE)
+    return {title: " ".join(text.split()) for title, text in steps}
+
+
+def quote(title: str, text: str) -> str:
+    """Return a text that a test copies from a step, and check that the step has it."""
+    assert text in read_changelog()[title], f"the step {title!r} does not say {text!r}"
+    return text
+
+
+@contextmanager
+def broken_until(title: str, error: str) -> Iterator[None]:
+    """Expect the block to fail with this text in its error, because a step has not been applied yet."""
+    assert title in read_changelog(), f"the changelog has no step {title!r}"
+    with pytest.raises(Exception, match=re.escape(error)):
+        yield
