@@ -45,7 +45,8 @@ def test_leader_is_only_replaced_by_a_higher_rank_or_after_its_term(case: Case) 
 
     assert [stand("a", 1), stand("a", 1), stand("b", 1)] == [Election("a", is_new=True), Election("a"), Election("a")]
     assert [stand("b", 9, ttl_ms=0), stand("b", 2)] == [Election("a"), Election("b", is_new=True)]
-    assert [stand("b", 2, ttl_ms=0), case.body.run(get_election(None, "boss"))] == [Election(None)] * 2
+    assert stand("b", 2, ttl_ms=0) == Election(None)
+    assert case.body.run(get_election(None, "boss")) == Election(None, rank=2)
     assert stand("a", 0) == Election("a", is_new=True)
 
 

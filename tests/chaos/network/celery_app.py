@@ -23,7 +23,7 @@ _options = {"master_name": _url.path.strip("/")} if _scheme == "sentinel" else {
 app = Celery("chaos", broker=_broker)
 app.conf.update(
     broker_transport="echomq.contrib.celery:Transport",
-    broker_transport_options=_options,
+    broker_transport_options={**_options, "beat": True},
     result_backend=None if _scheme == "cluster" else _broker,
     result_backend_transport_options=_options,
     beat_schedule={"tick": {"task": "report", "schedule": 1, "args": ["celery beat"]}},

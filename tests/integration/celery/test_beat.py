@@ -17,6 +17,7 @@ from typing import Any
 import psutil
 import pytest
 from celery.beat import PersistentScheduler, Scheduler, Service
+from celery.exceptions import ImproperlyConfigured
 from celery.schedules import crontab, solar
 
 from echomq.contrib.celery import beat
@@ -25,7 +26,7 @@ from echomq.dashboard import Dashboard
 from tests.support.celery import PROJECT, CeleryProject, celery_project
 from tests.support.cli import cli
 from tests.support.servers import RealServer
-from tests.support.subprocesses import wait_until
+from tests.support.subprocesses import WAIT_TIMEOUT_S, wait_until
 from tests.support.web import asgi_client
 
 START = datetime(2026, 3, 1, 0, 0, 30, tzinfo=UTC)
@@ -43,7 +44,7 @@ class Fleet:
         self.project = project
         self.now = START
         self.scheduler_class: Any = PersistentScheduler
-        self._rank = 0
+        self._rank = 1000
 
     def schedule(self, **schedules: object) -> None:
         self.project.celery.conf.beat_schedule = {
@@ -74,7 +75,7 @@ def sent(project: CeleryProject) -> list[str]:
 @pytest.fixture
 def project(server: RealServer) -> Iterator[CeleryProject]:
     server.execute("FLUSHALL")
-    with celery_project(server, result_backend=None) as project:
+    with celery_project(server, result_backend=None, broker_transport_options={"beat": True}) as project:
         yield project
 
 
@@ -83,7 +84,8 @@ def fleet(project: CeleryProject, monkeypatch: pytest.MonkeyPatch) -> Fleet:
     fleet = Fleet(project)
     project.celery.conf.result_expires = None
     monkeypatch.setattr(project.celery, "now", lambda: fleet.now)
-    monkeypatch.setattr(beat, "time", SimpleNamespace(monotonic=lambda: fleet.now.timestamp() - START.timestamp()))
+    clock = SimpleNamespace(monotonic=lambda: fleet.now.timestamp() - START.timestamp(), time_ns=time.time_ns)
+    monkeypatch.setattr(beat, "time", clock)
     monkeypatch.setattr(beat, "_TERM_S", 3600)
     fleet.schedule(minutely=60)
     return fleet
@@ -198,14 +200,69 @@ def test_subclass_of_the_persistent_scheduler_is_set_up_once_and_shares_its_runs
     assert (counts, len(set_ups), list(tmp_path.iterdir())) == ([0, 1, 1, 2], 3, [])
 
 
-def test_workers_only_stand_if_there_is_a_schedule_and_the_switch_is_on(fleet: Fleet) -> None:
-    def stands(**settings: object) -> bool:
-        fleet.project.celery.conf.update(settings)
-        return beat.worker_scheduler(fleet.project.celery) is not None
+def check_worker(fleet: Fleet, *, embeds_beat: bool = False, **options: object) -> None:
+    fleet.project.celery.conf.broker_transport_options = options
+    worker = SimpleNamespace(app=fleet.project.celery, beat=embeds_beat, scheduler=None)
+    beat.BackgroundBeat(worker).check_not_relied_on()
 
-    assert stands()
-    assert not stands(broker_transport_options={"beat": False})
-    assert not stands(broker_transport_options={}, beat_schedule={})
+
+@pytest.mark.parametrize("has_stopped", [False, True])
+def test_option_is_required_once_workers_have_run_the_schedule(fleet: Fleet, has_stopped: bool) -> None:
+    check_worker(fleet)
+    leader = fleet.start()
+    if has_stopped:
+        leader.close()
+
+    with pytest.raises(ImproperlyConfigured, match="`beat`"):
+        check_worker(fleet)
+    check_worker(fleet, beat=True)
+    check_worker(fleet, beat=False)
+    check_worker(fleet, embeds_beat=True)
+    fleet.schedule()
+    check_worker(fleet)
+
+
+@pytest.mark.parametrize("end", ["killed", "stopped", "failed"])
+def test_option_is_not_required_after_celery_beat_has_run_the_schedule(fleet: Fleet, end: str) -> None:
+    fleet.start().close()
+    leader = beat.Beat(fleet.project.mq, Service(fleet.project.celery, scheduler_cls=Scheduler), rank=beat._BEAT_RANK)
+    leader.step()
+    if end == "stopped":
+        leader.close()
+    elif end == "failed":
+        leader.step(lambda: 1 / 0)
+
+    check_worker(fleet)
+    assert (beat.read_status(fleet.project.celery, fleet.project.mq)[0] is not None) == (end == "killed")
+
+
+@pytest.mark.slow
+def test_only_celery_beat_sends_periodic_tasks_by_default(project: CeleryProject) -> None:
+    entry = {"task": "elsewhere", "schedule": 0.02, "options": {"queue": "ticks"}}
+    settings: dict[str, Any] = {"beat_schedule": {"often": entry}, "broker_transport_options": {}}
+    election = partial(project.mq.shared().get_election, "celery-beat.shop")
+    with project.worker("-Q", "celery", "-c", "1", "-l", "info", **settings) as worker:
+        worker.wait_for_log("ready.")
+        assert len(psutil.Process(worker.process.pid).children(recursive=True)) == 2  # The pool and the sidecar.
+        assert worker.stop() == 0
+    assert (election().rank, sent(project)) == (None, [])
+
+    with project.run("-m", "celery", "-A", "shop:app", "beat", "-S", "celery.beat:Scheduler", **settings):
+        wait_until(lambda: project.mq.jobs("ticks").counts()["pending"])
+        assert election().leader
+
+
+@pytest.mark.slow
+def test_worker_without_the_option_exits_before_it_takes_a_task(fleet: Fleet) -> None:
+    project = fleet.project
+    project.celery.main = "shop"
+    fleet.start().close()
+    project.celery.send_task("shop.add", [1, 2])
+    schedule = {"daily": {"task": "elsewhere", "schedule": 86_400}}
+    with project.worker("-c", "1", beat_schedule=schedule, broker_transport_options={}) as worker:
+        assert worker.process.wait(WAIT_TIMEOUT_S) == 1
+        assert '"beat": True' in worker.log
+    assert project.mq.jobs("celery").counts()["pending"] == 1
 
 
 def test_cli_lists_the_entries(fleet: Fleet, monkeypatch: pytest.MonkeyPatch) -> None:

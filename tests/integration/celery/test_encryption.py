@@ -98,7 +98,7 @@ def create_celery(url: str, keys: str | None) -> Celery:
 def test_data_reaches_the_server_only_without_encryption(shared_server: RealServer, url: str, keys: str | None) -> None:
     settings = {
         "broker_url": url,
-        "broker_transport_options": {"encryption_keys": keys},
+        "broker_transport_options": {"encryption_keys": keys, "beat": True},
         "result_backend": "rpc://",
         "task_send_sent_event": True,
         "patient": MARKER,
@@ -170,7 +170,7 @@ def test_worker_defers_a_task_without_its_key_and_buries_an_altered_one(shared_s
         altered = json.loads(delayed.payload or b"") | {"task": "clinic.fail"}
         altered_id = project.mq.jobs("celery").enqueue(json.dumps(altered).encode()).job_id
 
-        options = {"encryption_keys": other_keys, "beat": False}
+        options = {"encryption_keys": other_keys}
         with project.worker("-Psolo", target="clinic:app", broker_transport_options=options) as worker:
             worker.wait_for_log("Cannot decode payload of task clinic.echo: it is encrypted with key")
             wait_until(lambda: find_jobs(mq, "state:dead"))
@@ -192,7 +192,7 @@ def test_plain_task_is_dead_lettered_without_acting_on_its_message(shared_server
         result = celery.send_task("clinic.echo", [MARKER], link_error=errback)
         (sent,) = find_jobs(project.mq, "state:pending")
 
-        options = {"encryption_keys": KEYS, "beat": False}
+        options = {"encryption_keys": KEYS}
         with project.worker("-Psolo", target="clinic:app", broker_transport_options=options) as worker:
             error = result.get(WAIT_TIMEOUT_S, propagate=False)
             assert worker.stop() == 0

@@ -72,7 +72,9 @@ def test_check_reads_the_command_and_names_the_applications_scheduler(tmp_path: 
         "CACHES = {'default': {'BACKEND': 'django.core.cache.backends.redis.RedisCache',"
         " 'LOCATION': 'redis://unreachable.invalid:6379/0'}}"
     )
-    (package / "celery.py").write_text("from celery import Celery\napp = Celery('proj')")
+    (package / "celery.py").write_text(
+        "from celery import Celery\napp = Celery('proj', broker_transport_options={'beat': True})"
+    )
     (package / "schedulers.py").write_text("class Conditional(Mixin, BaseDatabaseScheduler): ...")
     command = f"/usr/bin/celery -A proj -b {broker} worker -E -Q shard:1 --prefetch-multiplier 1"
     result = subprocess.run(

@@ -1,9 +1,9 @@
 """Sends Celery's periodic tasks from one elected process, so that a deployment needs no separate `celery beat`.
 
-Workers (`BackgroundBeat`) and any running `celery beat` (`join_celery_beat`) are *candidates* in an election on the
-server. The winner is the *leader* for a *term* of 10 seconds, which it keeps renewing. With each renewal, the leader
-can store its *status*: the last run and the run count of each schedule entry. The next leader continues from that
-status.
+Workers with the transport option `beat` (`BackgroundBeat`) and any running `celery beat` (`join_celery_beat`) are
+*candidates* in an election on the server. The winner is the *leader* for a *term* of 10 seconds, which it keeps
+renewing. With each renewal, the leader can store its *status*: the last run and the run count of each schedule entry.
+The next leader continues from that status.
 
 The leader runs the application's own scheduler class, so only Celery's schedule objects decide when an entry is due.
 The leader sends a task first and records the run afterwards, so a crash between the two loses no run. The next leader
@@ -28,6 +28,7 @@ import billiard
 import msgspec
 from celery import Celery
 from celery.beat import PersistentScheduler, ScheduleEntry, Scheduler, Service
+from celery.exceptions import ImproperlyConfigured
 
 from echomq import EchoMQ
 from echomq._utils.signals import STOP_SIGNALS
@@ -46,7 +47,11 @@ _DEDUPLICATION_S: Final = 3600
 _MAX_LISTED_ELECTIONS: Final = 20
 _MAX_LISTED_ENTRIES: Final = 1000
 _STOCK_SCHEDULERS: Final = (Scheduler, PersistentScheduler)  # These only have the entries of `beat_schedule`.
+# The server keeps the rank of the latest leader, which thereby shows whether that leader was a worker or `celery beat`.
 _BEAT_RANK: Final = 10**14  # Above the rank of any worker, which is its start time in Unix milliseconds.
+_FAILING_BEAT_RANK: Final = 1
+_FAILING_WORKER_RANK: Final = 0
+_BEAT_RANKS: Final = (_BEAT_RANK, _FAILING_BEAT_RANK)
 
 
 @dataclass(slots=True)
@@ -127,8 +132,8 @@ class Beat:
             self._step_down()
         except Exception:
             _LOG.exception("The scheduler failed, retrying in %ds", _RETRY_S)
-            # With the lowest rank, this failing candidate cannot displace a leader that works.
-            self._rank = 0
+            # With a low rank, this failing candidate cannot displace a leader that works.
+            self._rank = _FAILING_BEAT_RANK if self._rank in _BEAT_RANKS else _FAILING_WORKER_RANK
             self.resign()
             return _recover()
         return _RENEW_S
@@ -137,7 +142,7 @@ class Beat:
         """Let another candidate take over without waiting for the term to end."""
         self._step_down()
         with suppress(EchoMQError):
-            self._shared.campaign(self._election, self._candidate, ttl=0)
+            self._shared.campaign(self._election, self._candidate, ttl=0, rank=self._rank)
 
     def close(self) -> None:
         """Resign for good."""
@@ -271,25 +276,47 @@ class Beat:
 
 
 def worker_scheduler(celery: Celery, scheduler: object = None) -> Any:
-    """Return the scheduler class for workers, or None if they have no periodic tasks to send."""
-    if not BrokerOptions.parse(celery.conf.broker_transport_options).beat:
-        return None
+    """Return the scheduler class that workers would use, or None if the application has no periodic tasks."""
     celery.finalize()
     cls = internals.load_scheduler_class(scheduler or celery.conf.beat_scheduler)
     return None if cls in _STOCK_SCHEDULERS and not celery.conf.beat_schedule else cls
 
 
 class BackgroundBeat:
-    """Makes a worker a candidate, if the application has periodic tasks and `--beat` has not done so already."""
+    """Makes a worker a candidate, if the transport option `beat` asks for that and `--beat` has not done so already."""
 
     def __init__(self, worker: Any) -> None:
         self._worker = worker
-        self._scheduler_class = cls = None if worker.beat else worker_scheduler(worker.app, worker.scheduler)
-        self._is_enabled = cls is not None and not internals.has_own_loop(cls)
+        option = BrokerOptions.parse(worker.app.conf.broker_transport_options).beat
+        cls = None if worker.beat or option is False else worker_scheduler(worker.app, worker.scheduler)
+        can_lead = cls is not None and not internals.has_own_loop(cls)
+        self._scheduler_class = cls
+        self._is_enabled = can_lead and option is True
+        self._needs_check = can_lead and option is None
         # The newest worker leads, so that a deploy changes the schedule as soon as it starts.
         self._rank = time.time_ns() // 1_000_000
         self._pid = os.getpid()
         self._runner: Any = None
+
+    def check_not_relied_on(self) -> None:
+        """Keep a deploy without the option `beat` from silently ending a schedule that workers have been running.
+
+        Only the first call that reaches the server checks.
+
+        Raises:
+            ImproperlyConfigured: The option is unset, and the latest leader may have been a worker.
+        """
+        if not self._needs_check:
+            return
+        celery = self._worker.app
+        rank = get_app(celery.connection_for_write()).shared().get_election(_election_name(celery)).rank
+        if rank is not None and rank not in _BEAT_RANKS:
+            raise ImproperlyConfigured(
+                "Workers have been sending this application's periodic tasks, but the transport option `beat` is not"
+                ' set. Add "beat": True to broker_transport_options to keep sending them, or "beat": False to stop.'
+                " If `celery beat` sends the periodic tasks, start it before the workers."
+            )
+        self._needs_check = False
 
     def keep_running(self) -> None:
         """Start the candidate in the background, unless it is running.

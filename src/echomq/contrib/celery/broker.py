@@ -47,7 +47,7 @@ class BrokerOptions(msgspec.Struct, frozen=True, kw_only=True):
 
     app: Any = None
     at_least_once: bool = False
-    beat: bool = True
+    beat: bool | None = None
     # The name matters: Celery hides the value of a setting that has `key` in its name.
     encryption_keys: str | tuple[str, ...] | None = None
     global_keyprefix: str = ""

@@ -160,7 +160,7 @@ def _unread_tables(celery: Celery, flags: _Flags) -> list[str]:
     The project's own subclasses of `DatabaseScheduler` are preferred, because the base class may not load all entries.
     """
     is_default = (flags.get("scheduler") or celery.conf.beat_scheduler) == internals.SETTING_DEFAULTS["beat_scheduler"]
-    if not (is_default and celery.conf.broker_transport_options.get("beat", True)):
+    if not (is_default and celery.conf.broker_transport_options.get("beat")):
         return []
     if "django_celery_beat.models" not in sys.modules:
         return []
@@ -186,15 +186,21 @@ def _short_send_timeout(_celery: Celery, _flags: _Flags) -> list[str]:
     return ["operation_timeout"] if is_short else []
 
 
-def _sent_by_workers(celery: Celery, flags: _Flags) -> list[str]:
-    """Return the name of the scheduler class, if workers run it to send the periodic tasks."""
-    cls = None if flags.get("beat") else worker_scheduler(celery, flags.get("scheduler"))
+def _periodic_tasks(celery: Celery, flags: _Flags) -> list[str]:
+    """Return the name of the scheduler class, if there are periodic tasks that workers can send and may be asked to."""
+    is_off = flags.get("beat") or celery.conf.broker_transport_options.get("beat") is False
+    cls = None if is_off else worker_scheduler(celery, flags.get("scheduler"))
     return [cls.__name__] if cls and not internals.has_own_loop(cls) else []
+
+
+def _missed_beat_init(celery: Celery, flags: _Flags) -> Iterable[str]:
+    is_sent_by_workers = celery.conf.broker_transport_options.get("beat") and _periodic_tasks(celery, flags)
+    return internals.receivers(signals.beat_init) if is_sent_by_workers else ()
 
 
 def _own_loop(celery: Celery, flags: _Flags) -> list[str]:
     """Return the name of the scheduler class, if it overrides `tick`, so that only `celery beat` can run it."""
-    cls = worker_scheduler(celery, flags.get("scheduler"))
+    cls = celery.conf.broker_transport_options.get("beat") and worker_scheduler(celery, flags.get("scheduler"))
     return [cls.__name__] if cls and internals.has_own_loop(cls) else []
 
 
@@ -301,7 +307,7 @@ DIFFERENCES: Final = (
         "Receivers of `beat_init`",
         "warning",
         "Workers send periodic tasks without this signal. Keep `celery beat` running.",
-        lambda celery, flags: internals.receivers(signals.beat_init) if _sent_by_workers(celery, flags) else (),
+        _missed_beat_init,
     ),
     Difference(
         "Airflow with a short `operation_timeout`",
@@ -372,8 +378,8 @@ DIFFERENCES: Final = (
     Difference(
         "Periodic tasks",
         "note",
-        "Workers send periodic tasks while no `celery beat` runs, unless the transport option `beat` is False.",
-        _sent_by_workers,
+        "The server stores their last runs. With the transport option `beat`, workers can replace `celery beat`.",
+        _periodic_tasks,
         ("beat_schedule", "beat_scheduler"),
     ),
     Difference(

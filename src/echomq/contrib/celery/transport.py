@@ -397,7 +397,7 @@ class Transport(redis.Transport):  # type: ignore[misc]
         # If `broker_url` lists several URLs, kombu would switch to the next URL after an error. It would then use the
         # transport that the URL's scheme names instead of this transport, so turn the switching off.
         client.cycle = None
-        if self.options.beat and "celery.beat" in sys.modules:
+        if self.options.beat is not False and "celery.beat" in sys.modules:
             from echomq.contrib.celery.beat import join_celery_beat  # noqa: PLC0415 - producers do not need it
 
             join_celery_beat(self.app)

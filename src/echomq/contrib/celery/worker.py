@@ -302,7 +302,7 @@ class WorkerStep(bootsteps.StartStopStep):  # type: ignore[misc]
     label = "echomq"
     requires = ("celery.worker.components:Pool", "celery.worker.components:Beat")
     sidecar: _SidecarProcess
-    _beat: BackgroundBeat
+    beat: BackgroundBeat
 
     def __init__(self, worker: Any, **_: object) -> None:
         self._worker = worker
@@ -333,8 +333,8 @@ class WorkerStep(bootsteps.StartStopStep):  # type: ignore[misc]
             level = logging.INFO if problem.always_applies else logging.WARNING
             _LOG.log(level, "%s%s", "Note: " if problem.level == "note" else "", problem)
         self.sidecar = _SidecarProcess(worker)
-        self._beat = BackgroundBeat(worker)
-        self._beat.keep_running()
+        self.beat = BackgroundBeat(worker)
+        self.beat.keep_running()
         consumer = worker.consumer
         if consumer.conninfo.transport.options.at_least_once:
             internals.observe(consumer, "update_strategies", before=self._acknowledge_late)
@@ -349,14 +349,14 @@ class WorkerStep(bootsteps.StartStopStep):  # type: ignore[misc]
         """Pass on changes to the pool, and shut down once the sidecar has stopped."""
         if (exit_code := self.sidecar.poll()) is None:
             self.sidecar.update_settings()
-            self._beat.keep_running()
+            self.beat.keep_running()
         else:  # An operator has stopped it, or it has logged a fatal error.
             internals.request_shutdown(exit_code)
 
     def close(self, _worker: Any) -> None:
         """Stop claiming jobs. Celery calls this before it waits for the pool."""
         self.sidecar.pause(is_final=True)
-        self._beat.stop()
+        self.beat.stop()
 
     def _acknowledge_late(self) -> None:
         for task in self._worker.app.tasks.values():
@@ -380,6 +380,7 @@ class ConsumerStep(bootsteps.StartStopStep):  # type: ignore[misc]
 
     def start(self, consumer: Any) -> None:
         """Begin to receive tasks."""
+        self._step.beat.check_not_relied_on()  # Only now has Celery reached the server.
         self._step.sidecar.consume()
         self._check_later(consumer, self._stops)
 

@@ -135,7 +135,7 @@ def get_election(namespace: str | None, name: str) -> Call[Election]:
 
 def _decode_get_election(reply: Reply) -> Election:
     match reply:
-        case [bytes(leader), bytes(state)]:
-            return Election(leader.decode(errors="replace") or None, state=state)
+        case [bytes(leader), bytes(state), int(rank)]:
+            return Election(leader.decode(errors="replace") or None, state=state, rank=None if rank < 0 else rank)
         case _:
             raise MalformedReplyError

@@ -10,8 +10,10 @@ class Election(Struct, frozen=True):
         leader: The candidate whose term is running, if any.
         is_new: Whether the call made the caller the leader, after another leader or a loss of data.
         state: What leaders have stored. Only `get_election` returns it.
+        rank: The rank of the latest leader, even if its term has ended. Only `get_election` returns it.
     """
 
     leader: str | None
     is_new: bool = False
     state: bytes = b""
+    rank: int | None = None

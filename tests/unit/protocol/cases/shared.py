@@ -44,5 +44,10 @@ CASES: tuple[CallCase, ...] = (
         (),
         (([b"deploy 0 v 1", b"5", b"loss 9 7", b"9", b"other", b"9"], [Mark(5, "v 1"), Mark(9, None, 7)]),),
     ),
-    CallCase(get_election(None, "boss"), (b"{emq}:election:boss",), (), (([b"", b"s"], Election(None, state=b"s")),)),
+    CallCase(
+        get_election(None, "boss"),
+        (b"{emq}:election:boss",),
+        (),
+        (([b"", b"s", 0], Election(None, state=b"s", rank=0)), ([b"", b"", -1], Election(None))),
+    ),
 )
