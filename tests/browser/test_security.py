@@ -11,6 +11,7 @@ from starlette.types import ASGIApp
 
 from echomq import EchoMQ
 from echomq.dashboard import BasicAuth, Dashboard
+from echomq.dashboard.auth import TokenAuth
 from tests.browser.checks import HOSTILE, PageMonitor, check_page
 from tests.support.servers import RealServer
 from tests.support.web import DJANGO_SERVERS, add_schedule, django_environ, is_schedule_paused, web_process
@@ -43,6 +44,18 @@ def test_audit_log_shows_actions_as_they_happen(
     pause_and_open_audit_log(other, HOSTILE)
     expect(page.get_by_role("cell", name="Pause schedule")).to_be_visible()
     check_page(page)
+
+
+def test_link_with_a_token_signs_the_browser_in(page: Page, app: EchoMQ, dashboard: Callable[..., str]) -> None:
+    auth = TokenAuth("ada")
+    url = f"{dashboard(app, auth=auth)}/schedules"
+    assert page.request.get(url).status == 403
+
+    page.goto(f"{url}?token={auth.token}")
+    assert page.url == url
+    with page.expect_navigation():
+        page.get_by_role("button", name="Pause").first.click()
+    assert is_schedule_paused(app)
 
 
 def test_read_only_mode_offers_no_actions(page: Page, app: EchoMQ, dashboard: Callable[..., str]) -> None:

@@ -1,7 +1,7 @@
 """Identify the user of the dashboard.
 
 `SecurityMiddleware` calls `authenticate` for every request, with the `auth` callback that was passed to `Dashboard`.
-`BasicAuth` is the built-in callback.
+`BasicAuth` is the built-in callback. `echomq dashboard` uses `TokenAuth` if it has no password.
 """
 
 import base64
@@ -10,6 +10,7 @@ import hmac
 import inspect
 import logging
 import math
+import secrets  # noqa: TID251 - a token must never be predictable
 from collections import OrderedDict
 from collections.abc import Awaitable, Callable
 from dataclasses import dataclass
@@ -19,7 +20,7 @@ from typing import Final, Literal, TypeAlias
 from starlette.concurrency import run_in_threadpool
 from starlette.exceptions import HTTPException
 from starlette.requests import Request
-from starlette.responses import Response
+from starlette.responses import RedirectResponse, Response
 
 from echomq._utils.clock import SYSTEM_CLOCK
 from echomq.dashboard.proxies import parse_address
@@ -140,6 +141,37 @@ class _GuessLimiter:
         buckets.move_to_end(key)
         if len(buckets) > _MAX_BUCKETS:
             buckets.popitem(last=False)
+
+
+class TokenAuth:
+    """Admits the browsers that have opened a link with a random token. The token lasts as long as this object.
+
+    Args:
+        username: The name for the audit log.
+
+    Attributes:
+        token: The value of the link's `token` parameter.
+    """
+
+    def __init__(self, username: str) -> None:
+        self._username = username
+        self.token = secrets.token_urlsafe(32)
+
+    async def __call__(self, request: Request) -> str | Response:
+        """Return the username. For the link, return a redirect that moves the token from the URL into a cookie."""
+        # Browsers share cookies among all ports of a host, and each port may have a dashboard.
+        cookie = f"echomq_token_{request.url.port or 'default'}"
+        if self._is_token(request.query_params.get("token", "")):
+            response = RedirectResponse(request.url.remove_query_params("token"), HTTPStatus.SEE_OTHER)
+            response.set_cookie(cookie, self.token, httponly=True)
+            return response
+        if self._is_token(request.cookies.get(cookie, "")):
+            return self._username
+        message = "Open the link that `echomq dashboard` has printed. The link changes each time the command starts."
+        raise HTTPException(HTTPStatus.FORBIDDEN, message)
+
+    def _is_token(self, text: str) -> bool:
+        return hmac.compare_digest(text.encode(), self.token.encode())
 
 
 def check_auth(auth: AuthCallback | Literal["none"] | None) -> AuthCallback | None:

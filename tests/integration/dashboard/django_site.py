@@ -59,6 +59,8 @@ def __getattr__(name: str) -> Any:
         path("login/", LoginView.as_view(template_name="admin/login.html")),
         path("ops/echomq/", dashboard_urls()),
         path("permissions/", dashboard_urls(view_permission="auth.view_group", change_permission="auth.change_group")),
+        path("view/", dashboard_urls(view_permission="auth.view_group")),
+        path("change/", dashboard_urls(change_permission="auth.change_group")),
         path("custom/", dashboard_urls(auth=lambda request: request.headers.get("X-User"))),
     ]
 

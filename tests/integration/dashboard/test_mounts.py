@@ -1,11 +1,13 @@
 """The dashboard inside FastAPI, Flask and Django, and as a command."""
 
 import asyncio
+import getpass
 import signal
 import socket
 import sys
 import threading
-from collections.abc import Iterator
+from collections.abc import Callable, Iterator
+from contextlib import nullcontext
 from pathlib import Path
 from typing import Any
 
@@ -135,14 +137,14 @@ def test_django_mount_uses_the_projects_login(app: EchoMQ, environ: dict[str, st
         assert client.get("/custom/", headers={"X-User": "ada"}).status_code == 200
         assert client.get("/custom/", headers={"X-User": "ada", "Host": "evil.example"}).status_code == 400
         for username, expected in {
-            "customer": ["none", "none"],
-            "staff": ["view", "none"],
-            "viewer": ["view", "view"],
-            "operator": ["view", "full"],
-            "root": ["full", "full"],
+            "customer": ["none", "none", "none", "none"],
+            "staff": ["none", "none", "none", "none"],
+            "viewer": ["none", "view", "view", "none"],
+            "operator": ["none", "full", "none", "full"],
+            "root": ["full", "full", "full", "full"],
         }.items():
             sign_in(client, username)
-            assert [access("/ops/echomq"), access("/permissions")] == expected, username
+            assert list(map(access, ("/ops/echomq", "/permissions", "/view", "/change"))) == expected, username
         pause_schedule(client, "/ops/echomq", "root")
     assert is_schedule_paused(app)
 
@@ -178,18 +180,46 @@ async def test_command_serves_behind_a_proxy_and_stops_on_sigterm(app: EchoMQ, s
 
 
 def start_command(monkeypatch: pytest.MonkeyPatch, arguments: str, **variables: Any) -> tuple[Dashboard, str]:
-    """Return the dashboard that the command would serve, and the address that it listens on."""
-    served: list[tuple[Dashboard, str]] = []
+    """Return the dashboard that the command would serve, and the link that it prints."""
+    served: list[Dashboard] = []
+
+    def serve(site: Dashboard, _listener: object, announce: Callable[[], None]) -> None:
+        served.append(site)
+        announce()
+
     monkeypatch.setattr("echomq.cli.commands.run.dashboard._configure_logging", lambda: None)
-    monkeypatch.setattr("echomq.dashboard.server.serve", lambda site, at, _: served.append((site, at.getsockname()[0])))
-    cli(f"dashboard --port 0 --url valkey://unused {arguments}", **variables)
-    return served[0]
+    monkeypatch.setattr("echomq.dashboard.server.serve", serve)
+    result = cli(f"dashboard --port 0 --json --url valkey://unused {arguments}", **variables)
+    return served[0], result.data["url"]
 
 
-async def test_command_needs_no_login_on_loopback(monkeypatch: pytest.MonkeyPatch) -> None:
-    site, address = start_command(monkeypatch, "")
+@pytest.mark.parametrize("prefix", ["", "/ops"])
+async def test_command_admits_only_those_who_have_its_link(
+    app: EchoMQ, monkeypatch: pytest.MonkeyPatch, prefix: str
+) -> None:
+    monkeypatch.setattr("echomq.cli.commands.run.dashboard.select_app", lambda *_: app)
+    monkeypatch.setattr("echomq.cli.commands.run.dashboard.closing", nullcontext)
+    site, link = start_command(monkeypatch, f"--prefix={prefix}")
+    _, earlier_link = start_command(monkeypatch, "")
+    home, _, token = link.partition("?token=")
+    assert httpx.URL(link).host == "127.0.0.1"
+    async with httpx.AsyncClient(transport=httpx.ASGITransport(site), base_url=home) as client:
+        for path in ("", "schedules", "static/app.css", "?token=", "?token=é", f"?{earlier_link.partition('?')[2]}"):
+            response = await client.get(path)
+            assert (response.status_code, token in f"{response.headers}{response.text}") == (403, False), path
+        assert token not in str((await client.get(httpx.URL(link).copy_with(raw_path=b"/"))).headers)
+
+        assert (await client.get(link)).headers["location"] == home
+        form = Document(await client.get("schedules")).form("Pause")
+        await client.post(httpx.URL(home).join(form.action), data=form.fields)
+        assert f'<td data-label="User">{getpass.getuser()}' in (await client.get("audit")).text
+    assert is_schedule_paused(app)
+
+
+async def test_command_admits_everyone_on_request(monkeypatch: pytest.MonkeyPatch) -> None:
+    site, link = start_command(monkeypatch, "--no-auth")
     async with asgi_client(site) as client:
-        assert (address, (await client.get("/static/app.css")).status_code) == ("127.0.0.1", 200)
+        assert ("?" in link, (await client.get("/static/app.css")).status_code) == (False, 200)
 
 
 async def test_command_attributes_a_request_to_its_untrusted_peer(
@@ -205,7 +235,7 @@ async def test_command_attributes_a_request_to_its_untrusted_peer(
 @pytest.mark.extended
 def test_command_starts_while_the_server_is_down_and_hides_its_password() -> None:
     with web_process(
-        "echomq dashboard --port {port}", ECHOMQ_URL=f"valkey://u:TopSecret@127.0.0.1:{free_port()}"
+        "echomq dashboard --no-auth --port {port}", ECHOMQ_URL=f"valkey://u:TopSecret@127.0.0.1:{free_port()}"
     ) as url:
         response = httpx.get(url, timeout=WAIT_TIMEOUT_S)
     assert response.status_code == 503

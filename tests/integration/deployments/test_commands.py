@@ -183,7 +183,7 @@ def test_worker_runs_jobs(cluster: ClusterDeployment) -> None:
 def test_dashboard_takes_and_audits_an_action(cluster: ClusterDeployment) -> None:
     with (
         EchoMQ(cluster.url, shards={"mail": 3}) as app,
-        web_process("echomq dashboard --port {port}", ECHOMQ_URL=cluster.url) as url,
+        web_process("echomq dashboard --no-auth --port {port}", ECHOMQ_URL=cluster.url) as url,
         httpx.Client(base_url=url, timeout=WAIT_TIMEOUT_S) as client,
     ):
         add_schedule(app)

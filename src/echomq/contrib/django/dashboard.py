@@ -37,14 +37,14 @@ def dashboard_urls(
 
     Add `path("echomq/", dashboard_urls())` to `urlpatterns`.
 
-    By default, staff users can view the dashboard and superusers can also take actions. Anonymous users are redirected
-    to `LOGIN_URL` if the project sets it, and otherwise to the admin's login page. The start page is named
-    `echomq:dashboard`.
+    Jobs can hold any of the project's data, so only superusers are admitted unless you name a permission. Anonymous
+    users are redirected to `LOGIN_URL` if the project sets it, and otherwise to the admin's login page. The start page
+    is named `echomq:dashboard`.
 
     Args:
         app: The application. Defaults to that of the `ECHOMQ` setting.
-        view_permission: A permission, such as "shop.view_jobs", that staff users need to open the dashboard.
-        change_permission: A permission that lets staff users take actions.
+        view_permission: A permission, such as "shop.view_jobs", that lets staff users view the dashboard.
+        change_permission: A permission that lets staff users view the dashboard and take actions.
         auth: Replaces these checks. A sync function that takes the Django request, and returns a name or a `User` to
             allow it, None to deny it, or a response to send instead.
         read_only: Reject all actions.
@@ -107,9 +107,8 @@ def _identify_staff(
     if not (user.is_active and getattr(user, "is_staff", False)):
         return None
     can_change = user.has_perm(change_permission) if change_permission else getattr(user, "is_superuser", False)
-    if view_permission and not can_change and not user.has_perm(view_permission):
-        return None
-    return User(str(user.get_username()), read_only=not can_change)
+    can_view = can_change or (view_permission and user.has_perm(view_permission))
+    return User(str(user.get_username()), read_only=not can_change) if can_view else None
 
 
 def _login_url() -> str | None:

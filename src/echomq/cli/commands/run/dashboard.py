@@ -4,7 +4,7 @@ import logging
 import os
 import re
 from contextlib import closing
-from typing import Annotated, Final
+from typing import Annotated, Final, Literal
 
 import typer
 
@@ -14,6 +14,7 @@ from echomq.cli.lookup import select_app
 from echomq.cli.options import AppArgument, JsonOption, NamespaceOption, UrlOption
 from echomq.cli.output import notice, print_url
 from echomq.errors import InvalidOptionError, ValidationError
+from echomq.features.audit.entries import Actor
 
 EXAMPLES: Final = ("echomq dashboard", "echomq dashboard shop.tasks:app --read-only --port 9000")
 
@@ -39,9 +40,7 @@ def dashboard(
         typer.Option(metavar="ADDRESS", help="Use X-Forwarded-For from this address or network. Can be repeated."),
     ] = None,
     username: Annotated[str, typer.Option(metavar="NAME", help="The name to sign in with.")] = "admin",
-    no_auth: Annotated[
-        bool, typer.Option("--no-auth", help="Allow other machines to connect without a password.")
-    ] = False,
+    no_auth: Annotated[bool, typer.Option("--no-auth", help="Admit everyone who can reach the port.")] = False,
     read_only: Annotated[bool, typer.Option("--read-only", help="Reject all actions.")] = False,
     redact: Annotated[
         str | None, typer.Option(metavar="MODULE:FUNCTION", help="A function that hides sensitive job data.")
@@ -52,11 +51,12 @@ def dashboard(
 ) -> None:
     """Serve the web dashboard.
 
-    Prints its URL and runs until SIGTERM or Ctrl-C. To require a password, set ECHOMQ_DASHBOARD_PASSWORD. Actions are
-    logged to stderr.
+    Prints a link with a secret token, and runs until SIGTERM or Ctrl-C. To sign in with a password instead, set
+    ECHOMQ_DASHBOARD_PASSWORD. Actions are logged to stderr.
     """
     require_extra("dashboard", without_url=url is None)
     from echomq.dashboard import BasicAuth, Dashboard, proxies, server  # noqa: PLC0415 - requires the extra
+    from echomq.dashboard.auth import TokenAuth  # noqa: PLC0415
 
     password = os.environ.get(_PASSWORD_VARIABLE)
     if password == "":  # Probably a secret that failed to load.
@@ -68,17 +68,24 @@ def dashboard(
 
     with closing(select_app(target, url, namespace)) as app, server.listen(host, port) as listener:
         is_loopback = server.is_loopback(listener)
-        # Without a password, only this machine may connect. --allowed-host suggests a proxy that lets other machines
-        # in, even if the dashboard listens on loopback.
+        # A token is only for one person on this machine, because it changes at each start and ends up in the logs of a
+        # service. --allowed-host suggests a proxy that lets other machines in, even to a loopback address.
         if password is None and not no_auth and (allowed_host or not is_loopback):
             option = "--allowed-host" if is_loopback else f"--host {host}"
             raise ValidationError(
-                f"with {option}, other machines could read and delete jobs."
+                f"with {option}, other machines can reach the dashboard."
                 f" Set {_PASSWORD_VARIABLE}, or pass --no-auth if something else restricts access"
             )
+        auth: BasicAuth | TokenAuth | Literal["none"] = "none"
+        query = ""
+        if password is not None:
+            auth = BasicAuth(username, password)
+        elif not no_auth:
+            auth = TokenAuth(Actor.local("dashboard").user or username)
+            query = f"?token={auth.token}"
         site = Dashboard(
             app,
-            auth="none" if password is None else BasicAuth(username, password),
+            auth=auth,
             read_only=read_only,
             redact=None if redact is None else import_hook("--redact", redact),
             # `()` accepts only localhost and IP addresses in the Host header. None selects the default, which accepts
@@ -92,7 +99,7 @@ def dashboard(
 
         def announce() -> None:
             notice(f"serving the dashboard for {app.server}; press Ctrl-C to stop")
-            print_url(f"{server.local_url(listener)}{prefix}/", json=json)
+            print_url(f"{server.local_url(listener)}{prefix}/{query}", json=json)
 
         server.serve(server.mount(site, prefix), listener, announce)
 
