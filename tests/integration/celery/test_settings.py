@@ -5,6 +5,7 @@ import os
 import subprocess
 import sys
 from pathlib import Path
+from types import SimpleNamespace
 from typing import Any
 
 import pytest
@@ -56,6 +57,14 @@ def test_setting_is_found(settings: dict[str, Any], level: str, name: str) -> No
     assert find({}, **settings) == [(level, [name])]
 
 
+def test_keys_that_only_django_has_are_an_error_until_the_transport_chooses(monkeypatch: pytest.MonkeyPatch) -> None:
+    settings = SimpleNamespace(configured=True, ECHOMQ={"ENCRYPTION_KEYS": "unused"}, CACHES={})
+    monkeypatch.setitem(sys.modules, "django.conf", SimpleNamespace(settings=settings))
+
+    assert find({}) == [("error", ["ENCRYPTION_KEYS"])]
+    assert find({}, **ENCRYPTED) == find({}, broker_transport_options={"encryption_keys": "none"}) == []
+
+
 def test_custom_strategy_is_an_error() -> None:
     celery = create_app()
     celery.register_task(type("Batched", (Task,), {"name": "batched", "Strategy": "proj:collect"}))
@@ -68,7 +77,7 @@ def test_check_reads_the_command_and_names_the_applications_scheduler(tmp_path: 
     (package := tmp_path / "proj").mkdir()
     (package / "__init__.py").touch()
     (package / "settings.py").write_text(
-        "INSTALLED_APPS = ['django_celery_beat', 'proj']\nECHOMQ = {'ENCRYPTION_KEYS': 'unused'}\n"
+        "INSTALLED_APPS = ['django_celery_beat', 'proj']\n"
         "CACHES = {'default': {'BACKEND': 'django.core.cache.backends.redis.RedisCache',"
         " 'LOCATION': 'redis://unreachable.invalid:6379/0'}}"
     )
@@ -85,7 +94,7 @@ def test_check_reads_the_command_and_names_the_applications_scheduler(tmp_path: 
         check=False,
     )
     names = {name for row in json.loads(result.stdout)["differences"] for name in row["names"]}
-    assert names >= {"proj.schedulers:Conditional", "worker_prefetch_multiplier", "queue shard:1", "ENCRYPTION_KEYS"}
+    assert names >= {"proj.schedulers:Conditional", "worker_prefetch_multiplier", "queue shard:1"}
     assert "stored data" in names
     assert ("CACHES['default']" in names) == broker.startswith("redis:")
     assert result.returncode == code

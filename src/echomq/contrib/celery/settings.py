@@ -146,7 +146,8 @@ def _readable_backend(celery: Celery, _flags: _Flags) -> list[str]:
 def _unused_django_keys(celery: Celery, _flags: _Flags) -> list[str]:
     settings = getattr(sys.modules.get("django.conf"), "settings", None)
     is_set = settings is not None and settings.configured and getattr(settings, "ECHOMQ", {}).get("ENCRYPTION_KEYS")
-    return ["ENCRYPTION_KEYS"] if is_set and not _has_keys(celery) else []
+    has_chosen = celery.conf.broker_transport_options.get("encryption_keys") is not None
+    return ["ENCRYPTION_KEYS"] if is_set and not (has_chosen or _has_keys(celery)) else []
 
 
 def _shared_caches(celery: Celery, flags: _Flags) -> Iterable[str]:
@@ -279,6 +280,13 @@ DIFFERENCES: Final = (
         ("Strategy",),
     ),
     Difference(
+        "Encryption keys only in Django's `ECHOMQ` setting",
+        "error",
+        'Celery tasks would not be encrypted. Set the transport option `app` to "echomq.contrib.django:app", or'
+        ' `encryption_keys` to "none".',
+        _unused_django_keys,
+    ),
+    Difference(
         "django-celery-beat without `beat_scheduler`",
         "warning",
         "Workers ignore its tables. Set `beat_scheduler` to the class that you pass to `celery beat`, and check again.",
@@ -289,12 +297,6 @@ DIFFERENCES: Final = (
         "warning",
         "Celery stores results and errors there, unencrypted. Keep personal data out of them, or use `rpc://`.",
         _readable_backend,
-    ),
-    Difference(
-        "Encryption keys only in Django's `ECHOMQ` setting",
-        "warning",
-        'Celery tasks are not encrypted. Set the transport option `app` to "echomq.contrib.django:app".',
-        _unused_django_keys,
     ),
     Difference("A Django cache in the broker's database", "warning", SHARED_CACHE_ADVICE, _shared_caches),
     Difference(
