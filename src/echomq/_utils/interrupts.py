@@ -15,6 +15,9 @@ Three kinds of code are marked. Outside an `Interrupt` block, the marks have no 
   `limit_wait`, which raises the exception.
 - An import, and a database commit that `protect_commits` has named, are never cut short, not even in `limit_wait`.
 
+If the task runs an event loop of its own, the exception is raised between two callbacks of that loop. It can also be
+raised in a coroutine that does not yield. Once that coroutine has ended, the exception is raised again in the loop.
+
 On a Python that is newer than `safe_points.py` knows, no thread is traced. The exception is then raised only by
 `limit_wait`, by `interruptible` and by a signal handler. A thread that reaches none of them runs into its hard timeout.
 """
@@ -30,11 +33,23 @@ from contextlib import suppress
 from enum import Enum, auto
 from itertools import takewhile
 from types import CodeType, FrameType
-from typing import Any, Final, NoReturn, Self, TypeVar, cast
+from typing import TYPE_CHECKING, Any, Final, NoReturn, Self, TypeVar, cast
 
 from echomq._utils.clock import SYSTEM_CLOCK
 from echomq._utils.frame_tracer import FrameTracer, stack_from, stack_of
-from echomq._utils.safe_points import Region, SafePointFinder, can_read_bytecode, is_application, site_of
+from echomq._utils.safe_points import (
+    Region,
+    SafePointFinder,
+    can_read_bytecode,
+    find_event_loop,
+    is_application,
+    is_between_callbacks,
+    runs_callbacks,
+    site_of,
+)
+
+if TYPE_CHECKING:  # A sync producer does not import it.
+    import asyncio
 
 F = TypeVar("F", bound=Callable[..., Any])
 T = TypeVar("T")
@@ -81,15 +96,27 @@ class Interrupt:
         deadline: When the job times out, on the monotonic clock. Infinite if it has no timeout.
         on_raise: Called just before the exception is raised.
         package: The top-level package of the task, which is not a library even if it is installed.
+        is_committing: Returns whether a coroutine of the task is in a commit, which the thread's stack does not show.
     """
 
     _tracer: FrameTracer  # Set on entry.
 
-    def __init__(self, deadline: float, on_raise: Callable[[], object] = _do_nothing, package: str = "") -> None:
+    def __init__(
+        self,
+        deadline: float,
+        on_raise: Callable[[], object] = _do_nothing,
+        package: str = "",
+        is_committing: Callable[[], object] = _do_nothing,
+    ) -> None:
         self.deadline = deadline
         self.has_raised = False
         self._on_raise = on_raise
         self._package = package
+        self._is_committing = is_committing
+        # The task of the job's own event loop in which the exception was raised. It is done from the start if the
+        # exception was raised in a plain callback.
+        self._carrier: asyncio.Future[Any] | None = None
+        self._has_cancelled_tasks = False
         self._state = _State.IDLE
         self._error: BaseException | None = None
         self._finder: SafePointFinder | None = None
@@ -107,6 +134,7 @@ class Interrupt:
         _BY_THREAD.pop(self._thread_id, None)
         self._finish()
         error, self._error, self._on_raise = self._error, None, _do_nothing  # Both can refer to the job.
+        self._is_committing = _do_nothing
         if self.has_raised and error is not None:
             _trim_traceback(error)
 
@@ -133,6 +161,7 @@ class Interrupt:
             self._note_position(error)
             self._sample()
         if can_read_bytecode():
+            self._wake_event_loop()
             self._start_sampling(max(max_wait_s / _SAMPLES_PER_WAIT, _MIN_POLL_INTERVAL_S))
         else:
             _warn_of_unknown_python()
@@ -168,20 +197,56 @@ class Interrupt:
         with self._lock:
             self._state, self.has_raised = _State.RAISED, True
             if can_read_bytecode():
-                frames = [frame for frame in stack if is_application(frame, self._package)]
-                self._tracer.watch(frames, self._on_instruction)
+                self._carrier = _find_carrier(stack)
+                if self._carrier is not None:
+                    self._carrier.add_done_callback(self._check_event_loop)
+                self._watch_cleanup(stack)
         self._on_raise()
         raise self._error.with_traceback(None)
 
+    def _watch_cleanup(self, stack: Sequence[FrameType]) -> None:
+        frames = [frame for frame in stack if is_application(frame, self._package) or runs_callbacks(frame)]
+        self._tracer.watch(frames, self._on_instruction)
+
+    @property
+    def _is_swallowed_by_loop(self) -> bool:
+        return self._state is _State.RAISED and self._carrier is not None and self._carrier.done()
+
+    def _check_event_loop(self, _carrier: object = None) -> None:
+        """Run as a callback of the job's own event loop, and have that loop end afterwards if it should."""
+        with self._lock:
+            if self._thread_id != threading.get_ident() or not self._is_allowed or self._is_committing():
+                return
+            job_stack = _inside_job(stack_from(inspect.currentframe()))[1:]
+            stack = _inside_call(job_stack)
+            if self._is_swallowed_by_loop:
+                self._watch_cleanup(job_stack)
+            elif self._state is _State.DUE and self._finder is not None:
+                self._sample()
+                if not self._finder.may_end_event_loop(stack, keeps_result=len(stack) < len(job_stack)):
+                    return
+            else:
+                return
+            # A native loop, such as uvloop, has no frame in which to raise the exception.
+            if not (any(map(runs_callbacks, stack)) or self._has_cancelled_tasks):
+                self._has_cancelled_tasks = True
+                for task in sys.modules["asyncio"].all_tasks():
+                    task.cancel()
+
     def _finish(self) -> None:
         with self._lock:
-            self._state, self._finder = _State.DONE, None
+            self._state, self._finder, self._carrier = _State.DONE, None, None
             self._tracer.close()
 
     def _on_instruction(self, frame: FrameType) -> None:
         """Raise the exception if this is a safe point. The tracer calls this in the job's thread."""
         __tracebackhide__ = True
-        if self._state is _State.RAISED:
+        if runs_callbacks(frame):
+            if self._is_committing():
+                return
+            if self._is_swallowed_by_loop and is_between_callbacks(stack := _inside_job(stack_from(frame))):
+                self._raise(stack)
+        elif self._state is _State.RAISED:
             site = site_of(frame)
             if site.ends_handler and sys.exception() is self._error:
                 self._finish()  # The application has caught it, and may take its time to clean up.
@@ -190,7 +255,7 @@ class Interrupt:
                 self._state = _State.DUE
         if self._state is _State.DUE and self._is_allowed and self._finder is not None:
             job_stack = _inside_job(stack_from(frame))
-            stack = [*takewhile(lambda each: each.f_code is not _BOUNDARY, job_stack)]
+            stack = _inside_call(job_stack)
             # A step runs in a nested `Interrupt.call`, so `stack` is shorter than `job_stack` inside a step. The result
             # of a step is still wanted after a stop.
             if self._finder.is_safe(stack, keeps_result=len(stack) < len(job_stack)):
@@ -206,9 +271,17 @@ class Interrupt:
                 # If the whole process was held up, the job's thread could not run either. Limit the time that counts
                 # against its library calls.
                 self._sample(min(sampled_at - previous, interval_s * _SAMPLES_PER_WAIT / 2))
+                self._wake_event_loop()
 
         with suppress(RuntimeError):  # No thread is available. The first sample already covers the application's code.
             threading.Thread(target=keep_sampling, name="echomq-stop", daemon=True).start()
+
+    def _wake_event_loop(self) -> None:
+        """If the job runs an event loop of its own, make sure that the loop reaches its safe point."""
+        is_due = self._state is _State.DUE or self._is_swallowed_by_loop
+        if is_due and (loop := find_event_loop(_inside_job(stack_of(self._thread_id)))) is not None:
+            with suppress(RuntimeError):  # The loop has been closed meanwhile.
+                loop.call_soon_threadsafe(self._check_event_loop)
 
     def _sample(self, elapsed_s: float = 0) -> None:
         """Trace the frames that may reach a safe point. Tracing is slow, so leave out those of an import or commit."""
@@ -236,6 +309,25 @@ _BOUNDARY: Final = Interrupt.call.__code__
 def _inside_job(stack: list[FrameType]) -> list[FrameType]:
     """Return the part of a stack that the outermost `Interrupt.call` has called."""
     return stack[: max((index for index, frame in enumerate(stack) if frame.f_code is _BOUNDARY), default=0)]
+
+
+def _inside_call(stack: list[FrameType]) -> list[FrameType]:
+    """Return the part of a stack that the innermost `Interrupt.call` has called."""
+    return [*takewhile(lambda frame: frame.f_code is not _BOUNDARY, stack)]
+
+
+def _find_carrier(stack: Sequence[FrameType]) -> "asyncio.Future[Any] | None":
+    """Return a future that is done once the job's own event loop has caught an exception that is raised now."""
+    if (loop := find_event_loop(stack)) is None or not loop.is_running():
+        return None
+    task: asyncio.Task[Any] | None = sys.modules["asyncio"].current_task(loop)
+    if task is not None:
+        return task
+    if not any(frame.f_code.co_qualname == "Handle._run" for frame in stack):
+        return None  # The exception leaves the loop.
+    future: asyncio.Future[None] = loop.create_future()
+    future.set_result(None)
+    return future
 
 
 def _is_protected(frame: FrameType) -> bool:

@@ -17,18 +17,26 @@ library functions that have not returned. The short calls that such a function m
 The end of a `try` or `with` block is a safe point too, so that the block can see a stop that came during its last call.
 That call may have acquired something, though, as in a helper with `try: return pool.get()`. Raising there would leak
 the connection. The end of a block is therefore skipped if the code that follows, in this function or in its callers, is
-about to take ownership of the result.
+about to take ownership of the result. The end of a `with` block is not skipped, because any context manager other than
+a lock may commit a transaction there.
+
+A task may run an event loop of its own, which would keep an exception from a coroutine to itself. The loop's safe point
+is between two of its callbacks, from where the exception reaches the caller of `asyncio.run`.
 """
 
 import bisect
 import dis
 import functools
+import inspect
 import sys
+import threading
 from collections import defaultdict
 from collections.abc import Callable, Sequence
+from contextlib import nullcontext
 from enum import Enum, auto
-from types import CodeType, FrameType
-from typing import Final, NamedTuple
+from itertools import dropwhile
+from types import CodeType, FrameType, MemberDescriptorType
+from typing import Any, Final, NamedTuple
 
 NEWEST_KNOWN_PYTHON: Final = (3, 15)
 """Bytecode changes in every version. Raise this number only once the tests of this module pass on the new version."""
@@ -43,6 +51,14 @@ _FILLERS: Final = ("NOP", "NOT_TAKEN", "EXTENDED_ARG")
 """These cannot fail, so the compiler may leave them out of the `try` block that surrounds them."""
 _UNREPORTED: Final = {"RESUME": 1, "END_FOR": 2}
 """How many instructions Python can pass without telling a tracer, beginning with one of these."""
+_VARIABLE_LOADS: Final = ("LOAD_FAST", "LOAD_DEREF", "LOAD_GLOBAL")
+_NOT_TRANSACTIONS: Final = (
+    type(threading.Lock()),
+    type(threading.RLock()),
+    threading.Condition,
+    threading.Semaphore,
+    nullcontext,
+)
 
 
 class Region(Enum):
@@ -60,7 +76,10 @@ class Site(NamedTuple):
         offset: Its position in the bytecode.
         region: Whether it is cleanup code.
         is_call_or_turn: Whether it is a call, or begins a turn of a loop.
+        is_turn: Whether it begins a turn of a loop.
         ends_block: Whether it is the last chance for a `try` or `with` block to see a stop that came during its call.
+        exited_managers: The context managers that can exit after it, apart from those that cleanup code has entered.
+            Each is given by its name, as in `("self", "lock")`, or is empty if it is any other expression.
         tests_loop: Whether it begins a turn of a loop with a condition, which may end the loop.
         leads_to_return: Whether the function can return or yield after it, without another call.
         leads_to_owner: Whether the function can take ownership of a result after it, without another call. A function
@@ -74,7 +93,9 @@ class Site(NamedTuple):
     offset: int
     region: Region
     is_call_or_turn: bool = False
+    is_turn: bool = False
     ends_block: bool = False
+    exited_managers: tuple[tuple[str, ...], ...] = ()
     tests_loop: bool = False
     leads_to_return: bool = False
     leads_to_owner: bool = False
@@ -115,12 +136,15 @@ def find_sites(code: CodeType) -> list[Site]:
     # The end of a block is not a safe point if another block follows without a call in between. The second block may be
     # the one that releases what the first acquired.
     block_ends = listing.find_block_ends() - stores - listing.find_leading_to(listing.enters, calls | barriers)
+    exits = listing.find_exited_managers(regions)
     sites = [
         Site(
             each.offset,
             regions[index],
             is_call_or_turn=each.opname in _CALLS or index in loop_starts,
+            is_turn=index in loop_starts,
             ends_block=index in block_ends,
+            exited_managers=exits.get(index, ()),
             tests_loop=index in loop_tests,
             leads_to_return=index in before_return,
             leads_to_owner=index in before_owner,
@@ -197,12 +221,51 @@ class _Listing:
             and any((blocks[index] - blocks[after]) & with_calls for after in self._successors(index))
         }
 
+    def find_exited_managers(self, regions: list[Region]) -> dict[int, tuple[tuple[str, ...], ...]]:
+        """Return the last instructions of the `with` blocks that make a call, each with the managers that it exits."""
+        blocks = [self._blocks(index) for index in range(len(self.names))]
+        with_calls = {block for index in self.find_calls() for block in blocks[index]}
+        in_body = {
+            block for inside, region in zip(blocks, regions, strict=True) if region is Region.BODY for block in inside
+        }
+        starts = {block: index for index in reversed(range(len(blocks))) for block in blocks[index]}
+        managers = {
+            block: self._name_manager(start)
+            for block, start in starts.items()
+            if block in with_calls & in_body and self.names[block + 1] == "WITH_EXCEPT_START"
+        }
+        exits = {}
+        for index, inside in enumerate(blocks):
+            left = {block for after in self._successors(index) for block in inside - blocks[after] if block in managers}
+            if left:
+                exits[index] = tuple(managers[block] for block in left)
+        return exits
+
+    def _name_manager(self, start: int) -> tuple[str, ...]:
+        """Return the variable and the attributes after `with`, given the first instruction in the block."""
+        index = start - 1
+        if self.names[index] == "BEFORE_WITH":
+            index -= 1
+        elif self.names[index - 1 : start] == ["LOAD_SPECIAL", "CALL"]:  # Since Python 3.14.
+            index = max(each for each in range(index) if self.names[each] == "COPY") - 1
+        else:
+            return ()
+        last = index
+        while self.names[index] == "LOAD_ATTR":
+            index -= 1
+        # A jump into the name or to its end belongs to an expression such as `atomic() if is_write else lock`.
+        is_name = not any(each.is_jump_target for each in self.instructions[index + 1 : last + 2])
+        if not (is_name and self.names[index].startswith(_VARIABLE_LOADS)):
+            return ()
+        names = [each.argval for each in self.instructions[index : last + 1]]
+        return tuple(name[-1] if isinstance(name, tuple) else name for name in names)
+
     def find_stores_for_cleanup(self, regions: list[Region]) -> set[int]:
         """Return the instructions that set an attribute, or a variable that this function's cleanup code reads."""
         read_by_cleanup = {
             variable
             for each, region in zip(self.instructions, regions, strict=True)
-            if region is not Region.BODY and each.opname.startswith(("LOAD_FAST", "LOAD_DEREF", "LOAD_GLOBAL"))
+            if region is not Region.BODY and each.opname.startswith(_VARIABLE_LOADS)
             for variable in _variables_of(each)
         }
         return {
@@ -288,6 +351,55 @@ def is_application(frame: FrameType, package: str) -> bool:
     return name != "echomq" and (name == package or not (is_installed or is_generated))
 
 
+def _may_commit(frame: FrameType) -> bool:
+    """Return whether a frame is at the end of a `with` block that may be a transaction."""
+    return not all(_is_lock(frame, name) for name in site_of(frame).exited_managers)
+
+
+def _is_lock(frame: FrameType, name: tuple[str, ...]) -> bool:
+    """Look up a context manager without running any of the application's code."""
+    if not name:
+        return False
+    value = frame.f_locals.get(name[0], frame.f_globals.get(name[0]))
+    for attribute in name[1:]:
+        owner, value = value, inspect.getattr_static(value, attribute, None)
+        if type(value) is MemberDescriptorType:  # A slot.
+            value = getattr(owner, attribute, None)
+    return issubclass(type(value), _NOT_TRANSACTIONS)
+
+
+def _is_asyncio(frame: FrameType) -> bool:
+    return str(frame.f_globals.get("__name__")).startswith(("asyncio.", "uvloop"))
+
+
+def _is_method(frame: FrameType, *names: str) -> bool:
+    return frame.f_code.co_qualname in names and _is_asyncio(frame)
+
+
+def runs_callbacks(frame: FrameType) -> bool:
+    """Return whether a frame is one iteration of asyncio's event loop. Other event loops have no such frame."""
+    return _is_method(frame, "BaseEventLoop._run_once")
+
+
+def find_event_loop(stack: Sequence[FrameType]) -> Any:
+    """Return the event loop that a thread is running, or None."""
+    for frame in stack:
+        if _is_method(frame, "BaseEventLoop.run_forever"):
+            return frame.f_locals.get("self")
+        if _is_method(frame, "Runner.run"):
+            return getattr(frame.f_locals.get("self"), "_loop", None)
+    return None
+
+
+def is_between_callbacks(stack: Sequence[FrameType]) -> bool:
+    """Return whether a thread is at the safe point of its event loop, and that loop is not about to return anyway."""
+    if not (runs_callbacks(stack[0]) and site_of(stack[0]).is_turn):
+        return False
+    # A finished future has scheduled the callback that stops the loop. Left behind, that would stop the next run.
+    callers = [frame for frame in stack[1:3] if _is_method(frame, "BaseEventLoop.run_until_complete")]
+    return not any(frame.f_locals["future"].done() for frame in callers)
+
+
 class _History:
     """What the samples of the stack have shown about one call of a function.
 
@@ -357,6 +469,10 @@ class SafePointFinder:
             return self._may_replace_return(stack, keeps_result=keeps_result)
         is_overdue = history.age_s >= self._max_wait_s
         history.has_looped |= is_overdue and site.offset < max(history.offsets, default=0)
+        if _is_asyncio(frame):  # Anywhere else, the loop could lose a callback, and wait forever for its coroutine.
+            return is_between_callbacks(stack) and self.may_end_event_loop(stack, keeps_result=keeps_result)
+        if is_application(frame, self._package) and not site.is_call_or_turn and _may_commit(frame):
+            return self._may_roll_back(stack, keeps_result=keeps_result)
         if not site.is_safe_point or site.region is Region.FINALLY:
             return False
         if site.tests_loop and site.offset not in history.tested_loops:
@@ -370,15 +486,46 @@ class SafePointFinder:
         # call that was merely blocked is left to finish, because it is probably about to.
         return (is_overdue and history.is_repeating(site.offset)) or history.busy_s >= self._max_wait_s
 
+    def may_end_event_loop(self, stack: Sequence[FrameType], *, keeps_result: bool) -> bool:
+        """Return whether to end the event loop whose frames begin the stack.
+
+        The task's own loop ends at once. The loop of a library, a step or cleanup code first gets its time to finish.
+        """
+        callers = [*dropwhile(_is_asyncio, stack)]
+        if any(map(self._is_overdue, stack[: len(stack) - len(callers)])):
+            return True
+        is_own = bool(callers) and is_application(callers[0], self._package)
+        return is_own and not (keeps_result or _is_cleaning_up(stack[1:]))
+
+    def _is_overdue(self, frame: FrameType) -> bool:
+        return frame in self._histories and self._histories[frame].age_s >= self._max_wait_s
+
     def _is_candidate(self, frame: FrameType) -> bool:
-        is_overdue = self._histories[frame].age_s >= self._max_wait_s
-        return is_overdue or is_application(frame, self._package) or self._is_last_chance(frame)
+        is_own = is_application(frame, self._package)
+        return is_own or self._is_overdue(frame) or self._is_last_chance(frame) or runs_callbacks(frame)
+
+    def _may_roll_back(self, stack: Sequence[FrameType], *, keeps_result: bool) -> bool:
+        """Return whether to raise at the end of the innermost function's `with` block, which may be a transaction.
+
+        The transaction of cleanup code commits. So does one that ends a step, because the step is then recorded.
+        """
+        if keeps_result and all(site_of(frame).leads_to_return for frame in stack):
+            return False
+        return not _is_cleaning_up(stack[1:])
 
     def _may_replace_return(self, stack: Sequence[FrameType], *, keeps_result: bool) -> bool:
         """Return whether to raise instead of returning, because the caller's next safe point would come too late."""
+        for index, caller in enumerate(stack[1:], start=1):
+            # As in `with atomic(): return save()`, or under `@atomic` and any decorators that only return the result.
+            if _may_commit(caller) and any(is_application(frame, self._package) for frame in (stack[0], caller)):
+                return self._may_roll_back(stack[index:], keeps_result=keeps_result)
+            if is_application(caller, self._package) or not site_of(caller).leads_to_return:
+                break
         if len(stack) < 2 or not self._is_last_chance(stack[0]) or _is_cleaning_up(stack[1:]):
             return False
-        return self._loops_natively(stack[1]) or not self._is_handing_over(stack[1:], keeps_result=keeps_result)
+        if self._loops_natively(stack[1]):
+            return True
+        return site_of(stack[1]).ends_block and not self._is_handing_over(stack[1:], keeps_result=keeps_result)
 
     def _is_handing_over(self, stack: Sequence[FrameType], *, keeps_result: bool) -> bool:
         """Return whether the innermost function is about to return, and a caller will then own what it has acquired.
@@ -409,7 +556,8 @@ class SafePointFinder:
         if self._loops_natively(caller):
             return True
         involves_application = is_application(frame, self._package) or is_application(caller, self._package)
-        return involves_application and site_of(caller).ends_block  # As in `try: return fetch()`.
+        site = site_of(caller)
+        return involves_application and (site.ends_block or bool(site.exited_managers))  # As in `try: return fetch()`.
 
 
 def _is_cleaning_up(stack: Sequence[FrameType]) -> bool:

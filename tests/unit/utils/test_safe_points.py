@@ -1,5 +1,6 @@
 """Where a stop lands in a task and its libraries. It depends on bytecode, so run this on every version of Python."""
 
+import asyncio
 import contextlib
 import logging
 import os
@@ -34,6 +35,9 @@ def atomic(begin=int, commit=int, roll_back=int):
     try: yield
     except BaseException: log("rollback"); roll_back(); raise
     commit(); log("commit")
+
+def passes_on(function):
+    return lambda: function()
 
 def ignore(function):
     try: function()
@@ -112,7 +116,7 @@ TASKS = {
     "suppressed on purpose": ("with contextlib.suppress(Stop): stop()\nlog('saved'); raise Stop", "saved"),
 }
 
-# Each helper acquires a client with `get()`. `guard` is a context manager.
+# Each helper acquires a client with `get()`. `guard` is a lock.
 HELPERS = {
     "plain": "return get()",
     "try": "try: return get()\nexcept Empty: raise OSError",
@@ -122,7 +126,7 @@ HELPERS = {
     "with": "with guard: return get()",
     "with and variable": "with guard: client = get(); count = 1\nreturn client",
     "nested blocks": "with guard:\n  try: return get()\n  except Empty: raise OSError",
-    "decorator": "return decorated_get()",
+    "with an attribute": "with Lease.lock: return get()",
     "conditional": "try: return get() if guard else None\nexcept Empty: raise OSError",
     "or": "try: return get() or None\nexcept Empty: raise OSError",
     "tuple": "try: client, _ = get(), 1\nexcept Empty: raise OSError\nreturn client",
@@ -146,8 +150,7 @@ BORROWERS = {
     "open and close": "lease = Lease()\ntry: lease.open(); use(lease.client)\nfinally: lease.__exit__()",
 }
 BORROWING = """
-guard, state = contextlib.nullcontext(), threading.local()
-decorate = contextlib.contextmanager(lambda: (yield))()
+guard, state = threading.Semaphore(100), threading.local()
 
 def generate():
     try: client = acquire()
@@ -161,7 +164,7 @@ def borrow():
     finally: put(client)
 
 class Lease:
-    client = None
+    client, lock = None, threading.Semaphore(100)
     def open(self):
         with guard: self.client = acquire()
     def __enter__(self):
@@ -171,13 +174,58 @@ class Lease:
         if self.client: put(self.client)
 """
 
+# Each of these ends with a transaction, in which `write` is the last call.
+TRANSACTIONS = {
+    "statement": "def save():\n  with atomic(): write()",
+    "variable": "def save():\n  with atomic(): row = write()\n  return row",
+    "attribute": "def save():\n  with atomic(): save.row = write()",
+    "condition": "def save():\n  with atomic():\n    if write() == 2: log('other')",
+    "named manager": "def save():\n  manager = atomic()\n  with manager: write()",
+    "choice of managers": "def save(lock=threading.Lock()):\n  with atomic() if lock else lock: write()",
+    "inside a lock": "def save(lock=threading.Lock()):\n  with lock, atomic(): write()",
+    "around a lock": "def save(lock=threading.Lock()):\n  with atomic(), lock: write()",
+    "exit stack": "def save():\n  with contextlib.ExitStack() as stack: stack.enter_context(atomic()); write()",
+    "inner try": "def save():\n  with atomic():\n    try: write()\n    except OSError: pass",
+    "inner except": "def save():\n  with atomic():\n    try: 1 / 0\n    except Exception: write()",
+    "inner finally": "def save():\n  with atomic():\n    try: int()\n    finally: write()",
+    "before a block": "def save():\n  with atomic(): write()\n  try: log('body')\n  finally: pass",
+    "return": "def save():\n  with atomic(): return (lambda: write())()",
+    "decorator": "@atomic()\ndef save(): return write()",
+    "two decorators": "@atomic()\n@passes_on\ndef save(): return write()",
+}
+CALLERS = (
+    "save(); log('next')",
+    "row = save()\ntry: log('body')\nfinally: pass",
+    "row = None\ntry: row = save()\nfinally: str(row)",
+    "save.result = save()",
+)
+
+# The first coroutine is at work when the stop is requested.
+COROUTINES = {
+    "blocking": "async def work(n):\n  n or stop()\n  log('work')",
+    "yielding": "async def work(n):\n  await asyncio.sleep(0)\n  n or stop()\n  log('work')",
+    "sleeping": "async def work(n):\n  n or threading.Timer(0.01, stop).start()\n  await asyncio.sleep(5); log('work')",
+    "in a callback": (
+        "async def work(n):\n  n or asyncio.get_running_loop().call_soon(lambda: [stop(), log('work')])\n"
+        "  await asyncio.sleep(5); log('work')"
+    ),
+    "slow cleanup": (
+        "async def work(n):\n  if n: await asyncio.sleep(5); log('work')\n"
+        "  try: stop(); log('work')\n  finally: await asyncio.sleep(0.01)"
+    ),
+}
+GATHER = """
+async def main():
+    try: await asyncio.gather(*map(work, range(5)), return_exceptions=True); log('gathered')
+    finally: await asyncio.sleep(0); log('closed')
+"""
+
 
 def write_borrower(borrower: str, *helpers: str) -> str:
     """Return the source of `work`, which gets a client from `get0` through a chain of helpers, innermost first."""
     source = BORROWING + f"def work():\n{indent(BORROWERS[borrower], '  ')}\n"
     for level, name in enumerate(helpers):
         body = HELPERS[name].replace("get()", f"get{level}()")
-        source += f"decorated_get{level} = decorate(get{level})\n"
         source += f"def get{level + 1}():\n{indent(body, '  ')}\n"
     return source + f"acquire = get{len(helpers)}\n"
 
@@ -198,6 +246,7 @@ def run_until_stopped(body: str, *, module: str = "", grace_s: float | None = No
 
     stop: Any = partial(list, zip(map(reached.put, [None]), iter(requested.get, 0), strict=False))
     library: dict[str, Any] = {"contextlib": contextlib, "time": time, "Stop": Stop, "log": log.append, "stop": stop}
+    library["asyncio"] = asyncio
     exec(compile(LIBRARY, "site-packages/library.py", "exec"), library)
     shop: dict[str, Any] = library | {"__name__": "shop.tasks", "threading": threading, "Empty": queue.Empty}
     exec(compile(module, "site-packages/shop/helpers.py", "exec"), shop)
@@ -212,6 +261,40 @@ def run_until_stopped(body: str, *, module: str = "", grace_s: float | None = No
 def test_stop_replaces_the_next_call_outside_cleanup(name: str) -> None:
     body, expected = TASKS[name]
     assert run_until_stopped(body)[0] == expected.split()
+
+
+@pytest.mark.parametrize("name", TRANSACTIONS)
+@pytest.mark.parametrize("write", ["fetch", "stop"], ids=["python", "native"])
+def test_transaction_rolls_back_whatever_follows_it(name: str, write: str) -> None:
+    module = f"write = {write}\n{TRANSACTIONS[name]}"
+    logs = [[line for line in run_until_stopped(body, module=module)[0] if line != "fetched"] for body in CALLERS]
+    assert logs == [["begin", "rollback"]] * len(CALLERS)
+
+
+@pytest.mark.parametrize("name", COROUTINES)
+def test_event_loop_of_the_task_stops(name: str) -> None:
+    body = "try: asyncio.run(main()); log('next')\nexcept Stop: log('caught'); raise"
+    assert run_until_stopped(body, module=COROUTINES[name] + GATHER)[0] == ["closed", "caught"]
+
+
+@pytest.mark.parametrize("name", ["sleeping", "slow cleanup"])
+def test_native_event_loop_has_its_tasks_cancelled(name: str) -> None:
+    pytest.importorskip("uvloop")
+    body = "try: uvloop.run(main())\nexcept asyncio.CancelledError: raise Stop"
+    assert run_until_stopped(body, module=f"import uvloop\n{COROUTINES[name]}{GATHER}")[0] == ["closed"]
+
+
+@pytest.mark.parametrize(
+    ("main", "body", "expected"),
+    [
+        ("stop(); log('work')", "try: asyncio.run(main())\nexcept Stop: log('caught')\nlog('saved')", "caught saved"),
+        ("try: stop()\n  except Stop: pass\n  await asyncio.sleep(0.01); log('saved')", "asyncio.run(main())", "saved"),
+        ("await asyncio.sleep(0.01); log('closed')", "try: int()\nfinally: stop(); asyncio.run(main())", "closed"),
+    ],
+    ids=["caught by the task", "caught by a coroutine", "loop of a cleanup"],
+)
+def test_event_loop_leaves_time_to_clean_up(main: str, body: str, expected: str) -> None:
+    assert run_until_stopped(f"{body}\nraise Stop", module=f"async def main():\n  {main}")[0] == expected.split()
 
 
 @pytest.mark.parametrize("borrower", BORROWERS)
@@ -230,7 +313,7 @@ def test_client_is_given_back_after_a_long_wait(borrower: str) -> None:
     """After a wait, the frames of libraries and of cleanup code have safe points too."""
     pool = "def get0():\n  try: pass\n  finally: stop(); time.sleep(0.5)\n  return 1\n"
     pool += "use, put = int, lambda _: log('put')\n"
-    module = pool + write_borrower(borrower, "try", "decorator")
+    module = pool + write_borrower(borrower, "try", "with")
     assert run_until_stopped("work()", module=module, grace_s=1)[0] == ["put"]
 
 
@@ -240,6 +323,12 @@ def test_result_that_a_step_is_about_to_return_is_kept(helper: str) -> None:
     module += write_borrower("before try", helper)
     body = "shielded(lambda: log(str(interruptible(acquire, keeps_result=True)())))(); log('next')"
     assert run_until_stopped(body, module=module)[0] == ["fetched", "1"]
+
+
+def test_transaction_that_ends_a_step_commits_with_the_step() -> None:
+    module = "from echomq._utils.interrupts import interruptible, shielded\nwrite = fetch\n" + TRANSACTIONS["variable"]
+    body = "shielded(lambda: log(str(interruptible(save, keeps_result=True)())))(); log('next')"
+    assert run_until_stopped(body, module=module)[0] == ["begin", "fetched", "commit", "1"]
 
 
 @pytest.mark.slow

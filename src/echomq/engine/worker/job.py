@@ -536,7 +536,7 @@ class ActiveJob(AttemptState):
         assert self.started_at is not None
         module = "" if self.request is None else getattr(self.request.definition.function, "__module__", None) or ""
         deadline = self.started_at + (self.timeout or math.inf)
-        self.interrupt = Interrupt(deadline, self.observe_abort, package=module.partition(".")[0])
+        self.interrupt = Interrupt(deadline, self.observe_abort, module.partition(".")[0], lambda: self.open_commits)
         return self.interrupt
 
     def interrupt_thread(self, reason: StopReason, grace_s: float | None = None) -> None:

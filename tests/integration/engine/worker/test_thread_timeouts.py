@@ -1,9 +1,12 @@
 """A timeout is raised in the thread of a sync task, and never in echomq's own code or in another job."""
 
+import asyncio
+import contextlib
 import itertools
 import logging
 import os
 import random
+import sqlite3
 import sys
 import threading
 import time
@@ -251,3 +254,61 @@ async def test_timeouts_at_random_moments_harm_nothing_else(  # noqa: C901 - the
     assert ended == {"completed": count // 4, "timed out": 3 * count // 4}
     enqueued = (await app.ajobs(child.definition.queue).counts(("pending",)))["pending"]
     assert next(returned_from_enqueue) <= enqueued <= next(calls_of_enqueue)
+
+
+def wait_for_stop() -> None:
+    """Return once the calling thread has an exception coming."""
+    while interrupts._BY_THREAD[threading.get_ident()]._error is None:
+        time.sleep(0.001)
+
+
+async def test_transaction_that_ends_a_helper_rolls_back(app: EchoMQ, queue: str, tmp_path: Path) -> None:
+    def connect() -> contextlib.closing[sqlite3.Connection]:
+        return contextlib.closing(sqlite3.connect(tmp_path / "orders.db"))
+
+    def save(ctx: Context, database: sqlite3.Connection) -> None:
+        with database:
+            database.execute("INSERT INTO orders VALUES (?)", [ctx.attempt])
+            interrupts.shield(
+                wait_for_stop if ctx.attempt == 1 else do_nothing
+            )()  # Like a slow query, which is left to finish.
+
+    @app.task(queue=queue, timeout=0.3, hard_timeout=3600, backoff=0)
+    def order(ctx: Context) -> None:
+        with connect() as database:
+            save(ctx, database)
+            try:
+                do_nothing()
+            except OSError:
+                pytest.fail("Nothing has failed")
+
+    with connect() as database:
+        database.execute("CREATE TABLE orders (attempt)")
+        await order.aenqueue()
+        async with running_worker(Worker(app, queue, options=fast_options())):
+            await wait_for_counts(app.ajobs(queue), completed=1)
+        attempts = database.execute("SELECT attempt FROM orders").fetchall()
+    assert len(attempts) == 1
+    assert attempts != [(1,)]
+
+
+async def test_event_loop_of_a_sync_task_stops_at_the_timeout(app: EchoMQ, queue: str) -> None:
+    done = list[int]()
+
+    async def work(number: int) -> None:
+        if number == 0:
+            interrupts.shield(wait_for_stop)()
+        done.append(number)
+
+    async def work_on_all() -> None:
+        await asyncio.gather(*map(work, range(5)), return_exceptions=True)
+
+    @app.task(queue=queue, timeout=0.1, hard_timeout=3600, max_attempts=1)
+    def gathering() -> None:
+        asyncio.run(work_on_all())
+
+    job = await gathering.aenqueue()
+    async with running_worker(Worker(app, queue, options=fast_options())):
+        with pytest.raises(JobFailedError, match="JobTimeoutError"):
+            await job.aresult(timeout=WAIT_TIMEOUT_S)
+    assert done == []
