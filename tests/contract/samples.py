@@ -29,6 +29,7 @@ from echomq.protocol.enqueue.calls import (
     enqueue_in,
     enqueue_many,
     enqueue_unique,
+    find_known,
     genqueue,
     get_children,
     mark_resent,
@@ -350,6 +351,7 @@ SAMPLES: Final = (
             ),
         ),
     ),
+    Sample("find_known", lambda c: (c.seed().awaiting_children(J2, 1), find_known(c.keys, [J1, J2]))),
     Sample("mark_resent", lambda c: (c.seed(), mark_resent(c.keys, [J1, J2]))),
     Sample(
         "sweep_unique",

@@ -130,6 +130,7 @@ class ClientBackend:
             apply_change=self.sync.apply_change,
             declare_limits=self.sync.limits.before_enqueue,
             check_exists=self.sync.directory.check_exists,
+            find_elsewhere=self.sync.directory.find_elsewhere,
             publishes_events=settings.publishes_events,
         )
         self._outbox = OutboxProducer(

@@ -87,7 +87,7 @@ async def _send_batch(
         if not isinstance(error.cause, QueueFullError):
             failed = [index for index, handle in zip(batch, error.results, strict=True) if handle is None]
             for index, sent in zip(failed, error.remaining, strict=True):
-                messages[index] = with_options(messages[index], job_id=sent.options.job_id)
+                messages[index] = with_options(sent, wait_for_capacity_ms=messages[index].options.wait_for_capacity_ms)
         return error.results, error.cause, True
     except EchoMQError as error:
         return [None] * len(batch), error, False

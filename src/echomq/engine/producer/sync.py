@@ -9,6 +9,7 @@ The decoded reply for a job is its *verdict*: `Enqueued`, `Scheduled` or `Duplic
 The producer creates ("mints") job ids itself, so that sending a job again after a lost reply does not create a second
 job. Rarely, two processes mint the same id. The server reports that *collision* as a `Duplicate` with the job's own id,
 and the producer sends the job again under a new id. The duplicate of a unique job has the existing job's id instead.
+A job whose id the caller has passed may be a *repeat*, so the server also checks whether that job has completed.
 
 The `Protocol` classes below are implemented by features that the engine cannot import: transactions, queue settings,
 and sharding, which splits one queue into several *shards*. A *lane* is a named part of a queue, such as one tenant's.
@@ -25,15 +26,16 @@ from echomq._utils.clock import SYSTEM_CLOCK
 from echomq.engine.producer.backpressure_sync import enqueue_many_with_wait, enqueue_with_wait
 from echomq.engine.producer.bulk_sync import Destination, keys_of, plan_round_trips, run_round_trips
 from echomq.engine.producer.minter_sync import MAX_COLLISION_RETRIES, SyncMinter
+from echomq.engine.session.retries import UnconfirmedLanes
 from echomq.engine.session.runner_sync import SyncCallRunner, SyncSessionRunner, run_or_raise
 from echomq.engine.session.session import SessionManager
 from echomq.engine.tasks.context import CURRENT_JOB, FOREIGN_TASK_LANE, current_lane
 from echomq.engine.tasks.definition import TaskDefinition
 from echomq.engine.tasks.handle import HandleBackend, JobHandle
-from echomq.engine.tasks.message import Message, build_job, can_inherit_lane, with_options
+from echomq.engine.tasks.message import Message, build_job, can_inherit_lane, may_be_on_other_shard, with_options
 from echomq.engine.tasks.middleware import MiddlewareStack, id_of
 from echomq.engine.tasks.options.on_commit import Deferral
-from echomq.errors import EchoMQError, PartialEnqueueError, PayloadTooLargeError, QueueFullError
+from echomq.errors import EchoMQError, OutcomeUnknownError, PartialEnqueueError, PayloadTooLargeError, QueueFullError
 from echomq.protocol import Duplicate, Enqueued, NewJob, Scheduled
 from echomq.protocol.enqueue.calls import enqueue_job
 from echomq.protocol.ids import JobId
@@ -101,6 +103,10 @@ class SyncRouter(Protocol):
 
     def list_keys(self, queue: str) -> Sequence[QueueKeys]:
         """Return the keys of every shard of the queue."""
+        ...
+
+    def find_elsewhere(self, queue: str, targets: Mapping[JobId, QueueKeys]) -> Mapping[JobId, QueueKeys]:
+        """Return the shards of those jobs that exist or have completed on another shard than their target."""
         ...
 
 
@@ -208,6 +214,7 @@ class SyncProducer(SyncJobWriter):
         self._declarer = declarer
         self._check_references = check_references
         self._max_payload_bytes = max_payload_bytes
+        self._unconfirmed_lanes = UnconfirmedLanes()
 
     def handle(self, definition: TaskDefinition, job_id: JobId) -> JobHandle[Any]:
         """Return a handle for an existing job, without contacting the server."""
@@ -221,11 +228,21 @@ class SyncProducer(SyncJobWriter):
         if (lane := current_lane()) is None:
             return messages
         return [
-            with_options(message, lane=lane, inherits_lane=False)
-            if can_inherit_lane(message, self._router.declared_count(message.definition.queue))
-            else message
+            with_options(message, lane=lane, inherits_lane=False) if self._inherits(message, lane) else message
             for message in messages
         ]
+
+    def _inherits(self, message: Message[R], lane: str) -> bool:
+        job_id, shards = message.options.job_id, self._router.declared_count(message.definition.queue)
+        # An id is only unique within a shard, and the lane chooses the shard. If a given id took the lane of each
+        # caller, callers in different lanes could create the job at the same moment.
+        if job_id is not None and shards != 1 and self._unconfirmed_lanes.get(job_id) != lane:
+            return False
+        return can_inherit_lane(message, shards)
+
+    def _remember_lane(self, message: Message[R], job_id: JobId) -> None:
+        if (lane := message.options.lane) is not None and self._router.declared_count(message.definition.queue) != 1:
+            self._unconfirmed_lanes.add(job_id, lane)
 
     def enqueue(self, message: Message[R]) -> JobHandle[R]:
         """Enqueue or defer one job."""
@@ -263,9 +280,12 @@ class SyncProducer(SyncJobWriter):
         with self._middleware.minting(originals):
             ids = iter(self._deferrer.mint_ids(len(unnamed) - unnamed.count(None)))
         messages, deferral = self._middleware.run_enqueue_hooks(
-            [message if message.options.job_id else with_options(message, job_id=next(ids)) for message in originals]
+            [message if message.options.job_id else _with_new_id(message, next(ids)) for message in originals]
         )
         deferred = self._deferrer.defer(messages, unnamed, deferral)
+        if deferred and current_lane() is not None:
+            for message in messages:
+                self._remember_lane(message, id_of(message))
         return deferred or self.send(messages, unnamed, is_bulk=is_bulk)
 
     def send(
@@ -285,6 +305,8 @@ class SyncProducer(SyncJobWriter):
             is_bulk: Whether even a single job fails with the errors of `enqueue_many`.
             retries: How often a job may start over with another id.
         """
+        pairs = zip(messages, originals, strict=True)
+        messages = [_for_retry(message, id_of(message)) if original is None else message for message, original in pairs]
         with self._middleware.run_send_hooks(messages) as (final, job_ids):
             handles = self._write_messages(final) if is_bulk or len(final) > 1 else [self._write_message(final[0])]
             job_ids += [handle.job_id for handle in handles]
@@ -293,7 +315,7 @@ class SyncProducer(SyncJobWriter):
                 # The minted id collided. The hooks have already seen that id, so run them again with a new id.
                 # `on_discard` is not run for the old id, because that id belongs to another, live job.
                 job_id = self.minter.mint_after_collision(handle.job_id)
-                again, _ = self._middleware.run_enqueue_hooks([with_options(original, job_id=job_id)])
+                again, _ = self._middleware.run_enqueue_hooks([_with_new_id(original, job_id)])
                 [handles[index]] = self.send(again, [original], retries=retries - 1)
         if self._middleware.subscription.discards:
             due_at, now = self._sessions.current.subscribed_until, SYSTEM_CLOCK.monotonic()
@@ -337,7 +359,13 @@ class SyncProducer(SyncJobWriter):
         job_id = options.job_id or session.node_id_lease.try_mint() or self.minter.mint()
         job = build_job(message, job_id, payload, expires_at)
         destination = session.queue_keys.get(queue) or self._router.find_destination(queue, job)
-        keys, verdict = self.write(destination, job, is_minted=options.job_id is None)
+        if options.job_id is not None and (found := self._find_elsewhere(destination, [message], [job])):
+            return found[0]
+        try:
+            keys, verdict = self.write(destination, job, is_minted=options.job_id is None)
+        except OutcomeUnknownError as error:
+            self._remember_lane(message, JobId.parse(error.job_id or job_id))
+            raise
         # For a sharded queue, `destination` is a function, and the handle remembers the shard that it has chosen.
         routed = None if keys is destination else keys
         return JobHandle(verdict.job_id, message.definition, type(verdict) is not Duplicate, self._backend, routed)
@@ -367,7 +395,8 @@ class SyncProducer(SyncJobWriter):
             return cast("list[JobHandle[R]]", handles)
         if not any(handles) and not failure.is_outcome_unknown:
             raise failure
-        remaining = [_for_retry(messages[index], job) for index, job in enumerate(new_jobs) if handles[index] is None]
+        pairs = zip(messages, new_jobs, handles, strict=True)
+        remaining = [_for_retry(message, job.job_id) for message, job, handle in pairs if handle is None]
         raise PartialEnqueueError(handles, remaining, failure) from failure
 
     def _try_queue(
@@ -379,17 +408,25 @@ class SyncProducer(SyncJobWriter):
             The handles, the jobs and the error, if any. A job without a verdict has None as its handle, and has the id
             under which it was last sent.
         """
-        minted = {index for index, message in enumerate(messages) if message.options.job_id is None}
         known, failure = self._sessions.current.queue_keys.get(queue), None
         verdicts: Sequence[_Verdict | None]
         try:
             destination = known or self._router.find_destination(queue, jobs[0])
-            verdicts = self.write_many(destination, jobs, minted)
-        except PartialEnqueueError as error:
-            verdicts, remaining, failure = error.results, iter(error.remaining), error.cause
-            jobs = [job if verdict else next(remaining) for job, verdict in zip(jobs, verdicts, strict=True)]
+            found = self._find_elsewhere(destination, messages, jobs)
         except EchoMQError as error:
             return [None] * len(jobs), jobs, error
+        handles: list[JobHandle[R] | None] = [*map(found.get, range(len(jobs)))]
+        unsent = [index for index in range(len(jobs)) if index not in found]
+        minted = {place for place, index in enumerate(unsent) if messages[index].options.job_id is None}
+        try:
+            verdicts = self.write_many(destination, [jobs[index] for index in unsent], minted)
+        except PartialEnqueueError as error:
+            verdicts, remaining, failure = error.results, iter(error.remaining), error.cause
+            for index, verdict in zip(unsent, verdicts, strict=True):
+                if verdict is None:
+                    jobs[index] = next(remaining)
+        except EchoMQError as error:
+            return handles, jobs, error
 
         def to_handle(message: Message[R], job: NewJob, verdict: _Verdict | None) -> JobHandle[R] | None:
             if verdict is None:
@@ -397,7 +434,28 @@ class SyncProducer(SyncJobWriter):
             routed = None if isinstance(destination, QueueKeys) else destination(replace(job, job_id=verdict.job_id))
             return JobHandle(verdict.job_id, message.definition, type(verdict) is not Duplicate, self._backend, routed)
 
-        return list(map(to_handle, messages, jobs, verdicts)), jobs, failure
+        for index, verdict in zip(unsent, verdicts, strict=True):
+            handles[index] = to_handle(messages[index], jobs[index], verdict)
+        return handles, jobs, failure
+
+    def _find_elsewhere(
+        self, destination: Destination, messages: Sequence[Message[R]], jobs: Sequence[NewJob]
+    ) -> dict[int, JobHandle[R]]:
+        """Return handles, by position, for the repeats among the jobs of one queue that another shard knows."""
+        if isinstance(destination, QueueKeys):
+            return {}
+        repeats = {index: jobs[index] for index, message in enumerate(messages) if may_be_on_other_shard(message)}
+        if not repeats:
+            return {}
+        targets = {job.job_id: destination(job) for job in repeats.values()}
+        found = self._router.find_elsewhere(messages[0].definition.queue, targets)
+        return {
+            index: JobHandle(
+                job.job_id, messages[index].definition, is_new=False, backend=self._backend, routed_to=keys
+            )
+            for index, job in repeats.items()
+            if (keys := found.get(job.job_id)) is not None
+        }
 
     def _build_jobs(self, messages: Sequence[Message[R]]) -> list[NewJob]:
         has_expiry = any(message.options.expires_in_ms is not None for message in messages)
@@ -412,6 +470,12 @@ class SyncProducer(SyncJobWriter):
         ]
 
 
-def _for_retry(message: Message[R], job: NewJob) -> Message[R]:
-    """Pin the id of a job that may have been sent, so that sending it again is idempotent."""
-    return with_options(message, job_id=job.job_id)
+def _with_new_id(message: Message[R], job_id: JobId) -> Message[R]:
+    return with_options(message, job_id=job_id, is_id_unused=True)
+
+
+def _for_retry(message: Message[R], job_id: JobId) -> Message[R]:
+    """Pin the id and the lane of a job that may have been sent, so that sending it again is idempotent."""
+    if message.options.may_be_repeat:
+        return message
+    return with_options(message, job_id=job_id, is_id_unused=False, inherits_lane=False)

@@ -1,14 +1,15 @@
 """Bookkeeping for enqueues that are sent again, shared by the async and sync code. It does no I/O.
 
-An enqueue is sent again in two situations:
+An enqueue is sent again in three situations:
 
 - The queue is full (at its `max_backlog`), and the caller has asked to wait. `producer/backpressure_aio.py` uses
   `CapacityWait` for the delays, and `UnsentJobs` to choose the jobs for the next try.
 - The connection has failed, so a job may or may not be stored. `retry_aio.py` tracks each call in a `PendingEnqueue`,
   looks up its jobs, and describes what it finds as a `Presence`.
+- The caller repeats it with the job's id. `UnconfirmedLanes` sends such a repeat to the shard of the first try.
 """
 
-from collections import deque
+from collections import OrderedDict, deque
 from collections.abc import Sequence
 from enum import Enum, auto
 from itertools import islice
@@ -21,9 +22,11 @@ from echomq._utils.clock import SYSTEM_CLOCK, SYSTEM_RANDOM
 from echomq.engine.tasks.message import Message, ordered_limiter
 from echomq.errors import EchoMQError, OutcomeUnknownError
 from echomq.protocol.call import Call
+from echomq.protocol.ids import JobId
 
 _INITIAL_DELAY_MS: Final = 10
 _MAX_DELAY_MS: Final = 250
+_MAX_UNCONFIRMED_LANES: Final = 10_000
 
 
 class CapacityWait:
@@ -76,6 +79,26 @@ class UnsentJobs:
             if positions:
                 self._lanes[lane] = positions  # The lane is now last in the dict, and so last in turn.
         return taken
+
+
+class UnconfirmedLanes:
+    """The lanes of the latest jobs that may still be on their way to a sharded queue. Thread-safe.
+
+    Asking the shards cannot find such a job, whose request may be stalled, or whose transaction has yet to commit.
+    """
+
+    def __init__(self) -> None:
+        self._lanes = OrderedDict[JobId, str]()
+
+    def add(self, job_id: JobId, lane: str) -> None:
+        """Remember the lane of a job."""
+        self._lanes[job_id] = lane
+        if len(self._lanes) > _MAX_UNCONFIRMED_LANES:
+            self._lanes.popitem(last=False)
+
+    def get(self, job_id: JobId) -> str | None:
+        """Return the lane of a job, or None if the job is unknown."""
+        return self._lanes.get(job_id)
 
 
 class Presence(Enum):

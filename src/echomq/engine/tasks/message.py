@@ -78,6 +78,7 @@ class ResolvedOptions(msgspec.Struct, frozen=True, kw_only=True):
     At most one of `delay_ms` and `at_ms` (Unix time) is set. `grace_ms` is the time from the timeout to the hard
     timeout. `timeout_ms` and `grace_ms` are set only if they override the task's values. `inherits_lane` is False once
     the task or the call has set `lane`, even to None. `tag_templates` are the task's tags, and `tags` are the call's.
+    `is_id_unused` is True if the producer has minted `job_id` for this enqueue, and has yet to send it.
     """
 
     lane: str | None = None
@@ -86,6 +87,7 @@ class ResolvedOptions(msgspec.Struct, frozen=True, kw_only=True):
     delay_ms: int | None = None
     at_ms: int | None = None
     job_id: JobId | None = None
+    is_id_unused: bool = False
     max_attempts: int | None = None
     timeout_ms: int | None = None
     grace_ms: int | None = None
@@ -98,6 +100,11 @@ class ResolvedOptions(msgspec.Struct, frozen=True, kw_only=True):
     wait_for_capacity_ms: int = 0
     unique: Unique | None = None
     unique_key: str | None = None
+
+    @property
+    def may_be_repeat(self) -> bool:
+        """Whether the job may have been enqueued before, and may even have completed."""
+        return self.job_id is not None and not self.is_id_unused
 
     @property
     def effective_delay_ms(self) -> int | None:
@@ -204,14 +211,17 @@ def can_inherit_lane(message: Message[Any], shards: int | None) -> bool:
     """
     if not message.options.inherits_lane or message.options.unique is not None:  # The lane is part of a unique key.
         return False
-    if message.options.job_id is not None and shards != 1:  # An id is only unique in the shard that the lane chooses.
-        return False
     if (limit := message.definition.limit) is None:
         return True
     if limit.per_lane:
         # With `per_lane`, each lane has its own order, so inheriting a lane would move the job to another order.
         return not limit.ordered
     return shards == 1  # The lane chooses the shard, and a limit cannot span shards.
+
+
+def may_be_on_other_shard(message: Message[Any]) -> bool:
+    """Return whether an earlier enqueue of this job may have inherited a lane, and so have gone to another shard."""
+    return message.options.may_be_repeat and can_inherit_lane(message, None)
 
 
 def build_job(message: Message[Any], job_id: JobId, payload: bytes, expires_at: int | None = None) -> NewJob:
@@ -231,6 +241,7 @@ def build_job(message: Message[Any], job_id: JobId, payload: bytes, expires_at: 
         options.at_ms,
         key,
         last_error=options.last_error,
+        once=options.may_be_repeat,
     )
     if (limit := message.definition.limit) is None:
         return job

@@ -13,8 +13,8 @@ for the *session*, which lasts until the application is closed.
 """
 
 import logging
-from collections.abc import Callable, Sequence
-from functools import cache
+from collections.abc import Callable, Mapping, Sequence
+from functools import cache, partial
 from typing import Final
 
 from echomq._utils.errors import ShardCountError
@@ -24,12 +24,14 @@ from echomq.engine.session.runner_sync import SyncSessionRunner
 from echomq.errors import DisconnectedError, EchoMQError, InvalidOptionError, OutcomeUnknownError
 from echomq.features.sharding.counts import ShardCounts
 from echomq.features.sharding.layout import ShardLayout
+from echomq.protocol.enqueue.calls import find_known
 from echomq.protocol.enqueue.records import NewJob
 from echomq.protocol.ids import JobId
 from echomq.protocol.keys import LaneName, QueueKeys, parse_registered
 from echomq.protocol.monitoring.calls import list_queues
 from echomq.protocol.queues.calls import shard_count
 from echomq.protocol.queues.records import ShardCount
+from echomq.protocol.sizes import MAX_BATCH_SIZE
 
 # The first three shards are in different thirds of the slot range, so one failed cluster node rarely holds them all.
 _FALLBACK_SHARDS: Final = 3
@@ -116,9 +118,43 @@ class SyncShardDirectory:
         layout = self.checked().get(queue) or self.load_for_enqueue(queue, first.job_id, first.lane)
         return layout.only or layout.route
 
+    def find_elsewhere(
+        self, queue: str, targets: Mapping[JobId, QueueKeys], *, retries: bool = True
+    ) -> dict[JobId, QueueKeys]:
+        """Return the shards of those jobs that exist or have completed on another shard than their target.
+
+        Raises:
+            DisconnectedError: A shard does not reply. An earlier enqueue may have failed for that very reason, after
+                the shard had stored the job, so the job must not be sent.
+        """
+        asked = [
+            (keys, find_known(keys, job_ids[start : start + MAX_BATCH_SIZE]))
+            for keys in (self.load_stored(queue)).shards
+            for job_ids in [[job_id for job_id, target in targets.items() if target.shard != keys.shard]]
+            for start in range(0, len(job_ids), MAX_BATCH_SIZE)
+        ]
+        results: Sequence[tuple[JobId, ...] | EchoMQError]
+        try:
+            results = self._runner.run_all([call for _, call in asked]) if asked else []
+        except EchoMQError as error:
+            results = [error] * len(asked)
+        found: dict[JobId, QueueKeys] = {}
+        try:
+            for (keys, call), result in zip(asked, results, strict=True):
+                if not isinstance(result, EchoMQError):
+                    found |= dict.fromkeys(result, keys)
+                elif retries:
+                    found |= dict.fromkeys(self._runner.retry(partial(self._runner.run, call), keys), keys)
+                else:
+                    raise result
+        except OutcomeUnknownError as error:  # Only the lookup is in doubt.
+            raise DisconnectedError(f"Could not look for the job on the shards of {queue}: {error.reason}") from error
+        return found
+
     def expected_keys(self, queue: str, job: NewJob) -> QueueKeys | None:
         """Return the shard for the handle of an unsent job, or None unless the application shards the queue."""
-        return None if self.declared_count(queue) in (None, 1) else self.route_unchecked(queue, job)
+        keys = None if self.declared_count(queue) in (None, 1) else self.route_unchecked(queue, job)
+        return None if job.once and job.lane is None else keys  # The job may already be on another shard.
 
     def load_stored(self, queue: str) -> ShardLayout:
         """Return a queue's layout on the server, whatever the application declares."""

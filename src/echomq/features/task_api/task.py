@@ -360,7 +360,8 @@ class Task(Generic[P, R]):
             priority: From -100 to 100. Higher runs first among the jobs of the same lane, or those without a lane.
             delay: How long to wait before the job can run.
             at: When the job can run, as a timezone-aware datetime. Cannot be combined with `delay`.
-            job_id: An id from `app.jobs(queue).mint()`. Enqueueing an id that is still in the queue has no effect.
+            job_id: An id from `app.jobs(queue).mint()`. Enqueueing an id again has no effect while the server has its
+                job, or that job's result or record in the history.
             max_attempts: Total number of attempts, including the first. With 1, the job does not start twice.
             timeout: Time limit for each attempt.
             hard_timeout: Time after which an attempt is terminated. Without `timeout` in the same call, this is the

@@ -11,7 +11,7 @@ the server refuses it.
 """
 
 import logging
-from collections.abc import Callable, Iterable, Sequence
+from collections.abc import Callable, Container, Iterable, Sequence
 from contextlib import suppress
 from functools import partial
 from itertools import groupby
@@ -29,6 +29,7 @@ from echomq.features.queue_clients.advance_sync import advance_queues
 from echomq.features.transactions.rows import Change, OutboxRow, RowData
 from echomq.protocol import Enqueued, Scheduled
 from echomq.protocol.call import Call
+from echomq.protocol.ids import JobId
 from echomq.protocol.keys import DATA_VERSION, QueueKeys
 from echomq.protocol.outbox.calls import SEND_WINDOW_MS, finish_relay, relay
 from echomq.protocol.outbox.records import MarkRule, NotRelayed, Relayed, StoredCall
@@ -52,6 +53,7 @@ class RowSender:
         apply_change: Makes the change that a row holds.
         declare_limits: Stores the declared limits of queues before their first job.
         check_exists: Raises an error if the keys that a row was routed to are not valid on this server.
+        find_elsewhere: Returns those jobs of a queue that another shard than their row's already knows.
         publishes_events: Whether to publish an event for each new job.
     """
 
@@ -63,12 +65,14 @@ class RowSender:
         apply_change: Callable[[Change], None],
         declare_limits: Callable[[Iterable[str]], None],
         check_exists: Callable[[QueueKeys], None],
+        find_elsewhere: Callable[..., Container[JobId]],
         publishes_events: bool,
     ) -> None:
         self._runner = runner
         self._apply_change = apply_change
         self._declare_limits = declare_limits
         self._check_exists = check_exists
+        self._find_elsewhere = find_elsewhere
         self._sessions = sessions
         self._publishes_events = publishes_events
         self._keys_by_base: dict[bytes, QueueKeys] = {}
@@ -128,6 +132,39 @@ class RowSender:
         self, rows: Sequence[OutboxRow], deadline_ms: int, *, is_durable: bool, cancels: bool
     ) -> list[Outcome]:
         self._declare_limits(row.queue for row in rows)
+        decoded, outcomes = self._decode_all(rows)
+        repeats = {} if cancels else self._find_repeats(decoded)
+        for row, error in repeats.items():
+            keys, data = decoded.pop(row)
+            if error is None:  # Only set the marker.
+                decoded[row] = keys, msgspec.structs.replace(data, calls=[_NO_CALL])
+            else:
+                outcomes[row] = error
+        calls = [
+            (row, call)
+            for row, target in decoded.items()
+            for call in _relay_calls(row, *target, deadline_ms, cancels=cancels)
+        ]
+        run_all: Callable[[Sequence[Call[Relayed | NotRelayed]]], Sequence[Outcome]]
+        run_all = self._runner.run_all if is_durable else self._sessions.current.sync.run_all
+        for batch in split_batches(calls, lambda item: sum(len(arg) for arg in item[1].args if isinstance(arg, bytes))):
+            # An exempt call does not wait for the durability level.
+            results = run_all([call if is_durable else call.exempt() for _, call in batch])
+            for (row, _), outcome in zip(batch, results, strict=True):
+                # A workflow's row has several calls. Keep the first error, since the later ones only follow from it.
+                if not isinstance(outcomes.get(row), EchoMQError):
+                    outcomes[row] = outcome
+        for row in repeats:
+            if outcomes[row] == Relayed(is_first=True):
+                outcomes[row] = Relayed(is_first=False, duplicate_of=row.job_id)
+        if not cancels:
+            self._announce([(row, *rest) for row, rest in decoded.items() if outcomes[row] == Relayed(is_first=True)])
+        return [outcomes[row] for row in rows]
+
+    def _decode_all(
+        self, rows: Sequence[OutboxRow]
+    ) -> tuple[dict[OutboxRow, tuple[QueueKeys, RowData]], dict[OutboxRow, Outcome]]:
+        """Return the rows that can be sent, and the errors of the others."""
         outcomes: dict[OutboxRow, Outcome] = {}
         decoded: dict[OutboxRow, tuple[QueueKeys, RowData]] = {}
         queue_errors: dict[QueueKeys, EchoMQError | None] = {}
@@ -143,23 +180,23 @@ class RowSender:
                 decoded[row] = keys, data
             else:
                 outcomes[row] = queue_error
-        calls = [
-            (row, call)
-            for row, target in decoded.items()
-            for call in _relay_calls(row, *target, deadline_ms, cancels=cancels)
-        ]
-        run_all: Callable[[Sequence[Call[Relayed | NotRelayed]]], Sequence[Outcome]]
-        run_all = self._runner.run_all if is_durable else self._sessions.current.sync.run_all
-        for batch in split_batches(calls, lambda item: sum(len(arg) for arg in item[1].args if isinstance(arg, bytes))):
-            # An exempt call does not wait for the durability level.
-            results = run_all([call if is_durable else call.exempt() for _, call in batch])
-            for (row, _), outcome in zip(batch, results, strict=True):
-                # A workflow's row has several calls. Keep the first error, since the later ones only follow from it.
-                if not isinstance(outcomes.get(row), EchoMQError):
-                    outcomes[row] = outcome
-        if not cancels:
-            self._announce([(row, *rest) for row, rest in decoded.items() if outcomes[row] == Relayed(is_first=True)])
-        return [outcomes[row] for row in rows]
+        return decoded, outcomes
+
+    def _find_repeats(self, rows: dict[OutboxRow, tuple[QueueKeys, RowData]]) -> dict[OutboxRow, EchoMQError | None]:
+        """Return the rows whose job is on another shard, where it has inherited a lane, and those that may be."""
+        by_queue: dict[str, dict[OutboxRow, QueueKeys]] = {}
+        for row, (keys, data) in rows.items():
+            if data.has_chosen_id and data.lane is None and not data.is_workflow:
+                by_queue.setdefault(keys.queue, {})[row] = keys
+        repeats: dict[OutboxRow, EchoMQError | None] = {}
+        for queue, targets in by_queue.items():
+            try:
+                found = self._find_elsewhere(queue, {row.job_id: keys for row, keys in targets.items()}, retries=False)
+            except EchoMQError as error:
+                repeats |= dict.fromkeys(targets, error)
+            else:
+                repeats |= dict.fromkeys(row for row in targets if row.job_id in found)
+        return repeats
 
     def keys_of(self, row: OutboxRow) -> QueueKeys:
         """Return the queue that has the marker of a row, or raise `DecodeError`."""

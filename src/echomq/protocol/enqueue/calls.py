@@ -4,7 +4,7 @@ Each *transition* is one atomic server script. The functions here do no I/O: the
 and then decodes into a *verdict*, the typed reply. `enqueue_job` chooses the transition that fits a job's options.
 
 Enqueuing an existing id changes nothing and returns `Duplicate`. Once a job has completed, its id can be enqueued
-again. At a backlog limit, decoding the reply raises `QueueFullError`.
+again, unless the new job has `once`. At a backlog limit, decoding the reply raises `QueueFullError`.
 
 A *unique job* holds a key that makes other jobs with that key duplicates. A *lane* is a partition of a queue, such as
 the jobs of one tenant. The wire protocol calls it a group, hence the `g` in `genqueue`. A *limiter*, or *gate* on the
@@ -173,12 +173,14 @@ def encode_options(payload: bytes, priority: int = 0, limiter: str | None = None
 
 def encode_job(job: NewJob) -> tuple[JobId, bytes, Arg, bytes, bytes]:
     """Validate a job and return the arguments that all transitions share, in the order of `ENQUEUE_MANY`."""
+    payload = check_bytes("payload", job.payload)
+    options = encode_options(job.payload, job.priority, job.limiter, is_ordered=job.is_ordered)
     return (
         job.job_id,
-        check_bytes("payload", job.payload),
+        payload,
         b"" if job.max_attempts is None else check_max_attempts(job.max_attempts),
         b"" if job.lane is None else check_lane(job.lane),
-        encode_options(job.payload, job.priority, job.limiter, is_ordered=job.is_ordered),
+        options + b"\nonce 1" if job.once else options,
     )
 
 
@@ -337,6 +339,21 @@ def mark_resent(keys: QueueKeys, job_ids: Sequence[JobId]) -> Call[int]:
     """
     check_batch("job_ids", job_ids)
     return MARK_RESENT.for_queue(keys, tuple(job_ids), decode_count_reply)
+
+
+FIND_KNOWN = Transition(name="find_known", keys=("base",), args=(), more_args=("id",), idempotent=True, effect="read")
+
+
+def find_known(keys: QueueKeys, job_ids: Sequence[JobId]) -> Call[tuple[JobId, ...]]:
+    """Return those of up to 1,000 ids whose jobs exist or are known to have completed. Read-only."""
+    check_batch("job_ids", job_ids)
+    return FIND_KNOWN.for_queue(keys, tuple(job_ids), partial(_decode_find_known, tuple(job_ids)))
+
+
+def _decode_find_known(job_ids: tuple[JobId, ...], reply: Reply) -> tuple[JobId, ...]:
+    if not isinstance(reply, list) or len(reply) != len(job_ids) or any(status not in (0, 1) for status in reply):
+        raise MalformedReplyError
+    return tuple(compress(job_ids, reply))
 
 
 SWEEP_UNIQUE = Transition(

@@ -23,7 +23,7 @@
 -- OOM error also leaves nothing behind.
 --@use is_wrong_type
 --@use corrupt_row_error
---@use is_late_copy
+--@use find_completed
 --@use create_job
 --@use load_lane
 --@use load_wake_length
@@ -62,6 +62,17 @@ end
 -- Usually every id is new, which a single EXISTS confirms. While `resent` exists, a producer has repeated an enqueue,
 -- so an id without a row may belong to a job that has already completed.
 local all_new = count > 0 and call('EXISTS', base_key .. 'resent', unpack(keys)) == 0
+-- The ids that must not be used again once their job has completed: those with the option `once`, and marked ones.
+local guarded = {}
+for pos = more_args_at, #args, more_args_width do
+  local is_once = args[pos + OPTIONS] ~= '' and string.find(args[pos + OPTIONS], '\nonce 1', 1, true)
+  if is_once or (not all_new and call('EXISTS', base_key .. 'resent:' .. args[pos + ID]) == 1) then
+    guarded[#guarded + 1] = args[pos + ID]
+  end
+end
+if #guarded > 0 then
+  seen = find_completed(base_key, guarded) -- These are duplicates, like an id that came earlier in the batch.
+end
 local backlog = call('EXISTS', base_key .. 'backlog') == 1 and load_backlog(base_key, count)
 for i = 1, count do
   local pos = more_args_at + (i - 1) * more_args_width
@@ -80,11 +91,7 @@ for i = 1, count do
   if type(field_count) == 'table' and is_wrong_type(field_count) then
     return corrupt_row_error(id)
   end
-  if
-    seen[id]
-    or (field_count > 0 and call('HEXISTS', job_key, 'attempts') == 1)
-    or (not all_new and is_late_copy(base_key, id))
-  then
+  if seen[id] or (field_count > 0 and call('HEXISTS', job_key, 'attempts') == 1) then
     replies[i] = 0
   else
     if backlog and group ~= '' then

@@ -72,6 +72,8 @@ class NewJob(Struct, frozen=True, gc=False):
         is_ordered: Whether that limiter runs its jobs one at a time, in the order in which they were enqueued.
         plain_limiter: The name that the limiter has without encryption. It only routes the job, and defaults to
             `limiter`.
+        once: Whether the job is also a duplicate if a job with its id has completed, for as long as the server has
+            that job's result, receipt or record in the history.
     """
 
     job_id: JobId
@@ -86,6 +88,7 @@ class NewJob(Struct, frozen=True, gc=False):
     limiter: str | None = None
     is_ordered: bool = False
     plain_limiter: str | None = None
+    once: bool = False
 
     @property
     def is_batchable(self) -> bool:

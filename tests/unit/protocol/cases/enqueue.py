@@ -7,6 +7,7 @@ from echomq.protocol.enqueue.calls import (
     enqueue_in,
     enqueue_many,
     enqueue_unique,
+    find_known,
     genqueue,
     mark_resent,
     sweep_unique,
@@ -64,6 +65,7 @@ CASES: tuple[CallCase, ...] = (
         (JOB, b"p", b"", b"red", b"in", 8, b"k", b"debounce", 0, 9, b"2"),
         (1, Scheduled(JOB)),
     ),
+    call_case(find_known(KEYS, [JOB, OTHER_JOB]), ".", (JOB, OTHER_JOB), ([0, 1], (OTHER_JOB,))),
     call_case(mark_resent(KEYS, [JOB, OTHER_JOB]), "resent", (JOB, OTHER_JOB), (2, 2)),
     call_case(sweep_unique(KEYS, recheck_ms=8), "unique .", (8, 100), (3, 3)),
 )

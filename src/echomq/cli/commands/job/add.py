@@ -21,8 +21,10 @@ from echomq.cli.options import (
     read_payload,
 )
 from echomq.cli.output import print_record
-from echomq.protocol import Duplicate, Enqueued, Scheduled
+from echomq.errors import PartialEnqueueError
+from echomq.protocol import Duplicate, Enqueued, NewJob, Scheduled
 from echomq.protocol.ids import JobId
+from echomq.serialization.envelope import peek_task_name
 
 
 @command(
@@ -58,7 +60,14 @@ def add(
         job_id = jobs.mint() if raw_id is None else JobId.parse(raw_id)
         verdict: Enqueued | Scheduled | Duplicate
         with suggest_idempotent_retry(job_id), app.audit_log().action("add_job", queue=queue, job_id=job_id, lane=lane):
-            if delay_ms is None:
+            if raw_id is not None and peek_task_name(data) is not None:  # The task may have run under this id.
+                try:
+                    [verdict] = jobs.enqueue_many(
+                        [NewJob(job_id, data, max_attempts, lane, priority, delay_ms, once=True)]
+                    )
+                except PartialEnqueueError as error:
+                    raise error.cause from None
+            elif delay_ms is None:
                 verdict = jobs.enqueue(data, job_id=job_id, lane=lane, max_attempts=max_attempts, priority=priority)
             else:
                 verdict = jobs.enqueue_in(

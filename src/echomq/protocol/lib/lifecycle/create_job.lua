@@ -10,8 +10,8 @@
 --   options    the table from check_options
 --
 -- `base` and `any_exists` are optional. `any_exists` is the outcome of count_enqueue_keys, one EXISTS for the row and a
--- few rarely present keys. If it is false, the row need not be read. If it is true, this also rejects an enqueue that a
--- producer has sent twice, and whose job has already completed.
+-- few rarely present keys. If it is false, neither the row nor the marks of `mark_resent` need to be read. A job that
+-- has completed is a duplicate too, if its id has such a mark or the enqueue has the option `once`.
 local function check_new_job(job_key, id, max_attempts, options, base, any_exists)
   if string.sub(id, 1, 3) ~= 'JOB' then
     return redis.error_reply('EMQKIND ' .. id .. ' does not begin with JOB')
@@ -28,9 +28,10 @@ local function check_new_job(job_key, id, max_attempts, options, base, any_exist
       return 0
     end
   end
-  if any_exists then
-    --@use is_late_copy
-    if is_late_copy(base, id) then
+  local is_once = base and options and string.find(options, '\nonce 1', 1, true)
+  if is_once or (any_exists and redis.call('EXISTS', base .. 'resent:' .. id) == 1) then
+    --@use find_completed
+    if find_completed(base, { id })[id] then
       return 0
     end
   end
