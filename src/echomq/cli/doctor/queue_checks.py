@@ -114,7 +114,7 @@ def check_lane_counts(app: EchoMQ, queue: str | None) -> Iterator[Finding]:
 
 
 def check_retention(app: EchoMQ, queue: str | None, findings: Sequence[Finding]) -> Iterator[Finding]:
-    """Report results, workflows or dead jobs that take so much memory that they may be dropped early."""
+    """Report results, workflows or dead jobs that take so much memory that they may be dropped or fill a server."""
     inspector, connections = app.inspector(), state_of(app).session.sync
     by_server = defaultdict[Address, defaultdict[str, list[QueueMemory]]](lambda: defaultdict(list))
     for name in inspector.queues() if queue is None else [queue]:
@@ -122,16 +122,22 @@ def check_retention(app: EchoMQ, queue: str | None, findings: Sequence[Finding])
             by_server[connections.node_for(keys.base)][name].append(connections.run(measure_records(keys)))
     # The default budget is a share of `maxmemory`, which the memory check has already read.
     limits = (finding.facts.get("maxmemory_bytes") for finding in findings)
-    default = next((ServerMemory(limit).default_budget for limit in limits if isinstance(limit, int) and limit), 0)
+    maxmemory = next((limit for limit in limits if isinstance(limit, int) and limit), 0)
     for queues in by_server.values():  # Each server has a budget of its own.
-        yield from _check_budget({name: merge_memory(found) for name, found in queues.items()}, default)
+        yield from _check_budget({name: merge_memory(found) for name, found in queues.items()}, maxmemory)
 
 
-def _check_budget(found: Mapping[str, QueueMemory], default: int) -> Iterator[Finding]:
+def _check_budget(found: Mapping[str, QueueMemory], maxmemory: int) -> Iterator[Finding]:
+    default = maxmemory and ServerMemory(maxmemory).default_budget
     budget = max(each.budget or 0 for each in found.values()) or default
     for kind, cure in _CURES.items():
         sizes = {name: each.sizes[kind] for name, each in found.items()}
-        if budget and (total := sum(sizes.values())) > budget * WARNING_SHARE:
+        total = sum(sizes.values())
+        if kind == "dead" and maxmemory:
+            if total > maxmemory * WARNING_SHARE:
+                name = max(sizes, key=sizes.__getitem__)
+                yield _dead_jobs_finding(name, found[name], total, maxmemory)
+        elif budget and total > budget * WARNING_SHARE:
             name = max(sizes, key=sizes.__getitem__)
             task = next(iter(found[name].results)) if kind == "results" else None
             yield problem(
@@ -145,6 +151,25 @@ def _check_budget(found: Mapping[str, QueueMemory], default: int) -> Iterator[Fi
                 kind=kind,
                 used_bytes=total,
             )
+
+
+def _dead_jobs_finding(queue: str, memory: QueueMemory, total: int, maxmemory: int) -> Finding:
+    # `--free` refuses to drop what a policy keeps.
+    cure = (
+        f"To free them now: echomq queue memory {queue} --free dead"
+        if memory.failed_ms is None
+        else "To free them sooner, shorten `failed` in the queue's `retention`"
+    )
+    return problem(
+        "retention",
+        f"Dead jobs and failed workflows take {format_bytes(total)} of the `maxmemory` of {format_bytes(maxmemory)}."
+        f" They are not dropped to make room, so enqueues fail when the server is full. Most are in queue {queue}.",
+        f"{_CURES['dead']}, or raise `maxmemory`. {cure}",
+        queue=queue,
+        task=None,
+        kind="dead",
+        used_bytes=total,
+    )
 
 
 def check_outbox(app: EchoMQ) -> Iterator[Finding]:

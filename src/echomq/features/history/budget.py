@@ -6,6 +6,9 @@ down to its share, until the excess is gone. Within a kind, the largest queues s
 
 For example, with a budget of 100 MB and records of 130 MB, a history of 25 MB shrinks to its share of 10 MB. The later
 kinds give up the other 15 MB.
+
+A dead job is work that has yet to be done. On a server with `maxmemory`, dead jobs therefore never shrink: the server
+rejects new jobs instead. Without `maxmemory`, only the budget keeps them from using up the machine's memory.
 """
 
 import re
@@ -18,7 +21,7 @@ _FALLBACK_BUDGET: Final = 64 * 1024 * 1024
 """For a server that does not show its size."""
 
 WARNING_SHARE: Final = 1 / 3
-"""Operators are warned when a kind takes this share of the budget. Dead jobs are only dropped beyond half of it."""
+"""Operators are warned when a kind takes this share of the budget, which is before dead jobs may be dropped."""
 
 _MIN_WORTH_FREEING: Final = 64 * 1024
 _RESERVED_SHARES: Final[Mapping[RetainedKind, float]] = {
@@ -33,10 +36,11 @@ _RESERVED_SHARES: Final[Mapping[RetainedKind, float]] = {
 
 
 class ServerMemory(NamedTuple):
-    """The bytes that a server has and uses, or 0 where it hides them."""
+    """The bytes that a server has and uses, or 0 where it hides them, and whether the server enforces the limit."""
 
     limit: int = 0
     used: int = 0
+    has_maxmemory: bool = False
 
     @classmethod
     def parse(cls, info: object) -> Self:
@@ -45,7 +49,7 @@ class ServerMemory(NamedTuple):
         limit, machine, used = (
             int(fields.get(name, 0)) for name in (b"maxmemory", b"total_system_memory", b"used_memory")
         )
-        return cls(limit or machine, used)
+        return cls(limit or machine, used, has_maxmemory=limit > 0)
 
     @property
     def default_budget(self) -> int:
@@ -53,16 +57,17 @@ class ServerMemory(NamedTuple):
         return self.limit // 3 or _FALLBACK_BUDGET
 
 
-def plan_for_budget(queues: Sequence[QueueMemory], budget: int) -> dict[RetainedKind, int]:
+def plan_for_budget(queues: Sequence[QueueMemory], budget: int, *, keeps_dead: bool) -> dict[RetainedKind, int]:
     """Return the bytes that any one queue of a server may keep, for each kind that has to shrink."""
     excess = sum(sum(queue.sizes.values()) for queue in queues) - budget
-    return _plan(queues, excess, {kind: int(budget * share) for kind, share in _RESERVED_SHARES.items()})
+    shares = {kind: share for kind, share in _RESERVED_SHARES.items() if not (keeps_dead and kind == "dead")}
+    return _plan(queues, excess, {kind: int(budget * share) for kind, share in shares.items()})
 
 
 def plan_for_full_server(queues: Sequence[QueueMemory]) -> dict[RetainedKind, int]:
     """Like `plan_for_budget`, but free half of the records, because the server has just rejected a write.
 
-    Dead jobs and failed workflows stay, because no operator has been warned that they may be dropped.
+    Dead jobs and failed workflows stay.
     """
     reserved: dict[RetainedKind, int] = {kind: 0 for kind in RETAINED_KINDS if kind != "dead"}
     total = sum(queue.sizes[kind] for queue in queues for kind in reserved)

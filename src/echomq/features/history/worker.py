@@ -24,7 +24,7 @@ from echomq.engine.worker.ack.history import INDEX_AFTER_BYTES, HistoryWriter, S
 from echomq.engine.worker.log import LOG
 from echomq.engine.worker.service import BatchResult, PeriodicService, ServiceContext, stop_services
 from echomq.errors import EchoMQError
-from echomq.features.history.budget import WARNING_SHARE, plan_for_budget
+from echomq.features.history.budget import WARNING_SHARE, ServerMemory, plan_for_budget
 from echomq.features.history.retention_aio import AsyncRetention
 from echomq.protocol.ack.records import Retention
 from echomq.protocol.keys import QueueKeys
@@ -158,8 +158,8 @@ class RetentionKeeper:
             return budget
         self.budget = budget = await self._retention.read_budget(node, server.default_budget)
         queues = await self._retention.measure(node, budget)
-        caps = plan_for_budget([*queues.values()], budget)
-        self._warn_about_dead_jobs(queues, budget)
+        caps = plan_for_budget([*queues.values()], budget, keeps_dead=server.has_maxmemory)
+        self._warn_about_dead_jobs(queues, budget, server)
         for queue, kind in await self._retention.apply(queues, caps):
             if kind in ("output", "results", "workflows") and self._may_warn(kind):
                 message = (
@@ -168,15 +168,19 @@ class RetentionKeeper:
                 LOG.warning(message, queue, kind, format_bytes(budget))
         return budget
 
-    def _warn_about_dead_jobs(self, queues: Mapping[QueueKeys, QueueMemory], budget: int) -> None:
+    def _warn_about_dead_jobs(self, queues: Mapping[QueueKeys, QueueMemory], budget: int, server: ServerMemory) -> None:
         sizes = {keys: memory.sizes["dead"] for keys, memory in queues.items()}
         if sum(sizes.values()) > budget * WARNING_SHARE and self._may_warn("dead"):
+            risk = (
+                f"When the server reaches its maxmemory of {format_bytes(server.limit)}, enqueues fail"
+                if server.has_maxmemory
+                else f"From {format_bytes(budget // 2)}, the oldest may be dropped, unless a `retention` keeps them"
+            )
             LOG.warning(
-                "Dead jobs and failed workflows take %s, most of it in queue %s. From %s, the oldest may be dropped,"
-                " and those that a `retention` keeps can fill the server. Retry or remove them",
+                "Dead jobs and failed workflows take %s, most of it in queue %s. %s. Retry or remove them",
                 format_bytes(sum(sizes.values())),
                 max(sizes, key=sizes.__getitem__).queue,
-                format_bytes(budget // 2),
+                risk,
             )
 
     def _may_warn(self, subject: str) -> bool:

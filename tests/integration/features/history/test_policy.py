@@ -50,11 +50,13 @@ async def fill(app: EchoMQ) -> None:
 
 @pytest.mark.slow
 async def test_no_other_process_drops_the_dead_jobs_that_a_queue_keeps(small: RealServer) -> None:
-    async with EchoMQ(small.url, retention={"payments": {"failed": "forever"}}) as app:
+    budget = 25 * MIB // 3
+    small.execute("CONFIG", "SET", "maxmemory", "0")  # With a limit, the budget drops no dead jobs at all.
+    async with EchoMQ(small.url, retention={"payments": {"failed": "forever", "budget_bytes": budget}}) as app:
         await app.task(queue="payments")(charge).aenqueue_many([(secrets.token_hex(10_000),)] * 451)
         async with running_worker(Worker(app)):
             await wait_for_counts(app.ajobs("payments"), dead=451)
-    async with EchoMQ(small.url) as other:
+    async with EchoMQ(small.url, retention={"reports": {"budget_bytes": budget}}) as other:
 
         async def has_dropped() -> bool:
             return (await other.ainspector().memory("reports")).dropped["dead"] > 0
@@ -62,6 +64,7 @@ async def test_no_other_process_drops_the_dead_jobs_that_a_queue_keeps(small: Re
         await other.task(queue="reports")(charge).aenqueue_many([(secrets.token_hex(50_000),)] * 65)
         async with running_worker(Worker(other)):
             await eventually(has_dropped)
+        small.execute("CONFIG", "SET", "maxmemory", str(25 * MIB))
         with pytest.raises(OutOfMemoryError, match="not dropped"):
             await fill(other)
         with pytest.raises(ValidationError):

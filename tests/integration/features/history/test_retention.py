@@ -57,9 +57,12 @@ async def discard(text: str, fails: bool = False) -> None:
         ([(0, 0, 0, 0, 20, 100), (0, 0, 0, 0, 0, 5)], {"dead": 75}),
     ],
 )
-def test_least_valuable_records_of_the_largest_queue_go_first(shards: list[tuple[int, ...]], caps: object) -> None:
+def test_least_valuable_records_of_the_largest_queue_go_first(
+    shards: list[tuple[int, ...]], caps: dict[str, int]
+) -> None:
     measured = [QueueMemory(dict(zip(RETAINED_KINDS, sizes, strict=True)), {}, None, {}) for sizes in shards]
-    assert plan_for_budget(measured, 100) == caps
+    assert plan_for_budget(measured, 100, keeps_dead=False) == caps
+    assert plan_for_budget(measured, 100, keeps_dead=True) == {kind: caps[kind] for kind in caps if kind != "dead"}
 
 
 async def test_index_lasts_as_long_as_its_longest_result(small: RealServer) -> None:
@@ -127,6 +130,40 @@ async def test_dead_jobs_are_announced_dropped_and_counted(small: RealServer, ca
         record.funcName for record in caplog.records if record.pathname.endswith(("history/worker.py", "purge_aio.py"))
     ]
     assert sources[:2] == ["_warn_about_dead_jobs", "_log_dropped"]
+
+
+@pytest.mark.slow
+def test_dead_jobs_stay_on_a_server_with_maxmemory(small: RealServer, caplog: pytest.LogCaptureFixture) -> None:
+    small.execute("CONFIG", "SET", "maxmemory", str(25 * MIB))
+
+    def run(*arguments: str) -> Any:
+        return cli(" ".join([*arguments, "--url", small.url, "--json"]), code=None).data
+
+    with EchoMQ(small.url) as app:
+        task, jobs, accepted = app.task(discard), app.jobs("default"), 0
+
+        def add_dead_jobs(count: int) -> None:
+            nonlocal accepted
+            for _ in range(count):
+                task.enqueue(secrets.token_hex(20_000), fails=True)
+                accepted += 1
+
+        with Worker(app):
+            add_dead_jobs(300)
+            wait_until(lambda: jobs.counts()["dead"] == 300, "300 dead jobs")
+            with pytest.raises(OutOfMemoryError):
+                add_dead_jobs(1000)
+            wait_until(lambda: jobs.counts()["dead"] == accepted, "every accepted job to be dead")
+        assert "_warn_about_dead_jobs" in {record.funcName for record in caplog.records}  # The budget was applied.
+        assert app.inspector().memory("default").dropped["dead"] == 0
+
+        small.execute(
+            "CONFIG", "SET", "maxmemory", str(used_bytes(small) - MIB)
+        )  # The worker's buffers are free again.
+        [finding] = [each for each in run("doctor")["checks"] if each["check"] == "retention"]
+        assert (finding["level"], finding["facts"]["kind"]) == ("problem", "dead")
+        run(finding["actions"][0].rpartition(": echomq ")[2], "--yes")
+        assert task.enqueue("").is_new
 
 
 @pytest.mark.parametrize("is_sync", [True, False])
