@@ -1,7 +1,7 @@
 """Find the Django caches that use the same Valkey or Redis database as echomq.
 
 On such a cache, `cache.clear()` sends `FLUSHDB`, which also deletes every job. Django's system checks and `echomq
-celery check` both warn about that, so this module must be importable without Django.
+celery check` both report that, so this module must be importable without Django.
 """
 
 import ipaddress

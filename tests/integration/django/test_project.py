@@ -237,7 +237,7 @@ def test_checks_report_invalid_tasks_and_the_embedded_server(project: Project) -
     assert re.findall(r"echomq\.[EW]\d+", project.manage("check", "--deploy", code=1)) == ["echomq.E001", "echomq.W001"]
 
 
-def test_checks_warn_about_a_cache_in_the_same_database(project: Project) -> None:
+def test_checks_reject_a_cache_in_the_same_database(project: Project) -> None:
     project.environ["ECHOMQ_URL"] = "valkey://:TopSecret@host.invalid"
     backend = "django.core.cache.backends.redis.RedisCache"
     caches = {
@@ -245,10 +245,12 @@ def test_checks_warn_about_a_cache_in_the_same_database(project: Project) -> Non
         for database, alias in enumerate(["pages", "default"])
     }
     project.configure(CACHES=caches)
-    output = project.manage("check")
-    assert re.findall(r"\(echomq.W002\) (\S+)", output) == ["CACHES['pages']"]
+    output = project.manage("check", code=1)
+    assert re.findall(r"\(echomq.E002\) (\S+)", output) == ["CACHES['pages']"]
     assert "LOCATION" in output
     assert "TopSecret" not in output
+    project.configure(SILENCED_SYSTEM_CHECKS=["echomq.E002"])
+    assert "echomq.E002" not in project.manage("check")
 
 
 def test_new_project_completes_a_job_with_at_most_ten_lines(tmp_path: Path, valkey: RealServer) -> None:
