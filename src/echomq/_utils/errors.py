@@ -76,6 +76,17 @@ class ShardCountError(ValidationError):
         self.stored = stored
 
 
+class EvictionPolicyError(ValidationError):
+    """The server deletes arbitrary keys when it is full, so it could lose jobs. No job was sent."""
+
+    def __init__(self, server: str, policy: str) -> None:
+        super().__init__(
+            f"The server {server} silently deletes jobs when it is full, because its maxmemory-policy is {policy}. Set"
+            " the policy to noeviction, or use a server that is not also a cache. To accept the loss of jobs, add"
+            " ?accept_eviction=true to the URL."
+        )
+
+
 def not_bytes_error(kind: str, value: object) -> ValidationError:
     """Return the error for a payload, result, progress value or log line that is not `bytes`."""
     return ValidationError(f"{kind} must be bytes, not {type(value).__name__}. Encode it first.")

@@ -171,12 +171,14 @@ class Endpoint(Struct, frozen=True, kw_only=True):
         template: The credentials, database and TLS settings of the servers that store data.
         is_cluster: Whether the URL says that the seeds are cluster nodes. A plain URL may point at one too.
         service: The name under which the sentinels monitor the primary, or None if the seeds are not sentinels.
+        accepts_eviction: Whether producers may use a server that can evict jobs.
     """
 
     seeds: tuple[Address, ...]
     template: Address
     is_cluster: bool = False
     service: str | None = None
+    accepts_eviction: bool = False
 
     def __str__(self) -> str:
         """Return the endpoint as a URL, without credentials."""
@@ -217,7 +219,7 @@ def select_url(url: str | None, *, embedded: bool | None, environ: Mapping[str, 
     if url is None and embedded is False:
         reason = "it is not set, and the embedded server is disabled. Set it, or pass a URL to EchoMQ()"
         raise InvalidUrlError(reason, _URL_VARIABLE)
-    return url, embedded is None
+    return url, url is None and embedded is None
 
 
 def apply_url(options: ConnectionOptions) -> tuple[Endpoint, ConnectionOptions]:
@@ -304,10 +306,17 @@ def _parse_url(url: str) -> tuple[Endpoint, dict[str, Any]]:
         seed, default_port = _parse_sentinel_settings(query, template), _DEFAULT_SENTINEL_PORT
     # This list is empty for a single-server URL, whose only seed is the template.
     seeds = [replace(seed, host=_parse_host(each.hostname), port=each.port or default_port) for each in urls if kind]
-    overrides = _parse_overrides(query)
+    overrides, accepts_eviction = _parse_overrides(query), bool(_parse_bool(query, "accept_eviction"))
     query.reject_unread(has_tls=template.tls is not None)
     unique_seeds = tuple(dict.fromkeys(seeds)) or (template,)
-    return Endpoint(seeds=unique_seeds, template=template, is_cluster=kind == "cluster", service=service), overrides
+    endpoint = Endpoint(
+        seeds=unique_seeds,
+        template=template,
+        is_cluster=kind == "cluster",
+        service=service,
+        accepts_eviction=accepts_eviction,
+    )
+    return endpoint, overrides
 
 
 def _split_hosts(url: re.Match[str]) -> list[str]:

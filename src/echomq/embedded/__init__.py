@@ -1,6 +1,16 @@
 """A private, per-user Valkey server that starts and stops on demand. See docs/reference/connections.md."""
 
 from echomq.embedded.attach import LINGER_MS, START_TIMEOUT_MS, EmbeddedServer, acquire
+from echomq.embedded.fallback import announce_worker, check_producer
 from echomq.embedded.paths import default_state_dir, socket_url
 
-__all__ = ["LINGER_MS", "START_TIMEOUT_MS", "EmbeddedServer", "acquire", "default_state_dir", "socket_url"]
+__all__ = [
+    "LINGER_MS",
+    "START_TIMEOUT_MS",
+    "EmbeddedServer",
+    "acquire",
+    "announce_worker",
+    "check_producer",
+    "default_state_dir",
+    "socket_url",
+]

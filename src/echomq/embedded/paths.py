@@ -9,6 +9,7 @@ of these files are what keeps other users away from its socket and its data.
 import hashlib
 import os
 import stat
+import sys
 from collections.abc import Mapping
 from dataclasses import dataclass
 from pathlib import Path
@@ -26,7 +27,9 @@ _SHORT_SOCKET_ROOT = Path("/tmp")  # noqa: S108 - TMPDIR can differ between proc
 
 
 def default_state_dir(environ: Mapping[str, str]) -> Path:
-    """Return `ECHOMQ_HOME` from `environ`, or the platform's per-user state directory. Nothing is created.
+    """Return `ECHOMQ_HOME` from `environ`, or the directory of this Python environment. Nothing is created.
+
+    Two projects on one machine can have tasks of the same name, so each virtual environment gets its own server.
 
     Raises:
         EmbeddedServerError: `ECHOMQ_HOME` is not set and the `embedded` extra is missing.
@@ -38,7 +41,8 @@ def default_state_dir(environ: Mapping[str, str]) -> Path:
     except ImportError as error:
         require_platform()  # On Windows, the advice below would not help.
         raise EmbeddedServerError(NOT_INSTALLED_MESSAGE) from error
-    return platformdirs.user_state_path("echomq")
+    digest = hashlib.sha256(os.fsencode(os.path.realpath(sys.prefix))).hexdigest()[:12]
+    return platformdirs.user_state_path("echomq") / "envs" / digest
 
 
 def socket_url(socket: Path) -> str:
@@ -89,6 +93,10 @@ class ServerPaths:
     def server_lock(self) -> Path:
         """Held by the server process, to ensure a single writer of the data."""
         return self.data / "server.lock"
+
+    def worker_lock(self, slot: int) -> Path:
+        """Return the lock that one running worker holds. Each worker takes the first free slot."""
+        return self.state_dir / f"worker-{slot}.lock"
 
     @property
     def daemon_log(self) -> Path:
@@ -144,6 +152,10 @@ def _short_socket_path(state_dir: Path) -> Path:
 
 def _create_dir(path: Path, *, private: bool) -> None:
     try:
+        # A parent can be a state directory too, and `parents=True` would leave it accessible to other users.
+        for parent in reversed(path.parents) if private else ():
+            if not parent.exists():
+                parent.mkdir(mode=0o700, exist_ok=True)
         path.mkdir(mode=0o700, parents=True, exist_ok=True)
         dir_stat = path.lstat() if private else path.stat()
     except OSError as error:

@@ -41,6 +41,7 @@ from echomq._utils.signals import (
 from echomq._utils.text import pluralize
 from echomq._utils.validation import check_flag, check_number, check_type
 from echomq.app import EchoMQ, state_of
+from echomq.engine.session.connections import IS_IN_WORKER
 from echomq.engine.session.results.diagnostics import DEADLOCK_CHECK
 from echomq.engine.tasks.definition import TaskKind
 from echomq.engine.tasks.lifespans import DeclaredLifespan, Lifespan, LifespanResources
@@ -224,6 +225,7 @@ class Worker:
         self._starting_pool: ProcessPool | None = None
         self._background: BackgroundRun | None = None
         self._thread: BackgroundThread | None = None
+        self._block = contextlib.ExitStack()  # Open during `with worker:`, which may enqueue before `arun` has begun.
         self._error: KeyboardInterrupt | ShardCountError | None = None
 
     @classmethod
@@ -358,6 +360,8 @@ class Worker:
             export_process_index()
             _warn_about_inherited_context()
             async with contextlib.AsyncExitStack() as stack:
+                stack.enter_context(self._announce())
+                stack.callback(IS_IN_WORKER.reset, IS_IN_WORKER.set(True))
                 run = WorkerRun()
                 context = ServiceContext(queue="*", stats=self._stats, rng=self._rng, outage=OutageLogger(self._clock))
                 async with contextlib.AsyncExitStack() as startup:
@@ -430,6 +434,7 @@ class Worker:
         if self._thread is not None:
             raise already_running_error(self._name)
         check_monkey_patches()  # The thread's error would only be raised after the block, which may wait for a job.
+        self._block.enter_context(self._announce())
         # Only the main thread receives Ctrl-C.
         self._thread = BackgroundThread(partial(self.run, ctrl_c_raises=False))
         return self
@@ -437,6 +442,7 @@ class Worker:
     def __exit__(self, exc_type: type[BaseException] | None, *_: object) -> None:
         thread, self._thread = self._thread, None
         assert thread is not None
+        self._block.close()
         if thread.is_alive():
             self.stop()
         thread.join()
@@ -450,6 +456,7 @@ class Worker:
         """
         if self._background is not None:
             raise already_running_error(self._name)
+        self._block.enter_context(self._announce())
         self._background = BackgroundRun(self.arun())
         return self
 
@@ -458,9 +465,14 @@ class Worker:
     ) -> None:
         background, self._background = self._background, None
         assert background is not None
+        self._block.close()
         if not background.task.done():
             self.stop()
         await background.join(block_raised=exc_type is not None)
+
+    def _announce(self) -> contextlib.AbstractContextManager[None]:
+        session = self._state.session
+        return contextlib.nullcontext() if session.is_simulated else session.address.announce_worker()
 
     async def _open_resources(
         self, stack: contextlib.AsyncExitStack, queues: Iterable[str], *, ctrl_c_raises: bool

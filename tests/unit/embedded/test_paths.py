@@ -19,7 +19,12 @@ def test_echomq_home_overrides_state_dir() -> None:
 
 @pytest.mark.parametrize("environ", [{}, {"ECHOMQ_HOME": ""}])
 def test_state_dir_defaults_to_platform_location(environ: dict[str, str]) -> None:
-    assert default_state_dir(environ) == platformdirs.user_state_path() / "echomq"
+    assert default_state_dir(environ).parents[1] == platformdirs.user_state_path() / "echomq"
+
+
+def test_created_parent_can_be_a_state_dir_too(tmp_path: Path) -> None:
+    ServerPaths.for_state_dir(tmp_path / "echomq" / "envs" / "a").prepare()
+    assert private_dir_error(tmp_path / "echomq", (tmp_path / "echomq").stat(), uid=os.geteuid()) is None
 
 
 def test_default_state_dir_requires_embedded_extra(monkeypatch: pytest.MonkeyPatch) -> None:

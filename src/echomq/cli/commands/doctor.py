@@ -105,7 +105,12 @@ def _run_checks(app: EchoMQ, queue: str | None, role: Role) -> list[Finding]:
         # Accept any protocol version, so that a mismatch becomes a finding instead of failing the handshake.
         with SyncConnector.connect(replace(session.options, url=url, accepted_versions=("*",))) as connector:
             endpoint = parse_endpoint(url)
-            location = ServerLocation(name=server, address=endpoint.seeds[0], is_embedded=is_embedded)
+            location = ServerLocation(
+                name=server,
+                address=endpoint.seeds[0],
+                is_embedded=is_embedded,
+                accepts_eviction=endpoint.accepts_eviction,
+            )
             collect = partial(collect_snapshot, queue=queue, namespace=app.namespace, role=role)
             deployment = collect_deployment(connector, endpoint, location, collect)
             return diagnose(replace(deployment, durability=session.durability))

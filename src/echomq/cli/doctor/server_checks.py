@@ -153,16 +153,16 @@ def check_memory(snapshot: ServerSnapshot) -> Finding | None:
     """Check memory usage and the eviction policy."""
     policy = snapshot.info.get("maxmemory_policy")
     limit, used = snapshot.info_int("maxmemory"), snapshot.info_int("used_memory")
-    if policy is None or limit is None or used is None:
+    if policy is None or used is None or (limit is None and not policy.startswith("allkeys-")):
         return None
     evicted = snapshot.info_int("evicted_keys")
     facts: Facts = {"policy": policy, "maxmemory_bytes": limit, "used_bytes": used, "evicted_keys": evicted}
     if policy != "noeviction":
-        return _eviction_finding(policy, facts, has_limit=limit > 0, evicted=evicted or 0)
+        return _eviction_finding(snapshot, policy, facts, has_limit=limit != 0, evicted=evicted or 0)
     if not limit:
         return ok("memory", "No memory limit and no eviction (maxmemory 0, noeviction).", **facts)
     usage = f"{used:,} of {limit:,} bytes used"
-    action = "Let workers process the backlog, or increase `maxmemory`"
+    action = "Let workers process the backlog, remove dead jobs, or increase `maxmemory`"
     if used >= limit:
         return problem("memory", f"The server is out of memory and rejects new jobs: {usage}.", action, **facts)
     message = f"{usage}. At the limit, new jobs are rejected and none are lost (noeviction)."
@@ -171,14 +171,17 @@ def check_memory(snapshot: ServerSnapshot) -> Finding | None:
     return ok("memory", message, **facts)
 
 
-def _eviction_finding(policy: str, facts: Facts, *, has_limit: bool, evicted: int) -> Finding:
+def _eviction_finding(snapshot: ServerSnapshot, policy: str, facts: Facts, *, has_limit: bool, evicted: int) -> Finding:
     action = "CONFIG SET maxmemory-policy noeviction, and update valkey.conf"
     details = f"(maxmemory-policy {policy})." + (f" {evicted:,} keys were evicted since startup." if evicted else "")
     if policy.startswith("volatile-"):
         return note("memory", f"Stored results, but not jobs, can be evicted {details}", action, **facts)
+    if snapshot.location.accepts_eviction:
+        return note("memory", f"The URL accepts that jobs are evicted at the memory limit {details}", action, **facts)
     if has_limit:
-        return problem("memory", f"Jobs are silently evicted at the memory limit {details}", action, **facts)
-    return note("memory", f"Jobs can be evicted once `maxmemory` is set {details}", action, **facts)
+        message = f"Producers refuse this server, because it evicts jobs at the memory limit {details}"
+        return problem("memory", message, action, **facts)
+    return note("memory", f"Producers will refuse this server once `maxmemory` is set {details}", action, **facts)
 
 
 def check_encoding(snapshot: ServerSnapshot) -> Finding | None:

@@ -81,6 +81,7 @@ class ServerLocation:
     name: str
     address: Address
     is_embedded: bool = False
+    accepts_eviction: bool = False
 
     @property
     def is_local(self) -> bool:

@@ -14,7 +14,10 @@ the level "memory", a manager is its own writer.
 import asyncio
 import contextlib
 import logging
+import math
+import re
 from collections.abc import AsyncGenerator, Callable, Mapping, Sequence
+from contextvars import ContextVar
 from dataclasses import replace
 from pathlib import Path
 from typing import TYPE_CHECKING, Final, TypedDict, TypeVar, Unpack
@@ -47,8 +50,35 @@ T = TypeVar("T")
 
 _CLOSED_MESSAGE = "The application is closed. Reopen it with `async with app:` or `with app:`."
 
+_MAX_CHECKED_QUEUES: Final = 10_000
+
+IS_IN_WORKER: Final = ContextVar("echomq_is_in_worker", default=False)
+"""Set for a running `Worker` and its jobs, which must keep draining a server that can evict jobs."""
+
+IS_ACCEPTED: Final = ContextVar("echomq_is_accepted", default=False)
+"""Set while jobs are sent after their transaction's commit, when refusing the server would lose them for certain."""
+
 _log: Final = logging.getLogger("echomq.embedded")
 _announced_state_dirs: Final[set[Path]] = set()
+_is_worker_process = False
+
+
+def mark_worker_process() -> None:
+    """Apply `IS_IN_WORKER` to this whole process and its forks, including the threads that tasks start."""
+    global _is_worker_process  # noqa: PLW0603 - process-wide by design
+    _is_worker_process = True
+
+
+def find_evicting_policy(info: Reply) -> str | None:
+    """Return the `maxmemory-policy` in a reply to `INFO memory`, if the server can evict jobs under that policy.
+
+    The `volatile-*` policies only evict records of the past, such as results. Some managed servers show their policy
+    and hide their limit, so only a limit of 0 rules eviction out.
+    """
+    if not isinstance(info, bytes) or re.search(rb"^maxmemory:0\r?$", info, re.MULTILINE):
+        return None
+    match = re.search(rb"^maxmemory_policy:(allkeys-[\w-]+)", info, re.MULTILINE)
+    return None if match is None else match[1].decode()
 
 
 class CommandOptions(TypedDict, total=False):
@@ -61,11 +91,12 @@ class CommandOptions(TypedDict, total=False):
 class ServerAddress:
     """A server URL, or the embedded server if `url` is None. Thread-safe.
 
-    With `is_fallback`, the user did not ask for the embedded server, so using it logs a warning. `check_settings`
-    raises if an environment variable was set too late to take effect.
+    With `is_fallback`, the user did not ask for the embedded server, so using it logs a warning, and jobs need a worker
+    there. `check_settings` raises if an environment variable was set too late to take effect.
 
     Attributes:
         was_reached: Whether the server is known to exist, so that a connection error means an outage and not a typo.
+        safe_until: The monotonic time until which the jobs of any queue need no `check_server` (see `retry_aio.py`).
     """
 
     def __init__(
@@ -79,7 +110,10 @@ class ServerAddress:
     ) -> None:
         self.url = url
         self.was_reached = False
-        self._is_fallback = is_fallback
+        self.is_fallback = is_fallback
+        # The embedded server never evicts.
+        self.safe_until = math.inf if not is_fallback and (url is None or parse_endpoint(url).accepts_eviction) else 0.0
+        self._safe_parts: dict[bytes | Address, float] = {}  # The same for a cluster, by node and by hash tag.
         self.check_settings = check_settings
         self._home = home
         self._environ = environ
@@ -98,10 +132,45 @@ class ServerAddress:
         """Describe the server without revealing credentials."""
         if self.url is None:
             try:
-                return f"the embedded server in {self._home or embedded_server.default_state_dir(self._environ)}"
+                return f"the embedded server in {self._state_dir()}"
             except EmbeddedServerError:
                 return "the embedded server"
         return str(parse_endpoint(self.url))
+
+    def _state_dir(self) -> Path:
+        if (embedded := self._embedded) is not None:
+            return embedded.state_dir
+        return self._home or embedded_server.default_state_dir(self._environ)
+
+    def announce_worker(self) -> contextlib.AbstractContextManager[None]:
+        """Let producers fall back to the embedded server during a block, if that is the server in use."""
+        if self.url is not None:
+            return contextlib.nullcontext()
+        self.check_allowed()
+        return embedded_server.announce_worker(self._state_dir(), is_fallback=self.is_fallback)
+
+    def check_fallback(self) -> None:
+        """Raise if new jobs would go to an embedded server that nobody has asked for and no worker is using."""
+        if self.is_fallback and not IS_ACCEPTED.get():
+            self.check_allowed()
+            embedded_server.check_producer(self._state_dir())
+
+    def needs_check(self, key: bytes, now: float) -> bool:
+        """Return whether the caller has to check the server before it adds jobs to the queue of a key."""
+        if now < self.safe_until or IS_ACCEPTED.get():
+            return False
+        is_exempt = _is_worker_process or IS_IN_WORKER.get()
+        return self.is_fallback or (not is_exempt and self._safe_parts.get(key.partition(b"}")[0], 0.0) <= now)
+
+    def node_safe_until(self, node: Address) -> float:
+        """Return the monotonic time at which the eviction policy of a cluster node has to be read again."""
+        return self._safe_parts.get(node, 0.0)
+
+    def record_safe_node(self, node: Address, key: bytes, until: float) -> None:
+        """Remember until a monotonic time that a cluster node, which owns the queue of a key, evicts no jobs."""
+        if len(self._safe_parts) > _MAX_CHECKED_QUEUES:
+            self._safe_parts.clear()
+        self._safe_parts[node] = self._safe_parts[key.partition(b"}")[0]] = until
 
     def check_allowed(self) -> None:
         """Raise if a test has blocked this server, or if an environment variable was set too late."""
@@ -121,8 +190,8 @@ class ServerAddress:
             if self._is_closed:  # Attaching after close() would keep the server running.
                 raise ClosedError(_CLOSED_MESSAGE)
             if self._embedded is None:
-                self._embedded = embedded_server.acquire(self._home or embedded_server.default_state_dir(self._environ))
-                if self._is_fallback:
+                self._embedded = embedded_server.acquire(self._state_dir())
+                if self.is_fallback:
                     _announce_fallback(self._embedded.state_dir)
             return self._embedded.url
 
@@ -172,6 +241,7 @@ class _LoopState(Struct):
     finalizer: AsyncGenerator[None, None] | None = None
     connect_lock: asyncio.Lock = field(default_factory=asyncio.Lock)
     reattach_lock: asyncio.Lock = field(default_factory=asyncio.Lock)
+    memory_reads: dict[Address, asyncio.Task[Reply]] = {}
 
 
 class AsyncConnectionManager:
@@ -309,6 +379,15 @@ class AsyncConnectionManager:
             if not await self._reattach():
                 raise
         return await connector.command(*parts, **options)
+
+    async def read_memory(self, node: Address, key: bytes) -> Reply:
+        """Return `INFO memory` of the node that owns a key. Concurrent callers, maybe thousands, share one request."""
+        reads = self._by_loop.setdefault(asyncio.get_running_loop(), _LoopState()).memory_reads
+        if (read := reads.get(node)) is None or read.done():
+            read = reads[node] = asyncio.create_task(self.command("INFO", "memory", key=key))
+            read.add_done_callback(lambda done: done.cancelled() or done.exception())  # The callers may have left.
+        await asyncio.wait([read])
+        return read.result()
 
     async def primaries(self) -> list[Address]:
         """Return the current primaries. Only a cluster has more than one."""
@@ -469,6 +548,10 @@ class SyncConnectionManager:
             if not self._address.reattach():
                 raise
         return connector.command(*parts, **options)
+
+    def read_memory(self, _node: Address, key: bytes) -> Reply:
+        """Return `INFO memory` of the node that owns a key."""
+        return self.command("INFO", "memory", key=key)
 
     def primaries(self) -> list[Address]:
         """Return the current primaries. Only a cluster has more than one."""

@@ -14,6 +14,8 @@ the decoded reply. The call's `Transition.retry` selects the policy: `never`, `r
 If the server is out of memory, the retrier first tries to free some. An operation that runs out of time opens the
 session's circuit breaker, which makes later enqueues fail fast. A write also *registers* its queue from time to time,
 which adds the queue to the server's list of queues.
+
+Before a write adds jobs, `check_server` refuses a server on which those jobs could vanish without an error.
 """
 
 import logging
@@ -24,10 +26,11 @@ from typing import Any, Final, NamedTuple, TypeVar
 
 from echomq._utils.backoff import backoff_delay_ms
 from echomq._utils.clock import SYSTEM_CLOCK, SYSTEM_RANDOM
-from echomq._utils.errors import ConnectTimeoutError, OutOfMemoryError
+from echomq._utils.errors import ConnectTimeoutError, EvictionPolicyError, OutOfMemoryError
+from echomq.connector.address import Address
 from echomq.connector.handshake import ServerNotReadyError
 from echomq.engine.session.breaker import is_outage
-from echomq.engine.session.connections import SyncConnectionManager
+from echomq.engine.session.connections import SyncConnectionManager, find_evicting_policy
 from echomq.engine.session.node_id_lease import CLUSTER_LEASE_TIMEOUT_MS, LeaseUnreachableError
 from echomq.engine.session.registrar import QueueCheck
 from echomq.engine.session.retries import PendingEnqueue, Presence
@@ -52,6 +55,10 @@ _INITIAL_DELAY_MS: Final = 25
 _MAX_DELAY_MS: Final = 250
 _MAX_MAKE_ROOM_ROUNDS: Final = 8
 _MAKE_ROOM_COOLDOWN_S: Final = 5.0
+_POLICY_INTERVAL_S: Final = 10.0
+_HIDDEN_POLICY_INTERVAL_S: Final = 600.0  # Each try can add an entry to the server's ACL log.
+# Besides the enqueues, these transitions store work for later.
+_ADDS_JOBS: Final = frozenset({"draft_workflow", "register_schedule"})
 
 _log: Final = logging.getLogger("echomq.connector")
 
@@ -66,6 +73,46 @@ class SyncWriteHooks(NamedTuple):
 
     list_checks: Callable[[Session, Sequence[QueueKeys]], Sequence[QueueCheck]]
     make_room: Callable[[SyncConnectionManager, QueueKeys], bool]
+
+
+def check_server(session: Session, key: bytes) -> None:
+    """Check that a producer may add jobs to the queue of a key. Does not retry.
+
+    The eviction policy is read from INFO, because managed servers block CONFIG. A server that hides INFO too is
+    accepted. A refusal is not remembered, so a corrected policy takes effect at once.
+
+    Raises:
+        ValidationError: The server can evict jobs, or is an embedded server that no worker is using.
+        EchoMQError: The server is unavailable.
+    """
+    address, now = session.address, SYSTEM_CLOCK.monotonic()
+    if not address.needs_check(key, now):
+        return
+    if address.is_fallback:
+        address.check_fallback()
+        return
+    node = session.sync.node_for(key)
+    if (until := address.node_safe_until(node)) <= now:
+        until = now + _check_policy(session, node, key)
+    if session.sync.is_single_node:
+        address.safe_until = until
+    else:
+        address.record_safe_node(node, key, until)
+
+
+def _check_policy(session: Session, node: Address, key: bytes) -> float:
+    """Raise if a node can evict jobs, or else return the seconds until the next check."""
+    try:
+        info = session.sync.read_memory(node, key)
+    except OutcomeUnknownError as error:
+        raise DisconnectedError(f"Could not read the eviction policy, so no job was sent: {error.reason}") from error
+    except ServerError as error:
+        if error.is_transient:
+            raise
+        return _HIDDEN_POLICY_INTERVAL_S
+    if (policy := find_evicting_policy(info)) is not None:
+        raise EvictionPolicyError(node.location, policy)
+    return _POLICY_INTERVAL_S
 
 
 class SyncRetrier:
@@ -124,6 +171,7 @@ class SyncRetrier:
         Raises:
             LeaseUnreachableError: The cluster node that grants leases does not reply, but others may.
         """
+        self._address.check_fallback()  # An enqueue that will be refused should not start the embedded server.
         if len(self.retry(self._connections.primaries)) == 1:
             verdict = self.retry(lambda: self._connections.run(call))
             self._address.was_reached = True
@@ -151,6 +199,35 @@ class SyncRetrier:
             self._pause(delay_s, failure)
 
     def send(self, calls: Sequence[Call[T]]) -> list[T | EchoMQError]:
+        """Pipeline calls once, except those that would add jobs to a server that fails `check_server`."""
+        if SYSTEM_CLOCK.monotonic() < self._address.safe_until or not (errors := self._check_servers(calls)):
+            return self._send_and_register(calls)
+        allowed = [call for index, call in enumerate(calls) if index not in errors]
+        results = iter(self._send_and_register(allowed))
+        return [errors[index] if index in errors else next(results) for index in range(len(calls))]
+
+    def _check_servers(self, calls: Sequence[Call[Any]]) -> dict[int, EchoMQError]:
+        """Return the error of each call that must not be sent, by position."""
+        positions: dict[bytes, list[int]] = {}
+        for index, call in enumerate(calls):
+            if call.transition.retry == "resend_missing" or call.transition.name in _ADDS_JOBS:
+                positions.setdefault(call.keys[0].partition(b"}")[0], []).append(index)
+        errors: dict[int, EchoMQError] = {}
+        outage: EchoMQError | None = None
+        for indexes in positions.values():
+            key = calls[indexes[0]].keys[0]
+            # After an outage, leave the unchecked queues to the next try instead of waiting for a timeout for each.
+            if outage is not None and self._address.needs_check(key, SYSTEM_CLOCK.monotonic()):
+                errors |= dict.fromkeys(indexes, outage)
+                continue
+            try:
+                check_server(self._session, key)
+            except EchoMQError as error:
+                errors |= dict.fromkeys(indexes, error)
+                outage = error if is_outage(error) else outage
+        return errors
+
+    def _send_and_register(self, calls: Sequence[Call[T]]) -> list[T | EchoMQError]:
         """Pipeline calls once, and register their queues if that is due. The registration never affects the results."""
         if not calls:
             return []

@@ -93,6 +93,7 @@ class AsyncSessionRunner:
             transition.retry == "resend_missing"
             and session.breaker.failure is None
             and not session.registrar.is_due(call, started := SYSTEM_CLOCK.monotonic())
+            and (started < session.address.safe_until or not session.address.needs_check(call.keys[0], started))
         ):
             try:  # The fast path for a single enqueue. It only creates a retrier if the first try fails.
                 verdict = await session.aio.writer.run(call)

@@ -92,6 +92,7 @@ class SyncSessionRunner:
             transition.retry == "resend_missing"
             and session.breaker.failure is None
             and not session.registrar.is_due(call, started := SYSTEM_CLOCK.monotonic())
+            and (started < session.address.safe_until or not session.address.needs_check(call.keys[0], started))
         ):
             try:  # The fast path for a single enqueue. It only creates a retrier if the first try fails.
                 verdict = session.sync.writer.run(call)

@@ -33,6 +33,7 @@ from echomq._utils.errors import DeadlockError
 from echomq._utils.framing import FrameBuffer, encode_frame
 from echomq._utils.remote_errors import ExceptionInfo, capture_exception
 from echomq._utils.signals import CONTROL_SIGNALS, STACK_SIGNALS, handle_signals, ignore_signal, unblock_signals
+from echomq.engine.session.connections import mark_worker_process
 from echomq.engine.session.results.diagnostics import DEADLOCK_CHECK, ResultWait
 from echomq.engine.session.session import keep_sessions_open
 from echomq.engine.tasks.context import Context
@@ -136,6 +137,7 @@ def main(
     explain_breakpoints()
     handle_signals(STACK_SIGNALS, lambda _: _report_stack(flags))
     unblock_signals()
+    mark_worker_process()
     _run_setup_hook()
     keep_sessions_open()  # A task that uses `with app:` must not close the app for the next task.
     with socket.socket(fileno=socket_fd) as sock, default_signals_in_forks():

@@ -45,6 +45,7 @@ from echomq._utils.signals import (
 from echomq.app import EchoMQ, state_of
 from echomq.connector.credentials import fetch_credentials
 from echomq.connector.options import ConnectionOptions
+from echomq.engine.session.connections import mark_worker_process
 from echomq.engine.worker.execution.hooks import ProcessHooks
 from echomq.engine.worker.execution.isolation import Isolation, SupervisedCommand, join_command
 from echomq.engine.worker.execution.programs import PROGRAMS
@@ -153,6 +154,7 @@ def main(socket_fd: int, liveness_fd: int) -> int:
     join_command(start.files.lock)
     configure_logging(config.log_format, config.log_level, log_completed=config.log_completed, with_pid=True)
     shorten_switch_interval()
+    mark_worker_process()
     atexit.register(flush_all_files, os.getpid())  # Registered before the application's hooks, so it runs after them.
     started_at = SYSTEM_CLOCK.monotonic()
     # An import error is kept for `_run` to report, because the control channel is only set up after the fork.

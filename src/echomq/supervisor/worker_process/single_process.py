@@ -14,6 +14,7 @@ from echomq._utils.signals import (
     select_unhandled,
     unblock_signals,
 )
+from echomq.engine.session.connections import mark_worker_process
 from echomq.engine.worker.execution.programs import PROGRAMS
 from echomq.engine.worker.log_delivery import start_queueing
 from echomq.engine.worker.shutdown import ShutdownPhase
@@ -41,6 +42,7 @@ def run_single_process(config: RuntimeConfig) -> int:
     unblock_signals()
     shorten_switch_interval()
     export_process_index()
+    mark_worker_process()
     app = load_app(config.app)
     check_monkey_patches()
     start_queueing()

@@ -234,7 +234,7 @@ def test_rejects_invalid_url(url: str) -> None:
 @pytest.mark.slow
 def test_restarts_embedded_server_after_daemon_is_killed(tmp_path: Path) -> None:
     options = ConnectionOptions(reconnect_delay=60, max_reconnect_delay=60)  # Give up after one attempt.
-    with EchoMQ(connection=options, home=tmp_path, environ={}) as app:
+    with EchoMQ(connection=options, embedded=True, home=tmp_path, environ={}) as app:
         jobs = app.jobs("q")
         jobs.enqueue(b"before")
         with state_of(app).session.create_sync_connector() as client:

@@ -13,6 +13,7 @@ import pytest
 from echomq import EchoMQ, Worker
 from echomq._utils.errors import InvalidUrlError
 from echomq.app import state_of
+from echomq.cli.exit_codes import ExitCode
 from echomq.engine.worker.maintenance.maintenance import warn_about_eviction
 from echomq.errors import DisconnectedError, HandshakeError, InvalidOptionError, ProtocolVersionError
 from echomq.protocol import NewSchedule
@@ -65,7 +66,8 @@ def test_fallback_prints_one_line_without_logging_configuration(tmp_path: Path) 
         (line,) = run_python("-c", script, ECHOMQ_HOME=home).stderr.splitlines()
         assert home in line
         assert run_python("-c", script, ECHOMQ_HOME=home, ECHOMQ_EMBEDDED="1").stderr == ""
-        assert line in run_python("-m", "echomq", "job", "add", "mail", "x", ECHOMQ_HOME=home).stderr
+        added = run_python("-m", "echomq", "job", "add", "mail", "x", ECHOMQ_HOME=home)
+        assert (added.returncode, line in added.stderr, "no worker" in added.stderr) == (ExitCode.USAGE, True, True)
         assert run_python("-m", "echomq", "queue", "list", ECHOMQ_HOME=home).stderr == ""
     finally:
         StateDir(Path(home)).clean()
@@ -160,7 +162,9 @@ async def test_worker_warns_about_eviction_once_the_server_is_up(caplog: pytest.
     async def has_warned() -> bool:
         return "allkeys-lru" in caplog.text
 
-    with valkey_server("--maxmemory-policy", "allkeys-lru", "--rename-command", "CONFIG", "") as server:
+    with valkey_server(
+        "--maxmemory-policy", "allkeys-lru", "--maxmemory", "1gb", "--rename-command", "CONFIG", ""
+    ) as server:
         server.stop()
         app = EchoMQ(f"{server.url}?socket_timeout=0.2")
         async with app, Worker.raw(app, "mail", lambda _: None):
@@ -181,7 +185,7 @@ async def test_worker_warns_about_eviction_once_the_server_is_up(caplog: pytest.
 async def test_eviction_warning_needs_a_policy_that_evicts_jobs(
     policy: str, permission: str, warnings: int, caplog: pytest.LogCaptureFixture
 ) -> None:
-    with valkey_server("--maxmemory-policy", policy) as server:
+    with valkey_server("--maxmemory-policy", policy, "--maxmemory", "1gb") as server:
         server.execute("ACL", "SETUSER", "default", permission)
         async with EchoMQ(server.url) as app:
             await warn_about_eviction(state_of(app).session)

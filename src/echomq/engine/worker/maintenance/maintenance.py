@@ -12,12 +12,13 @@ triggered, and this module decides when to trigger it:
 """
 
 import asyncio
-import re
 from collections.abc import Sequence
 from math import inf
 from typing import Final
 
 from echomq._utils.text import pluralize
+from echomq.connector.address import parse_endpoint
+from echomq.engine.session.connections import find_evicting_policy
 from echomq.engine.session.session import Session
 from echomq.engine.worker.feature import DueWork, Feature
 from echomq.engine.worker.job import QueueResources
@@ -182,9 +183,10 @@ class Maintenance:
 async def warn_about_eviction(session: Session) -> None:
     """Warn if the server's `maxmemory-policy` may evict jobs. If the server is down, wait for it.
 
-    The policy is read from INFO, because managed servers block CONFIG. The `volatile-*` policies get no warning,
-    because they only evict records of the past, such as results. In a cluster, only one primary is checked.
+    In a cluster, only one primary is checked.
     """
+    if (url := session.address.url) is not None and parse_endpoint(url).accepts_eviction:
+        return
     info = None
     while info is None:
         try:
@@ -194,9 +196,9 @@ async def warn_about_eviction(session: Session) -> None:
         except EchoMQError as error:
             LOG.debug("Cannot read the server's eviction policy: %s", error)
             return
-    if isinstance(info, bytes) and (match := re.search(rb"^maxmemory_policy:(allkeys-[\w-]+)", info, re.MULTILINE)):
+    if (policy := find_evicting_policy(info)) is not None:
         LOG.warning(
             "The server can evict jobs when it runs out of memory, because its maxmemory-policy is %s."
-            " Set it to noeviction, or use a server that is not also a cache.",
-            match[1].decode(),
+            " Producers refuse it. Set the policy to noeviction, or use a server that is not also a cache.",
+            policy,
         )
