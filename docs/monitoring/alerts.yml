@@ -122,7 +122,7 @@ groups:
         for: 5m
         labels: {severity: warning}
         annotations:
-          summary: "Records of the kind {{ $labels.kind }} may soon be dropped early. See `echomq queue memory`."
+          summary: "Records of the kind {{ $labels.kind }} may soon be dropped early, or fill the server. See `echomq queue memory`."
 
   # Evaluated often, so that a bad deploy is reported within a minute. It is silent while any worker can run the jobs.
   - name: echomq-deploys

@@ -14,8 +14,9 @@ from collections.abc import Callable, Iterator
 from contextlib import contextmanager
 from pathlib import Path
 
+from echomq.embedded.fallback import has_worker
 from tests.support.files import find_files
-from tests.support.subprocesses import environ_without_settings
+from tests.support.subprocesses import environ_without_settings, wait_until
 
 __all__ = [
     "PAGES",
@@ -60,7 +61,10 @@ def expected_output(program: str) -> list[str]:
 
 
 def environment(home: Path) -> dict[str, str]:
-    """Return an environment whose only echomq setting is the embedded server's state directory."""
+    """Return an environment whose only echomq setting is the embedded server's state directory.
+
+    That setting does not ask for the embedded server, so an example that needs a worker fails here as for a reader.
+    """
     environ = environ_without_settings()
     return {**environ, "ECHOMQ_HOME": str(home)}
 
@@ -82,11 +86,12 @@ def run_echomq(home: Path, *arguments: str) -> str:
 
 @contextmanager
 def running_worker(command: str, directory: Path, home: Path) -> Iterator[None]:
-    """Run an `echomq worker` command line and check that it shuts down cleanly."""
+    """Run an `echomq worker` command line, wait until it has started, and check that it shuts down cleanly."""
     with subprocess.Popen(
         [sys.executable, "-m", *shlex.split(command)], cwd=directory, env=environment(home)
     ) as worker:
         try:
+            wait_until(lambda: has_worker(home) or worker.poll() is not None)
             yield
             worker.terminate()
             assert worker.wait(timeout=60) == 0

@@ -4,12 +4,15 @@ import os
 import shutil
 import subprocess
 import sys
+from contextlib import ExitStack
 from pathlib import Path
 
 import psutil
 import pytest
 
+from echomq.embedded.fallback import has_worker
 from tests.docs.pages import ROOT, environment, running_worker
+from tests.support.subprocesses import wait_until
 
 WORKER = "echomq worker tasks:app --lease 1"
 
@@ -25,10 +28,15 @@ def test_counts_are_exact_after_a_worker_is_killed_in_the_middle_of_a_file(tmp_p
     os.mkfifo(pipe)
 
     count = [sys.executable, "count.py", str(texts), "--limit=2"]
-    with (
-        subprocess.Popen(count, cwd=project, env=environment(home), stdout=subprocess.PIPE, text=True) as client,
-        subprocess.Popen([sys.executable, "-m", *WORKER.split()], cwd=project, env=environment(home)) as victim,
-    ):
+    with ExitStack() as stack:
+        victim = stack.enter_context(
+            subprocess.Popen([sys.executable, "-m", *WORKER.split()], cwd=project, env=environment(home))
+        )
+        stack.callback(victim.kill)
+        wait_until(lambda: has_worker(home))
+        client = stack.enter_context(
+            subprocess.Popen(count, cwd=project, env=environment(home), stdout=subprocess.PIPE, text=True)
+        )
         try:
             with pipe.open("w"):  # Returns once a job has opened the other end.
                 workers = [child for child in psutil.Process(victim.pid).children() if "worker" in str(child.cmdline())]
@@ -41,5 +49,4 @@ def test_counts_are_exact_after_a_worker_is_killed_in_the_middle_of_a_file(tmp_p
                 output, _ = client.communicate(timeout=120)
         finally:
             client.kill()
-            victim.kill()
     assert output.splitlines() == ["151 to", "100 be"]

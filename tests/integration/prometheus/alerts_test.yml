@@ -124,7 +124,7 @@ tests:
         eval_time: 6m
         exp_alerts:
           - exp_labels: {severity: warning, kind: dead}
-            exp_annotations: {summary: Records of the kind dead may soon be dropped early. See `echomq queue memory`.}
+            exp_annotations: {summary: "Records of the kind dead may soon be dropped early, or fill the server. See `echomq queue memory`."}
 
   - name: health findings
     interval: 1m
