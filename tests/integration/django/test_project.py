@@ -246,11 +246,11 @@ def test_checks_reject_a_cache_in_the_same_database(project: Project) -> None:
     }
     project.configure(CACHES=caches)
     output = project.manage("check", code=1)
-    assert re.findall(r"\(echomq.E002\) (\S+)", output) == ["CACHES['pages']"]
+    assert re.findall(r"\(echomq.E003\) (\S+)", output) == ["CACHES['pages']"]
     assert "LOCATION" in output
     assert "TopSecret" not in output
-    project.configure(SILENCED_SYSTEM_CHECKS=["echomq.E002"])
-    assert "echomq.E002" not in project.manage("check")
+    project.configure(SILENCED_SYSTEM_CHECKS=["echomq.E003"])
+    assert "echomq.E003" not in project.manage("check")
 
 
 def test_new_project_completes_a_job_with_at_most_ten_lines(tmp_path: Path, valkey: RealServer) -> None:

@@ -54,7 +54,7 @@ def _check_tasks(**_: object) -> Iterator[checks.CheckMessage]:
 
 def _check_caches(**_: object) -> Iterator[checks.CheckMessage]:
     for name in find_shared_caches(get_app()):
-        yield checks.Error(f"{name} uses the same database as echomq.", hint=SHARED_CACHE_ADVICE, id="echomq.E002")
+        yield checks.Error(f"{name} uses the same database as echomq.", hint=SHARED_CACHE_ADVICE, id="echomq.E003")
 
 
 def _check_server(**_: object) -> Iterator[checks.CheckMessage]:
