@@ -59,6 +59,7 @@ from echomq.contrib.celery.control import store_revocation
 from echomq.contrib.celery.encryption import EncryptingChannel
 from echomq.contrib.celery.jobs import RawMessage, decode_message, prepare_job
 from echomq.contrib.celery.result_backend import extend_redis_backend
+from echomq.engine.session.connections import mark_worker_process
 from echomq.engine.tasks.context import FOREIGN_TASK_LANE, current_lane
 from echomq.errors import InvalidOptionError, InvalidTaskError, ServerError, ValidationError
 from echomq.serialization.secrets import find_secret_parameters
@@ -448,6 +449,8 @@ extend_redis_backend(_uses_transport)
 def _extend_worker(sender: Any, **_: object) -> None:
     """Celery imports the transport just before it sends this signal, and reads the bootsteps just after."""
     if hasattr(sender, "app"):
+        if _uses_transport(sender.app):
+            mark_worker_process()  # The pool's processes inherit that, so tasks can retry on a server that evicts keys.
         sender.app.steps["worker"].add("echomq.contrib.celery.worker:WorkerStep")
         sender.app.steps["consumer"].add("echomq.contrib.celery.worker:ConsumerStep")
 
