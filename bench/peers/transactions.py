@@ -20,7 +20,7 @@ from django.db import connection, transaction
 
 THREADS, CONCURRENCY, WARM_UP_JOBS = 4, 10, 20
 APPS = {
-    "echomq": ["echomq.contrib.django", "echomq.contrib.django.outbox"],
+    "echomq": ["echomq.contrib.django"],
     "procrastinate": ["procrastinate.contrib.django"],
 }
 

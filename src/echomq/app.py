@@ -462,9 +462,7 @@ class EchoMQ:
             )
             return EnqueueBackend(sessions, settings, ShardCounts(sessions, self._shards or {}), backend)
 
-        periodic_registry = PeriodicRegistry(
-            self._declared_shards, lambda: bool(self._state.middleware.outbox_databases)
-        )
+        periodic_registry = PeriodicRegistry(self._declared_shards)
         self._registry.on_replace = periodic_registry.replace_task
         self._state = AppState(
             create_enqueue_backend,

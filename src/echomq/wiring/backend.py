@@ -140,6 +140,7 @@ class ClientBackend:
             self.middleware,
             mint_many=self.sync.producer.minter.mint_many,
             add_markers=self.sync.shared.add_markers,
+            check_references=self.sync.references.check,
         )
         self.subscription = partial(Subscription, sessions, self.sync.directory.list_keys)
         self.asubscription = partial(AsyncSubscription, sessions, self.aio.directory.list_keys)

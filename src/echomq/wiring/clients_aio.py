@@ -55,7 +55,6 @@ from echomq.features.transactions.aio import AsyncChangeDeferrer
 from echomq.features.transactions.deferred import DeferredSends
 from echomq.features.transactions.requests_aio import AsyncJobRequests, AsyncRequestBackend, check_applied
 from echomq.features.transactions.rows import Action, Change, encode_schedule
-from echomq.features.transactions.selection import check_beside_outbox
 from echomq.features.workflows.handle import WorkflowHandle, WorkflowStatus
 from echomq.features.workflows.queue_aio import AsyncWorkflows
 from echomq.features.workflows.submission_aio import AsyncGraphClient
@@ -371,8 +370,6 @@ class AsyncClients:
     async def register_schedule(self, message: Message[Any], schedule: NewSchedule) -> ScheduleRegistered | Deferred:
         """Implement `EchoMQ.schedule`."""
         queue = message.definition.queue
-        if self._settings.middleware.outbox_databases:
-            check_beside_outbox(message.definition)
         await self.references.check([message.definition])
         check_size("payload", schedule.payload, self._settings.max_payload_bytes)
         change = Change(Action.REGISTER_SCHEDULE, queue, schedule.name, value=encode_schedule(schedule))

@@ -55,7 +55,6 @@ from echomq.features.schedules.sync import Schedules, apply_schedule_change, reg
 from echomq.features.transactions.deferred import DeferredSends
 from echomq.features.transactions.requests_sync import SyncJobRequests, SyncRequestBackend, check_applied
 from echomq.features.transactions.rows import Action, Change, encode_schedule
-from echomq.features.transactions.selection import check_beside_outbox
 from echomq.features.transactions.sync import SyncChangeDeferrer
 from echomq.features.workflows.handle import WorkflowHandle, WorkflowStatus
 from echomq.features.workflows.queue_sync import Workflows
@@ -370,8 +369,6 @@ class SyncClients:
     def register_schedule(self, message: Message[Any], schedule: NewSchedule) -> ScheduleRegistered | Deferred:
         """Implement `EchoMQ.schedule`."""
         queue = message.definition.queue
-        if self._settings.middleware.outbox_databases:
-            check_beside_outbox(message.definition)
         self.references.check([message.definition])
         check_size("payload", schedule.payload, self._settings.max_payload_bytes)
         change = Change(Action.REGISTER_SCHEDULE, queue, schedule.name, value=encode_schedule(schedule))

@@ -104,13 +104,13 @@ def submit(producer: Producer, name: str) -> Any:
 
 
 def submit_on_commit(producer: Producer, name: str) -> Any:
-    install(producer.app, producer.engine)
+    install(producer.app, producer.engine, outbox=False)
     with Session(producer.engine) as database, database.begin():
         return submit(producer, name)
 
 
 def enqueue_on_commit(producer: Producer, name: str) -> Any:
-    install(producer.app, producer.engine)
+    install(producer.app, producer.engine, outbox=False)
     with Session(producer.engine) as database, database.begin():
         return producer.work.enqueue(name)
 

@@ -54,9 +54,8 @@ def test_on_commit_methods_survive_an_outage(tmp_path: Path) -> None:
     with valkey_server(exclusive=True) as server:
         project = Project.copy(Path(__file__).parents[1] / "django" / "project", tmp_path, server.url)
         project.environ["DJANGO_SETTINGS_MODULE"] = "settings"
-        apps = ["demo", "echomq.contrib.django", "echomq.contrib.django.outbox", "django_tasks"]
         keys = ["k" * 32, "hash:" + "h" * 32]
-        project.configure(INSTALLED_APPS=apps, ECHOMQ={"ENQUEUE_RETRY_TIMEOUT": 0, "ENCRYPTION_KEYS": keys})
+        project.configure(ECHOMQ={"ENQUEUE_RETRY_TIMEOUT": 0, "ENCRYPTION_KEYS": keys})
         (project.path / "shop.py").write_text(f"{APP}\napp.conf.broker_url = {server.url!r}")
         server.kill()
 

@@ -9,7 +9,7 @@ import subprocess
 import sys
 import tempfile
 import time
-from collections.abc import Callable, Iterator
+from collections.abc import Callable, Iterator, Mapping
 from pathlib import Path
 from typing import Final, Self
 
@@ -80,6 +80,15 @@ class Project:
                 kill_tree(process)
                 log.seek(0)
                 print("".join([line for line in log if "Job completed" not in line][-100:]))
+
+
+def run_outbox_cases(project: Project, database: Mapping[str, object], *, has_outbox: bool = True) -> None:
+    """Run `cases.outbox` on a default database. Of the two further databases, `legacy` has no outbox."""
+    others = {alias: {"ENGINE": "django.db.backends.sqlite3", "NAME": f"{alias}.db"} for alias in ("other", "legacy")}
+    aliases = ["default", "other"] if has_outbox else []
+    project.configure(DATABASES={"default": database, **others}, ECHOMQ={"OUTBOX_DATABASES": aliases})
+    output = project.shell("import cases.outbox; cases.outbox.main()")
+    assert output.count("echomq_outbox does not exist") == output.count("Add 'legacy' to") == has_outbox, output
 
 
 def kill_tree(process: psutil.Popen) -> None:

@@ -27,7 +27,7 @@ def test_terminated_connections_cost_no_attempts(
     project.configure(DATABASES={"default": DATABASE | options})
     project.manage("migrate", "--run-syncdb")
 
-    with EchoMQ(valkey.url) as app, project.worker("--concurrency=4"):
+    with EchoMQ(valkey.url) as app, project.worker("--concurrency=4", "--processes=1"):
 
         def run(name: str) -> set[int]:
             task = app.task_by_name(f"demo.tasks.{name}")
@@ -36,9 +36,10 @@ def test_terminated_connections_cost_no_attempts(
         for name in ("write", "write_in_process", "write_async"):
             assert run(name) == {1}
             if not options:
-                wait_until(lambda: not postgres.query(CLIENTS))  # CONN_MAX_AGE=0 leaves nothing open.
+                # CONN_MAX_AGE=0 leaves nothing open but the connection of the outbox's relay.
+                wait_until(lambda: len(postgres.query(CLIENTS)) <= 1)
             elif name != "write_async":
-                assert postgres.query(CLIENTS)
+                assert len(postgres.query(CLIENTS)) > 1
             postgres.terminate_connections()
             assert run(name) == {1}
 
@@ -52,7 +53,7 @@ def test_large_idle_pool_recovers_within_one_attempt(project: Project, postgres:
     with EchoMQ(valkey.url) as app, project.worker():
         write = app.task_by_name("demo.tasks.write")
         write.enqueue("a").result(100)
-        wait_until(lambda: len(postgres.query(CLIENTS)) >= 10)
+        wait_until(lambda: len(postgres.query(CLIENTS)) > 10)  # The relay has its own connection.
         postgres.terminate_connections()
         time.sleep(1)  # Pools are checked at most once per second.
         assert write.enqueue("b").result(100)[0] == 1

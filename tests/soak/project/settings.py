@@ -8,11 +8,10 @@ from tests.soak.workload import HISTORY_JOBS, RETENTION_S
 sys.path.append(str(Path(__file__).parents[3] / "examples" / "django_shop"))
 
 from config.settings import *  # noqa: F403
-from config.settings import DATABASES, INSTALLED_APPS
+from config.settings import DATABASES
 
 DEBUG = False
 DATABASES["default"]["CONN_MAX_AGE"] = 600
-INSTALLED_APPS += ["echomq.contrib.django.outbox"]
 ECHOMQ = {
     "IMPORTS": ["tests.soak.project.tasks"],
     "DURABILITY": "replicated",

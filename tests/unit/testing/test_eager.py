@@ -229,7 +229,7 @@ async def test_sync_call_works_on_an_event_loop() -> None:
 
 async def test_async_commit_runs_jobs_on_the_callers_loop() -> None:
     other, engine, loops = EchoMQ(), create_async_engine("sqlite+aiosqlite://"), []
-    install(other, engine)
+    install(other, engine, outbox=False)
 
     @other.task(name="record")
     async def record() -> None:

@@ -34,6 +34,7 @@ from echomq._utils.errors import InvalidIdError
 from echomq._utils.introspection import get_signature, name_arguments
 from echomq.app import state_of
 from echomq.contrib.django.conf import APP_NAME, get_app
+from echomq.contrib.django.db import call_when_sent
 from echomq.contrib.django.task_options import MergedOptions
 from echomq.engine.tasks.handle import unguarded
 from echomq.engine.tasks.middleware import EnqueueRequest
@@ -349,7 +350,8 @@ class _Signals(Middleware):
             if request.task in _REGISTRATIONS:
                 call = request._decode_arguments()  # noqa: SLF001 - `arguments` lacks the backend and the priority
                 task = _as_enqueued(_REGISTRATIONS[request.task].declared, request.queue, call)
-                signals.task_enqueued.send(EchoMQBackend, task_result=_enqueued_result(task, call, request.job_id))
+                result = _enqueued_result(task, call, request.job_id)
+                call_when_sent(partial(signals.task_enqueued.send, EchoMQBackend, task_result=result))
 
     def on_failure(self, ctx: Context, error: BaseException) -> None:
         if ctx.task not in _REGISTRATIONS:

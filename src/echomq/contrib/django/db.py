@@ -5,7 +5,7 @@ enqueue therefore *joins* the transaction: it becomes an `on_commit` callback. T
 transactions. `features/transactions/selection.py` chooses among them, and defines the `Transaction` and
 `TransactionSource` interfaces.
 
-The optional *outbox* is a table into which the job is also inserted, just before the commit. If this process dies
+The *outbox* is a table into which the job is also inserted, just before the commit. If this process dies
 before it has sent the job, the *relay* in a worker finds the row and sends the job.
 
 A worker has no requests, so Django does not recycle its connections. `DatabaseMiddleware` does that around each job.
@@ -37,7 +37,13 @@ from echomq.engine.tasks.context import Context
 from echomq.engine.tasks.middleware import Middleware
 from echomq.engine.tasks.options.on_commit import Deferral
 from echomq.errors import InvalidOptionError, PartialEnqueueError, QueueFullError
-from echomq.features.transactions.selection import Transaction, TransactionSource, ambiguity_error, is_write
+from echomq.features.transactions.selection import (
+    Transaction,
+    TransactionSource,
+    ambiguity_error,
+    is_write,
+    report_rollback,
+)
 
 if TYPE_CHECKING:
     from echomq.features.transactions.database import Execute
@@ -52,6 +58,10 @@ _log: Final = logging.getLogger("echomq.django")
 _BY_THREAD: Final[WeakKeyDictionary[threading.Thread, WeakSet[BaseDatabaseWrapper]]] = WeakKeyDictionary()
 
 _IS_IN_JOB: Final = ContextVar("echomq_is_in_job", default=False)
+
+_OUTBOX_VENDORS: Final = ("postgresql", "mysql", "sqlite")
+# Its `connection` is set while this thread stores jobs in the outbox.
+_storing: Final = threading.local()
 
 _POOL_CHECK_INTERVAL_S: Final = 1.0
 _pool_checked_at: Final[dict[str, float]] = {}
@@ -198,7 +208,7 @@ def _has_changes(connection: BaseDatabaseWrapper) -> bool:
 
 
 def _record_write(execute: Callable[..., Any], sql: Any, params: Any, many: bool, context: dict[str, Any]) -> Any:  # noqa: FBT001
-    """Wrap each query, to record the first write of a transaction for `_has_changes`.
+    """Wrap each query, to notice a rollback by the database, and to record the first write for `_has_changes`.
 
     The record is an `on_commit` callback that does nothing. If the write is rolled back, Django drops the callback too.
     """
@@ -207,7 +217,28 @@ def _record_write(execute: Callable[..., Any], sql: Any, params: Any, many: bool
     is_relevant = (_IS_IN_JOB.get() or _is_secondary_request(connection)) and _will_commit(connection)
     if is_relevant and not _has_changes(connection) and is_write(str(sql)):
         _add_callback(connection, None)
-    return execute(sql, params, many, context)
+    try:
+        return execute(sql, params, many, context)
+    except DatabaseError as error:
+        if _waiting_callbacks(connection):
+            from echomq.features.transactions.database import has_rolled_back  # noqa: PLC0415 - `django.setup` must stay fast
+
+            if has_rolled_back(connection.connection, error):
+                _discard_jobs(connection)
+        raise
+
+
+def _waiting_callbacks(connection: BaseDatabaseWrapper) -> list["_CommitCallback"]:
+    """Return the callbacks that will send something at the commit."""
+    hooks = [hook for _, hook, *_ in connection.run_on_commit if isinstance(hook, _CommitCallback)]
+    return [hook for hook in hooks if hook.is_due and hook.function is not None]
+
+
+def _discard_jobs(connection: BaseDatabaseWrapper) -> None:
+    """Drop the jobs of a transaction that the database has rolled back, without Django's knowledge."""
+    report_rollback()
+    for callback in _waiting_callbacks(connection):
+        callback.function = None
 
 
 class _Transaction(NamedTuple):
@@ -347,40 +378,73 @@ class _Outbox:
     @property
     def aliases(self) -> list[str]:
         """The configured databases that support the outbox. Their backends cannot be loaded before the applications."""
-        if not apps.apps_ready or not apps.is_installed("echomq.contrib.django.outbox"):
+        if not apps.apps_ready or not apps.is_installed("echomq.contrib.django"):
             return []
-        return [alias for alias in self._configured if connections[alias].vendor in ("postgresql", "mysql", "sqlite")]
+        return [alias for alias in self._configured if connections[alias].vendor in _OUTBOX_VENDORS]
 
     def watch(self, connection: BaseDatabaseWrapper) -> None:
         """Wrap the connection's `commit`, because Django has no hook that runs before it.
 
         If each enqueue inserted its row at once instead, the rows would not be in the order of their commits.
         """
-        if self.aliases and connection.alias not in self.aliases:
-            hint = 'Add it to ECHOMQ["OUTBOX_DATABASES"] and migrate it, or name another transaction.'
-            raise InvalidOptionError("on_commit", connection.alias, "a database that has the outbox", hint=hint)
-        if self.aliases and "commit" not in vars(connection):
+        if "commit" not in vars(connection):
             vars(connection)["commit"] = partial(self._commit, ref(connection))
 
     def _commit(self, get_connection: Callable[[], Any]) -> None:
         connection = get_connection()
-        commit = partial(type(connection).commit, connection)
-        if connection.in_atomic_block:  # Django forbids a commit here, so let it raise its own error.
-            commit()
-        hooks = [hook for _, hook, *_ in connection.run_on_commit if isinstance(hook, _CommitCallback)]
-        sends = [cast("DeferredSend", hook.function) for hook in hooks if hook.function is not None]
-        if sends and (producer := state_of(self._app).backend.get_outbox()) is not None:
+        # Inside an atomic block, Django forbids a commit, so let it raise its own error.
+        if not connection.in_atomic_block and _waiting_callbacks(connection):
             try:
-                producer.store(sends, partial(_execute, connection))
+                self._prepare(connection)
             except BaseException:
                 with suppress(Error):
                     connection.rollback()  # `atomic` only does this after a `DatabaseError`.
                 raise
-        commit()
+        type(connection).commit(connection)
+
+    def _prepare(self, connection: BaseDatabaseWrapper) -> None:
+        """Store the waiting jobs, or discard them if the commit will be a rollback."""
+        from echomq.features.transactions.database import is_aborted  # noqa: PLC0415 - `django.setup` must stay fast
+
+        execute, is_postgresql = partial(_execute, connection), connection.vendor == "postgresql"
+        if is_postgresql and is_aborted(connection.connection, execute):
+            _discard_jobs(connection)
+        elif (producer := state_of(self._app).backend.get_outbox()) is not None:
+            count = 0
+            with _reopened(connection):
+                # Storing runs the `around_send` hooks, which may enqueue more jobs.
+                while callbacks := _waiting_callbacks(connection)[count:]:
+                    sends, count = [cast("DeferredSend", each.function) for each in callbacks], count + len(callbacks)
+                    if connection.alias in self._configured and connection.vendor in _OUTBOX_VENDORS:
+                        producer.store(sends, execute, is_postgresql=is_postgresql)
+                    elif connection.vendor in _OUTBOX_VENDORS:
+                        producer.bypass(
+                            sends, f'Add {connection.alias!r} to ECHOMQ["OUTBOX_DATABASES"], and migrate it'
+                        )
+                    else:
+                        producer.bypass(sends, None)
+
+
+@contextmanager
+def _reopened(connection: BaseDatabaseWrapper) -> Iterator[None]:
+    """Count as inside the atomic block that Django has just left. Hooks would otherwise see a manual transaction."""
+    connection.in_atomic_block, _storing.connection = True, connection
+    try:
+        yield
+    finally:
+        connection.in_atomic_block, _storing.connection = False, None
+
+
+def call_when_sent(function: Callable[[], object]) -> None:
+    """Call a function from an `around_send` hook: now, or after the commit if the jobs are being stored."""
+    if (connection := getattr(_storing, "connection", None)) is None:
+        function()
+    else:
+        connection.on_commit(function)
 
 
 class _RelayDatabase:
-    """The `Database` through which a worker's relay reads the outbox table, with the calling thread's connection."""
+    """The `Database` through which the outbox table is used outside the application's transactions."""
 
     def __init__(self, alias: str) -> None:
         self._alias = alias
@@ -389,6 +453,9 @@ class _RelayDatabase:
         from echomq.features.transactions.database import limit_idle_time  # noqa: PLC0415 - `django.setup` must stay fast
 
         connection = connections[self._alias]
+        # Stay out of psycopg's pool, which is sized for requests or jobs. This thread has its own `connection` object.
+        if (options := connection.settings_dict["OPTIONS"]).get("pool"):
+            connection.settings_dict = {**connection.settings_dict, "OPTIONS": {**options, "pool": False}}
         reset_queries()  # With DEBUG, Django records every query.
         if not connection.features.has_select_for_update_skip_locked:
             # Use no transaction here, because on SQLite a transaction that has read may fail to write.
@@ -396,6 +463,11 @@ class _RelayDatabase:
         with transaction.atomic(self._alias):
             limit_idle_time(partial(_execute, connection), connection.vendor)
             return work(partial(_execute, connection), "FOR UPDATE SKIP LOCKED")
+
+    def borrow(self) -> "Execute | None":
+        connection = connections[self._alias]
+        is_idle = connection.connection is not None and connection.autocommit and not connection.in_atomic_block
+        return partial(_execute, connection) if is_idle else None
 
     def close(self) -> None:
         _release(connections[self._alias], keep_open=False)

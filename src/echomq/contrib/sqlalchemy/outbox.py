@@ -92,6 +92,9 @@ class RelayDatabase:
         """Call `work` in a transaction."""
         return self._call(partial(self._run, work))
 
+    def borrow(self) -> None:
+        """Return None, because SQLAlchemy has no current connection."""
+
     def close(self) -> None:
         """Close the connection."""
         try:

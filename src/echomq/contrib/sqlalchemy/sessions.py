@@ -35,7 +35,7 @@ if TYPE_CHECKING:
     from sqlalchemy.ext.asyncio import AsyncEngine
 
 
-def install(app: EchoMQ, engine: "Engine | AsyncEngine", *, outbox: bool = False) -> None:
+def install(app: EchoMQ, engine: "Engine | AsyncEngine", *, outbox: bool) -> None:
     """Make the enqueues, signals and cancellations in a transaction wait for its commit. Does not connect.
 
     Call it at import time, in a module that workers import too. Call it once for each engine.
@@ -56,7 +56,8 @@ def install(app: EchoMQ, engine: "Engine | AsyncEngine", *, outbox: bool = False
         app: The application.
         engine: The engine that the sessions and connections use, sync or async.
         outbox: Whether to store the jobs in the transaction, so that they survive a crash of this process or an
-            outage of the server. The database needs the table from `outbox_table`.
+            outage of the server. The database needs the table from `outbox_table`. With False, a crash or an outage
+            just after the commit loses the jobs.
 
     Raises:
         InvalidOptionError: An argument has the wrong type.
@@ -154,7 +155,7 @@ class _SessionMiddleware(Middleware, TransactionSource):
 
 
 def _not_installed_error() -> InvalidOptionError:
-    hint = "The transaction is on another engine. Call `install(app, engine)` for that one too."
+    hint = "The transaction is on another engine. Call `install` for that one too."
     return InvalidOptionError("on_commit", None, "a transaction that echomq follows", hint=hint)
 
 

@@ -20,10 +20,12 @@ from collections.abc import Callable, Iterable, Sequence
 from contextlib import suppress
 from contextvars import ContextVar
 from functools import partial
+from itertools import compress
 from typing import TYPE_CHECKING, Any, Final, NamedTuple, cast
 from weakref import WeakKeyDictionary, WeakSet, ref
 
 from sqlalchemy import Connection, Engine, Transaction, event
+from sqlalchemy.engine import ExceptionContext
 from sqlalchemy.exc import DBAPIError, UnboundExecutionError
 from sqlalchemy.orm import ORMExecuteState, Session, SessionTransaction, SessionTransactionOrigin
 from sqlalchemy.util import await_only
@@ -33,7 +35,8 @@ from echomq._utils.interrupts import block_if_exiting, protect_commits, shielded
 from echomq.app import EchoMQ, state_of
 from echomq.contrib.sqlalchemy.outbox import execute
 from echomq.engine.tasks.context import CURRENT_JOB
-from echomq.features.transactions.selection import is_write
+from echomq.features.transactions.database import has_rolled_back, is_aborted
+from echomq.features.transactions.selection import is_write, report_rollback
 
 if TYPE_CHECKING:
     from echomq.engine.worker.job import ActiveJob
@@ -129,6 +132,9 @@ class Tracked(ABC):
     def _is_explicit(self) -> bool: ...
 
     @abstractmethod
+    def _used_connections(self) -> Iterable[Connection]: ...
+
+    @abstractmethod
     def _connect(self, binding: Binding) -> Connection: ...
 
     def record_use(self) -> None:
@@ -154,8 +160,22 @@ class Tracked(ABC):
         if not is_released:
             del self.sends[start:]
 
+    def discard(self, connection: Connection) -> None:
+        """Drop the calls that wait for a connection, whose transaction the database has rolled back by itself."""
+        is_kept = [not send.binding.owns(connection) for send in self.sends]
+        if not all(is_kept):
+            report_rollback()
+            self.sends = list(compress(self.sends, is_kept))
+            self._stored = sum(is_kept[: self._stored])
+            self._savepoints = [sum(is_kept[:start]) for start in self._savepoints]
+
     def store(self) -> None:
         """Insert the rows of the outbox. The transaction is about to commit."""
+        for connection in self._used_connections() if self.sends else ():
+            if connection.dialect.name == "postgresql" and is_aborted(
+                connection.connection.driver_connection, partial(execute, connection)
+            ):
+                self.discard(connection)
         # If the caller is itself a job, let its worker know that the job is in the middle of a commit.
         if self.sends and self._committing_job is None and (job := CURRENT_JOB.get()) is not None:
             self._committing_job = job
@@ -164,7 +184,8 @@ class Tracked(ABC):
         for binding in dict.fromkeys(send.binding for send in sends):
             if binding.has_outbox and (producer := state_of(binding.app).backend.get_outbox()) is not None:
                 functions = [send.function for send in sends if send.binding == binding]
-                producer.store(functions, partial(execute, self._connect(binding)))
+                is_postgresql = binding.engine.dialect.name == "postgresql"
+                producer.store(functions, partial(execute, self._connect(binding)), is_postgresql=is_postgresql)
 
     def end(self, *, is_committed: bool) -> None:
         """Send the waiting calls after a commit, or drop them after a rollback."""
@@ -202,11 +223,13 @@ class _OfConnection(Tracked):
 
     Attributes:
         session: A weak reference to the transaction of the last session that has used the connection.
+        has_begun: Whether the driver was in a transaction before the latest statement.
     """
 
     def __init__(self, connection: Connection) -> None:
         super().__init__()
         self.session: Callable[[], _OfSession | None] | None = None
+        self.has_begun = False
         self._connection = ref(connection)
 
     @property
@@ -226,6 +249,9 @@ class _OfConnection(Tracked):
         # Only a private attribute shows whether the transaction is a `with` block. If SQLAlchemy drops the attribute,
         # such a transaction counts as unintended until it writes, and a call before the first write raises.
         return getattr(self._connection(), "_trans_context_manager", None) is not None
+
+    def _used_connections(self) -> Iterable[Connection]:
+        return filter(None, [self._connection()])
 
     def _connect(self, _binding: Binding) -> Connection:
         return cast("Connection", self._connection())
@@ -289,6 +315,9 @@ class _OfSession(Tracked):
 
     def _is_explicit(self) -> bool:
         return self._root.origin is not SessionTransactionOrigin.AUTOBEGIN
+
+    def _used_connections(self) -> Iterable[Connection]:
+        return [connection for connection in self.connections if not connection.closed and not connection.invalidated]
 
     def _connect(self, binding: Binding) -> Connection:
         if connection := next(filter(binding.owns, self.connections), None):
@@ -444,6 +473,7 @@ def _on_begin(connection: Connection) -> None:
 
 def _on_execute(connection: Connection, _cursor: object, statement: str, *_: object) -> None:
     if own := _by_connection.get(connection):
+        own.has_begun = getattr(connection.connection.driver_connection, "in_transaction", True)
         owner = own.owner
         owner.record_use()
         if readers := [tracked for tracked in (own, owner) if not tracked.has_written]:
@@ -452,6 +482,17 @@ def _on_execute(connection: Connection, _cursor: object, statement: str, *_: obj
             for tracked in readers:
                 tracked.has_written = writes
                 tracked.has_locked |= locks
+
+
+@shielded
+def _on_error(context: ExceptionContext) -> None:
+    if (connection := context.connection) is None or context.is_disconnect or connection.invalidated:
+        return
+    # SQLite's driver only begins its transaction at the first write, so an earlier error has nothing to roll back.
+    own = _by_connection.get(connection)
+    if own and own.has_begun and has_rolled_back(connection.connection.driver_connection, context.original_exception):
+        own.discard(connection)
+        own.owner.discard(connection)
 
 
 @shielded
@@ -485,6 +526,7 @@ _SESSION_LISTENERS: Final[dict[str, Callable[..., None]]] = {
 _CONNECTION_LISTENERS: Final[dict[str, Callable[..., None]]] = {
     "begin": _on_begin,
     "before_cursor_execute": _on_execute,
+    "handle_error": _on_error,
     "savepoint": partial(_on_savepoint_event, Tracked.begin_savepoint),
     "release_savepoint": partial(_on_savepoint_event, partial(Tracked.end_savepoint, is_released=True)),
     "rollback_savepoint": partial(_on_savepoint_event, partial(Tracked.end_savepoint, is_released=False)),

@@ -23,7 +23,6 @@ from echomq.errors import InvalidArgumentsError, InvalidOptionError, InvalidTask
 from echomq.features.limits.options import check_placement
 from echomq.features.task_api.decorator import TaskDecorator
 from echomq.features.task_api.task import Task
-from echomq.features.transactions.selection import check_beside_outbox
 from echomq.protocol import NewSchedule
 from echomq.protocol.keys import LaneName, check_schedule
 from echomq.protocol.timing.cron import check_steps, describe_day_conflict
@@ -151,10 +150,9 @@ class PeriodicTask(Struct, frozen=True):
 class PeriodicRegistry:
     """The periodic tasks of an application, keyed by queue and schedule name. Internal."""
 
-    __slots__ = ("_count_shards", "_entries", "_has_outbox")
+    __slots__ = ("_count_shards", "_entries")
 
-    def __init__(self, count_shards: Callable[[str], int] = lambda _: 1, has_outbox: Callable[[], bool] = bool) -> None:
-        self._has_outbox = has_outbox
+    def __init__(self, count_shards: Callable[[str], int] = lambda _: 1) -> None:
         self._count_shards = count_shards
         self._entries: dict[tuple[str, str], PeriodicTask] = {}
 
@@ -214,8 +212,6 @@ class PeriodicRegistry:
     def validate(self, periodic: PeriodicTask) -> None:
         """Raise `ValidationError` unless the application can have this schedule."""
         periodic.to_schedule(self._count_shards(periodic.queue), uses_keys=False)
-        if self._has_outbox():
-            check_beside_outbox(periodic.task.definition)
 
     def for_queue(self, queue: str) -> list[PeriodicTask]:
         """Return the periodic tasks of one queue."""

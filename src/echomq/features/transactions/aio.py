@@ -109,6 +109,7 @@ class AsyncChangeDeferrer:
         send = DeferredSend(
             lambda: self._apply(change if job is None else replace(change, target=str(job.job_id))),
             lambda: [OutboxEntry(change_row(change.encrypted(self._keyring), self._namespace))],
+            order_keys=lambda: [change.order_key(self._namespace)],
         )
         await deferral.aapply(send)
         return True
@@ -160,6 +161,12 @@ async def follow_duplicate(runner: AsyncCallRunner, queues: Sequence[QueueKeys],
         if isinstance(outcome, Relayed) and outcome.duplicate_of:
             return outcome.duplicate_of
     return job_id
+
+
+async def check_references(messages: Iterable[Message[Any]], outbox: Outbox | None) -> None:
+    """Raise `InvalidTaskError` for a task that cannot be enqueued by name, unless the server does not respond."""
+    if outbox is not None and (named := [each.definition for each in messages if each.definition.is_reference]):
+        await AsyncWaits.for_call(partial(outbox.check_references, named))
 
 
 async def check_routes(messages: Iterable[Message[Any]], outbox: Outbox | None) -> None:

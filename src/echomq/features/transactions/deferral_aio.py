@@ -24,9 +24,9 @@ from echomq.engine.tasks.options.on_commit import Deferral
 from echomq.engine.tasks.states import JobState
 from echomq.engine.tasks.status import JobStatus
 from echomq.features.limits.references_aio import AsyncReferenceChecker
-from echomq.features.transactions.aio import check_routes, divert, mint_ids
+from echomq.features.transactions.aio import check_references, check_routes, divert, mint_ids
 from echomq.features.transactions.deferred import DeferredSends, Outbox, OutboxEntry, Unsent
-from echomq.features.transactions.rows import message_row
+from echomq.features.transactions.rows import message_row, order_keys_of
 from echomq.protocol.ids import JobId
 from echomq.protocol.sizes import check_sizes
 
@@ -119,6 +119,7 @@ class AsyncJobDeferrer:
         outbox, now_ms = self._get_outbox(), 0
         with self._middleware.reporting_unsent(messages):
             await check_routes(messages, outbox)
+            await check_references(messages, outbox)
         # A row may be sent much later, so its expiry is stored as an absolute time on the server's clock.
         if outbox is not None and any(message.options.expires_in_ms for message in messages):
             now_ms = await AsyncWaits.for_call(outbox.server_time_ms)
@@ -133,9 +134,16 @@ class AsyncJobDeferrer:
                     for index, message in zip(kept, final, strict=True)
                 ]
                 job_ids.extend(map(id_of, final))
-            return [OutboxEntry(row, handles[index].resolve_duplicate) for index, row in zip(kept, rows, strict=True)]
+            return [
+                OutboxEntry(row, handles[index].resolve_duplicate, messages[index].options.wait_for_capacity_ms)
+                for index, row in zip(kept, rows, strict=True)
+            ]
 
-        await deferral.aapply(self._deferred.add(entries, send, to_outbox))
+        def order_keys() -> set[str]:
+            assert outbox is not None
+            return {key for message in messages for key in order_keys_of(message, outbox.route)}
+
+        await deferral.aapply(self._deferred.add(entries, send, to_outbox, order_keys))
         return [*handles]
 
     async def _deferred_handle(self, message: Message[R], entry: Unsent[JobStatus]) -> DeferredHandle[R]:

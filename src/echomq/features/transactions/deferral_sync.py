@@ -26,8 +26,8 @@ from echomq.engine.tasks.states import JobState
 from echomq.engine.tasks.status import JobStatus
 from echomq.features.limits.references_sync import SyncReferenceChecker
 from echomq.features.transactions.deferred import DeferredSends, Outbox, OutboxEntry, Unsent
-from echomq.features.transactions.rows import message_row
-from echomq.features.transactions.sync import check_routes, divert, mint_ids
+from echomq.features.transactions.rows import message_row, order_keys_of
+from echomq.features.transactions.sync import check_references, check_routes, divert, mint_ids
 from echomq.protocol.ids import JobId
 from echomq.protocol.sizes import check_sizes
 
@@ -120,6 +120,7 @@ class SyncJobDeferrer:
         outbox, now_ms = self._get_outbox(), 0
         with self._middleware.reporting_unsent(messages):
             check_routes(messages, outbox)
+            check_references(messages, outbox)
         # A row may be sent much later, so its expiry is stored as an absolute time on the server's clock.
         if outbox is not None and any(message.options.expires_in_ms for message in messages):
             now_ms = SyncWaits.for_call(outbox.server_time_ms)
@@ -134,9 +135,16 @@ class SyncJobDeferrer:
                     for index, message in zip(kept, final, strict=True)
                 ]
                 job_ids.extend(map(id_of, final))
-            return [OutboxEntry(row, handles[index].resolve_duplicate) for index, row in zip(kept, rows, strict=True)]
+            return [
+                OutboxEntry(row, handles[index].resolve_duplicate, messages[index].options.wait_for_capacity_ms)
+                for index, row in zip(kept, rows, strict=True)
+            ]
 
-        deferral.apply(self._deferred.add(entries, send, to_outbox))
+        def order_keys() -> set[str]:
+            assert outbox is not None
+            return {key for message in messages for key in order_keys_of(message, outbox.route)}
+
+        deferral.apply(self._deferred.add(entries, send, to_outbox, order_keys))
         return [*handles]
 
     def _deferred_handle(self, message: Message[R], entry: Unsent[JobStatus]) -> DeferredHandle[R]:

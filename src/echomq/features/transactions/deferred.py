@@ -26,6 +26,7 @@ from msgspec import Struct, field
 from echomq._utils.clock import SYSTEM_CLOCK
 from echomq._utils.event_loop import running_task
 from echomq._utils.interrupts import limit_wait
+from echomq.engine.tasks.definition import TaskDefinition
 from echomq.engine.tasks.options.on_commit import Deferral
 from echomq.errors import ResultTimeoutError, UsageError
 from echomq.features.transactions.rows import OutboxRow
@@ -100,6 +101,10 @@ class Outbox(Protocol):
         """Raise a `ValidationError` if the server has another shard count. Blocks for a moment at most."""
         ...
 
+    def check_references(self, definitions: Sequence[TaskDefinition]) -> None:
+        """Raise `InvalidTaskError` for a task that cannot be enqueued by name. Blocks for a moment at most."""
+        ...
+
     def divert(self, order_keys: Collection[str], *, in_outage: bool = True) -> Deferral | None:
         """Return a deferral that stores jobs from outside a transaction, or None to send them directly. Blocks."""
         ...
@@ -110,17 +115,23 @@ class Outbox(Protocol):
 
 
 class OutboxEntry(NamedTuple):
-    """The row of a job or workflow, and a function to call with the id of the job that it turns out to duplicate."""
+    """The row of a job or workflow.
+
+    Attributes:
+        on_duplicate: Is called with the id of the job that the row turns out to duplicate.
+        wait_for_capacity_ms: How long the caller waits after the commit if the queue is full.
+    """
 
     row: OutboxRow
     on_duplicate: Callable[[JobId], None] | None = None
+    wait_for_capacity_ms: int = 0
 
 
 class DeferredSend:
     """The function to call after the commit. It sends the jobs of one enqueue, with that call's context variables.
 
     `on_begin` runs before the jobs are sent or stored. `forget` runs once: after the send, or when this object is
-    garbage collected.
+    garbage collected. `order_keys` returns the order keys that the rows would have.
     """
 
     def __init__(
@@ -130,6 +141,7 @@ class DeferredSend:
         *,
         on_begin: Callable[[], None] = lambda: None,
         forget: Callable[[], None] = lambda: None,
+        order_keys: Callable[[], Collection[str]] = tuple,
     ) -> None:
         self._context = copy_context()  # By the time of the send, the caller may have left its span or request.
         if (task := running_task()) is not None:
@@ -137,6 +149,7 @@ class DeferredSend:
         self._send = send
         self._to_outbox = to_outbox
         self._on_begin = on_begin
+        self._order_keys = order_keys
         self._forget = weakref.finalize(self, forget)
 
     def __call__(self) -> None:
@@ -156,6 +169,18 @@ class DeferredSend:
         """Run `send` after the commit instead of the original function, because the jobs are now in the outbox."""
         self._send = send
 
+    def bypass(self, outbox: Outbox) -> None:
+        """Treat the call as one that is made just after the commit, because its transaction cannot store rows."""
+        send, to_outbox, order_keys = self._send, self._to_outbox, self._order_keys
+
+        def send_or_divert() -> None:
+            if (deferral := outbox.divert(order_keys())) is None:
+                send()
+            else:
+                deferral.apply(DeferredSend(send, to_outbox))
+
+        self._send = send_or_divert
+
 
 class DeferredSends(Generic[T]):
     """The unsent jobs, or workflows, of an application by id. Thread-safe."""
@@ -169,6 +194,7 @@ class DeferredSends(Generic[T]):
         entries: Mapping[JobId, Unsent[T]],
         send: Callable[[], None],
         to_outbox: Callable[[], Sequence[OutboxEntry]],
+        order_keys: Callable[[], Collection[str]] = tuple,
     ) -> DeferredSend:
         """Track unsent jobs, and return the function that sends them. They stay until it is called or discarded."""
 
@@ -178,7 +204,9 @@ class DeferredSends(Generic[T]):
                     entry.sender = threading.get_ident()
 
         self._unsent.update(entries)
-        return DeferredSend(send, to_outbox, on_begin=begin, forget=partial(self._forget, entries))
+        return DeferredSend(
+            send, to_outbox, on_begin=begin, forget=partial(self._forget, entries), order_keys=order_keys
+        )
 
     def find(self, job_id: JobId) -> Unsent[T] | None:
         """Return the entry of an unsent job, or None if the caller should ask the server.

@@ -6,6 +6,8 @@ or a cancellation. After the commit, the producer tries once to send the rows, f
 
 If that fails, nothing is lost. Each worker runs a *relay*, which sends every row and then deletes it, and the server
 ignores a row that has already arrived. Rows with the same *order key* must reach the server in order.
+
+If the table is missing or the transaction is read-only, the jobs *bypass* the table and are sent after the commit.
 """
 
 import math
@@ -22,14 +24,18 @@ from typing import Final, NamedTuple, TypeVar, cast
 from echomq._utils.clock import SYSTEM_CLOCK
 from echomq._utils.errors import NodeLeaseExpiredError, ShardCountError
 from echomq._utils.event_loop import run_in_thread, run_into_future
+from echomq._utils.interrupts import limit_wait
 from echomq._utils.locks import ForkSafeLock
 from echomq._utils.log_throttle import LogThrottle
+from echomq.engine.session.retries import CapacityWait
 from echomq.engine.session.session import Session, SessionManager
+from echomq.engine.tasks.definition import TaskDefinition
 from echomq.engine.tasks.options.on_commit import Deferral
-from echomq.errors import EchoMQError
+from echomq.errors import EchoMQError, InvalidTaskError
 from echomq.features.sharding.directory_sync import SyncShardDirectory
-from echomq.features.transactions.database import Database, Execute, GuardedDatabase
+from echomq.features.transactions.database import Database, Execute, GuardedDatabase, Obstacle, to_obstacle
 from echomq.features.transactions.deferred import DeferredSend, OutboxEntry, RowOutcome
+from echomq.features.transactions.rows import OutboxRow
 from echomq.features.transactions.selection import TransactionalStack
 from echomq.features.transactions.sender import LOG, RowSender
 from echomq.features.transactions.table import OutboxTable
@@ -60,10 +66,11 @@ _MAX_DIRECT_CHANGES: Final = 3
 
 
 class _Commit(NamedTuple):
-    """The rows of a transaction, and a local time before they were inserted."""
+    """The rows of a transaction, a local time before they were inserted, and the rows that the server has refused."""
 
     entries: list[OutboxEntry]
     read_at_ms: int
+    refused: set[OutboxRow]
 
 
 class OutboxProducer:
@@ -81,6 +88,7 @@ class OutboxProducer:
         *,
         mint_many: Callable[[int], list[JobId]],
         add_markers: Callable[[str, list[str]], object],
+        check_references: Callable[[Sequence[TaskDefinition]], None],
     ) -> None:
         self._sender = sender
         self._sessions = sessions
@@ -95,6 +103,8 @@ class OutboxProducer:
         self._checked_at = SYSTEM_CLOCK.monotonic()
         self._marked_at = -math.inf
         self._log_throttle = LogThrottle()
+        self._check_references = check_references
+        self._reported_at: dict[str, float] = {}
 
     def mint_many(self, count: int) -> list[JobId]:
         """Return new job ids, even if the server is unavailable.
@@ -124,20 +134,69 @@ class OutboxProducer:
         """Raise `ShardCountError` if the server responds in time and has another shard count."""
         self._try(partial(self._directory.load, queue))
 
+    def check_references(self, definitions: Sequence[TaskDefinition]) -> None:
+        """Raise `InvalidTaskError` if the server responds in time, and a task cannot be enqueued by name."""
+        self._try(partial(self._check_references, definitions))
+
     def route(self, queue: str, job: NewJob) -> QueueKeys:
         """Return the keys of the shard for a job's row. The shard's existence is checked when the row is sent."""
         return self._directory.route_unchecked(queue, job)
 
-    def store(self, sends: Sequence[DeferredSend], execute: Execute) -> None:
-        """Insert the rows of deferred jobs. After the commit, calling any of `sends` tries to send them all."""
-        read_at_ms = SYSTEM_CLOCK.unix_ms()
-        entries = [entry for send in sends for entry in send.to_outbox()]
+    def store(self, sends: Sequence[DeferredSend], execute: Execute, *, is_postgresql: bool) -> None:
+        """Insert the rows of deferred jobs if that is possible. After the commit, call each of `sends`."""
         table = OutboxTable(execute, self._sessions.namespace)
-        table.insert([entry.row for entry in entries])
-        self._check_relays(table)
-        send_once = partial(self._send, [_Commit(entries, read_at_ms)] if entries else [])
+        # Ask first, because building the rows runs the `around_send` hooks, which a send would run again.
+        if (obstacle := table.find_obstacle(is_postgresql=is_postgresql)) is None:
+            self._insert(sends, table)
+        else:
+            self.bypass(sends, None if obstacle is Obstacle.READ_ONLY else obstacle.value)
+
+    def bypass(self, sends: Sequence[DeferredSend], problem: str | None) -> None:
+        """Have jobs sent after the commit of a transaction that cannot store them, and report any problem."""
         for send in sends:
-            send.replace(send_once)
+            send.bypass(self)
+        if problem is not None:
+            self._report(problem)
+
+    def _report(self, problem: str) -> None:
+        now = SYSTEM_CLOCK.monotonic()
+        if now - self._reported_at.get(problem, -math.inf) >= CHECK_INTERVAL_S:
+            self._reported_at[problem] = now
+            LOG.warning("Jobs bypass the outbox, so a crash or an outage can lose them. %s.", problem)
+
+    def _insert(self, sends: Sequence[DeferredSend], table: OutboxTable) -> None:
+        read_at_ms = SYSTEM_CLOCK.unix_ms()
+        by_send = {send: send.to_outbox() for send in sends}
+        commit = _Commit([entry for entries in by_send.values() for entry in entries], read_at_ms, set())
+        table.insert([entry.row for entry in commit.entries])
+        self._check_relays(table)
+        unsent = [commit] if commit.entries else []
+
+        def send_and_wait(entries: Sequence[OutboxEntry]) -> None:
+            self._send(unsent)
+            self._wait_for_capacity(
+                [each for each in entries if each.wait_for_capacity_ms and each.row in commit.refused]
+            )
+
+        for send, entries in by_send.items():
+            send.replace(partial(send_and_wait, entries))
+
+    def _wait_for_capacity(self, entries: Sequence[OutboxEntry]) -> None:
+        """Resend the refused rows of one call until its time is up. Relays send the rest, so this raises no error."""
+        if not entries:
+            return
+        wait = CapacityWait(max(entry.wait_for_capacity_ms for entry in entries))
+        try:
+            for row, on_duplicate, _ in entries:
+                while isinstance(job_id := self.send_stored(row.job_id), RowOutcome):
+                    if (delay_s := wait.next_delay_s()) is None:
+                        return
+                    SYSTEM_CLOCK.sleep(limit_wait(delay_s))
+                wait.backoff.reset()
+                if job_id != row.job_id and on_duplicate is not None:
+                    on_duplicate(job_id)
+        except Exception as error:  # Each driver has its own exceptions.
+            LOG.debug("Stopped waiting for capacity: %s", error)
 
     def divert(self, order_keys: Collection[str], *, in_outage: bool = True) -> Deferral | None:
         """Return a deferral that stores rows in a transaction of their own, or None if they can be sent directly.
@@ -149,16 +208,17 @@ class OutboxProducer:
             order_keys: The order keys of the new rows. If a table has pending rows with one of them, it gets the rows.
             in_outage: Whether to also store the rows if the server does not respond.
         """
-        databases = self._middleware.outbox_databases
 
-        def has_pending(execute: Execute) -> bool:
-            table = OutboxTable(execute, self._sessions.namespace)
+        def has_pending(table: OutboxTable) -> bool:
             return any(map(table.last_pending, split_batches([*order_keys], len)))
 
-        behind = [create for create in databases if _run_alone(create, has_pending)] if order_keys else []
+        databases = self._middleware.outbox_databases
+        behind = [create for create in databases if self._read(create, has_pending)] if order_keys else []
         if not behind and (not in_outage or self._responds()):
             return None
-        store = partial(self._store_alone, (behind or databases)[0])
+        if (create := next(filter(self._can_store_alone, behind or databases), None)) is None:
+            return None
+        store = partial(self._store_alone, create)
         return Deferral(store, lambda send: run_in_thread(partial(store, send)))
 
     def _responds(self) -> bool:
@@ -168,9 +228,36 @@ class OutboxProducer:
 
         return self._try(ask) is not None
 
+    def _can_store_alone(self, create: Callable[[], Database]) -> bool:
+        try:
+            self._run_alone(create, OutboxTable.insert_nothing)
+        except Exception as error:
+            if (obstacle := to_obstacle(error)) is None:
+                raise
+            if obstacle is not Obstacle.READ_ONLY:
+                self._report(obstacle.value)
+            return False
+        return True
+
     def _store_alone(self, create: Callable[[], Database], send: Callable[[], None]) -> None:
-        _run_alone(create, partial(self.store, [cast("DeferredSend", send)]))
+        self._run_alone(create, partial(self._insert, [cast("DeferredSend", send)]))
         send()
+
+    def _run_alone(self, create: Callable[[], Database], work: Callable[[OutboxTable], T]) -> T:
+        """Run `work` in a transaction of its own, on a new connection."""
+        with closing(GuardedDatabase(create)) as database:
+            return database.run(lambda execute, _: work(OutboxTable(execute, self._sessions.namespace)))
+
+    def _read(self, create: Callable[[], Database], read: Callable[[OutboxTable], T]) -> T | None:
+        """Read committed rows, or return None if the table is missing or out of reach."""
+        try:
+            if (execute := create().borrow()) is not None:
+                return read(OutboxTable(execute, self._sessions.namespace))
+            return self._run_alone(create, read)
+        except Exception as error:
+            if to_obstacle(error) not in (Obstacle.MISSING, Obstacle.DENIED):
+                raise
+            return None
 
     def send_stored(self, job_id: JobId, *, cancel: Collection[str] = ()) -> JobId | RowOutcome:
         """Send the committed row of a job or workflow that the server does not know, if it has one.
@@ -191,7 +278,7 @@ class OutboxProducer:
         rows = [
             row
             for create in self._middleware.outbox_databases
-            for row in _run_alone(create, lambda execute: OutboxTable(execute, self._sessions.namespace).find(job_id))
+            for row in self._read(create, lambda table: table.find(job_id)) or ()
         ]
         cancels = all(row.name in cancel for row in rows)
         outcomes = self._sender.send(rows, read_at_ms, is_durable=cancels, cancels=cancels) if rows else []
@@ -240,6 +327,11 @@ class OutboxProducer:
                 entry.on_duplicate(outcome.duplicate_of)
         if errors := [error for error in outcomes if isinstance(error, EchoMQError) and error.is_transient]:
             raise errors[0]
+        refused = {
+            entry.row for entry, outcome in zip(entries, outcomes, strict=True) if not isinstance(outcome, Relayed)
+        }
+        for commit in commits:
+            commit.refused.update(refused)
         if SYSTEM_CLOCK.monotonic() - self._marked_at >= CHECK_INTERVAL_S:
             self._marked_at = SYSTEM_CLOCK.monotonic()
             with suppress(EchoMQError):
@@ -255,7 +347,7 @@ class OutboxProducer:
             return None
         try:
             return self._thread.submit(operation).result(MAX_WAIT_S)
-        except ShardCountError:
+        except (ShardCountError, InvalidTaskError):
             raise
         except (EchoMQError, RuntimeError) as error:  # `RuntimeError` means that no thread can be started.
             self._pause(error)
@@ -307,9 +399,3 @@ class _RequestThread:
                     if inbox.empty():
                         del self._queues[os.getpid()]
                         return
-
-
-def _run_alone(create: Callable[[], Database], work: Callable[[Execute], T]) -> T:
-    """Run `work` in a transaction of its own, on a new connection."""
-    with closing(GuardedDatabase(create)) as database:
-        return database.run(lambda execute, _: work(execute))

@@ -12,13 +12,13 @@ If several transactions are open, or it is unclear whether the open one will com
 guessing. An *outbox* is an optional table in the application's database that stores such jobs until they are sent.
 """
 
+import logging
 import re
 from abc import ABC, abstractmethod
 from collections.abc import Callable, Sequence
 from typing import Any, Final, Protocol
 
 from echomq.engine.tasks.context import CURRENT_STEP
-from echomq.engine.tasks.definition import TaskDefinition
 from echomq.engine.tasks.message import Message
 from echomq.engine.tasks.middleware import Middleware, MiddlewareStack
 from echomq.engine.tasks.options.on_commit import Deferral, OnCommit, missing_integration_error
@@ -162,16 +162,12 @@ class TransactionalStack(MiddlewareStack):
         return self.transactions.find(next((each for each in (*named, True, None) if each in values), False))
 
 
-def check_beside_outbox(definition: TaskDefinition) -> None:
-    """Raise `InvalidOptionError` if the job of a schedule or workflow could overtake rows of the outbox.
-
-    Only called if the application has an outbox. Such jobs do not pass through the table, so they would break the order
-    of a task with an ordered limit.
-    """
-    if (limit := definition.limit) is not None and limit.ordered:
-        expected = "unordered for a schedule or workflow node, which cannot wait for jobs in the outbox"
-        hint = "Schedule or chain another task that enqueues this one, or use `Limit(concurrency=1)`."
-        raise InvalidOptionError(f"the limit of {definition.name}", limit, expected, hint=hint)
+def report_rollback() -> None:
+    """Log that jobs are discarded, because the application's commit may still seem to succeed."""
+    logging.getLogger("echomq.outbox").warning(
+        "The database has rolled back a transaction after an error, so its jobs were discarded too."
+        " To continue after an error, put a savepoint around the statement that may fail."
+    )
 
 
 def ambiguity_error(situation: str) -> InvalidOptionError:

@@ -110,6 +110,7 @@ class SyncChangeDeferrer:
         send = DeferredSend(
             lambda: self._apply(change if job is None else replace(change, target=str(job.job_id))),
             lambda: [OutboxEntry(change_row(change.encrypted(self._keyring), self._namespace))],
+            order_keys=lambda: [change.order_key(self._namespace)],
         )
         deferral.apply(send)
         return True
@@ -159,6 +160,12 @@ def follow_duplicate(runner: SyncCallRunner, queues: Sequence[QueueKeys], job_id
         if isinstance(outcome, Relayed) and outcome.duplicate_of:
             return outcome.duplicate_of
     return job_id
+
+
+def check_references(messages: Iterable[Message[Any]], outbox: Outbox | None) -> None:
+    """Raise `InvalidTaskError` for a task that cannot be enqueued by name, unless the server does not respond."""
+    if outbox is not None and (named := [each.definition for each in messages if each.definition.is_reference]):
+        SyncWaits.for_call(partial(outbox.check_references, named))
 
 
 def check_routes(messages: Iterable[Message[Any]], outbox: Outbox | None) -> None:

@@ -19,7 +19,7 @@ from typing import Any, Final, NamedTuple
 from msgspec import Struct
 
 from echomq._utils.clock import SYSTEM_CLOCK
-from echomq.features.transactions.database import Execute
+from echomq.features.transactions.database import Execute, Obstacle, to_obstacle
 from echomq.features.transactions.rows import OutboxRow
 from echomq.protocol.ids import JobId
 from echomq.protocol.sizes import split_batches
@@ -27,6 +27,10 @@ from echomq.protocol.sizes import split_batches
 TABLE_NAME: Final = "echomq_outbox"
 
 _COLUMNS: Final = "marker_id, job_id, queue, name, order_key, data"
+_NEW_COLUMNS: Final = f"{_COLUMNS}, namespace, created_at_ms, state, due_at_ms, failures"
+_INSERT: Final = f"INSERT INTO {TABLE_NAME} ({_NEW_COLUMNS})"
+# MySQL's `=` ignores case by default, but can use an index. `REPLACE` respects case in every database.
+_IN_NAMESPACE: Final = "namespace = %s AND REPLACE(namespace, %s, '') = ''"
 _MAX_COUNTED_ROWS: Final = 100_000
 _MAX_ROWS_PER_JOB: Final = 200
 
@@ -83,6 +87,30 @@ class OutboxTable:
         self._namespace = namespace or ""
         self._lock_clause = lock_clause
 
+    def find_obstacle(self, *, is_postgresql: bool) -> Obstacle | None:
+        """Return why rows cannot be inserted, if so. `is_postgresql` avoids an error, which aborts a transaction."""
+        if is_postgresql:
+            table = f"to_regclass('{TABLE_NAME}')"  # NULL if it is missing, and so are its privileges.
+            [(is_read_only, is_allowed)] = self._execute(
+                "SELECT current_setting('transaction_read_only') = 'on',"
+                f" has_table_privilege({table}, 'INSERT') AND has_table_privilege({table}, 'SELECT')",
+                [],
+            )
+            if not is_allowed:
+                return Obstacle.MISSING if is_allowed is None else Obstacle.DENIED
+            return Obstacle.READ_ONLY if is_read_only else None
+        try:
+            self.insert_nothing()
+        except Exception as error:
+            if (obstacle := to_obstacle(error)) is None:
+                raise
+            return obstacle
+        return None
+
+    def insert_nothing(self) -> None:
+        """Raise the error that the table or the transaction would cause in `insert`."""
+        self._execute(f"{_INSERT} SELECT {_NEW_COLUMNS} FROM {TABLE_NAME} WHERE 1 = 0", [])
+
     def insert(self, rows: Sequence[OutboxRow]) -> None:
         """Store rows, and set their `previous`."""
         # By order key, the marker id of the last pending row.
@@ -99,8 +127,7 @@ class OutboxTable:
                 values += row.marker_id, str(row.job_id), row.queue, row.name, row.order_key, row.data
                 values += self._namespace, SYSTEM_CLOCK.unix_ms()
             tuples = ", ".join([f"({_placeholders(range(8))}, '{RowState.PENDING}', 0, 0)"] * len(batch))
-            columns = f"{_COLUMNS}, namespace, created_at_ms, state, due_at_ms, failures"
-            self._execute(f"INSERT INTO {TABLE_NAME} ({columns}) VALUES {tuples}", values)
+            self._execute(f"{_INSERT} VALUES {tuples}", values)
 
     def _join_other_chain(self, row: OutboxRow, last: dict[str, str]) -> None:
         """Keep rows in order while encryption is being turned on or off, when an order key has two names.
@@ -139,14 +166,15 @@ class OutboxTable:
 
     def find(self, job_id: JobId) -> list[OutboxRow]:
         """Return the pending rows of a job or workflow. There can be several if the caller chose its id."""
-        condition = f"job_id = %s AND state = '{RowState.PENDING}' ORDER BY id LIMIT {_MAX_ROWS_PER_JOB}"
-        return [claimed.row for claimed in self._read(condition, [str(job_id)]) if not claimed.row.is_change]
+        selected, values = _of_jobs([str(job_id)])
+        condition = f"state = '{RowState.PENDING}' {selected} ORDER BY id LIMIT {_MAX_ROWS_PER_JOB}"
+        return [claimed.row for claimed in self._read(condition, values) if not claimed.row.is_change]
 
     def failed(self, job_ids: Collection[str], *, after: int, limit: int) -> list[ClaimedRow]:
         """Return a page of the pending rows that have failed, of these jobs or else of all."""
-        selected = f"AND job_id IN ({_placeholders(job_ids)})" if job_ids else ""
+        selected, values = _of_jobs(job_ids) if job_ids else ("", [])
         condition = f"state = '{RowState.PENDING}' AND failures > 0 AND id > %s {selected}"
-        return self._read(f"{condition} ORDER BY id LIMIT {limit}", [after, *job_ids])
+        return self._read(f"{condition} ORDER BY id LIMIT {limit}", [after, *values])
 
     def _read(self, condition: str, values: Sequence[Any]) -> list[ClaimedRow]:
         previous = (
@@ -156,8 +184,8 @@ class OutboxTable:
         found = self._execute(
             f"SELECT id, state, failures, created_at_ms, {_COLUMNS},"
             f" CASE WHEN order_key IS NOT NULL THEN ({previous}) END"
-            f" FROM {TABLE_NAME} own WHERE namespace = %s AND {condition}",
-            [self._namespace, *values],
+            f" FROM {TABLE_NAME} own WHERE {_IN_NAMESPACE} AND {condition}",
+            [self._namespace, self._namespace, *values],
         )
         return sorted(
             ClaimedRow(
@@ -207,18 +235,18 @@ class OutboxTable:
     def pending(self, limit: int, *, failed_only: bool) -> list[ListedRow]:
         """Return the oldest pending rows."""
         found = self._execute(
-            f"SELECT job_id, queue, name, created_at_ms, failures, error FROM {TABLE_NAME} WHERE namespace = %s"
+            f"SELECT job_id, queue, name, created_at_ms, failures, error FROM {TABLE_NAME} WHERE {_IN_NAMESPACE}"
             f" AND state = '{RowState.PENDING}' AND failures >= %s ORDER BY id LIMIT {limit}",
-            [self._namespace, int(failed_only)],
+            [self._namespace, self._namespace, int(failed_only)],
         )
         return [ListedRow(*row) for row in found]
 
     def unclaimed_for_ms(self) -> int:
         """Return the age of the oldest row that no relay has read, or 0 if there is none."""
         found = self._execute(
-            f"SELECT created_at_ms FROM {TABLE_NAME} WHERE due_at_ms = 0 AND namespace = %s"
+            f"SELECT created_at_ms FROM {TABLE_NAME} WHERE due_at_ms = 0 AND {_IN_NAMESPACE}"
             " ORDER BY due_at_ms, id LIMIT 1",
-            [self._namespace],
+            [self._namespace, self._namespace],
         )
         return SYSTEM_CLOCK.unix_ms() - int(found[0][0]) if found else 0
 
@@ -226,13 +254,19 @@ class OutboxTable:
         """Summarize the oldest 100,000 pending rows."""
         [(pending, failed, oldest_ms)] = self._execute(
             "SELECT COUNT(*), COUNT(CASE WHEN failures > 0 THEN 1 END), MIN(CASE WHEN failures = 0 THEN created_at_ms"
-            f" END) FROM (SELECT failures, created_at_ms FROM {TABLE_NAME} WHERE namespace = %s"
+            f" END) FROM (SELECT failures, created_at_ms FROM {TABLE_NAME} WHERE {_IN_NAMESPACE}"
             f" AND state = '{RowState.PENDING}' ORDER BY id LIMIT {_MAX_COUNTED_ROWS}) oldest",
-            [self._namespace],
+            [self._namespace, self._namespace],
         )
         return OutboxStatus(
             pending, failed, 0 if oldest_ms is None else max(SYSTEM_CLOCK.unix_ms() - oldest_ms, 0) / 1000
         )
+
+
+def _of_jobs(job_ids: Collection[str]) -> tuple[str, list[object]]:
+    """Return a further condition and its values, for exactly these ids. See `_IN_NAMESPACE`."""
+    condition = f"AND job_id IN ({_placeholders(job_ids)}) AND REPLACE(%s, job_id, '') <> %s"
+    return condition, [*job_ids, *[",".join(job_ids)] * 2]
 
 
 def _placeholders(items: Collection[object]) -> str:

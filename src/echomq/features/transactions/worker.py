@@ -18,6 +18,7 @@ from echomq._utils.log_throttle import LogThrottle
 from echomq._utils.redaction import redact
 from echomq._utils.text import ellipsize
 from echomq.errors import EchoMQError
+from echomq.features.transactions.database import Obstacle, to_obstacle
 from echomq.features.transactions.relay import Relay
 from echomq.features.transactions.sender import LOG
 from echomq.features.transactions.table import OutboxStatus
@@ -112,6 +113,8 @@ class _RelayThread(threading.Thread):
                 self._status, self._read_at = self._relay.status(), SYSTEM_CLOCK.monotonic()
         except BaseException as error:  # Drivers, and the application's code that they call, can raise anything.
             reason = ellipsize(redact(f"{type(error).__name__}: {error}").partition("\n")[0], _MAX_ERROR_LENGTH)
+            if (obstacle := to_obstacle(error)) in (Obstacle.MISSING, Obstacle.DENIED):
+                reason = f"{obstacle.value}."
             self._status, self._read_at = OutboxStatus(error=reason), SYSTEM_CLOCK.monotonic()
             LOG.log(self._log_throttle.level(reason), "Failed to use the outbox table, retrying: %s", reason)
             with contextlib.suppress(Exception):

@@ -40,7 +40,14 @@ from echomq.errors import (
 from echomq.features.limits.references_aio import AsyncReferenceChecker
 from echomq.features.queue_clients.base_aio import pin, router_of
 from echomq.features.queue_clients.jobs_aio import AsyncJobs
-from echomq.features.transactions.aio import AsyncChangeDeferrer, check_routes, divert, find_or_send, mint_ids
+from echomq.features.transactions.aio import (
+    AsyncChangeDeferrer,
+    check_references,
+    check_routes,
+    divert,
+    find_or_send,
+    mint_ids,
+)
 from echomq.features.transactions.deferred import (
     OUTBOX_POLL_INTERVAL_MS,
     DeferredSends,
@@ -50,7 +57,7 @@ from echomq.features.transactions.deferred import (
     Unsent,
 )
 from echomq.features.transactions.rows import Action, Change, workflow_row
-from echomq.features.transactions.selection import TransactionalStack, check_beside_outbox
+from echomq.features.transactions.selection import TransactionalStack
 from echomq.features.workflows.builder import Workflow, build_graph
 from echomq.features.workflows.graph import Graph
 from echomq.features.workflows.handle import (
@@ -424,10 +431,10 @@ class AsyncGraphClient:
         nodes = self._producer.inherit_lane(graph.messages)
         for message in nodes:
             self._check_placement(message)
-            if self._middleware.outbox_databases:
-                check_beside_outbox(message.definition)
-        # These checks need the server. With an outbox, the caller must not wait for the server, so skip them.
-        if self._get_outbox() is None:
+        # These checks need the server. With an outbox, the caller must not wait long for the server.
+        if (outbox := self._get_outbox()) is not None:
+            await check_references(nodes, outbox)
+        else:
             if any(message.definition.is_reference for message in nodes):
                 await self._producer.check_breaker()
             await self._references.check(message.definition for message in nodes)

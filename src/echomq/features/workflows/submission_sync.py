@@ -50,8 +50,15 @@ from echomq.features.transactions.deferred import (
     Unsent,
 )
 from echomq.features.transactions.rows import Action, Change, workflow_row
-from echomq.features.transactions.selection import TransactionalStack, check_beside_outbox
-from echomq.features.transactions.sync import SyncChangeDeferrer, check_routes, divert, find_or_send, mint_ids
+from echomq.features.transactions.selection import TransactionalStack
+from echomq.features.transactions.sync import (
+    SyncChangeDeferrer,
+    check_references,
+    check_routes,
+    divert,
+    find_or_send,
+    mint_ids,
+)
 from echomq.features.workflows.builder import Workflow, build_graph
 from echomq.features.workflows.graph import Graph
 from echomq.features.workflows.handle import (
@@ -417,10 +424,10 @@ class SyncGraphClient:
         nodes = self._producer.inherit_lane(graph.messages)
         for message in nodes:
             self._check_placement(message)
-            if self._middleware.outbox_databases:
-                check_beside_outbox(message.definition)
-        # These checks need the server. With an outbox, the caller must not wait for the server, so skip them.
-        if self._get_outbox() is None:
+        # These checks need the server. With an outbox, the caller must not wait long for the server.
+        if (outbox := self._get_outbox()) is not None:
+            check_references(nodes, outbox)
+        else:
             if any(message.definition.is_reference for message in nodes):
                 self._producer.check_breaker()
             self._references.check(message.definition for message in nodes)

@@ -54,7 +54,7 @@ def test_what_runs_at_import_leaves_every_setting_open() -> None:
     app.limits("default", rate="1/s")
     message = unique.options(lane="acme").message("Ada")
     repr([app, unique, message, app.task_by_name("other"), app.registry])
-    install(app, create_engine("sqlite://"))
+    install(app, create_engine("sqlite://"), outbox=False)
     Dashboard(app, auth="none")
     CollectorRegistry().register(QueueCollector(app))
 

@@ -80,7 +80,7 @@ def set_up_django(url: sa.URL) -> tuple[EchoMQ, Transaction]:
     database["HOST"] = url.query.get("host") or url.query.get("unix_socket")  # type: ignore[assignment]
     sqlite = {"ENGINE": "django.db.backends.sqlite3", "OPTIONS": {"timeout": 60, "transaction_mode": "IMMEDIATE"}}
     conf.settings.configure(
-        INSTALLED_APPS=["echomq.contrib.django", "echomq.contrib.django.outbox"],
+        INSTALLED_APPS=["echomq.contrib.django"],
         DATABASES={"default": database | sqlite if backend == "sqlite" else database},
         ECHOMQ={"DURABILITY": "fsync"},
     )

@@ -51,7 +51,7 @@ database = {
 }
 settings.configure(
     DATABASES={alias: database | {"ATOMIC_REQUESTS": alias != "other"} for alias in ("default", "replica", "other")},
-    INSTALLED_APPS=["echomq.contrib.django", "echomq.contrib.django.outbox"],
+    INSTALLED_APPS=["echomq.contrib.django"],
     ECHOMQ={"URL": SERVER},
 )
 django.setup()

@@ -4,6 +4,7 @@ import asyncio
 import contextlib
 import sys
 import threading
+from collections import Counter
 from concurrent.futures import ThreadPoolExecutor
 from itertools import islice
 from pathlib import Path
@@ -26,8 +27,8 @@ from echomq._utils.clock import SYSTEM_CLOCK
 from echomq._utils.errors import ShardCountError
 from echomq.app import state_of
 from echomq.connector.options import ConnectionOptions
-from echomq.contrib.sqlalchemy import install
-from echomq.errors import ConnectionFailedError, DurabilityError, InvalidOptionError, UsageError
+from echomq.engine.session.retries import CapacityWait
+from echomq.errors import ConnectionFailedError, DurabilityError, InvalidOptionError, InvalidTaskError, UsageError
 from echomq.features.admin.inspection.queues import sum_scheduled
 from echomq.features.transactions import producer, table
 from echomq.features.transactions import worker as outbox_service
@@ -36,6 +37,7 @@ from echomq.features.transactions.rows import RowData
 from echomq.features.transactions.sender import RowSender
 from echomq.features.transactions.table import OutboxTable
 from echomq.observability.prometheus import QueueCollector
+from echomq.protocol import Cancelled, Gone
 from echomq.protocol.catalog import TRANSITIONS
 from echomq.protocol.enqueue.calls import ENQUEUE
 from echomq.protocol.keys import shared_key
@@ -336,24 +338,25 @@ def test_doctor_reports_that_nothing_relays(shop: Shop, server: RealServer) -> N
 
 
 @pytest.mark.slow
-def test_ordered_nodes_and_schedules_are_refused(shop: Shop) -> None:
-    """The server creates their jobs, which would overtake the rows of the table."""
+async def test_ordered_task_can_be_a_node_or_have_a_schedule(shop: Shop) -> None:
+    applied = []
 
-    def apply() -> None: ...
+    @shop.app.task(limit=Limit(ordered=True))
+    def apply(number: int) -> None:
+        applied.append(number)
 
-    task = shop.app.task(limit=Limit(ordered=True))(apply)
-    with pytest.raises(InvalidOptionError):
-        chain(task.node(), task.node()).enqueue()
-    with pytest.raises(InvalidOptionError):
-        shop.app.schedule("nightly", task.message(), every=60)
-    with pytest.raises(InvalidOptionError):
-        shop.app.every(60)(task)
+    shop.app.every(3600, args=(0,))(apply)
+    with shop.crashing_transaction():
+        await apply.aenqueue(1)
+        workflow = await chain(apply.node(2), apply.node(3)).aenqueue()
+        await shop.app.aschedule("hourly", apply.message(0), every=3600)
+    shop.relay()
+    async with Worker(shop.app):
+        await workflow.aresult(WAIT_TIMEOUT_S)
 
-    other = EchoMQ()
-    other.every(60)(other.task(limit=Limit(ordered=True))(apply))
-    install(other, shop.engine, outbox=True)
-    with pytest.raises(InvalidOptionError):
-        Worker(other).run()
+    assert [number for number in applied if number] == [1, 2, 3]
+    assert await shop.app.aschedules("default").get("hourly") is not None
+    await shop.app.aclose()
 
 
 def test_ordered_jobs_run_in_the_order_of_their_commits(open_shop: OpenShop) -> None:
@@ -415,14 +418,81 @@ def test_stored_format_is_stable() -> None:
 
 
 @sqlite_only
-def test_missing_table_rolls_the_transaction_back(shop: Shop) -> None:
+def test_jobs_bypass_a_missing_table_which_is_reported(shop: Shop, caplog: pytest.LogCaptureFixture) -> None:
+    ordered = shop.app.task(name="ordered", limit=Limit(ordered=True))(shop.ship.definition.function)
     ROWS.drop(shop.engine)
-    with pytest.raises(sa.exc.OperationalError), shop.transaction() as session:  # noqa: PT012 - raised by the exit
-        session.add(Order(id=1))
-        shop.ship.enqueue(1)
+    for number in (1, 2):
+        with shop.transaction() as session:
+            session.add(Order(id=number))
+            job = shop.ship.enqueue(number)
+    ordered.enqueue(3)
 
     with shop.transaction() as session:
-        assert (session.get(Order, 1), shop.complete_jobs()) == (None, [])
+        assert (len(session.scalars(sa.select(Order)).all()), shop.complete_jobs()) == (2, [1, 2, 3])
+    assert job.cancel() == Gone(job.job_id)
+    assert caplog.text.count("echomq_outbox does not exist") == 1
+
+
+@pytest.mark.postgres
+@pytest.mark.parametrize("database", ["postgresql"], indirect=True)
+def test_jobs_bypass_a_table_that_the_user_may_not_use(shop: Shop, caplog: pytest.LogCaptureFixture) -> None:
+    with shop.transaction() as session:
+        session.execute(sa.text("GRANT USAGE ON SCHEMA public TO PUBLIC; SET LOCAL ROLE pg_read_all_data"))
+        shop.ship.enqueue(1)
+
+    assert (shop.complete_jobs(), shop.rows()) == ([1], [])
+    assert "may not use the table" in caplog.text
+
+
+def test_ids_and_namespaces_that_differ_in_case_are_told_apart(open_shop: OpenShop) -> None:
+    shop, other = open_shop(namespace="shop"), open_shop(namespace="Shop")
+    with shop.crashing_transaction():
+        jobs = shop.ship.enqueue_many([(number,) for number in range(62)])
+    counts = Counter(job.job_id.lower() for job in jobs)
+    number, job = next((number, job) for number, job in enumerate(jobs) if counts[job.job_id.lower()] > 1)
+    shop.update_rows(failures=1)
+
+    with contextlib.closing(state_of(shop.app).backend.create_relays()[0]) as relay:
+        assert (relay.count_failed([job.job_id]), relay.count_failed([each.job_id for each in jobs])) == (1, 62)
+    other.relay()
+    assert len(shop.rows()) == 62
+    assert job.cancel() == Cancelled(job.job_id)
+    shop.relay()
+    assert shop.complete_jobs() == [each for each in range(62) if each != number]
+
+
+@sqlite_only
+def test_caller_waits_for_capacity_after_the_commit(shop: Shop) -> None:
+    shop.app.limits("default", max_backlog=1)
+    completed: list[int] = []
+    next_delay_s = CapacityWait.next_delay_s
+
+    def make_room(wait: CapacityWait) -> float | None:
+        completed.extend(shop.complete_jobs())
+        return next_delay_s(wait)
+
+    with mock.patch.object(CapacityWait, "next_delay_s", make_room), shop.transaction():
+        shop.ship.options(wait_for_capacity=WAIT_TIMEOUT_S).enqueue_many([(1,), (2,), (3,)])
+    assert completed == [1, 2]
+    with shop.transaction():
+        shop.ship.options(wait_for_capacity=0.01).enqueue(4)
+
+    assert shop.complete_jobs() == [3]
+    shop.relay()
+    assert (shop.complete_jobs(), shop.rows()) == ([4], [])
+
+
+@sqlite_only
+async def test_limited_task_cannot_be_enqueued_by_name(shop: Shop, open_shop: OpenShop) -> None:
+    shop.app.task(name="ordered", limit=Limit(ordered=True))(shop.ship.definition.function)
+    other = open_shop()
+    task = other.app.task_by_name("ordered")
+
+    async with shop.app, other.app, Worker(shop.app):
+        with other.transaction(), pytest.raises(InvalidTaskError):
+            await task.aenqueue(order_id=1)
+        with pytest.raises(InvalidTaskError):
+            await chain(task.node(order_id=1)).aenqueue()
 
 
 @sqlite_only

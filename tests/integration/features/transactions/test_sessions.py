@@ -5,8 +5,10 @@ import contextlib
 import contextvars
 import gc
 import logging
+import threading
 from collections.abc import Iterator
 from concurrent.futures import ThreadPoolExecutor
+from functools import partial
 from pathlib import Path
 from typing import Any
 
@@ -18,12 +20,15 @@ from sqlalchemy.orm import Session
 from echomq import EchoMQ, EnqueueRequest, Limit, Middleware
 from echomq.app import state_of
 from echomq.contrib.sqlalchemy import install
+from echomq.contrib.sqlalchemy.outbox import execute
 from echomq.errors import InvalidArgumentsError, InvalidOptionError, QueueFullError, UsageError
+from echomq.features.transactions.database import is_aborted
 from echomq.protocol import Cancelled
 from echomq.testing import memory_app
 from echomq.workflows import chain
 from tests.integration.features.transactions.shop import Order, Shop, create_engine, sqlite_only, with_async_driver
 from tests.support.servers import RealServer
+from tests.support.subprocesses import WAIT_TIMEOUT_S
 
 
 @pytest.fixture(params=[False, True], ids=["on-commit", "outbox"])
@@ -333,9 +338,92 @@ async def test_on_commit_without_an_integration_is_an_error(has_middleware: bool
         test.assert_not_enqueued(ship)
 
 
+def test_install_requires_a_choice_about_the_outbox() -> None:
+    with pytest.raises(TypeError, match="outbox"):
+        install(EchoMQ(), sa.create_engine("sqlite://"))  # type: ignore[call-arg]
+
+
+@pytest.mark.parametrize("holder", [Session, sa.Connection])
+@pytest.mark.parametrize("has_savepoint", [False, True])
+def test_job_shares_the_fate_of_its_order_after_a_caught_error(shop: Shop, holder: Any, has_savepoint: bool) -> None:
+    """Without a savepoint, PostgreSQL turns the commit into a rollback. The others only undo the statement."""
+    insert = sa.insert(Order).values(id=1)
+    with holder(shop.engine) as database:
+        database.execute(insert)
+        shop.ship.enqueue(1)
+        with contextlib.suppress(sa.exc.IntegrityError), contextlib.ExitStack() as stack:
+            if has_savepoint:
+                stack.enter_context(database.begin_nested())
+            database.execute(insert)
+        database.commit()
+
+        expected = [1] if has_savepoint or shop.engine.name != "postgresql" else []
+        assert (list(database.scalars(sa.select(Order.id))), shop.complete_jobs()) == (expected, expected)
+
+
+@pytest.mark.postgres
+@pytest.mark.parametrize("database", ["postgresql"], indirect=True)
+async def test_aborted_async_transaction_sends_no_job(shop: Shop, async_engine: AsyncEngine) -> None:
+    async with AsyncSession(async_engine) as session, session.begin():
+        await shop.ship.aenqueue(1)
+        with contextlib.suppress(sa.exc.DataError):
+            await session.execute(sa.text("SELECT 1 / 0"))
+
+    assert (await shop.app.ajobs("default").counts())["pending"] == 0
+
+
+@pytest.mark.postgres
+@pytest.mark.parametrize("has_outbox", [False])
+@pytest.mark.parametrize("database", ["postgresql"], indirect=True)
+def test_aborted_transaction_is_noticed_if_the_driver_hides_its_state(shop: Shop) -> None:
+    with shop.engine.connect() as connection:
+        assert not is_aborted(object(), partial(execute, connection))
+        with contextlib.suppress(sa.exc.DataError):
+            connection.exec_driver_sql("SELECT 1 / 0")
+        assert is_aborted(object(), partial(execute, connection))
+
+
+@sqlite_only
+def test_error_that_ends_the_transaction_discards_the_earlier_jobs(shop: Shop) -> None:
+    with shop.transaction() as session:
+        shop.ship.enqueue(1)
+        with contextlib.suppress(sa.exc.OperationalError):
+            session.execute(sa.text("SELECT * FROM missing"))
+    with shop.transaction() as session:
+        session.execute(sa.insert(Order).values(id=2))
+        shop.ship.enqueue(2)
+        with contextlib.suppress(sa.exc.IntegrityError):
+            session.execute(sa.text("INSERT OR ROLLBACK INTO orders VALUES (2)"))
+        session.add(Order(id=3))
+        shop.ship.enqueue(3)
+
+    with shop.transaction() as session:
+        assert (list(session.scalars(sa.select(Order.id))), shop.complete_jobs()) == ([3], [1, 3])
+
+
+@pytest.mark.mariadb
+@pytest.mark.parametrize("database", ["mariadb"], indirect=True)
+def test_victim_of_a_deadlock_sends_no_job(shop: Shop) -> None:
+    barrier = threading.Barrier(2)
+
+    def place_order(own: int, other: int) -> None:
+        with shop.transaction() as session:
+            session.execute(sa.insert(Order).values(id=own))
+            shop.ship.enqueue(own)
+            barrier.wait(WAIT_TIMEOUT_S)
+            with contextlib.suppress(sa.exc.OperationalError):
+                session.get(Order, other, with_for_update=True)
+
+    with ThreadPoolExecutor(2) as pool:
+        list(pool.map(place_order, (1, 2), (2, 1)))
+
+    with shop.transaction() as session:
+        assert shop.complete_jobs() == [session.scalars(sa.select(Order.id)).one()]
+
+
 @pytest.mark.parametrize(("name", "value"), [("app", None), ("engine", "sqlite://"), ("outbox", "yes")])
 def test_install_rejects_invalid_arguments(name: str, value: object) -> None:
-    arguments: dict[str, Any] = {"app": EchoMQ(), "engine": sa.create_engine("sqlite://"), name: value}
+    arguments: dict[str, Any] = {"app": EchoMQ(), "engine": sa.create_engine("sqlite://"), "outbox": False, name: value}
     with pytest.raises(InvalidOptionError) as raised:
         install(**arguments)
     assert raised.value.name == name

@@ -14,6 +14,7 @@ from typing import Any
 
 from echomq.app import state_of
 from echomq.contrib.django.conf import get_app
+from echomq.contrib.django.isolation import is_under_test
 
 
 def patch_celery() -> None:
@@ -40,9 +41,9 @@ def _wrap(original: Callable[..., None], name: str) -> Callable[..., None]:
 
 def _find_transport(celery: Any) -> Any:
     """Return the transport of a Celery application if it enqueues through the outbox. Does not connect."""
-    if celery.conf.task_always_eager or state_of(get_app()).backend.get_outbox() is None:
+    if celery.conf.task_always_eager or (transport := celery.pool.connection.transport).driver_name != "echomq":
         return None
-    if (transport := celery.pool.connection.transport).driver_name != "echomq":
+    if is_under_test() or state_of(get_app()).backend.get_outbox() is None:
         return None
     if transport.app is not get_app():
         warnings.warn(

@@ -52,5 +52,5 @@ def check_on_commit(value: object) -> OnCommit:
 
 def missing_integration_error(on_commit: OnCommit) -> InvalidOptionError:
     """Return the error for an `on_commit` option that is set although no integration handles its database."""
-    hint = "Use `echomq.contrib.django`, or call `echomq.contrib.sqlalchemy.install(app, engine)`."
+    hint = "Use `echomq.contrib.django`, or call `echomq.contrib.sqlalchemy.install`."
     return InvalidOptionError("on_commit", on_commit, "unset without an integration for its database", hint=hint)

@@ -4,21 +4,69 @@ Under Django's test runner, jobs bypass the outbox.
 """
 
 import contextlib
+import threading
 import unittest
+from concurrent.futures import ThreadPoolExecutor
 from unittest import mock
 
 from asgiref.sync import async_to_sync
-from django.db import DatabaseError, connections, transaction
+from django.core.management import call_command
+from django.db import DatabaseError, IntegrityError, connection, connections, transaction
+from django.db.migrations.recorder import MigrationRecorder
 
 from demo import standard, tasks
 from demo.models import Note
+from echomq import Limit, Middleware, Unique
 from echomq.app import state_of
 from echomq.contrib.django import app
 from echomq.contrib.django.models import OutboxRow
 from echomq.errors import InvalidOptionError
 from echomq.features.transactions import producer
-from echomq.protocol import Cancelled
+from echomq.protocol import Absent, Cancelled
 from echomq.workflows import chain
+
+
+@app.task(queue="ordered", limit=Limit(ordered=True))
+def ordered(number: int) -> None: ...
+
+
+@app.task(unique=Unique())
+def refresh() -> None: ...
+
+
+class Hook(Middleware):
+    def run(self, requests):
+        return contextlib.nullcontext()
+
+    def around_send(self, requests):
+        return self.run(requests)
+
+
+app.add_middleware(Hook())
+
+
+def execute(statement):
+    with connection.cursor() as cursor:
+        cursor.execute(statement)
+
+
+@contextlib.contextmanager
+def read_only_transaction():
+    if connection.vendor == "mysql":
+        execute("SET TRANSACTION READ ONLY")
+    try:
+        with transaction.atomic():
+            if connection.vendor != "mysql":
+                execute("PRAGMA query_only = ON" if connection.vendor == "sqlite" else "SET TRANSACTION READ ONLY")
+            Note.objects.count()
+            yield
+    finally:
+        if connection.vendor == "sqlite":
+            execute("PRAGMA query_only = OFF")
+
+
+def is_on_server(job):
+    return not isinstance(app.jobs(job.queue).get_job(job.job_id), Absent)
 
 
 def stored():
@@ -33,9 +81,119 @@ def relay():
             each.step()
 
 
+class CommitTest(unittest.TestCase):
+    """What holds with the outbox, without its table, and with the outbox turned off."""
+
+    def setUp(self):
+        self.enterContext(mock.patch.object(producer, "MAX_WAIT_S", 60))
+
+    def test_every_kind_of_call_is_sent_at_the_commit(self):
+        later = []
+        with transaction.atomic():
+            note = Note.objects.create(text="order")
+            jobs = [tasks.write.enqueue("a"), ordered.enqueue(1), refresh.enqueue(), refresh.enqueue()]
+            workflow = chain(tasks.write.node("node")).enqueue()
+            transaction.on_commit(lambda: later.append(ordered.enqueue(2)))
+            assert not is_on_server(jobs[0])
+        later.append(async_to_sync(ordered.aenqueue)(3))
+
+        assert Note.objects.filter(pk=note.pk).exists()
+        assert [is_on_server(job) for job in (*jobs, *later)] == [True] * 6
+        assert jobs[2].job_id == jobs[3].job_id
+        assert not workflow.status().awaits_commit
+        assert jobs[0].cancel() == Cancelled(jobs[0].job_id)
+
+    def test_read_only_transaction_sends_its_job(self):
+        with read_only_transaction():
+            job = tasks.write.enqueue("a")
+
+        assert is_on_server(job)
+
+    def test_second_database_sends_its_job(self):
+        with transaction.atomic("legacy"):
+            job = tasks.write.enqueue("a")
+            assert not is_on_server(job)
+
+        assert is_on_server(job)
+
+    def test_job_shares_the_fate_of_its_order_after_a_caught_error(self):
+        """Without a savepoint, PostgreSQL turns the commit into a rollback. The others only undo the statement."""
+        for savepoint in (contextlib.nullcontext(), transaction.atomic()):
+            with transaction.atomic():
+                note = Note.objects.create(text="order")
+                job = tasks.write.enqueue("a")
+                with self.assertRaises(IntegrityError), savepoint:
+                    execute(f"INSERT INTO demo_note (id, text) VALUES ({note.pk}, 'again')")
+
+            is_saved = connection.vendor != "postgresql" or isinstance(savepoint, transaction.Atomic)
+            assert Note.objects.filter(pk=note.pk).exists() is is_saved
+            assert job.status().state == ("pending" if is_saved else "absent")
+
+    @unittest.skipUnless(connection.vendor == "sqlite", "needs SQLite")
+    def test_error_that_ends_the_transaction_discards_its_job(self):
+        with transaction.atomic():
+            note = Note.objects.create(text="order")
+            job = tasks.write.enqueue("a")
+            with self.assertRaises(IntegrityError):
+                execute(f"INSERT OR ROLLBACK INTO demo_note (id, text) VALUES ({note.pk}, 'again')")
+
+        assert (Note.objects.filter(pk=note.pk).exists(), job.status().state) == (False, "absent")
+
+    @unittest.skipUnless(connection.vendor == "mysql", "needs MySQL")
+    def test_victim_of_a_deadlock_sends_no_job(self):
+        barrier, notes = threading.Barrier(2), [Note.objects.create(text="new").pk for _ in range(2)]
+
+        def place_order(own, other):
+            with contextlib.closing(connection), transaction.atomic():
+                Note.objects.filter(pk=own).update(text="paid")
+                job = tasks.write.enqueue("a")
+                barrier.wait(60)
+                with contextlib.suppress(DatabaseError):
+                    Note.objects.select_for_update().get(pk=other)
+            return is_on_server(job)
+
+        with ThreadPoolExecutor(2) as pool:
+            sent = list(pool.map(place_order, notes, reversed(notes)))
+
+        assert sent == [Note.objects.get(pk=pk).text == "paid" for pk in notes]
+        assert sorted(sent) == [False, True]
+
+    def test_receiver_of_task_enqueued_runs_once_and_after_the_commit(self):
+        seen = []
+
+        def receive(task_result, **_):
+            task_result.refresh()
+            seen.append((task_result.status, connection.in_atomic_block))
+
+        standard.signals.task_enqueued.connect(receive)
+        self.addCleanup(standard.signals.task_enqueued.disconnect, receive)
+        with transaction.atomic():
+            standard.add.enqueue(1, 2)
+
+        assert seen == [("READY", False)]
+
+    def test_hook_can_write_and_enqueue(self):
+        jobs = []
+
+        @contextlib.contextmanager
+        def around_send(_, requests):
+            if requests[0].task == tasks.write.name:
+                with transaction.atomic():
+                    Note.objects.create(text="hook")
+                jobs.append(tasks.write_async.enqueue("from a hook"))
+            yield
+
+        with mock.patch.object(Hook, "run", around_send), transaction.atomic():
+            jobs.append(tasks.write.enqueue("a"))
+
+        assert [is_on_server(job) for job in jobs] == [True, True]
+        assert Note.objects.filter(text="hook").delete()[0] == 1
+
+
 class OutboxTest(unittest.TestCase):
     def setUp(self):
         self.enterContext(mock.patch.object(producer, "MAX_WAIT_S", 60))
+        relay()
         self.addCleanup(relay)
 
     def test_row_is_part_of_the_transaction(self):
@@ -83,9 +241,35 @@ class OutboxTest(unittest.TestCase):
 
         assert stored() == {"default": [], "other": [job.job_id]}
 
-    def test_database_without_a_table_is_refused(self):
-        with transaction.atomic("legacy"), self.assertRaises(InvalidOptionError):
-            tasks.write.enqueue("a")
+    def test_job_that_bypasses_the_table_neither_overtakes_its_rows_nor_needs_the_server(self):
+        for bypassing in (read_only_transaction, lambda: transaction.atomic("legacy")):
+            with mock.patch.object(producer.OutboxProducer, "_send"), transaction.atomic():
+                first = ordered.enqueue(1)
+            with bypassing():
+                second = ordered.enqueue(2)
+            with mock.patch.object(producer.OutboxProducer, "_try", return_value=None), bypassing():
+                third = tasks.write.enqueue("a")
+
+            jobs = [first, second, third]
+            assert stored() == {"default": [job.job_id for job in jobs], "other": []}
+            assert not any(map(is_on_server, jobs))
+            relay()
+            assert all(map(is_on_server, jobs))
+
+    def test_ordered_job_outside_a_transaction_opens_no_connection(self):
+        connections["other"].ensure_connection()
+        with mock.patch.object(producer, "GuardedDatabase", side_effect=AssertionError):
+            assert is_on_server(ordered.enqueue(1))
+
+    @unittest.skipUnless(connection.vendor == "sqlite", "needs SQLite")
+    def test_transaction_that_has_only_read_commits_while_another_writes(self):
+        with contextlib.closing(connections.create_connection("default")) as other:
+            other.cursor().execute("BEGIN IMMEDIATE")
+            with transaction.atomic():
+                Note.objects.count()
+                job = tasks.write.enqueue("a")
+
+        assert is_on_server(job)
 
     def test_manual_transaction_is_refused(self):
         transaction.set_autocommit(False)
@@ -125,6 +309,31 @@ class OutboxTest(unittest.TestCase):
             assert connections["default"].get_autocommit()
 
 
+def run(case):
+    assert unittest.TextTestRunner().run(unittest.defaultTestLoader.loadTestsFromTestCase(case)).wasSuccessful()
+
+
 def main():
-    result = unittest.TextTestRunner().run(unittest.defaultTestLoader.loadTestsFromTestCase(OutboxTest))
-    assert result.wasSuccessful()
+    """Run the cases before and after the migration of the table."""
+    for alias in ("default", "other"):
+        with connections[alias].schema_editor() as editor:
+            editor.create_model(Note)
+    run(CommitTest)
+    if state_of(app).backend.get_outbox() is not None:
+        call_command("makemigrations", "echomq", check=True, dry_run=True, verbosity=0)
+        for alias in ("default", "other"):
+            call_command("migrate", database=alias, verbosity=0)
+        run(CommitTest)
+        run(OutboxTest)
+        check_adoption()
+
+
+def check_adoption():
+    """A table that exists before the migration keeps its rows."""
+    with mock.patch.object(producer.OutboxProducer, "_send"), transaction.atomic():
+        job = tasks.write.enqueue("a")
+    call_command("migrate", "echomq", "zero", verbosity=0)
+    MigrationRecorder(connection).record_applied("echomq_outbox", "0001_initial")
+    call_command("migrate", verbosity=0)
+    relay()
+    assert is_on_server(job)

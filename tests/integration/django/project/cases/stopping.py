@@ -27,8 +27,8 @@ django_task = importlib.import_module("django_tasks" if django.VERSION < (6,) el
 
 ENGINE = sa.create_engine("postgresql+psycopg://", pool_size=int(os.environ.get("POOL_SIZE", "20")), max_overflow=0)
 ASYNC_ENGINE = create_async_engine("postgresql+psycopg://", poolclass=sa.NullPool)
-install(app, ENGINE)
-install(app, ASYNC_ENGINE)
+install(app, ENGINE, outbox=False)
+install(app, ASYNC_ENGINE, outbox=False)
 INSERT = sa.text("INSERT INTO demo_note (text) VALUES (:text)")
 HTTP = requests.Session()
 HTTP.mount("http://", requests.adapters.HTTPAdapter(pool_maxsize=2, pool_block=True))
