@@ -349,8 +349,10 @@ class EchoMQ:
         max_payload_bytes: The maximum size of a payload or result. Raising it also raises the limit for all results
             of the durable steps of a job.
         embedded: Whether to use the embedded server if there is no URL. False makes a missing URL an error. Defaults to
-            `ECHOMQ_EMBEDDED` (1 or 0). If neither is set, the embedded server is used and a warning is logged.
-        home: The state directory of the embedded server. Defaults to `ECHOMQ_HOME`.
+            `ECHOMQ_EMBEDDED` (1 or 0). If neither is set, an enqueue only uses the embedded server while a worker
+            does, or if Django's `DEBUG` is on.
+        home: The state directory of the embedded server. Defaults to `ECHOMQ_HOME`, and then to a directory for the
+            virtual environment.
         environ: The mapping to read environment variables from. Defaults to `os.environ`.
 
     Raises:

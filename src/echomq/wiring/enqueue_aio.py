@@ -68,6 +68,7 @@ class AsyncEnqueueClients:
         self.references = AsyncReferenceChecker(runner, sessions.namespace, lambda: sessions.current.references_due_at)
         minter = AsyncMinter(runner, sessions.node_id_lease)
         deferrer = AsyncJobDeferrer(
+            sessions,
             settings.middleware,
             minter,
             backend,

@@ -69,6 +69,7 @@ class SyncEnqueueClients:
         self.references = SyncReferenceChecker(runner, sessions.namespace, lambda: sessions.current.references_due_at)
         minter = SyncMinter(runner, sessions.node_id_lease)
         deferrer = SyncJobDeferrer(
+            sessions,
             settings.middleware,
             minter,
             backend,

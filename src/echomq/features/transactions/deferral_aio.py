@@ -16,6 +16,7 @@ from typing import Any, TypeVar
 
 from echomq.engine.producer.aio import AsyncRouter
 from echomq.engine.producer.minter_aio import AsyncMinter
+from echomq.engine.session.session import SessionManager
 from echomq.engine.session.waits import AsyncWaits
 from echomq.engine.tasks.handle import DeferredHandle, HandleBackend, JobHandle
 from echomq.engine.tasks.message import Message, build_job
@@ -24,7 +25,7 @@ from echomq.engine.tasks.options.on_commit import Deferral
 from echomq.engine.tasks.states import JobState
 from echomq.engine.tasks.status import JobStatus
 from echomq.features.limits.references_aio import AsyncReferenceChecker
-from echomq.features.transactions.aio import check_references, check_routes, divert, mint_ids
+from echomq.features.transactions.aio import check_references, check_routes, check_servers, divert, mint_ids
 from echomq.features.transactions.deferred import DeferredSends, Outbox, OutboxEntry, Unsent
 from echomq.features.transactions.rows import message_row, order_keys_of
 from echomq.protocol.ids import JobId
@@ -37,6 +38,7 @@ class AsyncJobDeferrer:
     """Implements the producer's `AsyncDeferrer`.
 
     Args:
+        sessions: Holds the current session.
         middleware: The application's middleware.
         minter: Creates job ids.
         backend: Serves the handles of deferred jobs.
@@ -50,6 +52,7 @@ class AsyncJobDeferrer:
 
     def __init__(
         self,
+        sessions: SessionManager,
         middleware: MiddlewareStack,
         minter: AsyncMinter,
         backend: HandleBackend,
@@ -61,6 +64,7 @@ class AsyncJobDeferrer:
         get_outbox: Callable[[], Outbox | None],
         max_payload_bytes: int,
     ) -> None:
+        self._sessions = sessions
         self._references = references
         self._middleware = middleware
         self._minter = minter
@@ -93,6 +97,7 @@ class AsyncJobDeferrer:
         with self._middleware.reporting_unsent(messages):
             payloads = [message.payload() for message in messages]
             check_sizes("payload", payloads, self._max_payload_bytes)
+            await check_servers(messages, self._sessions, self._get_outbox())
             entries = {
                 id_of(message): _describe_unsent(message, payload)
                 for message, payload in zip(messages, payloads, strict=True)

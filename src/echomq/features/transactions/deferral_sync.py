@@ -17,6 +17,7 @@ from typing import Any, TypeVar
 
 from echomq.engine.producer.minter_sync import SyncMinter
 from echomq.engine.producer.sync import SyncRouter
+from echomq.engine.session.session import SessionManager
 from echomq.engine.session.waits import SyncWaits
 from echomq.engine.tasks.handle import DeferredHandle, HandleBackend, JobHandle
 from echomq.engine.tasks.message import Message, build_job
@@ -27,7 +28,7 @@ from echomq.engine.tasks.status import JobStatus
 from echomq.features.limits.references_sync import SyncReferenceChecker
 from echomq.features.transactions.deferred import DeferredSends, Outbox, OutboxEntry, Unsent
 from echomq.features.transactions.rows import message_row, order_keys_of
-from echomq.features.transactions.sync import check_references, check_routes, divert, mint_ids
+from echomq.features.transactions.sync import check_references, check_routes, check_servers, divert, mint_ids
 from echomq.protocol.ids import JobId
 from echomq.protocol.sizes import check_sizes
 
@@ -38,6 +39,7 @@ class SyncJobDeferrer:
     """Implements the producer's `AsyncDeferrer`.
 
     Args:
+        sessions: Holds the current session.
         middleware: The application's middleware.
         minter: Creates job ids.
         backend: Serves the handles of deferred jobs.
@@ -51,6 +53,7 @@ class SyncJobDeferrer:
 
     def __init__(
         self,
+        sessions: SessionManager,
         middleware: MiddlewareStack,
         minter: SyncMinter,
         backend: HandleBackend,
@@ -62,6 +65,7 @@ class SyncJobDeferrer:
         get_outbox: Callable[[], Outbox | None],
         max_payload_bytes: int,
     ) -> None:
+        self._sessions = sessions
         self._references = references
         self._middleware = middleware
         self._minter = minter
@@ -94,6 +98,7 @@ class SyncJobDeferrer:
         with self._middleware.reporting_unsent(messages):
             payloads = [message.payload() for message in messages]
             check_sizes("payload", payloads, self._max_payload_bytes)
+            check_servers(messages, self._sessions, self._get_outbox())
             entries = {
                 id_of(message): _describe_unsent(message, payload)
                 for message, payload in zip(messages, payloads, strict=True)

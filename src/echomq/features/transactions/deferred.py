@@ -26,6 +26,7 @@ from msgspec import Struct, field
 from echomq._utils.clock import SYSTEM_CLOCK
 from echomq._utils.event_loop import running_task
 from echomq._utils.interrupts import limit_wait
+from echomq.engine.session.connections import IS_ACCEPTED
 from echomq.engine.tasks.definition import TaskDefinition
 from echomq.engine.tasks.options.on_commit import Deferral
 from echomq.errors import ResultTimeoutError, UsageError
@@ -101,6 +102,10 @@ class Outbox(Protocol):
         """Raise a `ValidationError` if the server has another shard count. Blocks for a moment at most."""
         ...
 
+    def check_server(self, key: bytes) -> None:
+        """Raise a `ValidationError` if the server of a key can evict jobs. Blocks for a moment at most."""
+        ...
+
     def check_references(self, definitions: Sequence[TaskDefinition]) -> None:
         """Raise `InvalidTaskError` for a task that cannot be enqueued by name. Blocks for a moment at most."""
         ...
@@ -144,6 +149,7 @@ class DeferredSend:
         order_keys: Callable[[], Collection[str]] = tuple,
     ) -> None:
         self._context = copy_context()  # By the time of the send, the caller may have left its span or request.
+        self._context.run(IS_ACCEPTED.set, True)  # noqa: FBT003
         if (task := running_task()) is not None:
             self._context.run(CALLER_LOOP.set, task.get_loop())
         self._send = send

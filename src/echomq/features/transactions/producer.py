@@ -22,12 +22,13 @@ from functools import partial
 from typing import Final, NamedTuple, TypeVar, cast
 
 from echomq._utils.clock import SYSTEM_CLOCK
-from echomq._utils.errors import NodeLeaseExpiredError, ShardCountError
+from echomq._utils.errors import EvictionPolicyError, NodeLeaseExpiredError, ShardCountError
 from echomq._utils.event_loop import run_in_thread, run_into_future
 from echomq._utils.interrupts import limit_wait
 from echomq._utils.locks import ForkSafeLock
 from echomq._utils.log_throttle import LogThrottle
 from echomq.engine.session.retries import CapacityWait
+from echomq.engine.session.retry_sync import check_server
 from echomq.engine.session.session import Session, SessionManager
 from echomq.engine.tasks.definition import TaskDefinition
 from echomq.engine.tasks.options.on_commit import Deferral
@@ -112,6 +113,7 @@ class OutboxProducer:
         Ids contain a node id, which is leased from the server to keep them unique. If the lease has expired and cannot
         be renewed in time, the ids are created without a lease.
         """
+        self._sessions.current.address.check_fallback()  # A missing URL is not an outage.
         if (ids := self._try(partial(self._mint_many, count))) is not None:
             return ids
         lease = self._sessions.node_id_lease()
@@ -133,6 +135,10 @@ class OutboxProducer:
     def check_routes(self, queue: str) -> None:
         """Raise `ShardCountError` if the server responds in time and has another shard count."""
         self._try(partial(self._directory.load, queue))
+
+    def check_server(self, key: bytes) -> None:
+        """Raise `EvictionPolicyError` if the server of a key responds in time, and can evict jobs."""
+        self._try(partial(check_server, self._sessions.current, key))
 
     def check_references(self, definitions: Sequence[TaskDefinition]) -> None:
         """Raise `InvalidTaskError` if the server responds in time, and a task cannot be enqueued by name."""
@@ -347,7 +353,7 @@ class OutboxProducer:
             return None
         try:
             return self._thread.submit(operation).result(MAX_WAIT_S)
-        except (ShardCountError, InvalidTaskError):
+        except (ShardCountError, InvalidTaskError, EvictionPolicyError):
             raise
         except (EchoMQError, RuntimeError) as error:  # `RuntimeError` means that no thread can be started.
             self._pause(error)

@@ -18,8 +18,11 @@ from typing import Any, TypeVar
 
 from msgspec.structs import replace
 
+from echomq._utils.clock import SYSTEM_CLOCK
 from echomq.engine.producer.minter_sync import SyncMinter
+from echomq.engine.session.retry_sync import check_server
 from echomq.engine.session.runner_sync import SyncCallRunner
+from echomq.engine.session.session import SessionManager
 from echomq.engine.session.waits import SyncWaits
 from echomq.engine.tasks.handle import JobHandle
 from echomq.engine.tasks.message import Message
@@ -166,6 +169,29 @@ def check_references(messages: Iterable[Message[Any]], outbox: Outbox | None) ->
     """Raise `InvalidTaskError` for a task that cannot be enqueued by name, unless the server does not respond."""
     if outbox is not None and (named := [each.definition for each in messages if each.definition.is_reference]):
         SyncWaits.for_call(partial(outbox.check_references, named))
+
+
+def check_servers(messages: Iterable[Message[Any]], sessions: SessionManager, outbox: Outbox | None) -> None:
+    """Raise a `ValidationError` if producers refuse the server, while that can still roll the transaction back.
+
+    Nothing is refused after the commit. The eviction policy is not checked if the server does not respond.
+    """
+    session, now = sessions.current, SYSTEM_CLOCK.monotonic()
+    session.address.check_fallback()
+    if session.address.url is None or now < session.address.safe_until or session.breaker.failure is not None:
+        return
+    for queue in dict.fromkeys(message.definition.queue for message in messages):
+        if not session.address.needs_check(key := QueueKeys(queue, sessions.namespace).base, now):
+            continue
+        try:
+            if outbox is None:
+                check_server(session, key)
+            else:
+                SyncWaits.for_call(partial(outbox.check_server, key))
+        except EchoMQError as error:
+            if not error.is_transient:
+                raise
+            return
 
 
 def check_routes(messages: Iterable[Message[Any]], outbox: Outbox | None) -> None:

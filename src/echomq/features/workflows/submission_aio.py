@@ -44,6 +44,7 @@ from echomq.features.transactions.aio import (
     AsyncChangeDeferrer,
     check_references,
     check_routes,
+    check_servers,
     divert,
     find_or_send,
     mint_ids,
@@ -167,6 +168,7 @@ class AsyncGraphClient:
             return WorkflowHandle(await self.send(request, workflow_id, messages), request.queue, backend)
         with self._middleware.reporting_unsent(messages):
             check_sizes("payload", [message.payload() for message in messages], self._max_payload_bytes)
+            await check_servers(messages, self._sessions, self._get_outbox())
             await check_routes(messages, self._get_outbox())
         handle: WorkflowHandle[Any] = WorkflowHandle(workflow_id, request.queue, backend)
         entry = Unsent(request.name, unstarted_status(workflow_id, request.name, request.queue, len(messages)))

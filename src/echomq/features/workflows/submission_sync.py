@@ -55,6 +55,7 @@ from echomq.features.transactions.sync import (
     SyncChangeDeferrer,
     check_references,
     check_routes,
+    check_servers,
     divert,
     find_or_send,
     mint_ids,
@@ -168,6 +169,7 @@ class SyncGraphClient:
             return WorkflowHandle(self.send(request, workflow_id, messages), request.queue, backend)
         with self._middleware.reporting_unsent(messages):
             check_sizes("payload", [message.payload() for message in messages], self._max_payload_bytes)
+            check_servers(messages, self._sessions, self._get_outbox())
             check_routes(messages, self._get_outbox())
         handle: WorkflowHandle[Any] = WorkflowHandle(workflow_id, request.queue, backend)
         entry = Unsent(request.name, unstarted_status(workflow_id, request.name, request.queue, len(messages)))

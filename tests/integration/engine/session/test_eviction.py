@@ -1,9 +1,12 @@
 """Producers refuse a server that can evict jobs, and workers keep draining it."""
 
 import asyncio
+import subprocess
+import sys
 from collections.abc import Callable, Iterator
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import closing
+from pathlib import Path
 from typing import Any
 
 import pytest
@@ -12,6 +15,7 @@ from echomq import Context, EchoMQ, Worker
 from echomq._utils.errors import EvictionPolicyError
 from echomq.engine.session.connections import find_evicting_policy
 from tests.support.servers import RealServer, valkey_server
+from tests.support.subprocesses import environ_without_settings, wait_until
 from tests.support.workers import WAIT_TIMEOUT_S, eventually
 
 EVICTING = ("--maxmemory", "100mb", "--maxmemory-policy", "allkeys-lru")
@@ -122,3 +126,47 @@ def test_worker_drains_and_enqueues_while_the_rest_of_its_process_is_refused(cac
             assert isinstance(web.submit(child.enqueue).exception(), EvictionPolicyError)
             with pytest.raises(EvictionPolicyError):
                 child.enqueue()
+
+
+TASKS = """
+from concurrent.futures import ThreadPoolExecutor
+from echomq import EchoMQ
+
+app = EchoMQ()
+
+@app.task(queue="out")
+def note(source: str) -> None: ...
+
+def note_in_thread(source: str) -> None:
+    with ThreadPoolExecutor() as pool:
+        pool.submit(note.enqueue, source).result()
+
+@app.task(name="thread")
+def in_thread() -> None:
+    note_in_thread("thread")
+
+@app.task(name="process", executor="process")
+def in_process() -> None:
+    note_in_thread("process")
+
+@app.every(1, name="tick")
+@app.task
+def tick() -> None:
+    note.options(queue="ticks").enqueue("schedule")
+"""
+
+
+@pytest.mark.slow
+def test_worker_command_enqueues_from_threads_processes_and_schedules(cache: RealServer, tmp_path: Path) -> None:
+    (tmp_path / "tasks.py").write_text(TASKS)
+    command = [sys.executable, "-m", "echomq", "worker", "tasks:app", "--queues=default", "--process-pool-size=1"]
+    with (
+        EchoMQ(f"{cache.url}?accept_eviction=1") as app,
+        subprocess.Popen(command, cwd=tmp_path, env=environ_without_settings() | {"ECHOMQ_URL": cache.url}) as worker,
+    ):
+        try:
+            for name in ("thread", "process"):
+                app.task_by_name(name).enqueue()
+            wait_until(lambda: app.jobs("out").counts()["pending"] == 2 and app.jobs("ticks").counts()["pending"])
+        finally:
+            worker.terminate()
