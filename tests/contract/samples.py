@@ -17,6 +17,7 @@ from echomq.protocol.attempt.calls import (
     get_attempt_info,
     has_dependents,
     mark_started,
+    mark_stopping,
     update_progress,
 )
 from echomq.protocol.call import Call
@@ -418,6 +419,7 @@ SAMPLES: Final = (
     ),
     Sample("has_dependents", lambda c: (_child(c), has_dependents(c.keys, [J2, J1]))),
     Sample("mark_started", lambda c: (_child(c, 3, prefetched=b"3"), mark_started(c.keys, [(J1, Token(3))]))),
+    Sample("mark_stopping", lambda c: (_child(c, 3), mark_stopping(c.keys, [(J1, Token(3))]))),
     Sample("save_step late", lambda c: (c.seed().pending(J1, 1), save_step(c.keys, J1, _ONE, _NAP))),
     Sample("save_step", lambda c: (_child(c, steps=b"1 5"), save_step(c.keys, J1, _ONE, _NAP))),
     Sample("load_journal", lambda c: (_child(c, signals=b"1 5"), load_journal(c.keys, J1))),

@@ -5,7 +5,7 @@ from collections.abc import Callable
 import pytest
 
 from echomq.protocol.ack.calls import complete, retry
-from echomq.protocol.attempt.calls import mark_started
+from echomq.protocol.attempt.calls import mark_started, mark_stopping
 from echomq.protocol.call import Call
 from echomq.protocol.claim.calls import claim, take
 from echomq.protocol.jobs.calls import cancel, remove
@@ -102,6 +102,7 @@ BY_ID: list[tuple[str, str, Callable[[QueueKeys], Call[object]]]] = [
     ("cancel", "active", lambda keys: cancel(keys, make_job_id(5))),
     ("save_step", "active", lambda keys: save_step(keys, make_job_id(5), Token(1), NewRecord("a", RecordKind.RESULT))),
     ("mark_started", "active", lambda keys: mark_started(keys, [(make_job_id(5), Token(1))])),
+    ("mark_stopping", "active", lambda keys: mark_stopping(keys, [(make_job_id(5), Token(1))])),
     ("complete", "active", lambda keys: complete(keys, make_job_id(5), Token(1))),
     ("retry", "active", lambda keys: retry(keys, make_job_id(5), Token(1), delay_ms=1, max_attempts=3, error="e")),
     ("claim", "pending", lambda keys: claim(keys, lease_ms=HOUR)),

@@ -49,7 +49,7 @@ NEVER_TOLERATED = (("sweep_tags", "tags*"), ("sweep_expired", "expiries"), ("tak
 
 TOLERATES_CORRUPT_ROWS = (
     *("take", "gclaim", "gwclaim", "gbclaim", "promote", "reap", "greap_group"),
-    *("complete_many", "complete_recorded", "extend_many", "mark_started"),
+    *("complete_many", "complete_recorded", "extend_many", "mark_started", "mark_stopping"),
     *("purge", "drain", "gdrain", "remove", "repair", "obliterate", "drop_records", "list_failures", "drop_failures"),
     *("get_attempt_info", "has_dependents", "watch_many", "fire_schedule", "fire_repeats", "pump", "deliver"),
     *("advance_gates", "sweep_gates", "sweep_workflows"),

@@ -56,7 +56,7 @@ from echomq.supervisor.watchdog import Watchdog, is_suspended
 _HEALTHY_UPTIME_S: Final = 60.0  # A crash after this much uptime resets the backoff.
 _HEALTH_TIMEOUT_S: Final = 2.0
 _MAX_STARTUP_AT_SHUTDOWN_S: Final = 10.0
-"""`--shutdown-timeout none` waits for jobs. A process that hangs while it starts has none, and only gets this long."""
+"""By default, a shutdown waits for jobs. A process that hangs while it starts has none, and only gets this long."""
 _DECODER: Final = msgspec.msgpack.Decoder(WorkerMessage)
 
 
@@ -72,7 +72,7 @@ class ProcessState(IntEnum):
     DRAINING = auto()
     """It finishes its running jobs. There is no deadline unless its replacement has to wait for it."""
     STOPPING = auto()
-    """Its running jobs have `shutdown_timeout` to finish."""
+    """Its running jobs have `shutdown_timeout` to finish, if that is set."""
     ABORTING = auto()
     """It cancels its running jobs."""
     KILLED = auto()
@@ -365,9 +365,17 @@ class ChildProcess:
     async def _watch_jobs(self) -> None:
         await self.wait_until(ProcessState.SERVING)
         if self.watchdog is not None:
-            async with in_background(self.watchdog.keep_leases(self._is_running)):
+            async with (
+                in_background(self.watchdog.keep_leases(self._is_running)),
+                in_background(self._mark_jobs_when_stopping(self.watchdog)),
+            ):
                 timed_out = await self.watchdog.wait_until_hung(self._is_running)
             self._kill(f"is blocked by {', '.join(str(record.job_id) for record in timed_out)} beyond a timeout")
+
+    async def _mark_jobs_when_stopping(self, watchdog: Watchdog) -> None:
+        await self.wait_until(ProcessState.STOPPING)
+        if self._state < ProcessState.KILLED:
+            await watchdog.mark_jobs()
 
     def _is_running(self) -> bool:
         return self._state is not ProcessState.EXITED and not is_suspended(self.pid)

@@ -107,7 +107,7 @@ class RuntimeConfig:
     def exit_timeout(self, phase: ShutdownPhase) -> float:
         """Return the seconds from the start of a shutdown phase until a worker process forces its own exit.
 
-        With `--shutdown-timeout none`, the graceful phase has no deadline, and this is infinite.
+        Without `--shutdown-timeout`, the graceful phase has no deadline, and this is infinite.
         """
         wait_ms = self.options.shutdown_timeout_ms if phase is ShutdownPhase.GRACEFUL else 0
         if wait_ms is None:

@@ -4,7 +4,7 @@ This runs in the supervisor, with one `Watchdog` for each worker process. It rea
 shared memory with a record for each claimed job. A responsive process needs no help. The watchdog acts in three cases:
 
 - A task holds the GIL or blocks the event loop. `keep_leases` renews the leases, so that no other worker takes the
-  jobs.
+  jobs. During a shutdown, `mark_jobs` likewise tells the server that the command has been told to stop.
 - The event loop stays blocked while a job is *overdue*, that is, past its hard timeout. `wait_until_hung` returns, and
   the caller kills the process.
 - The process has exited and left jobs behind. `recover_jobs` or `recover_after_crash` *releases* them, which returns
@@ -13,6 +13,7 @@ shared memory with a record for each claimed job. A responsive process needs no 
 """
 
 import asyncio
+import contextlib
 import signal
 from collections.abc import Callable, Sequence
 from itertools import starmap
@@ -30,7 +31,14 @@ from echomq.errors import EchoMQError
 from echomq.features.task_processes.debugging import describe_crash
 from echomq.protocol.ack.calls import RELEASE, RETRY, CutOff, bury, release, release_cut_off, retry
 from echomq.protocol.ack.records import Abandoned, Released
-from echomq.protocol.attempt.calls import EXTEND_MANY, MARK_STARTED, extend_many, mark_started
+from echomq.protocol.attempt.calls import (
+    EXTEND_MANY,
+    MARK_STARTED,
+    MARK_STOPPING,
+    extend_many,
+    mark_started,
+    mark_stopping,
+)
 from echomq.protocol.call import Call
 from echomq.protocol.keys import QueueKeys
 from echomq.protocol.scripts import load_script
@@ -38,8 +46,9 @@ from echomq.protocol.sizes import MAX_BATCH_SIZE
 from echomq.supervisor.control import TimedOutJob, WorkerReady
 from echomq.supervisor.log_config import LOG
 
-_TRANSITIONS: Final = (EXTEND_MANY, MARK_STARTED, RELEASE, RETRY)  # All that this module sends.
+_TRANSITIONS: Final = (EXTEND_MANY, MARK_STARTED, MARK_STOPPING, RELEASE, RETRY)  # All that this module sends.
 _MAX_TICK_MS: Final = 250
+_MARK_INTERVAL_S: Final = 0.5  # Long enough for a responsive event loop to tick.
 _MAX_LOGGED_JOBS: Final = 10
 _UNRESPONSIVE_MS: Final = 2_000
 """How long the event loop must be silent before an overdue job gets the process killed instead of drained."""
@@ -96,6 +105,22 @@ class Watchdog:
                         if number not in renewals or renewals[number].done():
                             renewals[number] = group.create_task(self._renew(number, records))
                 await asyncio.sleep(self._tick_ms / 1000)
+
+    async def mark_jobs(self) -> None:
+        """Mark the jobs as those of a stopping worker while the process is unable to. Runs until cancelled."""
+
+        async def mark(queue_number: int, records: Sequence[TableRecord]) -> None:
+            with contextlib.suppress(EchoMQError):  # The renewals report it.
+                for start in range(0, len(records), MAX_BATCH_SIZE):
+                    attempts = [(record.job_id, record.token) for record in records[start : start + MAX_BATCH_SIZE]]
+                    call = mark_stopping(self._keys[queue_number], attempts)
+                    await self._connector.run(call, reply_timeout_ms=renewal_timeout_ms(self._lease_ms))
+
+        while True:
+            loop_ticks = self._table[TableField.LOOP_TICKS]
+            await asyncio.sleep(_MARK_INTERVAL_S)
+            if loop_ticks == self._table[TableField.LOOP_TICKS]:
+                await asyncio.gather(*starmap(mark, _by_queue(self._table.records()).items()))
 
     async def wait_until_hung(self, is_alive: Callable[[], bool]) -> list[TableRecord]:
         """Wait until a job is overdue and the event loop is not responding, and return the jobs that are to blame."""

@@ -17,7 +17,7 @@ from echomq.features.workflows.queue_aio import store_draft
 from echomq.protocol import Completion, NewSchedule, UniqueKey
 from echomq.protocol.ack.calls import complete, complete_recorded
 from echomq.protocol.ack.records import Retention
-from echomq.protocol.attempt.calls import get_attempt_info, mark_started
+from echomq.protocol.attempt.calls import get_attempt_info, mark_started, mark_stopping
 from echomq.protocol.claim.calls import wake
 from echomq.protocol.enqueue.calls import sweep_unique
 from echomq.protocol.gates.calls import admit, advance_gates, block, sweep_gates
@@ -157,6 +157,7 @@ class Tour:
         await jobs.router.run_on_only_shard(advance_gates, [("report", EndedAttempt(job_id))])
         await jobs.router.run_on_only_shard(sweep_gates, {})
         await jobs.router.run_on_only_shard(mark_started, [(job_id, token)])
+        await jobs.router.run_on_only_shard(mark_stopping, [(job_id, token)])
         await jobs.consumer.extend(job_id, token, lease_ms=LEASE_MS)
         await jobs.consumer.extend_many([(job_id, token)], lease_ms=LEASE_MS)
         await jobs.consumer.update_progress(job_id, b"1", token=token)

@@ -119,6 +119,7 @@ MALFORMED: tuple[tuple[str, Reply], ...] = (
     ("save_step", 1),
     ("mark_started", [1]),
     ("mark_started", 1),
+    ("mark_stopping", [1]),
     ("get_attempt_info", []),
     ("get_attempt_info", [b"gone"] * 3),
     ("get_attempt_info", [b"bogus"]),

@@ -16,6 +16,7 @@ from echomq.protocol.attempt.calls import (
     get_attempt_info,
     has_dependents,
     mark_started,
+    mark_stopping,
     update_progress,
 )
 from echomq.protocol.call import Call
@@ -84,6 +85,7 @@ TOKENS: dict[str, Callable[[Any], Call[object]]] = {
     "bury": lambda token: bury(KEYS, JOB, token, error=""),
     "save_step": lambda token: save_step(KEYS, JOB, token, NewRecord("checkpoint", RecordKind.CHECKPOINT, b"")),
     "mark_started": lambda token: mark_started(KEYS, [(JOB, token)]),
+    "mark_stopping": lambda token: mark_stopping(KEYS, [(JOB, token)]),
     "update_progress": lambda token: update_progress(KEYS, JOB, b"", token=token),
 }
 

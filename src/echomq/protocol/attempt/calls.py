@@ -100,6 +100,29 @@ def mark_started(
     return Call(MARK_STARTED, (keys.active,), tuple(args), decode_job_ids, keys.queue)
 
 
+MARK_STOPPING = Transition(
+    name="mark_stopping",
+    keys=("active",),
+    args=("base",),
+    more_args=("id", "token"),
+    idempotent=True,
+    effect="renewal",
+)
+
+
+def mark_stopping(keys: QueueKeys, jobs: Sequence[tuple[JobId, Token]]) -> Call[tuple[JobId, ...]]:
+    """Record that the caller has been told to stop, and return the ids of the jobs that it no longer holds.
+
+    If the lease of a marked attempt expires, that counts neither as an attempt nor as a crash, up to three times for
+    each job. A job that must not start twice is dead all the same. Safe to retry.
+    """
+    check_batch("jobs", jobs)
+    args: list[Arg] = [keys.base]
+    for job_id, token in jobs:
+        args += (JobId.parse(job_id), check_token(token))
+    return MARK_STOPPING.for_queue(keys, tuple(args), decode_job_ids)
+
+
 HAS_DEPENDENTS = Transition(
     name="has_dependents", keys=("base",), args=(), more_args=("id",), idempotent=True, effect="read"
 )

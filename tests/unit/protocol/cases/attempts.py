@@ -9,6 +9,7 @@ from echomq.protocol.attempt.calls import (
     get_attempt_info,
     has_dependents,
     mark_started,
+    mark_stopping,
 )
 from echomq.protocol.attempt.records import AttemptInfo, Extended, NotExtended
 from echomq.protocol.claim.calls import claim, take, wake
@@ -127,6 +128,7 @@ CASES: tuple[CallCase, ...] = (
         (JOB_GONE, Gone(JOB)),
         (STALE, Stale(JOB)),
     ),
+    call_case(mark_stopping(KEYS, [(JOB, TOKEN)]), "active", (BASE, JOB, 3), ([], ()), ([JOB.encode()], (JOB,))),
     call_case(
         mark_started(KEYS, [(JOB, TOKEN)], once={JOB}),
         "active",

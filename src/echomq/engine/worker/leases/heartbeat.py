@@ -11,6 +11,9 @@ because a failover may have undone their claims.
 The local deadline of a lease is measured from just before the claim or renewal was sent, so it is never later than the
 server's deadline. The lease is lost if that deadline passes by more than `failover_grace`, or if the server rejects a
 renewal. The job's handler is then cancelled, and its result is discarded.
+
+Once the worker has been told to stop, the heartbeat also marks the jobs on the server. If the platform then kills the
+worker, the expiry of their leases does not count against them.
 """
 
 import asyncio
@@ -36,7 +39,7 @@ from echomq.engine.worker.stats import WorkerStats
 from echomq.engine.worker.tracebacks import format_thread_stack
 from echomq.engine.worker.write_failures import WriteFailures
 from echomq.errors import EchoMQError
-from echomq.protocol.attempt.calls import extend_many
+from echomq.protocol.attempt.calls import extend_many, mark_stopping
 from echomq.protocol.attempt.records import NotExtended
 from echomq.protocol.keys import QueueKeys
 from echomq.protocol.queues.calls import is_paused
@@ -86,6 +89,8 @@ class Heartbeat(Service):
         self._loop = asyncio.get_running_loop()
         self._queues: list[_QueueLeases] = []
         self._is_thread_stopping = False
+        self._is_worker_stopping = False
+        self._start_marking: Callable[[], object] = lambda: None
         self._disconnects = 0
         self._disconnected_at_ms = -options.lease_ms  # So long ago that it makes no lease due.
         self._wake_thread: Callable[[], object] = lambda: None
@@ -111,6 +116,12 @@ class Heartbeat(Service):
         """Stop renewing leases."""
         super().stop()
         self._stop_thread()
+
+    def announce_stop(self) -> None:
+        """Tell the server that the worker has been told to stop. Thread-safe."""
+        self._is_worker_stopping = True
+        with suppress(RuntimeError):  # its event loop is already closed
+            self._start_marking()
 
     async def _serve(self) -> None:
         exited: asyncio.Future[BaseException | None] = self._loop.create_future()
@@ -155,6 +166,7 @@ class Heartbeat(Service):
         self._wake_thread = partial(asyncio.get_running_loop().call_soon_threadsafe, woken.set)
         connecting = asyncio.create_task(self._connect(connector))
         standing_in = asyncio.create_task(self._stand_in(connector))
+        marking = asyncio.create_task(self._mark_when_stopping(connector))
         renewals: dict[_QueueLeases, asyncio.Task[None]] = {}
         try:
             while not self._is_thread_stopping and not await wait_event(woken, self._tick_ms / 1000):
@@ -170,7 +182,7 @@ class Heartbeat(Service):
                     else:
                         self._check_deadlines(queue)
         finally:
-            tasks = [connecting, standing_in, *renewals.values()]
+            tasks = [connecting, standing_in, marking, *renewals.values()]
             for task in tasks:
                 task.cancel()
             await asyncio.gather(*tasks, return_exceptions=True)
@@ -186,6 +198,25 @@ class Heartbeat(Service):
             await asyncio.sleep(self._report_interval_ms / 1000)
             if self._lag_monitor.is_blocked:
                 await self.while_blocked(connector)
+
+    async def _mark_when_stopping(self, connector: AsyncConnector) -> None:
+        stopping = asyncio.Event()
+        self._start_marking = partial(asyncio.get_running_loop().call_soon_threadsafe, stopping.set)
+        if not self._is_worker_stopping:
+            await stopping.wait()
+        await asyncio.gather(*(self._keep_marked(connector, queue) for queue in self._queues))
+
+    async def _keep_marked(self, connector: AsyncConnector, queue: _QueueLeases) -> None:
+        """Repeat the marks as often as the renewals, because a failover can undo them."""
+        while True:
+            attempts, wait_ms = [(job.job_id, job.token) for job in queue.active.snapshot()], self._lease_ms // 3
+            try:
+                for start in range(0, len(attempts), MAX_BATCH_SIZE):
+                    call = mark_stopping(queue.keys, attempts[start : start + MAX_BATCH_SIZE])
+                    await connector.run(call, reply_timeout_ms=self._reply_timeout_ms)
+            except EchoMQError:  # The renewals report it.
+                wait_ms = self._tick_ms
+            await asyncio.sleep(wait_ms / 1000)
 
     def _check_connections(self, connector: AsyncConnector) -> None:
         """Record the time of a disconnect, also of the worker's other connections, which may see a failover later."""

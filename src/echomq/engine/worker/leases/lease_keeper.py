@@ -21,7 +21,7 @@ from echomq.engine.worker.job import ActiveJob
 from echomq.engine.worker.options import renewal_timeout_ms
 from echomq.errors import EchoMQError
 from echomq.protocol.ack.calls import CutOff, release_cut_off
-from echomq.protocol.attempt.calls import extend_many
+from echomq.protocol.attempt.calls import extend_many, mark_stopping
 from echomq.protocol.keys import QueueKeys
 
 _TICK_S: Final = 0.05
@@ -74,6 +74,7 @@ class LeaseKeeper(threading.Thread):
                     if (await run(call, reply_timeout_ms=timeout_ms)).job_ids:
                         return  # The server has rejected the renewal, so the lease is lost.
                     job.lease.record_renewal(now_ms + self._lease_ms)
+                    await run(mark_stopping(self._keys, [(job.job_id, job.token)]), reply_timeout_ms=timeout_ms)
                     renew_at_ms = now_ms + self._lease_ms // 3
             await asyncio.sleep(_TICK_S)
 

@@ -20,6 +20,7 @@ local function revive(base, id, job_key, attempts, group, lane, fresh)
     'died_at',
     'crashes',
     'known_crashes',
+    'shutdown_kills',
     'unbatched',
     'resume',
     'cancel',

@@ -12,6 +12,9 @@
 -- in `cut_off` and makes the lease expire. If that cause is a timeout, the expiry counts as an attempt, but not as a
 -- crash.
 --
+-- If a worker was killed after `mark_stopping`, the expiry counts neither as an attempt nor as a crash either. The field
+-- `shutdown_kills` limits how often, because the job itself may be what stops and kills its workers.
+--
 -- A job with durable steps may have *undos*, functions that reverse its finished steps. Instead of dying, such a job is
 -- made ready to run them. With `crash_limit`, a crash during the undos is only checked against that limit. A timeout is
 -- still checked against the attempt limit.
@@ -38,6 +41,7 @@ local function is_provisional_claim(row)
   return row.prefetched == row.attempts
 end
 
+local MAX_SHUTDOWN_KILLS = 3
 local TIMED_OUT = 'JobTimeoutError: Job timed out, and was still running when its worker stopped'
 -- The keys are values of `cut_off`. A `culprit` is a job that has itself caused the crash.
 local INTERRUPTIONS =
@@ -57,8 +61,13 @@ local function plan_recovery(base, id, row, default_limit, crash_limit, now)
   local job = { id = id, key = job_key, group = group, row = row }
   job.cut_off, job.crash_report = read_cut_off(row)
   local exhausted, corruption = attempts_exhausted(job_key, row.attempts, row.unspent, row.max_attempts, default_limit)
+  local shutdown_kills = parse_counter(row.shutdown_kills or '0') or 0
+  job.was_stopping = row.stopping == row.attempts and not job.cut_off
+  local is_excused = job.was_stopping and shutdown_kills < MAX_SHUTDOWN_KILLS and not has_used_only_start(row)
   if is_provisional_claim(row) and not corruption then
     exhausted, job.unspent = false, parse_counter(row.unspent or '0') + 1
+  elseif is_excused and not corruption then
+    exhausted, job.unspent, job.shutdown_kills = false, parse_counter(row.unspent or '0') + 1, shutdown_kills + 1
   elseif job.cut_off == 'timeout' then
     job.has_timed_out = true
   elseif crash_limit and not corruption then
@@ -83,7 +92,8 @@ local function describe_failure(job)
   if job.has_timed_out then
     return final_error(job.row, TIMED_OUT)
   elseif has_used_only_start(job.row) then
-    local event = INTERRUPTIONS[job.cut_off] or 'its worker crashed or lost its lease'
+    local event = INTERRUPTIONS[job.was_stopping and 'shutdown' or job.cut_off]
+      or 'its worker crashed or lost its lease'
     return 'interrupted: '
       .. event
       .. ' after the job had started, and max_attempts=1 allows no second start'
@@ -120,7 +130,9 @@ local function reap_expired(base, active_key, max_count, default_limit, only_gro
       'ending_cancelled',
       'stage',
       'started',
-      'cut_off'
+      'cut_off',
+      'stopping',
+      'shutdown_kills'
     )
     if not only_group or (row.attempts and row.group == only_group) then
       to_remove[#to_remove + 1] = { id = id, group = row.attempts and row.group }
@@ -173,7 +185,9 @@ local function reap_expired(base, active_key, max_count, default_limit, only_gro
       begin_undo(base, job.id, job.attempts, job.group, job.lane, describe_failure(job), now)
     else
       make_ready(base, job.id, job.key, job.group, job.lane)
-      if job.unspent then
+      if job.shutdown_kills then
+        redis.call('HSET', job.key, 'unspent', job.unspent, 'shutdown_kills', job.shutdown_kills)
+      elseif job.unspent then
         redis.call('HSET', job.key, 'unspent', job.unspent)
       elseif job.has_timed_out then
         redis.call('HSET', job.key, 'last_error', TIMED_OUT)
