@@ -171,7 +171,7 @@ class Soak:
         worker = Worker(
             f"{name}.{next(self._serials)}",
             self._directory,
-            ["echomq.contrib.django.worker:app", "--queues", ",".join(QUEUES)],
+            ["echomq.contrib.django.worker:app", "--queues", ",".join(QUEUES), "--shutdown-timeout=20"],
             self._environ | {"ECHOMQ_RELEASE": f"v{self._release}"},
             source=Path(echomq.__file__).parents[1],  # A forked supervisor would report the memory of the tests too.
         )

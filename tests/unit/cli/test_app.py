@@ -109,7 +109,9 @@ def test_module_path() -> None:
 @pytest.mark.parametrize(
     ("flags", "options"),
     [
-        ("", WorkerOptions()),
+        ("", WorkerOptions(shutdown_timeout=None)),
+        ("--reload", WorkerOptions(shutdown_timeout=20)),
+        ("--reload --shutdown-timeout none", WorkerOptions(shutdown_timeout=None)),
         (
             "--max-attempts 5 --process-pool-size 2 --shutdown-timeout 0.5 --lease 7 --concurrency 3",
             WorkerOptions(

@@ -203,13 +203,14 @@ def worker(
         str, typer.Option(envvar="ECHOMQ_METRICS_HOST", help="Address to bind the metrics endpoint to.")
     ] = "127.0.0.1",
     shutdown_timeout: Annotated[
-        str,
+        str | None,
         typer.Option(
             envvar="ECHOMQ_SHUTDOWN_TIMEOUT",
             metavar="SECONDS",
-            help="How long to wait for active jobs on shutdown. `none` waits until they finish.",
+            help="How long a shutdown waits for running jobs before it interrupts them. The default is `none`, which"
+            " waits until they finish, or 20 with --reload.",
         ),
-    ] = str(_DEFAULTS.shutdown_timeout),
+    ] = None,
     lease: Annotated[
         float,
         typer.Option(
@@ -306,12 +307,14 @@ def worker(
 ) -> int:
     """Run a worker for an application's tasks.
 
-    SIGTERM, SIGHUP or Ctrl-C starts a graceful shutdown: the worker stops fetching, waits for active jobs, and
-    releases unfinished ones to other workers. A second Ctrl-C skips the wait. SIGUSR1 logs the stacks of running jobs.
+    SIGTERM, SIGHUP or Ctrl-C starts a graceful shutdown: the worker stops fetching and waits for its running jobs. A
+    second Ctrl-C releases them to other workers instead. SIGUSR1 logs the stacks of running jobs.
 
     The server URL and namespace come from the application, which reads ECHOMQ_URL and ECHOMQ_NAMESPACE by default.
     """
     is_unsupervised = single_process or IS_WINDOWS
+    if shutdown_timeout is None:  # A job that never ends must not keep the old code running after an edit.
+        shutdown_timeout = str(_DEFAULTS.shutdown_timeout) if reload else "none"
     config = RuntimeConfig(
         app=app,
         queues=None if queues is None else parse_queues(queues),
