@@ -127,6 +127,9 @@ class FakeJob:
         """Return `cancelled`. Called by the context. Internal."""
         return self.cancelled
 
+    def observe_shutdown(self) -> None:
+        """Do nothing, because a fake job has no outcome. Called by the context. Internal."""
+
 
 class _RecordingBackend:
     """A `ContextBackend` that stores updates on the fake job."""

@@ -47,7 +47,7 @@ from echomq.engine.worker.fetch.fetcher import Fetcher
 from echomq.engine.worker.fetch.run_queue import RunQueue
 from echomq.engine.worker.fetch.slots import JobLimit, QueueSlots
 from echomq.engine.worker.fetch.wakeups import SharedWakeups
-from echomq.engine.worker.job import ActiveJob, QueueResources
+from echomq.engine.worker.job import SHUTDOWN, ActiveJob, QueueResources
 from echomq.engine.worker.leases.heartbeat import Heartbeat, failover_grace_ms
 from echomq.engine.worker.leases.lease_keeper import LeaseKeeper
 from echomq.engine.worker.log import LOG
@@ -276,10 +276,14 @@ class QueueConsumer:
             raise self._crash
         return self.final_report
 
-    def stop(self, phase: ShutdownPhase) -> None:
-        """Stop fetching, and begin the shutdown or advance it to `phase`. Idempotent."""
+    def stop(self, phase: ShutdownPhase, *, is_requested: bool = False) -> None:
+        """Stop fetching, and begin the shutdown or advance it to `phase`. Idempotent.
+
+        A drain only sets `Context.stopping` if it `is_requested`. Otherwise a task that returns at that sign could
+        bring each process to `max_jobs` or `--max-memory`, and never finish.
+        """
         self._report.start()
-        self.executor.announce_shutdown()
+        self.executor.announce_shutdown(is_requested=is_requested or phase is not ShutdownPhase.DRAINING)
         for service in (self.fetcher, *self._maintenance.services):
             service.stop()
         for feature in self._features:
@@ -367,7 +371,7 @@ class QueueConsumer:
         # 3. Interrupt the rest. When its handler obeys the stop, a job is released. The job ends instead if a
         # client has cancelled it, before or after the interruption, or if it must not start twice (`max_attempts=1`).
         for job in list(executor.running):
-            executor.stop(job, Event.RELEASE, "the worker is shutting down")
+            executor.stop(job, *SHUTDOWN)
         # A fetch in flight may still deliver jobs, so the acker has to outlive the fetcher to release them.
         if not await self.fetcher.join(timeout_ms=timeout_ms):
             name = self.queue.keys.label

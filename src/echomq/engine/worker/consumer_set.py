@@ -177,10 +177,14 @@ class ConsumerSet:
         self._pool.ledger = self._placement
         self._placement.update()
 
-    def stop(self, phase: ShutdownPhase) -> None:
-        """Begin shutting down all consumers."""
+    def stop(self, phase: ShutdownPhase, *, is_requested: bool = True) -> None:
+        """Begin shutting down all consumers. See `QueueConsumer.stop`."""
         for consumer in self.consumers:
-            consumer.stop(phase)
+            consumer.stop(phase, is_requested=is_requested)
+
+    def announce_stop(self) -> None:
+        """Tell the server that the worker has been told to stop, even if the event loop is blocked. Thread-safe."""
+        self._heartbeat.announce_stop()
 
     async def run(self) -> ShutdownReport:
         """Run until all consumers have stopped. If one crashes, stop the others immediately and raise its error."""
@@ -189,7 +193,7 @@ class ConsumerSet:
         try:
             done, _ = await asyncio.wait(tasks, return_when=asyncio.FIRST_COMPLETED)
             has_crashed = any(task.cancelled() or task.exception() is not None for task in done)
-            self.stop(ShutdownPhase.IMMEDIATE if has_crashed else ShutdownPhase.DRAINING)
+            self.stop(ShutdownPhase.IMMEDIATE if has_crashed else ShutdownPhase.DRAINING, is_requested=False)
             await asyncio.wait(tasks)
         except asyncio.CancelledError:
             for task in tasks:

@@ -75,6 +75,7 @@ P = ParamSpec("P")
 T = TypeVar("T")
 
 _MAX_RECENTLY_SCHEDULED: Final = 1_000
+SHUTDOWN: Final = StopReason(Event.RELEASE, "the worker is shutting down")
 _START, _INACTIVE = Event.START, RecordState.INACTIVE  # Looking up an enum member is slow in Python 3.11.
 
 
@@ -281,7 +282,9 @@ class ActiveJob(AttemptState):
     forced_replacement: bool = False
     """Whether the handler was stuck, and its worker process is replaced because of that."""
     has_seen_stop: bool = False
-    """Whether the handler knows that it should stop, through an exception or `Context.cancelled`."""
+    """Whether the handler knows that it should stop, through an exception or a property of `Context`."""
+    has_seen_shutdown: bool = False
+    """Whether it has seen `Context.stopping`. That is not a stop by the worker, so any stop can still follow."""
     result: object = None
     """The handler's return value, kept for the hooks."""
     error: BaseException | None = None
@@ -553,14 +556,21 @@ class ActiveJob(AttemptState):
         self.interrupt_thread(reason)
 
     @property
+    def effective_stop(self) -> StopReason | None:
+        """The worker's reason to stop the handler, or else the shutdown if the handler has seen that."""
+        return self.stop_reason or (SHUTDOWN if self.has_seen_shutdown else None)
+
+    @property
     def stop_message(self) -> str | None:
         """Why the handler should stop, if it should. A lost lease shows here before the event loop has seen it."""
-        return self.lease.lost_reason or (None if self.stop_reason is None else self.stop_reason.message)
+        return self.lease.lost_reason or (None if (reason := self.effective_stop) is None else reason.message)
 
     @property
     def stop_event(self) -> Event | None:
         """The event that `stop_message` describes."""
-        return Event.LOSE_LEASE if self.lease.lost_reason else self.stopped_by
+        if self.lease.lost_reason:
+            return Event.LOSE_LEASE
+        return None if (reason := self.effective_stop) is None else reason.event
 
     def ended_by(self, error: BaseException | None) -> Event | None:
         """Return the stop, if any, that has ended a handler which has just raised `error` or returned. For tracing."""
@@ -581,12 +591,20 @@ class ActiveJob(AttemptState):
         return is_aware and not dictates_action(error)
 
     def observe_abort(self) -> str | None:
-        """Return `stop_message`, and record that the handler has seen it."""
-        if (message := self.stop_message) is not None:
-            self.has_seen_stop = True
-            if (batch := self.batch) is not None:
-                batch.observe_abort()
-        return message
+        """Return why the worker has stopped the handler, if it has, and record that the handler has seen it."""
+        if self.stop_reason is None and self.lease.lost_reason is None:
+            return None
+        self.has_seen_stop = True
+        if (batch := self.batch) is not None:
+            batch.observe_abort()
+        return self.stop_message
+
+    def observe_shutdown(self) -> None:
+        """Record that the handler has seen `Context.stopping`, and so may not do all of its work."""
+        for job in (self, *self.members):
+            job.has_seen_stop = job.has_seen_shutdown = True
+        if (batch := self.batch) is not None:
+            batch.observe_shutdown()
 
 
 @dataclass(slots=True, eq=False, repr=False)
@@ -762,6 +780,8 @@ class QueueResources(msgspec.Struct):
     also_paused: Sequence[QueueKeys] = ()
     """The other shards of a sharded queue. They are paused too when a job without a lane raises `RateLimited`."""
     is_stopping: bool = False
+    is_asked_to_stop: bool = False
+    """Whether the worker is stopping at somebody's request, and not to recycle its process. For `Context.stopping`."""
     lost_handlers: dict[JobId, asyncio.Event] = msgspec.field(default_factory=dict)
     """The jobs whose handler still runs without a lease, each with an event that is set when the handler exits."""
     recently_scheduled: deque[JobId] = msgspec.field(default_factory=lambda: deque(maxlen=_MAX_RECENTLY_SCHEDULED))

@@ -118,21 +118,21 @@ class StepBackend(ABC):
         self._lock = threading.Lock()
 
     @property
-    @abstractmethod
-    def stopping(self) -> bool:
-        """Whether the worker is shutting down."""
+    def is_draining(self) -> bool:
+        """Whether the job has a worker that has stopped taking jobs for good, for whatever reason."""
+        return False
 
     def steps(self, job: ActiveJob) -> sync_steps.SyncStepRunner:
         """Return the synchronous runner of a job's steps."""
         children = partial(self._workflow_backend.children, self.keys, job.job_id)
         request = partial(self.request_journal, job)
-        return sync_steps.SyncStepRunner(self._replay(job), request, children, lambda: self.stopping)
+        return sync_steps.SyncStepRunner(self._replay(job), request, children, lambda: self.is_draining)
 
     def asteps(self, job: ActiveJob) -> async_steps.AsyncStepRunner:
         """Return the asynchronous runner of a job's steps."""
         children = partial(self._workflow_backend.achildren, self.keys, job.job_id)
         request = partial(self.arequest_journal, job)
-        return async_steps.AsyncStepRunner(self._replay(job), request, children, lambda: self.stopping)
+        return async_steps.AsyncStepRunner(self._replay(job), request, children, lambda: self.is_draining)
 
     def checkpoint(self, job: ActiveJob, data: bytes) -> None:
         """Replace the checkpoint. A lost lease only shows in `Context.cancelled`."""
@@ -245,7 +245,12 @@ class LocalStepBackend(StepBackend):
 
     @property
     def stopping(self) -> bool:
-        """Whether the worker is shutting down."""
+        """Whether the worker has been asked to shut down or to drain."""
+        return self._queue.is_asked_to_stop
+
+    @property
+    def is_draining(self) -> bool:
+        """Whether the worker has stopped taking jobs for good, for whatever reason."""
         return self._queue.is_stopping
 
     def emit(self, job: ActiveJob, type_name: str, value: object) -> None:

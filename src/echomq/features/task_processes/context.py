@@ -48,7 +48,12 @@ class IpcContextBackend(StepBackend):
 
     @property
     def stopping(self) -> bool:
-        """Whether the worker is shutting down."""
+        """Whether the worker has been asked to shut down or to drain."""
+        return bool(self._flags[SharedFlag.IS_ASKED_TO_STOP])
+
+    @property
+    def is_draining(self) -> bool:
+        """Whether the worker has stopped taking jobs for good, for whatever reason."""
         return bool(self._flags[SharedFlag.IS_STOPPING])
 
     def update(self, job: ActiveJob, data: bytes) -> None:

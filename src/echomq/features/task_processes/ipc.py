@@ -117,7 +117,7 @@ class RunResult(msgspec.Struct, tag=True, omit_defaults=True):
     value: bytes | None = None
     """The encoded return value, if the task stores results or the request needs it."""
     failure: RetryAction | DeferAction | BuryAction | ReleaseAction | None = None
-    """The action for the task's exception, or None if the task returned. A release means that the worker stopped it."""
+    """The action for the task's exception, or None if the task returned. A release means that it obeyed a stop."""
     error: ExceptionInfo | None = None
     """The task's exception."""
     recorded_retry: tuple[ExceptionInfo, int] | None = None
@@ -146,6 +146,8 @@ class SharedFlag(IntEnum):
     """Set by the worker before SIGUSR1, and cleared by the process when it has written to `SHARED_STACK`."""
     IS_STOPPING = 3
     """Set by the worker when it begins to shut down."""
+    IS_ASKED_TO_STOP = 4
+    """Set as well, unless the worker is only recycling its own process."""
 
 
 SHARED_STOP_REASON: Final = slice(len(SharedFlag), 2048)

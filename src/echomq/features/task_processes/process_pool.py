@@ -183,7 +183,7 @@ class ProcessPool:
         self._processes: set[TaskProcess] = set()
         self._idle: list[TaskProcess] = []
         self._exiting: dict[asyncio.Task[None], TaskProcess] = {}
-        self._is_stopping = self._is_closed = False
+        self._is_stopping = self._is_asked_to_stop = self._is_closed = False
         self._log_throttle = LogThrottle()
 
     @property
@@ -289,6 +289,7 @@ class ProcessPool:
                 idle = await self._load(request.load, idle)
             process = idle
             process.flags[SharedFlag.IS_STOPPING] = self._is_stopping
+            process.flags[SharedFlag.IS_ASKED_TO_STOP] = self._is_asked_to_stop
             try:
                 await on_started(process)
             # The attempt has ended before it used the process, for example because the job has expired. Keep the
@@ -340,12 +341,14 @@ class ProcessPool:
         for callback in self._listeners:
             callback()
 
-    def announce_shutdown(self) -> None:
-        """Set `Context.stopping` in the task processes."""
+    def announce_shutdown(self, *, is_requested: bool = False) -> None:
+        """Tell the task processes of the shutdown. If somebody has asked for it, set their `Context.stopping`."""
         self._is_stopping = True
+        self._is_asked_to_stop |= is_requested
         self._changed.set()
         for process in self._processes:
             process.flags[SharedFlag.IS_STOPPING] = True
+            process.flags[SharedFlag.IS_ASKED_TO_STOP] = self._is_asked_to_stop
 
     async def stop_idle(self) -> None:
         """Let the idle processes exit gracefully, and wait a bounded time for them."""

@@ -7,7 +7,8 @@
 from collections.abc import Awaitable, Callable
 from functools import partial
 
-from echomq.engine.worker.attempt.outcome import RetryDefaults
+from echomq.engine.worker.attempt.outcome import ReleaseAction, RetryDefaults
+from echomq.engine.worker.attempt.state import Event
 from echomq.engine.worker.execution.features import WorkerResources
 from echomq.engine.worker.execution.progress import ProgressSender
 from echomq.engine.worker.job import ActiveJob, JobProcess
@@ -62,6 +63,8 @@ class PoolRunner:
 
         def record(result: RunResult) -> None:
             job.cpu_time, job.recorded_retry = result.cpu_time, result.recorded_retry
+            if type(result.failure) is ReleaseAction and job.stopped_by in (None, Event.TIME_OUT):
+                job.observe_shutdown()  # Nothing else explains the release.
 
         forward = partial(self._forward_update, job)
         result = await self.pool.run(

@@ -227,11 +227,12 @@ class Executor:
             choose = partial(self.actions.for_exception, job, error)
             self._choose(job, choose, self._exit_or_hold, in_thread=failure_has_callbacks(job, error))
 
-    def announce_shutdown(self) -> None:
-        """Set `Context.stopping`."""
+    def announce_shutdown(self, *, is_requested: bool) -> None:
+        """Let the jobs' steps know of the shutdown. If somebody has asked for it, also set `Context.stopping`."""
         self._queue.is_stopping = True
+        self._queue.is_asked_to_stop |= is_requested
         if self._processes is not None:
-            self._processes.pool.announce_shutdown()
+            self._processes.pool.announce_shutdown(is_requested=is_requested)
 
     def watch_processes(self, callback: Callable[[], None], turns: ProcessTurns) -> None:
         """Call `callback` whenever `process_fetch_limit` may have increased, and take turns with the other queues."""
@@ -648,7 +649,7 @@ class Executor:
 
     def _finish(self, job: ActiveJob, action: AckAction) -> None:
         """Adjust the action for a stop, an expiry or a retry that the task has enqueued itself, and end the job."""
-        if job.stop_reason is not None and type(job) is not ActiveBatch:
+        if (job.stop_reason is not None or job.has_seen_shutdown) and type(job) is not ActiveBatch:
             action = self.actions.apply_stop(job, action)
         # Shorten a retry delay that would outlast the job's expiry. A finished durable step lifts that expiry.
         if job.start_deadline is not None and not job.may_need_cleanup:

@@ -49,8 +49,8 @@ class TaskProcesses(Protocol):
     def add_listener(self, callback: Callable[[], None]) -> None:
         """Register a function to call whenever `fetch_limit` may have increased."""
 
-    def announce_shutdown(self) -> None:
-        """Set `Context.stopping` in the task processes."""
+    def announce_shutdown(self, *, is_requested: bool = False) -> None:
+        """Tell the task processes of the shutdown. If somebody has asked for it, set their `Context.stopping`."""
 
 
 class ProcessRunner(Protocol):
