@@ -5,7 +5,7 @@ of completed jobs, or just a stored result. The job's payload is an *envelope* w
 and tags, and the record's properties decode it on demand.
 
 This module also groups errors. For example, "ValueError: no user 17" and "ValueError: no user 42" both have the pattern
-"no user …".
+"no user …". Hosts and HTTP statuses stay in the pattern, because they tell one outage from another.
 """
 
 import re
@@ -13,7 +13,7 @@ from collections.abc import Callable, Mapping, Sequence
 from contextlib import suppress
 from dataclasses import dataclass, field
 from datetime import UTC, datetime, timedelta
-from functools import lru_cache
+from functools import lru_cache, partial
 from hashlib import blake2b
 from typing import Any, Final, TypeVar
 
@@ -55,6 +55,19 @@ _VARIABLE_TEXT: Final = re.compile(
     | \b[0-9a-f]{8,}\b | \bJOB\w{11}\b                        # An id that happens to have no digit.
     """,
     re.VERBOSE,
+)
+_HOST: Final = r"(?:\[[0-9a-f:.]+\]|(?!\d+(?![\w-]|\.\w))\w(?:[\w.-]*\w)?)(?::\d+)?"
+# The last group of each alternative is kept, although it may look variable.
+_HOST_OR_STATUS: Final = re.compile(
+    rf"""
+    \b(?:host(?:name|[ ]name)?|server[ ]at)[=:]?[ ]?(\\?['"]{_HOST}\\?['"])     # host='pay-1'
+    | \b(?:host(?:name)?(?:[=:][ ]?|[ ])|connect(?:ing|ion)?[ ]to[ ](?!host\b|server\b))({_HOST})
+    | ://(?:[^\s/]*@)?({_HOST})
+    | \b(?:HTTP(?:/[\d.]+)?(?:[ ]Error|\w*)|status(?:[ _]?code)?|code|response|returned|(?:client|server)[ ]error
+        | error[ ]occurred)[\s:=('"\[<]{{0,4}}([1-5]\d\d)(?![\w-]|[.,]\d)            # HTTP Error 503, status=503
+    | (?:^|(?<=:[ ])|(?<=['"(\[]))([1-5]\d\d)(?=,[ ]message=|:?[ ](?-i:[A-Z][A-Za-z]))  # 503 Server Error
+    """,
+    re.VERBOSE | re.IGNORECASE,
 )
 _REPEATED_PLACEHOLDER: Final = re.compile(r"…(?:[\s,]*…)+")
 _EPOCH: Final = datetime(1970, 1, 1, tzinfo=UTC)
@@ -304,7 +317,25 @@ def error_pattern(error: str | None) -> str:
     """Return the first line of an error without its exception class, and with `…` in place of variable parts."""
     line = _summary_line(error)
     message = line.removeprefix(error_type(line) or "").lstrip(": ")
-    return _REPEATED_PLACEHOLDER.sub("…", _VARIABLE_TEXT.sub("…", message))[: _MAX_PATTERN_LENGTH // 2]
+    offset = len(line) - len(message)  # The class can be what marks a status, as in `HTTPError: 503`.
+    spans = (found.span(found.lastindex or 0) for found in _HOST_OR_STATUS.finditer(line))
+    kept = [(start - offset, end - offset) for start, end in spans if start >= offset]
+    if kept and kept[-1][1] == len(message) and len(line) == _MAX_PATTERN_LENGTH:
+        del kept[-1]  # It may have been cut off.
+    pattern = _REPEATED_PLACEHOLDER.sub("…", _VARIABLE_TEXT.sub(partial(_hide, kept), message))
+    pattern = pattern[: _MAX_PATTERN_LENGTH // 2]
+    cut_off = dict.fromkeys(message[start:end] for start, end in kept if message[start:end] not in pattern)
+    return " … ".join([pattern, *cut_off])
+
+
+def _hide(kept: Sequence[tuple[int, int]], variable: re.Match[str]) -> str:
+    """Return `…` for a variable part of an error, around any of its text that lies within the `kept` spans."""
+    shown, (position, stop) = "", variable.span()
+    for start, end in kept:
+        if start < stop and end > position:
+            shown += ("…" if start > position else "") + variable.string[max(start, position) : min(end, stop)]
+            position = end
+    return shown + ("…" if position < stop else "")
 
 
 def _summary_line(error: str | None) -> str:
@@ -312,7 +343,7 @@ def _summary_line(error: str | None) -> str:
 
 
 def error_group(task: str | None, error: str) -> str:
-    """Return a key that is equal for the errors of one task that differ only in ids, numbers and quoted values."""
+    """Return a key that is equal for the errors of one task that have the same class and `error_pattern`."""
     return _group_key(task, _summary_line(error))
 
 

@@ -135,6 +135,42 @@ def test_retrying_and_dead_jobs_are_grouped_apart_and_filtered_by_attempts(app: 
     assert inspector.count("max_attempts:0") == 1
 
 
+@pytest.mark.parametrize(
+    ("error", "first", "second"),
+    [
+        ("ConnectionError: HTTPSConnectionPool(host='{}', port=443): url: /orders/{}", "pay-1.example.com", "mail-eu"),
+        ("""RetryError: MaxRetryError("HTTPSConnectionPool(host='{}', port=443): url: /{}")""", "payments", "mail"),
+        ("httpx.HTTPStatusError: Server error '503 Unavailable' for url 'https://{}/orders/{}'", "api1.io", "api2.io"),
+        ("httpx.HTTPStatusError: Client error '{} Refused' for url 'https://api.io/orders/{}'", "404", "429"),
+        ("requests.HTTPError: {} Server Error: None for url: https://api.io/orders?id={}", "500", "503"),
+        ("urllib.error.HTTPError: HTTP Error {}: order {}", "401", "403"),
+        ("aiohttp.ClientResponseError: {}, message='No', url='https://api.io/{}'", "502", "504"),
+        (
+            "aiohttp.ClientConnectorError: Cannot connect to host {} ssl:default [order {}]",
+            "10.0.0.1:80",
+            "10.0.0.2:80",
+        ),
+        ("fastapi.HTTPException: {}: order {}", "404", "410"),
+        ("openai.APIError: Error code: {} - request {}", "429", "500"),
+        ("ApiError: status_code={} order={}", "400", "409"),
+        ('psycopg.OperationalError: connection to server at "{}", port 5432 failed after {}s', "db-1", "db-2"),
+        ("redis.ConnectionError: Error 111 connecting to {}. Attempt {}", "cache-1:6379", "cache-2:6379"),
+        ("OSError: " + "very " * 35 + "long https://user:pw@{}/{}", "a1.io", "a2.io"),
+    ],
+)
+def test_hosts_and_http_statuses_have_their_own_groups(app: EchoMQ, error: str, first: str, second: str) -> None:
+    for value, order in [(first, 201), (first, 503), (second, 201)]:
+        app.task_by_name("send").options(max_attempts=1).enqueue()
+        fail_pending(app, error.format(value, order))
+
+    *_, summary = app.inspector().scan_errors()
+
+    assert [group.count for group in summary.groups] == [2, 1]
+    assert [value in group.message for value, group in zip((first, second), summary.groups, strict=True)] == [True] * 2
+    assert app.inspector().count(f"group:{summary.groups[0].key}") == 2
+    assert "pw" not in summary.groups[0].message
+
+
 def test_job_that_moves_on_during_a_scan_is_still_found(app: EchoMQ) -> None:
     jobs = app.jobs("mail")
     jobs.enqueue_in(b"x", delay_ms=1000)

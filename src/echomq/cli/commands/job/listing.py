@@ -119,8 +119,8 @@ def errors(
 ) -> None:
     """Group retrying and dead jobs by task and error.
 
-    Errors that differ only in ids, numbers and quoted values are in one group. To select its jobs in another command,
-    add the condition group:KEY.
+    Errors that differ only in ids, numbers and quoted values are in one group, unless they name different hosts or HTTP
+    statuses. To select a group's jobs in another command, add the condition group:KEY.
     """
     wanted = parse_filter(terms)
     with open_app(url, namespace, only_reads=True) as app:

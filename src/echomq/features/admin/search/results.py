@@ -72,6 +72,8 @@ class JobScan(Struct, frozen=True):
 class ErrorGroup(Struct, frozen=True, kw_only=True):
     """Jobs of one queue, state and task whose errors differ only in ids, numbers and quoted values.
 
+    Errors that name different hosts or HTTP statuses are in different groups.
+
     Attributes:
         key: Identifies the task and the error. Pass it as the `group` of a filter.
         queue: The queue name.
