@@ -626,7 +626,7 @@ class _Simulation:
         for key in before:
             keys = QueueKeys.from_key(key.encode())
             await run(index_results(keys, "task", [key.split(":")[-2]], size=100, ttl_ms=600_000))
-            await shrink(run, keys, "results", 0)
+            await shrink(state_of(self._app).session.aio, keys, "results", 0)
         after = [key for key in self._server.keys_with(b"") if key in before]
         self._history.add(KeptResults(start=self._kernel.now, before=before, after=after))
 
@@ -644,7 +644,7 @@ class _Simulation:
             self._policies = {}, {}
         for queue in self._plan.queues:
             for shard in await self._app.ajobs(queue).shards():
-                await shrink(state_of(self._app).session.aio.run, shard.keys, "dead", 0)
+                await shrink(state_of(self._app).session.aio, shard.keys, "dead", 0)
         current_thread().block(100 * _DAY)
         self._start_worker(1)
         current_thread().block(12)

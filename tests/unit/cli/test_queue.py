@@ -135,7 +135,8 @@ def test_purge_deletes_jobs_in_lanes_and_keeps_their_settings(jobs: Jobs, lanes:
     jobs.enqueue_many([b"x"] * 1001, lane="paused")
     lanes.pause("paused")
     result = cli("queue purge mail --json", reply="y")
-    assert result.prompts == ["Delete 1,003 pending jobs (1,002 in lanes) from queue mail?"]
+    (prompt,) = result.prompts  # It follows the end of a progress bar.
+    assert prompt.endswith("Delete 1,003 pending jobs (1,002 in lanes) from queue mail?")
     assert (result.data["purged"], jobs.counts()["pending"], sum(lane.depth for lane in lanes.list_all())) == (
         1003,
         0,

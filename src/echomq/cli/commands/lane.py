@@ -10,7 +10,7 @@ example, calls `pause`.
 
 from collections.abc import Iterator, Sequence
 from contextlib import contextmanager
-from dataclasses import asdict
+from dataclasses import asdict, replace
 from enum import StrEnum
 from itertools import islice
 from typing import Annotated, Any, Final
@@ -40,8 +40,11 @@ from echomq.cli.output import (
     print_reasons,
     print_record,
     print_table,
+    progress_bar,
 )
 from echomq.errors import InvalidOptionError, ValidationError
+from echomq.features.admin.bulk.preview import PreviewedJobs
+from echomq.features.admin.bulk.selection import BulkAction, BulkRequest
 from echomq.features.admin.search.filters import JobFilter
 from echomq.features.limits.options import check_lane_limits
 from echomq.features.limits.reports import LaneLimitInfo
@@ -224,19 +227,39 @@ def set_limits(
 def purge(app: EchoMQ, queue: str, lane: str, *, yes: bool, json: bool) -> None:
     """Confirm, and delete a lane's pending and blocked jobs."""
     lanes = app.lanes(queue)
-    blocked = app.inspector().count(JobFilter(queues=[queue], states=["blocked"], lane=lane))
-    if count := lanes.depth(lane) + blocked:
-        detail = f", of which {blocked:,} blocked," if blocked else ""
-        confirm(f"delete {pluralize(count, 'pending job')}{detail} from lane {lane} of queue {queue}", yes=yes)
-    else:
+    wanted, previewed = JobFilter(queues=[queue], states=["pending", "blocked"], lane=lane), None
+    blocked = app.inspector().count(replace(wanted, states=["blocked"]))
+    if not (count := lanes.depth(lane) + blocked):
         warn_if_lane_unknown(app, queue, lanes.get(lane))
+    elif not yes and (previewed := preview_purge(app, wanted)):
+        detail = f", of which {blocked:,} blocked," if blocked else ""
+        confirm(f"delete {pluralize(len(previewed), 'pending job')}{detail} from lane {lane} of queue {queue}", yes=yes)
     with app.audit_log().action("purge_lane", queue=queue, lane=lane) as action:
-        # If there were no jobs, the user has not confirmed, so do not delete jobs that have arrived since.
-        purged = lanes.purge(lane) if count else 0
+        purged = lanes.purge(lane) if yes and count else purge_previewed(app, wanted, previewed)
         # Wait until the writes are durable. An earlier run may have deleted the jobs without getting that confirmation.
         state_of(app).backend.sync.bulk_runner().confirm_queues([queue])
         action.message = f"Deleted {pluralize(purged, 'job')}."
     print_record({"queue": queue, "lane": lane, "purged": purged}, json=json)
+
+
+def preview_purge(app: EchoMQ, wanted: JobFilter) -> PreviewedJobs:
+    """Note which jobs a purge asks about, so that it does not delete the jobs that arrive during the prompt."""
+    request, fingerprints = BulkRequest(action=BulkAction.REMOVE, jobs=wanted), None
+    with progress_bar("Finding jobs") as report:
+        for progress, fingerprints in state_of(app).backend.sync.bulk_runner().preview(request):  # noqa: B007 - the last counts
+            report(progress.scanned, progress.total)
+    return PreviewedJobs(fingerprints or b"")
+
+
+def purge_previewed(app: EchoMQ, wanted: JobFilter, previewed: PreviewedJobs | None) -> int:
+    """Delete the confirmed jobs that still wait, and return their number."""
+    if not previewed:
+        return 0
+    request = BulkRequest(action=BulkAction.REMOVE, jobs=wanted, previewed=previewed)
+    result = state_of(app).backend.sync.bulk_runner().apply(request)
+    if result.skipped:
+        notice(f"skipped {', '.join(result.describe_skipped())}")
+    return result.changed
 
 
 @contextmanager

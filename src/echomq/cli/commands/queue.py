@@ -38,9 +38,10 @@ from echomq.cli.output import (
     print_record,
     print_table,
 )
-from echomq.engine.tasks.states import SUSPENDED_STATES
+from echomq.engine.tasks.states import SCHEDULED_STATES, SUSPENDED_STATES
 from echomq.errors import InvalidOptionError, ValidationError
 from echomq.features.admin.inspection.queues import Backlog, QueueInfo, count_by_state, sum_scheduled
+from echomq.features.admin.search.filters import JobFilter
 from echomq.features.audit.entries import set_outcome
 from echomq.features.limits.options import check_queue_limits
 from echomq.protocol import HasActiveJobs, MoreToObliterate, NotPaused
@@ -111,11 +112,13 @@ def memory(
         if queue is not None:
             warn_if_queue_unknown(app, queue)
         if free is not None:
+            # What fails while the prompt waits has not been counted, and stays.
+            asked_at = {name: inspector.queue_info(name).now for name in names if free == "dead" and not yes}
             total = sum(inspector.memory(name).sizes[free] for name in names)
             confirm(f"delete {format_bytes(total)} of {free} records in {queue or 'all queues'}", yes=yes)
             for name in names:
                 try:
-                    app.jobs(name).free_memory(free)
+                    app.jobs(name).free_memory(free, failed_before=asked_at.get(name))
                 except ValidationError as error:
                     # The queue's retention policy keeps these records. That is only fatal if the user named the queue.
                     if queue is not None:
@@ -329,16 +332,21 @@ def purge(
             return
         jobs, info = app.jobs(queue), app.inspector().queue_info(queue)
         in_lanes = sum(lane.depth for lane in app.lanes(queue).list_all())
-        if total := jobs.counts()["pending"] + in_lanes + info.blocked + (sum_scheduled(info) if not_due else 0):
+        states = ["pending", "blocked", *(SCHEDULED_STATES if not_due else ())]
+        wanted, previewed = JobFilter(queues=[queue], states=states), None
+        total = jobs.counts()["pending"] + in_lanes + info.blocked + (sum_scheduled(info) if not_due else 0)
+        if not total:
+            warn_if_queue_unknown(app, queue)
+        elif not yes and (previewed := lane_commands.preview_purge(app, wanted)):
             noun = "pending, delayed, retrying, sleeping or awaiting job" if not_due else "pending job"
             detail = f" ({in_lanes:,} in lanes)" if in_lanes else ""
             detail += f", of which {info.blocked:,} blocked," if info.blocked else ""
-            confirm(f"delete {pluralize(total, noun)}{detail} from queue {queue}", yes=yes)
-        else:
-            warn_if_queue_unknown(app, queue)
+            confirm(f"delete {pluralize(len(previewed), noun)}{detail} from queue {queue}", yes=yes)
         with app.audit_log().action("purge_queue", queue=queue, scheduled=not_due) as action:
-            # If there were no jobs, the user has not confirmed, so do not delete jobs that have arrived since.
-            purged = jobs.purge(scheduled=not_due) if total else 0
+            if yes and total:
+                purged = jobs.purge(scheduled=not_due)
+            else:
+                purged = lane_commands.purge_previewed(app, wanted, previewed)
             # Wait until the writes are durable. An earlier run may have deleted the jobs without getting that
             # confirmation.
             state_of(app).backend.sync.bulk_runner().confirm_queues([queue])

@@ -15,6 +15,7 @@ from typing import Any, Final, TypeVar, cast
 import msgspec
 
 from echomq._utils.redaction import redact
+from echomq._utils.text import pluralize
 from echomq.engine.session.runner_sync import SyncCallRunner
 from echomq.engine.session.waits import SyncWaits
 from echomq.errors import ConnectionFailedError, EchoMQError, OutcomeUnknownError, ValidationError
@@ -119,13 +120,14 @@ def decrypt_entry(keyring: Keyring, entry: AuditEntry) -> AuditEntry:
     return msgspec.structs.replace(entry, target=redact(target), message=redact(message))
 
 
-def audited(name: str, *, routine: bool = False) -> Callable[[F], F]:
+def audited(name: str, *, routine: bool = False, deletes: str | None = None) -> Callable[[F], F]:
     """Record the calls of a queue client's method, with the queue and the arguments as the target.
 
     Args:
         name: The name of the action.
         routine: Whether applications or workers also call the method as part of their work. If so, only the calls
             that an operator makes through the CLI or the dashboard are recorded.
+        deletes: If the method returns how many items it has deleted, the noun for one item.
     """
 
     def decorate(method: F) -> F:
@@ -141,6 +143,8 @@ def audited(name: str, *, routine: bool = False) -> Callable[[F], F]:
             with log.action(name, **{"queue": keys.queue, **target}) as action:
                 verdict = method(client, *args, **kwargs)
                 set_outcome(action, verdict)
+                if deletes is not None:
+                    action.message = f"Deleted {pluralize(verdict, deletes)}."
             return verdict
 
         return cast("F", wrapper)

@@ -111,7 +111,7 @@ class AsyncRetention:
         for kind, cap in caps.items():
             for keys, memory in queues.items():
                 if memory.sizes[kind] > cap:
-                    dropped[keys.queue, kind] += await shrink(self._connections.run, keys, kind, cap)
+                    dropped[keys.queue, kind] += await shrink(self._connections, keys, kind, cap)
         return +dropped
 
     async def make_room(self, key: bytes) -> bool:

@@ -110,7 +110,7 @@ class SyncRetention:
         for kind, cap in caps.items():
             for keys, memory in queues.items():
                 if memory.sizes[kind] > cap:
-                    dropped[keys.queue, kind] += shrink(self._connections.run, keys, kind, cap)
+                    dropped[keys.queue, kind] += shrink(self._connections, keys, kind, cap)
         return +dropped
 
     def make_room(self, key: bytes) -> bool:

@@ -16,7 +16,7 @@ This is called *advancing* a queue. Workers do it, and so does a client that has
 import logging
 from collections.abc import Sequence
 from itertools import count
-from typing import Final
+from typing import Final, Protocol, TypeVar
 
 from echomq.engine.session.runner_sync import SyncCallRunner
 from echomq.errors import EchoMQError, InvalidNameError
@@ -25,9 +25,23 @@ from echomq.protocol.keys import QueueKeys
 from echomq.protocol.workflows.calls import deliver, pump, sweep_workflows
 from echomq.protocol.workflows.records import FlowsAdvanced, InstructionBatch
 
+T = TypeVar("T")
+
 _SWEEP_BATCH_SIZE: Final = 100
 
 _log: Final = logging.getLogger("echomq.workflows")
+
+
+class SyncCallSender(Protocol):
+    """A runner, or the bare connections on which the memory budget is applied."""
+
+    def run(self, call: Call[T]) -> T:
+        """Run a call and return its verdict."""
+        ...
+
+    def run_all(self, calls: Sequence[Call[T]]) -> list[T | EchoMQError]:
+        """Pipeline calls and return a verdict or an exception for each, in order."""
+        ...
 
 
 class _AdvanceState:
@@ -137,7 +151,7 @@ def apply_change(runner: SyncCallRunner, keys: QueueKeys, size: int, advanced: F
 
 
 def advance_queues(
-    runner: SyncCallRunner,
+    runner: SyncCallSender,
     queues: Sequence[QueueKeys],
     max_rounds: int | None = None,
     first: FlowsAdvanced | None = None,

@@ -8,7 +8,9 @@ queue, usually for one tenant. A *durable step* is a part of a task whose result
 *rerun* starts a dead job again from such a step, as a copy with a new id.
 """
 
+import math
 from collections.abc import Awaitable, Callable, Sequence
+from datetime import datetime
 from typing import Final, TypeVar, Unpack
 
 from echomq._utils.errors import UnexpectedReplyError, WrongTypeError
@@ -259,17 +261,22 @@ class AsyncJobs(AsyncEnqueuer):
         """
         return await self._router.run_for_job(reprocess, job_id, reset_attempts=reset_attempts, force=force)
 
-    @audited("free_memory")
-    async def free_memory(self, kind: RetainedKind) -> None:
+    @audited("free_memory", deletes="record")
+    async def free_memory(self, kind: RetainedKind, *, failed_before: datetime | None = None) -> int:
         """Delete all records of one kind that `Inspector.memory` counts, apart from those that a guarantee needs.
 
         Args:
             kind: `history`, `charts`, `workflows`, `output`, `results` or `dead`, which includes failed workflows.
+            failed_before: With `dead`, keep the jobs and workflows that have failed after this time.
+
+        Returns:
+            The number of deleted records.
 
         Raises:
             InvalidOptionError: The kind is something else.
             ValidationError: The queue's retention policy keeps this kind.
         """
+        count, until_ms = 0, math.inf if failed_before is None else round(failed_before.timestamp() * 1000)
         for keys in await self._router.list_keys():
             if (policy := await self._runner.run(retention_policy(keys))) and policy.keeps(kind):
                 kept = "results. Let them expire" if kind == "results" else "failures. Retry or remove them"
@@ -277,7 +284,8 @@ class AsyncJobs(AsyncEnqueuer):
                     f"The retention policy of queue {keys.queue} keeps its {kept},"
                     " or change the application's `retention`."
                 )
-            await shrink(self._runner.run, keys, kind, 0)
+            count += await shrink(self._runner, keys, kind, 0, until_ms=until_ms)
+        return count
 
     async def repair(self, *, cursor: str | None = None, budget: int = 1000) -> Repaired:
         """Requeue orphaned jobs, such as those left by deleting keys manually, and correct the lanes' counts.
@@ -451,7 +459,7 @@ class AsyncJobs(AsyncEnqueuer):
         """Return the queue's limits and the defaults for its lanes."""
         return await AsyncLimitStore(self._runner, await self._router.layout()).read_queue()
 
-    @audited("purge_queue")
+    @audited("purge_queue", deletes="job")
     async def purge(self, *, scheduled: bool = False) -> int:
         """Delete the pending and blocked jobs, including those in lanes, and return their number.
 

@@ -9,7 +9,9 @@ queue, usually for one tenant. A *durable step* is a part of a task whose result
 *rerun* starts a dead job again from such a step, as a copy with a new id.
 """
 
+import math
 from collections.abc import Callable, Sequence
+from datetime import datetime
 from typing import Final, TypeVar, Unpack
 
 from echomq._utils.errors import UnexpectedReplyError, WrongTypeError
@@ -256,17 +258,22 @@ class Jobs(SyncEnqueuer):
         """
         return self._router.run_for_job(reprocess, job_id, reset_attempts=reset_attempts, force=force)
 
-    @audited("free_memory")
-    def free_memory(self, kind: RetainedKind) -> None:
+    @audited("free_memory", deletes="record")
+    def free_memory(self, kind: RetainedKind, *, failed_before: datetime | None = None) -> int:
         """Delete all records of one kind that `Inspector.memory` counts, apart from those that a guarantee needs.
 
         Args:
             kind: `history`, `charts`, `workflows`, `output`, `results` or `dead`, which includes failed workflows.
+            failed_before: With `dead`, keep the jobs and workflows that have failed after this time.
+
+        Returns:
+            The number of deleted records.
 
         Raises:
             InvalidOptionError: The kind is something else.
             ValidationError: The queue's retention policy keeps this kind.
         """
+        count, until_ms = 0, math.inf if failed_before is None else round(failed_before.timestamp() * 1000)
         for keys in self._router.list_keys():
             if (policy := self._runner.run(retention_policy(keys))) and policy.keeps(kind):
                 kept = "results. Let them expire" if kind == "results" else "failures. Retry or remove them"
@@ -274,7 +281,8 @@ class Jobs(SyncEnqueuer):
                     f"The retention policy of queue {keys.queue} keeps its {kept},"
                     " or change the application's `retention`."
                 )
-            shrink(self._runner.run, keys, kind, 0)
+            count += shrink(self._runner, keys, kind, 0, until_ms=until_ms)
+        return count
 
     def repair(self, *, cursor: str | None = None, budget: int = 1000) -> Repaired:
         """Requeue orphaned jobs, such as those left by deleting keys manually, and correct the lanes' counts.
@@ -448,7 +456,7 @@ class Jobs(SyncEnqueuer):
         """Return the queue's limits and the defaults for its lanes."""
         return SyncLimitStore(self._runner, self._router.layout()).read_queue()
 
-    @audited("purge_queue")
+    @audited("purge_queue", deletes="job")
     def purge(self, *, scheduled: bool = False) -> int:
         """Delete the pending and blocked jobs, including those in lanes, and return their number.
 

@@ -112,7 +112,7 @@ class AsyncLanes(AsyncQueueBase):
             raise InvalidOptionError("lane", lane, f"a lane on the job's shard ({keys.shard})", hint=hint)
         return await self._runner.run(greassign(keys, JobId.parse(job_id), lane))
 
-    @audited("purge_lane")
+    @audited("purge_lane", deletes="job")
     async def purge(self, lane: LaneName) -> int:
         """Delete the lane's pending and blocked jobs, and return their number. Works like `Jobs.purge`."""
         name = lane_name(lane)

@@ -113,7 +113,7 @@ class Lanes(SyncQueueBase):
             raise InvalidOptionError("lane", lane, f"a lane on the job's shard ({keys.shard})", hint=hint)
         return self._runner.run(greassign(keys, JobId.parse(job_id), lane))
 
-    @audited("purge_lane")
+    @audited("purge_lane", deletes="job")
     def purge(self, lane: LaneName) -> int:
         """Delete the lane's pending and blocked jobs, and return their number. Works like `Jobs.purge`."""
         name = lane_name(lane)

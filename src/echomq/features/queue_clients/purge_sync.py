@@ -17,18 +17,23 @@ records exceed their memory budget, and by `Jobs.free_memory`.
 import logging
 import math
 from collections import Counter, defaultdict
-from collections.abc import Callable, Sequence
+from collections.abc import Sequence
+from contextlib import suppress
+from functools import cache
 from heapq import heappop, heappush
-from typing import Any, Final
+from typing import Final
 
 from echomq.engine.session.runner_sync import SyncCallRunner, run_or_raise
-from echomq.features.queue_clients.advance_sync import apply_change
+from echomq.errors import EchoMQError
+from echomq.features.queue_clients.advance_sync import SyncCallSender, advance_queues, apply_change
 from echomq.protocol.call import Call
+from echomq.protocol.ids import JobId
 from echomq.protocol.jobs.calls import remove_in_state
 from echomq.protocol.jobs.records import Removed
 from echomq.protocol.keys import QueueKeys
 from echomq.protocol.lanes.calls import depth, gdrain, lanes
-from echomq.protocol.queries.calls import overview
+from echomq.protocol.queries.calls import get_job, overview
+from echomq.protocol.queries.records import StoredJob
 from echomq.protocol.queues.calls import drain
 from echomq.protocol.records import Drained
 from echomq.protocol.retention.calls import drop_failures, drop_records, list_failures
@@ -37,12 +42,15 @@ from echomq.protocol.search.calls import scan_jobs
 from echomq.protocol.search.records import ScanPosition, ScanSource
 from echomq.protocol.sizes import MAX_BATCH_SIZE, PIPELINE_SIZE
 from echomq.protocol.states import StoredState
+from echomq.protocol.workflows.calls import get_workflow, get_workflow_nodes
+from echomq.protocol.workflows.records import NodeState, WorkflowInfo, WorkflowState
 from echomq.serialization.envelope import peek_task_name
 
 _MAX_BATCHES: Final = 10_000
 _MAX_LOGGED_IDS: Final = 100
 _MAX_CANDIDATES: Final = 100_000
 _CANDIDATES_PER_CALL: Final = 100
+_MAX_ADVANCE_ROUNDS: Final = 100
 
 _log: Final = logging.getLogger("echomq.retention")
 
@@ -95,14 +103,19 @@ def _repeat(runner: SyncCallRunner, calls: Sequence[tuple[Call[Drained], int]]) 
     return count
 
 
-def shrink(run: Callable[[Call[Any]], Any], keys: QueueKeys, kind: RetainedKind, keep_bytes: int) -> int:
-    """Drop a queue's oldest records of one kind until the rest fit in `keep_bytes`, and count the dropped records."""
+def shrink(
+    runner: SyncCallSender, keys: QueueKeys, kind: RetainedKind, keep_bytes: int, *, until_ms: float = math.inf
+) -> int:
+    """Drop a queue's oldest records of one kind until the rest fit in `keep_bytes`, and count the dropped records.
+
+    Jobs and workflows that have failed after the Unix time `until_ms` stay.
+    """
     if kind == "dead":
-        return _shrink_failures(run, keys, keep_bytes)
+        return _shrink_failures(runner, keys, keep_bytes, until_ms)
     # `skip` counts the old records that the server has to keep, so that the next call starts after them.
     skip, counts, ids = 0, Counter[str](), defaultdict[str, list[str]](list)
     for _ in range(_MAX_BATCHES):
-        dropped = run(drop_records(keys, kind, keep_bytes=keep_bytes, skip=skip))
+        dropped = runner.run(drop_records(keys, kind, keep_bytes=keep_bytes, skip=skip))
         if (dropped.count, dropped.skip) == (0, skip):
             break
         skip = dropped.skip
@@ -115,25 +128,84 @@ def shrink(run: Callable[[Call[Any]], Any], keys: QueueKeys, kind: RetainedKind,
     return counts.total()
 
 
-def _shrink_failures(run: Callable[[Call[Any]], Any], keys: QueueKeys, keep_bytes: int) -> int:
+def _shrink_failures(runner: SyncCallSender, keys: QueueKeys, keep_bytes: int, until_ms: float) -> int:
     """Drop dead jobs and failed workflows, earliest failure first, until the rest fit in `keep_bytes`."""
     count, scan = 0, _FailureScan(keys)
     for _ in range(_MAX_BATCHES):
-        scan.add(run(scan.next_call()))
-        failures, start = scan.take_earliest(), 0
-        while batch := failures[start : start + _CANDIDATES_PER_CALL]:
-            dropped = run(drop_failures(keys, batch, keep_bytes=keep_bytes))
-            # The server examines no candidate if the rest fit, or if the retention policy keeps failures.
-            if not dropped.examined:
-                return count
-            _log_dropped(keys.queue, dropped)
-            count, start = count + len(dropped.jobs) + len(dropped.workflows), start + dropped.examined
+        scan.add(runner.run(scan.next_call()))
+        failures = [failure for failure in scan.take_earliest() if failure.failed_at_ms <= until_ms]
+        for start in range(0, len(failures), _CANDIDATES_PER_CALL):
+            batch = failures[start : start + _CANDIDATES_PER_CALL]
+            # A completed workflow with a failed node is measured as a completed one. Only the budget may drop it.
+            batch = _without_needed_workflows(runner, keys, batch, until_ms, keeps_completed=not keep_bytes)
+            while batch:
+                dropped = runner.run(drop_failures(keys, batch, keep_bytes=keep_bytes))
+                # The server examines no candidate if the rest fit, or if the retention policy keeps failures.
+                if not dropped.examined:
+                    return count
+                _log_dropped(keys.queue, dropped)
+                count, batch = count + len(dropped.jobs) + len(dropped.workflows), batch[dropped.examined :]
         # Everything has been read. If the scan had to forget candidates to save memory, start again to find them.
         if not scan.sources:
-            if scan.forgotten_from_ms == math.inf:
+            if scan.forgotten_from_ms >= until_ms:
                 break
             scan = _FailureScan(keys)
     return count
+
+
+def _without_needed_workflows(
+    runner: SyncCallSender, keys: QueueKeys, failures: list[Failure], until_ms: float, *, keeps_completed: bool
+) -> list[Failure]:
+    """Leave out the workflows that have a job which someone has retried.
+
+    Such a workflow stays `failed` until the job has completed, and then continues. The job can be in another queue, so
+    no script can check this. If a workflow cannot be checked, it stays.
+    """
+    ids = [failure.id for failure in failures if failure.source == "workflows"]
+    if not ids:
+        return failures
+    workflows = runner.run_all([get_workflow(keys, JobId.from_server(each)) for each in ids])
+    unneeded, shards = set[bytes](), {keys.base: keys}
+    for workflow_id, workflow in zip(ids, workflows, strict=True):
+        if isinstance(workflow, WorkflowInfo) and not (keeps_completed and workflow.state is WorkflowState.COMPLETED):
+            with suppress(EchoMQError):
+                jobs = _list_failed_jobs(runner, keys, workflow)
+                if not _has_retried_job(runner, jobs, until_ms):
+                    unneeded.add(workflow_id)
+                    shards |= {shard.base: shard for shard, _ in jobs}
+    # A job without a row may have just completed. Delivering its outcome reopens the workflow, which then stays.
+    try:
+        advance_queues(runner, [*shards.values()], _MAX_ADVANCE_ROUNDS)
+    except EchoMQError:
+        unneeded.clear()
+    return [failure for failure in failures if failure.source != "workflows" or failure.id in unneeded]
+
+
+def _has_retried_job(runner: SyncCallSender, jobs: Sequence[tuple[QueueKeys, JobId]], until_ms: float) -> bool:
+    """Return whether one of the jobs is unfinished, or has died after `until_ms`."""
+    for start in range(0, len(jobs), _CANDIDATES_PER_CALL):
+        for row in runner.run_all([get_job(*job) for job in jobs[start : start + _CANDIDATES_PER_CALL]]):
+            if isinstance(row, EchoMQError):
+                raise row
+            if isinstance(row, StoredJob) and (row.state is not StoredState.DEAD or (row.died_at_ms or 0) > until_ms):
+                return True
+    return False
+
+
+def _list_failed_jobs(runner: SyncCallSender, keys: QueueKeys, workflow: WorkflowInfo) -> list[tuple[QueueKeys, JobId]]:
+    """Return the shard and the job id of each failed or cancelled node."""
+    jobs, start = list[tuple[QueueKeys, JobId]](), 0
+    count = workflow.counts[NodeState.FAILED] + workflow.counts[NodeState.CANCELLED]
+    shard_keys = cache(lambda queue, shard: QueueKeys(queue, keys.namespace, shard))
+    while len(jobs) < count and (indexes := range(start, min(start + MAX_BATCH_SIZE, workflow.size))):
+        nodes = runner.run(get_workflow_nodes(keys, workflow.workflow_id, indexes))
+        jobs += [
+            (shard_keys(node.queue, node.shard), node.job_id)
+            for node in nodes
+            if node and node.job_id and node.state in (NodeState.FAILED, NodeState.CANCELLED)
+        ]
+        start += len(nodes) or workflow.size  # No nodes means that the workflow is gone.
+    return jobs
 
 
 class _FailureScan:

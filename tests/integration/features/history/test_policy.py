@@ -143,7 +143,7 @@ def test_failures_are_dropped_in_the_order_of_failure_and_logged(caplog: pytest.
         early = task.options(delay=30).enqueue(secrets.token_hex(50_000))
         test.run_for(61, raise_errors=False)
         caplog.clear()
-        assert shrink(state_of(app).session.sync.run, KEYS, "dead", 50_000) == 4
+        assert shrink(state_of(app).session.sync, KEYS, "dead", 50_000) == 4
         assert (early.status().state, late.status().state, kept.status().state) == ("absent", "dead", "failed")
         assert app.inspector().memory("default").dropped["dead"] == 4
     for name, dropped_id in (("charge", early.job_id), ("checkout", workflow.workflow_id)):
@@ -302,9 +302,9 @@ def test_scan_for_the_earliest_failures_ends_once_they_are_known(
     end"""
     small.execute("EVAL", fill_dead, "1", KEYS.base.decode(), *(("1000", "1") if died_in_order else ("9e12", "-1")))
     with EchoMQ(small.url) as app:
-        run, count = Mock(wraps=state_of(app).session.sync.run), 20 if died_in_order else 100
+        runner, count = Mock(wraps=state_of(app).session.sync), 20 if died_in_order else 100
         size = app.inspector().memory("default").sizes["dead"]
-        assert shrink(run, KEYS, "dead", size - size * count // 1000) == count
+        assert shrink(runner, KEYS, "dead", size - size * count // 1000) == count
         last, kept = (count, count + 1) if died_in_order else (1001 - count, 1000 - count)
         assert [app.jobs("default").get_state(f"JOB0N{i:09}") == "dead" for i in (last, kept)] == [False, True]
-        assert (run.call_count < 5) is died_in_order
+        assert (runner.run.call_count < 5) is died_in_order
