@@ -22,11 +22,11 @@ LIMIT_LABELS: Final = {
 
 
 def limit_params(form: FormData, names: Iterable[str]) -> dict[str, Any]:
-    """Return the limits in a form as arguments for `set_limits`. An empty field removes a limit."""
+    """Return the edited limits in a form as arguments for `set_limits`. An empty field removes a limit."""
     return {name: parse_limit(text_param(form, name) or "none") for name in names if name in form}
 
 
-def describe_limits(limits: Mapping[str, object], *, otherwise: str) -> str:
-    """List the limits that are set, for a message."""
-    parts = [f"{LIMIT_LABELS[name].lower()} {value}" for name, value in limits.items() if value is not None]
-    return ", ".join(parts) or otherwise
+def describe_limits(limits: Mapping[str, object], *, unset: str) -> str:
+    """List the edited limits for a message. `unset` is the word for a limit that was removed."""
+    parts = [f"{LIMIT_LABELS[name].lower()} {unset if value is None else value}" for name, value in limits.items()]
+    return ", ".join(parts)

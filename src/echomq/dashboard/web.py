@@ -12,7 +12,7 @@ from dataclasses import dataclass
 from http import HTTPStatus
 from pathlib import Path
 from typing import Any, Final, TypeVar, overload
-from urllib.parse import quote, unquote, urlencode
+from urllib.parse import parse_qsl, quote, unquote, urlencode
 
 import jinja2
 from starlette.applications import Starlette
@@ -52,7 +52,7 @@ _STATIC: Final = Path(__file__).with_name("static")
 _FLASH_COOKIE: Final = "echomq_flash"
 _MAX_FLASH_LENGTH: Final = 300
 # `signal_value` is job data, which does not belong in the audit log.
-_UNRECORDED_FIELDS: Final = ("csrf_token", "next", "previewed", "seen", "signal_value")
+_UNRECORDED_FIELDS: Final = ("csrf_token", "next", "previewed", "seen", "shown", "signal_value")
 _MAX_PARAM_LENGTH: Final = 1000
 _MAX_PAGE: Final = 1_000_000
 
@@ -85,6 +85,8 @@ class ActionResult:
     next_url: str
     ok: bool = True
 
+
+NOTHING_EDITED: Final = "Nothing was changed: you have not edited any field."
 
 ActionHandler = Callable[[Request, FormData], Awaitable[ActionResult]]
 
@@ -156,7 +158,7 @@ def action(path: str, handler: ActionHandler, *, name: str) -> Route:
     async def endpoint(request: Request) -> Response:
         async with request.form(max_files=0) as form:
             next_url = _local_url(request, str(form.get("next", "")))
-            result = await _run_action(request, form, name, handler)
+            result = await _run_action(request, _without_unedited(form), name, handler)
         response = RedirectResponse(next_url or result.next_url, HTTPStatus.SEE_OTHER)
         flash = f"{'ok' if result.ok else 'error'}:{clip(result.message, _MAX_FLASH_LENGTH)}"
         response.set_cookie(
@@ -233,6 +235,15 @@ async def read_each(
     if errors and not results:
         raise errors[queues[0]]
     return results, errors
+
+
+def _without_unedited(form: FormData) -> FormData:
+    """Leave out the fields that still have the value which the page showed, so that they overwrite no newer value.
+
+    The field `shown` has those values as a query string.
+    """
+    shown = dict(parse_qsl(str(form.get("shown", "")), keep_blank_values=True))
+    return FormData([(name, value) for name, value in form.multi_items() if shown.get(name) != str(value).strip()])
 
 
 async def _run_action(request: Request, form: FormData, name: str, handler: ActionHandler) -> ActionResult:

@@ -54,9 +54,30 @@
 
   for (const name of ["pointermove", "pointerdown"]) {
     document.addEventListener(name, ({ target }) => {
-      aimedAt = target.closest?.("table")?.querySelector("form, .tick") ? performance.now() : -Infinity;
+      aimedAt = target.closest?.("table")?.querySelector("form, .tick, .button") ? performance.now() : -Infinity;
     });
   }
+
+  // A refresh can reuse a button for another row, or turn Pause into Resume. The focus stays with what the button did.
+  const CONTROLS = "form[method=post] button, a.button";
+  let focusedTarget = null;
+
+  function targetOf(control) {
+    if (!control.form) return control.href;
+    const fields = control.form.querySelectorAll("[type=hidden]:not([name=shown], [name=seen])");
+    return JSON.stringify([control.form.getAttribute("action"), ...[...fields].map((field) => field.value)]);
+  }
+
+  document.addEventListener("htmx:beforeSwap", () => {
+    const control = document.activeElement;
+    focusedTarget = main().contains(control) && control.matches(CONTROLS) ? targetOf(control) : null;
+  });
+
+  document.addEventListener("htmx:afterSwap", () => {
+    const hasTarget = (control) => control.matches(CONTROLS) && targetOf(control) === focusedTarget;
+    if (!focusedTarget || hasTarget(document.activeElement)) return;
+    ([...main().querySelectorAll(CONTROLS)].find(hasTarget) ?? main()).focus({ preventScroll: true });
+  });
 
   // An expensive page, such as a day of charts for many queues, refreshes less often.
   const REST_FACTOR = 4;
@@ -109,11 +130,29 @@
 
   // Confirmations and the loading state.
 
+  // A button acts once. The second half of a double click can land on the next page, on another row's button.
+  const RESUBMIT_MS = 15000; // In case the user has stopped the page from loading.
+  const submittedAt = new Map();
+
+  document.addEventListener("click", (event) => {
+    if (event.detail > 1 && event.target.closest("form[method=post] button, #confirm button")) event.preventDefault();
+  });
+
+  function isRepeated(form) {
+    const target = targetOf(form.querySelector("button"));
+    if (performance.now() - submittedAt.get(target) < RESUBMIT_MS) return true;
+    submittedAt.set(target, performance.now());
+    return false;
+  }
+
+  addEventListener("pageshow", () => submittedAt.clear());
+
   document.addEventListener("submit", (event) => {
     const form = event.target;
     if (form.method !== "post") return;
     if (!form.dataset.confirm) {
       form.setAttribute("aria-busy", "true");
+      if (isRepeated(form)) event.preventDefault();
       return;
     }
     event.preventDefault();
@@ -124,7 +163,7 @@
     const className = button.matches(".danger") ? "danger solid" : "primary";
     Object.assign(document.getElementById("confirm-accept"), { textContent: button.textContent, className });
     dialog.returnValue = "";
-    dialog.onclose = () => dialog.returnValue && document.body.appendChild(copy).submit();
+    dialog.onclose = () => dialog.returnValue && !isRepeated(copy) && document.body.appendChild(copy).submit();
     dialog.showModal();
   });
 

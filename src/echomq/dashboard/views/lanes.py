@@ -17,6 +17,7 @@ from echomq.client import AsyncInspector
 from echomq.dashboard.charts import PERIODS, period_param
 from echomq.dashboard.limits import LIMIT_LABELS, describe_limits, limit_params
 from echomq.dashboard.web import (
+    NOTHING_EDITED,
     ActionResult,
     action,
     choice_param,
@@ -109,15 +110,21 @@ async def _resume_lane(request: Request, form: FormData) -> ActionResult:
 
 
 async def _configure_lane(request: Request, form: FormData) -> ActionResult:
-    """Set a lane's weight and limits. An empty field restores the default."""
+    """Set a lane's weight and limits, if they were edited. An empty field restores the default."""
     lane = _lane_param(form)
     weight = int_param(form, "weight", minimum=1, maximum=MAX_LANE_WEIGHT, default=1)
     limits = limit_params(form, LaneLimitOptions.__annotations__)
     lanes = get_app(request).alanes(request.path_params["queue"])
-    await lanes.set_limits(lane, **limits)  # First, so that invalid limits leave the weight unchanged.
-    await lanes.set_weight(lane, None if weight == 1 else weight)
-    described = describe_limits(limits, otherwise="the default limits")
-    return _changed(request, lane, f"Lane {lane} now has weight {weight:,} and {described}.")
+    changes = []
+    if limits:  # First, so that invalid limits leave the weight unchanged.
+        await lanes.set_limits(lane, **limits)
+        changes.append(describe_limits(limits, unset="back to the default"))
+    if "weight" in form:
+        await lanes.set_weight(lane, None if weight == 1 else weight)
+        changes.append(f"weight {weight:,}")
+    if not changes:
+        return ActionResult(NOTHING_EDITED, url(request, "lanes", queue=request.path_params["queue"]), ok=False)
+    return _changed(request, lane, f"Changed lane {lane}: {', '.join(changes)}.")
 
 
 async def _refresh(inspector: AsyncInspector, queue: str, lane: LaneStats) -> LaneStats:

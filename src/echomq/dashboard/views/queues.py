@@ -12,6 +12,7 @@ from echomq._utils.clock import from_unix_ms
 from echomq.dashboard.limits import LIMIT_LABELS, describe_limits, limit_params
 from echomq.dashboard.listing import read_jobs, read_queue_info
 from echomq.dashboard.web import (
+    NOTHING_EDITED,
     ActionResult,
     action,
     choice_param,
@@ -93,10 +94,12 @@ async def _resume_queue(request: Request, _: FormData) -> ActionResult:
 
 
 async def _limit_queue(request: Request, form: FormData) -> ActionResult:
-    """Set the queue's limits. An empty field removes one."""
+    """Set the limits that were edited. An empty field removes one."""
     queue, limits = request.path_params["queue"], limit_params(form, LimitOptions.__annotations__)
+    if not limits:
+        return ActionResult(NOTHING_EDITED, url(request, "queue", queue=queue), ok=False)
     await get_app(request).ajobs(queue).set_limits(**limits)
-    return _changed(request, queue, f"Queue {queue} now has {describe_limits(limits, otherwise='no limits')}.")
+    return _changed(request, queue, f"Changed queue {queue}: {describe_limits(limits, unset='removed')}.")
 
 
 def _changed(request: Request, queue: str, message: str) -> ActionResult:

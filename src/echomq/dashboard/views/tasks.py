@@ -11,6 +11,7 @@ from starlette.routing import Route
 from echomq.dashboard.charts import PERIODS, activity_charts, period_param
 from echomq.dashboard.limits import LIMIT_LABELS, describe_limits, limit_params
 from echomq.dashboard.web import (
+    NOTHING_EDITED,
     ActionResult,
     action,
     choice_param,
@@ -99,10 +100,12 @@ async def _resume_task(request: Request, form: FormData) -> ActionResult:
 
 
 async def _limit_task(request: Request, form: FormData) -> ActionResult:
-    """Set a task's limits. An empty field removes a limit."""
+    """Set the limits that were edited. An empty field removes a limit."""
     task, limits = _task_param(form), limit_params(form, TaskLimitOptions.__annotations__)
+    if not limits:
+        return ActionResult(NOTHING_EDITED, url(request, "tasks"), ok=False)
     await get_app(request).ajobs(request.path_params["queue"]).set_task_limits(task, **limits)
-    return _changed(request, task, f"Task {task} now has {describe_limits(limits, otherwise='no added limits')}.")
+    return _changed(request, task, f"Changed task {task}: {describe_limits(limits, unset='removed')}.")
 
 
 def _task_param(form: FormData) -> str:

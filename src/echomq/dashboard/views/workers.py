@@ -17,7 +17,17 @@ from echomq._utils.clock import from_unix_ms
 from echomq._utils.validation import MAX_CONCURRENCY
 from echomq.app import state_of
 from echomq.client import AsyncWorkers
-from echomq.dashboard.web import ActionResult, action, get_app, int_param, paginate, render, text_param, url
+from echomq.dashboard.web import (
+    NOTHING_EDITED,
+    ActionResult,
+    action,
+    get_app,
+    int_param,
+    paginate,
+    render,
+    text_param,
+    url,
+)
 from echomq.features.admin.inspection.outliers import find_outliers
 from echomq.features.admin.workers.activity import WorkerInfo
 from echomq.features.admin.workers.control import ControlOutcome, redact_stacks
@@ -88,16 +98,19 @@ def _find_failing(workers: list[WorkerInfo]) -> set[str]:
 async def _control(
     send: Callable[..., Awaitable[dict[str, ControlOutcome]]], request: Request, form: FormData, **options: object
 ) -> ActionResult:
-    """Send a request to the form's worker, or with `all` to those of its queue or of every queue."""
+    """Send a request to the form's worker, or to those whose `control_id` is in `seen`. Newer workers get none."""
     app, queue, worker_id = get_app(request), text_param(form, "queue"), text_param(form, "worker")
     running = await app.ainspector().workers(queue)
-    found = with_siblings([worker for worker in running if "all" in form or worker.id == worker_id], running)
+    seen = {*str(form.get("seen", "")).split()}
+    found = with_siblings([each for each in running if each.control_id in seen or each.id == worker_id], running)
     outcomes = await send(app.aworkers(), found, timeout=_CONFIRMATION_TIMEOUT_S, **options)
     message = describe_outcomes(found, outcomes) or "No such worker is running."
     return ActionResult(message, url(request, "workers", queue=queue), ok=bool(found))
 
 
 async def _resize(request: Request, form: FormData) -> ActionResult:
+    if "concurrency" not in form:
+        return ActionResult(NOTHING_EDITED, url(request, "workers"), ok=False)
     concurrency = int_param(form, "concurrency", minimum=1, maximum=MAX_CONCURRENCY)
     return await _control(AsyncWorkers.set_concurrency, request, form, concurrency=concurrency)
 
