@@ -515,11 +515,13 @@ class SafePointFinder:
 
     def _may_replace_return(self, stack: Sequence[FrameType], *, keeps_result: bool) -> bool:
         """Return whether to raise instead of returning, because the caller's next safe point would come too late."""
+        is_own = is_application(stack[0], self._package)
         for index, caller in enumerate(stack[1:], start=1):
             # As in `with atomic(): return save()`, or under `@atomic` and any decorators that only return the result.
-            if _may_commit(caller) and any(is_application(frame, self._package) for frame in (stack[0], caller)):
+            is_own_caller = is_application(caller, self._package)
+            if (is_own or is_own_caller) and _may_commit(caller):
                 return self._may_roll_back(stack[index:], keeps_result=keeps_result)
-            if is_application(caller, self._package) or not site_of(caller).leads_to_return:
+            if is_own_caller or not (is_own and site_of(caller).leads_to_return):
                 break
         if len(stack) < 2 or not self._is_last_chance(stack[0]) or _is_cleaning_up(stack[1:]):
             return False
