@@ -2,7 +2,7 @@
 
 The management command puts the project's settings into environment variables, and then runs the ordinary `echomq`
 command. `worker`, `outbox` and `job debug` need the project's code, and get the variables with which to load it. The
-other commands only get the variables that select the server.
+other commands only get the variables that select the server, and the encryption keys.
 """
 
 import argparse
@@ -23,7 +23,7 @@ from echomq._utils.signals import block_signals
 from echomq.app import state_of
 from echomq.connector.credentials import CREDENTIALS_VARIABLE, ImportedCallback
 from echomq.connector.options import DURABILITY_VARIABLE, VERSION_VARIABLE, format_durability
-from echomq.contrib.django.conf import get_app
+from echomq.contrib.django.conf import get_app, get_settings
 
 _TARGET: Final = "echomq.contrib.django.worker:app"
 _CREDENTIALS: Final = "echomq.contrib.django.conf:get_project_credentials"
@@ -79,10 +79,11 @@ class Command(BaseCommand):
 
 
 def _server_environ() -> dict[str, str]:
-    """Return the variables that select the application's server. Unlike arguments, `ps` does not show them."""
-    app = get_app()
+    """Return the variables that have the application's server and keys. Unlike arguments, `ps` hides them."""
+    app, keys = get_app(), get_settings().get("ENCRYPTION_KEYS")
     values = {
         DURABILITY_VARIABLE: format_durability(state_of(app).session.durability),
+        "ECHOMQ_ENCRYPTION_KEYS": keys if isinstance(keys, str | None) else ",".join(keys),
         "ECHOMQ_URL": state_of(app).session.address.url,
         "ECHOMQ_NAMESPACE": app.namespace or "",
         VERSION_VARIABLE: state_of(app).session.options.version,
