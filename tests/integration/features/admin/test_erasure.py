@@ -2,12 +2,13 @@
 
 import re
 from collections.abc import Iterator
+from concurrent.futures import ThreadPoolExecutor
 from itertools import count
 from typing import Any
 
 import pytest
 
-from echomq import Context, EchoMQ, Fail, Limit, Middleware, Retry, Secret, Worker, WorkerOptions
+from echomq import BatchItem, Context, EchoMQ, Fail, Limit, Middleware, Retry, Secret, Worker, WorkerOptions
 from echomq.app import state_of
 from echomq.errors import DecodeError
 from echomq.protocol import Claimed
@@ -23,6 +24,7 @@ from tools import tables
 
 MARKER, OTHER = "ada-lovelace", "grace-hopper"
 KEYS = ["11" * 32, "hash:" + "22" * 32]
+JOB_ID = re.compile(r"JOB\w{11}")
 
 # Every kind of key is in one of these. If a new kind can hold a job's data, erase it and have `Shop` fill it.
 FILLED_AND_ERASED = """
@@ -492,3 +494,58 @@ def test_erases_batches_whose_index_was_evicted(app: EchoMQ, connection: RawConn
 
     assert kinds_with(connection, MARKER) == set()
     assert app.inspector().count(f"contains:{OTHER}") == 1
+
+
+def test_reports_job_of_the_same_batch_that_quotes_the_data() -> None:
+    with memory_app() as test:
+
+        @test.app.batch_task(max_size=2, max_attempts=1)
+        def send(items: list[BatchItem[str]]) -> None:
+            raise ValueError(f"cannot send to {[item.value for item in items]}")
+
+        send.options(lane="acme").enqueue(MARKER)
+        quoting = send.options(lane="other").enqueue(OTHER)
+        test.drain(raise_errors=False)
+        unrelated = send.options(lane="other").enqueue(OTHER)
+        test.drain(raise_errors=False)
+
+        result = test.app.bulk().erase("lane:acme")
+
+        assert (result.changed, JOB_ID.findall(str(result.notes))) == (1, [str(quoting.job_id)])
+        assert any(send.name in note for note in result.notes)
+        test.app.bulk().erase([quoting.job_id])
+        assert (test.app.inspector().count(f"contains:{MARKER}"), unrelated.status().state) == (0, "dead")
+
+
+def test_reports_jobs_that_a_task_has_enqueued_without_its_lane(app: EchoMQ, connection: RawConnection) -> None:
+    child, unique = app.task(echo), app.task(name="unique", unique=True, queue="slow")(echo)
+
+    @app.task
+    def parent(text: str) -> list[str]:
+        with ThreadPoolExecutor() as pool:
+            jobs = [pool.submit(child.enqueue, f"for {text}").result(), unique.enqueue(text)]
+        return [str(job.job_id) for job in jobs]
+
+    with Worker(app, ["default"]):
+        children = parent.options(lane="acme").enqueue(MARKER).result(timeout=30)
+        parent.options(lane="other").enqueue(OTHER).result(timeout=30)
+        wait_until(lambda: app.inspector().count("state:completed") == 4)
+
+    result = app.bulk().erase("lane:acme")
+
+    assert (result.changed, JOB_ID.findall(str(result.notes))) == (1, sorted(children))
+    assert any("thread" in note for note in result.notes)
+    app.bulk().erase(children)
+    assert kinds_with(connection, MARKER) == set()
+
+
+def test_finds_completed_node_that_has_dropped_its_secret_by_its_lane(app: EchoMQ, connection: RawConnection) -> None:
+    @app.task(history=False, lane="acme")
+    def unlock(text: str, code: Secret[str]) -> str:
+        return text
+
+    with Worker(app):
+        chain(unlock.node(MARKER, "1234"), unlock.node(code="1234")).enqueue().result(timeout=30)
+
+    assert app.bulk().erase("lane:acme").changed == 2
+    assert kinds_with(connection, MARKER) == set()

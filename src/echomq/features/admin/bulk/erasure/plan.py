@@ -8,8 +8,9 @@ A queue is stored in one or more *shards*. The *history* stores a shard's comple
 index* has a member `<tags> <job id>` for each tagged job.
 """
 
+import re
 from collections import Counter, defaultdict
-from collections.abc import Sequence
+from collections.abc import Iterable, Sequence
 from contextlib import suppress
 from dataclasses import dataclass, field
 from typing import Final, NamedTuple
@@ -17,8 +18,9 @@ from typing import Final, NamedTuple
 import msgspec
 
 from echomq._utils.text import pluralize
+from echomq.engine.tasks.batch import ITEM_PARAMETER
 from echomq.engine.tasks.options.job_tags import to_text
-from echomq.errors import ValidationError
+from echomq.errors import DecodeError, ValidationError
 from echomq.features.admin.search.filters import JobFilter, mask_filter
 from echomq.features.audit.entries import AuditEntry
 from echomq.features.history.record import JobRecord
@@ -26,10 +28,17 @@ from echomq.protocol.ids import JobId
 from echomq.protocol.keys import QueueKeys
 from echomq.protocol.states import StoredState
 from echomq.serialization.encryption import NO_OWNER, Keyring
+from echomq.serialization.results import decode_stored_result
 from echomq.serialization.secrets import list_parts
 
 # The audit log cuts values to this length, so it cannot contain a longer value in full.
 _MAX_AUDITED_LENGTH: Final = 150
+# Shorter values occur everywhere. Of a longer value, only the start is searched for.
+_MIN_QUOTE_LENGTH: Final = 4
+_MAX_QUOTE_LENGTH: Final = 200
+_MAX_QUOTES: Final = 100_000
+_MAX_NAMED_JOBS: Final = 20
+_WORD: Final = re.compile(r"\w+")
 _GAPS: Final = {
     "unreadable": "The arguments of {jobs} could not be searched, because they are not recorded, too large or encrypted"
     " with a missing key.",
@@ -47,6 +56,13 @@ _GAPS: Final = {
     "outbox": "The outbox in your database has {rows} waiting. Erase again once they are relayed.",
 }
 _ELSEWHERE: Final = "Erasure does not reach your database, including its outbox, or logs and backups."
+_QUOTED: Final = "Data of the erased jobs may remain in {jobs} that did not match. Check, and erase by id: {ids}."
+_BATCHES: Final = (
+    "A batch task runs several jobs in one call, so the errors, results, progress and output of other jobs of {tasks}"
+    " can quote the erased data. Search for it with contains:."
+)
+_ENQUEUED: Final = "The jobs that an erased job has enqueued are only erased if they match too."
+_WITHOUT_LANE: Final = "They lack its lane if they are unique, or if the task enqueued them from a thread of its own."
 _HIDDEN: Final = (
     "A search does not see steps, output, or results that the history has left out. Select such a job by its id, tag"
     " or lane. A hidden secret is only found if the contains: condition has all of it."
@@ -88,6 +104,9 @@ class ErasurePlan:
             eviction. No search shows these batches, so they are emptied.
         gaps: The number of items out of reach, by their key in `_GAPS`.
         schedules: The names of the schedules that would create matching jobs again.
+        batch_tasks: The queue and task of the jobs whose arguments look like those of a batch task.
+        quotes: The values to look for in the jobs that are not selected, by their first word.
+        quoting: The jobs that are not selected, but have one of those values.
     """
 
     shards: list[QueueKeys] = field(default_factory=list)
@@ -101,15 +120,46 @@ class ErasurePlan:
     unlisted: list[tuple[QueueKeys, int, bytes]] = field(default_factory=list)
     gaps: Counter[str] = field(default_factory=Counter)
     schedules: list[str] = field(default_factory=list)
+    batch_tasks: set[tuple[str, str]] = field(default_factory=set)
+    quotes: dict[str, set[str]] = field(default_factory=dict)
+    quoting: set[JobId] = field(default_factory=set)
 
     def add(self, job: JobRecord, target: Target) -> None:
         """Select a job, and note its tags and argument values, which can also be stored outside the job."""
         self.jobs[job.job_id] = target
         self.gaps["celery"] += job.external_id is not None
-        texts = map(to_text, list_parts([tags := job.tags, job.display_arguments or {}]))
-        self.values.update(text for text in texts if text and len(text) <= _MAX_AUDITED_LENGTH)
+        arguments = job.display_arguments or {}
+        texts = _list_texts([tags := job.tags, arguments])
+        self.values.update(text for text in texts if len(text) <= _MAX_AUDITED_LENGTH)
+        self.add_quotes(_list_texts(arguments))
+        if job.task and arguments.keys() == {ITEM_PARAMETER}:
+            self.batch_tasks.add((job.queue, job.task))
         for keys in target.shards if tags else ():
             self.tagged[keys, job.job_id].add(" ".join([*tags, str(job.job_id)]).encode())
+
+    def add_quotes(self, texts: Iterable[str]) -> None:
+        """Note values to look for in the jobs that are not selected."""
+        for text in texts:
+            quote = text[:_MAX_QUOTE_LENGTH]
+            if len(quote) >= _MIN_QUOTE_LENGTH and len(self.quotes) < _MAX_QUOTES and (word := _WORD.search(quote)):
+                self.quotes.setdefault(word[0], set()).add(quote)
+
+    def check_batch_job(self, job: JobRecord) -> None:
+        """Note a job if its errors or its result have a value of a selected job that is not among its own arguments."""
+        outcomes: list[object] = [job.error, *(attempt.error for attempt in job.attempts)]
+        with suppress(DecodeError):
+            outcomes.append(decode_stored_result(job.result or b""))
+        if (found := self._find_quotes(outcomes)) and found - self._find_quotes(job.display_arguments):
+            self.quoting.add(job.job_id)
+
+    def check_possible_child(self, job: JobRecord) -> None:
+        """Note a job if its arguments have a value of a selected job, which may therefore have enqueued it."""
+        if self._find_quotes(job.display_arguments):
+            self.quoting.add(job.job_id)
+
+    def _find_quotes(self, value: object) -> set[str]:
+        text = "\n".join(_list_texts(value))
+        return {quote for word in {*_WORD.findall(text)} for quote in self.quotes.get(word, ()) if quote in text}
 
     def is_quoted_in(self, filter_text: str) -> bool:
         """Return whether the text of a filter searches for a tag or an argument of the selected jobs."""
@@ -127,6 +177,13 @@ class ErasurePlan:
             _GAPS[name].format(jobs=pluralize(count, "job"), rows=pluralize(count, "row"))
             for name, count in (+self.gaps).items()
         ]
+        if quoting := sorted(map(str, self.quoting - self.jobs.keys())):
+            ids = ", ".join(quoting[:_MAX_NAMED_JOBS]) + ", …" * (len(quoting) > _MAX_NAMED_JOBS)
+            notes.insert(0, _QUOTED.format(jobs=pluralize(len(quoting), "job"), ids=ids))
+        if self.batch_tasks:
+            notes.append(_BATCHES.format(tasks=", ".join(sorted({task for _, task in self.batch_tasks})[:10])))
+        if self.jobs:
+            notes.append(f"{_ENQUEUED} {_WITHOUT_LANE}" if wanted and wanted.lane else _ENQUEUED)
         if self.schedules:
             notes.insert(
                 0, f"Remove the matching schedules, which keep their arguments: {', '.join(self.schedules[:10])}."
@@ -134,6 +191,10 @@ class ErasurePlan:
         if wanted and (wanted.contains or wanted.args or wanted.error):
             notes.append(_HIDDEN)
         return (*notes, _ELSEWHERE)
+
+
+def _list_texts(value: object) -> list[str]:
+    return [text for part in list_parts(value) if (text := to_text(part))]
 
 
 def searched_values(wanted: JobFilter | None) -> list[str]:

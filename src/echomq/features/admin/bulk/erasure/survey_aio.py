@@ -54,6 +54,8 @@ from echomq.serialization.encryption import Keyring
 from echomq.serialization.envelope import RERUN_HEADER, peek_task_name
 
 _ROWS_AT_ONCE: Final = 100
+# The search for jobs without a lane reads about this many jobs of each queue. A note covers the others.
+_MAX_CHECKED_JOBS: Final = 20_000
 _WITHOUT_ROW: Final = (JobState.CANCELLED, JobState.COMPLETED)
 # A placeholder, because a schedule is matched like a job but has no job id.
 _NO_ID: Final = JobId.from_server(b"JOB00000000000")
@@ -132,6 +134,8 @@ class AsyncSurvey:
                 yield self._progress
         for search, keys in product((self._search_lists, self._search_tags, self._find_unlisted), plan.shards):
             await search(keys)
+        async for _ in self._find_quoting():
+            yield self._progress
         plan.gaps["outbox"] = max((each.outbox.pending for each in await inspector.workers() if each.outbox), default=0)
         # Report the given ids that were found nowhere, and the matching schedules, as skipped.
         self._count((), ["gone"] * len(self._ids - self._seen) + ["template"] * len(plan.schedules))
@@ -164,7 +168,7 @@ class AsyncSurvey:
         self._progress = after_scan(progress, JobScan((), progress.scanned, progress.total, None), jobs, reasons)
 
     def _matches(self, job: JobRecord) -> bool:
-        if self._matcher is None or not job.payload:
+        if self._matcher is None or not (job.payload or job.lane):
             return job.job_id in self._ids
         queues = self._matcher.filter.queues
         return (not queues or job.queue in queues) and self._matcher.matches(job)
@@ -341,6 +345,33 @@ class AsyncSurvey:
                     plan.tagged[keys, job_id].add(member)
                 elif not traces:
                     plan.orphans[keys].add(member)
+
+    async def _find_quoting(self) -> AsyncIterator[None]:
+        """Find the jobs that do not match, but may have got data from a selected job. Yields after each read.
+
+        Such a job has run in the same batch, or was enqueued by a selected job without inheriting its lane.
+        """
+        plan, scan_jobs = self._plan, partial(self._sources.inspector.scan, newest_first=True, redactor=self._redactor)
+
+        def check_all(check: Callable[[JobRecord], None], jobs: Sequence[ListedJob]) -> None:
+            for listed in jobs:
+                if listed.record.job_id not in self._seen:
+                    check(listed.record)
+
+        for queue, task in sorted(plan.batch_tasks):
+            async for scan in scan_jobs(JobFilter(queues=[queue], task=task, min_attempts=1)):
+                await AsyncWaits.for_call(partial(check_all, plan.check_batch_job, scan.jobs))
+                yield None
+        if not (plan.jobs and self._filter and self._filter.lane):
+            return
+        plan.add_quotes([str(self._filter.lane)])
+        for queue in dict.fromkeys(keys.queue for keys in plan.shards):
+            async for scan in scan_jobs(JobFilter(queues=[queue])):
+                without_lane = [listed for listed in scan.jobs if listed.record.lane is None]
+                await AsyncWaits.for_call(partial(check_all, plan.check_possible_child, without_lane))
+                yield None
+                if scan.scanned > _MAX_CHECKED_JOBS:
+                    break
 
     async def _find_unlisted(self, keys: QueueKeys) -> None:
         """Find the batches of completed jobs that the history's index has lost, and that no search shows."""
