@@ -1,13 +1,14 @@
-"""Hide secrets in the job data that people see: in the dashboard, the CLI and the worker's log.
+"""Hide secrets in the job data that people see: in the dashboard, the CLI, the worker's log and Sentry.
 
-Stored data is never changed. A secret is found in one of two ways:
+A secret is found in one of two ways:
 
 - It is *declared*: the task's parameter has a `Secret[...]` annotation. `SecretValues` then also finds the argument's
   value in other text, such as an error message that quotes it.
 - `redact` recognizes it by its name, as in `password=hunter2`, or by its form, as with a token that starts with `ghp_`.
   In text, a name with its separator, such as `password=`, is called a *label*.
 
-`Redactor` combines both ways with the application's own hook.
+`Redactor` combines both ways with the application's own hook. Whatever it hides in a job's arguments and headers, it
+also hides where the job's other data quotes that value.
 
 The input is untrusted, so every pattern takes linear time: it either consumes what it has scanned, or cannot start
 again inside it.
@@ -22,12 +23,13 @@ import pkgutil
 import re
 import sys
 import traceback
-from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
+from collections.abc import Callable, Collection, Iterable, Iterator, Mapping, Sequence
 from contextlib import suppress
+from contextvars import ContextVar
 from functools import lru_cache
 from pathlib import Path
-from typing import Any, Final, Self, TypeVar, cast, overload
-from urllib.parse import quote, quote_plus
+from typing import Any, Final, NamedTuple, Self, TypeVar, cast, overload
+from urllib.parse import quote, quote_plus, unquote
 
 from echomq._utils.error_text import split_cause
 from echomq._utils.paths import get_path
@@ -56,6 +58,9 @@ ALL_ARGUMENTS: Final = "**"
 RedactHook = Callable[[str | None, dict[str, Any]], Mapping[str, Any]]
 """Takes a task name, which is None if unknown, and a copy of some job data by name. Returns what may be shown."""
 
+JobInputs = Callable[[], Iterable[tuple[str | None, Mapping[str, Any]]]]
+"""Decodes the arguments and the headers of some jobs, and returns each with the name of its task."""
+
 _HOOK_VARIABLE: Final = "ECHOMQ_REDACT"
 _MAX_DEPTH: Final = 32
 _MAX_NAME_LENGTH: Final = 200
@@ -64,6 +69,7 @@ _MAX_SECRET_LENGTH: Final = 8 * 1024
 _MIN_TOKEN_LENGTH: Final = 20
 _FRAGMENT_LENGTH: Final = 12
 _MAX_FRAGMENTS: Final = 100_000  # About 10 MB.
+_FEW_FRAGMENTS: Final = 200  # Searching a text for each of these is faster than looking up each of its positions.
 _MAX_COMPARISONS: Final = 2_000_000  # Each character is compared once for each length of a fragment.
 _COMPARISONS_PER_TEXT: Final = 10
 # A declared secret of up to this many characters is only hidden where it is a whole word.
@@ -90,6 +96,21 @@ _SENSITIVE_ENDING: Final = re.compile(
 )
 # Names such as `sig` and `tokens` mark a secret, unless the value is a number or the name is a count (`max_tokens`).
 _SECRET_OR_NUMBER: Final = re.compile(r"(?:^|_)sig$|tokens$")
+# So does any kind of key, such as `stripe_key`, except for the kinds that look something up.
+_KEY: Final = re.compile(r"_keys?$")
+_LOOKUP_KEY: Final = re.compile(
+    r"""
+    (?:^|_)
+    (?: primary | foreign | natural | composite | partition | shard | hash | range | row | index | lookup | parent
+      | sort | order | ordering | group | unique | dedupe? | deduplication | idempotency | duplicate
+      | cache | redis | lock | limit | routing | binding | message | job | task | step | event | metric | config
+      | object | s | blob | bucket | file | image | video | document | upload | thumbnail
+      | source | src | dest | dst | destination | target | input | output
+      | public | pub | publishable | issue | project | template | translation | field | dict | missing | unexpected
+    )_keys?$
+    """,
+    re.VERBOSE,
+)
 _COUNT: Final = re.compile(r"(?:^|_)(?:max|min|n|num|total|input|output|prompt|completion)_(?:[a-z]+_)?tokens$")
 _NUMBER: Final = re.compile(r"\d{1,9}(?![\w%+/=-]|\.\w)")
 _CIPHERTEXT: Final = re.compile(r'\{"\$echomq":"encrypted","value":"[^"]*+(?:"\}?)?')  # It may have been cut short.
@@ -151,6 +172,7 @@ _CALL: Final = re.compile(r"(?:await )?[\w.]*+(?=[(\[{])")
 _BRACKET: Final = re.compile(r"""(?P<open>[(\[{])|(?P<close>[)\]}])|(?P<frame>\n +File ")|(["'])(?:\\.|(?!\4).)*+.?""")
 
 _log: Final = logging.getLogger("echomq")
+_IS_IN_HOOK: Final = ContextVar("echomq_is_in_redact_hook", default=False)
 
 
 def redact(value: T) -> T:
@@ -183,11 +205,12 @@ class SecretValues:
     up to three characters is only hidden where it is a whole word.
 
     The cost is bounded. If the secrets are too large to index, or a value is too large to search, `hide` returns
-    `NOT_SEARCHED` instead.
+    `NOT_SEARCHED` instead. With `is_sparse`, twelve times as much fits into the index, but up to 11 characters at the
+    ends of a partial quote can stay visible.
     """
 
-    def __init__(self, values: Iterable[object] = ()) -> None:
-        fragments = _index_fragments(values)
+    def __init__(self, values: Iterable[object] = (), *, is_sparse: bool = False) -> None:
+        fragments = _index_fragments(values, is_sparse=is_sparse)
         self._is_too_large, self._by_length = fragments is None, fragments or {}
         self._is_empty = fragments == {}
 
@@ -238,6 +261,8 @@ class _SecretSearch:
     def _hide_part(self, text: str) -> str:
         is_hidden = bytearray(len(text))
         for length, fragments in self._by_length.items():
+            if len(fragments) < min(len(text), _FEW_FRAGMENTS) and not any(map(text.__contains__, fragments)):
+                continue
             for start in range(len(text) - length + 1):
                 if text[start : start + length] in fragments and (
                     length > _MAX_WORD_LENGTH or _is_whole_word(text, start, start + length)
@@ -248,7 +273,7 @@ class _SecretSearch:
         return "".join(text[run.start() : run.end()] if run[1] else REDACTED for run in runs)
 
 
-def _index_fragments(values: Iterable[object]) -> dict[int, set[str]] | None:
+def _index_fragments(values: Iterable[object], *, is_sparse: bool) -> dict[int, set[str]] | None:
     """Return the fragments of every spelling of the values by their length, or None if there are too many."""
     by_length: dict[int, set[str]] = {}
     seen, fragment_count = set[str](), 0
@@ -262,7 +287,7 @@ def _index_fragments(values: Iterable[object]) -> dict[int, set[str]] | None:
             length = min(len(text), _FRAGMENT_LENGTH)
             last = len(text) - length
             # Index a fragment at every position. For a very long secret, save memory by not overlapping them.
-            starts = range(0, last, 1 if len(text) <= _MAX_SECRET_LENGTH else length)
+            starts = range(0, last, length if is_sparse or len(text) > _MAX_SECRET_LENGTH else 1)
             if (fragment_count := fragment_count + len(starts) + 1) > _MAX_FRAGMENTS:
                 return None
             by_length.setdefault(length, set()).update(text[start : start + length] for start in (*starts, last))
@@ -277,12 +302,53 @@ def select_secrets(arguments: Mapping[str, object], paths: Iterable[str]) -> lis
     return [get_path(arguments, () if path == ALL_ARGUMENTS else tuple(path.split(".", 1))) for path in {*paths}]
 
 
+def hide_paths(arguments: Mapping[str, object], paths: Collection[str]) -> dict[str, object]:
+    """Return a copy of a job's arguments with `REDACTED` at the paths of declared secrets."""
+
+    def hide(path: str, value: object) -> object:
+        if path in paths or ALL_ARGUMENTS in paths:
+            return REDACTED
+        if "." not in path and isinstance(value, list | tuple):
+            return type(value)(hide(f"{path}.{index}", item) for index, item in enumerate(value))
+        if "." not in path and isinstance(value, dict):
+            return {key: hide(f"{path}.{key}", item) for key, item in value.items()}
+        return value
+
+    return {name: hide(name, value) for name, value in arguments.items()}
+
+
+class _Quotes(NamedTuple):
+    """The values that are hidden in a job's arguments and headers without being declared.
+
+    `redact` could cut a value with punctuation in two, so `phrases` are hidden before it runs. A value such as `pass`
+    could be part of a label, so `words` are hidden afterwards.
+    """
+
+    phrases: SecretValues = NO_SECRETS
+    words: SecretValues = NO_SECRETS
+
+    @classmethod
+    def of(cls, values: Sequence[object]) -> Self:
+        """Index the values."""
+        is_sparse = sum(len(value) for value in values if isinstance(value, str | bytes)) > _MAX_SECRET_LENGTH
+        words = [value for value in values if isinstance(value, str) and value.isalnum()]
+        phrases = [value for value in values if not (isinstance(value, str) and value.isalnum())]
+        return cls(SecretValues(phrases, is_sparse=is_sparse), SecretValues(words, is_sparse=is_sparse))
+
+    def redact(self, values: Mapping[str, Any]) -> dict[str, Any]:
+        """Apply `redact` to named values, and hide the quotes in them."""
+        if not (self.phrases or self.words):
+            return redact({**values})
+        shown = redact({name: self.phrases.hide(value) for name, value in values.items()})
+        return {name: self.words.hide(value) for name, value in shown.items()}
+
+
 class Redactor:
     """Applies the application's hook and then `redact`. If the hook fails, every value is hidden. Internal.
 
-    A redactor only hides declared secrets once `redactor_for` has bound it to a job. A job's producer normally lists
-    the paths of the secret arguments in the payload. For a job without that list, `find_declared` returns the paths
-    by task name.
+    A redactor only knows the values of a job's secrets once `redactor_for` has bound it to the job. A job's producer
+    normally lists the paths of the declared secrets in the payload. For a job without that list, `find_declared`
+    returns the paths by task name.
 
     The hook defaults to the function that `ECHOMQ_REDACT` names. An invalid one raises `InvalidOptionError`.
     """
@@ -292,16 +358,29 @@ class Redactor:
     ) -> None:
         self.find_declared = find_declared
         self.secret_paths: frozenset[str] = frozenset()
+        self.secrets = NO_SECRETS
         self.matches_hidden_words = False
-        self._secrets = NO_SECRETS
+        self._read_inputs: JobInputs = tuple
+        self._withheld: Collection[str] = ()
+        self._quotes: dict[bool, _Quotes] = {}  # With and without the hook.
         if hook is None and (path := os.environ.get(_HOOK_VARIABLE)):
-            hook = import_hook(_HOOK_VARIABLE, path)
+            hook = _import_default_hook(path)
         self._hook = None if hook is None else _check_hook("redact", hook)
 
-    def with_secrets(self, paths: Iterable[str], values: SecretValues) -> Self:
-        """Return a copy that also hides the arguments at these paths, and these values wherever they occur."""
+    def for_job(
+        self, paths: Iterable[str], secrets: SecretValues, read_inputs: JobInputs, withheld: Collection[str] = ()
+    ) -> Self:
+        """Return a copy that is bound to a job, or to the jobs of a batch.
+
+        Args:
+            paths: The paths of the declared secrets among the arguments.
+            secrets: The values of the declared secrets.
+            read_inputs: Only called once there is something to show, because decoding and searching take time.
+            withheld: The names, such as "result", for which `value` shows nothing.
+        """
         bound = copy.copy(self)
-        bound.secret_paths, bound._secrets = frozenset(paths), values  # noqa: SLF001 - of the same class
+        bound.secret_paths, bound.secrets = frozenset(paths), secrets
+        bound._read_inputs, bound._withheld, bound._quotes = read_inputs, withheld, {}  # noqa: SLF001 - of the same class
         return bound
 
     def for_erasure(self) -> Self:
@@ -315,31 +394,51 @@ class Redactor:
 
     def arguments(self, task: str | None, arguments: Mapping[str, Any]) -> dict[str, Any]:
         """Return what may be shown of a job's arguments."""
-        paths = self.secret_paths
-
-        def hide(path: str, value: object) -> object:
-            if path in paths or ALL_ARGUMENTS in paths:
-                return REDACTED
-            if "." not in path and isinstance(value, list | tuple):
-                return type(value)(hide(f"{path}.{index}", item) for index, item in enumerate(value))
-            if "." not in path and isinstance(value, dict):
-                return {key: hide(f"{path}.{key}", item) for key, item in value.items()}
-            return value
-
-        return self(task, {name: hide(name, value) for name, value in arguments.items()} if paths else arguments)
+        return self(task, hide_paths(arguments, self.secret_paths) if self.secret_paths else arguments)
 
     def __call__(self, task: str | None, values: Mapping[str, Any]) -> dict[str, Any]:
         """Return what may be shown of named values, such as a job's headers."""
+        if self.secrets:
+            values = {name: self.secrets.hide(value) for name, value in values.items()}
+        if self._hook is None:
+            return self._get_quotes().redact(values)
+        hooked = self._apply_hook(task, values)
+        # What the hook has put in a value's place, such as `a***@example.com`, may contain a part of that value.
+        masked = {name: value for name, value in hooked.items() if name in values and _is_mask(value, values[name])}
+        return self._get_quotes().redact(hooked) | self._get_quotes(uses_hook=False).redact(masked)
+
+    def hide(self, value: T, *, uses_hook: bool = True) -> T:
+        """Return what may be shown of something that the hook has no name for, such as a line of the worker's log.
+
+        Without `uses_hook`, no code of the application runs, and the values that only the hook hides stay visible.
+        """
+        return cast("T", self._get_quotes(uses_hook=uses_hook).redact({"": self.secrets.hide(value)})[""])
+
+    def _apply_hook(self, task: str | None, values: Mapping[str, Any]) -> dict[str, Any]:
+        if self._hook is None or _IS_IN_HOOK.get():  # What the hook itself logs is redacted too.
+            return {**values}
+        token = _IS_IN_HOOK.set(True)
         try:
-            if self._secrets:
-                values = {name: self._secrets.hide(value) for name, value in values.items()}
-            return redact({**(values if self._hook is None else self._hook(task, _copy(values)))})
+            return {**self._hook(task, _copy(values))}
         except KeyboardInterrupt:
             raise
         except BaseException as error:
             # Log only the exception's class, because its message could quote the data.
             _log.error("Hiding all data of a job of task %r: redaction raised %s", task, type(error).__name__)
             return dict.fromkeys(values, REDACTED)
+        finally:
+            _IS_IN_HOOK.reset(token)
+
+    def _get_quotes(self, *, uses_hook: bool = True) -> _Quotes:
+        uses_hook = uses_hook and self._hook is not None and not _IS_IN_HOOK.get()
+        if uses_hook not in self._quotes:
+            found: list[object] = []
+            for task, values in self._read_inputs():
+                found += _list_hidden(values, redact({**values}))
+                if uses_hook:
+                    found += _list_hidden(values, self._apply_hook(task, values))
+            self._quotes[uses_hook] = _Quotes.of(found)
+        return self._quotes[uses_hook]
 
     def value(self, task: str | None, name: str, value: object) -> object:
         """Return what may be shown of a single value, such as the "result".
@@ -347,6 +446,8 @@ class Redactor:
         The hook receives `{name: value}`. If the value is a dict, the hook is first called with that dict alone, so
         that its rules for arguments also apply to the dict's keys.
         """
+        if name in self._withheld:
+            return REDACTED
         if self._hook is not None and isinstance(value, Mapping):
             value = self(task, value)
         return self(task, {name: value}).get(name, REDACTED)
@@ -358,7 +459,8 @@ class Redactor:
     def text(self, task: str | None, name: str, text: str | None) -> str | None:
         """Return what may be shown of an "error", a "log" line or a "progress" message."""
         if text and self._hook is None and not is_sensitive(name):
-            return redact(self._secrets.hide_error(text) if name == "error" else self._secrets.hide(text))
+            cause, rest = split_cause(text) if name == "error" else ("", text)
+            return cause + self.hide(rest)
         return text and str(self.value(task, name, text))
 
 
@@ -403,6 +505,11 @@ def import_hook(option: str, path: str) -> RedactHook:
     return _check_hook(option, hook)
 
 
+@lru_cache(maxsize=1)  # With Sentry, a worker creates a redactor for every job.
+def _import_default_hook(path: str) -> RedactHook:
+    return import_hook(_HOOK_VARIABLE, path)
+
+
 def _check_hook(option: str, hook: RedactHook) -> RedactHook:
     if not callable(hook) or inspect.iscoroutinefunction(hook):
         raise InvalidOptionError(option, hook, "a sync function that takes a task name and a dict")
@@ -425,6 +532,56 @@ def _spell(value: object) -> Iterator[str]:
         yield from (spell(text) for spell in (quote, quote_plus))
 
 
+def _list_hidden(value: object, shown: object, depth: int = 0, *, is_item: bool = False) -> Iterator[object]:
+    """Yield the single values within `value`, and the parts of its strings, that its redacted copy lacks.
+
+    A number or a very short string in a list, as among a model's `tokens`, is too common to search for.
+    """
+    if shown is value or depth >= _MAX_DEPTH:
+        return
+    if isinstance(value, Mapping):
+        items = shown if isinstance(shown, Mapping) else {}
+        for key, item in value.items():
+            if key != "$echomq":  # It holds the name of a type.
+                yield from _list_hidden(item, items.get(key if key in items else redact(key)), depth + 1)
+    elif isinstance(value, list | tuple | set | frozenset):
+        is_aligned = isinstance(shown, list | tuple) and len(shown) == len(value)
+        copies = cast("Iterable[object]", shown) if is_aligned else _find_each(value, shown)
+        for item, shown_item in zip(value, copies, strict=True):
+            yield from _list_hidden(item, shown_item, depth + 1, is_item=True)
+    elif isinstance(value, str | bytes):
+        if value != shown and not (is_item and len(value) <= _MAX_WORD_LENGTH):
+            yield from _list_replaced(value, shown) if isinstance(value, str) and isinstance(shown, str) else [value]
+    elif not is_item and (type(shown) is not type(value) or value != shown):
+        yield value
+
+
+def _find_each(items: Iterable[object], shown: object) -> list[object]:
+    """Return the items, with None in place of those that a set, or a list that a hook has shortened, lacks."""
+    kept = {*map(repr, shown)} if isinstance(shown, list | tuple | set | frozenset) else set()
+    return [item if repr(item) in kept else None for item in items]
+
+
+def _list_replaced(text: str, shown: str) -> list[str]:
+    """Return the parts of a text for which `shown` has `REDACTED`, or the whole text if it differs in another way."""
+    first, *following = shown.split(REDACTED)
+    if not (following and text.startswith(first) and text.endswith(following[-1])):
+        return [text]
+    parts, start = [], len(first)
+    for kept in following[:-1]:
+        if (end := text.find(kept, start + 1)) < 0:
+            return [text]
+        parts.append(text[start:end])
+        start = end + len(kept)
+    parts.append(text[start : len(text) - len(following[-1])])
+    return [spelling for part in parts for spelling in {part, unquote(part)}]  # A driver decodes a URL's password.
+
+
+def _is_mask(shown: object, value: object) -> bool:
+    """Return whether a hook has replaced a short text, as opposed to editing a message that can quote other values."""
+    return isinstance(shown, str) and isinstance(value, str) and shown != value and len(value.split(maxsplit=1)) == 1
+
+
 def _is_whole_word(text: str, start: int, end: int) -> bool:
     return not (text[max(start - 1, 0) : start].isalnum() or text[end : end + 1].isalnum())
 
@@ -441,7 +598,8 @@ def _is_sensitive(name: str, *, is_number: bool) -> bool:
     words = "_".join(_WORD.findall(name)).lower()
     if _SENSITIVE_PART.search(words.replace("_", "")) or _SENSITIVE_ENDING.search(words):
         return True
-    return not is_number and _SECRET_OR_NUMBER.search(words) is not None and _COUNT.search(words) is None
+    is_token = _SECRET_OR_NUMBER.search(words) and not _COUNT.search(words)
+    return not is_number and bool(is_token or (_KEY.search(words) and not _LOOKUP_KEY.search(words)))
 
 
 def _redact(value: Any, depth: int) -> Any:

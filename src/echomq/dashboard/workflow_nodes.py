@@ -19,6 +19,7 @@ from itertools import islice
 from typing import Final, TypeVar
 
 from msgspec import Struct
+from msgspec.structs import replace
 from starlette.requests import Request
 
 from echomq._utils.redaction import Redactor
@@ -174,6 +175,8 @@ def _describe(node: NodeInfo, job: JobRecord | None, redactor: Redactor) -> Show
             status, error = job_status, job.error
         else:  # An operator has retried the dead job. Its node keeps its state until the job completes.
             note = f"{job_status} again"
+    if node.payload == b"" and job is not None and len(job.payload or b"") <= _MAX_PAYLOAD_BYTES:
+        node = replace(node, payload=job.payload)  # A completed node drops a payload that may have secrets.
     redactor = redactor_for(node.payload, redactor)
     summary, traceback = split_error(redactor.text(node.name, "error", error) or "")
     return ShownNode(

@@ -14,6 +14,7 @@ from opentelemetry.propagators.textmap import TextMapPropagator
 from opentelemetry.trace import Link, Span, SpanKind, StatusCode, TracerProvider
 
 from echomq._utils.error_guard import ErrorGuard
+from echomq._utils.redaction import redact_for_log
 from echomq.engine.tasks.message import check_headers
 from echomq.engine.tasks.retry import Suspend, find_control_flow
 from echomq.errors import InvalidOptionError, JobTimeoutError
@@ -233,17 +234,13 @@ def _record_outcome(span: Span, ctx: Context, error: BaseException | None) -> No
 def _record_error(span: Span, error: BaseException) -> None:
     if not span.is_recording():
         return
-    from echomq.engine.worker.log import current_secrets  # noqa: PLC0415 - keeps the worker out of a producer's start-up
+    from echomq.engine.worker.log import redact_in_job  # noqa: PLC0415 - keeps the worker out of a producer's start-up
 
     cls = type(error)
     error_type = cls.__qualname__ if cls.__module__ == "builtins" else f"{cls.__module__}.{cls.__qualname__}"
     span.set_attribute("error.type", error_type)
     span.set_status(StatusCode.ERROR)
     with _guard:  # Formatting runs the exception's own code.
-        secrets = current_secrets()
-        span.set_status(StatusCode.ERROR, message := secrets.hide(str(error)))
-        if secrets:
-            stack = secrets.hide("".join(traceback.format_exception(error)))
-            span.record_exception(error, {"exception.message": message, "exception.stacktrace": stack})
-        else:
-            span.record_exception(error)
+        span.set_status(StatusCode.ERROR, message := redact_for_log(str(error), redact_in_job))
+        stack = redact_for_log("".join(traceback.format_exception(error)), redact_in_job)
+        span.record_exception(error, {"exception.message": message, "exception.stacktrace": stack})

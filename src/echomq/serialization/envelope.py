@@ -141,6 +141,8 @@ class Envelope(msgspec.Struct, frozen=True, kw_only=True, gc=False):
         due_at: Likewise, a copy of the time that the job was scheduled for, in Unix milliseconds.
         headers: User-defined metadata.
         secrets: The paths of the arguments that must not be shown.
+        withheld: Only in the history, once the values of `secrets` have been removed. Names the job's data that
+            could still quote those values, such as `output`.
         workflow: Set if the job is a node of a workflow.
         tags: The job's tags, separated by spaces. The server only indexes them if they are the first field.
     """
@@ -164,6 +166,7 @@ class Envelope(msgspec.Struct, frozen=True, kw_only=True, gc=False):
     due_at: Annotated[int, Meta(ge=0, le=MAX_SAFE_INTEGER)] | None = None
     headers: dict[str, str] | None = None
     secrets: tuple[str, ...] | None = None
+    withheld: tuple[str, ...] | None = None
     workflow: NodeLink | None = None
 
     def arguments(self, encoding: Encoding, *, max_bytes: int | None = None) -> bytes | Raw:
@@ -384,12 +387,6 @@ def mark_scheduled(payload: bytes) -> bytes:
     """Return a valid envelope for the jobs of a schedule. Unknown keys are preserved."""
     encoding = decode_envelope(payload)[1]
     return encode(encoding, {**split_map(encoding, payload), "scheduled": True})
-
-
-def replace_secrets(payload: bytes, paths: Sequence[str]) -> bytes:
-    """Return a valid envelope that lists other secret arguments. Unknown keys are preserved."""
-    encoding = decode_envelope(payload)[1]
-    return encode(encoding, {**split_map(encoding, payload), "secrets": paths})
 
 
 def copy_payload(payload: bytes, *, tags: Sequence[str], headers: Mapping[str, str], by_name: bool) -> bytes:

@@ -16,6 +16,8 @@ from typing import Final, NamedTuple, TypeVar
 
 import msgspec
 
+from echomq._utils.redaction import REDACTED, SecretValues
+from echomq.errors import DecodeError
 from echomq.protocol.ids import JobId
 from echomq.protocol.results.calls import MAX_FAILURES_BYTES
 from echomq.protocol.results.records import HistoryBatch
@@ -24,6 +26,7 @@ from echomq.serialization.encryption import Keyring
 from echomq.serialization.envelope import (
     decrypt_payload,
 )
+from echomq.serialization.results import decode_stored_result
 
 T = TypeVar("T")
 
@@ -153,6 +156,29 @@ def encode_journal(
     while len(encoded := zlib.compress(_encode(kept), 1)) > max_bytes:
         del kept[: 1 + len(kept) // 4]
     return encoded
+
+
+def quotes_secret(encoded: bytes, secrets: SecretValues) -> bool:
+    """Return whether a stored result contains a secret, or is too large to search."""
+    try:
+        value = decode_stored_result(encoded)
+    except DecodeError:
+        return True
+    return bool(secrets.hide(value) != value)
+
+
+def hide_in_record(record: Record, secrets: SecretValues) -> Record:
+    """Return a step or a signal without the secrets in its name and its value."""
+    value = record.value
+    if len(value) <= _MAX_STEP_VALUE_BYTES:  # `encode_journal` leaves out a larger one.
+        try:
+            if (hidden := secrets.hide(decoded := decode_stored_result(value))) != decoded:
+                value = msgspec.json.encode(hidden, enc_hook=str)
+        except (DecodeError, TypeError, ValueError, OverflowError):  # Some kinds of record hold plain text.
+            value = value if secrets.hide(text := value.decode(errors="replace")) == text else REDACTED.encode()
+    return msgspec.structs.replace(
+        record, name=secrets.hide(record.name), place=secrets.hide(record.place), value=value
+    )
 
 
 def decode_journal(encoded: bytes | None) -> Journal:

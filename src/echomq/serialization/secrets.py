@@ -4,6 +4,8 @@ A task declares a secret with an annotation such as `code: Secret[str]`. Logs, t
 of such parameters. The CLI has no task definitions, so a job's payload lists the *path* of each secret: `code` for
 the argument of that name, or `*.1` for the second positional argument. `redactor_for` reads the values at those paths,
 so that they can also be hidden where they appear in other text, such as an error message.
+
+A completed job has no use for its secrets, so `remove_secrets` keeps them out of the history.
 """
 
 import inspect
@@ -12,6 +14,7 @@ import sys
 import typing
 from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from contextlib import suppress
+from functools import partial
 from inspect import Parameter
 from itertools import islice
 from typing import Annotated, Any, Final, TypeAlias, TypeVar
@@ -22,18 +25,22 @@ from echomq._utils.introspection import get_annotations, get_signature
 from echomq._utils.redaction import (
     ALL_ARGUMENTS,
     MAX_SECRET_VALUES,
+    NO_SECRETS,
     UNREAD_SECRET,
     Redactor,
     SecretValues,
+    hide_paths,
+    is_sensitive,
     select_secrets,
 )
 from echomq.errors import DecodeError, InvalidOptionError
-from echomq.serialization.codecs import split_map
-from echomq.serialization.envelope import MAX_DISPLAYED_BYTES, decode_envelope, peek_task_name
+from echomq.serialization.codecs import Encoding, InvalidValueError, encode, split_map
+from echomq.serialization.envelope import MAX_DISPLAYED_BYTES, MAX_VERSION, decode_envelope, peek_task_name
 from echomq.serialization.hints import UnsupportedHintError, is_undefined, resolve_hint
 from echomq.serialization.models import is_pydantic_model
 from echomq.serialization.roundtrip import field_names
-from echomq.serialization.values import decode_stored_value
+from echomq.serialization.tags import TypeRegistry
+from echomq.serialization.values import ValueCodec, decode_stored_value
 
 T = TypeVar("T")
 
@@ -58,6 +65,8 @@ NOT_A_PARAMETER: Final = "contains a `Secret`, but only the arguments of a task 
 
 _IN_SOURCE: Final = re.compile(r"\bSecret\[")
 _MAX_TYPES: Final = 10_000
+_MAX_SEARCHED_BYTES: Final = 128 * 1024  # Searching can take a second per MB.
+_MAX_SPLIT_DEPTH: Final = 4
 
 
 def is_secret(hint: object) -> bool:
@@ -136,10 +145,85 @@ def read_secrets(payload: bytes | None, declared: Sequence[str] = ()) -> tuple[t
 
 
 def redactor_for(payload: bytes | None, redactor: Redactor) -> Redactor:
-    """Return a redactor that also hides the declared secrets of the job or schedule with this payload."""
+    """Return a redactor that knows the secrets of the job or schedule with this payload."""
     find = redactor.find_declared
     paths, values = read_secrets(payload, find(task) if find and (task := peek_task_name(payload)) else ())
-    return redactor.with_secrets(paths, SecretValues(values)) if paths else redactor
+    withheld = find_withheld(payload) if paths else ()
+    secrets = NO_SECRETS if withheld else SecretValues(values)
+    return redactor.for_job(paths, secrets, partial(read_inputs, [payload]), withheld)
+
+
+def remove_secrets(payload: bytes, declared: Sequence[str], secrets: SecretValues, *, in_result: bool) -> bytes | None:
+    """Return a completed job's payload without its secrets, or None if it cannot be rewritten.
+
+    The payload gets the highest version, so that no worker of any release runs it with a placeholder as an argument.
+
+    Args:
+        payload: The job's payload.
+        declared: The paths of the task's secret parameters, which the job's producer may not have listed.
+        secrets: The values to hide in the other arguments and in the headers.
+        in_result: Whether the job's result quotes a secret.
+    """
+    with suppress(DecodeError, InvalidValueError, msgspec.MsgspecError, ValueError, RecursionError):
+        envelope, encoding = decode_envelope(payload)
+        paths = sorted({*declared, *(envelope.secrets or ())})
+        stored = split_map(encoding, envelope.arguments(encoding, max_bytes=MAX_DISPLAYED_BYTES))
+        arguments = {name: decode_stored_value(value, encoding) for name, value in stored.items()}
+        if all(value is None for value in select_secrets(arguments, paths)):
+            return payload
+        for name, value in hide_paths(arguments, paths).items():
+            if (hidden := secrets.hide(value)) != arguments[name]:
+                stored[name] = msgspec.Raw(ValueCodec(Any, encoding, TypeRegistry()).encode(hidden))
+        fields: dict[str, object] = {**split_map(encoding, payload), "args": stored, "secrets": paths, "v": MAX_VERSION}
+        fields.pop("compression", None)
+        fields["withheld"] = ["output", "result"] if in_result else ["output"]
+        if envelope.headers:
+            fields["headers"] = {name: secrets.hide(text) for name, text in envelope.headers.items()}
+        if envelope.workflow:  # The result of the previous node is among the arguments too.
+            fields["workflow"] = msgspec.structs.replace(envelope.workflow, previous=None)
+        return encode(encoding, fields)
+    return None
+
+
+def find_withheld(payload: bytes | None) -> tuple[str, ...]:
+    """Return the names of the data that must not be shown, which are only there if `remove_secrets` has removed any."""
+    if payload and payload.find(b"withheld") >= 0:
+        with suppress(DecodeError):
+            return decode_envelope(payload)[0].withheld or ()
+    return ()
+
+
+def read_inputs(payloads: Sequence[bytes | None]) -> Iterator[tuple[str, Mapping[str, Any]]]:
+    """Yield the headers and the arguments of jobs as people see them, each with the name of the task."""
+    from echomq.serialization import celery_calls  # noqa: PLC0415 - producers have no use for it
+
+    for payload in payloads:
+        with suppress(DecodeError, msgspec.MsgspecError, ValueError, RecursionError):
+            envelope, encoding = decode_envelope(payload)
+            if envelope.headers:
+                yield envelope.task, envelope.headers
+            arguments = _decode_smallest(envelope.arguments(encoding), encoding, _MAX_SEARCHED_BYTES)
+            call = {"message": "", **arguments}  # A large message has been left out.
+            is_celery = celery_calls.is_celery_call(call)
+            yield envelope.task, celery_calls.read_celery_arguments(call) if is_celery else arguments
+
+
+def _decode_smallest(encoded: bytes | msgspec.Raw, encoding: Encoding, room: int, depth: int = 0) -> dict[str, Any]:
+    """Decode as many values of a map as fit into `room` bytes, and any larger value whose name suggests a secret."""
+    values: dict[str, Any] = {}
+    for name, stored in sorted(split_map(encoding, encoded).items(), key=lambda item: len(item[1])):
+        if len(stored) <= room:
+            values[name] = decode_stored_value(stored, encoding)
+            room -= len(name) + len(stored)
+        elif is_sensitive(name):
+            values[name] = (
+                decode_stored_value(stored, encoding) if len(stored) <= MAX_DISPLAYED_BYTES else UNREAD_SECRET
+            )
+        elif room > 0 and depth < _MAX_SPLIT_DEPTH:
+            with suppress(msgspec.ValidationError):  # It is not a map.
+                values[name] = _decode_smallest(stored, encoding, room // 2, depth + 1)
+                room //= 2
+    return values
 
 
 def list_secret_parts(value: object) -> list[object]:

@@ -9,14 +9,13 @@ import msgspec
 from pythonjsonlogger.defaults import unknown_default
 from pythonjsonlogger.msgspec import MsgspecFormatter
 
-from echomq._utils.redaction import redact
 from echomq._utils.text import escape_json
 from echomq.engine.worker.log import (
     JOB_FIELDS,
     DefaultHandler,
     TextLogFormatter,
-    current_secrets,
     is_job_event,
+    redact_in_job,
     start_logging_setup,
 )
 from echomq.engine.worker.log_delivery import guard_handlers
@@ -94,7 +93,7 @@ class JsonLogFormatter(MsgspecFormatter):
                 log_data[name] = _to_json_value(value)
                 # Any other field may come from the application, so hide the secrets in it.
                 if not is_event and name not in _OWN_FIELDS:
-                    log_data[name] = redact({name: current_secrets().hide(log_data[name])}).popitem()[1]
+                    log_data[name] = redact_in_job({name: log_data[name]}).popitem()[1]
         return log_data
 
     def jsonify_log_record(self, log_data: dict[str, Any]) -> str:

@@ -24,7 +24,7 @@ from msgspec.structs import replace
 
 from echomq._utils.clock import SYSTEM_CLOCK
 from echomq._utils.event_loop import new_event_loop
-from echomq._utils.redaction import NO_SECRETS, SecretValues
+from echomq._utils.redaction import Redactor
 from echomq.app import EchoMQ, state_of
 from echomq.engine.tasks.batch import ITEM_PARAMETER, BatchItem
 from echomq.engine.tasks.context import Context
@@ -63,11 +63,11 @@ class Outcome(NamedTuple):
 
     value: object = None
     error: BaseException | None = None
-    secrets: SecretValues = NO_SECRETS
+    redactor: Redactor | None = None
 
 
-OnOutput = Callable[[str, object, SecretValues], None]
-"""Receives the type and the value of a progress report, a log line or an emitted value, and the job's secrets."""
+OnOutput = Callable[[str, object, Redactor], None]
+"""Receives the type and the value of a progress report, a log line or an emitted value, and the job's redactor."""
 
 
 @contextmanager
@@ -100,7 +100,7 @@ def run_in_foreground(app: EchoMQ, record: JobRecord, on_output: OnOutput) -> It
         else:
             with _run_loop_in_thread(runner.get_loop()):
                 outcome = variables.run(call.run)
-        yield outcome._replace(secrets=job.secrets)
+        yield outcome._replace(redactor=job.redactor)
 
 
 def _load(app: EchoMQ, record: JobRecord) -> tuple[ActiveJob, QueueKeys, Journal]:
@@ -274,14 +274,14 @@ class _MemoryBackend(StepBackend):
         return AsyncStepRunner(self._replay(job), partial(self.arequest_journal, job), lambda: children, lambda: False)
 
     def update(self, job: ActiveJob, data: bytes) -> None:
-        self._on_output("progress", msgspec.json.decode(data), job.secrets)
+        self._on_output("progress", msgspec.json.decode(data), job.redactor)
 
     async def aupdate(self, job: ActiveJob, data: bytes) -> None:
         self.update(job, data)
 
     def emit(self, job: ActiveJob, type_name: str, value: object) -> None:
         self._chunk(job, type_name, value)  # Raises if a worker could not encode the value.
-        self._on_output(type_name, value, job.secrets)
+        self._on_output(type_name, value, job.redactor)
 
     async def aemit(self, job: ActiveJob, type_name: str, value: object) -> None:
         self.emit(job, type_name, value)

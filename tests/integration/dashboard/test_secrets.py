@@ -2,6 +2,7 @@
 
 import base64
 import logging
+import re
 from collections.abc import Iterator
 from typing import Any
 from unittest.mock import patch
@@ -15,6 +16,7 @@ from echomq.features.events.subscription import Subscription
 from echomq.protocol import Claimed
 from echomq.protocol.events import QueueEvent
 from echomq.testing import server_app
+from echomq.worker import RedactLogFilter
 from echomq.workflows import chain
 from tests.support.cli import cli
 from tests.support.servers import RealServer
@@ -190,3 +192,49 @@ def test_events_are_redacted(app: EchoMQ) -> None:
     for output in outputs:
         assert (output.count(REDACTED), SECRET in output, EMAIL in output) == (3, False, False)
         assert "token:1" in output
+
+
+async def test_no_view_shows_a_hidden_argument_where_the_task_quotes_it(
+    app: EchoMQ, caplog: pytest.LogCaptureFixture
+) -> None:
+    values = {"password": "hunter2", "stripe_key": "zq81xkv0", "cvv": 4921, "dsn": "db://app:p%40ss-w0rd@host/shop"}
+    quotes = ["hunter2", "zq81xkv0", "4921", "p@ss-w0rd", "nested-value", "header-value", EMAIL]
+
+    @app.task(name="call", max_attempts=1)
+    async def call(ctx: Context, **_arguments: Any) -> None:
+        await ctx.alog(text := f"cannot use {' or '.join(quotes)} today")
+        await ctx.aprogress(0.5, text)
+        await ctx.aemit(text)
+        logging.getLogger("shop").warning("%s", text)
+        raise ValueError(text)
+
+    arguments = {**values, "url": values.pop("dsn"), "users": [{"api_token": "nested-value"}], "to": EMAIL}
+    task = call.options(headers={"x-api-key": "header-value"})
+    job, flow = await task.aenqueue(**arguments), await task.node(**arguments).aenqueue()
+    caplog.handler.addFilter(log_filter := RedactLogFilter())
+    async with running_worker(Worker(app, "default", options=fast_options())):
+        with pytest.raises(JobFailedError):
+            await job.aresult()
+        with pytest.raises(WorkflowFailedError):
+            await flow.aresult()
+    caplog.handler.removeFilter(log_filter)
+
+    shown = {"log": caplog.text}
+    commands = [f"job {verb} {job.job_id}" for verb in ("show", "why", "show --logs")]
+    for command in [*commands, f"workflow show {flow.workflow_id}", "job list --json", "job errors"]:
+        shown[command] = cli(command).stdout
+    event = QueueEvent("failed", "default", job.job_id, {"error": f"cannot use {' or '.join(quotes)}"})
+    with patch.object(Subscription, "get", return_value=event):
+        shown["events"] = cli("events default --limit 1").stdout
+    dashboard = Dashboard(app, auth="none")
+    async with asgi_client(dashboard) as client:
+        for path in (f"/jobs/{job.job_id}", f"/workflows/{flow.workflow_id}", "/jobs"):
+            shown[path] = (await client.get(path)).text
+    await dashboard.aclose()
+    found = {
+        view: [quote for quote in quotes if re.search(rf"(?<![\w.]){quote}\b", text)] for view, text in shown.items()
+    }
+    assert not {view: each for view, each in found.items() if each}
+    assert not [view for view, text in shown.items() if "cannot use" not in text]
+    assert cli("job list --count error:hunter2").stdout == "0\n"
+    assert "hunter2" in cli(f"job show {job.job_id} --reveal --json").data["last_error"]

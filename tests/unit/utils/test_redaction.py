@@ -1,5 +1,6 @@
 """Redaction of job data."""
 
+import json
 import logging
 import random
 import re
@@ -14,6 +15,7 @@ from echomq.engine.worker.job import ActiveJob
 from echomq.engine.worker.log import log_job_event
 from echomq.errors import InvalidOptionError
 from echomq.protocol.records import Token
+from echomq.serialization.secrets import redactor_for
 from tests.support.state import make_job_id
 
 
@@ -49,6 +51,56 @@ def test_names_that_only_contain_a_sensitive_word_stay_visible() -> None:
 def test_token_is_recognized_by_its_prefix(prefix: str) -> None:
     token = prefix + "A1B2" * (4 if prefix == "AKIA" else 9)
     assert redact([token, f"rejected {token}.", prefix]) == [REDACTED, f"rejected {REDACTED}.", prefix]
+
+
+def test_key_of_any_service_is_hidden_unless_it_looks_something_up() -> None:
+    hidden = dict.fromkeys(["stripe_key", "mailgunKey", "OPENAI_KEY", "x-algolia-key", "maps_keys"], "s")
+    assert redact(hidden) == dict.fromkeys(hidden, REDACTED)
+    names = "cache_key idempotency_key s3_key object_keys routingKey public_key monkey key"
+    shown = {**dict.fromkeys(names.split(), "s"), "customer_key": 17}
+    assert redact(shown) == shown
+
+
+def bind(arguments: dict[str, Any], hook: Any = None) -> Redactor:
+    return redactor_for(json.dumps({"task": "t", "args": arguments}).encode(), Redactor(hook))
+
+
+@pytest.mark.parametrize(
+    ("arguments", "marked"),
+    [
+        ({"pin": 123}, "wrong «123» in line 1234"),
+        ({"password": "pass"}, "no «pass», and token=«other»"),
+        ({"password": "a b"}, "password=«a b» failed"),
+        ({"headers": [["Cookie", "crumbs"], ["Accept", "text"]]}, "«crumbs» and text"),
+        ({"command": "login --user ada --password sesame -v"}, "ada has no «sesame»"),
+        ({"tokens": [101, 7, "a", "device-1"]}, "a line 7: «device-1»"),
+        ({"request": {"body": "x" * 500_000, "password": "sesame"}, "file": "y" * 500_000}, "no «sesame»"),
+        ({"tokens": [f"{number:0150}x" for number in range(3_000)]}, f"expired: «{2_000:0150}x»"),
+        ({"celery_id": "1", "args": "()", "kwargs": "{'password': 'sesame'}", "message": "{}"}, "no «sesame»"),
+    ],
+    ids=["number", "label", "space", "pair", "text", "list", "large", "many", "celery"],
+)
+def test_hidden_argument_is_hidden_where_it_is_quoted(arguments: dict[str, Any], marked: str) -> None:
+    assert bind(arguments).text("t", "error", re.sub("[«»]", "", marked)) == re.sub("«[^»]*»", REDACTED, marked)
+
+
+def test_mask_of_a_hook_stays_and_the_value_is_hidden_elsewhere() -> None:
+    def hook(_task: str | None, values: dict[str, Any]) -> dict[str, Any]:
+        return {name: f"a***{value[3:]}" if name == "to" else value for name, value in values.items()}
+
+    redactor = bind(arguments := {"to": "ada@example.com", "text": "for ada@example.com"}, hook)
+    assert redactor.arguments("t", arguments) == {"to": "a***@example.com", "text": f"for {REDACTED}"}
+    assert redactor.hide("no ada@example.com") == f"no {REDACTED}"
+
+
+def test_hook_may_log_through_the_redactor() -> None:
+    def hook(*_: object) -> dict[str, Any]:
+        logged.append(redactor.hide("saw sesame"))
+        return {}
+
+    logged: list[str] = []
+    redactor = bind({"password": "sesame", "to": "ada"}, hook)
+    assert (redactor.hide("for ada"), logged) == (f"for {REDACTED}", [f"saw {REDACTED}"])
 
 
 def test_credentials_in_urls_are_hidden() -> None:

@@ -1,6 +1,7 @@
 """`echomq events`: print the life-cycle events of queues as they happen."""
 
 from collections.abc import Sequence
+from contextlib import suppress
 from typing import Annotated, Final
 
 import typer
@@ -16,6 +17,7 @@ from echomq.cli.output import Record, format_datetime, notice, print_json, print
 from echomq.errors import EchoMQError
 from echomq.features.admin.workers.grouping import merge_processes
 from echomq.protocol.events import EventType, QueueEvent
+from echomq.serialization.secrets import redactor_for
 
 EXAMPLES: Final = (
     "echomq events mail sms --type failed --type dead",
@@ -60,7 +62,7 @@ def events(
         notice(f"listening to {', '.join(queues)}; press Ctrl-C to stop")
         while count != limit:
             if (event := subscription.get(_CHECK_INTERVAL_S)) is not None:
-                _print_event(event, redactor, queue_width=max(map(len, queues)), json=json)
+                _print_event(event, _bind(app, event, redactor), queue_width=max(map(len, queues)), json=json)
                 count += 1
             elif was_connected and not subscription.is_connected:
                 notice("lost the connection to the server; reconnecting")
@@ -82,6 +84,16 @@ def _explain_silence(app: EchoMQ, queues: Sequence[str]) -> None:
             notice(f"queue {queue} has no workers. Events are off by default; to enable them, {_HOW_TO_ENABLE}")
         elif silent:
             notice(f"events are off in {silent} of {pluralize(len(workers), 'worker')} of {queue}; {_HOW_TO_ENABLE}")
+
+
+def _bind(app: EchoMQ, event: QueueEvent, redactor: Redactor) -> Redactor:
+    """Return the redactor of an event's job, if the event has text that could quote the job's arguments."""
+    if event.fields.keys() <= _IDENTIFIERS:
+        return redactor
+    job = None
+    with suppress(EchoMQError):
+        job = app.history().get(event.job_id, queues=[event.queue])
+    return redactor_for(job.payload if job else None, redactor)
 
 
 def _print_event(event: QueueEvent, redactor: Redactor, *, queue_width: int, json: bool) -> None:

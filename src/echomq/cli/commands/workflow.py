@@ -23,8 +23,9 @@ from echomq.features.admin.inspection.inspector_sync import scan_workflow
 from echomq.features.workflows.handle import workflow_status
 from echomq.features.workflows.outline import Stage
 from echomq.protocol.ids import JobId
-from echomq.protocol.sizes import MAX_BATCH_SIZE
+from echomq.protocol.sizes import MAX_BATCH_SIZE, MAX_PAYLOAD_BYTES
 from echomq.protocol.workflows.records import NodeState, Trigger, WorkflowInfo, WorkflowState
+from echomq.serialization.secrets import redactor_for
 
 group = command_group("workflow", "Inspect, cancel, delete and retry workflows.")
 
@@ -85,12 +86,15 @@ def show(
         info = _find(app, workflow_id, queue)
         # The scan yields a summary of the nodes read so far after each batch. Keep the last, complete summary.
         *_, outline = (so_far for so_far, _ in scan_workflow(app.workflows(info.queue), info))
-        failed = app.workflows(info.queue).nodes(info.workflow_id, info.reported_failures)
+        failed = app.workflows(info.queue).nodes(
+            info.workflow_id, info.reported_failures, max_payload_bytes=MAX_PAYLOAD_BYTES
+        )
+    redactor = redactor_for(failed[0].payload if failed else None, Redactor())
     record: Record = {
         **_summary(info, json=json),
         "cancel_reason": redact(info.cancel_reason),
         "failed_job_id": str(failed[0].job_id) if failed else None,
-        "error": Redactor().text(failed[0].name, "error", failed[0].error) if failed else None,
+        "error": redactor.text(failed[0].name, "error", failed[0].error) if failed else None,
     }
     rows = [_stage_row(position, stage, json=json) for position, stage in enumerate(outline.stages)]
     if not json:

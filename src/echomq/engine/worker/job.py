@@ -31,7 +31,7 @@ import msgspec
 
 from echomq._utils.clock import SYSTEM_CLOCK
 from echomq._utils.interrupts import Interrupt
-from echomq._utils.redaction import NO_SECRETS, SecretValues
+from echomq._utils.redaction import NO_SECRETS, Redactor, SecretValues
 from echomq.engine.tasks import context
 from echomq.engine.tasks.retry import DeadLetter, find_control_flow
 from echomq.engine.worker.attempt.lease import Lease
@@ -60,7 +60,7 @@ from echomq.protocol.records import Token
 from echomq.protocol.sizes import MAX_BATCH_SIZE, MAX_PAYLOAD_BYTES
 from echomq.serialization.encryption import NO_KEYS, Keyring
 from echomq.serialization.envelope import decode_envelope
-from echomq.serialization.secrets import list_secret_parts, read_secrets
+from echomq.serialization.secrets import list_secret_parts, read_inputs, read_secrets
 
 if TYPE_CHECKING:  # The supervisor imports this module, but runs no jobs.
     from echomq.engine.session.runner_aio import AsyncCallRunner
@@ -305,6 +305,7 @@ class ActiveJob(AttemptState):
     _state: dict[str, Any] | None = None
     _secrets: SecretValues | None = None
     _secret_parts: list[object] | None = None
+    _redactor: Redactor | None = None
 
     @classmethod
     def from_claim(cls, claimed: Claimed, *, deadline_ms: int, queue: str = "") -> Self:
@@ -379,6 +380,18 @@ class ActiveJob(AttemptState):
         if self.has_started:  # Until then, the arguments and the members can change.
             self._secrets = secrets
         return secrets
+
+    @property
+    def redactor(self) -> Redactor:
+        """Decides what logs and error trackers get of the job's data. Like `secrets`, it covers the whole batch."""
+        if self._redactor is not None:
+            return self._redactor
+        if self.batch is not None:
+            return self.batch.redactor
+        redactor = Redactor().for_job((), self.secrets, partial(read_inputs, [job.payload for job in self.members]))
+        if self.has_started:
+            self._redactor = redactor
+        return redactor
 
     def cache_secret_strings(self) -> None:
         """Convert the decoded secrets to text now, so that the event loop never has to call their `__str__`."""
@@ -655,7 +668,8 @@ class ActiveBatch(ActiveJob):
             raise EndAttempt(ReleaseAction())  # The batch is sealed, so the other jobs have to form a new one.
         ActiveJob.start(self)
         for job in self.jobs:
-            job._secrets = self.secrets  # noqa: SLF001 - it is logged after it has left the batch
+            # The job is logged after it has left the batch.
+            job._secrets, job._redactor = self.secrets, self.redactor  # noqa: SLF001 - of the same class
             with contextlib.suppress(asyncio.CancelledError):
                 job.start(state)
         if not any(job.has_started for job in self.jobs):

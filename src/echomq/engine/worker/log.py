@@ -20,12 +20,13 @@ import sys
 import threading
 from collections.abc import Iterable, Sequence
 from contextvars import copy_context
+from functools import partial
 from time import strftime  # noqa: TID251 - reads no clock
-from typing import Any, Final
+from typing import Any, Final, TypeVar
 
 from echomq._utils import redaction
 from echomq._utils.clock import SYSTEM_CLOCK
-from echomq._utils.redaction import NO_SECRETS, Redactor, SecretValues, redact, redact_for_log
+from echomq._utils.redaction import redact, redact_for_log
 from echomq._utils.text import CONTROL_CHARACTERS, escape_controls, truncate
 from echomq.engine.tasks.retry import Retry
 from echomq.engine.worker import sentry
@@ -54,6 +55,8 @@ from echomq.errors import CANCELLED, EXPIRED, ending_detail
 from echomq.protocol import Completed, Dead, Scheduled
 from echomq.protocol.ack.records import Delayed, Released
 
+T = TypeVar("T")
+
 _PIPE_BUF: Final[int] = getattr(select, "PIPE_BUF", 512)  # Windows does not define it.
 
 LOG: Final = logging.getLogger("echomq.worker")
@@ -72,9 +75,9 @@ _MAX_LINE_LENGTH: Final = 2_000
 _MAX_TRACEBACK_LINES: Final = 500
 
 
-def current_secrets() -> SecretValues:
-    """Return the declared secrets of the job that is running."""
-    return NO_SECRETS if (job := CURRENT_JOB.get()) is None else job.secrets
+def redact_in_job(value: T) -> T:
+    """Return what may be shown of something that the running job, if there is one, has logged."""
+    return redact(value) if (job := CURRENT_JOB.get()) is None else job.redactor.hide(value)
 
 
 class RedactLogFilter(redaction.HeuristicLogFilter):
@@ -85,7 +88,7 @@ class RedactLogFilter(redaction.HeuristicLogFilter):
     """
 
     def _hide(self, text: str) -> str:
-        return _redact_text(text)
+        return redact_for_log(text, redact_in_job)
 
 
 _redact_record: Final = RedactLogFilter().filter
@@ -510,13 +513,14 @@ def _escape_block(text: str) -> str:
     return "\n".join(line if line.startswith(("  ", "Traceback (most")) else f"  {line}" for line in lines)
 
 
-def _redact_text(text: str, job: ActiveJob | None = None) -> str:
-    secrets = current_secrets() if job is None else job.secrets
-    return redact_for_log(text, (lambda part: redact(secrets.hide(part))) if secrets else redact)
+def _redact_text(text: str, job: ActiveJob | None) -> str:
+    """Redact a part of the worker's own line. This can run on the event loop, which the hook must not block."""
+    job = job or CURRENT_JOB.get()
+    return redact_for_log(text, redact if job is None else partial(job.redactor.hide, uses_hook=False))
 
 
 def _redact_error(job: ActiveJob, error: str) -> str:
-    return redact_for_log(error, lambda text: Redactor().text(job.task_name or None, "error", job.secrets.hide(text)))
+    return redact_for_log(error, partial(job.redactor.text, job.task_name or None, "error"))
 
 
 def _describe_job(job: ActiveJob) -> str:

@@ -7,6 +7,9 @@ of the worker's context variables, but all those copies point to the same scope 
 An attempt's code runs in several places, such as a job thread and later a hook thread. Each of them calls
 `enter_scope`, and gets the same scope.
 
+Whatever the SDK sends from a job's scope first passes the job's redactor. The SDK's options such as `before_send` are
+the only place that sees all of it, so this module wraps them.
+
 This module never imports the SDK unless the application has. It works with the SDK's major versions 1 to 3, and only
 logs an exception from the SDK. `contrib/sentry.py` adds tracing.
 """
@@ -15,22 +18,45 @@ import copy
 import importlib
 import sys
 import threading
+from collections.abc import Callable
 from contextvars import ContextVar
 from dataclasses import dataclass
+from functools import partial
 from typing import Any, Final, NamedTuple
 
 from echomq._utils.error_guard import REPORTED_ATTRIBUTE, ErrorGuard
-from echomq._utils.redaction import NO_SECRETS, SecretValues
+from echomq._utils.redaction import REDACTED, Redactor, redact_for_log
 from echomq.engine.worker.job import CURRENT_JOB, ActiveJob
 from echomq.engine.worker.tracebacks import user_traceback
 
 SDK_MODULE: Final = "sentry_sdk"
 """Code that runs for every job first looks this up in `sys.modules`, so that a worker without Sentry makes no call."""
 
-_DATA_FIELDS: Final = frozenset(
-    {"data", "description", "extra", "fingerprint", "formatted", "message", "params", "tags", "user", "value", "vars"}
+_SEND_OPTIONS: Final = (
+    "before_send",
+    "before_send_transaction",
+    "before_send_span",
+    "before_send_log",
+    "before_send_metric",
 )
-"""The keys, at any depth of an event, under which the application's data can appear."""
+
+# The next three sets describe the structure of what the SDK sends. They do not decide what is secret.
+_OWN_FIELDS: Final = frozenset(
+    """
+    _meta abs_path dist echomq environment event_id filename function level mechanism module modules op origin
+    parent_span_id platform profile public_key release runtime sample_rand sample_rate sampled sdk server_name
+    severity_text source span_id start_timestamp status timestamp trace_id transaction_info type unit
+    """.split()  # noqa: SIM905 - a list would take 30 lines
+)
+"""Identifiers and settings, which a short secret could match by chance."""
+
+_NAMED_FIELDS: Final = frozenset({"attributes", "data", "extra", "request", "tags", "user", "vars"})
+"""Dicts of the application's values by name."""
+
+_TEXT_FIELDS: Final = {"value": "error", "body": "log", "formatted": "log", "message": "log"}
+"""Texts, with the names under which the application's hook receives them."""
+
+_PARAMETER_PREFIX: Final = "sentry.message.parameter."
 
 _OWNER_ATTRIBUTE: Final = "__echomq_job_id__"
 """On an exception, the id of the job that has failed with it. None if several jobs have."""
@@ -54,20 +80,89 @@ class Scopes(NamedTuple):
 
 
 class _EventProcessor:
-    """Sees each event that is captured in a job's scope.
+    """Sees each event that is captured in a job's scope, and follows that scope into its copies.
 
     It has no reference to the job, because that cycle would keep the job's result in memory until a garbage collection.
     """
 
-    def __init__(self) -> None:
-        self.secrets = NO_SECRETS
+    def __init__(self, job: ActiveJob | None) -> None:
+        self.update(job)
+
+    def update(self, job: ActiveJob | None) -> None:
+        """Take over a job's task and secrets, which are only known once the job has been decoded."""
+        self.task, self.redactor = (None, Redactor()) if job is None else (job.task_name or None, job.redactor)
 
     def __call__(self, event: dict[str, Any], hint: dict[str, Any] | None) -> dict[str, Any] | None:
         with _guard:
             if hint and hint.get("exc_info"):
                 vars(hint["exc_info"][1])[REPORTED_ATTRIBUTE] = True
-            return _hide_secrets(event, self.secrets) if self.secrets else event
+            _wrap_send_options()  # The task may have called `sentry_sdk.init` again.
+            return event
         return None  # Drop an event that may still contain a secret.
+
+    def redact(self, item: dict[str, Any]) -> dict[str, Any]:
+        """Return what may be sent of an event, a span, a log or a metric, or of a part of those."""
+        shown = {key: self._redact_field(key, value) for key, value in item.items()}
+        if self.redactor.secrets:  # A local variable could hold a value that the task has derived from a secret.
+            shown.pop("vars", None)
+        # In `log.info("password=%s", value)`, only the formatted message reveals that the parameter is a secret.
+        if any(shown.get(key) != item.get(key) for key in ("body", "formatted", "message")):
+            if shown.get("params"):
+                shown["params"] = []
+            for name in shown.get("attributes", ()):
+                if name.startswith(_PARAMETER_PREFIX):
+                    shown["attributes"][name] = REDACTED
+        return shown
+
+    def _redact_field(self, key: str, value: Any) -> Any:
+        if key in _OWN_FIELDS:
+            return value
+        if isinstance(value, str):
+            name = _TEXT_FIELDS.get(key)
+            return redact_for_log(value, partial(self.redactor.text, self.task, name) if name else self.redactor.hide)
+        if key in ("params", "fingerprint"):
+            return self.redactor.hide(value)
+        if isinstance(value, list):
+            return [self._redact_field(key, each) for each in value]
+        if not isinstance(value, dict):
+            return value
+        if key == "contexts":
+            return {name: self._redact_context(name, context) for name, context in value.items()}
+        return self._redact_named(value) if key in _NAMED_FIELDS else self.redact(value)
+
+    def _redact_context(self, name: str, context: object) -> object:
+        is_own = name == "trace" or name in _OWN_FIELDS
+        return self._redact_field(name if is_own else "data", context)
+
+    def _redact_named(self, values: dict[str, Any]) -> dict[str, Any]:
+        # Sentry needs its own attributes, so a hook that only keeps the names that it knows must not get them.
+        own = {name: value for name, value in values.items() if name.startswith(("sentry.", "echomq."))}
+        named = {name: _shorten(value) for name, value in values.items() if name not in own}
+        texts = {name: _shorten(own[name]) for name in own if name.startswith(("sentry.message.", "sentry.segment.n"))}
+        shown = {name: self.redactor.hide({name: value}).popitem()[1] for name, value in texts.items()}
+        return own | shown | self.redactor(self.task, named)
+
+
+class _BeforeSend:
+    """Replaces an option such as `before_send`: calls the application's function, and redacts what that returns."""
+
+    def __init__(self, option: str, original: Callable[[Any, Any], Any] | None) -> None:
+        self._is_span = option == "before_send_span"
+        self._original = original
+
+    def __call__(self, item: dict[str, Any], hint: object) -> dict[str, Any] | None:
+        if (processor := _find_processor()) is None:
+            return item if self._original is None else self._original(item, hint)
+        chosen = item if self._original is None else None
+        if self._original is not None:
+            with _guard:
+                chosen = self._original(item, hint)
+        # A span cannot be dropped. The SDK would send the original instead.
+        if chosen is None and not self._is_span:
+            return None
+        with _guard:
+            return processor.redact(chosen or item)
+        return {"name": REDACTED} if self._is_span else None
 
 
 @dataclass
@@ -143,19 +238,20 @@ def enter_scope(job: ActiveJob | None) -> None:
         return
     _WORKER_SCOPES.set(worker_scopes)
     with _guard:
+        _wrap_send_options()
         if job is None:
-            set_scopes(_copy_scopes(worker_scopes))
+            set_scopes(scopes := _copy_scopes(worker_scopes))
+            scopes.isolation.add_event_processor(_EventProcessor(None))
             return
         members = list(job.members)
         owner = members[0] if len(members) == 1 else job
         if owner.sentry_scopes is None:
-            created = _JobScopes(_copy_scopes(worker_scopes), _EventProcessor())
+            created = _JobScopes(_copy_scopes(worker_scopes), _EventProcessor(job))
             created.scopes.isolation.add_event_processor(created.processor)
             owner.sentry_scopes = owner.sentry_scopes or created  # Another thread may have been faster.
         own: _JobScopes = owner.sentry_scopes
         set_scopes(own.scopes)
-        # A job's task and secrets are only known after it has been decoded, which may be since the last call.
-        own.processor.secrets = job.secrets
+        own.processor.update(job)
         if own.task_name != job.task_name:  # Otherwise, keep a transaction name that the task has chosen.
             own.task_name = job.task_name
             _describe_job(job, own.scopes.isolation)
@@ -211,9 +307,9 @@ def report_dead_job(_context: object, error: BaseException) -> None:
 
 
 def _may_send_local_variables(error: BaseException) -> bool:
-    """Return False if the variables may hold another job's data, or a value that the task derived from a secret."""
+    """Return False if the variables may hold another job's data."""
     job, is_shared = CURRENT_JOB.get(), vars(error).get(_OWNER_ATTRIBUTE, "") is None
-    return job is not None and not (job.secrets or job.batch_size > 1 or is_shared)
+    return job is not None and not (job.batch_size > 1 or is_shared)
 
 
 def _sdk_module(name: str) -> Any:
@@ -248,24 +344,26 @@ def _describe_job(job: ActiveJob, scope: Any) -> None:
         scope.set_transaction_name(job.task_name or "unknown task", source="task")
 
 
-def _hide_secrets(event: dict[str, Any], secrets: SecretValues) -> dict[str, Any]:
-    """Hide declared secrets in the parts of an event that hold application data, including local variables."""
+def _wrap_send_options() -> None:
+    sdk = sys.modules[SDK_MODULE]
+    options = (sdk.Hub.current.client if sdk.VERSION.startswith("1.") else sdk.get_client()).options
+    if type(options.get(_SEND_OPTIONS[-1])) is _BeforeSend:
+        return
+    for name in _SEND_OPTIONS:
+        experiments = options.get("_experiments") or {}  # Version 2 introduced some of these options as experiments.
+        if type(original := options.get(name) or experiments.get(name)) is not _BeforeSend:
+            options[name] = _BeforeSend(name, original)
+            if name in experiments:
+                options["_experiments"] = {**experiments, name: options[name]}
 
-    def hide_data(data: object) -> Any:
-        if not isinstance(data, str):  # The SDK will send the `repr` of an object, so that text has to be searched.
-            data = _sdk_module("serializer").serialize({"data": data})["data"]
-        return secrets.hide(data)
 
-    def hide(value: Any) -> Any:
-        if isinstance(value, dict):
-            return {key: hide_data(item) if key in _DATA_FIELDS else hide(item) for key, item in value.items()}
-        return [*map(hide, value)] if isinstance(value, list) else value
+def _find_processor() -> _EventProcessor | None:
+    """Return the processor of the job in whose scope the calling code runs, even in a thread that the job started."""
+    for processor in getattr((get_scopes() or Scopes(None, None)).isolation, "_event_processors", ()):
+        if type(processor) is _EventProcessor:
+            return processor
+    return None if (job := CURRENT_JOB.get()) is None else _EventProcessor(job)
 
-    hidden: dict[str, Any] = hide(event)
-    contexts = hidden.get("contexts", {})
-    for name in contexts.keys() - {"trace"}:  # A short secret could match a part of the trace id.
-        contexts[name] = hide_data(contexts[name])
-    if "exception" not in hidden and "type" not in hidden:
-        # The SDK adds the stack, with its local variables, to a message after this function, unless `threads` exists.
-        hidden.setdefault("threads", {"values": []})
-    return hidden
+
+def _shorten(value: object) -> object:
+    return redact_for_log(value, str) if isinstance(value, str) else value

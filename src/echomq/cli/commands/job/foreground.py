@@ -13,7 +13,7 @@ from collections.abc import Callable
 from functools import partial
 from typing import Any
 
-from echomq._utils.redaction import Redactor, SecretValues, redact
+from echomq._utils.redaction import Redactor
 from echomq.app import EchoMQ
 from echomq.cli.commands.job.common import find_job, resolve_target
 from echomq.cli.exit_codes import CommandError, ExitCode
@@ -24,6 +24,7 @@ from echomq.engine.worker.log import finish_logging_setup
 from echomq.engine.worker.tracebacks import user_traceback
 from echomq.features.task_processes.subprocesses import export_process_index
 from echomq.serialization.envelope import find_undecrypted, is_unauthenticated
+from echomq.serialization.secrets import find_withheld, redactor_for
 from echomq.supervisor.config import LogFormat
 from echomq.supervisor.log_config import configure_logging
 from echomq.supervisor.worker_process.loader import import_target, is_celery_app, load_app
@@ -50,12 +51,12 @@ def _run_celery_task(celery: Any, target: list[str], *, yes: bool) -> tuple[str 
     from echomq.contrib.celery import foreground, migration  # noqa: PLC0415 - requires the extra
 
     job = _select_job(migration.find_app(celery), target, is_celery=True, yes=yes)
-    call = foreground.prepare_call(celery, job.payload)
+    call, redactor = foreground.prepare_call(celery, job.payload), redactor_for(job.payload, Redactor())
     finish_logging_setup()
     try:
-        return job.task, Outcome(call())
+        return job.task, Outcome(call(), redactor=redactor)
     except Exception as error:
-        return job.task, Outcome(error=error)
+        return job.task, Outcome(error=error, redactor=redactor)
 
 
 def _select_job(app: EchoMQ, target: list[str], *, is_celery: bool, yes: bool) -> JobRecord:
@@ -63,6 +64,8 @@ def _select_job(app: EchoMQ, target: list[str], *, is_celery: bool, yes: bool) -
     job = find_job(app, *resolve_target(app, target)).record
     if job.payload is None or (is_celery and job.state is JobState.COMPLETED):
         raise CommandError(f"job {job.job_id} is {job.state}, and its arguments are not stored")
+    if find_withheld(job.payload):
+        raise CommandError(f"job {job.job_id} has completed, so its `Secret` arguments have been deleted")
     if undecrypted := find_undecrypted(job.payload):
         raise undecrypted
     if app.registry.keyring.expects_encryption and is_unauthenticated(job.payload):
@@ -80,25 +83,26 @@ def _select_job(app: EchoMQ, target: list[str], *, is_celery: bool, yes: bool) -
     return job
 
 
-def _print_output(task: str | None, type_name: str, value: object, secrets: SecretValues) -> None:
+def _print_output(task: str | None, type_name: str, value: object, redactor: Redactor) -> None:
     name = type_name if type_name in ("log", "progress") else "output"
-    print_lines([f"{type_name}: {_redact(task, name, value, secrets, to_text=str)}"])
+    print_lines([f"{type_name}: {_redact(task, name, value, redactor, to_text=str)}"])
 
 
 def _redact(
-    task: str | None, name: str, value: object, secrets: SecretValues, *, to_text: Callable[[object], str]
+    task: str | None, name: str, value: object, redactor: Redactor | None, *, to_text: Callable[[object], str]
 ) -> str:
     """Format a value as text with its secrets hidden.
 
     The redactor and its hook get the original value, so that they can hide fields by name. The text is searched for
     secrets again afterwards, because `str` or `repr` can reveal what an object contains.
     """
-    return redact(secrets.hide(to_text(Redactor().with_secrets((), secrets).value(task, name, value))))
+    redactor = redactor or Redactor()
+    return redactor.hide(to_text(redactor.value(task, name, value)))
 
 
 def _report(task: str | None, outcome: Outcome, *, post_mortem: bool) -> None:
     if outcome.error is None:
-        print_lines([f"returned {_redact(task, 'result', outcome.value, outcome.secrets, to_text=repr)}"])
+        print_lines([f"returned {_redact(task, 'result', outcome.value, outcome.redactor, to_text=repr)}"])
         return
     error = unwrap_step_error(outcome.error) or outcome.error
     if isinstance(error, KeyboardInterrupt | BdbQuit):
@@ -108,11 +112,11 @@ def _report(task: str | None, outcome: Outcome, *, post_mortem: bool) -> None:
     if isinstance(error, Snooze):
         reason = "has asked to run later"
         if isinstance(error, Suspend):
-            reason = f"waits at step {_redact(task, 'step', error.wait.step, outcome.secrets, to_text=repr)}"
+            reason = f"waits at step {_redact(task, 'step', error.wait.step, outcome.redactor, to_text=repr)}"
         raise CommandError(f"the task {reason}, and only a worker can continue it")
     trace = user_traceback(error.__traceback__)
     text = "".join(traceback.format_exception(type(error), error, trace)).rstrip("\n")
-    notice(f"the task has raised an exception\n{_redact(task, 'error', text, outcome.secrets, to_text=str)}")
+    notice(f"the task has raised an exception\n{_redact(task, 'error', text, outcome.redactor, to_text=str)}")
     if post_mortem and trace is not None:
         import pdb  # noqa: PLC0415 - no other command needs it
 

@@ -29,7 +29,8 @@ def check_tag_templates(templates: object, function: Callable[..., object] | Non
     accepts_any = function is None or any(item.kind is Parameter.VAR_KEYWORD for item in parameters.values())
     for template in templates:
         for path in map(parse_path, _PLACEHOLDER.findall(template)):
-            if any(map(is_sensitive, path)):
+            # A name such as `tenant_key` is only a secret for some values, and the application has chosen to show it.
+            if any(is_sensitive(name, is_number=True) for name in path):
                 raise InvalidOptionError("a tag", template, "made of arguments that are not secret, as tags are shown")
             if not accepts_any and path[0] not in parameters:
                 hint = f"The task has these parameters: {', '.join(parameters) or 'none'}."

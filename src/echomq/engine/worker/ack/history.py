@@ -33,8 +33,17 @@ from echomq.protocol.retention.records import HistoryLimits
 from echomq.protocol.steps.records import Record
 from echomq.serialization.celery_calls import summarize_celery_call
 from echomq.serialization.encryption import Keyring
-from echomq.serialization.envelope import encrypt_payload, replace_secrets
-from echomq.serialization.history import StoredAttempt, StoredCompletion, add_failure, encode_batch, encode_journal
+from echomq.serialization.envelope import encrypt_payload
+from echomq.serialization.history import (
+    StoredAttempt,
+    StoredCompletion,
+    add_failure,
+    encode_batch,
+    encode_journal,
+    hide_in_record,
+    quotes_secret,
+)
+from echomq.serialization.secrets import remove_secrets
 
 _MAX_VALUE_BYTES: Final = 64 * 1024
 _MAX_BATCH_BYTES: Final = 1024 * 1024
@@ -122,10 +131,12 @@ class HistoryWriter:
             result = getattr(ack.action, "result", None)
             if payload is not None and len(payload) > max_bytes:
                 payload = None
-            elif payload and (request := job.request) and (paths := request.definition.secret_paths):
-                listed = request.envelope.secrets or ()
-                if listed != paths:  # The payload must list all secret arguments, so that tools hide them.
-                    payload = replace_secrets(payload, sorted({*paths, *listed}))
+            request = job.request
+            has_secrets = (
+                (request.definition.secret_paths or request.envelope.secrets) if request else _lists_secrets(job)
+            )
+            if has_secrets:
+                payload, result = self._without_secrets(job, payload, result)
             has_values = mode is True and definition is not None and definition.may_keep_results
             if result is not None and (not has_values or len(result) > max_bytes):
                 result = None
@@ -134,6 +145,8 @@ class HistoryWriter:
                 # A job often returns the value of one of its steps. If the result may not be recorded, `has_values`
                 # therefore leaves out the values of the steps too.
                 records, has_checkpoint = list(journal.records.values()), job.checkpoint_data is not None
+                if has_secrets:
+                    records = [hide_in_record(record, job.secrets) for record in records]
                 steps = encode_journal(
                     records, max_bytes=max_bytes, has_values=has_values, has_checkpoint=has_checkpoint
                 )
@@ -165,6 +178,15 @@ class HistoryWriter:
         calls = self._encode(recorded, rows, self._origin_s()) if recorded else []
         return [*calls, (unrecorded, b"")] if unrecorded else calls
 
+    def _without_secrets(
+        self, job: ActiveJob, payload: bytes | None, result: bytes | None
+    ) -> tuple[bytes | None, bytes | None]:
+        """Remove a job's secrets. A result that quotes one is left out, because a caller must not get it altered."""
+        secrets, declared = job.secrets, job.request.definition.secret_paths if job.request else ()
+        in_result = bool(result and secrets and quotes_secret(result, secrets))
+        payload = payload and remove_secrets(payload, declared, secrets, in_result=in_result)
+        return payload if payload and len(payload) <= self._max_value_bytes else None, None if in_result else result
+
     def failures(self, job: ActiveJob, error: str) -> bytes | None:
         """Return the job's failed attempts including this one, or None if they are not to be recorded."""
         # The new list replaces the stored one. After the first claim (token 1), the earlier failures must therefore
@@ -188,6 +210,11 @@ class HistoryWriter:
     def _origin_s(self) -> float:
         """Return the Unix time at which the monotonic clock was zero."""
         return self._clock.unix_ms() / 1000 - SYSTEM_CLOCK.monotonic()
+
+
+def _lists_secrets(job: ActiveJob) -> bool:
+    """Return whether the job of a raw handler has an envelope that lists secrets."""
+    return job.payload is not None and job.payload.find(b"secrets") >= 0 and bool(job.secrets)
 
 
 class _Results(Struct):

@@ -52,6 +52,7 @@ from echomq.serialization.envelope import (
     peek_task_name,
 )
 from echomq.serialization.history import decode_journal
+from echomq.serialization.secrets import find_withheld
 
 _TAG: Final = "rerun"
 # A copy holds its unique key for a day, because a concurrent rerun may wait long for its operator to confirm.
@@ -133,6 +134,8 @@ class AsyncRerun:
         """Return why a job must be skipped, or else None after noting that it is going to be copied."""
         if job.payload is None:
             return "no_payload"
+        if find_withheld(job.payload):
+            return "secret"
         if (task := peek_task_name(job.payload)) is None or job.external_id is not None:
             return "foreign"
         if job.workflow_id is not None:

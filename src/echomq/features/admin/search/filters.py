@@ -290,7 +290,7 @@ def _check_arguments(arguments: Mapping[str, object]) -> dict[str, str]:
     check_type("args", arguments, Mapping, 'a mapping such as {"order_id": 12345}')
     texts = {}
     for path, value in arguments.items():
-        if any(map(is_sensitive, parse_path(path))):
+        if any(is_sensitive(name, is_number=str(value).isdigit()) for name in parse_path(path)):
             hint = "Its name suggests a secret, and hidden values cannot be searched."
             raise InvalidOptionError("the argument", path, "one that is shown, as in order_id=12345", hint=hint)
         if (text := to_text(value)) is None:

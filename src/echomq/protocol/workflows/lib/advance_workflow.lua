@@ -24,10 +24,16 @@
 
 -- Read and cache a node. It has `needs` dependencies, of which `left` are unfinished, and its job belongs on the queue
 -- `target`. `cause` is the index of the node whose failure has reached this node, or '-1' if there is none.
-local function load_node(workflow, index)
+local function load_node(workflow, index, with_spec)
   local node = workflow.nodes[index]
   if not node then
-    local definition, status = unpack(redis.call('HMGET', workflow.key, 'd' .. index, 's' .. index))
+    local reply
+    if with_spec then -- This saves remove_secrets a command.
+      reply = redis.call('HMGET', workflow.key, 'd' .. index, 's' .. index, 'p' .. index)
+    else
+      reply = redis.call('HMGET', workflow.key, 'd' .. index, 's' .. index)
+    end
+    local definition, status = reply[1], reply[2]
     local trigger, needs, job, target = string.match(definition or '', '^(%Z*)%z(%Z*)%z(%Z*)%z(%Z*)%z')
     local state, left, cause = string.match(status or '', '^(%l+) (%d+) (%-?%d+)$')
     needs = needs and needs ~= '0' and string.find(needs, '^%d+$') and tonumber(needs) or 0
@@ -40,6 +46,7 @@ local function load_node(workflow, index)
       state = state or 'waiting',
       left = left and tonumber(left) or needs,
       cause = cause or '-1',
+      spec = reply[3],
     }
     workflow.nodes[index] = node
   end
@@ -118,9 +125,27 @@ local function request_replay(workflow)
   end
 end
 
+-- A node that never runs again has no use for its job's secrets. Delete the payload, and keep the four settings before
+-- it, if the payload lists secret arguments or its producer could not know them. Both fields of the payload are
+-- readable despite encryption. Each is searched for as JSON and as MessagePack write it.
+local function remove_secrets(workflow, node)
+  if node.state ~= 'completed' or node.cause ~= '-1' then
+    return
+  end
+  local spec = node.spec or redis.call('HGET', workflow.key, 'p' .. node.index) or ''
+  if
+    string.find(spec, '"secrets":', 1, true)
+    or string.find(spec, '"by_name":', 1, true)
+    or string.find(spec, '\167secrets', 1, true)
+    or string.find(spec, '\167by_name', 1, true)
+  then
+    set_field(workflow, 'p' .. node.index, string.match(spec, '^%Z*%z%Z*%z%Z*%z%Z*%z') or 'erased')
+  end
+end
+
 local function record_outcome(workflow, id, is_success, value, is_job_cancelled)
   local index = string.match(redis.call('HGET', workflow.key, 'j' .. id) or '', '^0*(%d+)$')
-  local node = index and load_node(workflow, index)
+  local node = index and load_node(workflow, index, is_success)
   if not node or node.job ~= id then
     return
   end
@@ -167,6 +192,7 @@ local function record_outcome(workflow, id, is_success, value, is_job_cancelled)
       request_replay(workflow)
     end
   end
+  remove_secrets(workflow, node)
 end
 
 -- If a payload has room for the result of the node's only dependency, put it there to save the worker a request.
