@@ -124,6 +124,10 @@ class AsyncSessionRunner:
         keyring = self._keyring
         return await self._run_all([with_encryption(keyring, call) for call in calls] if keyring.key_ids else calls)
 
+    async def send_once(self, calls: Sequence[Call[T]]) -> list[T | EchoMQError]:
+        """Pipeline writes that are already encrypted and register their queues, without retries or the breaker."""
+        return await AsyncRetrier(self._sessions.current, self._hooks, SYSTEM_CLOCK.monotonic()).send(calls)
+
     async def _run_all(self, calls: Sequence[Call[T]]) -> list[T | EchoMQError]:
         session = self._sessions.current
         if calls and (calls[0].transition.registry == "adds" or calls[0].transition.retry == "resend"):

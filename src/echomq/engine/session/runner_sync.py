@@ -123,6 +123,10 @@ class SyncSessionRunner:
         keyring = self._keyring
         return self._run_all([with_encryption(keyring, call) for call in calls] if keyring.key_ids else calls)
 
+    def send_once(self, calls: Sequence[Call[T]]) -> list[T | EchoMQError]:
+        """Pipeline writes that are already encrypted and register their queues, without retries or the breaker."""
+        return SyncRetrier(self._sessions.current, self._hooks, SYSTEM_CLOCK.monotonic()).send(calls)
+
     def _run_all(self, calls: Sequence[Call[T]]) -> list[T | EchoMQError]:
         session = self._sessions.current
         if calls and (calls[0].transition.registry == "adds" or calls[0].transition.retry == "resend"):

@@ -21,7 +21,7 @@ from typing import Final
 import msgspec
 
 from echomq._utils.clock import SYSTEM_CLOCK
-from echomq.engine.session.runner_sync import SyncCallRunner
+from echomq.engine.session.runner_sync import SyncSessionRunner
 from echomq.engine.session.session import SessionManager
 from echomq.errors import DecodeError, EchoMQError, InvalidNameError
 from echomq.features.events.publisher_sync import publish_enqueued
@@ -59,7 +59,7 @@ class RowSender:
 
     def __init__(
         self,
-        runner: SyncCallRunner,
+        runner: SyncSessionRunner,
         sessions: SessionManager,
         *,
         apply_change: Callable[[Change], None],
@@ -146,7 +146,7 @@ class RowSender:
             for call in _relay_calls(row, *target, deadline_ms, cancels=cancels)
         ]
         run_all: Callable[[Sequence[Call[Relayed | NotRelayed]]], Sequence[Outcome]]
-        run_all = self._runner.run_all if is_durable else self._sessions.current.sync.run_all
+        run_all = self._runner.run_all if is_durable else self._runner.send_once
         for batch in split_batches(calls, lambda item: sum(len(arg) for arg in item[1].args if isinstance(arg, bytes))):
             # An exempt call does not wait for the durability level.
             results = run_all([call if is_durable else call.exempt() for _, call in batch])
