@@ -19,6 +19,7 @@ from functools import cache, partial
 from typing import Any, Protocol
 
 from echomq._utils.clock import SYSTEM_CLOCK
+from echomq._utils.errors import task_mismatch_error
 from echomq._utils.interrupts import shield
 from echomq.engine.producer.sync import SyncJobWriter
 from echomq.engine.session.results.common import TerminalState
@@ -341,6 +342,8 @@ class SyncClients:
             outcome, awaited = self._requests.wait_for_missing(handle, started, remaining_ms)
         if isinstance(outcome, Gone | Removed):
             self.check_not_moved(awaited)
+        if isinstance(outcome, Gone):
+            outcome = self._search_histories(awaited) or outcome
         # A string means that the wait has timed out, and says why.
         if isinstance(outcome, str):
             assert timeout_ms is not None
@@ -405,11 +408,34 @@ class SyncClients:
             check_task(row.payload, handle.job_id, handle.definition.names)
 
     def read_outcome(self, handle: JobHandle[Any], outcome: TerminalState | str) -> TerminalState | str:
-        """Return a job's outcome. If it is `Gone` and its task stores no results, look for it in the history."""
-        if not isinstance(outcome, Gone) or handle.definition.result_ttl_ms is not None:
+        """Return a job's outcome. If it is `Gone`, look for the job and its result in the history."""
+        if not isinstance(outcome, Gone) or handle.definition is self._workflow_row(handle.queue):
             return outcome
-        record = find_completed(self.jobs_for(handle), handle.job_id)
-        return outcome if record is None else Finished(handle.job_id, b"", record.attempt_count, 0)
+        return self._read_from_history(handle, self.jobs_for(handle)) or outcome
+
+    def _read_from_history(self, handle: JobHandle[Any], jobs: Jobs) -> Finished | None:
+        if (record := find_completed(jobs, handle.job_id)) is None:
+            return None
+        job_id, definition = str(handle.job_id), handle.definition
+        if record.task is not None and record.task not in definition.names:
+            raise task_mismatch_error(job_id, definition.name, record.task)
+        if definition.result_ttl_ms is None:
+            return Finished(handle.job_id, b"", record.attempt_count, 0)
+        if record.result is None:
+            reason = "it has completed, but its result has expired (see `result_ttl`), and the history has no copy"
+            raise ResultNotFoundError(job_id, definition.name, reason)
+        return Finished(handle.job_id, record.result, record.attempt_count, 0)
+
+    def _search_histories(self, handle: JobHandle[Any]) -> Finished | None:
+        """Look for a completed job in the histories of the other queues, as `_search_queues` does for its result."""
+        for name in [] if handle.is_new else sorted({*self._list_queues()} - {handle.queue}):
+            try:
+                if finished := self._read_from_history(handle, self._stored_jobs(name)):
+                    return finished
+            except ServerError as error:  # The user may have no access to a queue.
+                if error.is_transient:
+                    raise
+        return None
 
     def _wait_for_workflow(self, queue: str, workflow_id: JobId, timeout_ms: int | None) -> object:
         """Wait for a workflow to end. The server stores a running workflow like a job, so wait as for a job."""

@@ -82,7 +82,8 @@ class JobHandle(msgspec.Struct, Generic[R], frozen=True, eq=False, gc=False, rep
     def result(self, timeout: Duration | None = None) -> R:
         """Wait for the job to finish and return its result.
 
-        Reconnects automatically. A timeout does not cancel the job.
+        Reconnects automatically. A timeout does not cancel the job. After `result_ttl`, the result comes from the
+        history.
 
         A request in progress cannot be interrupted, so an unresponsive server can extend the wait by up to twice the
         connection's timeout (5 seconds by default).
@@ -97,7 +98,7 @@ class JobHandle(msgspec.Struct, Generic[R], frozen=True, eq=False, gc=False, rep
             JobFailedError: The job is dead.
             JobCancelledError: The job was cancelled.
             ResultTimeoutError: The job did not finish in time.
-            ResultNotFoundError: The job was removed or lost, or its result expired.
+            ResultNotFoundError: The job was removed or lost, or its result has expired and is not in the history.
             UsageError: The job is waiting for the caller's own transaction.
             DecodeError: The stored result does not match the task's return type.
         """

@@ -57,8 +57,8 @@ class TaskDecorator:
         encoding: The format of arguments and results, "json" (the default) or "msgpack".
         compression: "zlib" compresses arguments of 1 KiB or more. Upgrade the workers before setting it.
         supplied: The parameters that a decorator on the function supplies. Callers leave them out.
-        result_ttl: How long to store results, or None to discard them. Defaults to 10 minutes, or to None for
-            generators and functions annotated `-> None`.
+        result_ttl: How long to store results apart from the history, or None to discard them. Defaults to 10 minutes,
+            or to None for generators and functions annotated `-> None`.
         expires_in: Start no attempt later than this after the job was first due, and dead-letter the job instead. A
             job that has finished a durable step continues. Defaults to never.
         history: Whether to record its jobs, True by default. "metadata" omits arguments, headers and results.
