@@ -8,6 +8,7 @@ msgpack would change, such as a tuple or a UUID without an annotation.
 """
 
 import signal
+from bisect import bisect_right
 from collections.abc import Callable
 from functools import partial
 from pathlib import PurePath
@@ -87,6 +88,14 @@ def split_map(encoding: Encoding, encoded: bytes | msgspec.Raw) -> dict[str, msg
     """Decode the keys of a map and leave its values encoded. Raises `msgspec.DecodeError`."""
     fields: dict[str, msgspec.Raw] = _MAP_DECODERS[encoding](encoded)
     return fields
+
+
+def cut_to_json_size(text: str, max_bytes: int) -> str:
+    """Return `text`, or else its start and an ellipsis, so that it takes at most `max_bytes` as a JSON string."""
+    if len(text) <= max_bytes and len(msgspec.json.encode(text)) <= max_bytes:
+        return text
+    lengths = range(1, min(len(text), max_bytes))
+    return text[: bisect_right(lengths, max_bytes, key=lambda end: len(msgspec.json.encode(text[:end] + "…")))] + "…"
 
 
 def type_name(value: object) -> str:

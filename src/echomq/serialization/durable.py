@@ -29,6 +29,7 @@ from echomq.serialization.hints import (
     check_hint,
     resolve_hints,
 )
+from echomq.serialization.roundtrip import field_names
 from echomq.serialization.secrets import NOT_A_PARAMETER, has_secret
 from echomq.serialization.tags import UNCHECKED_TAG, RegisteredType, TypeRegistry, has_structure, tagged
 from echomq.serialization.values import ValueCodec
@@ -36,6 +37,8 @@ from echomq.serialization.values import ValueCodec
 # The bytes before the value in `{"$echomq":"unchecked","value":...}` and `{"$echomq":"error","value":...}`.
 _UNCHECKED_PREFIX: Final = msgspec.json.encode(tagged(UNCHECKED_TAG, 0)).removesuffix(b"0}")
 _LOST_PREFIX: Final = msgspec.json.encode(tagged("error", 0)).removesuffix(b"0}")
+# The bytes before a signal's value that is untyped input. A reader that does not know `untyped` only sees the tag.
+_UNTYPED_PREFIX: Final = _UNCHECKED_PREFIX.replace(b'"value"', b'"untyped":true,"value"')
 
 OVERSIZED_RESULT: Final = msgspec.json.encode(tagged("error", "the job's results would exceed `max_payload_bytes`"))
 """Stored instead of a result that does not fit. It is small enough to be accepted beyond that limit."""
@@ -131,6 +134,17 @@ class StepCodec(ValueCodec):
             return self._named.decode(encoded)
 
 
+class _SignalCodec(ValueCodec):
+    """Recognizes the value of a signal that is marked as untyped input."""
+
+    __slots__ = ()
+
+    def decode(self, encoded: bytes | msgspec.Raw) -> Any:
+        if (data := bytes(encoded)).startswith(_UNTYPED_PREFIX):
+            return self.decode_input(data[len(_UNTYPED_PREFIX) : -1])
+        return super().decode(data)
+
+
 def self_describing_codec(types: TypeRegistry) -> ValueCodec:
     """Return a codec without an annotation that keeps enums and records, for data that only a worker writes."""
     return ValueCodec(Any, "json", _LoadedTypes(types))
@@ -165,11 +179,29 @@ def codec_for(hint: Any, types: TypeRegistry) -> ValueCodec:
         raise
     except (UnresolvedHintError, UnsupportedHintError):
         hint = Any
-    return StepCodec(hint, types) if is_result else ValueCodec(hint, "json", types, dicts_as_records=True)
+    return StepCodec(hint, types) if is_result else _SignalCodec(hint, "json", types, dicts_as_records=True)
 
 
 def encode_signal(value: object, types: TypeRegistry) -> bytes:
-    """Serialize a value for a task that will validate it, or raise `InvalidOptionError`."""
+    """Serialize the value of a signal, or raise `InvalidOptionError`. Without a record in it, it is untyped input."""
+    encoded = encode_unchecked(value, types)
+    return encoded if _has_untagged_record(value, types) else _mark_untyped(encoded)
+
+
+def _has_untagged_record(value: Any, types: TypeRegistry) -> bool:
+    if types.find(type(value)) is not None:
+        return False
+    if issubclass(type(value), dict | list | tuple | set | frozenset):
+        return any(_has_untagged_record(item, types) for item in (value.values() if isinstance(value, dict) else value))
+    return field_names(value) is not None
+
+
+def _mark_untyped(encoded: bytes) -> bytes:
+    return encoded if encoded == b"null" else _UNTYPED_PREFIX + encoded + b"}"
+
+
+def encode_unchecked(value: object, types: TypeRegistry) -> bytes:
+    """Serialize a value for a reader that will validate it, or raise `InvalidOptionError`."""
     try:
         return codec_for(Any, types).encode_unchecked(value)
     except InvalidValueError as error:
@@ -180,7 +212,7 @@ def encode_signal(value: object, types: TypeRegistry) -> bytes:
 def signal_from_json(text: str) -> bytes:
     """Serialize the value that an operator has typed, as `encode_signal` would. Raises `InvalidOptionError`."""
     try:
-        return escape_marker(msgspec.json.encode(msgspec.json.decode(text.strip() or "null")))
+        return _mark_untyped(escape_marker(msgspec.json.encode(msgspec.json.decode(text.strip() or "null"))))
     except (msgspec.MsgspecError, ValueError, RecursionError):
         # The text is not repeated, because it may hold a secret.
         raise InvalidOptionError("the signal's value", "…", """JSON, such as {"by": "ada"}, "text" or 5""") from None

@@ -10,6 +10,9 @@ For a parameter of type `Any`, it is `{"$echomq": "uuid", "value": "..."}`.
 A reader restores the tagged values first and then converts the result to the annotated type. It therefore accepts both
 forms at every position, whether or not the writer knew the annotation. A *record* is a dataclass, a struct or a similar
 class with declared fields.
+
+A record that was an instance at the sender gets back the fields that were sent (see `post_init.py`). *Untyped input*,
+such as JSON that an operator has typed, was never an instance, and keeps what `__post_init__` makes of it.
 """
 
 import re
@@ -30,6 +33,7 @@ from msgspec import inspect as info
 
 from echomq.protocol.ids import JobId
 from echomq.serialization.codecs import (
+    DecodeHook,
     Encoding,
     InvalidValueError,
     UnknownNameError,
@@ -49,7 +53,13 @@ from echomq.serialization.hints import (
     walk_types,
 )
 from echomq.serialization.models import ModelFields, is_pydantic_model, load_model
-from echomq.serialization.post_init import copy_containers, find_type_to_restore, restore_fields, restore_model_fields
+from echomq.serialization.post_init import (
+    Convert,
+    copy_containers,
+    find_type_to_restore,
+    restore_fields,
+    restore_model_fields,
+)
 from echomq.serialization.roundtrip import check_equivalent, field_names, has_partial_equality
 from echomq.serialization.tags import UNCHECKED_TAG, Packer, TypeRegistry, find_tag, tagged
 
@@ -88,6 +98,7 @@ class ValueCodec:
 
     __slots__ = (
         "_annotation",
+        "_decode_input",
         "_decode_plain",
         "_decode_untyped",
         "_dicts_as_records",
@@ -135,6 +146,7 @@ class ValueCodec:
         self.may_have_slow_keys = has_any_keys or self._key_checker.has_typed_keys
         self._has_custom = bool(custom)
         self.has_classes = bool(classes)
+        self._decode_input = make_decoder(encoding, self.hint, _input_hook) if custom else self._decode_plain
         self._has_iterables = bool(custom) or any(
             isinstance(part, info.CollectionType | info.TupleType | info.DictType) for part in parts
         )
@@ -192,6 +204,18 @@ class ValueCodec:
         """Deserialize and validate a value. Raises `UnknownNameError` if another deployed release may accept it."""
         try:
             return self._decode(encoded)
+        except Exception as error:
+            raise self._translate(error) from _root_cause(error)
+
+    def decode_input(self, encoded: bytes | msgspec.Raw) -> Any:
+        """Like `decode`, for untyped input. Only a record with a type tag has its fields restored."""
+        try:
+            if find_tag(encoded) is None:
+                self._key_checker.check_encoded(encoded)
+                return self._decode_input(encoded)
+            value = self._packer.unpack(self._decode_untyped(encoded))
+            self._key_checker.check_decoded(value)
+            return _convert_input(value, self.hint)
         except Exception as error:
             raise self._translate(error) from _root_cause(error)
 
@@ -331,10 +355,17 @@ class LenientCodec(ValueCodec):
 
     def decode(self, encoded: bytes | msgspec.Raw) -> Any:
         """Deserialize a value. Raises `InvalidValueError` only if that also fails without the annotation."""
+        return self._decode_leniently(super().decode, encoded)
+
+    def decode_input(self, encoded: bytes | msgspec.Raw) -> Any:
+        """Like `decode`, for untyped input."""
+        return self._decode_leniently(super().decode_input, encoded)
+
+    def _decode_leniently(self, decode: Callable[[bytes | msgspec.Raw], Any], encoded: bytes | msgspec.Raw) -> Any:
         if memoryview(encoded)[: len(self._mark)] == self._mark:
             return self._untyped.decode(encoded)
         try:
-            return super().decode(encoded)
+            return decode(encoded)
         except InvalidValueError as error:
             return self._fall_back(error, lambda: self._untyped.decode(encoded))
 
@@ -367,19 +398,22 @@ def _untyped_codec(encoding: Encoding) -> ValueCodec:
     return ValueCodec(Any, encoding, TypeRegistry())
 
 
-def decode_hook(cls: Any, value: Any) -> object:
+def decode_hook(cls: Any, value: Any, *, is_input: bool = False) -> object:
     """Convert a decoded value to a class that msgspec does not support natively."""
     if isinstance(cls, OneOf):
-        return _convert_to_member(value, cls.members)
+        return _convert_to_member(value, cls.members, _convert_input if is_input else _convert)
     cls = typing.get_origin(cls) or cls
     if isinstance(value, cls):
         return value
     if is_pydantic_model(cls):
-        return load_model(cls, value, restore_model_fields)
+        return load_model(cls, value, None if is_input else restore_model_fields)
     expected = str if cls is JobId or issubclass(cls, PurePath) else _scalar_base(cls)
     if type(value) is not expected and (expected, type(value)) != (float, int):
         raise InvalidValueError(f"Expected `{cls.__name__}`, got `{type_name(value)}`")
     return cls(value)
+
+
+_input_hook: Final = partial(decode_hook, is_input=True)
 
 
 def _scalar_base(cls: type) -> type | None:
@@ -393,15 +427,20 @@ def _convert(value: object, hint: Any) -> Any:
     return restore_fields(_convert_with_msgspec(copy_containers(value), hint), value, part, _convert_with_msgspec)
 
 
-def _convert_with_msgspec(value: object, hint: Any) -> Any:
+def _convert_input(value: object, hint: Any) -> Any:
+    # A union tries its members in turn, and the `__post_init__` of one must not edit the data for the next.
+    return _convert_with_msgspec(copy_containers(value), hint, _input_hook)
+
+
+def _convert_with_msgspec(value: object, hint: Any, hook: DecodeHook = decode_hook) -> Any:
     try:
-        return msgspec.convert(value, hint, str_keys=True, dec_hook=decode_hook)
+        return msgspec.convert(value, hint, str_keys=True, dec_hook=hook)
     except msgspec.ValidationError as error:
         # A tag may already have restored an enum member. If the enum has integer values but is not an `IntEnum`,
         # msgspec rejects the member, so try again with the plain integers.
         if "Expected `int" in str(error):
             with suppress(msgspec.ValidationError, RecursionError):
-                return msgspec.convert(_unwrap_int_members(value), hint, str_keys=True, dec_hook=decode_hook)
+                return msgspec.convert(_unwrap_int_members(value), hint, str_keys=True, dec_hook=hook)
         raise _locate(error, hint) from error
 
 
@@ -413,14 +452,14 @@ def _unwrap_int_members(value: Any) -> Any:
     return value.value if isinstance(value, Enum) and type(value.value) is int else value
 
 
-def _convert_to_member(value: object, members: tuple[Any, ...]) -> object:
+def _convert_to_member(value: object, members: tuple[Any, ...], convert: Convert) -> object:
     """Convert a value to the member of a union that has its class, or else to the first member that accepts it."""
     errors: list[InvalidValueError] = []
     for member in sorted(members, key=lambda member: not _is_instance(value, member)):
         if _is_instance(value, member) and type(value).__module__ != "builtins" and not isinstance(value, ModelFields):
             return value  # It was restored from its tag.
         try:
-            return _convert(value, member)
+            return convert(value, member)
         except InvalidValueError as error:
             errors.append(error)
         except Exception as error:

@@ -250,8 +250,28 @@ class ArgumentCodec:
                 reraise_if_from_signal_handler(error)
             else:
                 return arguments
-        assigned = self._assign(self._split(encoded))
-        values = {name: self._decode_value(name, raw, self._codecs[name]) for name, raw in assigned.items()}
+        return self._decode_each(encoded, ())
+
+    def decode_input(self, encoded: bytes | Raw, result_keys: Iterable[str]) -> Arguments:
+        """Like `decode`, for arguments that were never instances, and so keep what `__post_init__` makes of them.
+
+        `result_keys` names the open arguments by `OpenArgument.key`. Those are results, which were instances.
+        """
+        if not self.has_classes:
+            return self.decode(encoded)
+        return self._decode_each(encoded, self._codecs.keys() - map(self._parameter_of, result_keys))
+
+    def _parameter_of(self, key: str) -> str | None:
+        if not key.startswith(_POSITIONAL_KEY):
+            return key if key in self._keywords else self._var_keyword
+        by_key = {f"{_POSITIONAL_KEY}{index}": param.name for index, param in enumerate(self._positional)}
+        return by_key.get(key, self._var_positional)
+
+    def _decode_each(self, encoded: bytes | Raw, inputs: Container[str]) -> Arguments:
+        values = {
+            name: self._decode_value(name, raw, self._codecs[name], is_input=name in inputs)
+            for name, raw in self._assign(self._split(encoded)).items()
+        }
         for param in self._signature.parameters:
             if not param.is_optional and param.name not in values:
                 raise SignatureMismatchError(self._task, f"missing argument `{param.name}`", parameter=param.name)
@@ -486,9 +506,9 @@ class ArgumentCodec:
             assigned[self._var_keyword] = self._encode(extra)
         return assigned
 
-    def _decode_value(self, name: str, encoded: bytes | Raw, codec: ValueCodec) -> Any:
+    def _decode_value(self, name: str, encoded: bytes | Raw, codec: ValueCodec, *, is_input: bool = False) -> Any:
         try:
-            return codec.decode(encoded)
+            return codec.decode_input(encoded) if is_input else codec.decode(encoded)
         except InvalidValueError as error:
             error_class = SignatureMismatchError if isinstance(error, UnknownNameError) else DecodeError
             if self._is_secret(name):

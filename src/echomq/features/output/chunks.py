@@ -9,8 +9,8 @@ from msgspec import MsgspecError
 
 from echomq.errors import DecodeError, PayloadTooLargeError
 from echomq.protocol.output.records import MAX_CHUNK_BYTES
-from echomq.serialization.codecs import InvalidValueError
-from echomq.serialization.durable import codec_for, encode_signal
+from echomq.serialization.codecs import InvalidValueError, cut_to_json_size
+from echomq.serialization.durable import codec_for, encode_unchecked
 from echomq.serialization.encryption import check_decrypted
 from echomq.serialization.tags import TypeRegistry
 from echomq.serialization.values import decode_stored_value
@@ -18,9 +18,14 @@ from echomq.serialization.values import decode_stored_value
 
 def encode_chunk_value(value: object, types: TypeRegistry) -> bytes:
     """Serialize the value of a chunk, or raise `InvalidOptionError` or `PayloadTooLargeError`."""
-    if len(data := encode_signal(value, types)) > MAX_CHUNK_BYTES:
+    if len(data := encode_unchecked(value, types)) > MAX_CHUNK_BYTES:
         raise PayloadTooLargeError("chunk", len(data), MAX_CHUNK_BYTES)
     return data
+
+
+def cut_log_line(line: object) -> str:
+    """Return as much of a log line as fits in a chunk."""
+    return cut_to_json_size(str(line), MAX_CHUNK_BYTES)
 
 
 def decode_chunk_value(data: bytes, types: TypeRegistry) -> Any:
