@@ -21,7 +21,7 @@ from echomq.engine.tasks.context import Context, Signal, StepRunner
 from echomq.engine.tasks.lifespans import LifespanResources
 from echomq.engine.tasks.retry import Fail, Retry
 from echomq.errors import InvalidOptionError, StepFailedError
-from echomq.features.output.chunks import decode_chunk_value, encode_chunk_value
+from echomq.features.output.chunks import cut_log_line, decode_chunk_value, encode_chunk_value
 from echomq.features.steps.iteration import check_iterable
 from echomq.features.workflows.builder import Workflow, build_graph
 from echomq.protocol.ids import JobId
@@ -170,11 +170,10 @@ class _RecordingBackend:
 
     def emit(self, job: FakeJob, type_name: str, value: object) -> None:
         types = TypeRegistry() if job.app is None else job.app.registry.types
-        value = decode_chunk_value(encode_chunk_value(value, types), types)
         if type_name == LOG:
-            job.logs.append(str(value))
+            job.logs.append(cut_log_line(value))
         else:
-            job.output.append((type_name, value))
+            job.output.append((type_name, decode_chunk_value(encode_chunk_value(value, types), types)))
 
 
 class _FakeSteps:

@@ -57,16 +57,10 @@ def test_provides_lifespan_resources() -> None:
         FakeJob().context.get(Pool)
 
 
-def test_validates_reports_like_a_worker() -> None:
+def test_validates_checkpoints_like_a_worker() -> None:
     ctx = FakeJob().context
-    with pytest.raises(InvalidOptionError, match="0 to 1"):
-        ctx.progress(2)
-    with pytest.raises(InvalidOptionError, match="`message=`"):
-        ctx.progress("half")  # type: ignore[arg-type]
     with pytest.raises(InvalidOptionError, match="JSON"):
         ctx.checkpoint(object())
-    with pytest.raises(InvalidOptionError, match="a str"):
-        ctx.log(5)  # type: ignore[arg-type]
 
 
 def test_instances_are_independent() -> None:

@@ -10,12 +10,13 @@ context manager that a worker enters at startup, to provide an object such as a 
 """
 
 import inspect
+import logging
 from collections.abc import AsyncIterator, Awaitable, Callable, Iterable, Iterator, Mapping, Sequence
 from contextlib import suppress
 from contextvars import ContextVar
 from dataclasses import dataclass
 from datetime import datetime
-from functools import partial
+from functools import lru_cache, partial
 from types import UnionType
 from typing import TYPE_CHECKING, Any, Final, Generic, ParamSpec, Protocol, TypeVar, cast, overload
 from uuid import UUID, uuid5
@@ -25,7 +26,7 @@ import msgspec
 from echomq._utils.blocking import blocking, blocking_wait
 from echomq._utils.clock import SYSTEM_CLOCK
 from echomq._utils.interrupts import shielded_iterator
-from echomq._utils.validation import Duration, check_type, to_ms, to_plain_number, to_unix_ms
+from echomq._utils.validation import Duration, to_ms, to_unix_ms
 from echomq.engine.tasks.lifespans import LifespanResources
 from echomq.engine.tasks.retry import Backoff, Fail, RetryPolicy
 from echomq.errors import InvalidOptionError
@@ -415,12 +416,8 @@ class Context:
         If the server is unreachable or out of memory, the report is dropped.
 
         Args:
-            fraction: The completed share of the work, from 0 to 1.
-            message: A status message. The encoded report is limited to 4 KiB.
-
-        Raises:
-            InvalidOptionError: `fraction` is not a number from 0 to 1.
-            PayloadTooLargeError: The report is too large.
+            fraction: The completed share of the work, which is clamped to the range from 0 to 1. NaN is left out.
+            message: A status message, which is cut to about 4 KiB.
         """
         self._backend.update(self._job, encode_progress(fraction, message))
 
@@ -457,15 +454,13 @@ class Context:
     def log(self, line: str) -> None:
         """Add a line to the job's output, as a chunk of type `log`. Unlike other chunks, it is never superseded.
 
-        Raises:
-            InvalidOptionError: `line` is not a string.
-            PayloadTooLargeError: It exceeds 64 KiB.
+        The line is cut to 64 KiB.
         """
-        self._backend.emit(self._job, LOG, _check_log_line(line))
+        self._backend.emit(self._job, LOG, _to_text(line))
 
     async def alog(self, line: str) -> None:
         """Asynchronous version of `log`."""
-        await self._backend.aemit(self._job, LOG, _check_log_line(line))
+        await self._backend.aemit(self._job, LOG, _to_text(line))
 
     @blocking
     def checkpoint(self, value: object) -> None:
@@ -741,17 +736,28 @@ def Depends(provider: Callable[..., object]) -> Any:  # noqa: N802 - the name th
 
 
 def encode_progress(fraction: float | None, message: str | None) -> bytes:
-    """Encode a progress report as a JSON object, omitting fields that are None."""
+    """Encode a progress report as a JSON object, omitting fields that are None. Never raises."""
     fields: dict[str, object] = {}
-    if fraction is not None:
-        if type(fraction) not in (float, int):
-            fraction = to_plain_number(fraction)
-        if not isinstance(fraction, int | float) or not 0 <= fraction <= 1:
-            raise InvalidOptionError("fraction", fraction, "a number from 0 to 1 (pass text as `message=`)")
-        fields["fraction"] = fraction
+    if fraction is not None and (clamped := _clamp_fraction(fraction)) is not None:
+        fields["fraction"] = clamped
     if message is not None:
-        fields["message"] = str(message)
+        fields["message"] = _to_text(message)
     return msgspec.json.encode(fields)
+
+
+def _clamp_fraction(value: Any) -> float | None:
+    try:
+        number = value if type(value) in (float, int) else float(value.__float__())  # Unlike `float`, parses no text.
+    except Exception:
+        _warn_of_fraction(type(value).__name__)
+        return None
+    return None if number != number else min(max(number, 0), 1)  # `isnan` would fail for a huge integer.
+
+
+@lru_cache(maxsize=16)  # Warns once for each type.
+def _warn_of_fraction(type_name: str) -> None:
+    message = "Ignoring the `fraction` of `ctx.progress`, because %s is not a number. Pass text as `message=`"
+    logging.getLogger("echomq.tasks").warning(message, type_name)
 
 
 def _bind(function: object, args: Sequence[Any], kwargs: Mapping[str, Any]) -> Callable[[], Any]:
@@ -794,9 +800,11 @@ def _signal_names(step: str, signals: Sequence[str]) -> tuple[str, ...]:
     return tuple(map(check_signal_name, names))
 
 
-def _check_log_line(line: str) -> str:
-    check_type("line", line, str, "a string")
-    return line.encode("utf-8", "replace").decode()
+def _to_text(value: object) -> str:
+    try:
+        return str(value).encode("utf-8", "replace").decode()
+    except Exception:
+        return f"<{type(value).__name__}>"
 
 
 def _encode_checkpoint(value: object) -> bytes:

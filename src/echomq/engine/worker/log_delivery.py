@@ -10,16 +10,21 @@ passes through two stages, each with a queue and a thread that starts on first u
 
 A `QueueHandler` would miss factories, the filters of loggers, and Sentry's replacement for `Logger.callHandlers`. So
 the worker replaces `handle` and `makeRecord` on its own loggers. While no worker runs, they behave like the originals.
+
+At the end of that path are stdout and stderr, to which tasks print too. `guard_streams` keeps their failures from jobs.
 """
 
 import asyncio
 import atexit
 import contextlib
+import io
 import logging
+import os
+import select
 import sys
 import threading
 from collections import deque
-from collections.abc import AsyncIterator, Callable, Iterable, Sequence
+from collections.abc import AsyncIterator, Callable, Iterable, Iterator, Sequence
 from contextvars import copy_context
 from functools import partial
 from operator import attrgetter
@@ -27,6 +32,7 @@ from queue import SimpleQueue
 from typing import Any, Final
 
 from echomq._utils.clock import SYSTEM_CLOCK
+from echomq._utils.locks import ForkSafeLock
 from echomq._utils.log_throttle import LogThrottle
 from echomq._utils.platforms import register_at_fork
 from echomq.engine.tasks.context import CURRENT_JOB
@@ -62,6 +68,12 @@ _YIELD_ABOVE_RECORDS: Final = 1_000
 _YIELD_S: Final = 0.0001
 _FINAL_FLUSH_S: Final = 1.0
 _FLUSH_POLL_S: Final = 0.005
+
+_STALL_MS: Final = 2_000  # How long a write waits for a reader that has stopped reading.
+# What a pipe takes without blocking once it is writable, and what it takes while at most `_SMALL_BACKLOG` is unread.
+_PIPE_PAGE: Final = 4 * 1024
+_PIPE_ROOM: Final = 24 * 1024
+_SMALL_BACKLOG: Final = 16 * 1024
 
 _LOGURU_CLASS: Final = "InterceptHandler"  # Applications copy this class from loguru's documentation.
 _CONSOLE_CLASSES: Final = frozenset({"StreamHandler", "QueueHandler", "RichHandler", _LOGURU_CLASS})
@@ -411,6 +423,130 @@ def _send(handlers: Sequence[logging.Handler], record: logging.LogRecord) -> Non
         _call_guarded("library that patches logging", detached.callHandlers, record)
 
 
+# Stdout and stderr
+
+
+class _GuardedFile:
+    """Replaces the `write` of the file below stdout or stderr, and drops and counts what the file does not take.
+
+    The stream objects stay the same, because handlers and libraries hold references to them. The stream's lock is held
+    during a write, so this class must not log.
+    """
+
+    def __init__(self, name: str, file: io.FileIO, stderr: "_GuardedFile | None") -> None:
+        self._name = name
+        self._file = file
+        self._write = file.write
+        self._stderr = stderr or self
+        self._dropped = 0
+        self._may_stall = hasattr(select, "poll") and not (file.seekable() or file.isatty())
+
+    def write(self, data: Any) -> int:
+        view = memoryview(data).cast("B")
+        unwritten, reason = self._try_write(view)
+        if unwritten:
+            is_first, self._dropped = not self._dropped, self._dropped + unwritten
+            if is_first and self._stderr is not self:
+                self._notify(f"Dropping the output to {self._name}: {reason}")
+        elif self._dropped:
+            self.report_dropped()
+        return len(view)
+
+    def report_dropped(self) -> None:
+        dropped, self._dropped = self._dropped, 0
+        if dropped:
+            self._notify(f"Dropped {dropped} bytes of the output to {self._name}")
+
+    def _notify(self, message: str) -> None:
+        self._stderr._try_write(memoryview(f"echomq: {message}\n".encode()))  # noqa: SLF001 - the same class
+
+    def _try_write(self, view: memoryview) -> tuple[int, str]:
+        """Return how many bytes could not be written, and why."""
+        try:
+            while view:
+                if not (room := self._wait_for_room(len(view))) or not (count := self._write(view[:room])):
+                    return len(view), "nothing reads it"
+                view = view[count:]
+        except OSError as error:
+            if error.errno is None:  # A signal handler has raised it, for example as a `TimeoutError`.
+                raise
+            return len(view), error.strerror or ""
+        return 0, ""
+
+    def _wait_for_room(self, size: int) -> int:
+        """Return how many bytes can be written without blocking, or 0 if the reader has stalled."""
+        if not self._may_stall:
+            return size
+        poll = select.poll()
+        poll.register(self._file, select.POLLOUT)
+        if not poll.poll(0 if self._dropped else _STALL_MS):
+            return 0
+        if size <= _PIPE_PAGE:
+            return size
+        # Keep a long line in one write if possible, so that the lines of other processes do not get inside it.
+        import fcntl  # noqa: PLC0415 - few writes need them, and Windows has neither
+        import termios  # noqa: PLC0415
+
+        with contextlib.suppress(OSError):
+            if int.from_bytes(fcntl.ioctl(self._file, termios.FIONREAD, bytes(4)), sys.byteorder) <= _SMALL_BACKLOG:
+                return _PIPE_ROOM
+        return _PIPE_PAGE
+
+
+_stream_guards: Final = contextlib.ExitStack()
+_stream_users: Final[list[None]] = []
+_stream_lock: Final = ForkSafeLock()
+
+
+@contextlib.contextmanager
+def guard_streams() -> Iterator[None]:
+    """Keep a print from raising or hanging during a block, whatever its text and the state of stdout and stderr."""
+    with _stream_lock:
+        _stream_users.append(None)
+        if len(_stream_users) == 1:
+            stderr = _guard_stream("stderr", None)
+            _guard_stream("stdout", stderr)
+    try:
+        yield
+    finally:
+        with _stream_lock:
+            _stream_users.pop()
+            if not _stream_users:
+                _stream_guards.close()
+
+
+def _guard_stream(name: str, stderr: _GuardedFile | None) -> _GuardedFile | None:
+    def replace(owner: object, attribute: str, value: object) -> None:
+        vars(owner)[attribute] = value
+        _stream_guards.callback(vars(owner).pop, attribute, None)
+
+    if getattr(sys, name) is None:  # The process was started without the stream.
+        setattr(sys, name, _stream_guards.enter_context(open(os.devnull, "w", encoding="utf-8")))  # noqa: PTH123, SIM115
+        _stream_guards.callback(setattr, sys, name, None)
+    guard = None
+    for stream in dict.fromkeys([getattr(sys, f"__{name}__"), getattr(sys, name)]):
+        with contextlib.suppress(OSError, ValueError):  # The application has closed or detached the stream.
+            if type(stream) is not io.TextIOWrapper:
+                continue
+            file = getattr(stream.buffer, "raw", stream.buffer)
+            if isinstance(file, io.FileIO) and "write" not in vars(file):
+                guard = _GuardedFile(name, file, stderr)
+                replace(file, "write", guard.write)
+                _stream_guards.callback(_call_unless_closed, guard.report_dropped)
+            for layer in (stream, stream.buffer):  # One job must not close the stream for all later jobs.
+                replace(layer, "close", layer.flush)
+            # `reconfigure` also flushes, so that nothing is left to fail once the guard is gone.
+            _stream_guards.callback(_call_unless_closed, partial(stream.reconfigure, errors=stream.errors))
+            if stream.errors in ("strict", "surrogateescape"):
+                stream.reconfigure(errors="backslashreplace")
+    return guard
+
+
+def _call_unless_closed(function: Callable[[], object]) -> None:
+    with contextlib.suppress(OSError, ValueError):
+        function()
+
+
 # Starting and stopping
 
 
@@ -427,16 +563,17 @@ def start_queueing(cleanups: _Cleanups = ()) -> None:
 async def queue_records(cleanups: _Cleanups) -> AsyncIterator[None]:
     """Queue the worker's records during a block. A thread calls `cleanups` whenever it has emptied its queue."""
     start_queueing(cleanups)
-    try:
-        yield
-    finally:
+    with guard_streams():
         try:
-            deadline = asyncio.get_running_loop().time() + _FINAL_FLUSH_S
-            await flush_records(lambda: deadline)
+            yield
         finally:
-            _cleanups_by_worker.remove(cleanups)
-            _console.wake()  # The threads end with the last worker.
-            _others.wake()
+            try:
+                deadline = asyncio.get_running_loop().time() + _FINAL_FLUSH_S
+                await flush_records(lambda: deadline)
+            finally:
+                _cleanups_by_worker.remove(cleanups)
+                _console.wake()  # The threads end with the last worker.
+                _others.wake()
 
 
 async def flush_records(deadline: Callable[[], float]) -> None:

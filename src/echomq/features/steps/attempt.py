@@ -26,7 +26,7 @@ from echomq.engine.worker.attempt.outcome import (
 )
 from echomq.engine.worker.job import ActiveBatch, ActiveJob, QueueResources
 from echomq.errors import EchoMQError
-from echomq.features.output.chunks import encode_chunk_value
+from echomq.features.output.chunks import cut_log_line, encode_chunk_value
 from echomq.features.output.writer import OutputChange, OutputChannel, OutputWriter
 from echomq.features.steps import aio as async_steps
 from echomq.features.steps import sync as sync_steps
@@ -216,7 +216,7 @@ class StepBackend(ABC):
 
     def _chunk(self, job: ActiveJob, type_name: str, value: object) -> OutputChange:
         if type_name == LOG:
-            value = job.secrets.hide(value)
+            value = cut_log_line(job.secrets.hide(value))  # A secret that has been cut in two would not be found.
         data = encode_chunk_value(value, _NO_TYPES if job.request is None else job.request.definition.schema.types)
         replay = _find_replay(job)
         return OutputChange("emit", "", data, type_name) if replay is None else replay.output.chunk(type_name, data)

@@ -8,6 +8,7 @@ from collections.abc import Callable
 
 from echomq.engine.tasks.lifespans import LifespanResources
 from echomq.engine.tasks.retry import Backoff
+from echomq.engine.worker.execution.progress import fit_progress
 from echomq.engine.worker.job import ActiveJob
 from echomq.errors import EchoMQError
 from echomq.features.output.writer import OutputChange
@@ -17,6 +18,7 @@ from echomq.features.task_processes.ipc import SharedFlag, UpdateReply, UpdateRe
 from echomq.features.workflows.handle import WorkflowBackend
 from echomq.protocol.keys import QueueKeys
 from echomq.protocol.steps.records import NewRecord
+from echomq.protocol.validation import MAX_PROGRESS_BYTES
 
 
 class IpcContextBackend(StepBackend):
@@ -58,6 +60,8 @@ class IpcContextBackend(StepBackend):
 
     def update(self, job: ActiveJob, data: bytes) -> None:
         """Send an update and wait for the worker's reply."""
+        if len(data) > MAX_PROGRESS_BYTES:  # It may not fit in a request.
+            data = fit_progress(job, data)
         self._exchange(job, UpdateRequest(self._run_id, "progress", data))
 
     async def aupdate(self, job: ActiveJob, data: bytes) -> None:

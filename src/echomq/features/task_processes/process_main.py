@@ -47,7 +47,7 @@ from echomq.engine.worker.execution.invoke import MiddlewareChain, TaskResolver
 from echomq.engine.worker.execution.programs import has_zombie, reaped_usage
 from echomq.engine.worker.job import CURRENT_JOB, ActiveJob
 from echomq.engine.worker.log import finish_logging_setup, log_stack
-from echomq.engine.worker.log_delivery import find_rotating_files
+from echomq.engine.worker.log_delivery import find_rotating_files, guard_streams
 from echomq.engine.worker.sentry import enter_scope
 from echomq.engine.worker.stats import TRIM_THRESHOLD_BYTES, allocated_bytes, trim_memory
 from echomq.engine.worker.tracebacks import clear_locals, format_thread_stack, user_traceback
@@ -140,7 +140,7 @@ def main(
     mark_worker_process()
     _run_setup_hook()
     keep_sessions_open()  # A task that uses `with app:` must not close the app for the next task.
-    with socket.socket(fileno=socket_fd) as sock, default_signals_in_forks():
+    with socket.socket(fileno=socket_fd) as sock, default_signals_in_forks(), guard_streams():
         sock.settimeout(None)  # The application may have set a default.
         channel = _WorkerChannel(sock, flags)
         # When a task waits for another job's result, ask the worker whether that wait is a deadlock.

@@ -368,12 +368,12 @@ def _encode_yielded(task_name: str, value: object) -> bytes:
     """Encode a yielded value as progress: a float from 0 to 1 is the fraction, and a string is the message."""
     if type(value) not in (float, int, str):
         value = to_plain_number(value)
-    if isinstance(value, float) and 0 <= value <= 1:
+    if isinstance(value, float) and 0 <= round(value, 9) <= 1:  # A sum of fractions can miss 1 slightly.
         return encode_progress(value, None)
     if isinstance(value, str):
         return encode_progress(None, value)
     try:
         return b'{"value":' + encode("json", value) + b"}"
     except Exception as error:
-        problem = f"yielded {type(value).__name__}, which cannot be encoded: {describe_codec_error(error)}"
-        raise InvalidResultError(task_name, problem) from error
+        problem = f"{task_name} yielded {type(value).__name__}, which cannot be encoded: {describe_codec_error(error)}"
+        return encode_progress(None, problem)

@@ -1,6 +1,6 @@
 """Sends the progress that a running task reports to the server.
 
-Progress is not worth failing a job for. During an outage, reports are dropped and counted instead of raising an error.
+Progress is not worth failing a job for. A long message is cut. A report that cannot be sent is dropped and counted.
 """
 
 import asyncio
@@ -14,16 +14,15 @@ import msgspec
 
 from echomq._utils.clock import SYSTEM_CLOCK
 from echomq._utils.log_throttle import LogThrottle
-from echomq._utils.redaction import REDACTED
-from echomq.engine.tasks.context import encode_progress
 from echomq.engine.worker.job import ActiveJob, QueueResources
 from echomq.engine.worker.log import log_job_event
 from echomq.engine.worker.stats import WorkerStats
-from echomq.errors import ConnectionFailedError, EchoMQError, OutcomeUnknownError, ServerError
+from echomq.errors import EchoMQError
 from echomq.protocol import Gone, Stale
 from echomq.protocol.attempt.calls import update_progress
 from echomq.protocol.sizes import check_size
 from echomq.protocol.validation import MAX_PROGRESS_BYTES
+from echomq.serialization.codecs import cut_to_json_size
 
 _SLOW_FAILURE_S: Final = 1.0
 
@@ -33,6 +32,7 @@ class ProgressSender:
 
     def __init__(self, queue: QueueResources, stats: WorkerStats) -> None:
         self._queue = queue
+        self._max_bytes = min(MAX_PROGRESS_BYTES, queue.max_payload_bytes)
         self._stats = stats
         self._lock = threading.Lock()
         self._log_throttle = LogThrottle(initial=10, maximum=60)
@@ -40,22 +40,22 @@ class ProgressSender:
 
     def update(self, job: ActiveJob, data: bytes) -> None:
         """Send progress for a job, or for each job of a batch. A rejected fencing token marks a job as lost."""
-        data = _hide_secrets(job, data)
+        data = fit_progress(job, data, self._max_bytes)
         for member in job.members:
             if not self._is_backing_off():
-                check_size("progress", data, self._queue.max_payload_bytes)
-                with self._drop_on_outage(member):
+                with self._drop_on_error(member):
+                    check_size("progress", data, self._max_bytes)
                     _check_lease(member, self._queue.run_sync(update_progress, member.job_id, data, token=member.token))
 
     async def aupdate(self, job: ActiveJob, data: bytes) -> None:
         """Asynchronous version of `update`."""
-        data = _hide_secrets(job, data)
+        data = fit_progress(job, data, self._max_bytes)
         await asyncio.gather(*(self._aupdate_one(member, data) for member in job.members))
 
     async def _aupdate_one(self, job: ActiveJob, data: bytes) -> None:
         if not self._is_backing_off():
-            check_size("progress", data, self._queue.max_payload_bytes)
-            with self._drop_on_outage(job):
+            with self._drop_on_error(job):
+                check_size("progress", data, self._max_bytes)
                 _check_lease(job, await self._queue.run(update_progress, job.job_id, data, token=job.token))
 
     def _is_backing_off(self) -> bool:
@@ -67,12 +67,12 @@ class ProgressSender:
         return True
 
     @contextmanager
-    def _drop_on_outage(self, job: ActiveJob) -> Iterator[None]:
-        """Suppress a connection or server error in the block, and count the update as dropped."""
+    def _drop_on_error(self, job: ActiveJob) -> Iterator[None]:
+        """Suppress an error of echomq in the block, and count the update as dropped."""
         started_at = SYSTEM_CLOCK.monotonic()
         try:
             yield
-        except (ConnectionFailedError, ServerError, OutcomeUnknownError) as error:
+        except EchoMQError as error:
             now = SYSTEM_CLOCK.monotonic()
             # After a slow failure, skip updates for as long as that failure took. Otherwise a task that reports often
             # would wait out a timeout for every report.
@@ -91,18 +91,17 @@ class ProgressSender:
             log_job_event(logging.WARNING, "update_dropped", job, message, self._stats.dropped_updates, error)
 
 
-def _hide_secrets(job: ActiveJob, data: bytes) -> bytes:
-    """Hide declared secrets before progress is sent, because its event is shown without the job's arguments."""
-    if not (secrets := job.secrets):
+def fit_progress(job: ActiveJob, data: bytes, max_bytes: int = MAX_PROGRESS_BYTES) -> bytes:
+    """Hide the declared secrets in a report, whose event is shown without the job's arguments, and cut its message."""
+    if not (secrets := job.secrets) and len(data) <= max_bytes:
         return data
     report = msgspec.json.decode(data)
-    hidden = msgspec.json.encode(report | {name: secrets.hide(report[name]) for name in report.keys() - {"fraction"}})
-    # The placeholders can be longer than the secrets. If the report no longer fits, keep only its fraction.
-    return (
-        hidden
-        if len(hidden) <= max(len(data), MAX_PROGRESS_BYTES)
-        else encode_progress(report.get("fraction"), REDACTED)
-    )
+    # Hide first, because a secret that has been cut in two would not be found.
+    report |= {name: secrets.hide(report[name]) for name in report.keys() - {"fraction"}}
+    if "message" in report:
+        room = max_bytes - len(msgspec.json.encode(report | {"message": ""})) + len('""')
+        report["message"] = cut_to_json_size(report["message"], room)
+    return msgspec.json.encode(report)
 
 
 def _check_lease(job: ActiveJob, verdict: object) -> None:

@@ -104,13 +104,13 @@ async def test_traceback_starts_at_task_and_keeps_deeper_frames(
     harness: ExecutorHarness, kind: str, with_middleware: bool
 ) -> None:
     def body(ctx: Context) -> None:
-        ctx.progress(7)  # Raises inside echomq.
+        ctx.emit(7, type="")  # Raises inside echomq.
 
     if with_middleware:
         harness.app.add_middleware(NoopMiddleware())
     action = await harness.run(harness.task(kind, body))
     assert isinstance(action, RetryAction)
-    assert frame_names(action.error) == [kind, "body", "wrapper", "progress", "encode_progress"]
+    assert frame_names(action.error) == [kind, "body", "wrapper", "emit", "check_chunk_type"]
 
 
 @pytest.mark.slow
@@ -118,14 +118,6 @@ async def test_subprocess_traceback_starts_at_task(harness: ExecutorHarness) -> 
     action = await harness.run(harness.register(cpu_tasks.misbehave), "raise")
     assert isinstance(action, RetryAction)
     assert frame_names(action.error) == ["misbehave"]
-
-
-@async_and_sync
-async def test_log_line_must_be_string(harness: ExecutorHarness, kind: str) -> None:
-    line: Any = {"total": 1}
-    action = await harness.run(harness.task(kind, lambda ctx: ctx.log(line)))
-    assert isinstance(action, RetryAction)
-    assert "line must be a string" in action.error
 
 
 @async_and_sync
@@ -146,11 +138,10 @@ async def test_fail_buries_job(harness: ExecutorHarness, kind: str) -> None:
     assert action.error.splitlines()[0] == "no such account"
 
 
-@pytest.mark.parametrize(("kind", "verb"), [("coroutine", "returned"), ("generator", "yielded")])
-async def test_unserializable_value_buries_job(harness: ExecutorHarness, kind: str, verb: str) -> None:
-    action = await harness.run(harness.task(kind, lambda _: object(), returns=object))
+async def test_unserializable_value_buries_job(harness: ExecutorHarness) -> None:
+    action = await harness.run(harness.task("coroutine", lambda _: object(), returns=object))
     assert isinstance(action, BuryAction)
-    assert action.error.startswith(f"Task sample {verb} object, which cannot be encoded")
+    assert action.error.startswith("Task sample returned object, which cannot be encoded")
     assert "\n" not in action.error, "a traceback would only show echomq's frames"
 
 
