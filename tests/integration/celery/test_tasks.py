@@ -71,6 +71,13 @@ def test_log_hides_the_secrets_in_an_error(project: CeleryProject, worker: Celer
     assert "TopSecret" not in worker.log
 
 
+def test_log_hides_the_hidden_arguments_that_an_error_quotes(project: CeleryProject, worker: CeleryWorker) -> None:
+    send(project, "log_in", kwargs={"password": "hunter2", "account": {"api_key": "zq81xkv0"}})
+    worker.wait_for_log("raised unexpected: ValueError('cannot use [redacted] or [redacted]')")
+    worker.wait_for_log("Job failed permanently: ValueError: cannot use [redacted] or [redacted]")
+    assert ("hunter2" in worker.log, "zq81xkv0" in worker.log) == (False, False)
+
+
 def test_only_notes_about_settings_appear_at_the_default_log_level(
     project: CeleryProject, worker: CeleryWorker
 ) -> None:

@@ -209,7 +209,7 @@ async def test_no_view_shows_a_hidden_argument_where_the_task_quotes_it(
         raise ValueError(text)
 
     arguments = {**values, "url": values.pop("dsn"), "users": [{"api_token": "nested-value"}], "to": EMAIL}
-    task = call.options(headers={"x-api-key": "header-value"})
+    task: Any = call.options(headers={"x-api-key": "header-value"})
     job, flow = await task.aenqueue(**arguments), await task.node(**arguments).aenqueue()
     caplog.handler.addFilter(log_filter := RedactLogFilter())
     async with running_worker(Worker(app, "default", options=fast_options())):
@@ -223,7 +223,7 @@ async def test_no_view_shows_a_hidden_argument_where_the_task_quotes_it(
     commands = [f"job {verb} {job.job_id}" for verb in ("show", "why", "show --logs")]
     for command in [*commands, f"workflow show {flow.workflow_id}", "job list --json", "job errors"]:
         shown[command] = cli(command).stdout
-    event = QueueEvent("failed", "default", job.job_id, {"error": f"cannot use {' or '.join(quotes)}"})
+    event = QueueEvent("progress", "default", job.job_id, {"progress": f'{{"value": "cannot use {" ".join(quotes)}"}}'})
     with patch.object(Subscription, "get", return_value=event):
         shown["events"] = cli("events default --limit 1").stdout
     dashboard = Dashboard(app, auth="none")

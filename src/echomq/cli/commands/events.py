@@ -2,6 +2,7 @@
 
 from collections.abc import Sequence
 from contextlib import suppress
+from functools import lru_cache, partial
 from typing import Annotated, Final
 
 import typer
@@ -17,6 +18,7 @@ from echomq.cli.output import Record, format_datetime, notice, print_json, print
 from echomq.errors import EchoMQError
 from echomq.features.admin.workers.grouping import merge_processes
 from echomq.protocol.events import EventType, QueueEvent
+from echomq.protocol.ids import JobId
 from echomq.serialization.secrets import redactor_for
 
 EXAMPLES: Final = (
@@ -27,6 +29,7 @@ EXAMPLES: Final = (
 # While no event arrives, check this often whether the connection is lost.
 _CHECK_INTERVAL_S: Final = 0.5
 _MAX_VALUE_LENGTH: Final = 200
+_MAX_KNOWN_JOBS: Final = 100
 # Event fields that hold no job data, and are therefore printed without hiding secrets.
 _IDENTIFIERS: Final = frozenset({"task", "lane", "state", "attempt", "delay_ms", "schedule"})
 _HOW_TO_ENABLE: Final = "set ECHOMQ_EVENTS=1 or pass `events=True` to EchoMQ() in workers and producers"
@@ -58,11 +61,14 @@ def events(
         open_app(url, namespace, only_reads=True) as app,
         app.events(*queues, types=selected, on_gap=lambda gap: notice(str(gap))) as subscription,
     ):
+        find_redactor = lru_cache(_MAX_KNOWN_JOBS)(partial(_find_redactor, app))
         _explain_silence(app, queues)
         notice(f"listening to {', '.join(queues)}; press Ctrl-C to stop")
         while count != limit:
             if (event := subscription.get(_CHECK_INTERVAL_S)) is not None:
-                _print_event(event, _bind(app, event, redactor), queue_width=max(map(len, queues)), json=json)
+                has_data = not event.fields.keys() <= {*_IDENTIFIERS, "reason"}
+                own_redactor = find_redactor(event.queue, event.job_id) if has_data else redactor
+                _print_event(event, own_redactor, queue_width=max(map(len, queues)), json=json)
                 count += 1
             elif was_connected and not subscription.is_connected:
                 notice("lost the connection to the server; reconnecting")
@@ -86,14 +92,12 @@ def _explain_silence(app: EchoMQ, queues: Sequence[str]) -> None:
             notice(f"events are off in {silent} of {pluralize(len(workers), 'worker')} of {queue}; {_HOW_TO_ENABLE}")
 
 
-def _bind(app: EchoMQ, event: QueueEvent, redactor: Redactor) -> Redactor:
-    """Return the redactor of an event's job, if the event has text that could quote the job's arguments."""
-    if event.fields.keys() <= _IDENTIFIERS:
-        return redactor
+def _find_redactor(app: EchoMQ, queue: str, job_id: JobId) -> Redactor:
+    """Return a redactor that knows the arguments of a job, which the job's progress reports can quote."""
     job = None
     with suppress(EchoMQError):
-        job = app.history().get(event.job_id, queues=[event.queue])
-    return redactor_for(job.payload if job else None, redactor)
+        job = app.history().get(job_id, queues=[queue])
+    return redactor_for(job.payload if job else None, Redactor())
 
 
 def _print_event(event: QueueEvent, redactor: Redactor, *, queue_width: int, json: bool) -> None:

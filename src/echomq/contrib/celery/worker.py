@@ -9,6 +9,7 @@ the worker runs without an event loop, as with gevent, and a thread then reads t
 """
 
 import gc
+import inspect
 import logging
 import os
 import socket
@@ -21,13 +22,14 @@ from datetime import timedelta
 from typing import Any, Final
 
 import msgspec
-from celery import bootsteps
+from celery import bootsteps, current_task
 from celery.exceptions import ImproperlyConfigured, WorkerShutdown
 from kombu.utils.url import maybe_sanitize_url, parse_url
 
 from echomq._utils.framing import RECV_BYTES, FrameBuffer, encode_frame
+from echomq._utils.introspection import name_arguments
 from echomq._utils.platforms import IS_WINDOWS, describe_unsupported
-from echomq._utils.redaction import HeuristicLogFilter, redact_for_log
+from echomq._utils.redaction import NO_SECRETS, HeuristicLogFilter, Redactor, redact_for_log
 from echomq._utils.validation import MAX_CONCURRENCY
 from echomq.contrib.celery import exit_guard, internals
 from echomq.contrib.celery.beat import BackgroundBeat
@@ -56,7 +58,6 @@ from echomq.contrib.celery.settings import find_problems
 from echomq.contrib.celery.transport import Transport, pass_on_lanes
 
 _LOG: Final = logging.getLogger("echomq.celery")
-_REDACT_FILTER: Final = HeuristicLogFilter()
 # The sidecar's arguments are a label for the process, the three numbers that `main` takes, and then `sys.path`.
 _SIDECAR_CODE: Final = (
     "import sys; sys.path[:] = sys.argv[5:]; from echomq.contrib.celery.sidecar import main;"
@@ -361,6 +362,28 @@ class WorkerStep(bootsteps.StartStopStep):  # type: ignore[misc]
     def _acknowledge_late(self) -> None:
         for task in self._worker.app.tasks.values():
             task.acks_late = task.reject_on_worker_lost = True
+
+
+class _TaskLogFilter(HeuristicLogFilter):
+    """Also hides the running task's hidden arguments where Celery's log quotes them, as in the task's exception."""
+
+    def _hide(self, text: str) -> str:
+        if not current_task:
+            return super()._hide(text)
+        request, names = current_task.request, list[str]()
+        with suppress(TypeError, ValueError):
+            names = [*inspect.signature(current_task.run).parameters]
+        # The arguments can have any size. Celery's representations of them are short, and stand in for nested values.
+        named = name_arguments(names, request.args or (), request.kwargs or {})
+        values = {
+            name: value for name, value in named.items() if type(value) in (str, int) and sys.getsizeof(value) < 8192
+        }
+        shown = {"args": request.get("argsrepr"), "kwargs": request.get("kwargsrepr")}
+        inputs = [(current_task.name, values), (current_task.name, shown)]
+        return redact_for_log(text, Redactor().for_job((), NO_SECRETS, inputs.copy).hide)
+
+
+_REDACT_FILTER: Final = _TaskLogFilter()
 
 
 class ConsumerStep(bootsteps.StartStopStep):  # type: ignore[misc]

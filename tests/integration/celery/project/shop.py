@@ -75,6 +75,11 @@ def total(numbers):
 
 
 @app.task
+def log_in(password, account):
+    raise ValueError(f"cannot use {password} or {account['api_key']}")
+
+
+@app.task
 def fail(text):
     raise ValueError(text) from KeyError("cause")
 

@@ -98,7 +98,7 @@ def test_secret_that_a_task_returns_is_only_kept_for_the_caller(
 
     (key,) = keys_with_secret(connection)
     assert key.endswith(f"{job.job_id}:result")
-    assert 0 < connection.execute("TTL", key) <= 600
+    assert connection.execute("TTL", key) in range(1, 601)
     assert cli(f"job show {job.job_id} --json --url {private_server.url}").data["result"] == REDACTED
 
 
