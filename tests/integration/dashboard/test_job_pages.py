@@ -459,6 +459,24 @@ async def test_retry_refuses_a_unique_job_that_was_replaced(app: EchoMQ, client:
     assert await jobs.get_state(job_id) is StoredState.DEAD
 
 
+@pytest.mark.slow
+async def test_pause_all_leaves_a_worker_that_started_after_the_page(app: EchoMQ, client: httpx.AsyncClient) -> None:
+    @app.task(queue="mail")
+    def send() -> None: ...
+
+    async def has_states(*states: str) -> bool:
+        return sorted(worker.state for worker in await app.ainspector().workers()) == [*states]
+
+    first, second, late = (running_worker(Worker(app, options=fast_options(report_interval=0.1))) for _ in range(3))
+    async with first, second:
+        await eventually(lambda: has_states("running", "running"))
+        page = await visit(client, "/workers")
+        async with late:
+            await eventually(lambda: has_states("running", "running", "running"))
+            assert "2 workers" in (await page.click("Pause all")).text
+            await eventually(lambda: has_states("paused", "paused", "running"))
+
+
 # Bulk actions
 
 

@@ -1,12 +1,16 @@
 """A command changes what its prompt has described, however long the user takes to answer."""
 
 from collections.abc import Callable
+from contextlib import nullcontext
 from unittest import mock
 
 import pytest
 
+from echomq import EchoMQ
 from echomq.cli.exit_codes import ExitCode
 from echomq.features.queue_clients.jobs_sync import Jobs
+from echomq.testing import memory_app
+from echomq.workflows import WorkflowState, chain
 from tests.support.cli import CliResult, FakeTerminal, cli
 from tests.unit.cli.helpers import FakeApp, active_job, dead_job, pending_job, take_all
 
@@ -66,6 +70,23 @@ def test_filter_keeps_jobs_that_die_again_during_the_prompt(app: FakeApp, jobs: 
     result = confirm_after("job remove mail dead --json", fail_again)
     assert result.data == {"selected": 2, "changed": 1, "skipped": {"left_state": 1}}
     assert [jobs.get_state(job_id) for job_id in (retried, counted)] == ["dead", "absent"]
+
+
+def test_workflow_that_is_retried_during_the_prompt_is_not_deleted(monkeypatch: pytest.MonkeyPatch) -> None:
+    app = EchoMQ()
+
+    @app.task
+    def work() -> None: ...
+
+    monkeypatch.setattr("echomq.cli.commands.workflow.open_app", lambda *_, **__: nullcontext(app))
+    with memory_app(app):
+        handle = chain(work.node(), work.node()).enqueue()
+        handle.cancel()
+        command_line = f"workflow cancel {handle.workflow_id} --delete --queue default"
+        confirm_after(command_line, handle.retry, code=ExitCode.PRECONDITION_FAILED)
+        assert handle.status().state is WorkflowState.RUNNING
+        confirm_after(command_line, lambda: None)
+        assert app.inspector().workflow(handle.workflow_id) is None
 
 
 def test_cancelling_a_running_job_reports_the_request(jobs: Jobs) -> None:

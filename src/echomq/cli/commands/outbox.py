@@ -67,7 +67,7 @@ def retry(ids: _IdsArgument = None, *, app: _AppOption, json: JsonOption = False
     """Send failed jobs now. Workers try each of them at least once a minute. Exits with code 1 if any fails again."""
     job_ids = [str(JobId.parse(job_id)) for job_id in ids or ()]
     with _open_relays(app) as relays:
-        _count_failed(relays, job_ids)  # Raises if ids were given but none of them is a failed job.
+        _list_failed(relays, job_ids)  # Raises if ids were given but none of them is a failed job.
         sent = sum(relay.retry(job_ids) for relay in relays)
         remaining = sum(relay.count_failed(job_ids) for relay in relays)
     print_record({"sent": sent, "failed": remaining}, json=json)
@@ -89,18 +89,18 @@ def drop(
     """Delete failed jobs from the outbox. They never run."""
     job_ids = [str(JobId.parse(job_id)) for job_id in ids or ()]
     with _open_relays(app) as relays:
-        count = _count_failed(relays, job_ids)
-        if count and not dry_run:
+        listed = _list_failed(relays, job_ids)  # The jobs that fail during the prompt stay.
+        if (count := sum(map(len, listed))) and not dry_run:
             confirm(f"drop {pluralize(count, 'job')} from the outbox", yes=yes)
-            count = sum(relay.drop(job_ids) for relay in relays)
+            count = sum(relay.drop(job_ids, row_ids) for relay, row_ids in zip(relays, listed, strict=True))
     print_record({"would_drop" if dry_run else "dropped": count}, json=json)
 
 
-def _count_failed(relays: list[Relay], job_ids: list[str]) -> int:
-    count = sum(relay.count_failed(job_ids) for relay in relays)
-    if job_ids and not count:
+def _list_failed(relays: list[Relay], job_ids: list[str]) -> list[set[int]]:
+    listed = [relay.list_failed(job_ids) for relay in relays]
+    if job_ids and not any(listed):
         raise CommandError(f"the outbox has no failed job with the id {' or '.join(job_ids)}")
-    return count
+    return listed
 
 
 @contextmanager

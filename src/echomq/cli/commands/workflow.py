@@ -130,6 +130,9 @@ def cancel(
         workflows = app.workflows(info.queue)
         if delete or info.state is WorkflowState.RUNNING:
             confirm(f"{'delete' if delete else 'cancel'} {_describe(info)}", yes=yes)
+        is_finished = info.state is not WorkflowState.RUNNING
+        if delete and is_finished and _find(app, workflow_id, info.queue).state is WorkflowState.RUNNING:
+            raise CommandError(f"workflow {info.workflow_id} was not deleted, because it has been retried")
         if delete and not workflows.delete(info.workflow_id):
             raise CommandError(f"workflow {info.workflow_id} is still being cancelled, or is gone; try again")
         if not delete and not workflows.cancel(info.workflow_id, reason):

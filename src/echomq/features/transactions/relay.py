@@ -88,10 +88,16 @@ class Relay:
             count += len(sent)
         return count
 
-    def drop(self, job_ids: Collection[str] = ()) -> int:
-        """Delete the rows that `count_failed` counts, and return their number."""
+    def list_failed(self, job_ids: Collection[str] = ()) -> set[int]:
+        """Return the ids of the rows that `count_failed` counts."""
+        return {claimed.id for rows, _ in self._failed(job_ids) for claimed in rows}
+
+    def drop(self, job_ids: Collection[str], row_ids: Collection[int]) -> int:
+        """Delete the rows that `list_failed` has returned, unless they have been sent since. Return their number."""
         count = 0
-        for rows, _ in self._failed(job_ids):
+        for page, _ in self._failed(job_ids):
+            if not (rows := [claimed for claimed in page if claimed.id in row_ids]):
+                continue
             self._mark_done(rows)
             for claimed in (each for each in rows if not each.row.is_change):
                 discarded = DiscardedJob(claimed.row.job_id, DiscardReason.NOT_SENT, "dropped from the outbox")

@@ -656,6 +656,24 @@ def test_commands_list_retry_and_drop_failed_jobs(shop: Shop, monkeypatch: pytes
     run("list", code=1)
 
 
+def test_drop_keeps_a_job_that_fails_during_its_prompt(shop: Shop, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setitem(sys.modules, "outbox_shop", SimpleNamespace(app=shop.app))
+    monkeypatch.setattr(sys, "path", sys.path.copy())
+    shop.app.limits("default", max_backlog=1)
+    shop.ship.enqueue(0)
+    failed = []
+
+    def fail_another(*_: object, **__: object) -> None:
+        with shop.transaction():
+            failed.append(shop.ship.enqueue(1).job_id)
+        shop.relay()
+
+    fail_another()
+    monkeypatch.setattr("echomq.cli.commands.outbox.confirm", fail_another)
+    assert cli("outbox drop --json --app outbox_shop:app").data == {"dropped": 1}
+    assert [row.job_id for row in shop.rows()] == failed[1:]
+
+
 @pytest.mark.slow
 def test_alembic_generates_the_migration(server: RealServer, database: sa.URL, tmp_path: Path) -> None:
     config = Config(tmp_path / "alembic.ini")
