@@ -9,6 +9,9 @@ stores it in the server's memory. Both are also measured at the other's level.
 `outbox_vs_procrastinate` compares the jobs per second from a Django transaction to completion, on one PostgreSQL
 that syncs every commit. Valkey has its default durability. See `peers/transactions.py`.
 
+`outbox_cost` is the time of a Django transaction with one job, relative to that without the outbox. It also prints
+that for 1,000 jobs and outside a transaction, and the statements of an idle worker. See `peers/outbox_cost.py`.
+
 `step_growth` is the time per step in jobs of 1,000 steps, relative to that in jobs of 10. Every figure is a median over
 rounds in which the variants alternate.
 """
@@ -90,6 +93,26 @@ def _compare_with_procrastinate(options: argparse.Namespace) -> float:
     return seconds["procrastinate"] / seconds["echomq"]
 
 
+def _measure_outbox_cost(options: argparse.Namespace) -> float:
+    ratios: dict[str, float] = {}
+    with postgres_cluster(durable=True) as postgres, valkey_server() as server:
+
+        def run(outbox: str, jobs: str) -> list[float]:
+            command = [sys.executable, "-m", "peers.outbox_cost", postgres.url, server.url, outbox, jobs]
+            return [*map(float, subprocess.check_output(command, cwd=BENCH).split())]
+
+        for jobs, name in (("1", "one job"), ("1000", "1,000 jobs"), ("none", "outside a transaction")):
+            rounds = [(*run("off", jobs), *run("on", jobs)) for _ in range(options.rounds)]
+            count_off, off_s, count_on, on_s = map(statistics.median, zip(*rounds, strict=True))
+            ratios[jobs] = on_s / off_s
+            print(
+                f"{name}: {off_s * 1e3:.2f} ms without the outbox, {on_s * 1e3:.2f} ms with it ({ratios[jobs]:.2f}x),"
+                f" and {count_on - count_off:.0f} more statements"
+            )
+        print(f"idle worker process: {run('on', 'idle')[0]:.1f} statements per second")
+    return ratios["1"]
+
+
 def _time(variants: Mapping[str, tuple[object, ...]], rounds: int) -> dict[str, float]:
     """Run commands that print a number of seconds, and return the median of each."""
     samples: dict[str, list[float]] = {name: [] for name in variants}
@@ -103,6 +126,7 @@ PARTS: dict[str, Callable[[argparse.Namespace], float]] = {
     "steps_vs_dbos": _compare_with_dbos,
     "step_growth": _measure_growth,
     "outbox_vs_procrastinate": _compare_with_procrastinate,
+    "outbox_cost": _measure_outbox_cost,
 }
 
 if __name__ == "__main__":
