@@ -424,8 +424,8 @@ def test_jobs_bypass_a_missing_table_which_is_reported(shop: Shop, caplog: pytes
     for number in (1, 2):
         with shop.transaction() as session:
             session.add(Order(id=number))
-            job = shop.ship.enqueue(number)
-    ordered.enqueue(3)
+            shop.ship.enqueue(number)
+    job = ordered.enqueue(3)
 
     with shop.transaction() as session:
         assert (len(session.scalars(sa.select(Order)).all()), shop.complete_jobs()) == (2, [1, 2, 3])
