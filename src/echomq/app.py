@@ -339,7 +339,7 @@ class EchoMQ:
         durability: When an enqueue, a cancellation or another write succeeds: once it is in the server's "memory", on
             its disk ("fsync") or "replicated". With "replicated", a job also starts only after its claim is replicated.
             Pass a `Durability` to set the number of replicas or the timeout. Defaults to `ECHOMQ_DURABILITY`, such as
-            `fsync` or `replicated:2`, and then to "memory".
+            `fsync` or `replicated:2`. Without either, only enqueues wait, for up to a second, if there are replicas.
         encryption_keys: Encrypts job data on the server. Lists random keys of at least 32 characters, of which the
             first encrypts and all decrypt, and a secret that starts with `hash:` and never changes. One string with
             commas also works, and "none" turns it off. Defaults to `ECHOMQ_ENCRYPTION_KEYS`.

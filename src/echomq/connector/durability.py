@@ -15,12 +15,16 @@ asks its `Confirmer` which commands to send:
    wrote something, the connection therefore writes a dummy key, the *barrier*, before the wait. Writes are persisted
    and replicated in order, so confirming the barrier confirms all earlier writes.
 
+If the application has not chosen a level, only enqueues use such a connection, and only if the server has replicas.
+Their `LenientConfirmer` waits like "replicated", but gives up on a replica unless a failover is under way.
+
 `Call.is_confirmed_at` decides which calls use such a connection. `replicas.py` explains how many replicas to wait for.
 """
 
+import logging
 import re
 from collections.abc import Generator, Iterable
-from dataclasses import dataclass, fields
+from dataclasses import dataclass, fields, replace
 from typing import Final, NamedTuple, TypeAlias, TypeVar
 
 from echomq._utils.clock import SYSTEM_CLOCK
@@ -45,6 +49,15 @@ _MAX_WAITS: Final = 5
 # A replica that has just reconnected looks as if it were loading a copy of the data, until it acknowledges a write.
 # This is how long the replica gets to do so. It only needs one round trip from the primary.
 _LOADING_PROBE_MS: Final = 200
+# At the default durability, an enqueue waits in four steps, between which the router looks for a failover. If the
+# sentinels or the cluster are slow to reply, there are further steps.
+_LENIENT_STEP: Final = Durability("replicated", timeout=0.25)
+_LENIENT_STEPS: Final = 4
+_MAX_LENIENT_STEPS: Final = 12
+# How long enqueues go on without a replica that has not responded, and the longest pause between them during that time.
+# After a pause, the replica may have caught up and been promoted without this connection noticing.
+_MAX_EXCUSED_S: Final = 30.0
+_MAX_EXCUSED_PAUSE_S: Final = 2.0
 _DEVELOPMENT_ADVICE: Final = 'For development without replicas, use durability="memory"'
 
 # Replies 1 if the user may run `CONFIG GET appendfsync`. Just trying that command could leave a denial in the ACL log.
@@ -59,6 +72,8 @@ _NOT_PRIMARY: Final = re.compile(
     r"(UNBLOCKED|LOADING|BUSY|MASTERDOWN|CLUSTERDOWN|READONLY)\b|ERR .* with replica instances"
 )
 
+_log: Final = logging.getLogger("echomq.connector")
+
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class DurableOptions(ConnectionOptions):
@@ -69,11 +84,13 @@ class DurableOptions(ConnectionOptions):
         is_embedded: Whether the server is echomq's own, which may be reconfigured.
         needs_replica: Whether "replicated" refuses a primary without replicas. If False, a call only waits for the
             replicas that the server and the sentinels reveal, which may be none.
+        is_lenient: Whether a call succeeds without replicas that lag. See `LenientConfirmer`.
     """
 
     durability: Durability
     is_embedded: bool = False
     needs_replica: bool = True
+    is_lenient: bool = False
 
 
 def counts_replicas(options: ConnectionOptions) -> bool:
@@ -90,6 +107,11 @@ def durable_options(
     values = {option.name: getattr(options, option.name) for option in fields(options) if option.init}
     values["reply_timeout"] = max(options.reply_timeout_s, 2.5 * durability.timeout_ms / 1000)
     return DurableOptions(**values, durability=durability, is_embedded=is_embedded, needs_replica=needs_replica)
+
+
+def lenient_options(options: ConnectionOptions) -> DurableOptions:
+    """Return the options for the enqueues of an application that has not chosen a level."""
+    return replace(durable_options(options, _LENIENT_STEP, needs_replica=False), is_lenient=True)
 
 
 class Confirmation(NamedTuple):
@@ -119,10 +141,12 @@ class Confirmer:
 
     Attributes:
         is_available: Whether the last wait succeeded. If not, `check` must precede the next write.
+        needs_refresh: Whether the router should be refreshed before the next commands are sent.
     """
 
     def __init__(self, options: DurableOptions, node: Address, router: Router) -> None:
         self.is_available = False
+        self.needs_refresh = False
         self._node = node
         self._server = str(node)
         self._router = router
@@ -130,6 +154,7 @@ class Confirmer:
         self._durability = options.durability
         self._needs_replica = options.needs_replica
         self._is_embedded = options.is_embedded
+        self._is_lenient = options.is_lenient
         self._recent_replicas = RecentReplicas(SYSTEM_CLOCK.monotonic)
         self._probed_replicas: set[bytes] = set()
         self._reads_info = counts_replicas(options)
@@ -163,9 +188,7 @@ class Confirmer:
         If only some replicas respond, the wait is repeated, because the silent replicas may soon be declared down.
         Sending the calls again instead would change their replies: for example, a second cancellation finds no job.
         """
-        no_ops = [call for call, reply in writes if _needs_barrier(call, reply)]
-        # One barrier covers all of the calls.
-        before = [*map(_barrier_call, no_ops[-1:])]
+        before = _barrier_calls(writes)
         repeats = _MAX_WAITS - 1 if self._durability.replicas is None else 0
         try:
             barrier, reply, replicas = yield from self._wait(before)
@@ -211,7 +234,7 @@ class Confirmer:
             if isinstance(reply, int) and reply < required:
                 # The primary may have been replaced, so have the router check another sentinel or node.
                 self._router.report_failure(self._node)
-            elif required == 0 and _is_blocked(reply):
+            elif required == 0 and _is_blocked(reply) and not self._is_lenient:
                 reply = 0  # Without replicas, it does not matter that WAIT is blocked.
             return replies, reply, required
 
@@ -250,13 +273,115 @@ class Confirmer:
         if self._durability.replicas is not None:
             return self._durability.replicas
         try:
-            listed = self._router.topology.count_replicas(self._node, self._recent_replicas)
+            listed = self._router.count_replicas(self._node, self._recent_replicas)
         except DurabilityError as error:
             if error.is_transient or self._needs_replica:
                 raise
             listed = 0
         minimum = 1 if self._needs_replica or self._recent_replicas.loading else 0
         return max(listed, self._recent_replicas.count(), minimum)
+
+
+@dataclass(slots=True)
+class _Excuse:
+    """Lets enqueues go on without the replicas that have missed a wait.
+
+    Attributes:
+        replicas: How many replicas are still waited for. It only grows, or a promoted replica would go unnoticed.
+        offset: A replica is waited for again once it has the writes up to here.
+        made_at: The monotonic time of the missed wait.
+        used_at: The monotonic time of the latest wait.
+    """
+
+    replicas: int
+    offset: int
+    made_at: float
+    used_at: float
+
+
+class LenientConfirmer(Confirmer):
+    """Confirms enqueues at the default durability, where only a failover may keep an enqueue from succeeding.
+
+    A replica that does not respond may lag, be dead or have been promoted. In the last case, the write is about to be
+    discarded. It is reported as unconfirmed, so that the enqueue is retried until it reaches the new primary. In the
+    other cases, the write succeeds after a second, and further writes do not wait for that replica until it catches up.
+    """
+
+    def __init__(self, options: DurableOptions, node: Address, router: Router) -> None:
+        super().__init__(options, node, router)
+        self.is_available = True
+        self._excuse: _Excuse | None = None
+        self._expected = 0  # The last count of the replicas, including those that are excused.
+
+    def confirm(self, writes: Iterable[tuple[Call[object], Reply]]) -> Steps[Confirmation]:
+        """Wait for the replicas, or until it is clear that their silence does not mean a failover."""
+        before, started_at = _barrier_calls(writes), SYSTEM_CLOCK.monotonic()
+        if (excuse := self._excuse) is not None:
+            if started_at > min(excuse.made_at + _MAX_EXCUSED_S, excuse.used_at + _MAX_EXCUSED_PAUSE_S):
+                self._excuse = None
+            excuse.used_at = started_at
+        try:
+            barrier, reply, required = yield from self._wait(before)
+            offset, steps = self._recent_replicas.offset, 1
+            while isinstance(reply, int) and reply < required:
+                if steps >= (_LENIENT_STEPS if self._router.has_checked_since(started_at) else _MAX_LENIENT_STEPS):
+                    self._give_up(reply, offset)
+                    break
+                self._router.suspect_failover()
+                self.needs_refresh, steps = True, steps + 1
+                barrier, reply, required = yield from self._wait(before)
+        except DurabilityError as replaced:
+            return Confirmation(replaced.reason, None)
+        finally:
+            self.needs_refresh = False
+        if _is_blocked(reply):
+            _log.info("Enqueues do not wait for the replicas of %s, which has rejected WAIT (%s)", self._node, reply)
+            self._router.record_refused_wait()
+        elif not isinstance(reply, int):
+            return Confirmation(_check_confirmed(self._durability, reply, required), None)
+        elif reply >= self._expected:
+            self._excuse = None
+            self._router.lagging.discard(self._node)
+        if not barrier:
+            return Confirmation(None, None)
+        # A working primary that refuses the barrier, as for lack of a permission, must not fail the enqueue.
+        is_refused = _is_blocked(barrier[0]) and not str(barrier[0]).startswith("NOREPLICAS")
+        return Confirmation(None, b"OK" if is_refused else barrier[0])
+
+    def _give_up(self, responded: int, offset: int) -> None:
+        now, router = SYSTEM_CLOCK.monotonic(), self._router
+        self._excuse = _Excuse(responded, offset, now, now)
+        if not (responded or self._reads_info):
+            router.record_replicas(exist=False)  # Without INFO, nothing else would show that the replicas are gone.
+        if self._node not in router.lagging:
+            router.lagging.add(self._node)
+            _log.warning(
+                "Only %d of %d replicas of %s confirmed an enqueue within a second. Enqueues continue, but a failover"
+                " can lose their jobs until the other replicas have caught up.",
+                responded,
+                self._expected,
+                self._node,
+            )
+
+    def _count_replicas(self) -> int:
+        recent, router = self._recent_replicas, self._router
+        try:
+            listed = router.count_replicas(self._node, recent)
+        except DurabilityError:
+            if router.is_replaced(self._node):
+                raise
+            listed = 0
+        # Without INFO, a single server only shows that it has replicas, and not how many.
+        self._expected = max(listed, recent.count(), 0 if self._reads_info or router.is_dynamic else 1)
+        if (excuse := self._excuse) is None:
+            return self._expected
+        excuse.replicas = max(excuse.replicas, recent.count_reached(excuse.offset))
+        return min(self._expected, excuse.replicas)
+
+
+def create_confirmer(options: DurableOptions, node: Address, router: Router) -> Confirmer:
+    """Return the confirmer for a new connection."""
+    return (LenientConfirmer if options.is_lenient else Confirmer)(options, node, router)
 
 
 def _is_blocked(reply: Reply) -> bool:
@@ -290,11 +415,14 @@ def _needs_barrier(call: Call[object], reply: Reply) -> bool:
     return transition.has_written is None or not transition.has_written(reply)
 
 
-def _barrier_call(call: Call[object]) -> Call[object]:
-    """Return a raw command that writes the barrier key in the hash slot of `call`."""
-    key = call.keys[0]
+def _barrier_calls(writes: Iterable[tuple[Call[object], Reply]]) -> list[Call[object]]:
+    """Return a raw command that writes the barrier key, if any of the calls needs that. One covers all of them."""
+    keys = [call.keys[0] for call, reply in writes if _needs_barrier(call, reply)]
+    if not keys:
+        return []
+    key = keys[-1]
     barrier = BARRIER_KEY if key.startswith(b"{emq}") else QueueKeys.from_key(key).barrier
-    return command_call((b"EVAL", _WRITE_BARRIER, 1, barrier))
+    return [command_call((b"EVAL", _WRITE_BARRIER, 1, barrier))]
 
 
 def _check_available(durability: Durability, reply: Reply, replicas: int, server: str) -> DurabilityError | None:

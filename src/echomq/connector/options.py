@@ -41,8 +41,10 @@ MAX_DURATION_S: Final = timedelta(weeks=1).total_seconds()
 
 def select_durability(environ: Mapping[str, str]) -> "Durability":
     """Return the level that the environment asks for, such as `fsync` or `replicated:2`, or the default."""
-    value = environ.get(DURABILITY_VARIABLE) or "memory"
+    value = environ.get(DURABILITY_VARIABLE, "")
     match value.split(":"):
+        case [""]:
+            return DefaultDurability("memory")
         case ["memory" | "fsync" | "replicated" as level]:
             return Durability(level)
         case ["replicated", replicas] if replicas.isdecimal():
@@ -53,6 +55,8 @@ def select_durability(environ: Mapping[str, str]) -> "Durability":
 
 def format_durability(durability: "Durability") -> str:
     """Return a level as `select_durability` reads it."""
+    if isinstance(durability, DefaultDurability):
+        return ""
     return durability.level + (f":{durability.replicas}" if durability.replicas else "")
 
 
@@ -157,6 +161,8 @@ def _matches(pattern: str, version: bytes) -> bool:
 class Durability:
     """When a write succeeds. `EchoMQ(durability="fsync")` is short for `Durability("fsync")`.
 
+    Without a level, writes behave as at "memory", except that an enqueue waits up to a second for any replicas.
+
     Attributes:
         level: With "memory", a write succeeds once the primary has it. With "fsync", once it is on the primary's disk.
             With "replicated", once the replicas have it. At that level, a job also only starts once the replicas have
@@ -190,3 +196,9 @@ class Durability:
         object.__setattr__(self, "timeout_ms", to_ms("timeout", self.timeout, minimum=1))
         if self.timeout_ms > _MAX_DURABILITY_TIMEOUT_MS:
             raise InvalidOptionError("timeout", self.timeout, "at most one hour")
+
+
+class DefaultDurability(Durability):
+    """The level of an application that has not chosen one. It is "memory", but enqueues wait for any replicas."""
+
+    __slots__ = ()

@@ -71,6 +71,7 @@ class Sentinels:
         self.router = Router(endpoint, rng=SYSTEM_RANDOM)
         self.router.require_replicas()
         self.asked = ""
+        self.others: dict[tuple[str, bytes], Reply] = {}  # The replies to other queries, by host and subcommand.
 
     def count(self, views: Mapping[str, Reply], primary: bytes = b"p", reported: bytes = b"") -> int:
         """Refresh the router, with each sentinel's list of replicas."""
@@ -80,10 +81,12 @@ class Sentinels:
             query = next(discovery)
             while query.command[1] != b"REPLICAS":  # Only a names the primary, so the survey starts there.
                 query = discovery.send([primary, b"1"] if query.node.host == "a" else UNREACHABLE)
-            while True:
+            while query.command[1] == b"REPLICAS":
                 self.asked += query.node.host
                 query = discovery.send(views.get(query.node.host, UNREACHABLE))
-        return self.router.topology.count_replicas(self.router.topology.primaries[0], recent(reported))
+            while True:
+                query = discovery.send(self.others.get((query.node.host, query.command[1]), UNREACHABLE))
+        return self.router.count_replicas(self.router.topology.primaries[0], recent(reported))
 
 
 @pytest.mark.parametrize(
@@ -134,6 +137,68 @@ def test_replica_that_only_the_sentinels_cannot_reach_still_counts(lag: int, cou
 )
 def test_listed_replica_is_left_out_while_the_primary_sees_it_copying(reported: bytes, count: int) -> None:
     assert Sentinels().count({"a": HEALTHY}, reported=reported) == count
+
+
+def test_replica_that_has_come_back_counts_before_the_sentinels_say_so() -> None:
+    sentinels, views = Sentinels(), {"a": X_DOWN, "b": X_DOWN}
+    counts = []
+    for reply in (report(y=READY), X_LOADING, BOTH_READY, report(y=READY)):
+        sentinels.others["p", b"replication"] = reply
+        counts.append(sentinels.count(views))
+    assert counts == [1, 1, 2, 2]
+
+
+def test_nothing_is_confirmed_while_a_sentinel_may_be_promoting_a_replica_that_was_down() -> None:
+    sentinels, views = Sentinels(), {"a": X_DOWN, "b": X_DOWN}
+    sentinels.others["c", b"MASTER"] = {b"ip": b"p", b"port": b"1", b"flags": b"master,failover_in_progress"}
+    with pytest.raises(DurabilityError) as caught:
+        sentinels.count(views)
+    assert caught.value.is_transient
+
+    sentinels.others["c", b"MASTER"] = {b"ip": b"p", b"port": b"1", b"flags": b"master"}
+    assert sentinels.count(views) == 1
+
+
+class ClusterNodes:
+    """A router for three primaries, of which p had the replicas x and y. It is cut off from the others."""
+
+    def __init__(self) -> None:
+        self.router = Router(parse_endpoint("valkey+cluster://p:1"), rng=SYSTEM_RANDOM, clock=lambda: 0)
+        self.router.require_replicas()
+        self.refresh("pxy", "pxy", BOTH_READY)
+        self.old = self.router.topology.primaries[0]
+
+    def refresh(self, own_view: str, other_view: str, reported: bytes) -> None:
+        """Refresh the router. A view has the first primary and its replicas."""
+        discovery = self.router.discover(5)
+        with suppress(StopIteration):
+            query = next(discovery)
+            while True:
+                view = own_view if query.node.host == "p" else other_view
+                shards = zip((0, 1, 2), (0, 1, 16383), (view, "qab", "rcd"), strict=True)
+                replies: dict[bytes, Reply] = {
+                    b"SLOTS": [[first, last, *([host.encode(), 1] for host in hosts)] for first, last, hosts in shards],
+                    b"INFO": b"cluster_current_epoch:%d" % (view[0] != "p"),
+                    b"replication": reported,
+                }
+                query = discovery.send(replies.get(query.command[-1], b"PONG"))
+
+
+def test_cluster_replica_that_has_come_back_counts_before_the_slot_map_has_it() -> None:
+    nodes, counts = ClusterNodes(), []
+    for reply in (report(y=READY), BOTH_READY, report(y=READY)):
+        nodes.refresh("py", "py", reply)
+        counts.append(nodes.router.count_replicas(nodes.old, recent()))
+    assert counts == [1, 2, 2]
+
+
+def test_one_refresh_finds_the_promotion_of_a_cluster_replica_that_was_down() -> None:
+    for turn in range(3):
+        nodes = ClusterNodes()
+        nodes.router._sources.start_at(turn)
+        nodes.refresh("py", "py", report(y=READY))
+        nodes.refresh("py", "x", report(y=READY))
+        assert not nodes.router.is_member(nodes.old)
 
 
 def test_nothing_is_confirmed_without_a_list_for_the_current_primary() -> None:

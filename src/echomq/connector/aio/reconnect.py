@@ -31,7 +31,7 @@ from echomq.connector.aio.durable import AsyncDurableConnection
 from echomq.connector.commands import handshake_settings
 from echomq.connector.credentials import fetch_credentials
 from echomq.connector.dispatch import MODULE_VERSION, DispatcherFactory
-from echomq.connector.durability import Confirmer, DurableOptions
+from echomq.connector.durability import DurableOptions, create_confirmer
 from echomq.connector.handshake import HandshakeSettings, auth_error
 from echomq.connector.network import HostName, Peer, is_ip_address, new_tcp_socket, resolve, share_time
 from echomq.connector.options import ConnectionOptions, reconnect_backoff
@@ -269,7 +269,7 @@ class ReconnectingConnection:
         settings = await _with_current_credentials(handshake_settings(self.address, self._options))
         connection_type: Callable[..., AsyncConnection] = AsyncConnection
         if isinstance(self._options, DurableOptions) and self._router is not None:
-            confirmer = Confirmer(self._options, self.address, self._router)
+            confirmer = create_confirmer(self._options, self.address, self._router)
             connection_type = partial(AsyncDurableConnection, confirmer=confirmer)
         connection = connection_type(
             self.loop,

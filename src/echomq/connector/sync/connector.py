@@ -24,7 +24,7 @@ from echomq._utils.locks import NonReentrantLock
 from echomq.connector.address import Address, apply_url, tls_context
 from echomq.connector.commands import CommandArg, command_call, decode_or_error
 from echomq.connector.dispatch import AnyCall, DispatcherFactory, ModuleDispatcher
-from echomq.connector.durability import Confirmer, DurableOptions, counts_replicas
+from echomq.connector.durability import DurableOptions, counts_replicas, create_confirmer
 from echomq.connector.network import IDLE_CHECK_SHARE, MAX_UNCHECKED_IDLE_S, Peer
 from echomq.connector.options import ConnectionOptions, reconnect_backoff
 from echomq.connector.sync.connection import StaleConnectionError, SyncConnection
@@ -499,7 +499,8 @@ class SyncConnector:
                 options = replace(options, connect_timeout=remaining_s)
         connection_type: Callable[..., SyncConnection] = SyncConnection
         if isinstance(options, DurableOptions):
-            connection_type = partial(SyncDurableConnection, confirmer=Confirmer(options, address, self._router))
+            confirmer = create_confirmer(options, address, self._router)
+            connection_type = partial(SyncDurableConnection, confirmer=confirmer)
         return connection_type(address, options, self._dispatcher_factory(), tls, is_replaced, self._router.name)
 
     def _apply_topology(self) -> None:

@@ -10,6 +10,7 @@ their ten calls become the next exchange, and share one round trip and one confi
 
 import threading
 from collections.abc import Callable, Sequence
+from contextlib import suppress
 from typing import Any, TypeVar
 
 from echomq._utils.clock import SYSTEM_CLOCK
@@ -58,6 +59,9 @@ class SyncDurableConnection(SyncConnection):
         """Return the result of the steps, and the last reply or connection error."""
         commands = next(steps)
         while True:
+            if self._confirmer.needs_refresh and self._is_replaced is not None:
+                with suppress(EchoMQError):  # The confirmer reads the outcome from the router.
+                    self._is_replaced()
             replies = self._run_raw(commands, timeout_s)
             try:
                 commands = steps.send(replies)

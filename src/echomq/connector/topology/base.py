@@ -19,9 +19,11 @@ class Topology:
 
     Attributes:
         primaries: The nodes that own keys.
+        has_replicas: Whether the topology shows that there are replicas, or have been.
     """
 
     primaries: tuple[Address, ...] = ()
+    has_replicas = False
 
     def owner(self, key: bytes) -> Address | None:
         """Return the node that owns `key`, or None if there is none."""
@@ -89,6 +91,10 @@ class DynamicTopology(Topology, ABC):
     @abstractmethod
     def parse_epoch(self, source: Address, reply: Reply) -> int:
         """Read the reply to `epoch_command`. A proxy that has no epochs gets 0. Raises `ConnectionFailedError`."""
+
+    @abstractmethod
+    def find_degraded(self) -> Sequence[Address]:
+        """Return the primaries that have lost a replica, which may come back before the sources say so."""
 
     @abstractmethod
     def update(self, source: Address, reply: Reply) -> None:

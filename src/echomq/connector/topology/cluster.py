@@ -6,7 +6,7 @@ Between those refreshes, MOVED and ASK replies correct single slots. No I/O.
 """
 
 import re
-from collections.abc import Hashable
+from collections.abc import Hashable, Sequence
 from dataclasses import replace
 from typing import Final, NamedTuple
 
@@ -44,6 +44,7 @@ class Cluster(DynamicTopology):
         self._importers: dict[int, Address] = {}
         self._nodes: dict[tuple[str, int], Address] = {}
         self._replicas: dict[Address, list[_Node]] = {}
+        self._most_replicas = 0  # The most that any primary has had.
 
     def owner(self, key: bytes) -> Address | None:
         """Return the node that owns the key's slot, or None if the slot is not assigned."""
@@ -62,6 +63,10 @@ class Cluster(DynamicTopology):
         if not (listed := self._replicas.get(primary)):
             return super().count_replicas(primary, recent)
         return sum(recent.copying.isdisjoint(replica.names) for replica in listed)
+
+    def find_degraded(self) -> Sequence[Address]:
+        """Return the primaries with fewer replicas than some primary has had. The map omits those that are down."""
+        return [primary for primary, listed in self._replicas.items() if len(listed) < self._most_replicas]
 
     def parse_owners(self, source: Address, reply: Reply) -> Hashable:
         """Return each slot range with the host and port of its primary."""
@@ -92,6 +97,8 @@ class Cluster(DynamicTopology):
         self._importers = {slot: node for slot, node in importers if owners[slot] != node}
         self._owners, self._nodes, self.primaries = owners, nodes, tuple(primaries)
         self._replicas = primaries
+        self._most_replicas = max(self._most_replicas, *map(len, primaries.values()))
+        self.has_replicas = self._most_replicas > 0
         self.sources = list(dict.fromkeys([*primaries, *nodes.values(), *self._seeds]))
         self.voters, self.majority = tuple(primaries), min(len(primaries) // 2 + 1, _MAX_MAJORITY)
 

@@ -21,11 +21,12 @@ from echomq._utils.locks import ForkSafeLock
 from echomq.connector.address import Address, Endpoint
 from echomq.connector.handshake import ServerInfo, ServerNotReadyError
 from echomq.connector.network import HostName, Peer, is_ip_address
+from echomq.connector.replicas import RecentReplicas
 from echomq.connector.topology.base import DynamicTopology, Standalone, Topology
 from echomq.connector.topology.cluster import Cluster
 from echomq.connector.topology.sentinel import Sentinel
 from echomq.connector.topology.sources import QUICK_TIMEOUT_S, RETRY_INTERVAL_S, Queries, Query, Sources
-from echomq.errors import DisconnectedError, EchoMQError, ProtocolVersionError
+from echomq.errors import DisconnectedError, DurabilityError, EchoMQError, ProtocolVersionError
 from echomq.protocol.call import CLUSTER_CODES, ErrorReply
 from echomq.protocol.keys import VERSION_KEY
 
@@ -42,6 +43,8 @@ MAX_OVERDUE_S: Final = 2.0
 
 _MIN_REFRESH_INTERVAL_S: Final = 0.1
 _LOOKUP_INTERVAL_S: Final = 5.0
+_REPLICA_PROBE_INTERVAL_S: Final = 10.0
+_WAIT_REFUSED_INTERVAL_S: Final = 600.0
 # How long a single address may lack replicas before its connections are replaced. If the cause was a replica that died,
 # writes have stopped waiting for that replica by then.
 _RECONNECT_INTERVAL_S: Final = 8.0
@@ -70,6 +73,9 @@ class Router:
         changes: Counts the events after which an open connection may lead to the wrong server, such as a failover.
         refresher_id: The `id` of the `AsyncDiscovery` that ran the last refresh, and is expected to run the next. A
             reference to the object would keep the sockets of an abandoned event loop open.
+        skips_waits_until: The monotonic time until which enqueues at the default durability have no replicas to wait
+            for. After that time, `find_replicas` decides.
+        lagging: The primaries whose replicas did not all confirm the last such enqueue.
     """
 
     def __init__(self, endpoint: Endpoint, *, rng: RandomSource, clock: Callable[[], float] | None = None) -> None:
@@ -88,6 +94,9 @@ class Router:
         self.can_change = self.is_dynamic or has_name
         self.changes = 0
         self.refresher_id: int | None = None
+        self.skips_waits_until = -math.inf
+        self.lagging: set[Address] = set()
+        self._has_replicas = False
         self._has_connected = False
         self._fixed_node = None if self.is_dynamic else seed
         self._rng = rng
@@ -98,6 +107,9 @@ class Router:
         self._last_refresh_failed = False
         self._refreshed_at = self._refresh_at = self._reconnected_at = -math.inf
         self._lacks_replicas_since = math.inf
+        self._degraded: dict[Address, RecentReplicas] = {}  # What the primaries that have lost a replica report.
+        self._replaced: Address | None = None  # The primary that a sentinel is replacing.
+        self._suspected_at = self._checked_at = -math.inf  # See `suspect_failover`.
 
     @property
     def is_single_node(self) -> bool:
@@ -149,9 +161,46 @@ class Router:
         return peer.connected_at < self._reconnected_at or (name is not None and peer.ip not in name.ips)
 
     def require_replicas(self) -> None:
-        """Make `discover` query the sentinels for the replicas too, which `Topology.count_replicas` needs."""
+        """Make `discover` keep track of the replicas too, which `count_replicas` needs."""
         if isinstance(self.topology, Sentinel) and not self._counts_replicas:
-            self._counts_replicas, self._refresh_at = True, -math.inf
+            self._refresh_at = -math.inf
+        self._counts_replicas = True
+
+    def count_replicas(self, primary: Address, recent: RecentReplicas) -> int:
+        """Like `Topology.count_replicas`, but include a replica that has come back and is still listed as down."""
+        if primary == self._replaced:
+            raise DurabilityError("replicated", str(primary), "a failover is replacing it", is_transient=True)
+        reported = self._degraded.get(primary)
+        return max(self.topology.count_replicas(primary, recent), reported.count() if reported else 0)
+
+    def find_replicas(self) -> bool | None:
+        """Return whether there are replicas to wait for, or None if the caller must ask and call `record_replicas`."""
+        if self._has_replicas or self.topology.has_replicas:
+            return True
+        return False if self.is_cluster and self.is_known else None
+
+    def record_replicas(self, *, exist: bool) -> None:
+        """Record whether a single server has replicas. If it has none, it is asked again from time to time."""
+        self._has_replicas = exist
+        if not (exist or self.is_dynamic):
+            self.skips_waits_until = self._clock() + _REPLICA_PROBE_INTERVAL_S
+
+    def record_refused_wait(self) -> None:
+        """Record that the provider or the ACL rules block `WAIT`."""
+        self.skips_waits_until = self._clock() + _WAIT_REFUSED_INTERVAL_S
+
+    def suspect_failover(self) -> None:
+        """Have the next refresh ask enough sources to find any failover, because a replica does not respond."""
+        self._suspected_at = self._clock()
+        self.mark_stale()
+
+    def has_checked_since(self, time: float) -> bool:
+        """Return whether such a refresh has begun after a monotonic time and ended, or there is no source to ask."""
+        return self._checked_at >= time or not self.is_dynamic
+
+    def is_replaced(self, node: Address) -> bool:
+        """Return whether a failover has replaced a primary, or is doing so."""
+        return node == self._replaced or not self.is_member(node)
 
     def check_handshake(self, node: Address, info: ServerInfo) -> None:
         """Accept a new connection, or raise `DisconnectedError` if calls must be routed again."""
@@ -242,6 +291,7 @@ class Router:
         except EchoMQError as error:
             pause_s = min((self._clock() - started_at) * _FAILED_REFRESH_PAUSE_FACTOR, RETRY_INTERVAL_S)
             self._schedule_refresh(max(topology.refresh_interval_s, pause_s if self.is_known else 0))
+            self._replaced, self._checked_at = None, started_at
             if not self.is_known:
                 raise
             level = logging.DEBUG if self._last_refresh_failed else logging.WARNING
@@ -249,14 +299,40 @@ class Router:
             self._last_refresh_failed = True
             return
         self._last_refresh_failed = False
-        if previous and set(previous) != set(topology.primaries):
-            self._count_change()
-        if self._counts_replicas and source is not None and isinstance(topology, Sentinel):
-            yield from self._sources.survey_replicas(topology, source, timeout_s)
+        self._note_change(previous)
+        if self._counts_replicas:
+            if source is not None and isinstance(topology, Sentinel):
+                yield from self._sources.survey_replicas(topology, source, timeout_s)
+            yield from self._watch_degraded(topology)
         if not self.is_known and isinstance(topology, Cluster):
             yield from self._join_cluster(topology)
         self._schedule_refresh(topology.refresh_interval_s)
         self.is_known = True
+
+    def _watch_degraded(self, topology: DynamicTopology) -> Queries[None]:
+        """While a replica is down, notice when it comes back or is promoted, even if this process writes nothing.
+
+        The primaries are asked first. A replica that has come back is either still connected to its primary by then, or
+        has left it because of a failover that the sources report afterwards.
+        """
+        degraded = topology.find_degraded()
+        reports = {node: each for node, each in self._degraded.items() if node in topology.primaries}
+        for primary in degraded:
+            if (info := (yield from self._sources.read_replicas(primary))) is not None:
+                reports.setdefault(primary, RecentReplicas(self._clock)).update(info)
+        self._degraded = reports
+        is_suspected = self._suspected_at > self._checked_at or self._replaced in topology.primaries
+        if degraded or is_suspected:
+            previous, started_at = topology.primaries, self._clock()
+            self._replaced = yield from self._sources.find_failover(topology, is_suspected=is_suspected)
+            self._checked_at = started_at
+            self._note_change(previous)
+        else:
+            self._replaced = None
+
+    def _note_change(self, previous: tuple[Address, ...]) -> None:
+        if previous and set(previous) != set(self.topology.primaries):
+            self._count_change()
 
     def _schedule_refresh(self, delay_s: float) -> None:
         self._refreshed_at = self._clock()

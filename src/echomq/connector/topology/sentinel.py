@@ -3,7 +3,7 @@
 `Router` uses this topology for a `valkey+sentinel://` URL. It asks the sentinels for the primary's address twice per
 second. This file supplies the commands and parses the replies, without I/O. A *source* is the sentinel that replied.
 
-With `durability="replicated"`, a write must be confirmed by every replica that is not down. Unless the user has set
+A write that waits for the replicas must be confirmed by every replica that is not down. Unless the user has set
 that number, each refresh also runs a *survey*, which asks the sentinels which replicas exist and which are down.
 """
 
@@ -38,6 +38,7 @@ class Sentinel(DynamicTopology):
     # reveals this, so the interval bounds the loss.
     refresh_interval_s = 0.5
     source_name = "sentinel"
+    has_replicas = True
 
     def __init__(self, endpoint: Endpoint, service: str) -> None:
         self.command = (b"SENTINEL", b"GET-MASTER-ADDR-BY-NAME", service.encode())
@@ -98,6 +99,27 @@ class Sentinel(DynamicTopology):
             return sum(name not in left_out for name in survey.listed)
         reason = self._rejection or "the sentinels have not listed its replicas yet"
         raise DurabilityError("replicated", str(primary), reason, is_transient=self._rejection is None)
+
+    def find_degraded(self) -> Sequence[Address]:
+        """Return the primary if the last survey has declared one of its replicas down."""
+        survey = self._survey
+        return (
+            self.primaries if survey is not None and survey.primary in self.primaries and survey.declared_down else ()
+        )
+
+    def read_failover(self, reply: Reply) -> bool | None:
+        """Return whether a reply to `epoch_command` comes from a sentinel that is replacing the primary.
+
+        Only the sentinel that leads a failover knows of it before the promotion. Returns None if the sentinel monitors
+        another address.
+        """
+        primary = self.primaries[0]
+        match as_map(reply):
+            case {b"ip": bytes(host), b"port": bytes(port), b"flags": bytes(flags)}:
+                is_ours = (b"%b:%b" % (host, port)).decode(errors="replace") == f"{primary.host}:{primary.port}"
+                return b"failover_in_progress" in flags if is_ours else None
+            case _:
+                return False
 
     def survey_replicas(self, source: Address, others: Sequence[Address]) -> Generator[Address, Reply, None]:
         """Yield the sentinels to send `replicas_command` to, and receive their replies or errors.

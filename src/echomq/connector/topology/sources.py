@@ -25,10 +25,11 @@ from msgspec import Struct
 from echomq._utils.errors import ConnectTimeoutError, CredentialsError, describe_cause
 from echomq.connector.address import Address
 from echomq.connector.network import is_ip_address
+from echomq.connector.replicas import INFO_REPLICATION
 from echomq.connector.topology.base import DynamicTopology
 from echomq.connector.topology.sentinel import Sentinel
 from echomq.errors import DisconnectedError, EchoMQError, HandshakeError, OutcomeUnknownError
-from echomq.protocol.call import Reply
+from echomq.protocol.call import ErrorReply, Reply, encode_args
 
 T = TypeVar("T")
 
@@ -73,6 +74,7 @@ class Sources:
         self._reconnect_at = -math.inf
         self._failed_at: dict[Address, float] = {}
         self._replied_at: dict[Address, float] = {}
+        self._skipped_at: dict[Address, float] = {}  # When a node failed a query that a refresh can do without.
         self._owners: Hashable = None  # From the reply that the topology is based on.
         self._epoch = 0
         self._supporters: set[Address] = set()  # The sources that have reported these owners.
@@ -135,6 +137,47 @@ class Sources:
                 if isinstance(result, EchoMQError):
                     self.record_failure(node)
                 node = survey.send(result)
+
+    def read_replicas(self, primary: Address) -> Queries[bytes | None]:
+        """Return a primary's reply to `INFO_REPLICATION`, or None if there is none."""
+        if self._is_skipped(primary):
+            return None
+        reply = yield Query(primary, tuple(encode_args(INFO_REPLICATION.args)), QUICK_TIMEOUT_S)
+        if isinstance(reply, bytes):
+            return reply
+        # Repeating a forbidden command would only fill the server's ACL log.
+        self._skipped_at[primary] = (
+            math.inf if isinstance(reply, ErrorReply) and reply.code == "NOPERM" else self._clock()
+        )
+        return None
+
+    def find_failover(self, topology: DynamicTopology, *, is_suspected: bool) -> Queries[Address | None]:
+        """Ask enough sources that a failover cannot go unnoticed. Return the primary that a sentinel is replacing.
+
+        A routine refresh asks one source, which may not have heard of the failover. A failover that has already
+        promoted a replica updates the topology instead. Unless a failover `is_suspected`, sources that were silent are
+        left out.
+        """
+        is_sentinel = isinstance(topology, Sentinel)
+        sources = [source for source in self._in_order(topology) if is_suspected or not self._is_skipped(source)]
+        replaced = None
+        for source in sources if is_sentinel else sources[: topology.majority]:
+            try:
+                is_replacing = None
+                if isinstance(topology, Sentinel):
+                    reply = yield from _send(Query(source, topology.epoch_command, QUICK_TIMEOUT_S))
+                    is_replacing = topology.read_failover(reply)
+                if is_replacing is None:
+                    yield from self._query(topology, source, QUICK_TIMEOUT_S)
+                elif is_replacing:
+                    replaced = topology.primaries[0]
+            except EchoMQError:
+                self._skipped_at[source] = self._clock()
+        return replaced
+
+    def _is_skipped(self, node: Address) -> bool:
+        """Return whether to leave a node out of optional queries, so that a silent one does not delay every refresh."""
+        return self._clock() - self._skipped_at.get(node, -math.inf) < RETRY_INTERVAL_S
 
     def _in_order(self, topology: DynamicTopology) -> list[Address]:
         """Return the sources in the order in which to query them.
@@ -250,7 +293,7 @@ class Sources:
     def _forget_former_sources(self, topology: DynamicTopology) -> None:
         known = {*topology.primaries, *topology.sources}
         self._supporters &= known
-        for times in (self._failed_at, self._replied_at):
+        for times in (self._failed_at, self._replied_at, self._skipped_at):
             for node in times.copy().keys() - known:
                 times.pop(node, None)
 

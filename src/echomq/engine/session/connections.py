@@ -9,6 +9,9 @@ At the durability levels "fsync" and "replicated", a write is *confirmed*: it wa
 wait blocks the connection, so each manager has a second manager with separate connections, its `writer`. The writer
 confirms every call that it runs, even a read. `Call.is_confirmed_at` decides which calls are passed to the writer. At
 the level "memory", a manager is its own writer.
+
+If the application has not chosen a level, a manager is its own writer too, but has a second manager for the calls that
+add jobs. That manager waits for the replicas, and only connects once the server turns out to have some.
 """
 
 import asyncio
@@ -24,7 +27,7 @@ from typing import TYPE_CHECKING, Final, TypedDict, TypeVar, Unpack
 
 from msgspec import Struct, field
 
-from echomq._utils.clock import SYSTEM_RANDOM
+from echomq._utils.clock import SYSTEM_CLOCK, SYSTEM_RANDOM
 from echomq._utils.event_loop import run_in_thread
 from echomq._utils.lazy import LazyModule
 from echomq._utils.locks import ForkSafeLock
@@ -35,9 +38,17 @@ from echomq.connector.credentials import CredentialsCallback
 from echomq.connector.durability import DurableOptions
 from echomq.connector.isolation import ACTIVE_OVERRIDES, TEST_DETECTORS, check_server_allowed, is_test_detected
 from echomq.connector.options import ConnectionOptions
+from echomq.connector.replicas import parse_replication_info
 from echomq.connector.sync.connector import SyncConnector
 from echomq.connector.topology.router import Router
-from echomq.errors import ClosedError, DisconnectedError, EchoMQError, EmbeddedServerError, OutcomeUnknownError
+from echomq.errors import (
+    ClosedError,
+    DisconnectedError,
+    EchoMQError,
+    EmbeddedServerError,
+    OutcomeUnknownError,
+    ServerError,
+)
 from echomq.protocol.call import Call, Reply
 
 if TYPE_CHECKING:
@@ -236,11 +247,53 @@ def _announce_fallback(state_dir: Path) -> None:
         )
 
 
+class _ReplicaProbe:
+    """Finds out whether a single server has replicas, and records that in the router. The managers do the I/O.
+
+    `INFO` shows the replicas. If that is blocked, `WAIT 0` counts them at once. It only counts the replicas that have
+    the connection's own writes, so it is sent on a connection that has not written.
+    """
+
+    def __init__(self, router: Router) -> None:
+        self.router = router
+        self.is_info_blocked = False
+
+    def record(self, reply: Reply) -> None:
+        """Record the reply to either command."""
+        self.router.record_replicas(exist=bool(parse_replication_info(reply) if isinstance(reply, bytes) else reply))
+
+    def record_error(self, error: ServerError | OutcomeUnknownError, *, uses_wait: bool) -> bool:
+        """Return whether there is another command to try. In an outage, raise the error for a job that is not sent."""
+        if isinstance(error, OutcomeUnknownError):
+            raise DisconnectedError(f"Could not look for replicas, so no job was sent: {error.reason}") from error
+        if error.is_transient:
+            raise error
+        if uses_wait:
+            self.router.record_refused_wait()
+            return False
+        self.is_info_blocked = True
+        return True
+
+
+def _create_probe(address: ServerAddress, durable: DurableOptions | None) -> _ReplicaProbe | None:
+    router = address.router if durable is not None and durable.is_lenient else None
+    return None if router is None else _ReplicaProbe(router)
+
+
+def _first_added_key(calls: Sequence[Call[object]]) -> bytes | None:
+    """Return a key of the first call that adds jobs. Those are the calls that can create a queue and are retried."""
+    for call in calls:
+        if call.transition.retry != "never" and call.transition.registry == "adds":
+            return call.keys[0]
+    return None
+
+
 class _LoopState(Struct):
     connector: AsyncConnector | None = None
     finalizer: AsyncGenerator[None, None] | None = None
     connect_lock: asyncio.Lock = field(default_factory=asyncio.Lock)
     reattach_lock: asyncio.Lock = field(default_factory=asyncio.Lock)
+    replica_probe: asyncio.Task[None] | None = None
     memory_reads: dict[Address, asyncio.Task[Reply]] = {}
 
 
@@ -260,8 +313,12 @@ class AsyncConnectionManager:
         durable: DurableOptions | None = None,
         on_reconnect: Callable[[], None] = lambda: None,
     ) -> None:
-        self.writer = self if durable is None else AsyncConnectionManager(address, durable, on_reconnect=on_reconnect)
-        self._level = None if durable is None else durable.durability.level
+        self._confirming = (
+            None if durable is None else AsyncConnectionManager(address, durable, on_reconnect=on_reconnect)
+        )
+        self._probe = _create_probe(address, durable)
+        self._level = None if durable is None or durable.is_lenient else durable.durability.level
+        self.writer = self._confirming if self._confirming and self._level else self
         self._on_reconnect = on_reconnect
         self._address = address
         self._options = options
@@ -337,6 +394,14 @@ class AsyncConnectionManager:
         """Run a call. If it could not be sent to the embedded server, restart the server and retry once."""
         if self._level and call.is_confirmed_at(self._level):
             return await self.writer.run(call)
+        if (
+            call.transition.retry != "never"
+            and call.transition.registry == "adds"
+            and self._probe
+            and SYSTEM_CLOCK.monotonic() >= self._probe.router.skips_waits_until
+            and (writer := await self.job_writer(call.keys[0])) is not self
+        ):
+            return await writer.run(call)
         state = self._by_loop.get(asyncio.get_running_loop())
         # A test may have blocked this server since the connector was created, and only `connector()` checks that.
         is_under_test = ACTIVE_OVERRIDES or (TEST_DETECTORS and is_test_detected())
@@ -353,6 +418,8 @@ class AsyncConnectionManager:
         """Pipeline calls and return a verdict or an exception for each. Retries like `run`."""
         if self._level and any(call.is_confirmed_at(self._level) for call in calls):
             return await self.writer.run_all(calls)
+        if self._probe and (key := _first_added_key(calls)) and (writer := await self.job_writer(key)) is not self:
+            return await writer.run_all(calls)
         connector = await self.connector()
         try:
             return await connector.run_all(calls)
@@ -360,6 +427,31 @@ class AsyncConnectionManager:
             if not await self._reattach():
                 raise
         return await connector.run_all(calls)
+
+    async def job_writer(self, key: bytes) -> "AsyncConnectionManager":
+        """Return the manager that confirms calls as new jobs require. Concurrent callers share a probe for replicas."""
+        probe = self._probe
+        if probe is None or self._confirming is None or SYSTEM_CLOCK.monotonic() < probe.router.skips_waits_until:
+            return self.writer
+        if probe.router.find_replicas() is None:
+            state = self._by_loop.setdefault(asyncio.get_running_loop(), _LoopState())
+            if (task := state.replica_probe) is None or task.done():
+                task = state.replica_probe = asyncio.create_task(self._run_probe(probe, self._confirming, key))
+                task.add_done_callback(lambda done: done.cancelled() or done.exception())  # The callers may have left.
+            await asyncio.wait([task])
+            task.result()
+        return self._confirming if probe.router.find_replicas() else self
+
+    async def _run_probe(self, probe: _ReplicaProbe, unused: "AsyncConnectionManager", key: bytes) -> None:
+        uses_wait = probe.is_info_blocked
+        try:
+            if uses_wait:
+                probe.record(await unused.command("WAIT", 0, 1, key=key))
+            else:
+                probe.record(await self.command("INFO", "replication", key=key))
+        except (ServerError, OutcomeUnknownError) as error:
+            if probe.record_error(error, uses_wait=uses_wait):
+                await self._run_probe(probe, unused, key)
 
     async def run_within(self, call: Call[T], timeout_ms: int) -> T:
         """Run an idempotent call with a timeout of its own, which does not affect other calls."""
@@ -399,6 +491,8 @@ class AsyncConnectionManager:
 
     async def close(self) -> None:
         """Close all connectors and wait for the in-flight calls of the running loop. Idempotent."""
+        if self._confirming is not None:
+            await self._confirming.close()
         state = self._by_loop.pop(asyncio.get_running_loop(), None)
         self.close_nowait()
         if state is None or state.connector is None or state.finalizer is None:
@@ -412,6 +506,8 @@ class AsyncConnectionManager:
     def close_nowait(self) -> None:
         """Reject further calls and schedule each connector to close on its own loop. Thread-safe."""
         self._is_closed = True
+        if self._confirming is not None:
+            self._confirming.close_nowait()
         for loop, state in tuple(self._by_loop.items()):
             if state.connector is not None:
                 with contextlib.suppress(RuntimeError):  # The loop is already closed.
@@ -457,8 +553,12 @@ class SyncConnectionManager:
         durable: DurableOptions | None = None,
         on_reconnect: Callable[[], None] = lambda: None,
     ) -> None:
-        self.writer = self if durable is None else SyncConnectionManager(address, durable, on_reconnect=on_reconnect)
-        self._level = None if durable is None else durable.durability.level
+        self._confirming = (
+            None if durable is None else SyncConnectionManager(address, durable, on_reconnect=on_reconnect)
+        )
+        self._probe = _create_probe(address, durable)
+        self._level = None if durable is None or durable.is_lenient else durable.durability.level
+        self.writer = self._confirming if self._confirming and self._level else self
         self._on_reconnect = on_reconnect
         self._address = address
         self._options = options
@@ -512,6 +612,14 @@ class SyncConnectionManager:
         """Run a call. If it could not be sent to the embedded server, restart the server and retry once."""
         if self._level and call.is_confirmed_at(self._level):
             return self.writer.run(call)
+        if (
+            call.transition.retry != "never"
+            and call.transition.registry == "adds"
+            and self._probe
+            and SYSTEM_CLOCK.monotonic() >= self._probe.router.skips_waits_until
+            and (writer := self.job_writer(call.keys[0])) is not self
+        ):
+            return writer.run(call)
         # A test may have blocked this server since the connector was created, and only `connector()` checks that.
         is_under_test = ACTIVE_OVERRIDES or (TEST_DETECTORS and is_test_detected())
         connector = (None if is_under_test else self._connector) or self.connector()
@@ -526,6 +634,8 @@ class SyncConnectionManager:
         """Pipeline calls and return a verdict or an exception for each. Retries like `run`."""
         if self._level and any(call.is_confirmed_at(self._level) for call in calls):
             return self.writer.run_all(calls)
+        if self._probe and (key := _first_added_key(calls)) and (writer := self.job_writer(key)) is not self:
+            return writer.run_all(calls)
         connector = self.connector()
         try:
             return connector.run_all(calls)
@@ -533,6 +643,26 @@ class SyncConnectionManager:
             if not self._address.reattach():
                 raise
         return connector.run_all(calls)
+
+    def job_writer(self, key: bytes) -> "SyncConnectionManager":
+        """Return the manager that confirms calls as new jobs require."""
+        probe = self._probe
+        if probe is None or self._confirming is None or SYSTEM_CLOCK.monotonic() < probe.router.skips_waits_until:
+            return self.writer
+        if probe.router.find_replicas() is None:
+            self._run_probe(probe, self._confirming, key)
+        return self._confirming if probe.router.find_replicas() else self
+
+    def _run_probe(self, probe: _ReplicaProbe, unused: "SyncConnectionManager", key: bytes) -> None:
+        uses_wait = probe.is_info_blocked
+        try:
+            if uses_wait:
+                probe.record(unused.command("WAIT", 0, 1, key=key))
+            else:
+                probe.record(self.command("INFO", "replication", key=key))
+        except (ServerError, OutcomeUnknownError) as error:
+            if probe.record_error(error, uses_wait=uses_wait):
+                self._run_probe(probe, unused, key)
 
     def run_within(self, call: Call[T], timeout_ms: int) -> T:
         """Run an idempotent call with a timeout of its own, which does not affect other calls."""
@@ -563,6 +693,8 @@ class SyncConnectionManager:
 
     def close(self) -> None:
         """Close the shared connector. Idempotent."""
+        if self._confirming is not None:
+            self._confirming.close()
         with self._lock:
             self._is_closed = True
             connector, self._connector = self._connector, None

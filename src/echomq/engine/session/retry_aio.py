@@ -312,10 +312,9 @@ class AsyncRetrier:
         owners: dict[int, object] = {}
         for start in range(0, len(jobs), MAX_BATCH_SIZE):
             batch = jobs[start : start + MAX_BATCH_SIZE]
-            # `writer` confirms even a read, so a job that is found is as durable as one just written.
-            states = await _run_or_raise(
-                self._session.aio.writer, [get_result(keys, job_id) for keys, job_id, _ in batch]
-            )
+            # The writer confirms even a read, so a job that is found is as durable as one just written.
+            writer = await self._connections.job_writer(batch[0][0].base)
+            states = await _run_or_raise(writer, [get_result(keys, job_id) for keys, job_id, _ in batch])
             unfinished = [job for job, state in zip(batch, states, strict=True) if type(state) not in (Finished, Gone)]
             rows = iter(await _run_or_raise(self._connections, [get_job(keys, id_) for keys, id_, _ in unfinished]))
             for (_, job_id, payload), state in zip(batch, states, strict=True):

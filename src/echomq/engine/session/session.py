@@ -30,9 +30,9 @@ from echomq.connector.address import parse_endpoint
 from echomq.connector.aio.connector import AsyncConnector
 from echomq.connector.aio.long_poll import LongPollConnection
 from echomq.connector.aio.pubsub import AsyncPubSub
-from echomq.connector.durability import durable_options
+from echomq.connector.durability import durable_options, lenient_options
 from echomq.connector.isolation import block_real_servers
-from echomq.connector.options import ConnectionOptions, Durability
+from echomq.connector.options import ConnectionOptions, DefaultDurability, Durability
 from echomq.connector.sync.connector import SyncConnector
 from echomq.engine.session.breaker import CircuitBreaker
 from echomq.engine.session.connections import (
@@ -129,6 +129,8 @@ class Session:
         durable = None
         if self.durability.level != "memory":
             durable = durable_options(options, self.durability, is_embedded=address.url is None)
+        elif isinstance(self.durability, DefaultDurability) and address.url is not None and fakes is None:
+            durable = lenient_options(options)
         # The server may have lost the node id lease while it was unreachable, so renew the lease after reconnecting.
         # Requiring that as soon as the connection is lost would stop the process from creating job ids in an outage.
         on_reconnect = node_id_lease.require_renewal
@@ -295,7 +297,6 @@ class Session:
                         await self.aio.run(release)
                     else:
                         await run_in_thread(partial(self.sync.run, release))
-            await self.aio.writer.close()
             await self.aio.close()
         finally:
             # Finish even if cancelled: a half-closed session rejects calls but would not be replaced.
@@ -312,8 +313,6 @@ class Session:
         """Close all connections without releasing the node id. May block."""
         self.registrar.close()
         self.aio.close_nowait()
-        self.aio.writer.close_nowait()
-        self.sync.writer.close()
         for _, waiter in self._waiters_by_pid.get(os.getpid(), ()):
             waiter.close()
         self.sync.close()

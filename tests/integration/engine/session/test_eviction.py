@@ -93,7 +93,7 @@ async def test_concurrent_enqueues_on_many_queues_share_one_check(cache: RealSer
         before = count_info_calls(cache)
         await asyncio.gather(*(app.ajobs(f"q{index % 10}").enqueue(b"") for index in range(100)))
         await app.ajobs("other").enqueue(b"")
-        assert count_info_calls(cache) - before == 2  # The other one is the first count.
+        assert count_info_calls(cache) - before == 3  # The others are the first count and the search for replicas.
 
 
 async def test_running_producer_notices_a_new_policy(cache: RealServer, monkeypatch: pytest.MonkeyPatch) -> None:

@@ -411,7 +411,7 @@ class StatusReporter(Reporter):
             started_at=self._run.started_at_ms,
             ttl_ms=self._ttl_ms,
             unencrypted=self._keyring.plain_reads,
-            durability=format_durability(self._session.durability),
+            durability=format_durability(self._session.durability) or "memory",
             rss_bytes=rss_bytes(),
             readiness_error=self._readiness_error(),
             replacement_has_failed=bool(self._job_table and self._job_table[TableField.REPLACEMENT_HAS_FAILED]),
