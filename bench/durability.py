@@ -1,9 +1,10 @@
 """Measure enqueues and a worker at each durability level, relative to the memory level.
 
-    python bench/durability.py [--json] [--rounds N] [--seconds S] [--level fsync|replicated]
+    python bench/durability.py [--json] [--rounds N] [--seconds S] [--level default|fsync|replicated]
 
 `fsync` runs against a server with `appendfsync always`, which also slows down its memory-level baseline, and
-`replicated` against a primary with one replica on loopback. Each ratio is the median of the ratios within a round.
+`default` and `replicated` against a primary with one replica on loopback.
+Each ratio is the median of the ratios within a round.
 The worker is a process with the default options, and runs a `def` task that only reads the clock.
 """
 
@@ -22,11 +23,12 @@ from pathlib import Path
 sys.path.insert(0, str(Path(__file__).resolve().parent.parent))
 
 from echomq import EchoMQ, Task, Worker
-from echomq.connector.options import DurabilityLevel
+from echomq.connector.options import DURABILITY_VARIABLE
 from tests.support.servers import RealServer, valkey_server
+from tests.support.topologies import wait_until
 
 WORKLOADS = (("threads", 1), ("threads", 32), ("tasks", 1), ("tasks", 256))
-LEVELS: tuple[DurabilityLevel, ...] = ("fsync", "replicated")
+LEVELS = ("default", "fsync", "replicated")
 PAYLOAD = b"x" * 100
 SINGLE_JOBS = 100
 BACKLOG = 5_000
@@ -66,7 +68,7 @@ def main() -> None:
 
 
 @contextmanager
-def _server(level: DurabilityLevel) -> Iterator[RealServer]:
+def _server(level: str) -> Iterator[RealServer]:
     if level == "fsync":
         with valkey_server("--appendfsync", "always", persistent=True, tcp=True) as server:
             yield server
@@ -75,15 +77,18 @@ def _server(level: DurabilityLevel) -> Iterator[RealServer]:
         valkey_server("--repl-diskless-sync-delay", "0", tcp=True) as server,
         valkey_server("--replicaof", "127.0.0.1", str(server.port)),
     ):
+        wait_until(lambda: b"state=online" in server.execute("INFO", "replication"), "the replica")
         yield server
 
 
-def _measure(
-    server: RealServer, level: DurabilityLevel | None, kind: str, callers: int, seconds: float
-) -> tuple[float, float]:
+def _create_app(url: str, level: str | None) -> EchoMQ:
+    return EchoMQ(url, environ={} if level == "default" else {DURABILITY_VARIABLE: level or "memory"})
+
+
+def _measure(server: RealServer, level: str | None, kind: str, callers: int, seconds: float) -> tuple[float, float]:
     """Return the jobs per second and the jobs per wait."""
-    with EchoMQ(server.tcp_url, durability=level or "memory") as app:
-        app.jobs("bench").enqueue(PAYLOAD)  # Waits for the replica to connect.
+    with _create_app(server.tcp_url, level) as app:
+        app.jobs("bench").enqueue(PAYLOAD)  # Connects.
         server.execute("CONFIG", "RESETSTAT")
         started = time.monotonic()
         if kind == "tasks":
@@ -98,12 +103,12 @@ def _measure(
     return count / elapsed, count / waits
 
 
-def _measure_worker(server: RealServer, level: DurabilityLevel | None) -> dict[str, float]:
+def _measure_worker(server: RealServer, level: str | None) -> dict[str, float]:
     """Return the median latencies of jobs that find the worker idle, and the rate at which it drains a backlog."""
     worker = multiprocessing.get_context("spawn").Process(target=_run_worker, args=(server.tcp_url, level))
     worker.start()
     try:
-        with EchoMQ(server.tcp_url, durability=level or "memory") as app:
+        with _create_app(server.tcp_url, level) as app:
             task, jobs = _define_task(app), app.jobs("bench")
             task.enqueue().result(timeout=60)
             enqueue_s, start_s = [], []
@@ -139,8 +144,8 @@ def _define_task(app: EchoMQ) -> Task[[], float]:
     return read_clock
 
 
-def _run_worker(url: str, level: DurabilityLevel | None) -> None:
-    app = EchoMQ(url, durability=level or "memory")
+def _run_worker(url: str, level: str | None) -> None:
+    app = _create_app(url, level)
     _define_task(app)
     asyncio.run(Worker(app, ["bench"]).arun())
 

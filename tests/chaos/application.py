@@ -40,7 +40,7 @@ class Settings(msgspec.Struct, frozen=True, kw_only=True):
     name: str
     url: str
     directory: str
-    durability: Any = "memory"
+    durability: Any = "default"
     shards: dict[str, int] = {}
     reply_timeout_s: float = 5
     workflow_queues: tuple[str, ...] = ()
@@ -63,7 +63,7 @@ class Application:
         self.app = EchoMQ(
             settings.url,
             shards=settings.shards,
-            durability=settings.durability,
+            durability=None if settings.durability == "default" else settings.durability,
             connection=ConnectionOptions(reply_timeout=settings.reply_timeout_s),
         )
 

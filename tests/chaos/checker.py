@@ -115,7 +115,8 @@ def check(events: Sequence[Event], *, lease_s: float) -> Report:
     missing = {number for number in accepted if not jobs[number].stored}
     # A job may vanish with the failed server, unless the outbox has it. It is not lost if it had completed there.
     in_outbox = {number for number, event in accepted.items() if event.uses_outbox}
-    excused = {number for number in missing - in_outbox if accepted[number].submitted_at < rollback_end}
+    loss_end = -inf if fault.keeps_jobs else rollback_end
+    excused = {number for number in missing - in_outbox if accepted[number].submitted_at < loss_end}
     vanished = {n for n, job in jobs.items() if any(event.sent_at >= rollback_end for event in job.rolled_back)}
     repeated = {n for n, job in jobs.items() if len(job.stored) + len(job.rolled_back) > 1}
     completed_twice = {n for n in repeated if len(jobs[n].stored) > 1 or n in vanished}

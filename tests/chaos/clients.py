@@ -172,6 +172,8 @@ class Producer:
         self._queues = queues
         self._numbers = numbers
         self._workflow_numbers = workflow_numbers
+        self.is_active = threading.Event()
+        self.is_active.set()
         self._stopping = threading.Event()
         self._stopping_workflows = threading.Event()
         self._crashes: list[BaseException] = []
@@ -215,12 +217,18 @@ class Producer:
 
     async def _produce(self, caller: int) -> None:
         for task, numbers, details in self._calls(caller):
+            await self._wait_until_active()
             with self._recording(numbers, **details):
                 await (task.aenqueue(*numbers) if len(numbers) == 1 else task.aenqueue_many(zip(numbers)))
             await asyncio.sleep(_PAUSE_S)
 
+    async def _wait_until_active(self) -> None:
+        if not self.is_active.is_set():
+            await asyncio.to_thread(self.is_active.wait)
+
     def _produce_sync(self, caller: int) -> None:
         for task, numbers, details in self._calls(caller):
+            self.is_active.wait()
             with self._recording(numbers, **details):
                 task.enqueue(*numbers) if len(numbers) == 1 else task.enqueue_many(zip(numbers))
             time.sleep(_PAUSE_S)
@@ -229,6 +237,7 @@ class Producer:
         queues = self._application.settings.workflow_queues
         for number in itertools.count(FIRST_WITH_STEPS):
             task = self._application.tasks_with_steps[number % 2]
+            self.is_active.wait()
             with self._recording([number], delay_s=_STEPS_DELAY_S):
                 task.options(queue=queues[number // 2 % len(queues)], delay=_STEPS_DELAY_S).enqueue(number, time.time())
             if self._stopping_workflows.wait(_STEPS_PAUSE_S):
@@ -239,6 +248,7 @@ class Producer:
         outbox.install(self._application.app)
         for queue in itertools.cycle(self._queues):
             number, task = next(self._numbers), self._application.tasks[1].options(queue=queue, lane=PAUSED_LANE)
+            self.is_active.wait()
             with self._recording([number], is_paused=True, uses_outbox=True), outbox.engine.begin():
                 task.enqueue(number)
             if self._stopping_workflows.wait(_PAUSE_S):
@@ -246,12 +256,14 @@ class Producer:
 
     async def _submit(self) -> None:
         while not self._stopping_workflows.is_set():
+            await self._wait_until_active()
             with self._submitting() as (name, workflow):
                 await workflow.aenqueue(name=name)
             await asyncio.sleep(_WORKFLOW_PAUSE_S)
 
     def _submit_sync(self) -> None:
         while not self._stopping_workflows.is_set():
+            self.is_active.wait()
             with self._submitting() as (name, workflow):
                 workflow.enqueue(name=name)
             self._stopping_workflows.wait(_WORKFLOW_PAUSE_S)

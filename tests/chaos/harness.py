@@ -148,6 +148,17 @@ class Run:
         finally:
             marker.unlink()
 
+    @contextmanager
+    def idling(self) -> Iterator[None]:
+        """Keep the producers from making calls during the block."""
+        for producer in self.producers:
+            producer.is_active.clear()
+        try:
+            yield
+        finally:
+            for producer in self.producers:
+                producer.is_active.set()
+
     def wait_for_held_jobs(self, worker: Worker) -> None:
         """Wait until a worker runs some held jobs and has acknowledged all others."""
 
@@ -180,11 +191,17 @@ class Run:
         )
 
     def repaired(
-        self, began_at: float, *, can_roll_back: bool = False, keeps_leases: bool = False, victim: Worker | None = None
+        self,
+        began_at: float,
+        *,
+        can_roll_back: bool = False,
+        keeps_jobs: bool = False,
+        keeps_leases: bool = False,
+        victim: Worker | None = None,
     ) -> None:
         """Record a fault that is repaired as of now, and wait for every client except the victim to resume."""
         survivors = tuple(name for name in self._clients if victim is None or name != victim.name)
-        fault = Fault(time.time(), can_roll_back, keeps_leases, survivors, at=began_at)
+        fault = Fault(time.time(), can_roll_back, keeps_leases, survivors, keeps_jobs, at=began_at)
         self.history.append(fault)
         _wait_patiently(lambda: resumed_at(self.history.read(), fault.repaired_at).keys() >= set(survivors))
 

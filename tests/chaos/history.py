@@ -138,12 +138,14 @@ class Fault(_Event, frozen=True):
         can_roll_back: Whether the durability level allows the fault to undo confirmed writes from before `repaired_at`.
         keeps_leases: Whether running jobs must be unaffected.
         survivors: The producers and workers that must resume afterwards.
+        keeps_jobs: Whether every accepted job must survive, even though other writes can be undone.
     """
 
     repaired_at: float
     can_roll_back: bool = False
     keeps_leases: bool = False
     survivors: tuple[str, ...] = ()
+    keeps_jobs: bool = False
 
 
 _JobEvent = Accepted | Rejected | Started | Confirmed | Stored | Unfinished

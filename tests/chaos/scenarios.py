@@ -16,13 +16,14 @@ from tests.support.proxy import fault_proxy
 from tests.support.topologies import ClusterDeployment, Deployment, Node, SentinelDeployment, wait_until
 
 _REPLICATION_LAG_S = 0.3
+_FAILBACK_DELAY_S = 2.5
 _SHARDS = {"sharded": 3}
 
 
 @dataclass(frozen=True)
 class Scenario:
     inject: Callable[[Run], None]
-    durability: str = "memory"
+    durability: str = "default"
 
 
 def run_scenario(name: str, directory: Path, *, module: str | None, sabotage: str | None = None) -> Report:
@@ -129,6 +130,33 @@ def switch_sentinel_primary(run: Run) -> None:
     deployment.rejoin(old)
 
 
+def fail_back(run: Run) -> None:
+    """The old primary rejoins while the producers are idle, and is promoted before the sentinels poll it again."""
+    deployment = _recommended_deployment(run, failure_timeout_ms=5000)
+    first = deployment.primary
+    deployment.replicas[0].call("CONFIG", "SET", "replica-priority", 0)  # It keeps following, and confirms writes.
+    time.sleep(1)  # The sentinels learn the priority.
+    for sentinel in deployment.sentinels:
+        sentinel.call("SENTINEL", "DEBUG", "info-period", 60_000)
+    second = deployment.switch_over()
+    _wait_for_replica(second)
+    run.start_load(deployment.url, outbox=True)
+    with _failover(run):
+        with run.idling():
+            time.sleep(LEASE_S)  # The workers finish what they have, and write nothing more.
+            first.call("REPLICAOF", second.host, second.port)
+            deployment.wait_for_replication()
+            time.sleep(_FAILBACK_DELAY_S)
+            with deployment.sentinels[-1].connect() as leader:
+                wait_until(lambda: leader.execute("SENTINEL", "FAILOVER", deployment.service) == b"OK", "the failback")
+            wait_until(lambda: first.is_primary, "the promotion")
+        deployment.wait_for_promotion(second)
+        for sentinel in deployment.sentinels:
+            sentinel.call("SENTINEL", "DEBUG", "info-period", 500)
+        _wait_for_replica(first)
+    deployment.rejoin(second)
+
+
 def promote_lagging_replica(run: Run) -> None:
     """Kill the primary while one replica keeps up. The other, which the sentinels prefer, is connected but lags."""
     deployment = _recommended_deployment(run, failure_timeout_ms=1000)
@@ -156,7 +184,7 @@ def isolate_sentinel_primary(run: Run) -> None:
     old = deployment.primary
     address = run.stack.enter_context(fault_proxy(old.unix_path))
     run.start_load(deployment.url, urls={"worker-1": address.url, "async": address.url}, outbox=True)
-    with _failover(run):
+    with _failover(run, keeps_jobs=False):
         old.call("CONFIG", "SET", "port", 0)  # This leaves the Unix socket, which only the proxy uses.
         old.call("CLIENT", "KILL", "LADDR", old.address)
         new = _wait_for_promotion(deployment, old)
@@ -215,12 +243,15 @@ def _resharding(run: Run) -> Iterator[tuple[ClusterDeployment, list[bytes]]]:
 
 
 @contextmanager
-def _failover(run: Run) -> Iterator[None]:
-    """Record the block as a failover. Some jobs stay inside a step, so that their attempts outlast it."""
+def _failover(run: Run, *, keeps_jobs: bool = True) -> Iterator[None]:
+    """Record the block as a failover. Some jobs stay inside a step, so that their attempts outlast it.
+
+    At the default durability, accepted jobs are only kept if no replica lags for a second before the failover begins.
+    """
     with run.holding(STEPS):
         began_at = time.time()
         yield
-        run.repaired(began_at, can_roll_back=run.durability != "replicated")
+        run.repaired(began_at, can_roll_back=run.durability != "replicated", keeps_jobs=keeps_jobs)
 
 
 def _recommended_deployment(run: Run, *, failure_timeout_ms: int) -> SentinelDeployment:
@@ -275,6 +306,8 @@ SCENARIOS = {
     "sentinel-freeze": Scenario(freeze_sentinel_primary, "replicated"),
     "sentinel-failover": Scenario(switch_sentinel_primary, "replicated"),
     "sentinel-failover-memory": Scenario(switch_sentinel_primary),
+    "sentinel-failback": Scenario(fail_back, "replicated"),
+    "sentinel-failback-memory": Scenario(fail_back),
     "sentinel-lag": Scenario(promote_lagging_replica, "replicated"),
     "sentinel-lag-memory": Scenario(promote_lagging_replica),
     "sentinel-partition": Scenario(isolate_sentinel_primary, "replicated"),

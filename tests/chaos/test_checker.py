@@ -23,6 +23,7 @@ LEASE_S = 3
 PARTITION = Fault(repaired_at=12, at=10)
 FAILOVER = Fault(repaired_at=12, can_roll_back=True, at=10)
 """At the memory level. At the replicated level a failover excuses nothing, like `PARTITION`."""
+BRIEF_FAILOVER = Fault(repaired_at=12, can_roll_back=True, keeps_jobs=True, at=10)
 BEFORE, AFTER = 9.0, 13.0
 
 
@@ -75,7 +76,7 @@ def test_history_without_jobs_fails() -> None:
     assert report_for(PARTITION).violations.keys() == {"no load"}
 
 
-@pytest.mark.parametrize(("fault", "at"), [(FAILOVER, AFTER), (PARTITION, BEFORE)])
+@pytest.mark.parametrize(("fault", "at"), [(FAILOVER, AFTER), (PARTITION, BEFORE), (BRIEF_FAILOVER, BEFORE)])
 def test_accepted_job_without_completion_is_lost(fault: Fault, at: float) -> None:
     report = report_for(fault, accepted(at), *interrupted(at))
     assert (report.lost, report.lost_from_memory, set(report.violations)) == (1, 0, {"lost"})
