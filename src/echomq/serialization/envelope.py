@@ -128,6 +128,8 @@ class Envelope(msgspec.Struct, frozen=True, kw_only=True, gc=False):
             Rewriting a forged payload therefore does not make it authentic.
         v: The version of the task's argument schema.
         by_name: Whether the producer only knew the name of the task, and so could not know its `limit` option.
+        untyped: Whether the arguments were never instances of the task's classes, so that the task gets what their
+            `__post_init__` makes of them.
         compression: The format of the arguments, if they are compressed.
         expires_at: The deadline for starting the job, in Unix milliseconds on the server clock.
         scheduled: Whether this is the payload of a schedule, so that the job's row has its tick.
@@ -154,6 +156,7 @@ class Envelope(msgspec.Struct, frozen=True, kw_only=True, gc=False):
     unauthenticated: bool | None = None
     v: Annotated[int, Meta(ge=1, le=MAX_VERSION)] = 1
     by_name: bool = False
+    untyped: bool | None = None
     compression: str | None = None
     expires_at: Annotated[int, Meta(ge=0, le=MAX_SAFE_INTEGER)] | None = None
     scheduled: bool = False
@@ -383,6 +386,18 @@ def replace_headers(payload: bytes, headers: Mapping[str, str], encoding: Encodi
     return encode(encoding, {**split_map(encoding, payload), "headers": headers})
 
 
+def mark_untyped(payload: bytes) -> bytes:
+    """Mark an envelope that an operator has written as `untyped`, unless it has that key or is no plain envelope."""
+    try:
+        envelope, encoding = decode_envelope(payload)
+        fields = split_map(encoding, payload)
+    except (DecodeError, msgspec.DecodeError, UnicodeError):
+        return payload
+    if "untyped" in fields or envelope.encrypted is not None:
+        return payload
+    return encode(encoding, {**fields, "untyped": True})
+
+
 def mark_scheduled(payload: bytes) -> bytes:
     """Return a valid envelope for the jobs of a schedule. Unknown keys are preserved."""
     encoding = decode_envelope(payload)[1]
@@ -441,7 +456,7 @@ class EnvelopeWriter:
         self._encoding = encoding
         self._fields: dict[str, object] = {"task": task} if version == 1 else {"task": task, "v": version}
         if by_name:
-            self._fields["by_name"] = True
+            self._fields |= {"by_name": True, "untyped": True}
         if compression is not None:  # Only labels the arguments, which the caller compresses.
             self._fields["compression"] = compression
         # Precompute the bytes around the arguments, so that the common case is a concatenation.

@@ -186,9 +186,9 @@ def test_add_passes_cron_options(schedules: Schedules) -> None:
     [
         (
             """--task digest --args '{"user": 7}'""",
-            '{"task":"digest","by_name":true,"args":{"user":7},"scheduled":true}',
+            '{"task":"digest","by_name":true,"args":{"user":7},"scheduled":true,"untyped":true}',
         ),
-        ("--task digest", '{"task":"digest","by_name":true,"args":{},"scheduled":true}'),
+        ("--task digest", '{"task":"digest","by_name":true,"args":{},"scheduled":true,"untyped":true}'),
         ("--payload raw", "raw"),
         ("", ""),
     ],

@@ -51,7 +51,7 @@ from echomq.protocol.sizes import MAX_BATCH_SIZE
 from echomq.protocol.timing.cron import check_steps, describe_day_conflict
 from echomq.protocol.timing.misfire import MisfireMode, MisfirePolicy
 from echomq.protocol.timing.triggers import Cron, DstFoldPolicy, DstGapPolicy, Every, Trigger
-from echomq.serialization.envelope import decode_envelope, peek_task_name
+from echomq.serialization.envelope import decode_envelope, mark_untyped, peek_task_name
 
 group = command_group("schedule", "Manage cron and interval schedules.")
 
@@ -239,7 +239,7 @@ def _build_payload(task: str | None, args: str | None, payload: str | None) -> b
     if task is None:
         if args is not None:
             raise ValidationError("--args requires --task")
-        return read_payload(payload or "")
+        return mark_untyped(read_payload(payload or ""))
     if payload is not None:
         raise ValidationError("--payload cannot be combined with --task")
     try:
@@ -254,7 +254,7 @@ def _build_payload(task: str | None, args: str | None, payload: str | None) -> b
         decode_envelope(envelope)
     except DecodeError:
         raise InvalidOptionError("--task", task, "a task name of 1 to 128 characters") from None
-    return envelope
+    return mark_untyped(envelope)
 
 
 @command(group, examples=["echomq schedule pause mail nightly", "echomq schedule pause mail nightly --json"])

@@ -172,7 +172,11 @@ class TaskRegistry(Generic[Task_co]):
             untyped = {} if envelope.v > definition.version else codec.decode_untyped(arguments)
             arguments = codec.encode_untyped(definition.upgrades.apply(untyped, envelope.v))
         max_attempts = envelope.max_attempts or definition.policy.max_attempts
-        return TaskRequest(definition, envelope, codec, codec.decode(arguments), timeout_ms, max_attempts)
+        if envelope.untyped:
+            decoded = codec.decode_input(arguments, (envelope.workflow and envelope.workflow.inputs) or ())
+        else:
+            decoded = codec.decode(arguments)
+        return TaskRequest(definition, envelope, codec, decoded, timeout_ms, max_attempts)
 
 
 def check_import_path(option: str, value: str) -> str:

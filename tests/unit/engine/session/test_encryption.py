@@ -115,7 +115,13 @@ def test_any_payload_survives_and_names_its_missing_key(payload: bytes) -> None:
 
 def test_every_envelope_field_is_readable_or_private_on_purpose() -> None:
     # A private field is stored as null beside the ciphertext, so its type has to allow that.
-    assert set(Envelope.__struct_encode_fields__) ^ _READABLE_FIELDS == {"args", "headers", "unauthenticated"}
+    assert set(Envelope.__struct_encode_fields__) ^ _READABLE_FIELDS == {
+        "args",
+        "headers",
+        "unauthenticated",
+        "untyped",
+        "withheld",
+    }
 
 
 def test_output_needs_the_key() -> None:

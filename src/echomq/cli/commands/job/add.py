@@ -24,7 +24,7 @@ from echomq.cli.output import print_record
 from echomq.errors import PartialEnqueueError
 from echomq.protocol import Duplicate, Enqueued, NewJob, Scheduled
 from echomq.protocol.ids import JobId
-from echomq.serialization.envelope import peek_task_name
+from echomq.serialization.envelope import mark_untyped, peek_task_name
 
 
 @command(
@@ -53,7 +53,7 @@ def add(
     """
     delay_ms = None if delay is None else parse_duration_ms("--delay", delay)
     with open_app(url, namespace, adds_jobs=True) as app:
-        jobs, data = app.jobs(queue), read_payload(payload)
+        jobs, data = app.jobs(queue), mark_untyped(read_payload(payload))
         # If the payload names a task, reject it if enqueueing by name would bypass the task's `limit` or `unique`.
         state_of(app).backend.sync.references.check_payload(data, queue)
         # Generate the id before sending, so that the user can be told the id if the reply is lost.
