@@ -9,7 +9,7 @@ from typing import Final
 
 import pytest
 
-from tests.upgrade.last_release.release import ROOT, VERSION
+from tests.upgrade.last_release.release import ROOT, VERSION, ProgramError
 
 
 @dataclass(frozen=True)
@@ -37,15 +37,51 @@ class Step:
             (tree / name).write_text(text.replace(old, new), "utf-8")
 
 
+def _programs_of(*pages: str) -> tuple[str, ...]:
+    return tuple(
+        f"tests/docs/test_examples.py::test_examples_print_documented_output[docs/{each}.md]" for each in pages
+    )
+
+
 STEPS: Final = (
+    Step("Move Django's cache", names=("W002",)),
     Step(
-        "Workers without remote control",
+        "Ask for the embedded server",
+        examples=_programs_of(
+            "how-to/choosing",
+            "how-to/high-availability",
+            "how-to/hooks",
+            "how-to/inspection",
+            "how-to/limits",
+            "how-to/results",
+            "how-to/schedules",
+            "how-to/security",
+            "how-to/unique-jobs",
+            "protocol/low-level-api",
+            "reference/serialization",
+            "reference/sharding",
+        ),
+        error="no worker is using the embedded server",
+        edits=(
+            ("tests/docs/pages.py", '"ECHOMQ_HOME": str(home)', '"ECHOMQ_HOME": str(home), "ECHOMQ_EMBEDDED": "1"'),
+        ),
+    ),
+    Step(
+        "Pass `outbox=` to SQLAlchemy's `install`",
+        names=("install(outbox=False)", "install requires (app, engine)"),
+        examples=_programs_of("how-to/frameworks"),
+        error="install() missing 1 required keyword-only argument: 'outbox'",
+        edits=(("docs/how-to/frameworks.md", "install(app, engine)", "install(app, engine, outbox=False)"),),
+    ),
+    Step(
+        "Drop checks for workers without remote control",
         names=(
-            "ControlOutcome.UNSUPPORTED = 'unsupported'",
             "ControlOutcome.UNSUPPORTED",
+            "ControlOutcome.UNSUPPORTED = 'unsupported'",
             "WorkerInfo.control_id = None",
         ),
     ),
+    Step("Set a shutdown timeout", names=("echomq worker --shutdown-timeout 20",)),
 )
 
 
@@ -66,7 +102,7 @@ def quote(title: str, text: str) -> str:
 
 @contextmanager
 def broken_until(title: str, error: str) -> Iterator[None]:
-    """Expect the block to fail with this text in its error, because a step has not been applied yet."""
+    """Expect a program to fail with this text in its output, because a step has not been applied yet."""
     assert title in read_changelog(), f"the changelog has no step {title!r}"
-    with pytest.raises(Exception, match=re.escape(error)):
+    with pytest.raises(ProgramError, match=re.escape(error)):
         yield

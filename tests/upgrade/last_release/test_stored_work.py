@@ -1,6 +1,7 @@
 """The last release leaves work unfinished, and the current code finishes it. Both run the release's programs."""
 
 import contextlib
+import re
 import shutil
 import sqlite3
 import subprocess
@@ -8,11 +9,13 @@ from collections.abc import Iterator
 from pathlib import Path
 from typing import Any
 
+import psutil
 import pytest
 
 from tests.support.servers import valkey_server
 from tests.support.subprocesses import WAIT_TIMEOUT_S, wait_until
 from tests.upgrade.last_release.release import NEW, OLD, SOURCE, environment, run, running
+from tests.upgrade.last_release.steps import broken_until, quote
 
 pytestmark = pytest.mark.slow
 
@@ -69,7 +72,7 @@ def count_rows(shop: Path, table: str) -> int:
         return int(database.execute(f"SELECT count(*) FROM {table}").fetchone()[0])
 
 
-@pytest.mark.parametrize("has_outbox", [True], ids=["with the outbox app"])
+@pytest.mark.parametrize("has_outbox", [True, False], ids=["with the outbox app", "without"])
 def test_django_shop_is_upgraded_in_the_documented_order(has_outbox: bool, tmp_path: Path) -> None:
     shop = shutil.copytree(SOURCE / "examples/django_shop", tmp_path / "shop")
     if has_outbox:
@@ -92,3 +95,23 @@ def test_django_shop_is_upgraded_in_the_documented_order(has_outbox: bool, tmp_p
             manage(OLD, server.url, "place_orders 1")
             manage(NEW, down, "place_orders 1")
             wait_until(lambda: (count_rows(shop, "shop_receipt"), count_rows(shop, "echomq_outbox")) == (5, 0))
+
+
+def test_embedded_folder(tmp_path: Path) -> None:
+    step, worker = "Open the old embedded folder", ("-m", "echomq", "worker", "tasks:app")
+    [tasks] = re.findall(r"^```python\n(# tasks.py\n.*?)^```", (SOURCE / "README.md").read_text("utf-8"), re.S | re.M)
+    (tmp_path / "tasks.py").write_text(tasks, "utf-8")
+    user = {"HOME": str(tmp_path), "XDG_STATE_HOME": ""}
+    ids = run(
+        OLD, "-c", "from tasks import add; print(*(add.enqueue(n, n).job_id for n in range(3)))", cwd=tmp_path, **user
+    )
+    read = ("-c", f"from tasks import add; print(*(add.handle(each).result(timeout=60) for each in {ids.split()}))")
+
+    with running(NEW, *worker, cwd=tmp_path, **user), broken_until(step, "ResultNotFoundError"):
+        run(NEW, *read, cwd=tmp_path, **user)
+
+    name, folder = quote(step, "ECHOMQ_HOME=~/.local/state/echomq").replace("~", str(tmp_path)).split("=")
+    # Once the old server has stopped, only the folder has the jobs.
+    wait_until(lambda: not any(each.info["cwd"] == folder for each in psutil.process_iter(["cwd"])))
+    with running(NEW, *worker, cwd=tmp_path, **user, **{name: folder}):
+        assert run(NEW, *read, cwd=tmp_path, **user, **{name: folder}) == "0 2 4\n"
