@@ -446,19 +446,19 @@ def test_jobs_bypass_a_table_that_the_user_may_not_use(shop: Shop, caplog: pytes
 
 def test_ids_and_namespaces_that_differ_in_case_are_told_apart(open_shop: OpenShop) -> None:
     shop, other = open_shop(namespace="shop"), open_shop(namespace="Shop")
-    with shop.crashing_transaction():
-        jobs = shop.ship.enqueue_many([(number,) for number in range(62)])
+    with shop.crashing_transaction():  # So many ids in a row include all 62 last characters for one prefix.
+        jobs = shop.ship.enqueue_many([(number,) for number in range(124)])
     counts = Counter(job.job_id.lower() for job in jobs)
     number, job = next((number, job) for number, job in enumerate(jobs) if counts[job.job_id.lower()] > 1)
     shop.update_rows(failures=1)
 
     with contextlib.closing(state_of(shop.app).backend.create_relays()[0]) as relay:
-        assert (relay.count_failed([job.job_id]), relay.count_failed([each.job_id for each in jobs])) == (1, 62)
+        assert (relay.count_failed([job.job_id]), relay.count_failed([each.job_id for each in jobs])) == (1, 124)
     other.relay()
-    assert len(shop.rows()) == 62
+    assert len(shop.rows()) == 124
     assert job.cancel() == Cancelled(job.job_id)
     shop.relay()
-    assert shop.complete_jobs() == [each for each in range(62) if each != number]
+    assert shop.complete_jobs() == [each for each in range(124) if each != number]
 
 
 @sqlite_only
