@@ -18,7 +18,8 @@ from unittest.mock import patch
 
 from echomq.app import state_of
 from echomq.features.transactions import producer
-from echomq.protocol import StoredState
+from echomq.protocol import Claimed, StoredState
+from echomq.protocol.attempt.calls import mark_stopping
 from echomq.protocol.claim.calls import claim
 from echomq.protocol.ids import JobId
 from echomq.protocol.keys import DATA_VERSION, QueueKeys
@@ -68,6 +69,7 @@ def record(path: Path, directory: Path) -> Snapshot:
         application.enqueue_started()
         test.drain()
 
+        _kill_twice_in_a_shutdown(application, test)
         application.enqueue("expired lease", "crashed", "echo", "crashed")
         state_of(app).session.sync.run(claim(queue, lease_ms=1))
         moving = application.enqueue("move", "moved", "echo", "moved", queue=MOVE_SOURCE.queue)
@@ -131,6 +133,18 @@ def _create_application(path: Path, directory: Path) -> Application:
     application = Application(directory, is_encrypted=path.stem.endswith("encrypted"))
     application.outbox.create(application.engine)
     return application
+
+
+def _kill_twice_in_a_shutdown(application: Application, test: MemoryApp) -> None:
+    """Leave a job whose worker was killed after it was told to stop, as was the worker before that."""
+    job = application.enqueue("killed in a shutdown", "killed", "echo", "killed")
+    run, queue = state_of(test.app).session.sync.run, QueueKeys("default")
+    for _ in range(2):
+        test.clock.advance(0.002)
+        test.app.jobs("default").reap()
+        claimed = run(claim(queue, lease_ms=1))
+        assert isinstance(claimed, Claimed)
+        assert run(mark_stopping(queue, [(job.job_id, claimed.token)])) == ()
 
 
 def _link_flow(store: Store, queue: QueueKeys, parent: JobId, child: JobId) -> None:

@@ -40,7 +40,7 @@ SCHEDULE_NAME_RULE: Final = "1 to 128 characters from A-Z a-z 0-9 . _ @ + - :"
 VERSION_KEY: Final = b"{emq}:version"
 """String holding the deployment's protocol version."""
 
-DATA_VERSION: Final = 1
+DATA_VERSION: Final = 2
 """The version of what echomq stores beyond the base protocol. docs/making-changes.md says when to increment it."""
 
 DATA_VERSION_KEY: Final = b"{emq}:data_version"
