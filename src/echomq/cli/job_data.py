@@ -53,7 +53,8 @@ def payload_fields(payload: bytes | None, redactor: Redactor | None) -> Record:
     }
     # Show the stored payload only if the redactor changed nothing. In a workflow, the payload can also contain the
     # result of the previous job, which the redactor has not seen, so do not show such a payload either.
-    if shown == {"args": arguments, "headers": headers} and not (envelope.workflow and envelope.workflow.previous):
+    is_unchanged = shown == {"args": arguments, "headers": headers} and not envelope.withheld
+    if is_unchanged and not (envelope.workflow and envelope.workflow.previous):
         return bytes_fields("payload", redact(decompress_payload(payload)))
     return {"payload": to_json({"task": envelope.task} | {name: part for name, part in shown.items() if part})}
 

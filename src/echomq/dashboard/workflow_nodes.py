@@ -177,7 +177,7 @@ def _describe(node: NodeInfo, job: JobRecord | None, redactor: Redactor) -> Show
             note = f"{job_status} again"
     if node.payload == b"" and job is not None and len(job.payload or b"") <= _MAX_PAYLOAD_BYTES:
         node = replace(node, payload=job.payload)  # A completed node drops a payload that may have secrets.
-    redactor = redactor_for(node.payload, redactor)
+    redactor = redactor_for(node.payload or (job.payload if job else None), redactor)  # A large one is not read.
     summary, traceback = split_error(redactor.text(node.name, "error", error) or "")
     return ShownNode(
         index=node.index,

@@ -158,17 +158,20 @@ def test_error_of_a_batch_hides_the_secrets_of_all_its_jobs(caplog: pytest.LogCa
     assert ("sending" in caplog.text, VALUE in caplog.text) == (True, False)
 
 
-def test_error_of_a_batch_is_stored_without_the_hidden_arguments_of_its_other_jobs() -> None:
+def test_error_and_log_of_a_batch_are_stored_without_the_hidden_arguments_of_its_other_jobs() -> None:
     with memory_app() as test:
 
         @test.app.batch_task(max_size=2, max_attempts=1)
-        def run(items: list[BatchItem[dict[str, str]]]) -> None:
-            raise ValueError(" ".join(item.value["password"] for item in items))
+        def run(ctx: Context, items: list[BatchItem[dict[str, str]]]) -> None:
+            ctx.log(text := " ".join(item.value["password"] for item in items))
+            raise ValueError(text)
 
         handles = run.enqueue_many([({"password": "sesame"},), ({"password": "hunter2"},)])
         test.drain(raise_errors=False)
         for handle in handles:
             assert (handle.status().error or "").startswith(f"ValueError: {REDACTED} {REDACTED}")
+            output = state_of(test.app).backend.sync.stored_output("default", handle.job_id)
+            assert output.log_lines() == [f"{REDACTED} {REDACTED}"]
 
 
 def test_worker_hides_the_secret_of_a_job_whose_producer_did_not_know_it() -> None:

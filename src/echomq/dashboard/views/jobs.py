@@ -57,7 +57,7 @@ from echomq.protocol.jobs.records import (
 from echomq.protocol.states import StoredState
 from echomq.protocol.steps.records import SignalSent
 from echomq.serialization.durable import signal_from_json
-from echomq.serialization.secrets import redactor_for
+from echomq.serialization.secrets import find_withheld, redactor_for
 
 _LOG_PAGE_SIZE: Final = 100
 _MAX_LOG_START: Final = 10**9
@@ -128,7 +128,9 @@ def _render_job(
         steps=steps,
         # The steps from which the job can be rerun. Leave out any step whose name contains a secret.
         rerun_steps=[
-            name for name in list_starts(details.status.journal) if redact.text(job.task, "step", name) == name
+            name
+            for name in list_starts(details.status.journal)
+            if redact.text(job.task, "step", name) == name and not find_withheld(job.payload)
         ],
         earlier_steps=earlier_steps,
         format_value=format_value,

@@ -18,6 +18,7 @@ from typing import Final
 
 from msgspec.structs import replace
 
+from echomq._utils.redaction import redact_for_log
 from echomq.engine.tasks.retry import Backoff, RetryPolicy
 from echomq.engine.worker.ack.history import RecordedSteps
 from echomq.engine.worker.attempt.outcome import (
@@ -216,6 +217,8 @@ class StepBackend(ABC):
 
     def _chunk(self, job: ActiveJob, type_name: str, value: object) -> OutputChange:
         if type_name == LOG:
+            if len(job.members) > 1:  # Each job of a batch gets the line, which can quote the other jobs' arguments.
+                value = redact_for_log(str(value), partial(job.redactor.hide, uses_hook=False))
             value = cut_log_line(job.secrets.hide(value))  # A secret that has been cut in two would not be found.
         data = encode_chunk_value(value, _NO_TYPES if job.request is None else job.request.definition.schema.types)
         replay = _find_replay(job)

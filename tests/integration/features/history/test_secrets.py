@@ -1,5 +1,6 @@
 """What the server keeps of the `Secret` arguments of completed jobs."""
 
+import json
 from collections.abc import Iterator
 from typing import Any
 
@@ -93,13 +94,15 @@ def test_secret_that_a_task_returns_is_only_kept_for_the_caller(
         def sign(code: Secret[str]) -> str:
             return f"signed with {code}"
 
+        job = sign.enqueue(SECRET)
         with Worker(app):
-            assert (job := sign.enqueue(SECRET)).result(timeout=30) == f"signed with {SECRET}"
+            assert job.result(timeout=30) == f"signed with {SECRET}"
 
     (key,) = keys_with_secret(connection)
     assert key.endswith(f"{job.job_id}:result")
     assert connection.execute("TTL", key) in range(1, 601)
-    assert cli(f"job show {job.job_id} --json --url {private_server.url}").data["result"] == REDACTED
+    shown = cli(f"job show {job.job_id} --json --url {private_server.url}").data
+    assert (shown["result"], json.loads(shown["payload"])["args"]) == (REDACTED, {"code": REDACTED})
 
 
 @pytest.mark.parametrize("keys", [None, KEYS])
