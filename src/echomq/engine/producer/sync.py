@@ -476,6 +476,6 @@ def _with_new_id(message: Message[R], job_id: JobId) -> Message[R]:
 
 def _for_retry(message: Message[R], job_id: JobId) -> Message[R]:
     """Pin the id and the lane of a job that may have been sent, so that sending it again is idempotent."""
-    if message.options.may_be_repeat:
+    if message.options.job_id is not None and not message.options.is_id_unused:
         return message
     return with_options(message, job_id=job_id, is_id_unused=False, inherits_lane=False)

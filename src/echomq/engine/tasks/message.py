@@ -102,11 +102,6 @@ class ResolvedOptions(msgspec.Struct, frozen=True, kw_only=True):
     unique_key: str | None = None
 
     @property
-    def may_be_repeat(self) -> bool:
-        """Whether the job may have been enqueued before, and may even have completed."""
-        return self.job_id is not None and not self.is_id_unused
-
-    @property
     def effective_delay_ms(self) -> int | None:
         """The job's delay, which defaults to the debounce interval."""
         if self.unique is None or self.delay_ms is not None or self.at_ms is not None:
@@ -221,7 +216,8 @@ def can_inherit_lane(message: Message[Any], shards: int | None) -> bool:
 
 def may_be_on_other_shard(message: Message[Any]) -> bool:
     """Return whether an earlier enqueue of this job may have inherited a lane, and so have gone to another shard."""
-    return message.options.may_be_repeat and can_inherit_lane(message, None)
+    options = message.options
+    return options.job_id is not None and not options.is_id_unused and can_inherit_lane(message, None)
 
 
 def build_job(message: Message[Any], job_id: JobId, payload: bytes, expires_at: int | None = None) -> NewJob:
@@ -241,7 +237,7 @@ def build_job(message: Message[Any], job_id: JobId, payload: bytes, expires_at: 
         options.at_ms,
         key,
         last_error=options.last_error,
-        once=options.may_be_repeat,
+        once=options.job_id is not None and not options.is_id_unused,
     )
     if (limit := message.definition.limit) is None:
         return job

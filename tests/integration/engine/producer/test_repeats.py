@@ -97,8 +97,12 @@ def test_remaining_jobs_of_a_batch_run_once(server: RealServer, app: EchoMQ, que
 
 def test_own_resend_finds_the_job_in_the_history(server: RealServer, app: EchoMQ, queue: str) -> None:
     define_double(app, queue)
-    fault = partial(lose_reply, then=lambda: (work(app, queue), keep_only_the_history(server)))
-    with app_behind(proxy(server, fault), proxy(server)) as producer:
+
+    def complete() -> None:
+        work(app, queue)
+        keep_only_the_history(server)
+
+    with app_behind(proxy(server, partial(lose_reply, then=complete)), proxy(server)) as producer:
         job = define_double(producer, queue).enqueue(1)
     assert app.history().get(job.job_id) is not None
     assert stored(app, queue) == 0

@@ -65,8 +65,8 @@ def test_result_comes_from_the_history_after_eleven_minutes() -> None:
 @pytest.mark.parametrize("setup", ["plain", "encrypted", "sharded", "msgpack"])
 @pytest.mark.parametrize("size", [0, 3])
 def test_expired_result_is_read_from_the_history(server: RealServer, queue: str, setup: str, size: int) -> None:
-    options: dict[str, Any] = {"encrypted": {"encryption_keys": KEYS}, "sharded": {"shards": {queue: 4}}}.get(setup, {})
-    with closing(EchoMQ(server.url, **options)) as app:
+    options: dict[str, Any] = {"encrypted": {"encryption_keys": KEYS}, "sharded": {"shards": {queue: 4}}}
+    with closing(EchoMQ(server.url, **options.get(setup, {}))) as app:
         bill = define_bill(app, queue, encoding="msgpack" if setup == "msgpack" else "json")
         job = bill.options(lane="acme").enqueue(size)
         complete_and_expire(server, app, job)

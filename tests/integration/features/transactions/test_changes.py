@@ -19,6 +19,7 @@ from echomq.features.transactions.producer import OutboxProducer
 from echomq.protocol import Deferred
 from echomq.protocol.schedules.records import StoredSchedule
 from echomq.protocol.steps.records import SignalSent
+from echomq.serialization.values import decode_stored_value
 from tests.integration.features.transactions.shop import OpenShop, Shop, sqlite_only, with_async_driver
 
 Request = tuple[Callable[[], object], Callable[[], object]]
@@ -29,8 +30,8 @@ def outage() -> Any:
     return mock.patch.object(OutboxProducer, "_is_paused", return_value=True)
 
 
-def signals(job: JobHandle[Any]) -> list[bytes]:
-    return [signal.value for signal in job.status().journal.signals]
+def signals(job: JobHandle[Any]) -> list[object]:
+    return [decode_stored_value(signal.value, "json") for signal in job.status().journal.signals]
 
 
 def prepare(shop: Shop, change: str) -> Request:
@@ -46,7 +47,7 @@ def prepare(shop: Shop, change: str) -> Request:
         return ("off" if stored.paused else str(stored.trigger)) if isinstance(stored, StoredSchedule) else "gone"
 
     requests: dict[str, Request] = {
-        "signal": (lambda: job.signal("approved"), lambda: signals(job) == [b"null"]),
+        "signal": (lambda: job.signal("approved"), lambda: signals(job) == [None]),
         "cancel": (job.cancel, lambda: job.status().state == "cancelled"),
         "cancel workflow": (running.cancel, lambda: running.status().state == "cancelled"),
         "retry workflow": (stopped.retry, lambda: stopped.status().state == "running"),
@@ -88,7 +89,7 @@ def test_signal_that_is_committed_while_the_server_is_down_arrives_later(shop: S
     assert job.signal("approved", 3) == Deferred()  # It must not overtake those.
     shop.relay()
     assert job.signal("approved", 4) == SignalSent(job.job_id)
-    assert signals(job) == [b"1", b"2", b"3", b"4"]
+    assert signals(job) == [1, 2, 3, 4]
 
 
 @with_async_driver
@@ -99,9 +100,9 @@ async def test_async_signal_follows_the_named_session(shop: Shop, async_engine: 
         await session.commit()
         await job.asignal("approved", 2, on_commit=session)
         await session.rollback()
-    assert await asyncio.to_thread(signals, job) == [b"1"]
+    assert await asyncio.to_thread(signals, job) == [1]
     await asyncio.to_thread(shop.relay)
-    assert await asyncio.to_thread(signals, job) == [b"1"]
+    assert await asyncio.to_thread(signals, job) == [1]
 
 
 @sqlite_only
@@ -123,7 +124,7 @@ def test_signal_waits_for_a_job_that_cannot_leave_the_outbox(shop: Shop) -> None
     shop.relay()
     assert shop.complete_jobs() == [1]
     shop.relay()
-    assert (signals(job), shop.rows()) == ([b"null"], [])
+    assert (signals(job), shop.rows()) == ([None], [])
 
 
 @sqlite_only
@@ -181,4 +182,4 @@ def test_commit_leaves_most_of_many_changes_to_the_relays(shop: Shop) -> None:
             job.signal("approved", number)
     assert len(signals(job)) == 3
     shop.relay()
-    assert signals(job) == [b"%d" % number for number in range(9)]
+    assert signals(job) == [*range(9)]
