@@ -195,9 +195,7 @@ class Worker:
         self._compares_priorities = False
         self._allows_partial_patches = False
         self._is_suspended = False
-        self._job_limit = (
-            None if max_jobs is None else JobLimit(max_jobs, partial(self.shut_down, ShutdownPhase.DRAINING))
-        )
+        self._job_limit = None if max_jobs is None else JobLimit(max_jobs, self._recycle)
         self._options = options
         self._lifespans = lifespans
         self._use_subprocesses = check_flag("use_subprocesses", use_subprocesses)
@@ -212,6 +210,7 @@ class Worker:
         self._metrics: dict[str, QueueMetrics] = {}
         self._report = ShutdownReport()
         self._phase: ShutdownPhase | None = None
+        self._is_recycled = False
         self._flush_deadline = math.inf  # For queued log records, on the event loop's clock.
         self._phase_lock = threading.RLock()  # Reentrant for signal handlers.
         self._desired = self._initial_state = DesiredState()
@@ -394,6 +393,7 @@ class Worker:
         finally:
             self._consumers = self._declarations = self._leadership = self._stacks = None
             self._loop = self._error = self._phase = None
+            self._is_recycled = False
 
     def stop(self) -> None:
         """Request a shutdown without waiting for it. Safe to call from any thread or from a signal handler.
@@ -414,6 +414,8 @@ class Worker:
             if self._phase is not None and self._phase >= phase:
                 return
             self._phase = phase
+        if phase is not ShutdownPhase.DRAINING and (consumers := self._consumers) is not None:
+            consumers.announce_stop()
         if (loop := self._loop) is not None:
             with contextlib.suppress(RuntimeError):  # The loop is closed, so there is nothing left to stop.
                 loop.call_soon_threadsafe(self._forward_stop)
@@ -806,7 +808,12 @@ class Worker:
                 "without a time limit" if period_ms is None else f"up to {period_ms / 1000:g}s",
                 pluralize(self.running, "job"),
             )
-        self._consumers.stop(self._phase)
+        self._consumers.stop(self._phase, is_requested=not self._is_recycled)
+
+    def _recycle(self) -> None:
+        """Drain without setting `Context.stopping`, because the running jobs may be the reason."""
+        self._is_recycled |= self._phase is None
+        self.shut_down(ShutdownPhase.DRAINING)
 
     def _notify_shutdown(self, phase: ShutdownPhase) -> None:
         for callback in self._shutdown_callbacks:
@@ -818,6 +825,10 @@ class ManagedWorker(Worker):
 
     The owner may restart or replace the worker, and has to respect what an operator has asked of the worker.
     """
+
+    def recycle(self) -> None:
+        """Let the running jobs finish undisturbed, and then stop, so that the owner can replace the worker."""
+        self._recycle()
 
     @property
     def is_stopped_by_operator(self) -> bool:

@@ -1,6 +1,7 @@
 """Tasks that run until a file exists. Each writes `started <job id> <attempt> <pid>` to stdout, and has one attempt."""
 
 import asyncio
+import ctypes
 import os
 import signal
 import subprocess
@@ -8,7 +9,7 @@ import sys
 import time
 from pathlib import Path
 
-from echomq import BatchItem, Context, EchoMQ, Fail
+from echomq import BatchItem, Context, EchoMQ, Fail, Retry
 from echomq.engine.worker.execution import programs
 
 if "SIGNAL_WAIT" in os.environ:  # On a busy machine, signalling the whole tree can take any amount of time.
@@ -53,6 +54,33 @@ def in_process(ctx: Context, gate: str) -> int:
     announce(ctx)
     wait_for_gate(gate)
     return ctx.attempt
+
+
+@app.task(max_attempts=2)
+def last_attempt(ctx: Context, gate: str, *, holds_gil: bool = False) -> int:
+    if ctx.attempt == 1:
+        raise Retry(0)
+    print(f"started {ctx.job_id} {ctx.attempt} {os.getpid()}", flush=True)
+    if holds_gil and ctx.attempt == 2:
+        ctypes.PyDLL(None).sleep(3600)
+    wait_for_gate(gate)
+    return ctx.retries
+
+
+def wait_for_stopping(ctx: Context, gate: str) -> None:
+    announce(ctx)
+    while not (ctx.stopping or Path(gate).exists()):
+        time.sleep(0.01)
+
+
+@app.task
+def until_stopping(ctx: Context, gate: str) -> None:
+    wait_for_stopping(ctx, gate)
+
+
+@app.task(executor="process")
+def until_stopping_in_process(ctx: Context, gate: str) -> None:
+    wait_for_stopping(ctx, gate)
 
 
 @app.task

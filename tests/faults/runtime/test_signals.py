@@ -11,7 +11,7 @@ from types import ModuleType
 import psutil
 import pytest
 
-from echomq import JobState
+from echomq import JobFailedError, JobState, Worker
 from echomq.protocol import StoredState
 from echomq.protocol.queries.records import StoredJob
 from tests.faults.runtime.helpers import (
@@ -23,6 +23,7 @@ from tests.faults.runtime.helpers import (
     start_worker,
 )
 from tests.support.servers import RealServer
+from tests.support.workers import fast_options, running_worker, until
 
 pytestmark = pytest.mark.slow
 
@@ -70,6 +71,65 @@ async def test_worker_without_a_supervisor_follows_the_same_rules(
         await asyncio.to_thread(gate.touch)
         assert await worker.exit_code() == 0
     assert await job.aresult(timeout=0) == 1
+
+
+@pytest.mark.parametrize("flags", [[], ["--single-process"]], ids=["supervised", "single process"])
+async def test_shutdown_waits_for_jobs_by_default(
+    server: RealServer, signalled: ModuleType, gate: Path, flags: list[str]
+) -> None:
+    job = await signalled.on_loop.aenqueue(str(gate))
+    async with start_signalled_worker(server, *flags) as worker:
+        await worker.wait_for_output("started")
+        worker.signal(signal.SIGTERM)
+        assert "without a time limit" in await worker.wait_for_log("Shutting down: waiting")
+        await asyncio.to_thread(gate.touch)
+        assert await worker.exit_code() == 0
+    assert await job.aresult(timeout=0) == 1
+
+
+@pytest.mark.parametrize("holds_gil", [False, True], ids=["responsive", "holding the GIL"])
+async def test_kill_during_a_shutdown_only_costs_a_single_attempt_its_job(
+    server: RealServer, signalled: ModuleType, gate: Path, *, holds_gil: bool
+) -> None:
+    once = await signalled.in_thread.options(max_attempts=1).aenqueue(str(gate))
+    async with start_signalled_worker(server, "--lease", "2") as worker:
+        await worker.wait_for_output("started")
+        last = await signalled.last_attempt.aenqueue(str(gate), holds_gil=holds_gil)
+        await worker.wait_for_output("started", times=2)
+        worker.signal(signal.SIGTERM)
+        row = signalled.app.ajobs("default").keys.job(last.job_id).decode()
+        await until(lambda: server.execute("HGET", row, "stopping") is not None)
+        worker.signal_tree(signal.SIGKILL)
+    await asyncio.to_thread(gate.touch)
+    async with running_worker(Worker(signalled.app, options=fast_options(max_crashes=1))):
+        assert await last.aresult(timeout=WAIT_TIMEOUT_S) == 1
+        with pytest.raises(JobFailedError, match="interrupted: its worker was shut down"):
+            await once.aresult(timeout=WAIT_TIMEOUT_S)
+
+
+async def test_process_task_that_returns_at_stopping_is_interrupted(
+    server: RealServer, signalled: ModuleType, gate: Path
+) -> None:
+    task = signalled.until_stopping_in_process
+    jobs = [await task.aenqueue(str(gate)), await task.options(max_attempts=1).aenqueue(str(gate))]
+    async with start_signalled_worker(server, "--process-pool-size", "2", "--preload") as worker:
+        await worker.wait_for_output("started", times=2)
+        worker.signal(signal.SIGTERM)
+        assert await worker.exit_code() == 0
+    assert [(await job.astatus()).state for job in jobs] == [JobState.PENDING, JobState.DEAD]
+
+
+async def test_process_that_replaces_itself_does_not_set_stopping(
+    server: RealServer, signalled: ModuleType, gate: Path
+) -> None:
+    jobs = [await task.aenqueue(str(gate)) for task in (signalled.until_stopping, signalled.until_stopping_in_process)]
+    async with start_signalled_worker(server, "--max-jobs", "2", "--preload") as worker:
+        await worker.wait_for_output("started", times=2)
+        await worker.wait_for_log(") started", times=2)
+        await asyncio.to_thread(gate.touch)
+        for job in jobs:
+            await job.aresult(timeout=WAIT_TIMEOUT_S)
+            assert (await job.astatus()).attempts == 1
 
 
 async def test_third_ctrl_c_ends_a_single_process_that_waits_for_a_thread(

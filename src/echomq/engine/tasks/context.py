@@ -72,7 +72,7 @@ class RunningStep(msgspec.Struct, eq=False):
 
     Attributes:
         retries: How many earlier calls have failed.
-        has_seen_stop: Whether the function has read a reason from `Context.cancelled`.
+        has_seen_stop: Whether the function has seen `Context.cancelled` or `Context.stopping` set.
         nested: The names of the steps that the function has called. They are retried along with this step.
         outer_transactions: The database transactions that were already open when the step began.
     """
@@ -211,6 +211,10 @@ class ContextJob(Protocol):
 
     def observe_abort(self) -> str | None:
         """Return why the task should stop, if it should, and record that the task has seen it."""
+        ...
+
+    def observe_shutdown(self) -> None:
+        """Record that the task has seen `Context.stopping` set."""
         ...
 
 
@@ -389,8 +393,17 @@ class Context:
 
     @property
     def stopping(self) -> bool:
-        """Whether the worker is shutting down. A long task can respond by saving a checkpoint and snoozing."""
-        return self._backend.stopping
+        """Whether the worker has been asked to shut down or to drain. A long task can save a checkpoint and return.
+
+        Once a task has read True here, its attempt counts as interrupted, whatever the task returns. A process that
+        replaces itself, as at `--max-jobs`, does not set this property, and lets its jobs finish.
+        """
+        if not self._backend.stopping:
+            return False
+        self._job.observe_shutdown()
+        if (step := RunningStep.of(self._job)) is not None:
+            step.has_seen_stop = True
+        return True
 
     @property
     def checkpoint_value(self) -> object:

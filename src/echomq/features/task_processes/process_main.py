@@ -271,7 +271,7 @@ def _run(request: RunRequest, channel: "_WorkerChannel", tasks: _TaskCache) -> R
         errors.append(error)
         job = variables.get(CURRENT_JOB)
         # The task ended because the worker stopped it, and not for a timeout, so this is not a failure of the task.
-        if job is not None and job.stopped_by not in (None, Event.TIME_OUT) and job.has_obeyed_stop(error):
+        if job is not None and job.stop_event not in (None, Event.TIME_OUT) and job.has_obeyed_stop(error):
             return RunResult(request.run_id, failure=ReleaseAction())
         # The counts of the earlier attempts. Prefer the job's copy, because the task's steps can reset the counts.
         earlier = (job or request).earlier

@@ -475,7 +475,7 @@ class _WorkerProcess:
         """
         if signum in STOP_SIGNALS:
             PROGRAMS.record_signal()
-        self._worker.shut_down(ShutdownPhase.DRAINING)
+        self._worker.recycle()
 
     def _request_replacement(self, phase: ShutdownPhase) -> None:
         if phase is ShutdownPhase.DRAINING:

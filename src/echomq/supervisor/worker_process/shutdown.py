@@ -63,8 +63,10 @@ class ExitReason:
         """Start a shutdown, unless one is in progress. With `LIMIT_REACHED`, the running jobs get no deadline."""
         if not self._worker.is_stopping:
             self.message, self.code = message, code
-            is_recycled = code is WorkerExitCode.LIMIT_REACHED
-            self._worker.shut_down(ShutdownPhase.DRAINING if is_recycled else ShutdownPhase.GRACEFUL)
+            if code is WorkerExitCode.LIMIT_REACHED:
+                self._worker.recycle()
+            else:
+                self._worker.shut_down(ShutdownPhase.GRACEFUL)
 
     def finish_burst(self, left: Mapping[LeftReason, int], *, counted_at: float) -> None:
         """End a `--burst` run with a reason that lists the remaining jobs, unless the worker is already stopping."""

@@ -175,7 +175,6 @@ async def test_graceful_stop_finishes_running_jobs_and_claims_no_more(app: EchoM
         assert not ctx.stopping
         started.set()
         await proceed.wait()
-        assert ctx.stopping
 
     jobs = app.ajobs(queue)
     first = (await jobs.enqueue(b"")).job_id

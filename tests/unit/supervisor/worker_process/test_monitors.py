@@ -74,6 +74,7 @@ async def test_memory_limit_does_not_escalate_ongoing_shutdown() -> None:
     await enforce_memory_limit(1, reason, started)
 
     worker.shut_down.assert_not_called()
+    worker.recycle.assert_not_called()
     assert (reason.message, reason.code) == (REASON_SIGNAL, WorkerExitCode.OK)
 
 

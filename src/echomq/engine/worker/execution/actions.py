@@ -82,7 +82,7 @@ _OUTCOMES: Final[Mapping[_Ending, Mapping[Event, _Outcome]]] = {
 
 def _overrule(job: ActiveJob, ending: _Ending) -> AckAction | None:
     """Return the action that the job's stop reason calls for, or None if the handler's own outcome stands."""
-    if (reason := job.stop_reason) is None:
+    if (reason := job.effective_stop) is None:
         return None
     outcomes = _OUTCOMES[ending]
     outcome = outcomes.get(reason.event, outcomes[Event.RELEASE])  # A lost lease counts as releasing the job.
@@ -162,7 +162,8 @@ class ActionChooser:
 
         Every action of a stopped handler passes through here, so this also keeps a job from starting twice.
         """
-        if job.stopped_by is Event.RELEASE and job.has_started and job.starts_once:
+        is_shutdown = job.stopped_by is Event.RELEASE or (job.has_seen_shutdown and job.stopped_by is not Event.CANCEL)
+        if is_shutdown and job.has_started and job.starts_once:
             return _INTERRUPTED if type(action) is ReleaseAction else action
         if (revised := _overrule(job, _ending_of(action))) is not None and job.stopped_by is Event.CANCEL:
             job.error = None
@@ -188,7 +189,7 @@ class ActionChooser:
             return _hide_secrets(job, error.action) if job.has_started else error.action
         if not issubclass(type(error), asyncio.CancelledError):
             return self.for_error(job, error)
-        action = self.for_error(job, error) if job.stop_reason is None else self.for_stop(job)
+        action = self.for_error(job, error) if job.effective_stop is None else self.for_stop(job)
         if job.error is not None and job.error.__traceback__ is None:
             job.error.__traceback__ = error.__traceback__  # Shows where the task was when it timed out.
         return action
