@@ -220,7 +220,18 @@ def generate(seed: int, *, only_programs: bool = False) -> Plan:
     _add_caps(plan, Random(f"caps {seed}"))
     _repeat_rate_limits(plan, Random(f"rate limits {seed}"))
     _erase_completed_jobs(plan, Random(f"completed {seed}"))
+    _kill_during_shutdowns(plan, Random(f"kills {seed}"))
     return plan
+
+
+def _kill_during_shutdowns(plan: Plan, random: Random) -> None:
+    """Have the platform kill the old workers of some deploys before their jobs have finished."""
+    kills = [
+        Event(round(event.at + event.seconds + random.uniform(0, 1.5), 4), "kill", worker=0, options={"old": True})
+        for event in plan.events
+        if event.do == "deploy" and random.random() < 0.4
+    ]
+    plan.events = sorted([*plan.events, *kills], key=lambda event: event.at)
 
 
 def _add_reruns_from_steps(plan: Plan, random: Random) -> None:

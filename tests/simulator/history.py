@@ -83,6 +83,9 @@ class Stay(Record, kw_only=True):
         is_compensated: Whether it was marked as having cleaned up.
         revivals: How often it had been retried by then, since its first step.
         crashes: How many crashes it had been charged with by then.
+        uncounted: How many of its claims did not count as attempts by then.
+        last_uncounted: The same as it was last seen in this period. A finished step raises it.
+        is_provisional: Whether the start of this claim had not been reported when it was last seen.
         tick: The schedule that has created it, and the time that it stands for.
     """
 
@@ -112,6 +115,9 @@ class Stay(Record, kw_only=True):
     is_compensated: bool = False
     revivals: int = 0
     crashes: int = 0
+    uncounted: int = 0
+    last_uncounted: int = 0
+    is_provisional: bool = False
     tick: tuple[str, float] | None = None
 
     @property

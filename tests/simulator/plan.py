@@ -21,6 +21,7 @@ SHUTDOWN_TIMEOUT = 1.0
 CANCEL_TIMEOUT = 2.0
 MAX_ATTEMPTS = 4
 MAX_CRASHES = 3
+MAX_SHUTDOWN_KILLS = 3
 RAISED_CONCURRENCY = 8
 PAUSE = 1.0
 """The length of a task's snooze, sleep, explicit retry delay or `RateLimited`."""

@@ -228,7 +228,7 @@ class _Simulation:
         elif event.do in ROUTES:
             self._operations.append(self._in_producer(self._producer.enqueue(event)))
         elif event.do in (*FAULTS, REFUSAL):
-            self._inject(event)
+            (self._kill_replaced_workers if "old" in event.options else self._inject)(event)
         elif event.do == FAILOVER:
             self._operations.append(asyncio.create_task(self._fail_over(event)))
         elif event.do == "missing_key":
@@ -354,6 +354,14 @@ class _Simulation:
                 self._exhaust_memory(event.do, end)
             case "deploy":
                 self._deploy(event)
+
+    def _kill_replaced_workers(self, event: Event) -> None:
+        """Act as a platform whose grace period is over."""
+        stopped = {fault.process for fault in self._history.all(Fault) if fault.kind == "shutdown"}
+        for process in list(self._workers):
+            if process.name in stopped and process not in self._slots.values():
+                self._record_fault(event.do, process, self._kernel.now)
+                self._end_process(process)
 
     def _begin_outage(self, end: float) -> None:
         self._outage_ends = max(self._outage_ends, end)

@@ -34,6 +34,10 @@ def plan_stops(seed: int) -> Plan:
             events.append(Event(start + 0.001, "deploy", task="a", options=changed))
         if random.random() < 0.3:
             events.append(Event(start + 6, "bulk.retry", state="dead"))
+    if random.random() < 0.3:  # A platform kills each worker that it stops, until the jobs have to pay for that.
+        events += [Event(15, "enqueue_many", [Call(next(numbers), "a", work=9)])]
+        for at in range(18, 18 + 8 * random.choice((2, 5, 5)), 8):
+            events += [Event(at, "deploy"), Event(at + 0.6, "kill", worker=0, options={"old": True})]
     for event in events:
         event.at = round(event.at, 4)
     return Plan(

@@ -392,6 +392,38 @@ def test_a_stopped_job_is_judged_by_its_options(name: str, damage: Callable[[Fac
     assert name in check(history)
 
 
+KILL_PLAN = Plan(
+    1,
+    {"a": {}},
+    [
+        Event(0.5, "enqueue", [Call(1, "a", work=20)]),
+        *(
+            event
+            for at in (6, 16, 26, 36)
+            for event in (Event(at, "deploy"), Event(at + 0.8, "kill", options={"old": True}))
+        ),
+    ],
+    workers=1,
+)
+
+
+KILL_BREAKS: list[tuple[str, Callable[[Facts], object]]] = [
+    ("kills_during_shutdowns_cost_nothing", lambda f: change(stays(f, 1)[2], crashes=1)),
+    ("kills_during_shutdowns_cost_nothing", lambda f: change(stays(f, 1)[6], uncounted=2)),
+    ("kills_during_shutdowns_cost_nothing", lambda f: change(stays(f, 1)[8], uncounted=4, crashes=0)),
+]
+
+
+def test_three_kills_during_shutdowns_cost_nothing() -> None:
+    history = simulate(KILL_PLAN)
+    assert check(history) == {}
+    assert [each.retries for each in Facts(history).runs] == [0, 0, 0, 0, 1]
+    for name, damage in KILL_BREAKS:
+        damaged = deepcopy(history)
+        damage(Facts(damaged))
+        assert name in check(damaged)
+
+
 RERUN_PROGRAM = [
     Statement("step", "a", options=["undo"]),
     Statement("step", "b", options=["irreversible"]),
@@ -454,7 +486,9 @@ def test_the_real_history_passes() -> None:
     assert check(real_history()) == check(real_history(of_program=True)) == check(retried_history()) == {}
 
 
-@pytest.mark.parametrize("name", sorted({*BREAKS, *CHECKS.keys() - dict(FAILOVER_BREAKS + STOP_BREAKS + RERUN_BREAKS)}))
+@pytest.mark.parametrize(
+    "name", sorted({*BREAKS, *CHECKS.keys() - dict(FAILOVER_BREAKS + STOP_BREAKS + KILL_BREAKS + RERUN_BREAKS)})
+)
 def test_a_check_fails_when_its_promise_is_broken(name: str) -> None:
     history = real_history(of_program="programs" in name or "undos" in name)
     history = history_of_lanes() if "lanes" in name or "released" in name else history

@@ -5,8 +5,8 @@ from itertools import pairwise
 from math import inf
 
 from tests.simulator.checks.facts import POSTPONEMENTS, RECONNECT, TICK, TRANSIT, Facts, overlaps
-from tests.simulator.history import Effect, Interrupt, Run, Step
-from tests.simulator.plan import LEASE, SYNC
+from tests.simulator.history import Action, Effect, Interrupt, Run, Step
+from tests.simulator.plan import LEASE, MAX_SHUTDOWN_KILLS, SYNC
 
 
 def only_timeouts_and_requests_interrupt(facts: Facts) -> Iterator[str]:
@@ -93,6 +93,45 @@ def timeouts_are_not_crashes(facts: Facts) -> Iterator[str]:
         job, claim = facts.jobs[run.job_id], facts.claim_of(run)
         if claim and (after := job.stay_after(claim)) and after.crashes > claim.crashes:
             yield f"{job} was charged with a crash at {claim.end:.3f}, although {run.worker} was healthy"
+
+
+def kills_during_shutdowns_cost_nothing(facts: Facts) -> Iterator[str]:
+    """The jobs of a worker that is killed after it was told to stop use no attempt and no crash, three times each."""
+    for job in facts.jobs.values():
+        excused = 0
+        for claim in job.stays:
+            excused *= claim.state != "dead"  # A manual retry begins the count again.
+            if claim.ended_by != "reap" or claim.is_provisional or (after := job.stay_after(claim)) is None:
+                continue
+            if job.begins_undos(after) or after.is_undoing != claim.is_undoing:  # Undos get attempts of their own.
+                is_free = False
+            else:
+                is_free = after.uncounted > claim.last_uncounted and after.crashes <= claim.crashes
+            was_told = any(each.process == claim.process and each.stops_at <= claim.end for each in facts.faults)
+            if is_free and not (was_told and excused < MAX_SHUTDOWN_KILLS):
+                yield f"{job} was not charged for its expired lease at {claim.end:.3f}"
+            runs = [run for run in job.runs if facts.claim_of(run) is claim and not facts.starts_once(run)]
+            if (
+                not is_free
+                and excused < MAX_SHUTDOWN_KILLS
+                and any(_was_killed_in_shutdown(facts, run) for run in runs)
+            ):
+                yield f"{job} was charged at {claim.end:.3f}, although {claim.process} was killed during its shutdown"
+            excused += is_free
+
+
+def _was_killed_in_shutdown(facts: Facts, run: Run) -> bool:
+    """Return whether a run lasted until its worker was killed, and that worker had been able to report its stop."""
+    faults = [fault for fault in facts.faults if fault.process == run.worker]
+    told_at = min((fault.stops_at for fault in faults), default=inf)
+    killed_at = min((fault.start for fault in faults if fault.kind == "kill"), default=inf)
+    if any(each.event.do == "workers.stop" and each.target == run.worker for each in facts.history.all(Action)):
+        told_at += RECONNECT  # The request has to reach the worker first.
+    # Limit: worker faults.
+    is_healthy = all(
+        each.kind == "kill" or each.process != run.worker for each in facts.worker_faults(run.start, killed_at)
+    )
+    return is_healthy and told_at + TRANSIT <= killed_at <= run.end and killed_at < inf
 
 
 def interruptible_threads_stop(facts: Facts) -> Iterator[str]:

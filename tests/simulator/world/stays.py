@@ -62,6 +62,8 @@ class RecordingStore(Store):
             row = self.get(b"emq:{%b}:job:%b" % (stay.shard.encode(), job_id), dict)
             if stay.cancelled_at == inf and b"cancel" in row:
                 stay.cancelled_at = now
+            stay.last_uncounted = int(row.get(b"unspent", 0))
+            stay.is_provisional = b"prefetched" in row and row[b"prefetched"] == row.get(b"attempts")
             if b"steps" in row or stay.last_steps:
                 stay.last_steps = _read_steps(row)
 
@@ -138,5 +140,6 @@ class RecordingStore(Store):
             is_compensated=b"stage" in row,
             revivals=int(row.get(b"revivals", 0)),
             crashes=int(row.get(b"crashes", 0)),
+            uncounted=int(row.get(b"unspent", 0)),
             tick=(row[b"schedule"].decode(), round(int(row[b"tick"]) / 1000 - EPOCH, 3)) if b"tick" in row else None,
         )
