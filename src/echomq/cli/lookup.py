@@ -36,11 +36,10 @@ def open_app(
     says whether a write waits for the disk or for replicas. Without that level, a failover could undo an operator's
     cancellation. The level is not adopted if the command `only_reads`, or if `ECHOMQ_DURABILITY` is set.
 
-    Without a URL, a command falls back to the local embedded server. Only a command that `adds_jobs` warns about that,
-    because the workers may use another server and never see the jobs. Other commands name the server when they do not
-    find their target.
+    Without a URL, a command falls back to the local embedded server. A command that `adds_jobs` is a producer, and so
+    needs a worker there. Other commands name the server when they do not find their target.
     """
-    # ECHOMQ_EMBEDDED=1 turns off the warning about the embedded server.
+    # ECHOMQ_EMBEDDED=1 asks for the embedded server, which also turns off the warning.
     environ = os.environ if adds_jobs else {"ECHOMQ_EMBEDDED": "1", **os.environ}
     create_app = partial(EchoMQ, url, namespace=namespace, shards="stored", environ=environ)
     with ExitStack() as stack:

@@ -24,6 +24,7 @@ from echomq.app import state_of
 from echomq.connector.credentials import CREDENTIALS_VARIABLE, ImportedCallback
 from echomq.connector.options import DURABILITY_VARIABLE, VERSION_VARIABLE, format_durability
 from echomq.contrib.django.conf import get_app, get_settings
+from echomq.errors import EchoMQError
 
 _TARGET: Final = "echomq.contrib.django.worker:app"
 _CREDENTIALS: Final = "echomq.contrib.django.conf:get_project_credentials"
@@ -90,6 +91,10 @@ def _server_environ() -> dict[str, str]:
         "ECHOMQ_HOME": getattr(settings, "ECHOMQ", {}).get("HOME"),
     }
     environ = {name: str(value) for name, value in values.items() if value is not None}
+    if (address := state_of(app).session.address).url is None:
+        with contextlib.suppress(EchoMQError):  # `echomq` does not see the settings that allow the embedded server.
+            address.check_fallback()
+            environ["ECHOMQ_EMBEDDED"] = "1"
     if (callback := state_of(app).session.sync.credentials) is not None:
         environ |= _worker_environ()
         # If the callback comes from the settings and not from the environment, `echomq` must load Django to call it.
