@@ -126,7 +126,7 @@ class Release:
             shards={MAIN: plan.shards},
             history=plan.history,
             events=plan.hooks,
-            durability=plan.durability,
+            durability=None if plan.durability == "default" else plan.durability,
             encryption_keys=None if keys == "none" else _to_setting(keys),
             environ={},
         )

@@ -60,7 +60,7 @@ class _Generator:
             hooks=random.random() < 0.2,
             failover_grace=random.choice((0, 60, 60)),
             latency=random.choice((0.001, 0.005, 0.02)),
-            durability=random.choice(("memory", "memory", "replicated")),
+            durability=random.choice(("memory", "default", "replicated")),
         )
 
     def _aim_at_a_claim(self, failover: Event) -> list[Event]:

@@ -25,7 +25,7 @@ def find_in_random_seeds(name: str, durability: str) -> bool:
 
 
 @pytest.mark.parametrize("is_detached", [False, True])
-@pytest.mark.parametrize(("durability", "runs"), [("memory", 2), ("replicated", 1)])
+@pytest.mark.parametrize(("durability", "runs"), [("memory", 2), ("default", 2), ("replicated", 1)])
 def test_a_failover_undoes_a_claim_unless_that_was_confirmed(durability: Any, runs: int, is_detached: bool) -> None:
     events = [
         Event(0.8, "enqueue", [Call(1, "a", options={"delay": 0.4}, work=1)]),
@@ -33,7 +33,7 @@ def test_a_failover_undoes_a_claim_unless_that_was_confirmed(durability: Any, ru
     ]
     history = simulate(Plan(1, {"a": {}}, events, durability=durability))
     claim = next(write for write in history.all(Write) if write.state == "active")
-    assert (claim.undone_at < inf) == (is_detached or durability == "memory")
+    assert (claim.undone_at < inf) == (is_detached or durability != "replicated")
     assert [run.token for run in history.all(Run)] == [1] * runs
     assert check(history) == {}
 
@@ -50,6 +50,7 @@ def test_random_seeds_fail_without_the_check_of_the_claim_id(monkeypatch: pytest
     assert find_in_random_seeds("only_the_current_claim_writes", "memory")
 
 
-def test_random_seeds_fail_if_a_wait_confirms_nothing(monkeypatch: pytest.MonkeyPatch) -> None:
+@pytest.mark.parametrize("durability", ["default", "replicated"])
+def test_random_seeds_fail_if_a_wait_confirms_nothing(monkeypatch: pytest.MonkeyPatch, durability: str) -> None:
     monkeypatch.setattr(ReplicatedServer, "_wait", lambda *_, **__: encode(1))
-    assert find_in_random_seeds("confirmed_writes_survive", "replicated")
+    assert find_in_random_seeds("confirmed_writes_survive", durability)

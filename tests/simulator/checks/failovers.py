@@ -65,7 +65,7 @@ def _jobs(facts: Facts) -> dict[str, _Job]:
 
 def _excuses(facts: Facts, *writes: Write) -> bool:
     """Return whether one of these writes was undone at a level that allows it. Limit: undone writes."""
-    return facts.plan.durability == "memory" and any(write.undone_at < inf for write in writes)
+    return facts.plan.durability != "replicated" and any(write.undone_at < inf for write in writes)
 
 
 def _has_lost_its_job(facts: Facts, job: _Job, run: Run) -> bool:
@@ -171,7 +171,12 @@ def confirmed_writes_survive(facts: Facts) -> Iterator[str]:
     for enqueue in facts.enqueues.values():
         if enqueue.outcome == "accepted" and enqueue.job_id:
             job = jobs.get(enqueue.job_id, _Job(""))
-            if not job.surviving and (enqueue.route == "outbox" or not _excuses(facts, *job.writes)):
+            # At the default level, enqueues only give up on a replica that has been behind for a second.
+            is_confirmed = facts.plan.durability == "default" and not any(
+                lag.kind == FAILOVER and overlaps(lag, enqueue.start, enqueue.end) and lag.start + 1 <= enqueue.end
+                for lag in facts.faults
+            )
+            if not job.surviving and (enqueue.route == "outbox" or is_confirmed or not _excuses(facts, *job.writes)):
                 yield f"job #{enqueue.call.number} was lost"
     for job in jobs.values():
         for run in job.runs:
@@ -258,4 +263,4 @@ def _may_be_undone(facts: Facts, enqueue: Enqueue, writes: list[Write]) -> bool:
     if enqueue.job_id:
         return enqueue.route != "outbox" and _excuses(facts, *writes[:1])
     lags = [fault for fault in facts.faults if fault.kind == FAILOVER]
-    return facts.plan.durability == "memory" and any(overlaps(lag, enqueue.start, enqueue.end) for lag in lags)
+    return facts.plan.durability != "replicated" and any(overlaps(lag, enqueue.start, enqueue.end) for lag in lags)
