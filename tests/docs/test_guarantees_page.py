@@ -34,7 +34,8 @@ def test_every_cell_names_tests_of_its_level() -> None:
     assert len(rows) == 4
     for row in rows:
         for level, cell in zip(LEVELS, row, strict=True):
-            known = {name for name, scenario in SCENARIOS.items() if scenario.durability == level}
+            column = (level, "default") if level == "memory" else (level,)
+            known = {name for name, scenario in SCENARIOS.items() if scenario.durability in column}
             known |= {name for name, scenario in NETWORK_SCENARIOS.items() if scenario.durability == level}
             known |= {name for levels, name in tests if level in (levels or "replicated")}
             named = set(re.findall(r"<br>`([^`]+)`", cell))

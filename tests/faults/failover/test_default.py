@@ -114,11 +114,13 @@ async def test_every_way_to_enqueue_waits_for_the_replica(pair: FailoverPair, is
     async with EchoMQ(pair.url) as app:
         double, run = define_double(app, QUEUE), partial(call, is_sync=is_sync)
         ways: list[Callable[[], Awaitable[object]]] = [partial(enqueue, run, double) for enqueue, _ in PATHS.values()]
-        for enqueue in [*ways, partial(run, chain(double.node(1), double.node()), "enqueue")]:
+        submit = partial(run, chain(double.node(1), double.node()), "enqueue")
+        ways.append(submit)
+        for enqueue in ways:
             waits = count_calls(pair.primary, "wait")
             await enqueue()
             assert count_calls(pair.primary, "wait") > waits
-            assert enqueue not in ways or count_missing() == 0
+            assert enqueue is submit or count_missing() == 0
 
 
 async def test_worker_only_waits_for_the_enqueues_of_its_tasks(pair: FailoverPair) -> None:
