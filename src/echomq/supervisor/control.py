@@ -110,6 +110,8 @@ class WorkerReady(msgspec.Struct, frozen=True, tag=True):
     """With `--preload`, the parent of the process's task processes."""
     rotating_files: list[str] = []
     """The log files that the process rotates."""
+    embedded_dir: str | None = None
+    """The state directory of the embedded server, if the process uses that server."""
 
 
 class WorkerFailed(msgspec.Struct, frozen=True, tag=True):

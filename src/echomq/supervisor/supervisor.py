@@ -52,7 +52,7 @@ from echomq.engine.worker.job_table import WORK_LOCK_OFFSET, create_anonymous_fi
 from echomq.engine.worker.log_delivery import warn_about_shared_files
 from echomq.engine.worker.shutdown import ShutdownPhase
 from echomq.engine.worker.siblings.table import HAS_FAILED_PROBATION, HAS_PREDECESSOR, SiblingTable
-from echomq.errors import ValidationError
+from echomq.errors import EmbeddedServerError, ValidationError
 from echomq.features.admin.workers.control import REPLACEMENT_HINT, DesiredState, ReportedControl
 from echomq.features.task_processes.debugging import describe_crash
 from echomq.features.task_processes.subprocesses import current_directory, describe_exit
@@ -113,6 +113,7 @@ class Supervisor:
         self._launcher = launcher
         self._starter = ProcessStarter(launcher, preload=config.preload)
         self._growth = Growth()
+        self._announcement = contextlib.ExitStack()
         self._on_report = on_report
         self._render_metrics = render_metrics
         self._metrics = MetricsAggregator()
@@ -162,6 +163,7 @@ class Supervisor:
                 await wait_for_any(asyncio.wait([running]), self._out_of_time.wait())
         finally:
             self._stopping.set()
+            self._announcement.close()
             self._starter.reset()
             if reloader is not None:
                 await reloader
@@ -172,6 +174,15 @@ class Supervisor:
         if self._started:
             self._on_report(self._final_report())
         return self._exit_code or (WorkerExitCode.OK if self._total.is_clean else WorkerExitCode.FAILED)
+
+    def _announce_worker(self, embedded_dir: str | None) -> None:
+        """Keep the embedded server open to producers while there is no worker process, as during a reload."""
+        self._announcement.close()
+        if embedded_dir is not None:
+            from echomq.embedded import announce_worker  # noqa: PLC0415 - most workers have a URL
+
+            with contextlib.suppress(EmbeddedServerError):  # The worker process has announced itself too.
+                self._announcement.enter_context(announce_worker(Path(embedded_dir), is_fallback=False))
 
     def _final_report(self) -> ExitReport:
         if self._reason is None and self._total.reason:
@@ -540,6 +551,7 @@ class Supervisor:
 
     def handle_ready(self, child: ChildProcess, code: ModuleFiles) -> None:
         """Implement `ChildListener`."""
+        self._announce_worker(child.embedded_dir)
         # A process that was retired while it started replaces nobody. It only needs the reply that it is waiting for.
         if child.is_retired and self._started:
             child.send(Handover([]))

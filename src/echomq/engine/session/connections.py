@@ -143,12 +143,13 @@ class ServerAddress:
         """Describe the server without revealing credentials."""
         if self.url is None:
             try:
-                return f"the embedded server in {self._state_dir()}"
+                return f"the embedded server in {self.state_dir()}"
             except EmbeddedServerError:
                 return "the embedded server"
         return str(parse_endpoint(self.url))
 
-    def _state_dir(self) -> Path:
+    def state_dir(self) -> Path:
+        """Return the directory of the embedded server."""
         if (embedded := self._embedded) is not None:
             return embedded.state_dir
         return self._home or embedded_server.default_state_dir(self._environ)
@@ -158,13 +159,13 @@ class ServerAddress:
         if self.url is not None:
             return contextlib.nullcontext()
         self.check_allowed()
-        return embedded_server.announce_worker(self._state_dir(), is_fallback=self.is_fallback)
+        return embedded_server.announce_worker(self.state_dir(), is_fallback=self.is_fallback)
 
     def check_fallback(self) -> None:
         """Raise if new jobs would go to an embedded server that nobody has asked for and no worker is using."""
         if self.is_fallback and not IS_ACCEPTED.get():
             self.check_allowed()
-            embedded_server.check_producer(self._state_dir())
+            embedded_server.check_producer(self.state_dir())
 
     def needs_check(self, key: bytes, now: float) -> bool:
         """Return whether the caller has to check the server before it adds jobs to the queue of a key."""
@@ -201,7 +202,7 @@ class ServerAddress:
             if self._is_closed:  # Attaching after close() would keep the server running.
                 raise ClosedError(_CLOSED_MESSAGE)
             if self._embedded is None:
-                self._embedded = embedded_server.acquire(self._state_dir())
+                self._embedded = embedded_server.acquire(self.state_dir())
                 if self.is_fallback:
                     _announce_fallback(self._embedded.state_dir)
             return self._embedded.url

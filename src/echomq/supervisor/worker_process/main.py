@@ -376,9 +376,10 @@ class _WorkerProcess:
         await self._send_credentials(options)
         connection, has_callback = replace(options, credentials=None), options.credentials is not None
         prefixes = [keys.base for keys in consumed_keys(self._app, self._queues)]
-        log_files = find_rotating_files()
+        log_files, address = find_rotating_files(), state_of(self._app).session.address
+        embedded_dir = str(address.state_dir()) if address.url is None else None
         self._channel.send(
-            WorkerReady(connection, prefixes, has_callback, self._code, self._fork_server_pid, log_files)
+            WorkerReady(connection, prefixes, has_callback, self._code, self._fork_server_pid, log_files, embedded_dir)
         )
         await self._handed_over.wait()
         threading.Thread(target=watch_contention, args=(self._siblings,), name="echomq-contention", daemon=True).start()
