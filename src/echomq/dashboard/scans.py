@@ -34,6 +34,7 @@ T = TypeVar("T", bound=Snapshot)
 @dataclass(slots=True)
 class _Scan(Generic[T]):
     used_at: float = 0.0
+    is_urgent: bool = False
     snapshot: T | None = None
     task: asyncio.Task[None] | None = None
     first_batch: asyncio.Event = field(default_factory=asyncio.Event)
@@ -48,7 +49,7 @@ class Scans:
     """A cache for results that take many batches, such as those of `scan_backlog` and `scan_errors`.
 
     Passes run only while a page asks for their result. Together they use at most about a third of the time of one
-    connection, and a tenth once they repeat.
+    connection, and a tenth once they repeat. Urgent passes are exempt.
 
     Args:
         max_entries: The number of results to keep. The least recently used are dropped first.
@@ -70,7 +71,7 @@ class Scans:
         self._tasks: set[asyncio.Task[None]] = set()
         self._paused_until = 0.0
 
-    async def latest(self, key: Hashable, start: Callable[[], AsyncIterator[T]]) -> T:
+    async def latest(self, key: Hashable, start: Callable[[], AsyncIterator[T]], *, is_urgent: bool = False) -> T:
         """Return the best snapshot that is available after waiting for at most one batch.
 
         That is the last complete snapshot or, during the first pass, the most recent incomplete one. A pass that
@@ -79,6 +80,7 @@ class Scans:
         Args:
             key: Identifies the scan, such as `("backlog", queue)`.
             start: Starts a pass.
+            is_urgent: Do not pause between batches, because an operator cannot act until the pass is complete.
 
         Raises:
             Exception: Whatever the last pass raised, until a new one gets further.
@@ -87,7 +89,7 @@ class Scans:
             self._evict()
             scan: _Scan[T] = self._scans.pop(key, _Scan())
             self._scans[key] = scan
-            scan.used_at = self._clock()
+            scan.used_at, scan.is_urgent = self._clock(), is_urgent
             scan.requested.set()
             if (scan.task is None or scan.task.done()) and self._clock() >= scan.next_pass_at:
                 self._start(key, scan, start)
@@ -151,7 +153,8 @@ class Scans:
                 if not snapshot.is_complete:
                     self._evict()
                     await self._wait_for_reader(scan)
-                    await self._pause(batch_s)
+                    if not scan.is_urgent:
+                        await self._pause(batch_s)
                 started_at = self._clock()
         except Exception as error:
             scan.snapshot, scan.error, scan.failed_batch = None, error, batches

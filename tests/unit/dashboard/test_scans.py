@@ -183,3 +183,11 @@ async def test_suspends_a_pass_until_its_page_asks_again(scans: Scans, clock: Cl
     while source.running:  # noqa: ASYNC110 - the pass sleeps between batches
         await asyncio.sleep(0.01)
     assert await scans.latest("a", source) == (1, 5, True)
+
+
+async def test_urgent_pass_does_not_pause_between_batches(scans: Scans, clock: Clock) -> None:
+    source = Source(3, allowed=1)
+    await scans.latest("a", source, is_urgent=True)
+    clock.now += 1  # After such a slow batch, another pass would pause.
+    await source.allow(2)
+    assert await scans.latest("a", source, is_urgent=True) == (1, 3, True)

@@ -84,10 +84,12 @@ async def _preview_page(request: Request) -> Response:
 
     run, is_move = await request.state.bulk_runs.latest(), bulk.action is BulkAction.MOVE
     key = ("bulk", bulk.action, str(bulk.jobs), bulk.to, bulk.from_step, bulk.allow_ambiguous, before)
-    preview = None if is_move and bulk.to is None else await request.state.scans.latest(key, scan)
+    preview, may_act = None, not request.state.read_only
+    if not is_move or bulk.to is not None:
+        preview = await request.state.scans.latest(key, scan, is_urgent=may_act)
     queues = await request.state.registry.queues(request) if is_move else []
     previewed, count = None, preview.progress.selected if preview else 0
-    if preview and preview.fingerprints and not request.state.read_only and not (run and run.is_running):
+    if preview and preview.fingerprints and may_act and not (run and run.is_running):
         previewed, count = await request.state.bulk_runs.save_preview(preview.fingerprints)
     return render(
         request,
