@@ -98,7 +98,7 @@ async def test_kill_during_a_shutdown_only_costs_a_single_attempt_its_job(
         await worker.wait_for_output("started", times=2)
         worker.signal(signal.SIGTERM)
         row = signalled.app.ajobs("default").keys.job(last.job_id).decode()
-        await until(lambda: server.execute("HGET", row, "stopping") is not None)
+        await until(lambda: server.execute("HEXISTS", row, "stopping") == b":1\r\n")
         worker.signal_tree(signal.SIGKILL)
     await asyncio.to_thread(gate.touch)
     async with running_worker(Worker(signalled.app, options=fast_options(max_crashes=1))):
