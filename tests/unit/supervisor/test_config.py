@@ -76,7 +76,7 @@ def test_tuning_flags_reach_the_worker_and_its_liveness_check(monkeypatch: pytes
     flags = ["--batch-window", "0", "--poll-interval", "40", "--report-interval", "10"]
     assert CliRunner().invoke(cli, ["x:y", *flags]).exit_code == 0
     config, _ = run.call_args.args
-    assert config.options == WorkerOptions(batch_window=0, poll_interval=40, report_interval=10)
+    assert config.options == WorkerOptions(batch_window=0, poll_interval=40, report_interval=10, shutdown_timeout=None)
     assert config.stall_ms(1) == 100_000
 
 
