@@ -23,7 +23,7 @@ def anchors(text: str) -> set[str]:
     return {re.sub(r"[^\w -]", "", heading.lower()).replace(" ", "-") for heading in headings}
 
 
-@pytest.mark.parametrize("path", [*PAGES, *CONTRIBUTOR_PAGES, "SECURITY.md"])
+@pytest.mark.parametrize("path", [*PAGES, *CONTRIBUTOR_PAGES, "SECURITY.md", "CHANGELOG.md"])
 def test_relative_links_resolve(path: str) -> None:
     for target, anchor in LINK.findall(CODE_BLOCK.sub("", page(path))):
         file = (ROOT / path).parent / target if target else ROOT / path
