@@ -27,13 +27,11 @@
 local function load_node(workflow, index, with_spec)
   local node = workflow.nodes[index]
   if not node then
-    local reply
+    local fields = { 'd' .. index, 's' .. index }
     if with_spec then -- This saves remove_secrets a command.
-      reply = redis.call('HMGET', workflow.key, 'd' .. index, 's' .. index, 'p' .. index)
-    else
-      reply = redis.call('HMGET', workflow.key, 'd' .. index, 's' .. index)
+      fields[3] = 'p' .. index
     end
-    local definition, status = reply[1], reply[2]
+    local definition, status, spec = unpack(redis.call('HMGET', workflow.key, unpack(fields)))
     local trigger, needs, job, target = string.match(definition or '', '^(%Z*)%z(%Z*)%z(%Z*)%z(%Z*)%z')
     local state, left, cause = string.match(status or '', '^(%l+) (%d+) (%-?%d+)$')
     needs = needs and needs ~= '0' and string.find(needs, '^%d+$') and tonumber(needs) or 0
@@ -46,7 +44,7 @@ local function load_node(workflow, index, with_spec)
       state = state or 'waiting',
       left = left and tonumber(left) or needs,
       cause = cause or '-1',
-      spec = reply[3],
+      spec = spec,
     }
     workflow.nodes[index] = node
   end
