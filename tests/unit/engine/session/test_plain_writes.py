@@ -119,7 +119,9 @@ PROTECTED_ARGS = {
 }
 
 # Raw commands bypass the table. These store nothing, or only read.
-HARMLESS_COMMANDS = {"DEL", "GET", "HGET", "INFO", "PEXPIRE", "PING", "PUBSUB", "TIME", "ZRANGE", "ZREM", "ZSCORE"}
+HARMLESS_COMMANDS = {
+    *("DEL", "GET", "HGET", "INFO", "PEXPIRE", "PING", "PUBSUB", "TIME", "WAIT", "ZRANGE", "ZREM", "ZSCORE"),
+}
 RAW_WRITES = {
     ("cli/doctor/collect.py", "EVAL"),  # A probe.
     ("cli/doctor/key_checks.py", "EVAL"),  # They read types and sizes.
