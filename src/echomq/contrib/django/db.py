@@ -32,6 +32,7 @@ from django.db.backends.signals import connection_created
 from echomq._utils.clock import SYSTEM_CLOCK
 from echomq._utils.interrupts import block_if_exiting, protect_commits, shielded
 from echomq.app import EchoMQ, state_of
+from echomq.contrib.django import sqlite
 from echomq.contrib.django.isolation import is_under_test
 from echomq.engine.tasks.context import Context
 from echomq.engine.tasks.middleware import Middleware
@@ -82,9 +83,10 @@ class DatabaseMiddleware(Middleware, TransactionSource):
     def __init__(self, app: EchoMQ, *, on_commit: bool, outbox: Sequence[str] = ()) -> None:
         self.joins_by_default = on_commit
         self._outbox = _Outbox(app, outbox)
-        connection_created.connect(_record_connection)
-        for connection in connections.all(initialized_only=True):
-            _record_connection(connection)
+        for receiver in (_record_connection, self._outbox.on_connect):
+            connection_created.connect(receiver)
+            for connection in connections.all(initialized_only=True):
+                receiver(connection)
 
     def outbox_databases(self) -> Sequence[Callable[[], Any]]:
         """Return a factory for each database from whose outbox table workers send jobs."""
@@ -382,6 +384,11 @@ class _Outbox:
             return []
         return [alias for alias in self._configured if connections[alias].vendor in _OUTBOX_VENDORS]
 
+    def on_connect(self, connection: BaseDatabaseWrapper, **_: object) -> None:
+        """Protect the connection's transactions from the relay's locks."""
+        if connection.alias in self._configured:
+            sqlite.watch(connection)
+
     def watch(self, connection: BaseDatabaseWrapper) -> None:
         """Wrap the connection's `commit`, because Django has no hook that runs before it.
 
@@ -415,14 +422,16 @@ class _Outbox:
                 # Storing runs the `around_send` hooks, which may enqueue more jobs.
                 while callbacks := _waiting_callbacks(connection)[count:]:
                     sends, count = [cast("DeferredSend", each.function) for each in callbacks], count + len(callbacks)
-                    if connection.alias in self._configured and connection.vendor in _OUTBOX_VENDORS:
-                        producer.store(sends, execute, is_postgresql=is_postgresql)
-                    elif connection.vendor in _OUTBOX_VENDORS:
+                    if connection.vendor not in _OUTBOX_VENDORS or sqlite.has_only_read(connection):
+                        producer.bypass(sends, None)
+                    elif connection.alias not in self._configured:
                         producer.bypass(
                             sends, f'Add {connection.alias!r} to ECHOMQ["OUTBOX_DATABASES"], and migrate it'
                         )
+                    elif sqlite.is_deferred(connection) and sqlite.is_wal(connection):
+                        producer.bypass(sends, sqlite.WAL_ADVICE)
                     else:
-                        producer.bypass(sends, None)
+                        producer.store(sends, execute, is_postgresql=is_postgresql)
 
 
 @contextmanager
@@ -457,6 +466,8 @@ class _RelayDatabase:
         if (options := connection.settings_dict["OPTIONS"]).get("pool"):
             connection.settings_dict = {**connection.settings_dict, "OPTIONS": {**options, "pool": False}}
         reset_queries()  # With DEBUG, Django records every query.
+        if sqlite.is_deferred(connection):
+            return work(partial(sqlite.execute_between_transactions, connection, partial(_execute, connection)), "")
         if not connection.features.has_select_for_update_skip_locked:
             # Use no transaction here, because on SQLite a transaction that has read may fail to write.
             return work(partial(_execute, connection), "")

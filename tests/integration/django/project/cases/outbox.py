@@ -6,7 +6,7 @@ Under Django's test runner, jobs bypass the outbox.
 import contextlib
 import threading
 import unittest
-from concurrent.futures import ThreadPoolExecutor
+from concurrent.futures import ThreadPoolExecutor, wait
 from unittest import mock
 
 from asgiref.sync import async_to_sync
@@ -18,7 +18,7 @@ from demo import standard, tasks
 from demo.models import Note
 from echomq import Limit, Middleware, Unique
 from echomq.app import state_of
-from echomq.contrib.django import app
+from echomq.contrib.django import app, sqlite
 from echomq.contrib.django.models import OutboxRow
 from echomq.errors import InvalidOptionError
 from echomq.features.transactions import producer
@@ -270,6 +270,52 @@ class OutboxTest(unittest.TestCase):
                 job = tasks.write.enqueue("a")
 
         assert is_on_server(job)
+
+    @unittest.skipUnless(connection.vendor == "sqlite", "needs SQLite")
+    def test_transaction_can_read_and_then_write_while_a_relay_waits(self):
+        with transaction.atomic():
+            tasks.write.enqueue("a")
+        with ThreadPoolExecutor(1) as pool, transaction.atomic():
+            Note.objects.count()
+            relaying = pool.submit(relay)
+            assert not wait([relaying], 0.5).done
+            note = Note.objects.create(text="order")
+
+        relaying.result()
+        assert (Note.objects.filter(pk=note.pk).exists(), stored()["default"]) == (True, [])
+
+    @unittest.skipUnless(connection.vendor == "sqlite", "needs SQLite")
+    def test_write_is_repeated_if_the_lock_is_held_for_an_instant(self):
+        with contextlib.closing(connections.create_connection("default")) as other, transaction.atomic():
+            Note.objects.count()
+            other.cursor().execute("BEGIN IMMEDIATE")
+            clock = mock.Mock(monotonic=lambda: 0, sleep=lambda _: other.cursor().execute("ROLLBACK"))
+            with mock.patch.object(sqlite, "SYSTEM_CLOCK", clock):
+                note = Note.objects.create(text="order")
+
+        assert Note.objects.filter(pk=note.pk).exists()
+
+    @unittest.skipUnless(connection.vendor == "sqlite", "needs SQLite")
+    def test_transaction_that_has_only_read_commits_while_another_reads(self):
+        with contextlib.closing(connections.create_connection("default")) as other:
+            other.cursor().execute("BEGIN").execute("SELECT COUNT(*) FROM demo_note")
+            with transaction.atomic():
+                Note.objects.count()
+                job = tasks.write.enqueue("a")
+
+        assert is_on_server(job)
+
+    @unittest.skipUnless(connection.vendor == "sqlite", "needs SQLite")
+    def test_wal_mode_only_stores_rows_with_immediate_transactions(self):
+        execute("PRAGMA journal_mode = WAL")
+        self.addCleanup(execute, "PRAGMA journal_mode = DELETE")
+        with self.assertLogs("echomq.outbox") as logs, transaction.atomic():
+            direct = tasks.write.enqueue("a")
+        with mock.patch.dict(connection.settings_dict["OPTIONS"], transaction_mode="IMMEDIATE"), transaction.atomic():
+            job = tasks.write.enqueue("a")
+
+        assert (is_on_server(direct), stored()["default"]) == (True, [job.job_id])
+        assert "IMMEDIATE" in logs.output[0]
 
     def test_manual_transaction_is_refused(self):
         transaction.set_autocommit(False)
