@@ -9,6 +9,11 @@ enqueuing process dies after the commit.
 from django.db import models
 
 
+class _NoRows(models.Manager["OutboxRow"]):
+    def get_queryset(self) -> models.QuerySet["OutboxRow"]:
+        return super().get_queryset().none()
+
+
 class OutboxRow(models.Model):
     """An enqueue that was saved in the application's transaction, until a worker confirms that the server has it."""
 
@@ -27,6 +32,10 @@ class OutboxRow(models.Model):
     due_at_ms = models.BigIntegerField()
     failures = models.IntegerField()
     error = models.TextField(null=True)
+
+    # `dumpdata` reads the first manager. A fixture with rows would run their jobs again wherever it is loaded.
+    dumped = _NoRows()
+    objects = models.Manager["OutboxRow"]()
 
     class Meta:
         """The table has the same name and indexes as with SQLAlchemy."""

@@ -53,5 +53,6 @@ class Migration(migrations.Migration):
                     models.Index(fields=["order_key", "id"], name="echomq_outbox_order"),
                 ],
             },
+            managers=[("dumped", models.Manager())],
         ),
     )

@@ -4,6 +4,8 @@ Under Django's test runner, jobs bypass the outbox.
 """
 
 import contextlib
+import io
+import json
 import threading
 import unittest
 from concurrent.futures import ThreadPoolExecutor, wait
@@ -316,6 +318,14 @@ class OutboxTest(unittest.TestCase):
 
         assert (is_on_server(direct), stored()["default"]) == (True, [job.job_id])
         assert "IMMEDIATE" in logs.output[0]
+
+    def test_fixture_has_no_rows_unless_it_asks_for_all(self):
+        with transaction.atomic():
+            tasks.write.enqueue("a")
+
+        for flags, count in (([], 0), (["--all"], 1)):
+            call_command("dumpdata", "echomq", *flags, stdout=(output := io.StringIO()))
+            assert len(json.loads(output.getvalue())) == count
 
     def test_manual_transaction_is_refused(self):
         transaction.set_autocommit(False)
