@@ -260,7 +260,7 @@ for _, key in ipairs(redis.call('KEYS', '*')) do
     for i = 1, #flat, 2 do redis.call('ZADD', key, 'XX', text(tonumber(flat[i + 1]) - span), flat[i]) end
   elseif kind == 'hash' then
     for _, field in ipairs({'died_at', 'ready_at', 'completed_at', 'phase_ms', 'last_tick', 'last_at',
-        'declared_at', 'tick', 'paused_until', 'debounce_until', 'created_at', 'finished_at'}) do
+        'declared_at', 'tick', 'paused_until', 'debounce_until', 'created_at', 'finished_at', 'retried_at'}) do
       local at = redis.call('HGET', key, field)
       if at and tonumber(at) then redis.call('HSET', key, field, text(tonumber(at) - span)) end
     end

@@ -52,6 +52,7 @@ TIME_FIELDS = frozenset(
         b"paused_until",
         b"created_at",
         b"finished_at",
+        b"retried_at",
         b"debounce_until",
         b"until",
     }

@@ -35,8 +35,19 @@
 --@use is_undo_incomplete
 --@use read_key
 
-local job, rejection =
-  read_row(job_key, 'attempts', 'group', 'unique', 'unique_rule', 'stage', 'undo', 'ending', 'moved_to', 'rerun_as')
+local job, rejection = read_row(
+  job_key,
+  'attempts',
+  'group',
+  'unique',
+  'unique_rule',
+  'stage',
+  'undo',
+  'ending',
+  'moved_to',
+  'rerun_as',
+  'parent'
+)
 if not job then
   return rejection
 end
@@ -75,6 +86,9 @@ if has_lost_key then
   end
   read_key('ZCARD', base .. 'unique') -- type check
 end
+-- A finished workflow only hears of the retry when the job completes, and must not be deleted before then.
+local workflow_key = job.parent and base .. 'workflow:' .. job.parent
+local has_finished_workflow = workflow_key and read_key('HEXISTS', workflow_key, 'finished_at') == 1
 
 -- ZREM first: it is allowed at maxmemory, and so is every write after the first.
 redis.call('ZREM', dead_key, id)
@@ -82,6 +96,9 @@ revive(base, id, job_key, job.attempts, group, lane, fresh)
 if has_lost_key then
   local now = now_ms()
   acquire_key(base, job.unique, rule, 0, id, now, now)
+end
+if has_finished_workflow then
+  redis.call('HSET', workflow_key, 'retried_at', now_ms())
 end
 flush_lanes(base)
 return 1

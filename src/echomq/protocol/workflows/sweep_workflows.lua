@@ -17,7 +17,8 @@
 --
 -- A finished or never committed workflow is deleted, with three exceptions. It is kept for as long as the job that
 -- started it exists. It is kept while purging is suspended after a jump of the clock. A failed workflow without a
--- period of its own is kept like a dead job, by the longest retention policy of the queues involved.
+-- period of its own is kept like a dead job, by the longest retention policy of the queues involved. Either
+-- period begins again at `retried_at`, when one of the workflow's dead jobs in this queue was retried.
 --@use parse_limit
 --@use is_check_outdated
 --@use now_ms
@@ -68,7 +69,10 @@ for _, id in ipairs(ids) do
   elseif workflow.fields.state ~= 'running' then
     local parent = get_field(workflow, 'parent')
     local is_failure = workflow.fields.state ~= 'draft' and classify_workflow(workflow) == 'failed'
-    local ends_at = is_failure and get_number(workflow, 'finished_at') + read_workflow_period(workflow, 90 * DAY_MS)
+    local retried_at = get_number(workflow, 'retried_at')
+    local period = is_failure and read_workflow_period(workflow, 90 * DAY_MS)
+      or (retried_at > get_number(workflow, 'finished_at') and get_number(workflow, 'retention_ms'))
+    local ends_at = period and math.max(get_number(workflow, 'finished_at'), retried_at) + period
     if ends_at and ends_at > now then
       redis.call('ZADD', due_key, math.min(ends_at, now + DAY_MS), id) -- The policy may be shortened meanwhile.
     elseif (parent and has_row(parent)) or is_suspended then

@@ -176,6 +176,46 @@ def test_failed_workflow_lasts_as_long_as_a_dead_job(options: Any, days: int) ->
         assert app.workflows("default").get(workflow.workflow_id) is None
 
 
+@pytest.mark.parametrize("own_period", [None, DAY])
+def test_retrying_a_node_restarts_the_retention_of_its_workflow(own_period: int | None) -> None:
+    app, broken = EchoMQ(retention={"default": {"failed": DAY}}), [True]
+
+    @app.task
+    def encode() -> None:
+        if broken:
+            raise Fail("no codec")
+
+    @app.task
+    def publish() -> str:
+        return "published"
+
+    with memory_app(app) as test:
+        test.enable_expiry()
+        workflow = chain(encode.node(), publish.node()).enqueue(retention=own_period)
+        test.run_for(DAY - 60, raise_errors=False)
+        broken.clear()
+        jobs = app.jobs("default")
+        jobs.pause()
+        assert app.bulk().retry("state:dead").changed == 1
+        test.run_for(3600)
+        jobs.resume()
+        test.drain()
+        assert workflow.result(0) == "published"
+
+
+def test_workflow_stays_if_a_node_is_retried_just_before_the_drop() -> None:
+    with memory_app(app := EchoMQ()) as test:
+        run = state_of(app).session.sync.run
+        workflow = app.task(charge).node().enqueue()
+        test.drain(raise_errors=False)
+        failures = run(list_failures(KEYS, "workflows")).failures
+        test.run_for(1)
+        assert app.bulk().retry("state:dead").changed == 1
+        dropped = run(drop_failures(KEYS, failures, keep_bytes=0))
+        assert dropped.examined == 1
+        assert app.workflows("default").get(workflow.workflow_id) is not None
+
+
 @pytest.mark.parametrize("options", ["forever", {"failed": 0}, {"failed": None}, {"dead": 1}, {"budget_bytes": 1}])
 def test_ambiguous_policy_is_refused(options: Any) -> None:
     with pytest.raises(InvalidOptionError):

@@ -1,5 +1,6 @@
 -- When memory is short, workers drop the earliest failures, with `list_failures` and `drop_failures`. Return when a
--- dead job or a failed workflow failed, or nil if it must not be dropped. `set` is `dead` or `workflows`.
+-- dead job or a failed workflow failed, or nil if it must not be dropped. `set` is `dead` or `workflows`. For a
+-- workflow, the retry of one of its jobs counts as a new failure.
 --
 -- A dead job has to stay in these cases:
 --
@@ -18,7 +19,7 @@
 local function droppable_since(base, set, id)
   if set == 'workflows' then
     local workflow = droppable_workflow(base, id, 'failed')
-    return workflow and get_number(workflow, 'finished_at')
+    return workflow and math.max(get_number(workflow, 'finished_at'), get_number(workflow, 'retried_at'))
   end
   local job =
     read_fields(base .. 'job:' .. id, 'state', 'died_at', 'gate', 'parent', 'steps', 'undo', 'moved_to', 'rerun_as')
