@@ -223,13 +223,6 @@ class SecretValues:
             return value
         return cast("T", _SecretSearch(self._by_length, is_too_large=self._is_too_large).hide(value, 0))
 
-    def hide_error(self, error: str) -> str:
-        """Like `hide`, but keep a cause such as `expired: `, on which the job's report and retry depend."""
-        if self._is_empty:
-            return error
-        cause, rest = split_cause(error)
-        return cause + self.hide(rest)
-
 
 class _SecretSearch:
     """One call of `SecretValues.hide`, with its budget of comparisons."""

@@ -158,12 +158,16 @@ def test_error_of_a_batch_hides_the_secrets_of_all_its_jobs(caplog: pytest.LogCa
     assert ("sending" in caplog.text, VALUE in caplog.text) == (True, False)
 
 
-def test_error_and_log_of_a_batch_are_stored_without_the_hidden_arguments_of_its_other_jobs() -> None:
+@pytest.mark.parametrize("uses_items", [False, True])
+def test_reports_of_a_batch_are_stored_without_the_hidden_arguments_of_its_other_jobs(*, uses_items: bool) -> None:
     with memory_app() as test:
 
         @test.app.batch_task(max_size=2, max_attempts=1)
         def run(ctx: Context, items: list[BatchItem[dict[str, str]]]) -> None:
-            ctx.log(text := " ".join(item.value["password"] for item in items))
+            text = " ".join(item.value["password"] for item in items)
+            for each in [item.context for item in items] if uses_items else [ctx]:
+                each.log(text)
+                each.progress(0.5, text)
             raise ValueError(text)
 
         handles = run.enqueue_many([({"password": "sesame"},), ({"password": "hunter2"},)])
@@ -172,6 +176,7 @@ def test_error_and_log_of_a_batch_are_stored_without_the_hidden_arguments_of_its
             assert (handle.status().error or "").startswith(f"ValueError: {REDACTED} {REDACTED}")
             output = state_of(test.app).backend.sync.stored_output("default", handle.job_id)
             assert output.log_lines() == [f"{REDACTED} {REDACTED}"]
+            assert f"{REDACTED} {REDACTED}" in repr(handle.status().progress)
 
 
 def test_worker_hides_the_secret_of_a_job_whose_producer_did_not_know_it() -> None:

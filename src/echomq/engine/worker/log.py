@@ -80,6 +80,17 @@ def redact_in_job(value: T) -> T:
     return redact(value) if (job := CURRENT_JOB.get()) is None else job.redactor.hide(value)
 
 
+def hide_for_storage(job: ActiveJob, text: str) -> str:
+    """Return what the server may get of a job's error, log line or progress message.
+
+    Declared secrets stay off the server. Whoever shows the text finds the other secrets in the job's arguments, but
+    does not have the arguments of the other jobs of a batch.
+    """
+    if any(member.batch_size > 1 for member in job.members):
+        return redact_for_log(text, partial(job.redactor.hide, uses_hook=False))
+    return job.secrets.hide(text)
+
+
 class RedactLogFilter(redaction.HeuristicLogFilter):
     """Hides secrets in the message and the traceback of log records, by the same rules as the dashboard.
 

@@ -18,7 +18,6 @@ from typing import Final
 
 from msgspec.structs import replace
 
-from echomq._utils.redaction import redact_for_log
 from echomq.engine.tasks.retry import Backoff, RetryPolicy
 from echomq.engine.worker.ack.history import RecordedSteps
 from echomq.engine.worker.attempt.outcome import (
@@ -26,6 +25,7 @@ from echomq.engine.worker.attempt.outcome import (
     EndAttempt,
 )
 from echomq.engine.worker.job import ActiveBatch, ActiveJob, QueueResources
+from echomq.engine.worker.log import hide_for_storage
 from echomq.errors import EchoMQError
 from echomq.features.output.chunks import cut_log_line, encode_chunk_value
 from echomq.features.output.writer import OutputChange, OutputChannel, OutputWriter
@@ -217,9 +217,8 @@ class StepBackend(ABC):
 
     def _chunk(self, job: ActiveJob, type_name: str, value: object) -> OutputChange:
         if type_name == LOG:
-            if len(job.members) > 1:  # Each job of a batch gets the line, which can quote the other jobs' arguments.
-                value = redact_for_log(str(value), partial(job.redactor.hide, uses_hook=False))
-            value = cut_log_line(job.secrets.hide(value))  # A secret that has been cut in two would not be found.
+            # Hide first, because a secret that has been cut in two would not be found.
+            value = cut_log_line(hide_for_storage(job, str(value)))
         data = encode_chunk_value(value, _NO_TYPES if job.request is None else job.request.definition.schema.types)
         replay = _find_replay(job)
         return OutputChange("emit", "", data, type_name) if replay is None else replay.output.chunk(type_name, data)

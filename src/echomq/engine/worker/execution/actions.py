@@ -15,14 +15,12 @@ import asyncio
 import sys
 from collections.abc import Mapping
 from enum import Enum, auto
-from functools import partial
 from typing import Any, Final, cast
 
 from msgspec.structs import replace
 
 from echomq._utils.clock import RandomSource
 from echomq._utils.error_text import split_cause
-from echomq._utils.redaction import redact_for_log
 from echomq._utils.remote_errors import ExceptionInfo, rebuild_exception
 from echomq.engine.tasks.batch import BatchItem
 from echomq.engine.tasks.retry import Retry, RetryPolicy, unwrap_step_error
@@ -43,6 +41,7 @@ from echomq.engine.worker.attempt.state import Event, Phase
 from echomq.engine.worker.execution.callbacks import error_has_callbacks
 from echomq.engine.worker.execution.invoke import BatchInvoker, Invoker
 from echomq.engine.worker.job import ActiveBatch, ActiveJob
+from echomq.engine.worker.log import hide_for_storage
 from echomq.engine.worker.options import WorkerOptions
 from echomq.engine.worker.tracebacks import format_error
 from echomq.errors import JobTimeoutError, TaskProcessExitedError
@@ -100,12 +99,10 @@ def _ending_of(action: AckAction) -> _Ending:
 
 def _hide_secrets(job: ActiveJob, action: AckAction) -> AckAction:
     """Hide the secrets in an error that a reader could not find, and keep declared secrets off the server."""
-    if not isinstance(action, RetryAction | BuryAction):
+    if not (isinstance(action, RetryAction | BuryAction) and (job.secrets or job.batch_size > 1)):
         return action
-    if job.batch_size > 1:  # The error can quote the other jobs of the batch, whose arguments a reader does not have.
-        cause, rest = split_cause(action.error)
-        return replace(action, error=cause + redact_for_log(rest, partial(job.redactor.hide, uses_hook=False)))
-    return replace(action, error=job.secrets.hide_error(action.error)) if job.secrets else action
+    cause, rest = split_cause(action.error)  # The job's report and retry depend on a cause such as `expired: `.
+    return replace(action, error=cause + hide_for_storage(job, rest))
 
 
 def failure_has_callbacks(job: ActiveJob, error: BaseException | None = None) -> bool:

@@ -14,8 +14,8 @@ import msgspec
 
 from echomq._utils.clock import SYSTEM_CLOCK
 from echomq._utils.log_throttle import LogThrottle
-from echomq.engine.worker.job import ActiveJob, QueueResources
-from echomq.engine.worker.log import log_job_event
+from echomq.engine.worker.job import ActiveBatch, ActiveJob, QueueResources
+from echomq.engine.worker.log import hide_for_storage, log_job_event
 from echomq.engine.worker.stats import WorkerStats
 from echomq.errors import EchoMQError
 from echomq.protocol import Gone, Stale
@@ -92,15 +92,17 @@ class ProgressSender:
 
 
 def fit_progress(job: ActiveJob, data: bytes, max_bytes: int = MAX_PROGRESS_BYTES) -> bytes:
-    """Hide the declared secrets in a report, whose event is shown without the job's arguments, and cut its message."""
-    if not (secrets := job.secrets) and len(data) <= max_bytes:
+    """Hide the secrets in a report that the server must not get, and cut its message."""
+    if len(data) <= max_bytes and not (job.secrets or job.batch_size > 1 or type(job) is ActiveBatch):
         return data
     report = msgspec.json.decode(data)
-    # Hide first, because a secret that has been cut in two would not be found.
-    report |= {name: secrets.hide(report[name]) for name in report.keys() - {"fraction"}}
+    if "value" in report:
+        report["value"] = job.secrets.hide(report["value"])
     if "message" in report:
+        # Hide first, because a secret that has been cut in two would not be found.
+        message = hide_for_storage(job, report["message"])
         room = max_bytes - len(msgspec.json.encode(report | {"message": ""})) + len('""')
-        report["message"] = cut_to_json_size(report["message"], room)
+        report["message"] = cut_to_json_size(message, room)
     return msgspec.json.encode(report)
 
 
