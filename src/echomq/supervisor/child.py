@@ -114,6 +114,7 @@ class ChildProcess:
         rotating_files: The log files that the process rotates, once it has started.
         embedded_dir: The state directory of the embedded server, once a process that uses that server has started.
         has_had_siblings: Whether the command has had another worker process at any time in this one's life.
+        is_asked_to_stop: Whether a signal or an operator ends the process, and not the supervisor's own choice.
     """
 
     def __init__(
@@ -135,7 +136,7 @@ class ChildProcess:
         self._state = self._last_live_state = ProcessState.STARTING
         self._reached = {state: asyncio.Event() for state in ProcessState}
         self._ready_at = 0.0
-        self.has_reported_error = self.has_had_siblings = False
+        self.has_reported_error = self.has_had_siblings = self.is_asked_to_stop = False
         self.fork_server_pid: int | None = None
         self.rotating_files: list[str] = []
         self.embedded_dir: str | None = None
@@ -259,7 +260,8 @@ class ChildProcess:
         """Ask the process to enter a shutdown phase, and kill it if it overruns that phase's deadline."""
         if not self._advance(_STATE_BY_PHASE[phase]):
             return
-        self.send(ShutdownRequest(phase, reason))
+        is_own_choice = phase is ShutdownPhase.DRAINING and not self.is_asked_to_stop
+        self.send(ShutdownRequest(phase, reason, is_own_choice))
         if not self.has_started:  # It reads no messages while it imports the application.
             self._popen.send_signal(signal.SIGTERM)
         loop = asyncio.get_running_loop()

@@ -67,10 +67,12 @@ class ShutdownRequest(msgspec.Struct, frozen=True, tag=True):
     """Asks the process to enter a shutdown phase.
 
     `reason` appears in the process's `ExitReport`. It is None if a signal or an operator has caused the request.
+    `is_own_choice` means that nobody has asked the supervisor for a drain, so that `Context.stopping` is not set.
     """
 
     phase: ShutdownPhase
     reason: str | None = None
+    is_own_choice: bool = False
 
 
 class TimedOutJob(msgspec.Struct, frozen=True):

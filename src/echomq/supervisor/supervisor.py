@@ -740,7 +740,7 @@ class Supervisor:
         self._wakeup.set()
         self._wakeup = asyncio.Event()
         for child in self._children:
-            child.replacement_has_failed = False
+            child.replacement_has_failed, child.is_asked_to_stop = False, True
             if phase is None:
                 child.replace()
             else:

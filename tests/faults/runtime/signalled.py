@@ -1,6 +1,7 @@
 """Tasks that run until a file exists. Each writes `started <job id> <attempt> <pid>` to stdout, and has one attempt."""
 
 import asyncio
+import contextlib
 import ctypes
 import os
 import signal
@@ -81,6 +82,13 @@ def until_stopping(ctx: Context, gate: str) -> None:
 @app.task(executor="process")
 def until_stopping_in_process(ctx: Context, gate: str) -> None:
     wait_for_stopping(ctx, gate)
+
+
+@app.task(timeout=0.1, hard_timeout=0.2, max_attempts=1)
+async def get_stuck() -> None:
+    while True:
+        with contextlib.suppress(asyncio.CancelledError):
+            await asyncio.sleep(3600)
 
 
 @app.task

@@ -132,6 +132,27 @@ async def test_process_that_replaces_itself_does_not_set_stopping(
             assert (await job.astatus()).attempts == 1
 
 
+@pytest.mark.parametrize(("cause", "attempts"), [("stuck job", 1), ("SIGUSR2", 2)])
+async def test_replacement_only_sets_stopping_if_somebody_has_asked_for_it(
+    server: RealServer, signalled: ModuleType, gate: Path, cause: str, attempts: int
+) -> None:
+    job = await signalled.until_stopping.aenqueue(str(gate))
+    async with start_signalled_worker(server, "--processes", "1", "--preload") as worker:
+        await worker.wait_for_output("started")
+        if cause == "SIGUSR2":
+            worker.signal(signal.SIGUSR2)
+            await worker.wait_for_output("started", times=2)
+        else:
+            await signalled.get_stuck.aenqueue()
+            await worker.wait_for_log(") started", times=2)
+            # The old process has been told to drain by the time that the new one has run a job.
+            probe = await signalled.on_loop.aenqueue(str(gate.parent))
+            await probe.aresult(timeout=WAIT_TIMEOUT_S)
+        await asyncio.to_thread(gate.touch)
+        await job.aresult(timeout=WAIT_TIMEOUT_S)
+        assert (await job.astatus()).attempts == attempts
+
+
 async def test_third_ctrl_c_ends_a_single_process_that_waits_for_a_thread(
     server: RealServer, signalled: ModuleType, gate: Path
 ) -> None:

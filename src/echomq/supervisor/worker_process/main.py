@@ -453,7 +453,10 @@ class _WorkerProcess:
                 PROGRAMS.record_stop()
             if message.reason is not None and self._reason.code is WorkerExitCode.OK:  # The first reason counts.
                 self._reason.record(message.reason, WorkerExitCode.LIMIT_REACHED)
-            self._worker.shut_down(message.phase)
+            if message.is_own_choice:
+                self._worker.recycle()
+            else:
+                self._worker.shut_down(message.phase)
         elif self._loop is not None:
             with contextlib.suppress(RuntimeError):  # The loop is closed, so the process is already exiting.
                 self._loop.call_soon_threadsafe(self._handle_message, message)
