@@ -12,6 +12,7 @@ from collections.abc import Callable, Coroutine
 from concurrent.futures import Future
 from contextlib import AbstractContextManager, nullcontext, suppress
 from typing import Any, Final, TypeVar
+from weakref import WeakValueDictionary
 
 from echomq._utils.clock import SYSTEM_CLOCK
 from echomq._utils.event_loop import run_coroutine, run_in_thread
@@ -21,7 +22,13 @@ from echomq.engine.session.registrar import QueueRegistrar
 
 T = TypeVar("T")
 
+MAX_DATABASE_CALLS: Final = 4
+"""How many calls of one event loop use the outbox's database at a time. Each opens a connection of its own."""
+
 _CANCEL_RECHECK_S: Final = 0.1
+
+# Only the current callers keep a semaphore alive, and with it its loop.
+_database_slots: Final = WeakValueDictionary[asyncio.AbstractEventLoop, asyncio.Semaphore]()
 
 
 class SyncWaits:
@@ -60,6 +67,8 @@ class SyncWaits:
     def for_call(function: Callable[[], T]) -> T:
         """Return the result of a blocking function."""
         return function()
+
+    for_database = for_call
 
     @staticmethod
     def for_lease(future: "Future[None]") -> None:
@@ -123,6 +132,12 @@ class AsyncWaits:
     async def for_call(function: Callable[[], T]) -> T:
         """See `SyncWaits.for_call`."""
         return await run_in_thread(function)
+
+    @staticmethod
+    async def for_database(function: Callable[[], T]) -> T:
+        """Like `for_call`, for a function that may connect to a database. Thousands of callers take turns."""
+        async with _database_slots.setdefault(asyncio.get_running_loop(), asyncio.Semaphore(MAX_DATABASE_CALLS)):
+            return await run_in_thread(function)
 
     @staticmethod
     async def for_lease(future: "Future[None]") -> None:

@@ -23,13 +23,14 @@ from typing import Final, NamedTuple, TypeVar, cast
 
 from echomq._utils.clock import SYSTEM_CLOCK
 from echomq._utils.errors import EvictionPolicyError, NodeLeaseExpiredError, ShardCountError
-from echomq._utils.event_loop import run_in_thread, run_into_future
+from echomq._utils.event_loop import run_into_future
 from echomq._utils.interrupts import limit_wait
 from echomq._utils.locks import ForkSafeLock
 from echomq._utils.log_throttle import LogThrottle
 from echomq.engine.session.retries import CapacityWait
 from echomq.engine.session.retry_sync import check_server
 from echomq.engine.session.session import Session, SessionManager
+from echomq.engine.session.waits import AsyncWaits
 from echomq.engine.tasks.definition import TaskDefinition
 from echomq.engine.tasks.options.on_commit import Deferral
 from echomq.errors import EchoMQError, InvalidTaskError
@@ -102,7 +103,7 @@ class OutboxProducer:
         self._paused: tuple[int, Session, float] | None = None
         self._add_markers = add_markers
         self._checked_at = SYSTEM_CLOCK.monotonic()
-        self._marked_at = -math.inf
+        self._marked_at = self._responded_at = -math.inf
         self._log_throttle = LogThrottle()
         self._check_references = check_references
         self._reported_at: dict[str, float] = {}
@@ -225,12 +226,18 @@ class OutboxProducer:
         if (create := next(filter(self._can_store_alone, behind or databases), None)) is None:
             return None
         store = partial(self._store_alone, create)
-        return Deferral(store, lambda send: run_in_thread(partial(store, send)))
+        return Deferral(store, lambda send: AsyncWaits.for_database(partial(store, send)))
 
     def _responds(self) -> bool:
-        def ask() -> object:
-            self._sessions.current.breaker.check()  # A server that accepts no writes may still tell the time.
-            return self._sessions.current.sync.command("TIME")
+        asked_at = SYSTEM_CLOCK.monotonic()
+
+        def ask() -> bool:
+            # Concurrent callers share a reply. One request after another could take longer than `MAX_WAIT_S`.
+            if self._responded_at <= asked_at:
+                self._sessions.current.breaker.check()  # A server that accepts no writes may still tell the time.
+                self._sessions.current.sync.command("TIME")
+                self._responded_at = SYSTEM_CLOCK.monotonic()
+            return True
 
         return self._try(ask) is not None
 

@@ -225,7 +225,7 @@ class AsyncJobRequests:
         if (outbox := self._backend.get_outbox()) is None:
             return await self._search_queues(handle)
         names = handle.definition.names if cancels else ()
-        found = await AsyncWaits.for_call(partial(outbox.send_stored, handle.job_id, cancel=names))
+        found = await AsyncWaits.for_database(partial(outbox.send_stored, handle.job_id, cancel=names))
         if isinstance(found, RowOutcome):
             return found
         await self._clients.check_task(handle)

@@ -224,7 +224,7 @@ class SyncJobRequests:
         if (outbox := self._backend.get_outbox()) is None:
             return self._search_queues(handle)
         names = handle.definition.names if cancels else ()
-        found = SyncWaits.for_call(partial(outbox.send_stored, handle.job_id, cancel=names))
+        found = SyncWaits.for_database(partial(outbox.send_stored, handle.job_id, cancel=names))
         if isinstance(found, RowOutcome):
             return found
         self._clients.check_task(handle)

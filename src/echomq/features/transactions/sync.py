@@ -9,7 +9,7 @@ An application may also have an *outbox*, a table in its own database whose *row
 yet to be sent. Rows are stored in the same transaction, so neither a crash nor an outage of the server loses them. Rows
 with the same *order key*, such as the changes of one job, must reach the server in order.
 
-The methods of `Outbox` block, so they are called through `for_call`, which uses a thread under asyncio.
+The methods of `Outbox` block, so they go through `for_call` or `for_database`, which use a thread under asyncio.
 """
 
 from collections.abc import Callable, Iterable, Sequence
@@ -67,7 +67,9 @@ def divert(messages: Sequence[Message[Any]], outbox: Outbox | None) -> Deferral 
     keys = {key for message in messages for key in order_keys_of(message, outbox.route)}
     # `on_commit=False` asks for an immediate send, so an outage alone does not divert such a job.
     in_outage = all(message.options.on_commit is not False for message in messages)
-    return SyncWaits.for_call(partial(outbox.divert, keys, in_outage=in_outage)) if keys or in_outage else None
+    if not (keys or in_outage):
+        return None
+    return SyncWaits.for_database(partial(outbox.divert, keys, in_outage=in_outage))
 
 
 class SyncChangeDeferrer:
@@ -107,7 +109,7 @@ class SyncChangeDeferrer:
             return False
         # Outside a transaction, use the outbox if the server is down or earlier changes of the target wait there.
         if (deferral := self._find_transaction(on_commit)) is None and (outbox := self._get_outbox()) is not None:
-            deferral = SyncWaits.for_call(partial(outbox.divert, [change.order_key(self._namespace)]))
+            deferral = SyncWaits.for_database(partial(outbox.divert, [change.order_key(self._namespace)]))
         if deferral is None:
             return False
         send = DeferredSend(
@@ -147,7 +149,7 @@ def find_or_send(job_id: JobId, find: Callable[[], T | None], outbox: Outbox | N
     """
     found, sends = find(), 0
     while found is None and outbox is not None and sends < MAX_SENDS:
-        outcome = SyncWaits.for_call(partial(outbox.send_stored, job_id))
+        outcome = SyncWaits.for_database(partial(outbox.send_stored, job_id))
         found, sends = find(), sends + 1
         if found is None and outcome is RowOutcome.WAITING:
             return RowOutcome.WAITING

@@ -27,11 +27,14 @@ from echomq._utils.clock import SYSTEM_CLOCK
 from echomq._utils.errors import ShardCountError
 from echomq.app import state_of
 from echomq.connector.options import ConnectionOptions
+from echomq.engine.session.breaker import CircuitBreaker
 from echomq.engine.session.retries import CapacityWait
+from echomq.engine.session.waits import MAX_DATABASE_CALLS
 from echomq.errors import ConnectionFailedError, DurabilityError, InvalidOptionError, InvalidTaskError, UsageError
 from echomq.features.admin.inspection.queues import sum_scheduled
 from echomq.features.transactions import producer, table
 from echomq.features.transactions import worker as outbox_service
+from echomq.features.transactions.producer import OutboxProducer
 from echomq.features.transactions.relay import _describe_rejection
 from echomq.features.transactions.rows import RowData
 from echomq.features.transactions.sender import RowSender
@@ -50,6 +53,7 @@ from tests.integration.features.transactions.shop import ROWS, Base, OpenShop, O
 from tests.support.cli import cli
 from tests.support.connection import RawConnection
 from tests.support.handles import shard_of
+from tests.support.proxy import fault_proxy
 from tests.support.servers import RealServer, valkey_server
 from tests.support.subprocesses import WAIT_TIMEOUT_S, wait_until
 from tests.support.topologies import cluster_deployment
@@ -537,6 +541,48 @@ async def test_jobs_outside_a_transaction_are_stored_while_the_server_is_down(
     await asyncio.to_thread((worker := open_shop()).relay)
 
     assert (sorted(await asyncio.to_thread(worker.complete_jobs)), worker.rows()) == ([1, 2, 3], [])
+
+
+@sqlite_only
+def test_concurrent_jobs_outside_a_transaction_share_the_check_of_the_server(
+    shop: Shop, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """Checks that queue up behind each other would take over a second, and so look like an outage."""
+    shop.ship.enqueue(0)
+    submit = mock.create_autospec(producer._RequestThread.submit, side_effect=producer._RequestThread.submit)
+    check = Mock(side_effect=lambda: wait_until(lambda: len(submit.call_args_list) == 20))
+
+    with monkeypatch.context() as patch, ThreadPoolExecutor(20) as pool:
+        patch.setattr(producer._RequestThread, "submit", submit)
+        patch.setattr(CircuitBreaker, "check", check)
+        [*pool.map(shop.ship.enqueue, range(1, 21))]
+
+    assert (check.call_count, sorted(shop.complete_jobs()), shop.rows()) == (1, [*range(21)], [])
+
+
+@sqlite_only
+async def test_burst_of_async_jobs_in_an_outage_opens_few_database_connections(
+    open_shop: OpenShop, server: RealServer, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(producer, "MAX_WAIT_S", 0.01)
+    run_alone, callers, counts = OutboxProducer._run_alone, set[int](), list[int]()
+
+    def count_callers(*arguments: Any) -> Any:
+        callers.add(threading.get_ident())
+        counts.append(len(callers))
+        try:
+            return run_alone(*arguments)
+        finally:
+            callers.remove(threading.get_ident())
+
+    monkeypatch.setattr(OutboxProducer, "_run_alone", count_callers)
+    with fault_proxy(server.unix_path) as proxy:
+        proxy.black_hole()
+        down = open_shop(proxy.url, enqueue_retry_timeout=0, connection=ConnectionOptions(reply_timeout=0.05))
+        await asyncio.gather(*map(down.ship.aenqueue, range(40)))
+    await down.app.aclose()
+
+    assert (len(down.rows()), max(counts) <= MAX_DATABASE_CALLS) == (40, True)
 
 
 @sqlite_only
