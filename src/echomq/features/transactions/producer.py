@@ -225,8 +225,7 @@ class OutboxProducer:
             return None
         if (create := next(filter(self._can_store_alone, behind or databases), None)) is None:
             return None
-        store = partial(self._store_alone, create)
-        return Deferral(store, lambda send: AsyncWaits.for_database(partial(store, send)))
+        return Deferral(partial(self._store_alone, create), partial(self._astore_alone, create))
 
     def _responds(self) -> bool:
         asked_at = SYSTEM_CLOCK.monotonic()
@@ -255,6 +254,11 @@ class OutboxProducer:
     def _store_alone(self, create: Callable[[], Database], send: Callable[[], None]) -> None:
         self._run_alone(create, partial(self._insert, [cast("DeferredSend", send)]))
         send()
+
+    async def _astore_alone(self, create: Callable[[], Database], send: Callable[[], None]) -> None:
+        insert = partial(self._insert, [cast("DeferredSend", send)])
+        await AsyncWaits.for_database(partial(self._run_alone, create, insert))
+        await AsyncWaits.for_call(send)  # This may wait for capacity, which must not hold up other callers.
 
     def _run_alone(self, create: Callable[[], Database], work: Callable[[OutboxTable], T]) -> T:
         """Run `work` in a transaction of its own, on a new connection."""
