@@ -202,6 +202,7 @@ class Worker:
         self._clock = clock
         self._rng = rng
         self._supervision: Supervision | None = None  # Set by the subclass that `echomq worker` runs.
+        self._ends_process = False  # Set by that subclass.
         self._siblings: Siblings | None = None  # Set by that subclass, and by the simulator, which has no supervisor.
         self._readiness_error: str | None = None  # Set by the owner of a `ManagedWorker`.
         self._raw_invoker: RawInvoker | None = None
@@ -542,6 +543,7 @@ class Worker:
             callback_threads=callback_threads,
             isolation=Isolation() if self._supervision is None else self._supervision.isolation,
             on_stuck=None if self._supervision is None else self._supervision.on_stuck,
+            ends_process=self._ends_process,
             on_interrupt=self._handle_interrupt if ctrl_c_raises and is_main_thread else None,
         )
 

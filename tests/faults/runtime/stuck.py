@@ -50,6 +50,27 @@ async def block(ctx: Context) -> None:
     time.sleep(3600)  # noqa: ASYNC251 - deliberate
 
 
+@app.task(name="plain", queue="stuck")
+def plain() -> None:
+    """Never check for a stop, and have neither a timeout nor `interruptible`."""
+    try:
+        emit("plain runs")
+        while True:
+            time.sleep(0.01)
+    finally:
+        emit("plain cleaned up")
+
+
+@app.task(name="polite", queue="stuck")
+def polite(ctx: Context) -> None:
+    """Stop at a place of its own choice."""
+    emit("polite runs")
+    while not ctx.cancelled:
+        time.sleep(0.01)
+    time.sleep(0.05)
+    emit("polite returned")
+
+
 @app.task(name="leak", queue="stuck")
 async def leak(ctx: Context) -> None:
     """Return while something that keeps the process alive is still running."""

@@ -61,6 +61,29 @@ async def test_task_that_blocks_event_loop(server: RealServer, app: EchoMQ, proc
     assert await app.ajobs("stuck").get_state(job_id) is StoredState.PENDING
 
 
+@pytest.mark.parametrize("flags", [(), ("--single-process",)])
+async def test_plain_thread_cleans_up_before_the_exit(server: RealServer, app: EchoMQ, flags: tuple[str, ...]) -> None:
+    job_ids = [await enqueue(app, task) for task in ("plain", "polite")]
+    async with start_worker(server.url, *JSON_LOGS, "--shutdown-timeout", "0", *flags, app=APP) as worker:
+        await worker.wait_for_output("plain runs")
+        await worker.wait_for_output("polite runs")
+        worker.signal(signal.SIGTERM)
+        report = parse_report(await worker.wait_for_output("stopped"))
+        assert await worker.exit_code() == 0
+    assert {"plain cleaned up", "polite returned"} <= set(worker.out)
+    assert sorted(report["jobs"]["released"]) == sorted(map(str, job_ids))
+    assert [await app.ajobs("stuck").get_state(job_id) for job_id in job_ids] == [StoredState.PENDING] * 2
+
+
+async def test_second_ctrl_c_lets_a_plain_thread_clean_up(server: RealServer, app: EchoMQ) -> None:
+    job_id = await enqueue(app, "plain")
+    async with start_worker(server.url, *LONG_TIMEOUTS, app=APP) as worker:
+        await signal_twice(worker)
+        assert await worker.exit_code() == 0
+    assert "plain cleaned up" in worker.out
+    assert await app.ajobs("stuck").get_state(job_id) is StoredState.PENDING
+
+
 async def test_unlimited_shutdown_does_not_wait_for_a_process_that_never_starts(server: RealServer) -> None:
     async with start_worker(server.url, "--shutdown-timeout", "none", app=APP, STUCK="startup") as worker:
         await worker.wait_for_output("starts")

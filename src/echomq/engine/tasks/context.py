@@ -383,7 +383,7 @@ class Context:
 
         Set when the job is cancelled, times out or loses its lease, and when the worker's shutdown timeout expires.
         The task also receives an exception, unless it runs in a thread and is not `interruptible`. Such a task only
-        gets an exception for its timeout, and has to check this property for the other reasons.
+        gets an exception for its timeout or before `echomq worker` exits, and otherwise has to check this property.
 
         Once a task has read a reason here, its attempt counts as interrupted, whatever the task returns.
         """

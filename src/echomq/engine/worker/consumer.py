@@ -75,6 +75,7 @@ SERVICE_STOP_TIMEOUT_MS: Final = 2_000
 _SILENT_HOOK_WAIT_S: Final = 1.0
 # How long an immediate shutdown waits for threads that it cannot interrupt.
 _THREAD_EXIT_TIMEOUT_S: Final = 0.1
+_THREAD_CLEANUP_S: Final = 2.0  # Part of the margin that `echomq worker` gives a process to clean up.
 
 
 class SharedServices(Struct, frozen=True, kw_only=True):
@@ -444,7 +445,7 @@ class QueueConsumer:
             await wait_for_any(wait(), self._immediate.wait(), timeout_s=timeout_s)
 
     async def _wait_for_interrupted_jobs(self) -> None:
-        """Give the handlers `cancel_timeout` to exit, and then kill those that run in a task process."""
+        """Give the handlers `cancel_timeout` to exit. Then kill task processes, and interrupt the other threads."""
         executor, loop = self.executor, asyncio.get_running_loop()
         deadline_s = loop.time() + self._options.cancel_timeout_ms / 1000
         await self._wait_unless_immediate(
@@ -461,6 +462,9 @@ class QueueConsumer:
         if executor.running:
             remaining_s = max(0.0, deadline_s - loop.time())
             await wait_for_any(executor.wait_idle(), timeout_s=min(remaining_s, _THREAD_EXIT_TIMEOUT_S))
+        # This comes last, so that a task which checks `ctx.cancelled` can choose the place at which it stops.
+        if executor.interrupt_before_exit(_THREAD_CLEANUP_S):
+            await wait_for_any(executor.wait_idle(), timeout_s=_THREAD_CLEANUP_S)
 
     async def _retry_last_acks(self, deadline_ms: int | None) -> None:
         """Keep sending the last acks for the rest of `shutdown_timeout`, but at most for the length of a lease.

@@ -253,7 +253,7 @@ class ActiveJob(AttemptState):
     thread_id: int = 0
     """The thread that is running a sync handler, or the event loop's thread while it decodes the payload, or 0."""
     interrupt: Interrupt | None = None
-    """Raises an exception in that thread. Set if a sync handler has a timeout or is interruptible."""
+    """Raises an exception in that thread. Set if a timeout, a stop or the exit of the process may need that."""
     process: JobProcess | None = None
     """Set once the handler is running in a subprocess."""
     is_spared: bool = False

@@ -66,7 +66,7 @@ class TaskDecorator:
             function runs.
         interruptible: Whether a task in a thread gets `asyncio.CancelledError` when its job is cancelled, outlasts a
             shutdown or loses its lease, as async and process tasks always do. Defaults to False, because the exception
-            can arrive between any two of the task's calls.
+            can arrive between any two of the task's calls. Before `echomq worker` exits, it interrupts every task.
         on_commit: Whether to wait for the current database transaction before sending a job. It is read by middleware,
             such as the Django integration, and has no effect otherwise. Defaults to the middleware's choice.
         on_type_mismatch: "error", the default, rejects an argument or result that does not match its annotation. "warn"

@@ -66,6 +66,7 @@ class CommandLineWorker(ManagedWorker):
             use_subprocesses=not config.single_process,
         )
         self._supervision = supervision
+        self._ends_process = True
         self._siblings = siblings
 
     async def arun(self, *, ctrl_c_raises: bool = True) -> ShutdownReport:

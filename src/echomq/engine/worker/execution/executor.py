@@ -12,9 +12,10 @@ asyncio task if its preparation has to wait, because the thread pool reports the
 
 A timeout, a cancellation, a lost lease, a shutdown and recycling are all *stops*, and go through `Executor.stop`. That
 method records the reason and interrupts the handler with `CancelledError`. The timeout of a sync handler raises
-`JobTimeoutError` instead (`_utils/interrupts.py`). A thread only gets `CancelledError` if its task is `interruptible`.
-A handler obeys a stop by raising `CancelledError`, or by returning after it has seen the stop. A task process that does
-not exit in time is killed. A thread or coroutine cannot be killed, and becomes *stuck*.
+`JobTimeoutError` instead (`_utils/interrupts.py`). A thread only gets `CancelledError` if its task is `interruptible`,
+or if its process is about to exit. A handler obeys a stop by raising `CancelledError`, or by returning after it has
+seen the stop. A task process that does not exit in time is killed. A thread or coroutine cannot be killed, and becomes
+*stuck*.
 
 When the handler exits, `ActionChooser` chooses the action from how the handler ended and from the stop reason with the
 highest precedence, by the table in `actions.py`. If that involves the application's *callbacks*, such as a retry
@@ -273,6 +274,16 @@ class Executor:
             self._may_be_idle.clear()
             await self._may_be_idle.wait()
 
+    def interrupt_before_exit(self, grace_s: float) -> bool:
+        """Interrupt the threads that the process's exit would kill, so that they clean up. Return whether any exist."""
+        has_threads = False
+        for job in self.running if self._resources.ends_process else ():
+            # An `interruptible` thread and one that has timed out have already had their time.
+            if job.thread_id and job.interrupt and job.stop_reason and not (job.is_interruptible or job.has_timed_out):
+                job.interrupt_thread(job.stop_reason, grace_s)
+                has_threads = True
+        return has_threads
+
     async def kill_processes(self) -> None:
         """Kill the task processes that are still running a job, and wait until those jobs have finished."""
         tasks = {job.asyncio_task for job in self.running if job.asyncio_task is not None and job.process is not None}
@@ -521,7 +532,8 @@ class Executor:
         else:
             _CPU_READING.latest = (cpu_before := thread_time()), called_at
         try:
-            with job.allow_interrupt() if job.timeout_ms or job.is_interruptible else _UNINTERRUPTED:
+            may_interrupt = job.timeout_ms or job.is_interruptible or self._resources.ends_process
+            with job.allow_interrupt() if may_interrupt else _UNINTERRUPTED:
                 with self._start_lock:
                     job.start()
                 context = Context(job, self._backend if invoker.kind is _THREAD else self.features.process_backend)
@@ -751,7 +763,7 @@ class Executor:
             if event is not batch.stopped_by and all(member.stop_reason for member in reversed(batch.jobs)):
                 self._apply(batch, event, message)
         elif job.asyncio_task is None and not (job.is_interruptible and job.has_started):
-            return  # The thread is not `interruptible`, or has not started. Only `_handle_timeout` interrupts it.
+            return  # The thread is not `interruptible`, or has not started. A timeout or the exit interrupts it.
         elif outlives_loss or (event is Event.CANCEL and job.resists_cancellation):
             job.is_spared = True
         else:

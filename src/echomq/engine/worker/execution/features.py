@@ -113,5 +113,7 @@ class WorkerResources(Struct, frozen=True, kw_only=True):
     isolation: Isolation = field(default_factory=Isolation)
     on_stuck: Callable[[], None] | None = None
     """Asks for this process to be replaced. Called when a handler is still running at its hard timeout."""
+    ends_process: bool = False
+    """Whether the process exits after the shutdown, and so kills the threads that are still running."""
     on_interrupt: Callable[[KeyboardInterrupt], None] | None = None
     """Called when a job raises a `KeyboardInterrupt` on the event loop, which may be a real Ctrl-C."""
