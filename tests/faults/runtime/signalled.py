@@ -44,6 +44,13 @@ def in_thread(ctx: Context, gate: str, leak_mib: int = 0) -> int:
 
 
 @app.task
+def blocked_thread(ctx: Context) -> None:
+    """Block in a native call, which no interrupt can end."""
+    print(f"started {ctx.job_id} {ctx.attempt} {os.getpid()}", flush=True)
+    time.sleep(3600)
+
+
+@app.task
 async def on_loop(ctx: Context, gate: str) -> int:
     announce(ctx)
     await await_gate(gate)

@@ -154,9 +154,9 @@ async def test_replacement_only_sets_stopping_if_somebody_has_asked_for_it(
 
 
 async def test_third_ctrl_c_ends_a_single_process_that_waits_for_a_thread(
-    server: RealServer, signalled: ModuleType, gate: Path
+    server: RealServer, signalled: ModuleType
 ) -> None:
-    await signalled.in_thread.aenqueue(str(gate))
+    await signalled.blocked_thread.aenqueue()
     async with start_signalled_worker(server, *NO_DEADLINE, "--single-process") as worker:
         await worker.wait_for_output("started")
         async with asyncio.timeout(WAIT_TIMEOUT_S):
@@ -180,10 +180,8 @@ async def test_sighup_is_ignored_under_nohup(server: RealServer, signalled: Modu
     assert not any("SIGHUP" in line or "Shutting down" in line for line in worker.log)
 
 
-async def test_thread_is_released_only_once_its_process_is_gone(
-    server: RealServer, signalled: ModuleType, gate: Path
-) -> None:
-    job = await signalled.in_thread.aenqueue(str(gate))
+async def test_thread_is_released_only_once_its_process_is_gone(server: RealServer, signalled: ModuleType) -> None:
+    job = await signalled.blocked_thread.aenqueue()
     async with start_signalled_worker(server, "--shutdown-timeout", "0", "--log-format", "json") as worker:
         await worker.wait_for_output("started")
         worker.signal(signal.SIGTERM)
