@@ -422,7 +422,7 @@ class _Outbox:
                 # Storing runs the `around_send` hooks, which may enqueue more jobs.
                 while callbacks := _waiting_callbacks(connection)[count:]:
                     sends, count = [cast("DeferredSend", each.function) for each in callbacks], count + len(callbacks)
-                    if connection.vendor not in _OUTBOX_VENDORS or sqlite.has_only_read(connection):
+                    if connection.vendor not in _OUTBOX_VENDORS:
                         producer.bypass(sends, None)
                     elif connection.alias not in self._configured:
                         producer.bypass(
@@ -430,8 +430,10 @@ class _Outbox:
                         )
                     elif sqlite.is_deferred(connection) and sqlite.is_wal(connection):
                         producer.bypass(sends, sqlite.WAL_ADVICE)
-                    else:
+                    elif sqlite.lock_for_rows(connection):
                         producer.store(sends, execute, is_postgresql=is_postgresql)
+                    else:
+                        producer.bypass(sends, None)
 
 
 @contextmanager

@@ -6,7 +6,7 @@ If another connection holds or awaits the write lock at that moment, SQLite fail
 
 - A relay never waits for the write lock. It asks again and again, until it finds a moment without any transaction.
 - Each refused request still holds the lock for an instant, so the application repeats a statement that runs into one.
-- A transaction that has only read stores no rows, and so does not become a writer.
+- A transaction that has written nothing only stores rows if it soon finds such a moment too.
 
 In WAL mode, any commit fails the next write of every transaction that has read. No relay can avoid that, so jobs bypass
 the outbox there.
@@ -16,6 +16,7 @@ from collections.abc import Callable, Sequence
 from functools import partial
 from typing import Any, Final, TypeVar
 
+from django.db import OperationalError
 from django.db.backends.base.base import BaseDatabaseWrapper
 
 from echomq._utils.clock import SYSTEM_CLOCK
@@ -36,26 +37,37 @@ class _Wrapper:
 
     def __init__(self) -> None:
         self.changes_at_begin = 0
-        self.has_read = False
+        self.has_written = False
 
     def __call__(self, execute: Callable[..., Any], sql: Any, params: Any, many: bool, context: dict[str, Any]) -> Any:  # noqa: FBT001
         """Run a statement."""
         driver = context["connection"].connection
         if sql == "BEGIN":
-            self.changes_at_begin, self.has_read = driver.total_changes, False
-        elif not self.has_read:
-            self.has_read = str(sql).startswith("SELECT")
+            self.changes_at_begin, self.has_written = driver.total_changes, False
+        elif not self.has_written:
+            self.has_written = is_write(str(sql))
         run = partial(execute, sql, params, many, context)
         return run() if many else _repeat_while_locked(run, driver, _REPEAT_FOR_S)  # `params` may be an iterator.
 
 
-def has_only_read(connection: BaseDatabaseWrapper) -> bool:
-    """Return whether a deferred transaction is open that has read something and changed nothing."""
-    return any(
-        each.has_read and each.changes_at_begin == connection.connection.total_changes
-        for each in connection.execute_wrappers
-        if isinstance(each, _Wrapper)
-    )
+def lock_for_rows(connection: BaseDatabaseWrapper) -> bool:
+    """Return whether a transaction that is about to commit can insert rows without making another one fail.
+
+    A deferred transaction that has written nothing is ended here, and replaced by one that has the write lock.
+    """
+    driver = connection.connection
+    wrapper = next((each for each in connection.execute_wrappers if isinstance(each, _Wrapper)), None)
+    # The driver's count includes the writes that have gone around Django.
+    if wrapper is None or wrapper.has_written or wrapper.changes_at_begin != driver.total_changes:
+        return True
+    try:
+        with connection.wrap_database_errors:
+            driver.commit()
+            _begin_alone(driver, _REPEAT_FOR_S)
+    except OperationalError:  # The database is in use, or read-only.
+        return False
+    wrapper.has_written = True
+    return True
 
 
 def watch(connection: BaseDatabaseWrapper) -> None:
@@ -85,14 +97,19 @@ def execute_between_transactions(
     connection.ensure_connection()
     driver = connection.connection
     with connection.wrap_database_errors:
-        [(timeout_ms,)] = driver.execute("PRAGMA busy_timeout")
-        driver.execute("PRAGMA busy_timeout = 0")
-        try:
-            _repeat_while_locked(partial(driver.execute, "BEGIN EXCLUSIVE"), driver, timeout_ms / 1000)
-        finally:
-            driver.execute(f"PRAGMA busy_timeout = {timeout_ms}")
+        _begin_alone(driver)
         with driver:  # Commits or rolls back.
             return execute(statement, values)
+
+
+def _begin_alone(driver: Any, timeout_s: float | None = None) -> None:
+    """Begin a transaction as soon as no other is open. Without `timeout_s`, the database's `timeout` applies."""
+    [(timeout_ms,)] = driver.execute("PRAGMA busy_timeout")
+    driver.execute("PRAGMA busy_timeout = 0")
+    try:
+        _repeat_while_locked(partial(driver.execute, "BEGIN EXCLUSIVE"), driver, timeout_s or timeout_ms / 1000)
+    finally:
+        driver.execute(f"PRAGMA busy_timeout = {timeout_ms}")
 
 
 def _repeat_while_locked(run: Callable[[], T], driver: Any, timeout_s: float) -> T:

@@ -298,14 +298,15 @@ class OutboxTest(unittest.TestCase):
         assert Note.objects.filter(pk=note.pk).exists()
 
     @unittest.skipUnless(connection.vendor == "sqlite", "needs SQLite")
-    def test_transaction_that_has_only_read_commits_while_another_reads(self):
+    def test_transaction_that_has_not_written_commits_while_another_reads(self):
         with contextlib.closing(connections.create_connection("default")) as other:
             other.cursor().execute("BEGIN").execute("SELECT COUNT(*) FROM demo_note")
-            with transaction.atomic():
-                Note.objects.count()
-                job = tasks.write.enqueue("a")
+            for query in (Note.objects.count, Note.objects.none):
+                with transaction.atomic():
+                    query()
+                    job = tasks.write.enqueue("a")
 
-        assert is_on_server(job)
+                assert is_on_server(job)
 
     @unittest.skipUnless(connection.vendor == "sqlite", "needs SQLite")
     def test_wal_mode_only_stores_rows_with_immediate_transactions(self):
