@@ -34,6 +34,8 @@ def greet(name: str) -> None:
     os.write(1, f"{{name}} in {{os.getcwd()}} with {{sys.getswitchinterval():g}}\\n".encode())
     while name == "slow" and not os.path.exists("gate"):
         time.sleep(0.01)
+    if name == "blocked":  # No interrupt ends this, so the supervisor has to release the job.
+        time.sleep(3600)
 """
 NO_STATISTICS = """
 def fail(*args, **kwargs):
@@ -244,9 +246,9 @@ async def test_job_is_released_after_the_installed_package_is_deleted(
     installed.symlink_to(ROOT / "src")
     project.write("assert not os.path.exists('deployed')")  # No replacement may take the job.
     async with project.start("--shutdown-timeout=0.1", "--lease=300", PYTHONPATH=str(installed)) as worker:
-        job = await project.greet.aenqueue("slow")
-        await project.greet.aenqueue("slow")  # A job that runs alone is blamed for a crash instead.
-        await worker.wait_for_output("slow in ", times=2)
+        job = await project.greet.aenqueue("blocked")
+        await project.greet.aenqueue("blocked")  # A job that runs alone is blamed for a crash instead.
+        await worker.wait_for_output("blocked in ", times=2)
         worker.signal(signal.SIGUSR1)  # The supervisor answers once it has finished its own startup.
         await worker.wait_for_log("Received SIGUSR1")
         installed.unlink()
