@@ -114,7 +114,6 @@ class ChildProcess:
         rotating_files: The log files that the process rotates, once it has started.
         embedded_dir: The state directory of the embedded server, once a process that uses that server has started.
         has_had_siblings: Whether the command has had another worker process at any time in this one's life.
-        is_asked_to_stop: Whether a signal or an operator ends the process, and not the supervisor's own choice.
     """
 
     def __init__(
@@ -136,7 +135,7 @@ class ChildProcess:
         self._state = self._last_live_state = ProcessState.STARTING
         self._reached = {state: asyncio.Event() for state in ProcessState}
         self._ready_at = 0.0
-        self.has_reported_error = self.has_had_siblings = self.is_asked_to_stop = False
+        self.has_reported_error = self.has_had_siblings = self._is_asked_to_stop = False
         self.fork_server_pid: int | None = None
         self.rotating_files: list[str] = []
         self.embedded_dir: str | None = None
@@ -249,6 +248,12 @@ class ChildProcess:
             self._table[TableField.KEEPS_JOBS_WAITING] = False
         return is_requested and self._state is ProcessState.SERVING
 
+    def record_request(self) -> None:
+        """Note that a signal or an operator ends the process, so that its jobs see `Context.stopping` as it drains."""
+        self._is_asked_to_stop = True
+        if self._state is ProcessState.DRAINING:
+            self.send(ShutdownRequest(ShutdownPhase.DRAINING))
+
     def replace(self) -> None:
         """Have another process started. If this one is serving, it goes on until the new one is ready."""
         if self._state is ProcessState.STARTING:
@@ -260,7 +265,7 @@ class ChildProcess:
         """Ask the process to enter a shutdown phase, and kill it if it overruns that phase's deadline."""
         if not self._advance(_STATE_BY_PHASE[phase]):
             return
-        is_own_choice = phase is ShutdownPhase.DRAINING and not self.is_asked_to_stop
+        is_own_choice = phase is ShutdownPhase.DRAINING and not self._is_asked_to_stop
         self.send(ShutdownRequest(phase, reason, is_own_choice))
         if not self.has_started:  # It reads no messages while it imports the application.
             self._popen.send_signal(signal.SIGTERM)

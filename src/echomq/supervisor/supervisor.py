@@ -740,7 +740,8 @@ class Supervisor:
         self._wakeup.set()
         self._wakeup = asyncio.Event()
         for child in self._children:
-            child.replacement_has_failed, child.is_asked_to_stop = False, True
+            child.replacement_has_failed = False
+            child.record_request()
             if phase is None:
                 child.replace()
             else:

@@ -411,16 +411,22 @@ class Worker:
         Args:
             phase: `DRAINING`, `GRACEFUL` or `IMMEDIATE`.
         """
+        self._enter_phase(phase, is_recycled=False)
+
+    def _enter_phase(self, phase: ShutdownPhase, *, is_recycled: bool) -> None:
         with self._phase_lock:
-            if self._phase is not None and self._phase >= phase:
+            is_new = self._phase is None or self._phase < phase
+            # A worker that is draining by its own choice still has to tell its jobs of a request to drain.
+            if not (is_new or (self._is_recycled and not is_recycled)):
                 return
-            self._phase = phase
+            self._phase, self._is_recycled = phase, is_recycled
         if phase is not ShutdownPhase.DRAINING and (consumers := self._consumers) is not None:
             consumers.announce_stop()
         if (loop := self._loop) is not None:
             with contextlib.suppress(RuntimeError):  # The loop is closed, so there is nothing left to stop.
                 loop.call_soon_threadsafe(self._forward_stop)
-        self._notify_shutdown(phase)
+        if is_new:
+            self._notify_shutdown(phase)
 
     def log_stacks(self) -> None:
         """Log the stack of each running job. Call it on the worker's event loop, or in a signal handler there."""
@@ -814,8 +820,7 @@ class Worker:
 
     def _recycle(self) -> None:
         """Drain without setting `Context.stopping`, because the running jobs may be the reason."""
-        self._is_recycled |= self._phase is None
-        self.shut_down(ShutdownPhase.DRAINING)
+        self._enter_phase(ShutdownPhase.DRAINING, is_recycled=True)
 
     def _notify_shutdown(self, phase: ShutdownPhase) -> None:
         for callback in self._shutdown_callbacks:

@@ -132,6 +132,17 @@ async def test_process_that_replaces_itself_does_not_set_stopping(
             assert (await job.astatus()).attempts == 1
 
 
+async def test_request_sets_stopping_in_a_process_that_is_already_draining(
+    server: RealServer, signalled: ModuleType, gate: Path
+) -> None:
+    await signalled.until_stopping.aenqueue(str(gate))
+    async with start_signalled_worker(server, "--max-jobs", "1", "--preload") as worker:
+        await worker.wait_for_output("started")
+        await worker.wait_for_log(") started", times=2)
+        worker.signal(signal.SIGUSR2)
+        await worker.wait_for_output("started", times=2)
+
+
 @pytest.mark.parametrize(("cause", "attempts"), [("stuck job", 1), ("SIGUSR2", 2)])
 async def test_replacement_only_sets_stopping_if_somebody_has_asked_for_it(
     server: RealServer, signalled: ModuleType, gate: Path, cause: str, attempts: int
