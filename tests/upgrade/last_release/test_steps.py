@@ -142,8 +142,8 @@ def test_bookmark_of_the_dashboard() -> None:
 
 def test_celery_workers_that_send_the_periodic_tasks(tmp_path: Path) -> None:
     """A worker only exits with 0 after it has sent and run the periodic task."""
-    step, worker = "Let Celery's workers send periodic tasks", ("-m", "celery", "-A", "proj", "worker", "-P", "threads")
-    worker += ("--without-mingle", "--without-gossip")
+    step = "Let Celery's workers send periodic tasks"
+    worker = ("-m", "celery", "-A", "proj", "worker", "-P", "threads", "--without-mingle", "--without-gossip")
     (tmp_path / "proj.py").write_text(CELERY_PROJECT, "utf-8")
     with valkey_server(tcp=True) as server:
         url = f"redis://127.0.0.1:{server.port}"
