@@ -143,26 +143,23 @@ class _EventProcessor:
         return own | shown | self.redactor(self.task, named)
 
 
-class _BeforeSend:
-    """Replaces an option such as `before_send`: calls the application's function, and redacts what that returns."""
-
-    def __init__(self, option: str, original: Callable[[Any, Any], Any] | None) -> None:
-        self._is_span = option == "before_send_span"
-        self._original = original
-
-    def __call__(self, item: dict[str, Any], hint: object) -> dict[str, Any] | None:
-        if (processor := _find_processor()) is None:
-            return item if self._original is None else self._original(item, hint)
-        chosen = item if self._original is None else None
-        if self._original is not None:
-            with _guard:
-                chosen = self._original(item, hint)
-        # A span cannot be dropped. The SDK would send the original instead.
-        if chosen is None and not self._is_span:
-            return None
+def _before_send(
+    option: str, original: Callable[[Any, Any], Any] | None, item: dict[str, Any], hint: object
+) -> dict[str, Any] | None:
+    """Stand in for an option such as `before_send`: call the application's function, and redact what that returns."""
+    if (processor := _find_processor()) is None:
+        return item if original is None else original(item, hint)
+    chosen = item if original is None else None
+    if original is not None:
         with _guard:
-            return processor.redact(chosen or item)
-        return {"name": REDACTED} if self._is_span else None
+            chosen = original(item, hint)
+    # A span cannot be dropped. The SDK would send the original instead.
+    is_span = option == "before_send_span"
+    if chosen is None and not is_span:
+        return None
+    with _guard:
+        return processor.redact(chosen or item)
+    return {"name": REDACTED} if is_span else None
 
 
 @dataclass
@@ -347,14 +344,18 @@ def _describe_job(job: ActiveJob, scope: Any) -> None:
 def _wrap_send_options() -> None:
     sdk = sys.modules[SDK_MODULE]
     options = (sdk.Hub.current.client if sdk.VERSION.startswith("1.") else sdk.get_client()).options
-    if type(options.get(_SEND_OPTIONS[-1])) is _BeforeSend:
+    if _is_wrapped(options.get(_SEND_OPTIONS[-1])):
         return
     for name in _SEND_OPTIONS:
         experiments = options.get("_experiments") or {}  # Version 2 introduced some of these options as experiments.
-        if type(original := options.get(name) or experiments.get(name)) is not _BeforeSend:
-            options[name] = _BeforeSend(name, original)
+        if not _is_wrapped(original := options.get(name) or experiments.get(name)):
+            options[name] = partial(_before_send, name, original)
             if name in experiments:
                 options["_experiments"] = {**experiments, name: options[name]}
+
+
+def _is_wrapped(function: object) -> bool:
+    return isinstance(function, partial) and function.func is _before_send
 
 
 def _find_processor() -> _EventProcessor | None:
