@@ -68,6 +68,7 @@ def test_fallback_prints_one_line_without_logging_configuration(tmp_path: Path) 
         assert run_python("-c", script, ECHOMQ_HOME=home, ECHOMQ_EMBEDDED="1").stderr == ""
         added = run_python("-m", "echomq", "job", "add", "mail", "x", ECHOMQ_HOME=home)
         assert (added.returncode, line in added.stderr, "no worker" in added.stderr) == (ExitCode.USAGE, True, True)
+        assert run_python("-m", "echomq", "job", "add", "mail", "x", ECHOMQ_HOME=home, ECHOMQ_EMBEDDED="1").stdout
         assert run_python("-m", "echomq", "queue", "list", ECHOMQ_HOME=home).stderr == ""
     finally:
         StateDir(Path(home)).clean()
