@@ -69,7 +69,7 @@ _MAX_SECRET_LENGTH: Final = 8 * 1024
 _MIN_TOKEN_LENGTH: Final = 20
 _FRAGMENT_LENGTH: Final = 12
 _MAX_FRAGMENTS: Final = 100_000  # About 10 MB.
-_FEW_FRAGMENTS: Final = 200  # Searching a text for each of these is faster than looking up each of its positions.
+_FEW_FRAGMENTS: Final = 200  # Searching a string for each of these is faster than looking up each of its positions.
 _MAX_COMPARISONS: Final = 2_000_000  # Each character is compared once for each length of a fragment.
 _COMPARISONS_PER_TEXT: Final = 10
 # A declared secret of up to this many characters is only hidden where it is a whole word.
@@ -556,7 +556,7 @@ def _find_each(items: Iterable[object], shown: object) -> list[object]:
 
 
 def _list_replaced(text: str, shown: str) -> list[str]:
-    """Return the parts of a text for which `shown` has `REDACTED`, or the whole text if it differs in another way."""
+    """Return the parts of `text` for which `shown` has `REDACTED`, or the whole text if it differs in another way."""
     first, *following = shown.split(REDACTED)
     if not (following and text.startswith(first) and text.endswith(following[-1])):
         return [text]

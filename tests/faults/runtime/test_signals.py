@@ -144,7 +144,7 @@ async def test_request_sets_stopping_in_a_process_that_is_already_draining(
 
 
 @pytest.mark.parametrize(("cause", "attempts"), [("stuck job", 1), ("SIGUSR2", 2)])
-async def test_replacement_only_sets_stopping_if_somebody_has_asked_for_it(
+async def test_replacement_only_sets_stopping_if_it_was_requested(
     server: RealServer, signalled: ModuleType, gate: Path, cause: str, attempts: int
 ) -> None:
     job = await signalled.until_stopping.aenqueue(str(gate))

@@ -21,7 +21,7 @@ class Step:
         names: The entries that `test_names.py` finds in the last release, but not in this tree.
         examples: The tests of the last release that fail until the step is applied.
         error: Text that the report of each of those failures contains.
-        edits: What the step tells a user to do, as a file of the last release, a text and its replacement.
+        edits: What the step tells a user to do, as a file of the last release, a string and its replacement.
     """
 
     title: str
@@ -95,7 +95,7 @@ def read_changelog() -> dict[str, str]:
 
 
 def quote(title: str, text: str) -> str:
-    """Return a text that a test copies from a step, and check that the step has it."""
+    """Return a string that a test copies from a step, and check that the step has it."""
     assert text in read_changelog()[title], f"the step {title!r} does not say {text!r}"
     return text
 

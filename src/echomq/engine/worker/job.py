@@ -795,7 +795,7 @@ class QueueResources(msgspec.Struct):
     """The other shards of a sharded queue. They are paused too when a job without a lane raises `RateLimited`."""
     is_stopping: bool = False
     is_asked_to_stop: bool = False
-    """Whether the worker is stopping at somebody's request, and not to recycle its process. For `Context.stopping`."""
+    """Whether the worker is stopping on request, and not to recycle its process. For `Context.stopping`."""
     lost_handlers: dict[JobId, asyncio.Event] = msgspec.field(default_factory=dict)
     """The jobs whose handler still runs without a lease, each with an event that is set when the handler exits."""
     recently_scheduled: deque[JobId] = msgspec.field(default_factory=lambda: deque(maxlen=_MAX_RECENTLY_SCHEDULED))

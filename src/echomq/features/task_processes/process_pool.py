@@ -342,7 +342,7 @@ class ProcessPool:
             callback()
 
     def announce_shutdown(self, *, is_requested: bool = False) -> None:
-        """Tell the task processes of the shutdown. If somebody has asked for it, set their `Context.stopping`."""
+        """Tell the task processes of the shutdown. If the shutdown was requested, set their `Context.stopping`."""
         self._is_stopping = True
         self._is_asked_to_stop |= is_requested
         self._changed.set()

@@ -229,7 +229,7 @@ class Executor:
             self._choose(job, choose, self._exit_or_hold, in_thread=failure_has_callbacks(job, error))
 
     def announce_shutdown(self, *, is_requested: bool) -> None:
-        """Let the jobs' steps know of the shutdown. If somebody has asked for it, also set `Context.stopping`."""
+        """Let the jobs' steps know of the shutdown. If the shutdown was requested, also set `Context.stopping`."""
         self._queue.is_stopping = True
         self._queue.is_asked_to_stop |= is_requested
         if self._processes is not None:

@@ -50,7 +50,7 @@ class TaskProcesses(Protocol):
         """Register a function to call whenever `fetch_limit` may have increased."""
 
     def announce_shutdown(self, *, is_requested: bool = False) -> None:
-        """Tell the task processes of the shutdown. If somebody has asked for it, set their `Context.stopping`."""
+        """Tell the task processes of the shutdown. If the shutdown was requested, set their `Context.stopping`."""
 
 
 class ProcessRunner(Protocol):
