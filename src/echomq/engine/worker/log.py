@@ -83,8 +83,8 @@ def redact_in_job(value: T) -> T:
 def hide_for_storage(job: ActiveJob, text: str) -> str:
     """Return what the server may get of a job's error, log line or progress message.
 
-    Declared secrets stay off the server. The tool that shows the text finds the other secrets in the job's arguments, but
-    does not have the arguments of the other jobs of a batch.
+    Declared secrets stay off the server. The tool that shows the text finds the other secrets in the job's arguments,
+    but does not have the arguments of the other jobs of a batch.
     """
     if any(member.batch_size > 1 for member in job.members):
         return redact_for_log(text, partial(job.redactor.hide, uses_hook=False))
