@@ -115,7 +115,9 @@ def _explains(facts: Facts, job: Job, lost: Stay, error: str) -> bool:
     if run is None or run.is_undoing:
         return "lease" in error
     if "shut down" in error:
-        return facts.starts_once(run) and run.end > facts.given_up_at(run)
+        was_told = any(each.process == run.worker and each.stops_at <= lost.end for each in facts.faults)
+        was_cut_short = was_told and not facts.is_acknowledged(run)
+        return facts.starts_once(run) and (was_cut_short or run.end > facts.given_up_at(run))
     return "lease" in error and ("interrupted:" in error) == facts.starts_once(run)
 
 
@@ -183,10 +185,15 @@ def only_failures_use_attempts(facts: Facts) -> Iterator[str]:
             if not min(counts) <= run.retries <= max(counts) + lost:
                 yield f"{job} has used {run.retries} attempts instead of {sorted(counts)} at {run.start:.3f}"
             skipped = run.attempt - 1 - (previous.attempt if previous else 0)
-            # The attempts that end a cancelled job and its child workflows do not call the task.
-            endings = sum(each.cancelled_at < inf and each.start > since for each in claims)
+            # The attempts that end a cancelled job, or the child workflows of a failed one, do not call the task.
+            endings = sum(_is_ending(job, each) and each.start > since for each in claims)
             if not 0 <= skipped <= lost + max(len(revivals), endings):
                 yield f"{job} is in attempt {run.attempt} at {run.start:.3f}"
+
+
+def _is_ending(job: Job, claim: Stay) -> bool:
+    after = job.stay_after(claim)
+    return claim.cancelled_at < inf or (claim.is_undoing and after is not None and after.wait == "workflow")
 
 
 def _counted_attempts(facts: Facts, previous: Run | None, revivals: list[Action]) -> set[int]:

@@ -301,12 +301,12 @@ def _task_limits(facts: Facts, job: Job, stay: Stay) -> Iterator[Period]:
         gates = _gates(facts, job, stay)
         rivals = [other for other in facts.jobs.values() if _gates(facts, other, stay) & gates]
         for other in rivals:  # A worker does not advance a limit that it lacks. Limit: changed rules.
-            yield from ((run.end, run.end + RESERVATION + _SWEEP) for run in _runs_under_another_rule(other))
+            yield from ((end, end + RESERVATION + _SWEEP) for end in _ends_under_another_rule(facts, other))
         for limit, start, end in facts.declared_limits(task):
             yield from within(start, end, _exhausted(facts, limit, _holders(rivals, stay)))
             yield from within(start, end, _used_quotas(facts, job, stay, limit, _holders(rivals, stay)))
             if "ordered" in limit:
-                yield from within(start, end, _earlier_in_line(job, rivals, limit))
+                yield from within(start, end, _earlier_in_line(facts, job, rivals, limit))
             if not limit or limit.get("name", task) != stay.gate.partition(":")[0]:  # Limit: changed rules.
                 yield start, facts.deployed_by(start) + _REMOVED_LIMIT + _SWEEP
     else:
@@ -320,13 +320,18 @@ def _task_limits(facts: Facts, job: Job, stay: Stay) -> Iterator[Period]:
         yield from ((action.start, action.end + _SWEEP) for action in other.underwent((*DELETIONS, *MOVES)))
 
 
-def _runs_under_another_rule(job: Job) -> Iterator[Run]:
-    """Yield the runs whose limit is not that of the call or of an earlier run, which may have put the job in a line."""
+def _ends_under_another_rule(facts: Facts, job: Job) -> Iterator[float]:
+    """Yield the ends of attempts whose limit is not that of the call or an earlier run, which may have had a line."""
     limits = [job.origin.declared.get("limit")]
     for run in job.runs:
         limits.append(run.declared.get("limit"))
         if any(limit != limits[-1] for limit in limits):
-            yield run
+            yield run.end
+    for stay in (stay for stay in job.stays if stay.is_expired):  # That attempt ended without a run.
+        if any(
+            limit != limits[0] for limit, _, _ in facts.declared_limits(job.origin.call.task, stay.start, stay.start)
+        ):
+            yield stay.start
 
 
 def _gates(facts: Facts, job: Job, waiting: Stay) -> set[object]:
@@ -415,9 +420,12 @@ def _ahead_of_pace(units: list[Period], count: int, period: float) -> Iterator[P
                 yield start, released_at
 
 
-def _earlier_in_line(job: Job, rivals: list[Job], limit: Options) -> Iterator[Period]:
+def _earlier_in_line(facts: Facts, job: Job, rivals: list[Job], limit: Options) -> Iterator[Period]:
     for other in (other for other in rivals if other is not job):
         is_earlier = (other.arrived_at, other.origin.call.number) < (job.created_at(inf), job.origin.call.number)
+        if other.arrived_at == job.arrived_at and other.origin.start != job.origin.start:
+            # Separate calls that reach the server in the same instant are in the order in which the server ran them.
+            is_earlier |= facts.stays.index(other.stays[0]) < facts.stays.index(job.stays[0])
         is_earlier |= other.id < job.id  # A job that joins the line late is placed by its age.
         for stay in other.stays:
             if (is_earlier or other.last_run(stay.start)) and not (stay.state == "dead" and "on_dead" in limit):
