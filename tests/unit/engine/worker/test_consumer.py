@@ -245,19 +245,20 @@ class WorkerHarness:
         await self.proceed.wait()
 
 
-async def test_jobs_received_after_lease_expiry_are_released(
-    caplog: pytest.LogCaptureFixture,
+@pytest.mark.parametrize("latency_ms", [LEASE_MS, LEASE_MS * 9 // 10])
+async def test_jobs_received_too_late_to_keep_their_lease_are_released(
+    caplog: pytest.LogCaptureFixture, latency_ms: int
 ) -> None:
     harness = WorkerHarness()
     harness.app.ready = [make_claimed(1), make_claimed(2)]
-    harness.app.fetch_latency_ms = LEASE_MS
+    harness.app.fetch_latency_ms = latency_ms
     task = asyncio.ensure_future(harness.worker.arun())
     with caplog.at_level(logging.WARNING, "echomq.worker"):
         await wait_until(lambda: len(harness.app.released) == 2)
     harness.worker.stop()
     await task
     assert not harness.runs
-    assert "received after the lease had expired" in caplog.text
+    assert "received too late to keep the lease" in caplog.text
     assert harness.worker.stats.released == 2
 
 

@@ -440,8 +440,7 @@ class Fetcher(Service):
         The worker counts a lease from when it sent the request, so the wait would otherwise use up much of the lease.
         """
         sent_ms, leases = self._clock.monotonic_ms(), [(job.job_id, job.token) for job in verdict.jobs]
-        # If the renewal fails, the earlier deadline applies. The run queue releases the jobs if that deadline has
-        # passed.
+        # If the renewal fails, the earlier deadline applies. The run queue releases the jobs if that deadline is near.
         with suppress(EchoMQError):
             if not (await self._queue.run(extend_many, leases, lease_ms=self._options.lease_ms)).job_ids:
                 request.sent_ms = sent_ms

@@ -138,13 +138,14 @@ class RunQueue:
     def add(self, jobs: Sequence[ActiveJob], *, may_start: bool = True) -> None:
         """Take over the jobs of one fetch, and start as many as there are free slots. The other jobs wait.
 
-        The jobs are released instead if `may_start` is False, their lease has expired, or the worker is paused or
+        The jobs are released instead if `may_start` is False, their lease is running out, or the worker is paused or
         stopping.
         """
-        now_ms = self._clock.monotonic_ms()
-        if is_expired := now_ms >= jobs[0].lease.deadline_ms:
+        now_ms, lease = self._clock.monotonic_ms(), jobs[0].lease
+        # A request that has waited for a connection can use up most of the lease, and leave no time for a renewal.
+        if is_late := now_ms >= lease.deadline_ms + min(0, lease.grace_ms - self._options.lease_ms // 3):
             count = pluralize(len(jobs), "job")
-            LOG.warning("Queue %s: releasing %s received after the lease had expired", jobs[0].queue, count)
+            LOG.warning("Queue %s: releasing %s received too late to keep the lease", jobs[0].queue, count)
             for job in jobs:
                 # The acker drops acks that are past the deadline. The fencing token makes a late release safe.
                 job.lease.deadline_ms = now_ms + self._options.lease_ms
@@ -155,7 +156,7 @@ class RunQueue:
                 earlier.lease.lost_reason = "the job was claimed again"
                 self.executor.stop(earlier, Event.LOSE_LEASE, earlier.lease.lost_reason)
         is_closed = self._is_paused or self._is_held or self._queue.is_stopping
-        allowed = () if is_expired or not may_start or is_closed else jobs
+        allowed = () if is_late or not may_start or is_closed else jobs
         # While this fetch was in flight, a job raised `RateLimited` to pause its lane. The server does not know of the
         # pause yet, so apply the pause here.
         if self._acker.unsent_pauses:
