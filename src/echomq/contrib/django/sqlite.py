@@ -42,7 +42,7 @@ class _Wrapper:
     def __call__(self, execute: Callable[..., Any], sql: Any, params: Any, many: bool, context: dict[str, Any]) -> Any:  # noqa: FBT001
         """Run a statement."""
         driver = context["connection"].connection
-        if sql == "BEGIN":
+        if sql in ("BEGIN", "BEGIN DEFERRED"):
             self.changes_at_begin, self.has_written = driver.total_changes, False
         elif not self.has_written:
             self.has_written = is_write(str(sql))

@@ -309,6 +309,16 @@ class OutboxTest(unittest.TestCase):
                 assert is_on_server(job)
 
     @unittest.skipUnless(connection.vendor == "sqlite", "needs SQLite")
+    def test_explicit_deferred_mode_forgets_the_writes_of_earlier_transactions(self):
+        Note.objects.create(text="order")
+        with contextlib.closing(connections.create_connection("default")) as other:
+            other.cursor().execute("BEGIN").execute("SELECT COUNT(*) FROM demo_note")
+            with mock.patch.object(connections["default"], "transaction_mode", "DEFERRED"), transaction.atomic():
+                job = tasks.write.enqueue("a")
+
+        assert is_on_server(job)
+
+    @unittest.skipUnless(connection.vendor == "sqlite", "needs SQLite")
     def test_wal_mode_only_stores_rows_with_immediate_transactions(self):
         execute("PRAGMA journal_mode = WAL")
         self.addCleanup(execute, "PRAGMA journal_mode = DELETE")
