@@ -16,28 +16,20 @@
 --
 -- If a job must not start twice, but the producer did not know the task's options, the row has no attempt limit. `once`
 -- then sets `max_attempts` to 1. An existing limit is not changed.
---@use load_attempt
+--@use fence_attempts
 
-if (#ARGV - more_args_at + 1) / more_args_width > 1000 then
-  return redis.error_reply('ERR mark_started takes at most 1000 jobs')
-end
-local rejected, accepted = {}, {}
-for pos = more_args_at, #ARGV, more_args_width do
-  local id, token = ARGV[pos], ARGV[pos + 1]
-  local job_key = base .. 'job:' .. id
-  local job = load_attempt(job_key, token)
-  if job and redis.call('ZSCORE', active_key, id) then
-    accepted[#accepted + 1] = { key = job_key, attempts = job.attempts, is_once = ARGV[pos + 2] == '1' }
-  else
-    rejected[#rejected + 1] = id
-  end
+local accepted, reply = fence_attempts('mark_started', base, more_args_at, more_args_width, function(id)
+  return redis.call('ZSCORE', active_key, id)
+end)
+if not accepted then
+  return reply
 end
 for i = 1, #accepted do
   -- HDEL first: it is allowed at maxmemory, and so is every write after the first.
   redis.call('HDEL', accepted[i].key, 'prefetched')
   redis.call('HSET', accepted[i].key, 'started', accepted[i].attempts)
-  if accepted[i].is_once then
+  if ARGV[accepted[i].pos + 2] == '1' then
     redis.call('HSETNX', accepted[i].key, 'max_attempts', 1)
   end
 end
-return rejected
+return reply
