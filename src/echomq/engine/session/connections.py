@@ -19,9 +19,10 @@ import contextlib
 import logging
 import math
 import re
-from collections.abc import AsyncGenerator, Callable, Mapping, Sequence
+from collections.abc import AsyncGenerator, Callable, Coroutine, Mapping, Sequence
 from contextvars import ContextVar
 from dataclasses import replace
+from functools import partial
 from pathlib import Path
 from typing import TYPE_CHECKING, Final, TypedDict, TypeVar, Unpack
 
@@ -294,8 +295,7 @@ class _LoopState(Struct):
     finalizer: AsyncGenerator[None, None] | None = None
     connect_lock: asyncio.Lock = field(default_factory=asyncio.Lock)
     reattach_lock: asyncio.Lock = field(default_factory=asyncio.Lock)
-    replica_probe: asyncio.Task[None] | None = None
-    memory_reads: dict[Address, asyncio.Task[Reply]] = {}
+    shared_tasks: dict[object, asyncio.Task[Reply]] = {}
 
 
 class AsyncConnectionManager:
@@ -435,12 +435,7 @@ class AsyncConnectionManager:
         if probe is None or self._confirming is None or SYSTEM_CLOCK.monotonic() < probe.router.skips_waits_until:
             return self.writer
         if probe.router.find_replicas() is None:
-            state = self._by_loop.setdefault(asyncio.get_running_loop(), _LoopState())
-            if (task := state.replica_probe) is None or task.done():
-                task = state.replica_probe = asyncio.create_task(self._run_probe(probe, self._confirming, key))
-                task.add_done_callback(lambda done: done.cancelled() or done.exception())  # The callers may have left.
-            await asyncio.wait([task])
-            task.result()
+            await self._run_shared(probe, partial(self._run_probe, probe, self._confirming, key))
         return self._confirming if probe.router.find_replicas() else self
 
     async def _run_probe(self, probe: _ReplicaProbe, unused: "AsyncConnectionManager", key: bytes) -> None:
@@ -475,12 +470,16 @@ class AsyncConnectionManager:
 
     async def read_memory(self, node: Address, key: bytes) -> Reply:
         """Return `INFO memory` of the node that owns a key. Concurrent callers, maybe thousands, share one request."""
-        reads = self._by_loop.setdefault(asyncio.get_running_loop(), _LoopState()).memory_reads
-        if (read := reads.get(node)) is None or read.done():
-            read = reads[node] = asyncio.create_task(self.command("INFO", "memory", key=key))
-            read.add_done_callback(lambda done: done.cancelled() or done.exception())  # The callers may have left.
-        await asyncio.wait([read])
-        return read.result()
+        return await self._run_shared(node, partial(self.command, "INFO", "memory", key=key))
+
+    async def _run_shared(self, subject: object, start: Callable[[], Coroutine[object, None, Reply]]) -> Reply:
+        """Join this loop's running task for a subject, or start one. Cancelling a caller does not cancel the task."""
+        tasks = self._by_loop.setdefault(asyncio.get_running_loop(), _LoopState()).shared_tasks
+        if (task := tasks.get(subject)) is None or task.done():
+            task = tasks[subject] = asyncio.create_task(start())
+            task.add_done_callback(lambda done: done.cancelled() or done.exception())  # The callers may have left.
+        await asyncio.wait([task])
+        return task.result()
 
     async def primaries(self) -> list[Address]:
         """Return the current primaries. Only a cluster has more than one."""
