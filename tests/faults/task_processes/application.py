@@ -14,7 +14,7 @@ import time
 from pathlib import Path
 
 from echomq import Context, EchoMQ, Middleware
-from echomq.features.task_processes import process_main, process_pool
+from echomq.features.task_processes import process_main, task_process
 
 app = EchoMQ()
 IMPORTED_BY = os.getpid()
@@ -36,7 +36,7 @@ def wait_for_file(path: str) -> None:
 
 
 if "AT_IMPORT" in os.environ:  # A busy machine must not cut an exit short.
-    process_pool._GRACEFUL_EXIT_TIMEOUT_S = 600  # type: ignore[misc]
+    task_process.GRACEFUL_EXIT_TIMEOUT_S = 600  # type: ignore[misc]
 
 match os.environ.get("AT_IMPORT"):
     case "gate" if IS_FRESH_TASK_PROCESS:

@@ -19,9 +19,9 @@ from pathlib import Path
 from typing import IO, Any
 
 from echomq import EchoMQ
-from echomq.features.task_processes import process_pool
+from echomq.features.task_processes import task_process
 
-process_pool._GRACEFUL_EXIT_TIMEOUT_S = 600  # type: ignore[misc]  # A busy machine must not cut an exit short.
+task_process.GRACEFUL_EXIT_TIMEOUT_S = 600  # type: ignore[misc]  # A busy machine must not cut an exit short.
 
 app = EchoMQ()
 OUTPUT = Path(os.environ["OUTPUT"])

@@ -29,7 +29,7 @@ from echomq import (
 )
 from echomq._utils.declaration import Declaration
 from echomq.errors import DecodeError, InvalidTaskError, TaskProcessExitedError
-from echomq.features.task_processes import process_pool
+from echomq.features.task_processes import task_process
 from echomq.protocol import Failed, Finished
 from echomq.protocol.schedules.records import StoredSchedule
 from tests.integration.engine.worker import hook_setup, hook_tasks
@@ -142,7 +142,7 @@ async def test_around_runs_where_the_task_runs(add_recorder: Any, run: Run, even
 async def test_process_hooks_run_once_per_process(
     add_recorder: Any, run: Run, events: Any, hangs: bool, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(process_pool, "_GRACEFUL_EXIT_TIMEOUT_S", 0.2 if hangs else 60)
+    monkeypatch.setattr(task_process, "GRACEFUL_EXIT_TIMEOUT_S", 0.2 if hangs else 60)
     if hangs:
         monkeypatch.setenv("HOOK_TASKS_HANG", "1")
     add_recorder()

@@ -8,7 +8,7 @@ import pytest
 from echomq import EchoMQ
 from echomq.engine.worker.job import ActiveJob
 from echomq.features.admin.reporting.stacks import StackReader
-from echomq.features.task_processes.process_pool import TaskProcess
+from echomq.features.task_processes.task_process import TaskProcess
 from echomq.protocol.records import Token
 from tests.support.jobs import J1
 

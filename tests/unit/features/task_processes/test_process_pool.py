@@ -26,9 +26,10 @@ from echomq.engine.worker.attempt.state import Event, StopReason
 from echomq.engine.worker.stats import TASK_PROCESS_BYTES
 from echomq.errors import EchoMQError, JobTimeoutError, ServerError, TaskProcessExitedError
 from echomq.features.output.writer import OutputChannel
-from echomq.features.task_processes import process_pool
+from echomq.features.task_processes import process_pool, task_process
 from echomq.features.task_processes.ipc import UpdateReply, UpdateRequest
-from echomq.features.task_processes.process_pool import ProcessPool, TaskProcess
+from echomq.features.task_processes.process_pool import ProcessPool
+from echomq.features.task_processes.task_process import TaskProcess
 from tests.support.executor import saturated_executor
 from tests.unit.engine.worker.execution import cpu_tasks
 from tests.unit.engine.worker.execution.harness import (
@@ -115,7 +116,7 @@ class TestStartingAhead:
             assert await run(pool, request) == ReleaseAction()
 
     async def test_processes_that_are_slow_to_exit_do_not_accumulate(self, monkeypatch: pytest.MonkeyPatch) -> None:
-        monkeypatch.setattr(process_pool, "_GRACEFUL_EXIT_TIMEOUT_S", 600)
+        monkeypatch.setattr(task_process, "GRACEFUL_EXIT_TIMEOUT_S", 600)
         async with open_pool(max_jobs=1) as pool:
             pids = [await run(pool, request_for(cpu_tasks.leak_thread)) for _ in range(2)]
             third = asyncio.create_task(get_pid(pool))
@@ -471,10 +472,10 @@ async def test_releasing_a_job_that_waits_for_a_process_ends_prefetching(monkeyp
 
 @pytest.mark.slow
 async def test_process_that_does_not_respond_is_replaced(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(process_pool, "_LIVENESS_INTERVAL_S", 0.01)
+    monkeypatch.setattr(task_process, "LIVENESS_INTERVAL_S", 0.01)
     async with open_pool() as pool:
         os.kill(await get_pid(pool), signal.SIGSTOP)
-        monkeypatch.setattr(process_pool, "_STARTUP_TIMEOUT_S", 0)
+        monkeypatch.setattr(task_process, "_STARTUP_TIMEOUT_S", 0)
         assert await run(pool, request_for(cpu_tasks.pid)) == ReleaseAction()
         assert not pool.pids
 
@@ -483,7 +484,7 @@ async def test_process_that_does_not_respond_is_replaced(monkeypatch: pytest.Mon
 async def test_import_that_hangs_fails_the_attempt(monkeypatch: pytest.MonkeyPatch, tmp_path: Path) -> None:
     (tmp_path / "hanging.py").write_text("import time\ntime.sleep(3600)\n")
     monkeypatch.syspath_prepend(tmp_path)
-    monkeypatch.setattr(process_pool, "_STARTUP_TIMEOUT_S", 0)
+    monkeypatch.setattr(task_process, "_STARTUP_TIMEOUT_S", 0)
     async with open_pool() as pool:
         with pytest.raises(TaskProcessExitedError, match="did not start"):
             await run(pool, request_for(cpu_tasks.pid, module="hanging"))

@@ -1,0 +1,313 @@
+"""The worker's end of one task process. The pool is in `process_pool`, and the subprocess side in `process_main`."""
+
+import asyncio
+import contextlib
+import math
+import mmap
+import os
+import signal
+import sys
+from collections.abc import Awaitable, Callable
+from contextvars import Context
+from typing import Final, Self, cast
+
+import msgspec
+
+from echomq._utils.clock import SYSTEM_CLOCK
+from echomq._utils.errors import DeadlockError
+from echomq._utils.framing import FrameBuffer, encode_frame
+from echomq.engine.session.results.diagnostics import DEADLOCK_CHECK, ResultWait
+from echomq.engine.worker.attempt.outcome import EndAttempt, ReleaseAction
+from echomq.engine.worker.attempt.state import StopReason
+from echomq.engine.worker.execution.programs import PROGRAMS
+from echomq.engine.worker.job_table import create_anonymous_file
+from echomq.engine.worker.log import LOG
+from echomq.engine.worker.stats import TASK_PROCESS_BYTES
+from echomq.errors import TaskProcessExitedError
+from echomq.features.task_processes import process_main  # Its `INTERRUPT_SIGNAL` cannot be imported on Windows.
+from echomq.features.task_processes.debugging import describe_crash
+from echomq.features.task_processes.fork_server import UNKNOWN_RETURNCODE, ForkClient, ForkedChild
+from echomq.features.task_processes.ipc import (
+    SHARED_CRASH_DUMP,
+    SHARED_STACK,
+    SHARED_STOP_REASON,
+    LoadRequest,
+    ProcessMessage,
+    RunRequest,
+    RunResult,
+    SharedFlag,
+    UpdateReply,
+    UpdateRequest,
+    WaitReport,
+    read_shared,
+    write_shared,
+)
+from echomq.features.task_processes.process_main import PROCESS_MARKER, main
+from echomq.features.task_processes.subprocesses import (
+    ChildInterpreter,
+    Launch,
+    kill_session,
+)
+from echomq.protocol.ids import JobId
+
+UpdateHandler = Callable[[UpdateRequest], Awaitable[UpdateReply]]
+
+_STARTUP_TIMEOUT_S: Final = 60.0
+"""Time allowed for starting a process and importing the task. It does not count toward the task's timeout."""
+_SETUP_FACTOR: Final = 4
+"""The startup timeout grows by this multiple of the worker's own setup time, and by more if processes share a CPU."""
+EXIT_TIMEOUT_S: Final = 2.0
+GRACEFUL_EXIT_TIMEOUT_S: Final = 5.0
+"""Time that an idle process gets for `on_process_stop`, its non-daemon threads and its atexit hooks."""
+_EXIT_POLL_INTERVAL_S: Final = 0.005
+"""Exits are polled, because no thread may be available to wait for them."""
+LIVENESS_INTERVAL_S: Final = 0.5
+_STACK_TIMEOUT_S: Final = 1.0
+
+_decode_message: Final = msgspec.msgpack.Decoder(ProcessMessage).decode
+
+
+class TaskProcess(asyncio.Protocol):
+    """One subprocess and the worker's end of its socket.
+
+    Attributes:
+        flags: The memory that holds each `SharedFlag`.
+        loaded_tasks: The names of the tasks that it has imported.
+        job_count: The number of jobs that it has been given.
+        has_been_idle: Whether it was taken from the idle list. If such a process dies, its current job need not be
+            the cause.
+    """
+
+    def __init__(self, child: ChildInterpreter | ForkedChild, flags: mmap.mmap, setup_s: float) -> None:
+        self.flags = flags
+        self.loaded_tasks: set[str] = set()
+        self.job_count = 0
+        self.has_been_idle = False
+        self._popen = child.popen
+        self._liveness_pipe = child.liveness_pipe
+        self._loop = asyncio.get_running_loop()
+        self._frames = FrameBuffer()
+        self._waiter: asyncio.Future[None] | None = None
+        self._error: Exception | None = None  # Why no more messages will arrive.
+        self._run_id = 0
+        self._extra_startup_s = round(_SETUP_FACTOR * setup_s)
+        self._startup_deadline = math.inf
+        self._is_importing = False
+
+    @classmethod
+    async def start(
+        cls, app_target: str | None, *, fork_server: ForkClient | None, setup_s: float, cwd: str | None
+    ) -> Self:
+        """Start a process. Raises `OSError` if the system is out of resources."""
+        main_module = sys.modules["__main__"]
+        kwargs = {
+            "app_target": app_target,
+            "main_file": getattr(main_module, "__file__", None),
+            "main_package": getattr(main_module, "__package__", None),
+        }
+        with contextlib.ExitStack() as stack:
+            flags_fd = create_anonymous_file("echomq-task-process")
+            stack.callback(os.close, flags_fd)
+            os.ftruncate(flags_fd, SHARED_CRASH_DUMP.stop)
+            flags = mmap.mmap(flags_fd, 0)
+            forked = None if fork_server is None else await fork_server.fork_task_process(flags_fd)
+            child = forked or ChildInterpreter(
+                f"{main.__module__}:main",
+                PROCESS_MARKER,
+                {**kwargs, "flags_fd": flags_fd},
+                pass_fds=[flags_fd],
+                launch=Launch(cwd=cwd),
+            )
+        with contextlib.ExitStack() as on_failure:
+            on_failure.enter_context(child.socket)
+            on_failure.enter_context(child.liveness_pipe)
+            on_failure.callback(child.popen.wait, EXIT_TIMEOUT_S)
+            on_failure.callback(child.popen.kill)
+            _, process = await asyncio.get_running_loop().create_connection(
+                lambda: cls(child, flags, setup_s), sock=child.socket
+            )
+            on_failure.pop_all()
+        return process
+
+    def connection_made(self, transport: asyncio.BaseTransport) -> None:
+        """Start monitoring the process."""
+        self._transport = cast("asyncio.Transport", transport)
+        self._monitor = self._loop.call_later(LIVENESS_INTERVAL_S, self._check_liveness, context=Context())
+
+    def data_received(self, data: bytes) -> None:
+        """Pass the data to `exchange`."""
+        self._frames.feed(data)
+        self._wake()
+
+    def connection_lost(self, exc: Exception | None) -> None:
+        """Make `exchange` fail once it has read the remaining messages."""
+        self._error = self._error or exc or EOFError()
+        self._wake()
+
+    @property
+    def is_connected(self) -> bool:
+        """Whether the socket is still open."""
+        return not self._transport.is_closing()
+
+    @property
+    def pid(self) -> int:
+        """The process id, which is also the session id."""
+        return self._popen.pid
+
+    @property
+    def is_alive(self) -> bool:
+        """Whether the process is running. Avoids reaping it if possible, so that its session can still be killed."""
+        if self._popen.returncode is None and hasattr(os, "waitid"):
+            with contextlib.suppress(ChildProcessError):  # It was forked, or other code has already reaped it.
+                return os.waitid(os.P_PID, self.pid, os.WEXITED | os.WNOHANG | os.WNOWAIT) is None
+        return self._popen.poll() is None
+
+    async def exchange(self, request: LoadRequest | RunRequest, on_update: UpdateHandler) -> RunResult:
+        """Send a request, and answer messages until the result arrives. If this raises, discard the process."""
+        self._run_id += 1
+        self._is_importing = isinstance(request, LoadRequest)
+        self.flags[SharedFlag.HAS_READ_REQUEST] = False
+        self._startup_deadline = SYSTEM_CLOCK.monotonic() + _STARTUP_TIMEOUT_S + self._extra_startup_s
+        try:
+            self._send(msgspec.structs.replace(request, run_id=self._run_id))
+            while True:
+                while (message := self._pop_message()) is None:
+                    self._waiter = self._loop.create_future()
+                    await self._waiter
+                if isinstance(message, RunResult):
+                    self._is_importing = False
+                    return message
+                self._send(await (_check_deadlock(message) if isinstance(message, WaitReport) else on_update(message)))
+        except (OSError, EOFError, ValueError, msgspec.DecodeError) as error:
+            problem = await self._explain(error)
+            if not self._is_importing and self.has_been_idle and not self.flags[SharedFlag.HAS_READ_REQUEST]:
+                raise EndAttempt(ReleaseAction()) from None  # It broke while idle, which is not this job's fault.
+            raise TaskProcessExitedError(problem, was_killed=self._popen.returncode == -signal.SIGKILL) from error
+
+    def close(self) -> None:
+        """Kill the session and close the socket."""
+        TASK_PROCESS_BYTES.pop(self.pid, None)
+        self._monitor.cancel()
+        self._kill()
+        self._liveness_pipe.close()
+        with contextlib.suppress(RuntimeError):  # The event loop is already closed.
+            self._transport.close()
+
+    async def stop(self) -> None:
+        """Ask an idle process to exit, kill whatever is left of its session after a timeout, and reap it."""
+        try:
+            with contextlib.suppress(OSError, RuntimeError):  # The socket is already closed.
+                self._transport.write_eof()
+            if not await self._exits_within(GRACEFUL_EXIT_TIMEOUT_S):
+                LOG.warning(
+                    "Killing task process %d: a non-daemon thread or an exit hook is still running after %gs",
+                    self.pid,
+                    GRACEFUL_EXIT_TIMEOUT_S,
+                )
+        finally:
+            self.close()
+        await self.await_finished()
+
+    def wait_finished(self, timeout: float) -> None:
+        """Wait for the process to exit, and reap it.
+
+        Raises `subprocess.TimeoutExpired` after `timeout` seconds.
+        """
+        self._popen.wait(timeout)
+
+    async def await_finished(self) -> None:
+        """Asynchronous version of `wait_finished`."""
+        while self._popen.poll() is None:  # noqa: ASYNC110 - there is no portable exit notification
+            await asyncio.sleep(_EXIT_POLL_INTERVAL_S)
+
+    def interrupt(self, reason: StopReason) -> None:
+        """Ask the process to stop its running job, as for a timeout or a cancellation. Implements `JobProcess`."""
+        if not self.flags[SharedFlag.IS_INTERRUPTED]:
+            write_shared(self.flags, SHARED_STOP_REASON, f"{reason.event} {reason.message}")
+            self.flags[SharedFlag.IS_INTERRUPTED] = True
+            self._signal(process_main.INTERRUPT_SIGNAL)
+
+    async def read_stack(self) -> str:
+        """Return the contents of `SHARED_STACK`, or nothing if native code keeps the process from responding."""
+        self.flags[SharedFlag.WANTS_STACK] = True
+        self._signal(signal.SIGUSR1)
+        deadline = SYSTEM_CLOCK.monotonic() + _STACK_TIMEOUT_S
+        while self.flags[SharedFlag.WANTS_STACK]:
+            if SYSTEM_CLOCK.monotonic() > deadline:
+                return ""
+            await asyncio.sleep(_EXIT_POLL_INTERVAL_S)
+        return read_shared(self.flags, SHARED_STACK)
+
+    def _signal(self, signum: int) -> None:
+        if self._popen.returncode is None:
+            with contextlib.suppress(ProcessLookupError):
+                os.kill(self.pid, signum)
+
+    async def _exits_within(self, seconds: float) -> bool:
+        deadline = SYSTEM_CLOCK.monotonic() + seconds
+        while self.is_alive and SYSTEM_CLOCK.monotonic() < deadline:  # noqa: ASYNC110 - see `await_finished`
+            await asyncio.sleep(_EXIT_POLL_INTERVAL_S)
+        return not self.is_alive
+
+    def _kill(self) -> None:
+        if self._popen.returncode is None:  # Once it is reaped, its id may belong to another process.
+            kill_session(self.pid)
+
+    def _send(self, message: LoadRequest | RunRequest | UpdateReply) -> None:
+        if not self._transport.is_closing():
+            self._transport.write(encode_frame(message))  # Needs no flow control, because the two sides take turns.
+
+    def _pop_message(self) -> ProcessMessage | None:
+        """Return the next message if it has arrived. Raise if it is invalid or never will."""
+        if (body := self._frames.pop()) is None:
+            if self._error is not None:
+                raise self._error
+            return None
+        message: ProcessMessage = _decode_message(body)
+        if message.run_id != self._run_id:
+            raise ValueError(f"expected a message for run {self._run_id}, got run {message.run_id}")
+        return message
+
+    def _wake(self) -> None:
+        if self._waiter is not None and not self._waiter.done():
+            self._waiter.set_result(None)
+
+    def _check_liveness(self) -> None:
+        """Make sure that reads end if the process hangs on startup, or exits while a fork keeps the socket open."""
+        is_starting = self._is_importing or not self.flags[SharedFlag.HAS_READ_REQUEST]
+        if not self.is_alive:
+            # A fork that the task has made may hold the socket open. Killing the session closes the socket without
+            # losing buffered messages.
+            self._kill()
+            # A fork that has left the session survives that, so also close this end.
+            self._monitor = self._loop.call_later(LIVENESS_INTERVAL_S, self._transport.abort)
+        elif is_starting and SYSTEM_CLOCK.monotonic() > self._startup_deadline:
+            self.connection_lost(TimeoutError())
+        else:
+            self._monitor = self._loop.call_later(LIVENESS_INTERVAL_S, self._check_liveness)
+
+    async def _explain(self, error: Exception) -> str:
+        """Describe why an exchange failed. After a disconnect, wait for the exit and kill the rest of the session."""
+        if isinstance(error, TimeoutError):
+            return f"it did not start the task within {_STARTUP_TIMEOUT_S + self._extra_startup_s:g}s"
+        if not isinstance(error, OSError | EOFError):
+            return "it wrote invalid data to the worker's IPC socket"
+        if not await self._exits_within(EXIT_TIMEOUT_S):
+            return "it closed the worker's IPC socket"
+        self._kill()
+        # A shutdown signal may have killed the process, which the worker does not count as the job's fault. `PROGRAMS`
+        # only sees this process's own children by itself, and a fork is a child of the fork server.
+        PROGRAMS.record_end()
+        if (returncode := self._popen.wait()) == UNKNOWN_RETURNCODE:
+            return "it exited"
+        return f"it {describe_crash(returncode, read_shared(self.flags, SHARED_CRASH_DUMP))}"
+
+
+async def _check_deadlock(report: WaitReport) -> UpdateReply:
+    try:
+        if (deadlock_check := DEADLOCK_CHECK.get()) is not None:
+            wait = ResultWait(report.queue, JobId.parse(report.job_id), report.started_at, report.deadline)
+            await deadlock_check.acheck(wait)
+    except DeadlockError as error:
+        return UpdateReply(exhausted_resource=error.resource, is_lane_deadlock=error.is_lane)
+    return UpdateReply()
