@@ -80,8 +80,7 @@ from echomq.features.admin.reporting.stacks import StackReader
 from echomq.features.admin.workers.control import DesiredState, ReportedControl
 from echomq.features.history.worker import RetentionKeeper, create_history_writer
 from echomq.features.task_processes.fork_server import ForkClient
-from echomq.features.task_processes.ipc import TASK_PROCESS_HOOKS, LoadRequest
-from echomq.features.task_processes.process_main import is_task_process
+from echomq.features.task_processes.ipc import IS_TASK_PROCESS, TASK_PROCESS_HOOKS, LoadRequest
 from echomq.features.task_processes.process_pool import ProcessPool, check_process_tasks, locate_app
 from echomq.features.task_processes.subprocesses import available_cpus, default_signals_in_forks, export_process_index
 from echomq.features.transactions.worker import OutboxRelays
@@ -909,7 +908,7 @@ def _warn_about_inherited_context() -> None:
 
 
 def _check_tasks(app: EchoMQ, *, checks_imports: bool) -> None:
-    if is_task_process():
+    if IS_TASK_PROCESS.is_set():
         raise RuntimeError(
             "Cannot start a worker in the subprocess of a process task. These subprocesses import the main script,"
             ' so start the worker under `if __name__ == "__main__":`.'

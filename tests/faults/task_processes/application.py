@@ -14,12 +14,12 @@ import time
 from pathlib import Path
 
 from echomq import Context, EchoMQ, Middleware
-from echomq.features.task_processes import process_main, task_process
+from echomq.features.task_processes import ipc, task_process
 
 app = EchoMQ()
 IMPORTED_BY = os.getpid()
 LEAKED: list[bytes] = []
-IS_FRESH_TASK_PROCESS = process_main.is_task_process()
+IS_FRESH_TASK_PROCESS = ipc.IS_TASK_PROCESS.is_set()
 
 
 def emit(event: str, pid: int | None = None) -> None:

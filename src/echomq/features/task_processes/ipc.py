@@ -18,7 +18,11 @@ memory, whose layout is at the end of this file.
 """
 
 import mmap
+import signal
+import sys
+import threading
 from enum import IntEnum
+from types import ModuleType
 from typing import Final, Literal, Self
 
 import msgspec
@@ -28,11 +32,23 @@ from echomq.engine.tasks.definition import TaskDefinition
 from echomq.engine.worker.attempt.outcome import BuryAction, DeferAction, ReleaseAction, RetryAction, RetryDefaults
 from echomq.engine.worker.attempt.state import Event
 from echomq.engine.worker.job import EarlierAttempts
+from echomq.errors import InvalidTaskError
 from echomq.features.output.writer import OutputChange
 from echomq.features.steps.replay import JournalReply
+from echomq.features.task_api.task import Task
 from echomq.features.task_processes.debugging import MAX_DUMP_BYTES
 from echomq.protocol.keys import QueueKeys
 from echomq.protocol.steps.records import NewRecord
+
+PROCESS_MARKER: Final = "echomq-process"
+"""A command-line argument that identifies task processes that are not forks, for example in `ps`."""
+
+IS_TASK_PROCESS: Final = threading.Event()
+"""Set in a task process, before it imports the application."""
+
+if sys.platform != "win32":
+    INTERRUPT_SIGNAL: Final = signal.SIGURG
+    """Sent by the worker after it has set `SharedFlag.IS_INTERRUPTED`. Operators have no reason to send it."""
 
 # The middleware hooks that run inside a task process. All other hooks run in the worker.
 TASK_PROCESS_HOOKS: Final = ("on_enqueue", "around_send", "around", "on_process_start", "on_process_stop")
@@ -169,3 +185,18 @@ def write_shared(memory: mmap.mmap, part: slice, text: str) -> None:
 def read_shared(memory: mmap.mmap, part: slice) -> str:
     """Return the text that `write_shared` has stored."""
     return memory[part].rstrip(b"\0").decode(errors="replace")
+
+
+def find_task(module: ModuleType, qualname: str, name: str) -> Task[..., object]:
+    """Find a task in a module by its function's qualified name or by its task name, or raise `InvalidTaskError`."""
+    target: object = module
+    for attribute in qualname.split("."):
+        target = getattr(target, attribute, None)
+    if isinstance(target, Task) and target.name == name:
+        return target
+    for value in vars(module).values():
+        if isinstance(value, Task) and value.name == name:
+            return value
+    raise InvalidTaskError(
+        name, f"a process task must be defined at module level, but it was not found in {module.__name__}"
+    )

@@ -48,8 +48,8 @@ from echomq.features.task_processes.ipc import (
     SharedFlag,
     UpdateReply,
     UpdateRequest,
+    find_task,
 )
-from echomq.features.task_processes.process_main import find_task
 from echomq.features.task_processes.subprocesses import (
     available_cpus,
     current_directory,

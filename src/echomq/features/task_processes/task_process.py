@@ -24,10 +24,11 @@ from echomq.engine.worker.job_table import create_anonymous_file
 from echomq.engine.worker.log import LOG
 from echomq.engine.worker.stats import TASK_PROCESS_BYTES
 from echomq.errors import TaskProcessExitedError
-from echomq.features.task_processes import process_main  # Its `INTERRUPT_SIGNAL` cannot be imported on Windows.
+from echomq.features.task_processes import ipc  # Its `INTERRUPT_SIGNAL` cannot be imported on Windows.
 from echomq.features.task_processes.debugging import describe_crash
 from echomq.features.task_processes.fork_server import UNKNOWN_RETURNCODE, ForkClient, ForkedChild
 from echomq.features.task_processes.ipc import (
+    PROCESS_MARKER,
     SHARED_CRASH_DUMP,
     SHARED_STACK,
     SHARED_STOP_REASON,
@@ -42,7 +43,6 @@ from echomq.features.task_processes.ipc import (
     read_shared,
     write_shared,
 )
-from echomq.features.task_processes.process_main import PROCESS_MARKER, main
 from echomq.features.task_processes.subprocesses import (
     ChildInterpreter,
     Launch,
@@ -112,7 +112,7 @@ class TaskProcess(asyncio.Protocol):
             flags = mmap.mmap(flags_fd, 0)
             forked = None if fork_server is None else await fork_server.fork_task_process(flags_fd)
             child = forked or ChildInterpreter(
-                f"{main.__module__}:main",
+                f"{__package__}.process_main:main",
                 PROCESS_MARKER,
                 {**kwargs, "flags_fd": flags_fd},
                 pass_fds=[flags_fd],
@@ -225,7 +225,7 @@ class TaskProcess(asyncio.Protocol):
         if not self.flags[SharedFlag.IS_INTERRUPTED]:
             write_shared(self.flags, SHARED_STOP_REASON, f"{reason.event} {reason.message}")
             self.flags[SharedFlag.IS_INTERRUPTED] = True
-            self._signal(process_main.INTERRUPT_SIGNAL)
+            self._signal(ipc.INTERRUPT_SIGNAL)
 
     async def read_stack(self) -> str:
         """Return the contents of `SHARED_STACK`, or nothing if native code keeps the process from responding."""

@@ -57,7 +57,6 @@ from echomq.engine.worker.siblings.contention import watch_contention
 from echomq.engine.worker.siblings.table import SEEN_AT_MS, Siblings, SiblingTable
 from echomq.engine.worker.stats import rss_bytes
 from echomq.errors import EchoMQError, InvalidOptionError, ValidationError
-from echomq.features.task_processes import process_main
 from echomq.features.task_processes.debugging import dump_stack_on_crash, explain_breakpoints
 from echomq.features.task_processes.fork_server import ForkClient, start_fork_server
 from echomq.features.task_processes.open_files import flush_all_files
@@ -245,6 +244,8 @@ class _Preloaded(NamedTuple):
             return WorkerExitCode.FAILED
 
     def run_task_process(self, socket_fd: int, liveness_fd: int, flags_fd: int) -> int:
+        from echomq.features.task_processes import process_main  # noqa: PLC0415 - worker processes do not need it
+
         # The hook would configure logging again, and so undo the application's setup, which the fork has inherited.
         os.environ.pop(SETUP_HOOK_VARIABLE, None)
         process_main.main(socket_fd, liveness_fd, flags_fd=flags_fd, app_target=self.target)

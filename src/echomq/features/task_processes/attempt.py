@@ -1,0 +1,178 @@
+"""Runs one attempt in a task process."""
+
+import asyncio
+import contextlib
+import mmap
+import signal
+import sys
+import threading
+from contextvars import copy_context
+from typing import Any, Final
+
+from echomq._utils.clock import SYSTEM_CLOCK, SYSTEM_RANDOM
+from echomq._utils.remote_errors import ExceptionInfo, capture_exception
+from echomq._utils.signals import CONTROL_SIGNALS
+from echomq.engine.tasks.context import Context
+from echomq.engine.tasks.retry import Backoff, unwrap_step_error
+from echomq.engine.worker.attempt.outcome import ReleaseAction, action_for_error
+from echomq.engine.worker.attempt.state import Event, StopReason
+from echomq.engine.worker.execution.programs import has_zombie, reaped_usage
+from echomq.engine.worker.job import CURRENT_JOB, ActiveJob
+from echomq.engine.worker.sentry import enter_scope
+from echomq.engine.worker.tracebacks import clear_locals, user_traceback
+from echomq.errors import InvalidResultError, JobTimeoutError
+from echomq.features.task_api.task import backend_of
+from echomq.features.task_processes.channel import WorkerChannel
+from echomq.features.task_processes.context import IpcContextBackend
+from echomq.features.task_processes.ipc import (
+    SHARED_STOP_REASON,
+    RunRequest,
+    RunResult,
+    SharedFlag,
+    read_shared,
+)
+from echomq.features.task_processes.loading import LoadedTask, TaskCache
+from echomq.protocol.ids import JobId
+from echomq.protocol.keys import QueueKeys
+from echomq.protocol.records import Token
+
+if sys.platform != "win32":
+    from echomq.features.task_processes.ipc import INTERRUPT_SIGNAL
+
+    _CPU_TIMERS: Final = {signal.SIGVTALRM: signal.ITIMER_VIRTUAL, signal.SIGPROF: signal.ITIMER_PROF}
+    _RESTORED_SIGNALS: Final = (*_CPU_TIMERS, INTERRUPT_SIGNAL, *CONTROL_SIGNALS, signal.SIGALRM, signal.SIGCHLD)
+
+# `signal.getsignal` tries to convert each handler to an enum, which is too slow to do for every job.
+_get_signal_handler: Final[Any] = getattr(sys.modules.get("_signal"), "getsignal", signal.getsignal)
+
+
+def run_attempt(request: RunRequest, channel: WorkerChannel, tasks: TaskCache) -> RunResult:
+    """Run one attempt. If the task raises, choose what the worker should do with the job, such as a retry."""
+    # Later jobs see the context variables that the imports have set, but not those of this job.
+    variables, usage, loaded = copy_context(), reaped_usage(), tasks.loaded[request.task_name]
+    policy = loaded.task.definition.policy
+    errors: list[BaseException] = []
+    try:
+        return variables.run(_call_task, loaded, request, channel, tasks.retry_defaults.backoff)
+    except BaseException as error:
+        errors.append(error)
+        job = variables.get(CURRENT_JOB)
+        # The task ended because the worker stopped it, and not for a timeout, so this is not a failure of the task.
+        if job is not None and job.stop_event not in (None, Event.TIME_OUT) and job.has_obeyed_stop(error):
+            return RunResult(request.run_id, failure=ReleaseAction())
+        # The counts of the earlier attempts. Prefer the job's copy, because the task's steps can reset the counts.
+        earlier = (job or request).earlier
+        action = variables.run(
+            action_for_error,
+            error,
+            policy,
+            tasks.retry_defaults,
+            attempt=request.token - earlier.uncounted,
+            rng=SYSTEM_RANDOM,
+            rate_limits=earlier.rate_limits,
+        )
+        # Tell the worker if a subprocess of the task has ended. A shutdown signal may have killed that subprocess, and
+        # so caused the failure.
+        has_ended_program = reaped_usage() != usage or has_zombie()
+        cause = unwrap_step_error(error)
+        info = None if cause is None else capture_error(cause)
+        del cause  # Avoids a reference cycle, because its traceback refers to this frame.
+        return RunResult(request.run_id, failure=action, error=info, has_ended_program=has_ended_program)
+    finally:
+        # Free the local variables that the tracebacks hold. The hooks that see the error run in the worker process.
+        if (job := variables.get(CURRENT_JOB)) is not None and (job.raised is not None or job.attachments):
+            errors += job.take_errors()
+        if errors:
+            clear_locals(errors)
+
+
+def capture_error(error: BaseException) -> ExceptionInfo:
+    """Describe an exception for the worker, without the frames of echomq."""
+    return capture_exception(error, lambda raised: user_traceback(raised.__traceback__))
+
+
+def _call_task(loaded: LoadedTask, request: RunRequest, channel: WorkerChannel, backoff: Backoff) -> RunResult:
+    task, resolver, middleware = loaded
+    job = ActiveJob(
+        JobId.from_server(request.job_id.encode()),
+        Token(request.token),
+        request.payload,
+        request.lane,
+        queue=request.queue,
+        tick=request.tick,
+        earlier=request.earlier,
+        max_attempts=request.max_attempts,
+        checkpoint_data=request.checkpoint,
+        thread_id=threading.get_ident(),
+        started_at=SYSTEM_CLOCK.monotonic(),
+    )
+    CURRENT_JOB.set(job)
+    enter_scope(job)  # Decoding can run the application's validators.
+    job.set_request(resolver.decode(job.payload))
+    enter_scope(job)  # The task's name and all of its secrets are known now.
+    invoker = resolver.invokers[job.task_name]
+    flags, result = channel.flags, RunResult(request.run_id)
+    backend = IpcContextBackend(
+        request.run_id,
+        channel.send_update,
+        backend_of(task).workflow_backend,
+        QueueKeys.from_key(request.key_prefix),
+        backoff,
+        flags,
+    )
+
+    def encode_result(value: object) -> bytes | None:
+        if not job.return_completes():
+            raise (JobTimeoutError if job.has_timed_out else asyncio.CancelledError)(job.stop_message)
+        job.result = value
+        encoded = invoker.encode_result(job, value)
+        if encoded is None and value is not None and request.needs_result:
+            # The result is not stored, and only an `on_success` hook wants it. If it cannot be encoded, the job still
+            # succeeds, because adding a hook must not fail a job.
+            with contextlib.suppress(InvalidResultError):
+                return task.definition.schema.results.encode(value)
+        return encoded
+
+    with job.allow_interrupt(), _SignalStateGuard():
+        signal.signal(INTERRUPT_SIGNAL, lambda *_: _receive_interrupt(job, flags))
+        _receive_interrupt(job, flags)  # The signal may have arrived before the handler was installed.
+        try:
+            result.value = middleware.call_sync(invoker, job, Context(job, backend), encode_result)
+        except BaseException as error:
+            raise backend.conclude(job, error)  # noqa: B904 - it is usually `error` itself, whose cause must stay
+    if job.recorded_retry is not None:
+        cause, delay_ms = job.recorded_retry
+        result.recorded_retry = (capture_error(cause), delay_ms)
+        job.raised, job.recorded_retry = cause, None
+    return result
+
+
+def _receive_interrupt(job: ActiveJob, flags: mmap.mmap) -> None:
+    if flags[SharedFlag.IS_INTERRUPTED]:
+        event, _, message = read_shared(flags, SHARED_STOP_REASON).partition(" ")
+        job.stop_without_executor(StopReason(Event(event), message))
+
+
+class _SignalStateGuard:
+    """Stops timers and restores signal handlers after a task, so that they cannot affect the next one.
+
+    Handlers installed at import time are kept, and so are their CPU timers, which profilers rely on.
+    """
+
+    __slots__ = ("_saved",)
+
+    def __enter__(self) -> None:
+        self._saved = list(map(_get_signal_handler, _RESTORED_SIGNALS))
+
+    def __exit__(self, *_exc_info: object) -> None:
+        signal.setitimer(signal.ITIMER_REAL, 0)  # This also cancels `signal.alarm`.
+        handlers = list(map(_get_signal_handler, _RESTORED_SIGNALS))
+        # The signals of the CPU timers come first in `_RESTORED_SIGNALS`. Stop a timer if the task has changed its
+        # handler, or if it has no handler and so would kill the process.
+        for timer, current, saved in zip(_CPU_TIMERS.values(), handlers, self._saved, strict=False):
+            if current is not saved or current == signal.SIG_DFL:
+                signal.setitimer(timer, 0)
+        if handlers != self._saved:
+            for signum, current, saved in zip(_RESTORED_SIGNALS, handlers, self._saved, strict=True):
+                if current != saved and saved is not None:  # None is a C handler, which Python cannot restore.
+                    signal.signal(signum, saved)

@@ -1,0 +1,98 @@
+"""A task process's end of the socket to its worker."""
+
+import mmap
+import os
+import socket
+import threading
+from typing import Final
+
+import msgspec
+
+from echomq._utils.errors import DeadlockError
+from echomq._utils.framing import FrameBuffer, encode_frame
+from echomq.engine.session.results.diagnostics import ResultWait
+from echomq.features.task_processes.ipc import (
+    LoadRequest,
+    RunRequest,
+    RunResult,
+    SharedFlag,
+    UpdateReply,
+    UpdateRequest,
+    WaitReport,
+)
+from echomq.features.task_processes.subprocesses import (
+    kill_own_group,
+)
+
+_decode_request: Final = msgspec.msgpack.Decoder(LoadRequest | RunRequest).decode
+
+
+class WorkerChannel:
+    """The task process's end of the socket. A task's threads may use it, but its forks must not."""
+
+    def __init__(self, sock: socket.socket, flags: mmap.mmap) -> None:
+        self.flags = flags
+        self._socket = sock
+        self._frames = FrameBuffer()
+        self._pid = os.getpid()
+        self._run_id: int | None = None
+        self._lock = threading.Lock()
+
+    @property
+    def is_fork(self) -> bool:
+        """Whether this is a fork that a task has made."""
+        # Comparing pids also detects forks made by C code, which bypass `os.register_at_fork`.
+        return os.getpid() != self._pid
+
+    def receive_request(self) -> LoadRequest | RunRequest | None:
+        """Wait for the next request. Returns None when the worker closes the socket."""
+        try:
+            request: LoadRequest | RunRequest = _decode_request(self._frames.recv(self._socket))
+        except EOFError:
+            return None
+        self._run_id = request.run_id
+        self.flags[SharedFlag.HAS_READ_REQUEST] = True
+        return request
+
+    async def acheck(self, wait: ResultWait) -> None:
+        """Like `check`, for a task that runs an event loop of its own."""
+        self.check(wait)
+
+    def check(self, wait: ResultWait) -> None:
+        """Implement `DeadlockCheck` by forwarding to the worker."""
+        if (run_id := self._run_id) is not None:
+            reply = self.send_update(WaitReport(run_id, wait.queue, str(wait.job_id), wait.started_at, wait.deadline))
+            if reply.exhausted_resource is not None:
+                raise DeadlockError(str(wait.job_id), reply.exhausted_resource, is_lane=reply.is_lane_deadlock)
+
+    def send_update(self, request: UpdateRequest | WaitReport) -> UpdateReply:
+        """Send a request of the running task, and wait for the reply."""
+        if self.is_fork:  # Checked first, because a fork may have inherited the lock in its locked state.
+            return UpdateReply(error="Cannot update a job from a forked process. Use the task's original process.")
+        with self._lock:
+            if request.run_id != self._run_id:
+                return UpdateReply(error="Cannot update a job after its task has returned.")
+            self._socket.sendall(encode_frame(request))
+            try:
+                return msgspec.msgpack.decode(self._frames.recv(self._socket), type=UpdateReply)
+            except EOFError:
+                kill_own_group()
+                raise
+
+    def send_result(self, result: RunResult) -> None:
+        """Send the result after any update in progress. Raises `ValueError` if it is too large."""
+        # If a standard stream is closed, the next file to be opened would receive the printed output.
+        result.has_standard_streams = _has_standard_streams()
+        frame = encode_frame(result)
+        self._run_id = None  # Set before locking, or a thread that sends updates in a loop could starve this one.
+        with self._lock:
+            self._socket.sendall(frame)
+
+
+def _has_standard_streams() -> bool:
+    try:
+        for fd in range(3):
+            os.get_inheritable(fd)  # On macOS, `poll` cannot tell a closed descriptor from a device.
+    except OSError:
+        return False
+    return True

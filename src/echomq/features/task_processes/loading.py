@@ -1,0 +1,131 @@
+"""Imports the application in a task process, and finds the tasks that the worker asks for."""
+
+import contextlib
+import importlib
+import importlib.util
+import operator
+import sys
+from types import ModuleType
+from typing import Final, NamedTuple
+
+from echomq.engine.tasks.lifespans import LifespanResources
+from echomq.engine.tasks.middleware import MiddlewareStack
+from echomq.engine.worker.attempt.outcome import RetryDefaults
+from echomq.engine.worker.execution.hooks import ProcessHooks
+from echomq.engine.worker.execution.invoke import MiddlewareChain, TaskResolver
+from echomq.engine.worker.log import finish_logging_setup
+from echomq.errors import InvalidTaskError, UnknownTaskError
+from echomq.features.task_api.registry import MutableTaskRegistry
+from echomq.features.task_api.task import Task, backend_of
+from echomq.features.task_processes.ipc import (
+    TASK_PROCESS_HOOKS,
+    LoadRequest,
+    find_task,
+)
+
+MAIN_MODULE_NAME: Final = "__mp_main__"
+"""The name under which the worker's main script is imported, so that its `__main__` block does not run."""
+
+
+class LoadedTask(NamedTuple):
+    """A task that is ready to run."""
+
+    task: Task[..., object]
+    resolver: TaskResolver
+    middleware: MiddlewareChain
+
+
+class TaskCache:
+    """The tasks that the worker has had this process import.
+
+    Attributes:
+        loaded: The tasks, by name.
+        hooks: The process hooks that have been started.
+        retry_defaults: The worker's retry settings. Set by `load`.
+    """
+
+    retry_defaults: RetryDefaults
+
+    def __init__(self, loader: "ModuleLoader") -> None:
+        self.loaded: dict[str, LoadedTask] = {}
+        self.hooks: dict[MiddlewareStack, ProcessHooks] = {}
+        self._loader = loader
+
+    def load(self, request: LoadRequest) -> None:
+        """Import a task and its middleware, and start the process hooks."""
+        self.retry_defaults = request.retry_defaults
+        task = self._loader.load_task(request)
+        _load_middleware(task, request.middleware, self._loader)
+        middleware = backend_of(task).middleware
+        if middleware not in self.hooks:
+            self.hooks[middleware] = ProcessHooks(middleware)
+            self.hooks[middleware].start()
+            finish_logging_setup()
+        registry = MutableTaskRegistry()
+        registry.add(task)
+        resolver = TaskResolver(registry, LifespanResources())
+        self.loaded[request.task_name] = LoadedTask(task, resolver, MiddlewareChain(middleware))
+
+
+def _load_middleware(task: Task[..., object], expected: dict[str, str], loader: "ModuleLoader") -> None:
+    """Import the modules that add the worker's middleware, so that a task never runs without its hooks."""
+    for name, module in expected.items():
+        if module and name not in backend_of(task).middleware.origins(*TASK_PROCESS_HOOKS):
+            loader.load(module)
+        if name not in backend_of(task).middleware.origins(*TASK_PROCESS_HOOKS):
+            raise InvalidTaskError(
+                task.name,
+                f"its subprocess does not have the middleware {name}. Call `app.add_middleware` at import time,"
+                ' not in a lifespan or under `if __name__ == "__main__":`.',
+            )
+
+
+class ModuleLoader:
+    """Imports task modules by name, and the worker's main script from its file."""
+
+    def __init__(self, main_file: str | None, main_package: str | None, app_target: str | None) -> None:
+        self._app_target = app_target
+        self._main_file = main_file
+        self._main_package = main_package
+        self._main_module: ModuleType | None = None
+
+    def load_task(self, request: LoadRequest) -> Task[..., object]:
+        """Import the application, which may set up what the task's module needs, and return the task."""
+        if self._app_target is not None:
+            module, _, attribute = self._app_target.partition(":")
+            app_module = self.load(module)
+            # A script may create its application, or import the task, under `if __name__ == "__main__":`.
+            with contextlib.suppress(AttributeError, UnknownTaskError):
+                app = operator.attrgetter(attribute)(app_module)
+                app.registry.load()
+                task: Task[..., object] = app.registry.get(request.task_name)
+                return task
+        return find_task(self.load(request.module), request.qualname, request.task_name)
+
+    def load(self, name: str) -> ModuleType:
+        """Import and return a module."""
+        if name != "__main__":
+            return importlib.import_module(name)
+        if self._main_module is None:
+            self._main_module = self._import_main()
+        return self._main_module
+
+    def _import_main(self) -> ModuleType:
+        # Importing multiprocessing overwrites sys.modules["__mp_main__"]. Do it first, or pickle could not find the
+        # classes that the script defines.
+        importlib.import_module("multiprocessing")
+        path = self._main_file
+        spec = None if path is None else importlib.util.spec_from_file_location(MAIN_MODULE_NAME, path)
+        if spec is None or spec.loader is None:
+            raise ImportError("The worker's main module has no file. Define process tasks in an importable module.")
+        module = importlib.util.module_from_spec(spec)
+        module.__package__ = self._main_package
+        previous = sys.modules.get(MAIN_MODULE_NAME)
+        sys.modules[MAIN_MODULE_NAME] = module
+        try:
+            spec.loader.exec_module(module)
+        except BaseException:
+            if previous is not None:
+                sys.modules[MAIN_MODULE_NAME] = previous
+            raise
+        return module
